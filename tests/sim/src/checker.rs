@@ -9,7 +9,6 @@ use std::ops::RangeInclusive;
 
 use warren_cluster_core::ids::{ShardId, Time};
 use warren_cluster_core::inbox::Damage;
-use warren_cluster_core::timing::RULE_OUT_MILLIS;
 
 use crate::client::{has_priorities, is_passing};
 use crate::policies::Policy;
@@ -160,6 +159,8 @@ pub struct Checker {
     doubtful: BTreeSet<u64>,
     /// Those that were so at any time.
     doubted: BTreeSet<u64>,
+    /// Nodes that take somebody for a shard's leader who is none any more, or did a moment ago.
+    behind: BTreeSet<u64>,
     /// Queues that consumers which take without acknowledging went from.
     auto_acked: BTreeSet<u32>,
     /// Those that each queue may have had, and until when.
@@ -382,9 +383,9 @@ impl Checker {
     fn came_as_new(&mut self, consumer: u64, key: MessageKey, fate: &Fate) {
         let late = self.is_doubtful();
         // It was given to this consumer first, where consumers have so long for one. And a node
-        // that is cut off together with the leader of before takes what that one sent, for a while.
-        let is_old = self.written.0 > fate.acked.0 + RULE_OUT_MILLIS;
-        if fate.ack_certain && late && !self.overdue && is_old {
+        // that is cut off together with the leader of before takes what that one sent.
+        let is_from_before = self.overdue || self.behind.contains(&self.node);
+        if fate.ack_certain && late && !is_from_before && self.written > fate.acked {
             let text = format!("{key:?} came back after it was acknowledged, as if it were new");
             self.violate("marked", text);
         }

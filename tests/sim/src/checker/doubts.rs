@@ -27,6 +27,14 @@ impl Checker {
         });
     }
 
+    pub fn set_behind(&mut self, node: u64, is_behind: bool) {
+        if is_behind {
+            self.behind.insert(node);
+        } else {
+            self.behind.remove(&node);
+        }
+    }
+
     /// Others may have ruled out the node whose client is at it.
     #[must_use]
     pub fn is_doubtful(&self) -> bool {

@@ -49,6 +49,8 @@ pub(super) struct Host {
     /// What is not in reach of it may have ruled it out, from then on, and until then.
     pub(super) away_since: Option<u64>,
     pub(super) doubtful_until: u64,
+    /// It takes somebody for a leader who is none any more, or did until then.
+    pub(super) behind_until: u64,
     /// Some of what its disk held is not what was written.
     pub(super) rotten: bool,
     /// Old bodies of its own are not what was written.
@@ -84,6 +86,7 @@ impl Host {
             measured_at: 0,
             away_since: None,
             doubtful_until: 0,
+            behind_until: 0,
             rotten: false,
             decays: false,
             gone: false,

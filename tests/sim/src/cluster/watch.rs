@@ -1,7 +1,9 @@
 //! What is looked at while a run goes on: that replicas agree, that a term has one leader, whose
 //! acknowledgements are certain.
 
-use warren_cluster_core::ids::{NodeId, ShardId};
+use std::collections::BTreeMap;
+
+use warren_cluster_core::ids::{NodeId, ShardId, Term};
 use warren_cluster_core::placement::driver::Reports;
 
 use super::host::Host;
@@ -15,6 +17,8 @@ const RULED_OUT_MICROS: u64 = 1_900_000;
 const SOON_MILLIS: u64 = 300;
 /// Whoever ruled it out has heard of it again by then.
 const HEARD_MICROS: u64 = 8_000_000;
+/// What the leader of before sent reaches a node's clients within this.
+const BEHIND_MICROS: u64 = 1_000_000;
 /// Nodes that stood still, or had no way to each other, have heard of each other again by then: a
 /// word that is due every 500 ms, at a tick, leaves with the next beat of all, 600 ms later at the
 /// most, and is on its way for a while.
@@ -144,6 +148,12 @@ impl Cluster {
                 || away.is_some_and(|since| self.now >= since + RULED_OUT_MICROS)
                 || self.now < host.doubtful_until;
             self.checker.set_doubtful(host.id.0, doubtful);
+            // Only then it matters whom the node takes for a leader.
+            if doubtful && follows_old(&self.leads, host) {
+                host.behind_until = self.now + BEHIND_MICROS;
+            }
+            self.checker
+                .set_behind(host.id.0, self.now < host.behind_until);
             if !doubtful && host.node.as_ref().is_some_and(Node::owes_nothing) {
                 self.checker.settled(host.id.0);
             }
@@ -269,4 +279,16 @@ impl Cluster {
         }
         text
     }
+}
+
+/// Whether the node takes somebody for the leader of a shard that has had a later one.
+fn follows_old(leads: &BTreeMap<(ShardId, Term), NodeId>, host: &Host) -> bool {
+    let statuses = host.node.as_ref().map(Node::shards).unwrap_or_default();
+    statuses.iter().any(|it| {
+        let Some((term, _)) = it.leader else {
+            return false;
+        };
+        let later = (it.shard, Term(term.0 + 1))..=(it.shard, Term(u64::MAX));
+        leads.range(later).next().is_some()
+    })
 }
