@@ -209,7 +209,6 @@ where
     let registrar = registrar(handle, Signer::open(files.clone(), keys.cluster));
     let (event_log, leaving) = (options.event_log.clone(), peers.leaving.clone());
     let rpc = NodeRpc::new(registrar.clone(), credentials.clone(), event_log, leaving);
-    let rpc = Arc::new(rpc);
     let routes = join::add_routes(routes, keys.cluster, registrar.clone());
     let routes = node_rpc::add_routes(routes, rpc.clone());
     let address = listener.address();
@@ -239,12 +238,14 @@ where
         cached.clone(),
     );
     let renewing = renew(registrar.clone(), credentials.clone(), files);
+    let reconnecting = rpc.clone().follow_links(cluster.reachable.clone());
     let telling = say_where(rpc, credentials, options, cached);
     *lock(&cluster.tasks) = vec![
         tokio::spawn(vital("who follows the members", following)),
         tokio::spawn(vital("the placement driver", driver)),
         tokio::spawn(vital("who renews certificates", renewing)),
         tokio::spawn(vital("who says where this node is", telling)),
+        tokio::spawn(vital("who forgets connections", reconnecting)),
     ];
     Ok(cluster)
 }

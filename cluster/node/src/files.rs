@@ -25,6 +25,19 @@ pub fn keep_to_this_account() {
     unsafe { libc::umask(OTHERS as libc::mode_t) };
 }
 
+/// Removes the folder's files with this extension; whether there was any.
+pub fn remove_all(folder: &Path, extension: &str) -> bool {
+    let Ok(entries) = fs::read_dir(folder) else {
+        return false;
+    };
+    let paths = entries.flatten().map(|entry| entry.path());
+    let unwanted = paths.filter(|path| path.extension().is_some_and(|it| it == extension));
+    unwanted
+        .filter(|path| fs::remove_file(path).is_ok())
+        .count()
+        > 0
+}
+
 /// Makes the folder, and those above it that are missing. Its name is on disk then, also where it
 /// was there: who made it may have died ahead of that.
 ///

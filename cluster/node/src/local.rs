@@ -465,6 +465,9 @@ fn open_unlocked(folder: &Path) -> Result<sled::Db, sled::Error> {
                 // Nothing tells when the lock is free.
                 std::thread::sleep(STORE_POLL);
             }
+            // What it was writing when its process was killed, or found no room, it takes for
+            // damage.
+            Err(_) if files::remove_all(&folder.join(STORE), "generating") => {}
             opened => return opened,
         }
     }
@@ -735,6 +738,22 @@ mod tests {
         forget_record(&folder);
         cut();
         assert!(Local::open(folder.path(), 64, 1).is_err(), "whose log?");
+    }
+
+    /// A folder of the released version has no record: nothing else says whose its log is.
+    #[test]
+    fn a_store_opens_whose_process_was_killed_as_it_wrote() {
+        let folder = Folder::new("unfinished");
+        let identity = Local::open(folder.path(), 64, 1).expect("opens").identity;
+        write_log(&folder);
+        forget_record(&folder);
+        let unfinished = folder
+            .path()
+            .join(STORE)
+            .join("snap.00000000000000BB.generating");
+        fs::write(unfinished, "").expect("writes");
+        let again = Local::open(folder.path(), 64, 1).expect("opens");
+        assert_eq!(again.identity, identity);
     }
 
     #[test]

@@ -25,6 +25,11 @@ const JOIN_ANEW: &str = "the node's key is lost (tls/node.key), and the others k
                          Where the others have no majority without it, as with two nodes, recover \
                          their shards first (`warren shard recover`)";
 
+/// What to do about certificates that nobody here can sign.
+const NOBODY_SIGNS: &str = "the node's certificate and the authority's key are lost (tls/node.pem, \
+                            tls/ca.key): copy tls/ca.key from another node, or start with --join \
+                            and a token";
+
 /// The keys of a node that has its place in a cluster.
 ///
 /// # Errors
@@ -71,7 +76,12 @@ where
     // Before it leads it may lack the rows of others.
     let leads = timeout(ALONE_WITHIN, leads).await.is_ok();
     if !leads || !is_alone() {
-        return kept.ok_or_else(|| JOIN_ANEW.to_owned());
+        let lost = if files.is_cut_short() {
+            NOBODY_SIGNS
+        } else {
+            JOIN_ANEW
+        };
+        return kept.ok_or_else(|| lost.to_owned());
     }
     if let Some(authority) = files.authority(cluster).map_err(text)? {
         tracing::warn!("the node's key was lost: it has another one");

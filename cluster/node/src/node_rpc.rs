@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
@@ -71,8 +71,8 @@ impl NodeRpc {
         credentials: Arc<Credentials>,
         event_log: Arc<EventLog>,
         leaving: Arc<Leaving>,
-    ) -> Self {
-        Self {
+    ) -> Arc<Self> {
+        Arc::new(Self {
             registrar,
             leaving,
             event_log,
@@ -81,7 +81,7 @@ impl NodeRpc {
             dismissed: Arc::default(),
             look: Arc::default(),
             recovers: false.into(),
-        }
+        })
     }
 
     pub(crate) fn me(&self) -> NodeId {
@@ -216,6 +216,22 @@ impl NodeRpc {
     /// The node is about to go, or has: what is asked of it next goes by a new connection.
     pub(crate) fn forget(&self, node: NodeId) {
         lock(&self.channels).remove(&node);
+    }
+
+    /// Forgets the connections of nodes whose links come or go: who is there again is another
+    /// process, and the first question to it would have no answer.
+    pub(crate) async fn follow_links(
+        self: Arc<Self>,
+        mut reachable: watch::Receiver<BTreeSet<NodeId>>,
+    ) {
+        let mut before = reachable.borrow_and_update().clone();
+        while reachable.changed().await.is_ok() {
+            let now = reachable.borrow_and_update().clone();
+            for node in before.symmetric_difference(&now) {
+                self.forget(*node);
+            }
+            before = now;
+        }
     }
 
     async fn call<T>(

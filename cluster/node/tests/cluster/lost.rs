@@ -40,6 +40,14 @@ async fn a_certificate_that_was_lost_is_signed_anew_and_a_key_among_others_is_no
         assert!(folders.iter().all(is_whole), "{file}");
         assert_eq!(nodes[1].cluster.directory().authority, authority, "{file}");
     }
+    lose(&folders[1], "node.pem");
+    lose(&folders[1], "ca.key");
+    let refused = try_open(&folders[1], listener().await).await;
+    let refused = refused.err().expect("refused").to_string();
+    assert!(
+        refused.contains("copy tls/ca.key from another node"),
+        "{refused}"
+    );
     lose(&folders[0], "node.key");
     let refused = try_open(&folders[0], listener().await).await;
     let refused = refused.err().expect("refused").to_string();

@@ -6,6 +6,7 @@ mod event_log;
 mod keys;
 mod lost;
 mod renewal;
+mod returns;
 mod strangers;
 
 use std::collections::{BTreeMap, VecDeque};
