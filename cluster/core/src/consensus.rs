@@ -414,6 +414,13 @@ impl Consensus {
         }
     }
 
+    /// Forgets applied entries up to `index`, but for those that a peer still lacks.
+    pub fn forget(&mut self, index: Index) {
+        if let Some(group) = self.group_mut() {
+            group.forget(index);
+        }
+    }
+
     /// A change of members is applied: gives the members from here on.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use crate::batch::{Batch, Outcome};
 use crate::consensus::MemberChange;
 use crate::ids::{Incarnation, Instant, NodeId, ReplicaId, ShardId, Term};
 use crate::log::Damaged;
-use crate::log::disk::Completion;
+use crate::log::disk::{Completion, FileName};
 use crate::machine::Malformed;
 use crate::peer_message::Envelope;
 use crate::rows::{Change, Committed, Transaction, WaitFor};
@@ -87,6 +87,8 @@ pub enum Input<I, T> {
     Scarce { memory: bool },
     /// What the file system that holds the log has left.
     FreeDisk { bytes: u64 },
+    /// A file of the log has a secret that the definitions have no more ([`crate::log::Log::erase`]).
+    Erase { file: FileName },
     /// Refuse what comes from here on, write checkpoints, sync, then report `Outputs::stopped`.
     Stop,
 }

@@ -460,6 +460,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::Post { to, bytes } => self.post(to, bytes),
                 Input::Scarce { memory } => self.scarce = memory,
                 Input::FreeDisk { bytes } => self.store.log.set_free_disk(bytes),
+                Input::Erase { file } => self.erase(file),
                 Input::Stop => self.stop(),
             }
         }

@@ -181,6 +181,12 @@ impl Authority {
         let is_key = !self.key.is_empty() && self.key != KEY_WAS_LOGGED;
         is_key.then_some(&self.key)
     }
+
+    /// Whether the key was in this row, and may be in files of the log.
+    #[must_use]
+    pub fn was_logged(&self) -> bool {
+        self.key == KEY_WAS_LOGGED
+    }
 }
 
 /// What operators call it by: the first bytes.

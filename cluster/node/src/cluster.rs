@@ -30,6 +30,7 @@ pub use crate::admission::TokenError;
 use crate::admission::{Registrar, whereabouts, with_announced};
 use crate::announced::Announced;
 use crate::astray::{self, Sought};
+use crate::erasure::erase_key;
 use crate::event_log::EventLog;
 use crate::grpc::Routes;
 use crate::handle::Handle;
@@ -216,9 +217,9 @@ where
     let port = listener.start(&credentials, links.clone(), routes, limit)?;
     let cluster = Cluster {
         registrar: registrar.clone(),
-        rpc: rpc.clone(),
+        rpc,
         placement: placement_options(&options),
-        links: links.clone(),
+        links,
         node: keys.node,
         addresses: options.addresses.clone(),
         address,
@@ -230,24 +231,36 @@ where
     if handle.is_first() || registrar.directory().cluster.is_some() {
         found(&registrar, &files, &keys, &options, handle.shards()).await?;
     }
-    let driver = PlacementDriver::new(&cluster).run();
-    let following = follow(
-        registrar.clone(),
-        links,
+    *lock(&cluster.tasks) = spawn_tasks(&cluster, credentials, options, cached);
+    Ok(cluster)
+}
+
+/// What a member does by itself for as long as it runs.
+fn spawn_tasks(
+    cluster: &Cluster,
+    credentials: Arc<Credentials>,
+    options: Options,
+    cached: Addresses,
+) -> Vec<JoinHandle<()>> {
+    let (registrar, links) = (|| cluster.registrar.clone(), cluster.links.clone());
+    let driver = PlacementDriver::new(cluster).run();
+    let following = follow(registrar(), links, credentials.clone(), cached.clone());
+    let renewing = renew(
+        registrar(),
         credentials.clone(),
-        cached.clone(),
+        Files::new(&options.folder),
     );
-    let renewing = renew(registrar.clone(), credentials.clone(), files);
-    let reconnecting = rpc.clone().follow_links(cluster.reachable.clone());
-    let telling = say_where(rpc, credentials, options, cached);
-    *lock(&cluster.tasks) = vec![
+    let erasing = erase_key(registrar(), options.folder.clone());
+    let reconnecting = cluster.rpc.clone().follow_links(cluster.reachable.clone());
+    let telling = say_where(cluster.rpc.clone(), credentials, options, cached);
+    vec![
         tokio::spawn(vital("who follows the members", following)),
         tokio::spawn(vital("the placement driver", driver)),
         tokio::spawn(vital("who renews certificates", renewing)),
+        tokio::spawn(vital("who erases the authority's key", erasing)),
         tokio::spawn(vital("who says where this node is", telling)),
         tokio::spawn(vital("who forgets connections", reconnecting)),
-    ];
-    Ok(cluster)
+    ]
 }
 
 /// Who changes the rows of members, as the node's lane has them.

@@ -12,6 +12,7 @@ mod astray;
 mod clock;
 pub mod cluster;
 mod disk;
+mod erasure;
 mod error;
 pub mod event_log;
 pub mod files;

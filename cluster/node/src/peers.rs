@@ -20,6 +20,7 @@ use tokio::sync::{Notify, watch};
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::inbox::{Input, Outputs};
 use warren_cluster_core::lane::ShardStatus;
+use warren_cluster_core::log::disk::FileName;
 use warren_cluster_core::machine::Machine;
 use warren_cluster_core::members::steps::Step;
 use warren_cluster_core::members::{Directory, all_shards, is_own};
@@ -316,6 +317,9 @@ pub(crate) trait Lane: Send + Sync + 'static {
     /// Makes this node's replica of a shard decide alone.
     fn recover(&self, shard: ShardId);
 
+    /// Takes the next step towards a log without these files.
+    fn erase(&self, files: Vec<FileName>);
+
     /// Keeps where other nodes are, for the next start.
     fn remember(&self, peers: &[(NodeId, Vec<String>)]);
 }
@@ -393,6 +397,10 @@ where
 
     fn recover(&self, shard: ShardId) {
         self.submit([Input::Recover { shard }]);
+    }
+
+    fn erase(&self, files: Vec<FileName>) {
+        self.submit(files.into_iter().map(|file| Input::Erase { file }));
     }
 
     fn remember(&self, peers: &[(NodeId, Vec<String>)]) {

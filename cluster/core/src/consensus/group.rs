@@ -645,16 +645,24 @@ impl Group {
         message
     }
 
+    /// How far the peer that is furthest behind has the log, as far as this replica knows.
+    fn last_peer(&self, applied: Index) -> Index {
+        if self.node.raft.state != StateRole::Leader {
+            return applied;
+        }
+        let matched = self.node.raft.prs().iter().map(|(_, it)| it.matched);
+        matched.min().map_or(applied, Index)
+    }
+
+    pub(super) fn forget(&mut self, applied: Index) {
+        let index = self.last_peer(applied).min(applied);
+        self.node.mut_store().forget(index);
+    }
+
     pub(super) fn applied(&mut self, index: Index) {
         self.node.advance_apply_to(index.0);
         let alone = self.is_alone();
-        let behind = if self.node.raft.state == StateRole::Leader {
-            let progress = self.node.raft.prs().iter();
-            let matched = progress.map(|(_, progress)| progress.matched).min();
-            Index(matched.unwrap_or(index.0))
-        } else {
-            index
-        };
+        let behind = self.last_peer(index);
         let store = self.node.mut_store();
         if alone {
             store.forget(index);

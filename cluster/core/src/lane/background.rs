@@ -6,7 +6,7 @@ use super::{Course, Error, Lane, queue_at, rows_at};
 use crate::consensus::Consensus;
 use crate::ids::{NodeId, Now, ShardId};
 use crate::inbox::Outputs;
-use crate::log::disk::Completion;
+use crate::log::disk::{Completion, FileName};
 use crate::log::{Event, Relocation};
 use crate::machine::Machine;
 use crate::replica::{Head, Replica};
@@ -129,6 +129,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 queues[at].machine().live(key, ids, out);
             }
         });
+    }
+
+    /// Erases a file, and forgets applied entries of the definitions: a node that joins would be
+    /// sent them, and write the secret to its own log.
+    pub(super) fn erase(&mut self, file: FileName) {
+        self.store.log.erase(file);
+        let (applied, _) = self.rows[0].applied();
+        self.rows[0].consensus_mut().forget(applied);
     }
 
     /// Begins a checkpoint.

@@ -224,7 +224,9 @@ impl Log {
         let spared = self.segments_spared();
         let tail = self.compacted.tail().number();
         let main = &self.store.segments;
-        if let Some(number) = main.victim(spared, &self.checkpoints.covers) {
+        let covers = &self.checkpoints.covers;
+        let erased = || main.victim_among(&self.erasure.segments, covers);
+        if let Some(number) = main.victim(spared, covers).or_else(erased) {
             return Some(Victim::new(SegmentId(number), main.runs(number), tail));
         }
         let compacted = &self.store.compacted;

@@ -18,6 +18,7 @@ mod checkpoints;
 mod compaction;
 mod damage;
 pub mod disk;
+mod erasure;
 mod extents;
 mod memory;
 mod mending;
@@ -45,6 +46,7 @@ use crate::log::checkpoint_file::{Header, Writer};
 use crate::log::checkpoints::Checkpoints;
 use crate::log::compaction::Copies;
 use crate::log::disk::{DiskError, FileName, Token};
+use crate::log::erasure::Erasure;
 use crate::log::extents::Extents;
 use crate::log::memory::Memory;
 use crate::log::recent::Recent;
@@ -195,6 +197,7 @@ pub struct Log {
     creating: Option<u64>,
     creating_survivors: bool,
     recycled: Recycled,
+    erasure: Erasure,
     free_disk_bytes: u64,
     /// A file could not be made or written for want of space.
     full: bool,
@@ -274,6 +277,7 @@ impl Log {
             creating: None,
             creating_survivors: false,
             recycled: Recycled::default(),
+            erasure: Erasure::default(),
             free_disk_bytes: u64::MAX,
             full: false,
             adopted_losses: 0,
@@ -574,7 +578,8 @@ impl Log {
             begun < self.main.tail().number() && may(shard)
         };
         let pinning = self.store.segments.pinning(spared, covers, helps);
-        pinning.or_else(|| {
+        let erased = || self.erasure.checkpoints.iter().copied().find(|it| may(*it));
+        pinning.or_else(erased).or_else(|| {
             let due = |(shard, bytes): &(&ShardId, &u64)| {
                 let twice = 2 * self.checkpoints.bytes(**shard);
                 may(**shard) && **bytes > self.options.checkpoint_bytes.max(twice)
@@ -622,6 +627,7 @@ impl Log {
             floor: self.floors.get(&shard).copied().unwrap_or_default(),
         });
         self.appended_before = self.appended.insert(shard, 0).unwrap_or(0);
+        self.erasure.checkpoints.remove(&shard);
         self.wanted = None;
         self.looking = true;
     }

@@ -127,6 +127,9 @@ impl Log {
                     self.remove(FileName::Segment(SegmentId(number)), ops);
                 }
             }
+            for number in self.recycled.take_among(&self.erasure.segments) {
+                self.remove(FileName::Segment(SegmentId(number)), ops);
+            }
             let sealed = self.store.segments.sealed_count();
             self.recycled.are_beside(sealed);
         }

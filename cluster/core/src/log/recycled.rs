@@ -6,6 +6,8 @@
 //! most when the disk has little left or no file was wanted for [`BUSY_MILLIS`]; then the log's
 //! next file, if it is there already, counts as that one unless the disk has little left.
 
+use std::collections::BTreeSet;
+
 use crate::ids::Instant;
 
 /// A checkpoint frees several segments at once.
@@ -30,6 +32,13 @@ impl Recycled {
     /// One that becomes a file now.
     pub(super) fn take(&mut self) -> Option<u32> {
         self.numbers.pop()
+    }
+
+    /// Those of `unwanted` that were kept.
+    pub(super) fn take_among(&mut self, unwanted: &BTreeSet<u32>) -> Vec<u32> {
+        self.numbers
+            .extract_if(.., |it| unwanted.contains(it))
+            .collect()
     }
 
     pub(super) fn add(&mut self, number: u32) {

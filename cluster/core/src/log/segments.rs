@@ -11,7 +11,7 @@
 //! - references into segments that are gone are counted apart: after a restart a checkpoint may
 //!   name segments whose live bodies were copied, or consumed by entries still to be replayed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::ids::{Index, Instant, Place, ShardId, Term};
 use crate::log::position::Position;
@@ -169,6 +169,10 @@ impl Segment {
 
     fn is_pinned(&self, covers: &BTreeMap<ShardId, Cover>) -> bool {
         self.pinned_by(covers).next().is_some()
+    }
+
+    fn is_kept_by_bodies(&self, covers: &BTreeMap<ShardId, Cover>) -> bool {
+        self.live_count > 0 && !self.stuck && !self.is_pinned(covers)
     }
 }
 
@@ -395,9 +399,37 @@ impl Segments {
     /// An old sealed segment that only a few live bodies keep.
     pub(super) fn victim(&self, spared: usize, covers: &BTreeMap<ShardId, Cover>) -> Option<u32> {
         self.old(spared)
-            .filter(|(_, it)| it.is_worth_emptying(spared) && it.live_count > 0 && !it.stuck)
-            .find(|(_, segment)| !segment.is_pinned(covers))
+            .find(|(_, it)| it.is_worth_emptying(spared) && it.is_kept_by_bodies(covers))
             .map(|(number, _)| number)
+    }
+
+    /// The first of these segments that only live bodies keep, however many.
+    pub(super) fn victim_among(
+        &self,
+        numbers: &BTreeSet<u32>,
+        covers: &BTreeMap<ShardId, Cover>,
+    ) -> Option<u32> {
+        let is_kept = |number: &u32| {
+            self.sealed(*number)
+                .is_some_and(|it| it.is_kept_by_bodies(covers))
+        };
+        numbers.iter().copied().find(is_kept)
+    }
+
+    /// The shards whose checkpoints do not cover what they have in a sealed segment.
+    pub(super) fn pinned_by(
+        &self,
+        number: u32,
+        covers: &BTreeMap<ShardId, Cover>,
+    ) -> impl Iterator<Item = ShardId> {
+        self.sealed(number)
+            .into_iter()
+            .flat_map(|it| it.pinned_by(covers))
+    }
+
+    fn sealed(&self, number: u32) -> Option<&Segment> {
+        let at = number.wrapping_sub(self.first) as usize;
+        self.table.get(at).filter(|it| it.state == State::Sealed)
     }
 
     /// Sealed segments from the oldest on, but for the `spared` newest.
@@ -439,8 +471,7 @@ impl Segments {
 
     /// Where what may be read of a segment ends, in a series that is `written` so far.
     pub(super) fn readable(&self, number: u32, written: Position) -> u32 {
-        let at = number.wrapping_sub(self.first) as usize;
-        let sealed = self.table.get(at).filter(|it| it.state == State::Sealed);
+        let sealed = self.sealed(number);
         let open = if number == written.number() {
             written.offset()
         } else {

@@ -60,6 +60,8 @@ pub(super) struct Series {
     large: VecDeque<(u32, u32)>,
     /// Where segments ended that were left behind.
     ends: VecDeque<Position>,
+    /// The tail's segment is to be left before it is full.
+    is_leaving: bool,
 }
 
 struct Batch {
@@ -112,6 +114,7 @@ impl Series {
             asked: setup.number - 1,
             large: VecDeque::new(),
             ends: VecDeque::new(),
+            is_leaving: false,
         }
     }
 
@@ -221,7 +224,16 @@ impl Series {
         }
     }
 
+    /// Leaves the tail's segment if the next file is there, and else asks for that file.
+    pub(super) fn leave(&mut self) {
+        self.is_leaving = true;
+        if self.is_ahead() {
+            self.seal();
+        }
+    }
+
     fn seal(&mut self) {
+        self.is_leaving = false;
         self.open_batch();
         let at = self.at();
         let batch = self.batches.back_mut().expect("a batch is open");
@@ -266,7 +278,7 @@ impl Series {
     pub(super) fn wants_file(&self) -> Option<u32> {
         let last = self.tail.number();
         let used = self.tail.offset() - SEGMENT_HEAD_BYTES;
-        let ahead = !self.compacted && used > self.capacity / 2;
+        let ahead = !self.compacted && (used > self.capacity / 2 || self.is_leaving);
         let begun = !self.compacted || !self.batches.is_empty();
         let wanted = if ahead { last + 1 } else { last };
         (begun && self.prepared < wanted).then_some(self.prepared + 1)

@@ -1,5 +1,6 @@
 //! The log on a disk that does its worst.
 
+mod erasure;
 mod formats;
 mod full_disk;
 mod model;

@@ -1,0 +1,52 @@
+//! Erasure: a file leaves the disk before its time, as it has a secret in it that nothing needs.
+//!
+//! It goes the way of any other: checkpoints cover its records, its live bodies are copied.
+//! Invariants:
+//! - its file is removed, and never becomes that of another segment;
+//! - no write waits for it, and it takes no room that publishes would not get;
+//! - nothing of it is durable: the caller asks again until the file is gone.
+
+use std::collections::BTreeSet;
+
+use crate::ids::ShardId;
+use crate::log::Log;
+use crate::log::disk::FileName;
+
+/// What is being erased.
+#[derive(Default)]
+pub(super) struct Erasure {
+    pub(super) segments: BTreeSet<u32>,
+    /// Shards whose next checkpoint is due for it.
+    pub(super) checkpoints: BTreeSet<ShardId>,
+}
+
+impl Log {
+    /// Takes the next step towards a disk without this file.
+    pub fn erase(&mut self, file: FileName) {
+        if self.room_for_publishes().is_none() {
+            return;
+        }
+        match file {
+            FileName::Checkpoint { shard, number } if self.is_newest_checkpoint(shard, number) => {
+                self.erasure.checkpoints.insert(shard);
+            }
+            FileName::Segment(id) if !id.is_compacted() => self.erase_segment(id.number()),
+            // These go by themselves, or have nothing but messages.
+            _ => {}
+        }
+        self.looking = true;
+    }
+
+    fn erase_segment(&mut self, number: u32) {
+        let segments = &mut self.store.segments;
+        if number >= self.main.tail().number() {
+            self.main.leave();
+            segments.begin_through(self.main.tail().number());
+        } else {
+            let pinning = segments.pinned_by(number, &self.checkpoints.covers);
+            self.erasure.checkpoints.extend(pinning);
+        }
+        self.erasure.segments.insert(number);
+        segments.look_again();
+    }
+}

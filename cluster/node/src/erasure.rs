@@ -1,0 +1,165 @@
+//! The authority's key leaves the files of a log that version 1 has written it to.
+//!
+//! Always holds:
+//! - nothing is erased before the key has left its row: a new checkpoint would have it again;
+//! - the files are searched, not reasoned about, and the mark is written when none has the key;
+//! - a start goes on where the mark is missing.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::DirEntryExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use memchr::memmem;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::log::disk::FileName;
+use warren_cluster_core::members::Directory;
+
+use crate::admission::Registrar;
+use crate::{files, local};
+
+/// In the data folder: the log has been searched, and has no key.
+const MARK: &str = "key-erased";
+const READ_BYTES: u64 = 1 << 20;
+/// Between two searches: it doubles while files stay.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Erases the key once it has left its row.
+pub(crate) async fn erase_key(registrar: Arc<Registrar>, data: PathBuf) {
+    let mark = data.join(MARK);
+    if mark.exists() {
+        return;
+    }
+    let Some(key) = withdrawn_key(&registrar).await else {
+        return;
+    };
+    let folder = local::log::folder(&data);
+    let (mut clean, mut pause) = (BTreeSet::new(), PAUSE_MIN);
+    // Twice: a file that is renamed meanwhile may be missing in a folder's list.
+    let mut was_clean = false;
+    loop {
+        let found = search(&folder, &key, &mut clean).await;
+        let is_clean = found.as_ref().is_ok_and(Vec::is_empty);
+        if is_clean && was_clean {
+            break;
+        }
+        was_clean = is_clean;
+        match found {
+            Ok(files) => {
+                if let Some(file) = files.first().filter(|_| pause == PAUSE_MAX) {
+                    tracing::warn!(
+                        %file,
+                        "the authority's key is still in the log: erasing it takes free disk, and \
+                         a leader for each shard"
+                    );
+                }
+                registrar.lane.erase(files);
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the log cannot be searched for the authority's key")
+            }
+        }
+        sleep(if is_clean { PAUSE_MIN } else { pause }).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+    tracing::info!("no file of the log has the authority's key any more");
+    if let Ok(Err(error)) = spawn_blocking(move || files::write(&mark, b"")).await {
+        tracing::warn!(%error, "the log will be searched again at the next start");
+    }
+}
+
+/// The key's text, once it has been in its row and is there no more.
+async fn withdrawn_key(registrar: &Registrar) -> Option<Arc<str>> {
+    let was_logged = |directory: &Arc<Directory>| {
+        let row = directory.authority.as_ref();
+        row.is_some_and(|row| row.value.was_logged())
+    };
+    let mut changes = registrar.directory.clone();
+    loop {
+        let directory = changes.wait_for(was_logged).await.ok()?.clone();
+        if let Ok(authority) = registrar.signer.authority(&directory) {
+            return Some(authority.key_to_pem().into());
+        }
+        // This node has lost it, and asks another one.
+        sleep(PAUSE_MAX).await;
+    }
+}
+
+/// The files that have the key, or may be about to. `clean`: inodes of segments that have not.
+async fn search(
+    folder: &Path,
+    key: &Arc<str>,
+    clean: &mut BTreeSet<u64>,
+) -> io::Result<Vec<FileName>> {
+    let listed = folder.to_owned();
+    let mut found = Vec::new();
+    for (name, inode) in spawn_blocking(move || list(&listed)).await?? {
+        let is_segment = match name {
+            FileName::Segment(id) if !id.is_compacted() && !clean.contains(&inode) => true,
+            FileName::Checkpoint {
+                shard: ShardId::DEFINITIONS,
+                ..
+            } => false,
+            FileName::CheckpointPart {
+                shard: ShardId::DEFINITIONS,
+                ..
+            } => {
+                found.push(name);
+                continue;
+            }
+            _ => continue,
+        };
+        let (path, began) = (folder.join(name.to_string()), Instant::now());
+        let key = Arc::clone(key);
+        match spawn_blocking(move || contains(File::open(path)?, key.as_bytes())).await? {
+            Ok(true) => found.push(name),
+            Ok(false) => clean.extend(is_segment.then_some(inode)),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+        // Half of the disk's time is left to messages.
+        sleep(began.elapsed()).await;
+    }
+    Ok(found)
+}
+
+fn list(folder: &Path) -> io::Result<Vec<(FileName, u64)>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().to_str().and_then(FileName::parse);
+        files.extend(name.map(|name| (name, entry.ino())));
+    }
+    Ok(files)
+}
+
+fn contains(mut file: impl Read, wanted: &[u8]) -> io::Result<bool> {
+    let mut window = Vec::new();
+    while file.by_ref().take(READ_BYTES).read_to_end(&mut window)? > 0 {
+        if memmem::find(&window, wanted).is_some() {
+            return Ok(true);
+        }
+        window.drain(..window.len().saturating_sub(wanted.len()));
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_found_across_two_reads() {
+        for before in READ_BYTES - 4..=READ_BYTES {
+            let file = |text: &'static str| io::repeat(0).take(before).chain(text.as_bytes());
+            assert!(contains(file("key"), b"key").expect("reads"), "{before}");
+            assert!(!contains(file("ke"), b"key").expect("reads"), "{before}");
+        }
+    }
+}
