@@ -96,6 +96,17 @@ pub struct Authority {
     pub certificate: Bytes,
     /// Empty. Clusters of version 1 have the key here, in PEM form.
     pub key: Bytes,
+    /// The one that it has replaced. Never in clusters of version 1.
+    pub former: Option<FormerAuthority>,
+}
+
+/// An authority that signs no more, and that administrators may still know the cluster by.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FormerAuthority {
+    /// DER forms.
+    pub certificate: Bytes,
+    /// The certificate that it signed for its successor's key.
+    pub cross_signed: Bytes,
 }
 
 /// Where a node is in its life.

@@ -72,7 +72,7 @@ impl Cluster {
     }
 
     /// Whether there is a way to a node.
-    fn answers(&self, node: NodeId) -> bool {
+    pub(crate) fn answers(&self, node: NodeId) -> bool {
         node == self.node() || self.reachable.borrow().contains(&node)
     }
 

@@ -44,6 +44,8 @@ pub(crate) struct Registrar {
     pub(crate) turn: tokio::sync::Mutex<()>,
     /// Who sees to the certificate in `DATA/admin`, one at a time.
     pub(crate) admin_folder: tokio::sync::Mutex<()>,
+    /// Who rotates the authority, one at a time: there is one file for the next key.
+    pub(crate) rotation: tokio::sync::Mutex<()>,
 }
 
 /// Why no token was made.
@@ -75,6 +77,7 @@ impl Registrar {
             announced: watch::Sender::default(),
             turn: tokio::sync::Mutex::default(),
             admin_folder: tokio::sync::Mutex::default(),
+            rotation: tokio::sync::Mutex::default(),
         }
     }
 

@@ -354,6 +354,7 @@ async fn found(
         authority: Authority {
             certificate: Bytes::copy_from_slice(authority.certificate()),
             key: Bytes::new(),
+            former: None,
         },
         first: keys.node,
         node: Node {
@@ -378,6 +379,7 @@ async fn know_again(
     let own = Authority {
         certificate: Bytes::copy_from_slice(&keys.authority),
         key: Bytes::new(),
+        former: None,
     };
     let has_own = |directory: &Directory| {
         let row = directory.authority.as_ref();

@@ -29,6 +29,7 @@ mod peers;
 mod placement_driver;
 mod proto;
 mod renewal;
+pub mod rotation;
 mod signing;
 mod sink;
 mod space;

@@ -50,6 +50,10 @@ where
     if let Some(row) = &directory().authority {
         let certificate = CertificateDer::from(row.value.certificate.to_vec());
         files.restore_authority(&certificate).map_err(text)?;
+        // A rotation was cut short.
+        if let Some(staged) = files.staged_authority(cluster, &certificate) {
+            files.store_authority(&staged).map_err(text)?;
+        }
         if let Some(logged) = logged(cluster, &row.value)?
             && matches!(files.authority(cluster), Ok(None))
         {

@@ -33,7 +33,7 @@ use crate::proto::node_v1 as proto;
 use crate::proto::node_v1::node_client::NodeClient;
 use crate::proto::node_v1::node_server::{Node, NodeServer};
 use crate::proto::node_v1::watch_response::What;
-use crate::tls::Credentials;
+use crate::tls::{Credentials, Fingerprint};
 
 /// How long one answer may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -130,11 +130,28 @@ impl NodeRpc {
         if node == self.me() {
             return Ok(self.own_report());
         }
+        let response = self.describe(node).await?;
+        report_of(node, response).map_err(|cause| format!("it answers nonsense: {cause}"))
+    }
+
+    async fn describe(&self, node: NodeId) -> Result<proto::DescribeResponse, String> {
         let described = self.call(node, async |mut client| {
             client.describe(proto::DescribeRequest {}).await
         });
-        let response = described.await?;
-        report_of(node, response).map_err(|cause| format!("it answers nonsense: {cause}"))
+        described.await
+    }
+
+    fn own_authority(&self) -> Fingerprint {
+        Fingerprint::of(&self.credentials.authority())
+    }
+
+    /// Whether a node says that it shows a certificate of this authority.
+    pub(crate) async fn shows(&self, node: NodeId, authority: Fingerprint) -> bool {
+        if node == self.me() {
+            return self.own_authority() == authority;
+        }
+        let described = self.describe(node).await;
+        described.is_ok_and(|it| it.authority[..] == authority.0)
     }
 
     /// Has whoever leads the definitions look at the layout without delay.
@@ -346,6 +363,7 @@ impl Node for Server {
         let replicas = report.replicas.iter().filter_map(described);
         Ok(Response::new(proto::DescribeResponse {
             version: report.version,
+            authority: Bytes::copy_from_slice(&self.rpc.own_authority().0),
             replicas: replicas.collect(),
         }))
     }

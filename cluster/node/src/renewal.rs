@@ -1,12 +1,12 @@
 //! Certificates are replaced before their end, by the node that shows them: it has the authority's
-//! key, or is given it by another member.
+//! key, or is given it by another member. So are those of a former authority.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use warren_cluster_core::ids::{NodeId, Time};
-use warren_cluster_core::members::Directory;
 
 use crate::administrators::folder;
 use crate::admission::{Registrar, whereabouts};
@@ -18,6 +18,8 @@ use crate::tls::{Credentials, Files, on_disk};
 const RENEW_PERIOD: Duration = Duration::from_secs(3600);
 /// What could not be renewed is tried again after this.
 const RENEW_AGAIN: Duration = Duration::from_secs(60);
+/// At first after this, and twice as long each time.
+const RENEW_AGAIN_FIRST: Duration = Duration::from_millis(50);
 /// How long another node may take to give the authority's key.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 /// A clock that is off by more than this from what it was to show has been set.
@@ -27,10 +29,13 @@ const CLOCK_SET_MILLIS: u64 = 60_000;
 /// the clock.
 pub(crate) async fn renew(registrar: Arc<Registrar>, credentials: Arc<Credentials>, files: Files) {
     let mut directory = registrar.directory.clone();
-    let mut told = String::new();
+    let (mut told, mut again) = (String::new(), RENEW_AGAIN_FIRST);
     loop {
+        let row = registrar.directory().authority.clone();
         let found = find_authority(&registrar, &credentials, &files).await;
-        if let Err(error) = &found {
+        if let Err(error) = &found
+            && again == RENEW_AGAIN
+        {
             tracing::warn!(error, "the key of the cluster's authority is not here");
         }
         let now = (registrar.wall)();
@@ -55,19 +60,17 @@ pub(crate) async fn renew(registrar: Arc<Registrar>, credentials: Arc<Credential
         let due = renew_in(credentials.renew_at(), (registrar.wall)());
         let next = match (&found, admin) {
             (Ok(()), Ok(true)) => due,
-            _ => due.min(RENEW_AGAIN),
+            _ => due.min(again),
         };
-        // Rows of version 1 have it, once they are here.
-        let has_it = |directory: &Arc<Directory>| registrar.signer.authority(directory).is_ok();
-        let is_missing = !has_it(&registrar.directory());
-        let key_comes = async {
-            if !is_missing || directory.wait_for(has_it).await.is_err() {
+        again = (again * 2).min(RENEW_AGAIN);
+        let row_changes = async {
+            if directory.wait_for(|it| it.authority != row).await.is_err() {
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
             () = until_clock_is_set(&*registrar.wall, next) => {}
-            () = key_comes => {}
+            () = row_changes => again = RENEW_AGAIN_FIRST,
         }
     }
 }
@@ -80,27 +83,50 @@ async fn keep_admin(registrar: &Registrar, files: &Files, me: NodeId) -> Result<
     folder::keep(registrar, files, me).await.map(|_| true)
 }
 
-/// Sees to it that the authority's key is here: another member has it.
+/// Sees to it that the key of the authority that the rows name is here: this node has staged it,
+/// or another member has it.
 async fn find_authority(
     registrar: &Registrar,
-    credentials: &Credentials,
+    credentials: &Arc<Credentials>,
     files: &Files,
 ) -> Result<(), String> {
     let (directory, signer) = (registrar.directory(), &registrar.signer);
     if signer.keeps(&directory) {
         return Ok(());
     }
-    let missing = match signer.authority(&directory) {
+    if signer.held().is_some() && registrar.lane.is_behind() {
+        // The rows may name an authority from before the one whose key is here.
+        return Err("this node hears from no leader of the definitions".to_owned());
+    }
+    let mut missing = match signer.authority(&directory) {
         Ok(logged) => return signer.take(logged).await,
         Err(missing) => missing,
     };
+    let row = directory.authority.as_ref();
+    let wanted = row.map_or_else(
+        || credentials.authority(),
+        |row| row.value.certificate.to_vec().into(),
+    );
+    if let Some(staged) = files.staged_authority(signer.cluster, &wanted) {
+        return signer.take(Arc::new(staged)).await;
+    }
     let mut others = whereabouts(&directory, &registrar.announced.borrow());
     others.remove(&credentials.node());
-    let others: Vec<String> = others.into_values().flatten().collect();
-    let key = files.node_key().map_err(|error| error.to_string())?;
-    let asked = join::renew(credentials, &others, key, ASK_TIMEOUT).await;
-    let (_, authority) = asked.map_err(|error| format!("{missing}, and {error}"))?;
-    signer.take(Arc::new(authority.ok_or(missing)?)).await
+    // All at once: one may be away, another one as new to the authority as this node.
+    let mut asked = JoinSet::new();
+    for at in others.into_values() {
+        let key = files.node_key().map_err(|error| error.to_string())?;
+        let (credentials, wanted) = (Arc::clone(credentials), wanted.clone());
+        asked.spawn(async move { join::renew(&credentials, &wanted, &at, key, ASK_TIMEOUT).await });
+    }
+    while let Some(Ok(answer)) = asked.join_next().await {
+        match answer {
+            Ok((_, Some(authority))) => return signer.take(Arc::new(authority)).await,
+            Ok((_, None)) => {}
+            Err(error) => missing = format!("{missing}; {error}"),
+        }
+    }
+    Err(missing)
 }
 
 /// Waits until the clock on the wall is set, for `most` at the longest: what counted by it may not

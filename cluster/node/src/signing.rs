@@ -38,7 +38,7 @@ impl Signer {
     /// # Errors
     /// The cause, where its key is not here.
     pub(crate) fn authority(&self, directory: &Directory) -> Result<Arc<Authority>, String> {
-        let held = lock(&self.held).clone();
+        let held = self.held();
         let Some(row) = &directory.authority else {
             // It has just joined.
             return held.ok_or_else(|| "this node has no definitions yet".to_owned());
@@ -49,7 +49,7 @@ impl Signer {
         }
         let logged = logged(self.cluster, row)?;
         let logged = logged.map(Arc::new);
-        logged.ok_or_else(|| "this node has lost the key of the cluster's authority".to_owned())
+        logged.ok_or_else(|| "this node lacks the key of the cluster's authority".to_owned())
     }
 
     /// Whether the key of the authority that the rows name is on this node's disk.
@@ -59,6 +59,16 @@ impl Signer {
             let row = row.as_ref().map(|row| &row.value.certificate[..]);
             row.is_none_or(|certificate| held.certificate()[..] == *certificate)
         })
+    }
+
+    /// The authority whose key is here, whichever the rows name.
+    pub(crate) fn held(&self) -> Option<Arc<Authority>> {
+        lock(&self.held).clone()
+    }
+
+    /// Puts the key of the next authority on disk, beside the present one.
+    pub(crate) async fn stage(&self, next: Arc<Authority>) -> Result<(), String> {
+        on_disk(&self.files, move |files| files.stage_authority(&next)).await
     }
 
     /// Keeps the authority's key.
@@ -100,6 +110,7 @@ mod tests {
         let value = AuthorityRow {
             certificate: Bytes::copy_from_slice(authority.certificate()),
             key: authority.key_to_pem().into(),
+            former: None,
         };
         let version = Version(1);
         let directory = Directory {

@@ -39,6 +39,10 @@ enum Verb {
         /// As `warren cluster tokens` has it.
         id: String,
     },
+    /// Print the certificate that clients know the cluster by: the content of `ca.pem`.
+    Authority,
+    /// Give the cluster another certificate authority, without a pause. Join tokens are withdrawn.
+    RotateAuthority,
     /// Even out replicas and leaders now. Done by itself, too.
     Rebalance {
         /// Show what would be moved.
@@ -73,6 +77,21 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                 cluster.revoke_join_token(request).await.map_err(refused)?;
                 Ok(0)
             }
+            Verb::Authority => {
+                let answer = cluster.get_authority(proto::GetAuthorityRequest {}).await;
+                let answer = answer.map_err(refused)?.into_inner();
+                authority(&answer, answer.certificate.trim_end(), is_json)
+            }
+            Verb::RotateAuthority => {
+                let answer = cluster.rotate_authority(proto::RotateAuthorityRequest {});
+                let answer = answer.await.map_err(refused)?.into_inner();
+                let text = format!(
+                    "the cluster's authority is {}: replace copies of ca.pem by what `warren \
+                     cluster authority` prints",
+                    answer.fingerprint
+                );
+                authority(&answer, &text, is_json)
+            }
             Verb::Rebalance { dry_run } => rebalance(&mut cluster, dry_run, is_json).await,
             Verb::QuorumCheck { nodes, zone } => {
                 let zone = zone.unwrap_or_default();
@@ -88,6 +107,22 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
             }
         }
     })
+}
+
+fn authority(answer: &proto::Authority, text: &str, is_json: bool) -> anyhow::Result<i32> {
+    if is_json {
+        output::json(&json!({
+            "certificate": answer.certificate,
+            "fingerprint": answer.fingerprint,
+            "pending_nodes": answer.pending_nodes,
+        }))?;
+        return Ok(0);
+    }
+    println!("{text}");
+    for node in &answer.pending_nodes {
+        eprintln!("node {node} does not answer, or has a former authority: it follows by itself");
+    }
+    Ok(0)
 }
 
 pub(super) async fn connect(target: &Target) -> anyhow::Result<ClusterClient<Connection>> {

@@ -6,7 +6,10 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::{AdminKey, Administrator, Authority, Cluster, Next, Node, NodeState, Replicas, kind};
+use super::{
+    AdminKey, Administrator, Authority, Cluster, FormerAuthority, Next, Node, NodeState, Replicas,
+    kind,
+};
 use crate::ids::{NodeId, ReplicaId, ShardId, Time};
 use crate::machine::Malformed;
 use crate::rows::RowKey;
@@ -170,12 +173,23 @@ impl Value for Authority {
     fn put(&self, out: &mut Vec<u8>) {
         put_blob(out, &self.certificate);
         put_blob(out, &self.key);
+        if let Some(former) = &self.former {
+            put_blob(out, &former.certificate);
+            put_blob(out, &former.cross_signed);
+        }
     }
 
     fn take(rest: &mut Bytes) -> Result<Self, &'static str> {
         Ok(Self {
             certificate: blob(rest)?,
             key: blob(rest)?,
+            former: match rest.is_empty() {
+                true => None,
+                false => Some(FormerAuthority {
+                    certificate: blob(rest)?,
+                    cross_signed: blob(rest)?,
+                }),
+            },
         })
     }
 }

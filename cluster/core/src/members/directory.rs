@@ -293,6 +293,21 @@ impl Directory {
         })
     }
 
+    /// Gives the cluster another authority, and forgets the join tokens: they name the one of
+    /// before. `None` while nodes of version 1 may be members.
+    #[must_use]
+    pub fn rotate_authority(&self, authority: &Authority) -> Option<Transaction> {
+        self.cluster
+            .as_ref()
+            .filter(|row| row.value.version >= KEYS_SINCE)?;
+        let mut transaction = self.put_authority(authority)?;
+        let tokens = self.grants.keys().map(|token| grant_key(*token));
+        transaction
+            .writes
+            .extend(tokens.map(|row| Write::Delete { row }));
+        Some(transaction)
+    }
+
     /// Changes who signs the nodes' certificates. `None` where nobody does.
     #[must_use]
     pub fn put_authority(&self, authority: &Authority) -> Option<Transaction> {
@@ -313,8 +328,8 @@ impl Directory {
         let is_needed = cluster.value.version < KEYS_SINCE;
         authority.logged_key().filter(|_| !is_needed)?;
         self.put_authority(&Authority {
-            certificate: authority.certificate.clone(),
             key: Bytes::from_static(KEY_WAS_LOGGED),
+            ..authority.clone()
         })
     }
 

@@ -39,6 +39,7 @@ fn founding_rows() -> Founding {
         authority: Authority {
             certificate: Bytes::from_static(b"certificate"),
             key: Bytes::from_static(b"key"),
+            former: None,
         },
         first: NodeId(1),
         node: node("one"),

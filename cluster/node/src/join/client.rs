@@ -98,13 +98,14 @@ pub async fn join(
     Err(last.unwrap_or_else(nowhere))
 }
 
-/// Asks for this node's next certificate, for `key`, at each address in turn. The authority comes
-/// with it, but for nodes of the first version.
+/// Asks for this node's next certificate of `authority`, for `key`, at each address in turn. The
+/// authority's key comes with it, but for nodes of the first version.
 ///
 /// # Errors
 /// When none gives one; what is given is the cluster's refusal, else about the last.
 pub async fn renew(
     credentials: &Credentials,
+    authority: &CertificateDer<'static>,
     addresses: &[String],
     key: Key,
     within: Duration,
@@ -117,7 +118,6 @@ pub async fn renew(
     for address in addresses {
         match ask_renewal(address, &dial, request.clone(), within).await {
             Ok((certificate, authority_key)) => {
-                let authority = credentials.authority();
                 let certificate = CertificateDer::from(certificate.to_vec());
                 let (cluster, node) = (credentials.cluster(), credentials.node());
                 let keys = believed(authority.clone(), certificate, key, cluster, node);

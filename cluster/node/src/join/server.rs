@@ -88,7 +88,8 @@ impl Join for Server {
                 Outcome::Certificate(Bytes::copy_from_slice(&certificate))
             }
             Err(refusal) => {
-                tracing::warn!(?caller, why = %refusal, "join: certificate not renewed");
+                // The node that asks says so where no other one helps.
+                tracing::debug!(?caller, why = %refusal, "join: certificate not renewed");
                 Outcome::Refused(refused(&refusal))
             }
         };

@@ -556,7 +556,7 @@ async fn a_node_is_given_its_next_certificate_and_nobody_elses() {
         Credentials::new(&keys).expect("credentials")
     };
     let two = credentials(2);
-    let renewed = renew(&two, &at, key(), WITHIN).await;
+    let renewed = renew(&two, &two.authority(), &at, key(), WITHIN).await;
     let (renewed, authority) = renewed.expect("renews");
     let key_of = |it: &Authority| it.key_to_pem();
     let given = authority.as_ref().map(key_of);
@@ -566,19 +566,19 @@ async fn a_node_is_given_its_next_certificate_and_nobody_elses() {
         (NodeId(2), registrar.cluster.id())
     );
     two.replace(&renewed).expect("takes it");
-    renew(&two, &at, key(), WITHIN)
+    renew(&two, &two.authority(), &at, key(), WITHIN)
         .await
         .expect("shows the new one");
 
-    let error = renew(&credentials(8), &at, key(), WITHIN)
+    let error = renew(&credentials(8), &two.authority(), &at, key(), WITHIN)
         .await
         .expect_err("removed");
     assert!(error.to_string().contains("it was removed"), "{error}");
-    let error = renew(&credentials(9), &at, key(), WITHIN)
+    let error = renew(&credentials(9), &two.authority(), &at, key(), WITHIN)
         .await
         .expect_err("another's");
     assert!(matches!(error, JoinError::Distrusted { .. }), "{error}");
-    let error = renew(&two, &[], key(), WITHIN)
+    let error = renew(&two, &two.authority(), &[], key(), WITHIN)
         .await
         .expect_err("nowhere to ask");
     assert!(matches!(error, JoinError::Call { .. }), "{error}");

@@ -143,9 +143,7 @@ impl Authority {
     /// When the system has no random bytes.
     pub fn generate(cluster: ClusterId, now: Time) -> Result<Self, Error> {
         let Key(key) = Key::generate()?;
-        let mut params = params(cluster, now, NEVER)?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let params = authority_params(cluster, now)?;
         let certificate = params
             .self_signed(&key)
             .map_err(Error::certificate("sign the cluster's authority"))?;
@@ -198,6 +196,29 @@ impl Authority {
     #[must_use]
     pub fn key_to_pem(&self) -> String {
         self.issuer.key().serialize_pem()
+    }
+
+    /// A certificate for the key of `successor`: who believes this authority believes that one.
+    pub(crate) fn cross_sign(
+        &self,
+        successor: &Self,
+        now: Time,
+    ) -> Result<CertificateDer<'static>, Error> {
+        let mut params = authority_params(self.cluster, now)?;
+        // Both have one name: other programs' TLS tells them apart by this.
+        params.use_authority_key_identifier_extension = true;
+        let signed = params
+            .signed_by(successor.issuer.key(), &self.issuer)
+            .map_err(Error::certificate("sign for the next authority"))?;
+        Ok(signed.der().clone())
+    }
+
+    /// Whether `certificate` has this authority's signature.
+    pub(super) fn has_signed(&self, certificate: &CertificateDer<'_>) -> bool {
+        let own = x509_parser::parse_x509_certificate(&self.certificate);
+        let signed = x509_parser::parse_x509_certificate(certificate);
+        let both = own.ok().zip(signed.ok());
+        both.is_some_and(|((_, own), (_, it))| it.verify_signature(Some(own.public_key())).is_ok())
     }
 
     /// A node's certificate, for the key of `request`.
@@ -290,6 +311,14 @@ impl fmt::Debug for Authority {
 
 fn after(now: Time, life_ms: u64) -> Time {
     Time(now.0.saturating_add(life_ms).min(NEVER.0))
+}
+
+fn authority_params(cluster: ClusterId, now: Time) -> Result<CertificateParams, Error> {
+    let mut params = params(cluster, now, NEVER)?;
+    // The one authority below it is its successor.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
 }
 
 fn params(cluster: ClusterId, made: Time, until: Time) -> Result<CertificateParams, Error> {

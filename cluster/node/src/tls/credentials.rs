@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
-use rustls::{ClientConfig, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 use warren_cluster_core::ids::{NodeId, Time};
 use warren_cluster_core::members::Directory;
 
@@ -28,7 +28,6 @@ use crate::listener::alpn;
 pub struct Credentials {
     cluster: ClusterId,
     node: NodeId,
-    authority: CertificateDer<'static>,
     key: Bytes,
     trust: Arc<Trust>,
     shown: Arc<Shown>,
@@ -52,9 +51,8 @@ impl Credentials {
         Ok(Self {
             cluster: keys.cluster,
             node: keys.node,
-            authority: keys.authority.clone(),
             key: public_key(&keys.certificate)?,
-            trust: Arc::new(Trust::new(keys.cluster, roots(&keys.authority)?)),
+            trust: Arc::new(Trust::new(keys.cluster, &keys.authority)?),
             shown: Arc::new(Shown(ArcSwap::from_pointee(Current::new(keys)?))),
         })
     }
@@ -69,9 +67,10 @@ impl Credentials {
         self.node
     }
 
+    /// The authority that signed what this node shows.
     #[must_use]
-    pub fn authority(&self) -> &CertificateDer<'static> {
-        &self.authority
+    pub fn authority(&self) -> CertificateDer<'static> {
+        self.trust.authority()
     }
 
     /// The node's public key, by which others know it; the same all its life.
@@ -113,20 +112,24 @@ impl Credentials {
             });
         }
         self.shown.0.store(Arc::new(Current::new(keys)?));
+        self.trust.set_authority(keys.authority.clone());
         Ok(())
     }
 
     /// For the cluster port: both protocols; a client may show nothing, and is then nobody.
     pub(crate) fn server(&self) -> Result<Arc<ServerConfig>, Error> {
-        let verifier = PeerVerifier::new(self.trust()).map_err(|cause| Error::Certificate {
-            action: "verify clients",
-            cause,
-        })?;
+        let verifier = PeerVerifier {
+            trust: self.trust(),
+        };
+        let served = Served {
+            shown: self.shown.clone(),
+            trust: self.trust(),
+        };
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .map_err(Error::tls("serve TLS"))?
             .with_client_cert_verifier(Arc::new(verifier))
-            .with_cert_resolver(self.shown.clone());
+            .with_cert_resolver(Arc::new(served));
         config.alpn_protocols = vec![alpn::LINK.to_vec(), alpn::GRPC.to_vec()];
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -175,7 +178,7 @@ pub fn admin_client(keys: &AdminKeys) -> Result<Dial, Error> {
         validity: None,
     }));
     let verifier = NodeVerifier {
-        trust: Arc::new(Trust::new(keys.cluster, roots(&keys.authority)?)),
+        trust: Arc::new(Trust::new(keys.cluster, &keys.authority)?),
         wanted: None,
     };
     let name = name(keys.cluster, None)?;
@@ -189,7 +192,7 @@ pub fn admin_client(keys: &AdminKeys) -> Result<Dial, Error> {
 pub fn user_client(authority: &CertificateDer<'static>) -> Result<Dial, Error> {
     let cluster = cluster_of(authority)?;
     let verifier = NodeVerifier {
-        trust: Arc::new(Trust::new(cluster, roots(authority)?)),
+        trust: Arc::new(Trust::new(cluster, authority)?),
         wanted: None,
     };
     Dial::anonymous(Arc::new(verifier), cluster)
@@ -278,14 +281,6 @@ fn certified(chain: &[&CertificateDer<'static>], key: &Key) -> Result<CertifiedK
         .map_err(Error::tls("show a certificate with its key"))
 }
 
-fn roots(authority: &CertificateDer<'static>) -> Result<RootCertStore, Error> {
-    let mut roots = RootCertStore::empty();
-    roots
-        .add(authority.clone())
-        .map_err(Error::tls("trust the cluster's authority"))?;
-    Ok(roots)
-}
-
 fn name(cluster: ClusterId, node: Option<NodeId>) -> Result<ServerName<'static>, Error> {
     let named = match node {
         Some(node) => Name::Node { node, cluster },
@@ -297,6 +292,24 @@ fn name(cluster: ClusterId, node: Option<NodeId>) -> Result<ServerName<'static>,
 impl ResolvesServerCert for Shown {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.load().keys.clone())
+    }
+}
+
+/// What a member's port shows: also what leads a client from the former authority to this one.
+#[derive(Debug)]
+struct Served {
+    shown: Arc<Shown>,
+    trust: Arc<Trust>,
+}
+
+impl ResolvesServerCert for Served {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let mut keys = self.shown.0.load().keys.clone();
+        if let Some(cross_signed) = self.trust.cross_signed(keys.cert.last()?) {
+            // Ahead of the authority's own: OpenSSL takes the first issuer that fits.
+            Arc::make_mut(&mut keys).cert.insert(1, cross_signed);
+        }
+        Some(keys)
     }
 }
 

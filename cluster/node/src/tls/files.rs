@@ -20,6 +20,8 @@ use crate::files;
 
 /// Bytes that a certificate or a key on disk can have; ours have about one thousand.
 const FILE_BYTES_LIMIT: u64 = 64 << 10;
+/// The key of the next authority, until it is `ca.key`.
+const STAGED: &str = "next-ca.key";
 
 /// What makes a node a member of its cluster.
 #[derive(Debug)]
@@ -171,7 +173,9 @@ impl Files {
             return Ok(None);
         }
         if let Some(keys) = self.node()? {
-            return Ok(Some(keys));
+            // Its certificate is a former authority's where a rotation was cut short. What keeps
+            // it from being renewed is told of once the node runs.
+            return Ok(Some(self.renew(now).ok().flatten().unwrap_or(keys)));
         }
         let Some(authority) = self.authority(cluster)? else {
             return Ok(None);
@@ -263,11 +267,34 @@ impl Files {
     /// When a file cannot be written.
     pub fn store_authority(&self, authority: &Authority) -> Result<(), Error> {
         write(&self.tls.join("ca.pem"), &pem(authority.certificate()))?;
-        write(&self.tls.join("ca.key"), &authority.key_to_pem())
+        write(&self.tls.join("ca.key"), &authority.key_to_pem())?;
+        if self
+            .staged_authority(authority.cluster(), authority.certificate())
+            .is_some()
+        {
+            // One that stays is a second copy of `ca.key`.
+            let _ = fs::remove_file(self.tls.join(STAGED));
+        }
+        Ok(())
     }
 
-    /// Where this folder holds the authority's key: signs the node's certificate anew if it is at
-    /// two thirds of its life, or does not count yet, and gives it with its keys.
+    /// Keeps the key of an authority that the rows are about to name.
+    pub(crate) fn stage_authority(&self, authority: &Authority) -> Result<(), Error> {
+        write(&self.tls.join(STAGED), &authority.key_to_pem())
+    }
+
+    /// The authority with this certificate, if its key is the staged one.
+    pub(crate) fn staged_authority(
+        &self,
+        cluster: ClusterId,
+        certificate: &[u8],
+    ) -> Option<Authority> {
+        let key = read_key(&self.tls.join(STAGED)).ok()??;
+        Authority::new(cluster, certificate.to_vec().into(), key).ok()
+    }
+
+    /// Where this folder holds the authority's key: signs the node's certificate anew if that is
+    /// due, and gives it with its keys.
     ///
     /// # Errors
     /// When a file is not what it should be.
@@ -279,7 +306,7 @@ impl Files {
             return Ok(None);
         };
         let life_ms = Authority::NODE_LIFE_MS;
-        if !Validity::of(&keys.certificate)?.is_due(now, life_ms) {
+        if !is_due(&keys.certificate, &authority, now, life_ms)? {
             return Ok(None);
         }
         let request = SignRequest::parse(&keys.key.sign_request()?)?;
@@ -292,15 +319,14 @@ impl Files {
         Ok(Some(keys))
     }
 
-    /// Signs the administrator's certificate anew if it is there, and at two thirds of its life or
-    /// one that does not count yet.
+    /// Signs the administrator's certificate anew if it is there, and due.
     ///
     /// # Errors
     /// When a file is not what it should be, or cannot be written.
     pub(crate) fn renew_admin(&self, authority: &Authority, now: Time) -> Result<(), Error> {
         let life_ms = Authority::ADMIN_LIFE_MS;
         match self.admin()? {
-            Some(admin) if Validity::of(&admin.certificate)?.is_due(now, life_ms) => {
+            Some(admin) if is_due(&admin.certificate, authority, now, life_ms)? => {
                 // The key stays: it is what the cluster knows the administrator by.
                 self.store_admin(&authority.issue_admin_for(admin.key, now, life_ms)?)
             }
@@ -393,6 +419,16 @@ impl Files {
         write(&admin.join("ca.pem"), &pem(&keys.authority))?;
         write(&admin.join("cert.pem"), &pem(&keys.certificate))
     }
+}
+
+/// Whether a certificate is at two thirds of its life, does not count yet, or is a former authority's.
+fn is_due(
+    certificate: &CertificateDer<'_>,
+    authority: &Authority,
+    now: Time,
+    life_ms: u64,
+) -> Result<bool, Error> {
+    Ok(Validity::of(certificate)?.is_due(now, life_ms) || !authority.has_signed(certificate))
 }
 
 /// Does something with the files of a folder where nobody waits for the disk.
@@ -488,7 +524,9 @@ fn write(path: &Path, text: &str) -> Result<(), Error> {
         })
 }
 
-fn pem(certificate: &CertificateDer<'_>) -> String {
+/// A certificate's PEM form.
+#[must_use]
+pub fn pem(certificate: &CertificateDer<'_>) -> String {
     use base64::Engine as _;
     let text = base64::engine::general_purpose::STANDARD.encode(certificate);
     let mut out = String::from("-----BEGIN CERTIFICATE-----\n");

@@ -26,7 +26,7 @@ pub use authority::{Authority, Key, SignRequest};
 pub(crate) use credentials::plain_server;
 pub use credentials::{Credentials, Dial, admin_client, user_client};
 pub(crate) use files::on_disk;
-pub use files::{AdminKeys, Files, NodeKeys, read_authority};
+pub use files::{AdminKeys, Files, NodeKeys, pem, read_authority};
 pub use names::{ClusterId, Name, NameFault, name_of};
 pub(crate) use trust::{Trust, admin_key, public_key};
 pub(crate) use verify::{AuthorityPin, CertificatePin, explain};

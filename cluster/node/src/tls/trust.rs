@@ -9,13 +9,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{Error, RootCertStore};
 use sha2::{Digest as _, Sha256};
 use warren_cluster_core::ids::NodeId;
-use warren_cluster_core::members::{AdminKey, Directory, KEYS_SINCE};
+use warren_cluster_core::members::{AdminKey, Authority as AuthorityRow, Directory, KEYS_SINCE};
 
 use super::verify::{checked, fault, node_of_chain};
 use super::{ClusterId, Name, NameFault};
@@ -24,7 +24,10 @@ use super::{ClusterId, Name, NameFault};
 #[derive(Debug)]
 pub(crate) struct Trust {
     pub(super) cluster: ClusterId,
-    pub(super) roots: Arc<RootCertStore>,
+    /// The authority that signed what this side shows.
+    authority: ArcSwap<CertificateDer<'static>>,
+    /// As the definitions have it: ahead of that one until this node has the new key.
+    row: ArcSwapOption<AuthorityRow>,
     nodes: ArcSwap<BTreeMap<NodeId, Known>>,
     /// The keys of nodes without a row, as members have told them.
     newer: ArcSwap<BTreeMap<NodeId, Bytes>>,
@@ -39,13 +42,48 @@ struct Known {
 
 impl Trust {
     /// Knows the authority alone.
-    pub(super) fn new(cluster: ClusterId, roots: RootCertStore) -> Self {
-        Self {
+    pub(super) fn new(
+        cluster: ClusterId,
+        authority: &CertificateDer<'static>,
+    ) -> Result<Self, super::Error> {
+        let readable = RootCertStore::empty().add(authority.clone());
+        readable.map_err(super::Error::tls("trust the cluster's authority"))?;
+        Ok(Self {
             cluster,
-            roots: Arc::new(roots),
+            authority: ArcSwap::from_pointee(authority.clone()),
+            row: ArcSwapOption::empty(),
             nodes: ArcSwap::default(),
             newer: ArcSwap::default(),
+        })
+    }
+
+    pub(super) fn authority(&self) -> CertificateDer<'static> {
+        CertificateDer::clone(&self.authority.load())
+    }
+
+    pub(super) fn set_authority(&self, authority: CertificateDer<'static>) {
+        self.authority.store(Arc::new(authority));
+    }
+
+    /// What the former authority has signed for this one.
+    pub(super) fn cross_signed(&self, authority: &[u8]) -> Option<CertificateDer<'static>> {
+        let row = self
+            .row
+            .load_full()
+            .filter(|row| row.certificate == authority)?;
+        Some(row.former.as_ref()?.cross_signed.to_vec().into())
+    }
+
+    /// Whose signatures get an administrator as far as the question for its row.
+    pub(super) fn admin_roots(&self) -> RootCertStore {
+        let mut all = vec![self.authority()];
+        if let Some(row) = &*self.row.load() {
+            all.push(row.certificate.to_vec().into());
+            all.extend(row.former.iter().map(|it| it.certificate.to_vec().into()));
         }
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(all);
+        roots
     }
 
     /// Goes by these rows from now on. A cluster of version 1 may have nodes that lost the keys in
@@ -62,6 +100,8 @@ impl Trust {
             (*id, known)
         });
         self.nodes.store(Arc::new(nodes.collect()));
+        let row = directory.authority.as_ref();
+        self.row.store(row.map(|row| Arc::new(row.value.clone())));
     }
 
     /// Goes by these keys where there is no row.
@@ -92,7 +132,13 @@ impl Trust {
                     .ok_or_else(|| fault(NameFault::WrongKey(node)));
             }
         }
-        node_of_chain(&self.roots, self.cluster, certificate, intermediates, now)
+        node_of_chain(
+            &self.authority.load(),
+            self.cluster,
+            certificate,
+            intermediates,
+            now,
+        )
     }
 }
 

@@ -44,9 +44,7 @@ pub(crate) struct CertificatePin(pub(crate) Fingerprint);
 /// A client shows nothing, or a certificate of this cluster.
 #[derive(Debug)]
 pub(super) struct PeerVerifier {
-    trust: Arc<Trust>,
-    /// For administrators.
-    chain: Arc<dyn ClientCertVerifier>,
+    pub(super) trust: Arc<Trust>,
 }
 
 pub(super) fn fault(fault: NameFault) -> Error {
@@ -76,18 +74,20 @@ fn algorithms() -> WebPkiSupportedAlgorithms {
     provider().signature_verification_algorithms
 }
 
-/// Checks a chain up to `roots`, its uses and times, and that it is a node's.
+/// Checks a chain up to `authority`, its uses and times, and that it is a node's.
 pub(super) fn node_of_chain(
-    roots: &RootCertStore,
+    authority: &CertificateDer<'_>,
     cluster: ClusterId,
     end_entity: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     now: UnixTime,
 ) -> Result<NodeId, Error> {
     let parsed = ParsedCertificate::try_from(end_entity)?;
+    let mut roots = RootCertStore::empty();
+    roots.add(authority.clone())?;
     verify_server_cert_signed_by_trust_anchor(
         &parsed,
-        roots,
+        &roots,
         intermediates,
         now,
         algorithms().all,
@@ -104,9 +104,7 @@ pub(super) fn node_signed_by(
     cluster: ClusterId,
     certificate: &CertificateDer<'static>,
 ) -> Result<NodeId, Error> {
-    let mut roots = RootCertStore::empty();
-    roots.add(authority.clone())?;
-    node_of_chain(&roots, cluster, certificate, &[], UnixTime::now())
+    node_of_chain(authority, cluster, certificate, &[], UnixTime::now())
 }
 
 /// The name in a certificate, which must be of this cluster.
@@ -149,9 +147,7 @@ impl AuthorityPin {
             .iter()
             .find(|shown| is_same(Fingerprint::of(shown), self.fingerprint))
             .ok_or_else(|| fault(NameFault::WrongFingerprint))?;
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
-        node_of_chain(&roots, self.cluster, end_entity, &[], now).map(drop)
+        node_of_chain(authority, self.cluster, end_entity, &[], now).map(drop)
     }
 }
 
@@ -166,16 +162,6 @@ impl CertificatePin {
             return Ok(());
         }
         Err(fault(NameFault::WrongFingerprint))
-    }
-}
-
-impl PeerVerifier {
-    pub(super) fn new(trust: Arc<Trust>) -> Result<Self, String> {
-        let chain = WebPkiClientVerifier::builder_with_provider(trust.roots.clone(), provider())
-            .allow_unauthenticated()
-            .build()
-            .map_err(|error| error.to_string())?;
-        Ok(Self { trust, chain })
     }
 }
 
@@ -250,7 +236,9 @@ impl ClientCertVerifier for PeerVerifier {
                 Ok(ClientCertVerified::assertion())
             }
             Name::Admin { .. } => {
-                let chain = &self.chain;
+                let roots = Arc::new(self.trust.admin_roots());
+                let chain = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
+                let chain = chain.map_err(|error| Error::General(error.to_string()))?;
                 chain.verify_client_cert(end_entity, intermediates, now)
             }
         }

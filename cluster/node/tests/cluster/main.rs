@@ -7,6 +7,7 @@ mod keys;
 mod lost;
 mod renewal;
 mod returns;
+mod rotation;
 mod strangers;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -91,6 +91,7 @@ pub(super) fn found(first: NodeId, shards: u32) -> Transaction {
         authority: Authority {
             certificate: Bytes::new(),
             key: Bytes::new(),
+            former: None,
         },
         first,
         node: row(0),

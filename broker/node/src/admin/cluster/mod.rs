@@ -17,6 +17,8 @@ use tonic::{Request, Response, Status};
 use warren_cluster::administration::{AddError, Refused};
 use warren_cluster::cluster::{Cluster as Node, TokenError};
 use warren_cluster::join::Pairing;
+use warren_cluster::rotation::Spread;
+use warren_cluster::tls::{Fingerprint, pem};
 use warren_cluster::token::TokenId;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::members::{Directory, NodeState};
@@ -55,6 +57,14 @@ impl Service {
     fn node(&self) -> Result<Arc<Node>, Status> {
         let node = self.broker.cluster();
         node.ok_or_else(|| Status::unavailable("the node is starting"))
+    }
+}
+
+fn authority(spread: &Spread) -> proto::Authority {
+    proto::Authority {
+        certificate: pem(&spread.certificate),
+        fingerprint: Fingerprint::of(&spread.certificate).to_string(),
+        pending_nodes: spread.pending.iter().map(|node| node.0).collect(),
     }
 }
 
@@ -150,6 +160,30 @@ impl Cluster for Service {
         revoked.map_err(|why| refused(&why))?;
         tracing::info!(%who, %token, "a join token was withdrawn");
         Ok(Response::new(proto::RevokeJoinTokenResponse {}))
+    }
+
+    async fn get_authority(
+        &self,
+        request: Request<proto::GetAuthorityRequest>,
+    ) -> Result<Response<proto::Authority>, Status> {
+        who(&request)?;
+        let spread = self.node()?.authority().await;
+        Ok(Response::new(authority(
+            &spread.map_err(|why| refused(&why))?,
+        )))
+    }
+
+    async fn rotate_authority(
+        &self,
+        request: Request<proto::RotateAuthorityRequest>,
+    ) -> Result<Response<proto::Authority>, Status> {
+        let who = who(&request)?;
+        // Ahead of it: the caller may leave while nodes are waited for.
+        tracing::warn!(%who, "the cluster's authority is to be rotated");
+        let spread = self.node()?.rotate_authority().await;
+        Ok(Response::new(authority(
+            &spread.map_err(|why| refused(&why))?,
+        )))
     }
 
     async fn add_node(

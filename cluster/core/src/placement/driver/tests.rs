@@ -52,6 +52,7 @@ impl World {
             authority: Authority {
                 certificate: Bytes::new(),
                 key: Bytes::new(),
+                former: None,
             },
             first: FIRST,
             node: node(1),
@@ -168,6 +169,7 @@ fn the_authoritys_key_stays_in_its_row_while_old_nodes_may_need_it() {
     let logged = Authority {
         certificate: Bytes::from_static(b"certificate"),
         key: Bytes::from_static(b"key"),
+        former: None,
     };
     let written = world.directory.put_authority(&logged);
     world.transact(&written.expect("a cluster"));

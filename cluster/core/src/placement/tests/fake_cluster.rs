@@ -69,6 +69,7 @@ impl FakeCluster {
             authority: members::Authority {
                 certificate: Bytes::new(),
                 key: Bytes::new(),
+                former: None,
             },
             first: NodeId(1),
             node: fake.node_row(zone, 1),

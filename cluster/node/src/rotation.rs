@@ -1,0 +1,118 @@
+//! Rotation: the cluster gets another authority while it serves. Links go on, as nodes know each
+//! other by their own keys; each node fetches the new key and signs for itself ([`crate::renewal`]).
+//!
+//! Always holds:
+//! - the new key is on this node's disk before the rows name it, and in no row;
+//! - a node has it only with the rows that name it, so it knows all who were removed before.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::{interval, timeout};
+use warren_cluster_core::ids::{NodeId, Time};
+use warren_cluster_core::members::{Authority as AuthorityRow, FormerAuthority};
+
+use crate::administration::Refused;
+use crate::cluster::Cluster;
+use crate::tls::{self, Authority, CertificateDer, Fingerprint};
+
+/// How long nodes that answer are waited for to show the new authority.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(15);
+const SPREAD_PERIOD: Duration = Duration::from_millis(50);
+
+/// The cluster's authority, and how far it has spread.
+#[derive(Debug)]
+pub struct Spread {
+    pub certificate: CertificateDer<'static>,
+    /// Members that do not answer, or show a former one.
+    pub pending: Vec<NodeId>,
+}
+
+impl Cluster {
+    /// The authority that the rows name.
+    ///
+    /// # Errors
+    /// When this node has no definitions yet.
+    pub async fn authority(&self) -> Result<Spread, Refused> {
+        let directory = self.directory();
+        let unknown = || Refused::Unavailable("this node has no definitions yet".to_owned());
+        let row = directory.authority.as_ref().ok_or_else(unknown)?;
+        let certificate = CertificateDer::from(row.value.certificate.to_vec());
+        let fingerprint = Fingerprint::of(&certificate);
+        let mut asked = JoinSet::new();
+        for (node, _) in directory.members() {
+            let (rpc, answers) = (Arc::clone(&self.rpc), self.answers(node));
+            asked.spawn(async move {
+                let shows = answers && rpc.shows(node, fingerprint).await;
+                (!shows).then_some(node)
+            });
+        }
+        let mut pending: Vec<NodeId> = asked.join_all().await.into_iter().flatten().collect();
+        pending.sort_unstable();
+        Ok(Spread {
+            certificate,
+            pending,
+        })
+    }
+
+    /// Replaces the authority, and withdraws all join tokens. Waits for the nodes that answer.
+    ///
+    /// # Errors
+    /// When not all nodes are upgraded, or the key or the rows cannot be written.
+    pub async fn rotate_authority(&self) -> Result<Spread, Refused> {
+        let registrar = &self.registrar;
+        let busy = || Refused::NotNow("another rotation is under way".to_owned());
+        let _turn = registrar.rotation.try_lock().map_err(|_| busy())?;
+        let failed = |error: tls::Error| Refused::Unavailable(error.to_string());
+        let now = (registrar.wall)();
+        let next = Arc::new(Authority::generate(registrar.cluster, now).map_err(failed)?);
+        let before = self.directory();
+        // The one that is here and not the row's: that one's key may be lost with the node that made it.
+        let row = row_of(&next, registrar.signer.held().as_deref(), now).map_err(failed)?;
+        let mixed =
+            || Refused::NotNow("not until all nodes of the cluster are upgraded".to_owned());
+        let transaction = before.rotate_authority(&row).ok_or_else(mixed)?;
+        registrar
+            .signer
+            .stage(next)
+            .await
+            .map_err(Refused::Unavailable)?;
+        let decided = registrar.transact(transaction, |it| it.authority != before.authority);
+        let after = decided.await.map_err(Refused::Unavailable)?;
+        if after.authority.as_ref().is_none_or(|it| it.value != row) {
+            return Err(busy());
+        }
+        // Nodes that take longer are named.
+        let _ = timeout(SPREAD_TIMEOUT, self.until_spread()).await;
+        self.authority().await
+    }
+
+    async fn until_spread(&self) {
+        let mut period = interval(SPREAD_PERIOD);
+        let is_on_its_way = |it: Spread| it.pending.iter().any(|node| self.answers(*node));
+        while self.authority().await.is_ok_and(is_on_its_way) {
+            period.tick().await;
+        }
+    }
+}
+
+fn row_of(
+    next: &Authority,
+    former: Option<&Authority>,
+    now: Time,
+) -> Result<AuthorityRow, tls::Error> {
+    let former = match former {
+        Some(former) => Some(FormerAuthority {
+            certificate: Bytes::copy_from_slice(former.certificate()),
+            cross_signed: Bytes::copy_from_slice(&former.cross_sign(next, now)?),
+        }),
+        None => None,
+    };
+    Ok(AuthorityRow {
+        certificate: Bytes::copy_from_slice(next.certificate()),
+        key: Bytes::new(),
+        former,
+    })
+}

@@ -1,0 +1,94 @@
+//! A cluster that gets another authority.
+
+use warren_cluster::tls::{CertificateDer, user_client};
+
+use super::*;
+
+fn key(folder: &Folder) -> Vec<u8> {
+    std::fs::read(folder.0.join("tls/ca.key")).expect("is there")
+}
+
+/// Whether a client that knows this authority believes the node.
+async fn is_known_by(node: &Node, authority: &CertificateDer<'static>) -> bool {
+    let dial = user_client(authority).expect("a client");
+    let at = [node.cluster.address().to_string()];
+    warren_cluster::grpc::connect(&at, &dial, PATIENCE)
+        .await
+        .is_ok()
+}
+
+async fn until_all_show_it(node: &Node) {
+    let spreading = async {
+        let mut period = tokio::time::interval(Duration::from_millis(20));
+        while !node
+            .cluster
+            .authority()
+            .await
+            .expect("is known")
+            .pending
+            .is_empty()
+        {
+            period.tick().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, spreading)
+        .await
+        .expect("all follow");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_was_away_for_two_rotations_follows_and_lets_others_in() {
+    let (folders, [one, two, three]) = three("rotation").await;
+    let first = one.cluster.authority().await.expect("is known").certificate;
+    let (away, place) = (three.cluster.node(), three.cluster.address());
+    one.cluster
+        .create_join_token(1, DAY)
+        .await
+        .expect("a token");
+    drop(three);
+
+    let second = one.cluster.rotate_authority().await.expect("rotates");
+    assert_eq!(second.pending, [away]);
+    assert!(one.cluster.join_tokens().is_empty());
+    assert!(is_known_by(&two, &first).await && is_known_by(&two, &second.certificate).await);
+    let third = two.cluster.rotate_authority().await.expect("rotates");
+    assert!(!is_known_by(&one, &first).await && is_known_by(&one, &second.certificate).await);
+    one.propose(1).await;
+
+    assert_ne!(key(&folders[2]), key(&folders[0]));
+    let three = open(&folders[2], listener_again(place).await).await;
+    until_all_show_it(&one).await;
+    assert!(is_known_by(&three, &third.certificate).await);
+    assert!(folders.iter().all(|it| key(it) == key(&folders[0])));
+    let mut token = three
+        .cluster
+        .create_join_token(1, DAY)
+        .await
+        .expect("a token");
+    token.addresses.truncate(1);
+    let fourth = Folder::new("rotation-4");
+    let four = start(&fourth, Some(&token)).await;
+    until_all_show_it(&four).await;
+    three.has(&[1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotation_that_was_cut_short_after_any_file_is_finished_by_the_next_start() {
+    const WRITTEN: [&str; 3] = ["ca.pem", "ca.key", "node.pem"];
+    let folder = Folder::new("rotation-cut");
+    let path = |name: &str| folder.0.join("tls").join(name);
+    for written in 0..WRITTEN.len() {
+        let one = start(&folder, None).await;
+        let before = WRITTEN.map(|name| (name, std::fs::read(path(name)).expect("is there")));
+        let rotated = one.cluster.rotate_authority().await.expect("rotates");
+        drop(one);
+        std::fs::write(path("next-ca.key"), key(&folder)).expect("writes");
+        for (name, bytes) in &before[written..] {
+            std::fs::write(path(name), bytes).expect("writes");
+        }
+        let one = start(&folder, None).await;
+        until_all_show_it(&one).await;
+        assert!(is_known_by(&one, &rotated.certificate).await, "{written}");
+        assert!(!path("next-ca.key").exists(), "{written}");
+    }
+}
