@@ -1,9 +1,10 @@
 //! Logins to this node, by whatever protocol.
 //!
 //! Always holds:
-//! - a password by which somebody has logged in as that user here is let in at once, in the
-//!   caller's own turn, whatever others try; so is any right one where nobody has tried wrong ones;
-//! - wrong ones wait for each other, and keep nobody else waiting;
+//! - a password by which somebody has logged in as that user here, from that network, is let in at
+//!   once, in the caller's own turn, whatever others try; so is any right one where nobody has
+//!   tried wrong ones;
+//! - wrong ones wait for each other, and keep nobody else out;
 //! - who is refused learns from neither the answer nor its time whether there is such a user;
 //! - who may be let in later is not told that it is refused.
 
@@ -27,7 +28,7 @@ use warren_broker_core::session::event::Event;
 use warren_broker_core::topology::{Topology, User};
 
 use self::checks::Checks;
-use self::mistakes::{Fingerprint, Mistakes, Pair};
+use self::mistakes::{Fingerprint, Mistakes, Source};
 use super::{Broker, random};
 use crate::lock::lock;
 use crate::places::network;
@@ -44,7 +45,7 @@ pub(crate) struct Logins {
     loopback_users: Vec<String>,
     /// Passwords are remembered by digests that nobody can make without this.
     key: [u64; 4],
-    pairs: RandomState,
+    sources: RandomState,
     mistakes: Mutex<Mistakes>,
     checks: Checks,
 }
@@ -63,7 +64,7 @@ impl Logins {
         Self {
             loopback_users,
             key: std::array::from_fn(|_| random()),
-            pairs: RandomState::new(),
+            sources: RandomState::new(),
             mistakes: Mutex::default(),
             checks: Checks::new(memory),
         }
@@ -72,15 +73,19 @@ impl Logins {
     fn at_once(&self, topology: &Topology, login: &Login, from: IpAddr) -> Option<Identity> {
         let user = topology.user(&login.user)?;
         let password = self.fingerprint(login, Some(user));
-        if !user.proof.is(&password) {
-            let (pair, now) = (self.pair(login, from), Instant::now());
+        let (source, now) = (self.source(login, from), Instant::now());
+        if user.proof.is(&password) {
+            if lock(&self.mistakes).is_suspect(source, now) {
+                return None;
+            }
+        } else {
             let is_costly = password::is_costly(user.row.algorithm);
-            if is_costly || lock(&self.mistakes).has_some(pair, now) {
+            if is_costly || lock(&self.mistakes).has_some(source, now) {
                 return None;
             }
             if password::check(&user.row, &login.password).is_err() {
                 // Others of this moment come behind it. What it comes to is asked in its turn.
-                let _ = lock(&self.mistakes).turn(pair, password, now);
+                let _ = lock(&self.mistakes).turn(source, password, now);
                 return None;
             }
             user.proof.give(password);
@@ -97,7 +102,7 @@ impl Logins {
     ) -> Result<Identity, LoginError> {
         let password = self.fingerprint(login, user);
         let now = Instant::now();
-        let turn = lock(&self.mistakes).turn(self.pair(login, from), password, now)?;
+        let turn = lock(&self.mistakes).turn(self.source(login, from), password, now)?;
         if turn > now {
             sleep_until(turn).await;
         }
@@ -140,8 +145,26 @@ impl Logins {
         }
     }
 
-    fn pair(&self, login: &Login, from: IpAddr) -> Pair {
-        self.pairs.hash_one((network(from), &login.user))
+    fn source(&self, login: &Login, from: IpAddr) -> Source {
+        Source {
+            name: self.sources.hash_one(&login.user),
+            network: self.sources.hash_one(network(from)),
+        }
+    }
+
+    fn attempt<'a>(
+        &'a self,
+        protocol: Protocol,
+        login: &'a Login,
+        from: SocketAddr,
+    ) -> Attempt<'a> {
+        Attempt {
+            logins: self,
+            protocol,
+            login,
+            from,
+            outcome: None,
+        }
     }
 
     /// Another one when the user's password changes: one that was wrong may be right by then.
@@ -174,29 +197,49 @@ impl Authenticator for Logins {
         from: SocketAddr,
     ) -> Option<Identity> {
         let identity = self.at_once(topology, login, from.ip())?;
-        note(Protocol::Amqp, &login.user, from, None);
+        self.attempt(Protocol::Amqp, login, from).end(Ok(()));
         Some(identity)
     }
 }
 
-/// Says and counts that somebody has logged in, or was refused. Health checks log in every few
-/// seconds: of HTTP only what is refused is said.
-fn note(protocol: Protocol, user: &str, from: SocketAddr, refused: Option<LoginError>) {
-    counter!("rabbitmq_auth_attempts_total").increment(1);
-    let user: String = user.chars().take(NAME_CHARS_MAX).collect();
-    match refused {
-        Some(why) => {
-            counter!("rabbitmq_auth_attempts_failed_total").increment(1);
-            tracing::warn!(?user, address = %from, ?protocol, %why, "login refused");
-        }
-        None => {
-            counter!("rabbitmq_auth_attempts_succeeded_total").increment(1);
-            if protocol == Protocol::Http {
-                tracing::debug!(?user, address = %from, ?protocol, "login");
-            } else {
-                tracing::info!(?user, address = %from, ?protocol, "login");
+/// A login, which is logged and counted when this goes: also where its client leaves before the answer.
+struct Attempt<'a> {
+    logins: &'a Logins,
+    protocol: Protocol,
+    login: &'a Login,
+    from: SocketAddr,
+    outcome: Option<Result<(), LoginError>>,
+}
+
+impl Attempt<'_> {
+    fn end(mut self, outcome: Result<(), LoginError>) {
+        self.outcome = Some(outcome);
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        counter!("rabbitmq_auth_attempts_total").increment(1);
+        let (protocol, address) = (self.protocol, self.from);
+        let user: String = self.login.user.chars().take(NAME_CHARS_MAX).collect();
+        let why: &dyn fmt::Display = match &self.outcome {
+            Some(Err(why)) => why,
+            None => &"the client has left before the answer",
+            Some(Ok(())) => {
+                counter!("rabbitmq_auth_attempts_succeeded_total").increment(1);
+                let source = self.logins.source(self.login, address.ip());
+                let is_news = lock(&self.logins.mistakes).was_right(source, Instant::now());
+                // Each HTTP request is a login, and health checks come every few seconds.
+                if protocol == Protocol::Http && !is_news {
+                    tracing::debug!(?user, %address, ?protocol, "login");
+                } else {
+                    tracing::info!(?user, %address, ?protocol, "login");
+                }
+                return;
             }
-        }
+        };
+        counter!("rabbitmq_auth_attempts_failed_total").increment(1);
+        tracing::warn!(?user, %address, ?protocol, %why, "login refused");
     }
 }
 
@@ -210,7 +253,7 @@ impl Broker {
     ) -> Result<Identity, LoginError> {
         let known = self.logins.at_once(&self.topology(), login, from.ip());
         if let Some(identity) = known {
-            note(protocol, &login.user, from, None);
+            self.logins.attempt(protocol, login, from).end(Ok(()));
             return Ok(identity);
         }
         self.identify_in_turn(protocol, login, from).await
@@ -224,12 +267,12 @@ impl Broker {
         from: SocketAddr,
     ) -> Result<Identity, LoginError> {
         let came = Instant::now();
+        let attempt = self.logins.attempt(protocol, login, from);
         let wait = Duration::from_millis(self.config.handshake_timeout);
         let checked = timeout(wait, self.check_in_turn(login, from.ip())).await;
         let checked = checked.unwrap_or(Err(LoginError::Busy));
-        let refused = checked.as_ref().err().copied();
-        note(protocol, &login.user, from, refused);
-        if refused.is_some() {
+        attempt.end(checked.as_ref().map(drop).map_err(|why| *why));
+        if checked.is_err() {
             let periods = came.elapsed().as_millis() / REFUSED_AFTER.as_millis() + 1;
             sleep_until(came + REFUSED_AFTER * periods as u32).await;
         }

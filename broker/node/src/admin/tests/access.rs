@@ -149,9 +149,14 @@ async fn guesses_hold_up_nobody_else() {
         unchecked += usize::from(refused == LoginError::TooManyMistakes);
     }
     assert_eq!(unchecked, 22);
-    // Nor her, where they guess, as she has logged in at this node.
-    let known = tokio::time::timeout(AT_ONCE, identify("ann", "ann's".to_owned(), there)).await;
-    assert!(known.expect("at once").is_ok());
+    // Where they guess, an answer at once would tell them which guess is right.
+    let right =
+        |from| tokio::time::timeout(Duration::ZERO, identify("ann", "ann's".to_owned(), from));
+
+    assert!(right(here).await.expect("at once").is_ok());
+    assert!(right(there).await.is_err(), "it waits for its turn");
+    assert!(identify("ann", "ann's".to_owned(), there).await.is_ok());
+    assert!(right(there).await.expect("she has been there").is_ok());
     node.stop().await;
 }
 

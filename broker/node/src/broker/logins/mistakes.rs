@@ -1,7 +1,9 @@
 //! Passwords that nobody has proved to know, and how long each has to wait for its turn.
 //!
 //! Always holds:
-//! - what is tried for one name from one network holds up nothing else;
+//! - what is tried for one name from one network waits in a line of its own;
+//! - many mistakes for one name, or from one network, delay its other logins and refuse none;
+//! - none of this concerns a known password from a network where its user has logged in before;
 //! - the same password again is no other guess: a client that does not know of a new password may
 //!   try for as long as it likes;
 //! - one that was refused unchecked and comes again does not stand behind those that are new:
@@ -30,8 +32,24 @@ const PAIRS_MAX: usize = 8192;
 /// Half of how many passwords are remembered in all.
 const PASSWORDS_MAX: usize = 32_768;
 
+/// Mistakes for a name, or from a network, that delay nothing; what each further one adds; and the
+/// most, which still fits into a handshake behind [`WAIT_MAX`].
+const SPREAD_FREE: u32 = 10;
+const DELAY_STEP: Duration = Duration::from_millis(100);
+const DELAY_MAX: Duration = Duration::from_millis(1500);
+/// How long it is known where a user has logged in, and half of how many such places are.
+const FAMILIAR_FOR: Duration = Duration::from_secs(30 * 86_400);
+const FAMILIAR_MAX: usize = 65_536;
+
+/// Who tries, as hashes.
+#[derive(Clone, Copy)]
+pub(super) struct Source {
+    pub(super) name: u64,
+    pub(super) network: u64,
+}
+
 /// Stands for a name and a network.
-pub(super) type Pair = u64;
+type Pair = (u64, u64);
 /// Stands for a password, for as long as its user has the same one.
 pub(super) type Fingerprint = [u8; 16];
 
@@ -39,6 +57,10 @@ pub(super) struct Mistakes {
     tries: Recent<Pair, Tries>,
     /// What is wrong with each; `None` of those that were refused unchecked.
     passwords: Recent<Fingerprint, Option<LoginError>>,
+    /// Mistakes of each name and of each network, and when the last one was.
+    spread: Recent<u64, (u32, Instant)>,
+    /// Who has logged in from where, and when that was news last.
+    familiar: Recent<Pair, Instant>,
 }
 
 #[derive(Default)]
@@ -60,14 +82,60 @@ impl Default for Mistakes {
         Self {
             tries: Recent::new(REMEMBERED, PAIRS_MAX),
             passwords: Recent::new(REMEMBERED, PASSWORDS_MAX),
+            spread: Recent::new(REMEMBERED, 2 * PAIRS_MAX),
+            familiar: Recent::new(FAMILIAR_FOR, FAMILIAR_MAX),
         }
     }
 }
 
+impl Source {
+    fn pair(self) -> Pair {
+        (self.name, self.network)
+    }
+}
+
 impl Mistakes {
-    /// Whether anything was tried for that name from there.
-    pub(super) fn has_some(&mut self, pair: Pair, now: Instant) -> bool {
-        self.tries.get(&pair, now).is_some()
+    /// Whether anything was tried for that name from there, or much for either.
+    pub(super) fn has_some(&mut self, source: Source, now: Instant) -> bool {
+        self.tries.get(&source.pair(), now).is_some() || !self.delay(source, now).is_zero()
+    }
+
+    /// Whether a password that is known to be right has to wait like any other: an answer at once
+    /// would tell somebody who guesses, without his waiting for a refusal.
+    pub(super) fn is_suspect(&mut self, source: Source, now: Instant) -> bool {
+        self.familiar.get(&source.pair(), now).is_none() && self.has_some(source, now)
+    }
+
+    /// A login was right. True unless another one from there was news a short while ago.
+    pub(super) fn was_right(&mut self, source: Source, now: Instant) -> bool {
+        match self.familiar.get(&source.pair(), now).copied() {
+            Some(news) if now < news + REMEMBERED => return false,
+            // Its turn was counted as a mistake.
+            None if self.tries.get(&source.pair(), now).is_some() => self.count(source, -1, now),
+            _ => {}
+        }
+        self.familiar.insert(source.pair(), now, now);
+        true
+    }
+
+    fn spread(&mut self, key: u64, now: Instant) -> u32 {
+        let known = self.spread.get(&key, now).copied();
+        let recent = known.filter(|(_, last)| now < *last + REMEMBERED);
+        recent.map_or(0, |(count, _)| count)
+    }
+
+    fn count(&mut self, source: Source, more: i32, now: Instant) {
+        for key in [source.name, source.network] {
+            let count = self.spread(key, now).saturating_add_signed(more);
+            self.spread.insert(key, (count, now), now);
+        }
+    }
+
+    fn delay(&mut self, source: Source, now: Instant) -> Duration {
+        let most = self
+            .spread(source.name, now)
+            .max(self.spread(source.network, now));
+        DELAY_MAX.min(DELAY_STEP * most.saturating_sub(SPREAD_FREE))
     }
 
     /// When this password may be checked. It counts as a mistake from here on, so that many at a
@@ -77,7 +145,7 @@ impl Mistakes {
     /// It is known to be wrong, or would have to wait for too long.
     pub(super) fn turn(
         &mut self,
-        pair: Pair,
+        source: Source,
         password: Fingerprint,
         now: Instant,
     ) -> Result<Instant, LoginError> {
@@ -86,6 +154,7 @@ impl Mistakes {
             Some(None) => true,
             None => false,
         };
+        let (pair, delay) = (source.pair(), self.delay(source, now));
         if self.tries.get(&pair, now).is_none() {
             self.tries.insert(pair, Tries::default(), now);
         }
@@ -106,8 +175,9 @@ impl Mistakes {
         if tries.turns.len() == TURNS_MAX {
             tries.turns.pop_front();
         }
-        tries.turns.push_back((password, at));
-        Ok(at)
+        tries.turns.push_back((password, at + delay));
+        self.count(source, 1, now);
+        Ok(at + delay)
     }
 
     /// What is wrong with this password, if that is known.
@@ -138,11 +208,58 @@ mod tests {
         number.to_le_bytes()
     }
 
+    /// One name, from the network with this number.
+    fn from(network: u64) -> Source {
+        Source {
+            name: u64::MAX,
+            network,
+        }
+    }
+
+    #[test]
+    fn mistakes_that_are_spread_over_names_or_networks_are_delayed_and_not_refused() {
+        let as_name = |name| Source {
+            name,
+            network: u64::MAX,
+        };
+        for source in [from, as_name] {
+            let (mut mistakes, now) = (Mistakes::default(), Instant::now());
+            mistakes.was_right(source(500), now);
+            let waits = (0..100).map(|number| {
+                let turn = mistakes.turn(source(number), password(number.into()), now);
+                (turn.expect("is checked") - now).as_millis()
+            });
+            let waits: Vec<u128> = waits.collect();
+            assert_eq!([10, 11, 12, 99].map(|at| waits[at]), [0, 100, 200, 1500]);
+            assert!(mistakes.is_suspect(source(501), now));
+            assert!(!mistakes.is_suspect(source(500), now), "it has logged in");
+            assert!(!mistakes.is_suspect(
+                Source {
+                    name: 600,
+                    network: 601
+                },
+                now
+            ));
+            assert!(!mistakes.is_suspect(source(501), now + REMEMBERED));
+        }
+    }
+
+    #[test]
+    fn right_passwords_delay_nobody_and_are_news_once_in_a_while() {
+        let (mut mistakes, now) = (Mistakes::default(), Instant::now());
+        for network in 0..100 {
+            assert_eq!(mistakes.turn(from(network), password(7), now), Ok(now));
+            assert!(mistakes.was_right(from(network), now));
+        }
+        assert!(!mistakes.was_right(from(1), now));
+        assert!(mistakes.was_right(from(1), now + REMEMBERED));
+    }
+
     /// Tries these passwords at once, each wrong; how many milliseconds each has to wait.
     fn waits(mistakes: &mut Mistakes, numbers: std::ops::Range<u128>, now: Instant) -> Vec<u64> {
         let mut waits = Vec::new();
         for password in numbers.map(password) {
-            if let Ok(at) = mistakes.turn(1, password, now) {
+            if let Ok(at) = mistakes.turn(from(1), password, now) {
                 waits.push(at.duration_since(now).as_millis() as u64);
                 mistakes.was_wrong(password, LoginError::WrongPassword, now);
             }
@@ -155,11 +272,11 @@ mod tests {
         let (mut mistakes, now) = (Mistakes::default(), Instant::now());
         let all = waits(&mut mistakes, 0..1000, now);
         assert_eq!(all, [0, 0, 0, 250, 750, 1750, 3750, 7750]);
-        assert_eq!(mistakes.turn(2, password(2000), now), Ok(now));
+        assert_eq!(mistakes.turn(from(2), password(2000), now), Ok(now));
         let later = now + Duration::from_secs(60);
         assert_eq!(waits(&mut mistakes, 3000..4000, later), [0, 5000]);
         let next_day = now + Duration::from_secs(86_400);
-        assert!(!mistakes.has_some(1, next_day));
+        assert!(!mistakes.has_some(from(1), next_day));
     }
 
     #[test]
@@ -168,11 +285,11 @@ mod tests {
         assert_eq!(waits(&mut mistakes, 7..8, now), [0]);
         for pair in 0..1000 {
             // Wherever it comes from.
-            let again = mistakes.turn(pair, password(7), now);
+            let again = mistakes.turn(from(pair), password(7), now);
             assert_eq!(again, Err(LoginError::WrongPassword));
         }
-        assert_eq!(mistakes.turn(1, password(8), now), Ok(now));
-        assert!(mistakes.has_some(1, now) && !mistakes.has_some(2, now));
+        assert_eq!(mistakes.turn(from(1), password(8), now), Ok(now));
+        assert!(mistakes.has_some(from(1), now) && !mistakes.has_some(from(2), now));
     }
 
     #[test]
@@ -180,10 +297,10 @@ mod tests {
         let (mut mistakes, mut now) = (Mistakes::default(), Instant::now());
         let right = password(u128::MAX);
         waits(&mut mistakes, 0..1000, now);
-        let refused = mistakes.turn(1, right, now);
+        let refused = mistakes.turn(from(1), right, now);
         assert_eq!(refused, Err(LoginError::TooManyMistakes));
         now += Duration::from_secs(5);
         waits(&mut mistakes, 1000..10_000, now);
-        assert_eq!(mistakes.turn(1, right, now), Ok(now));
+        assert_eq!(mistakes.turn(from(1), right, now), Ok(now));
     }
 }
