@@ -5,8 +5,10 @@
 //! back at once from one address.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
+
+use warren_cluster::network;
 
 use crate::lock::lock;
 
@@ -71,17 +73,6 @@ impl Drop for Place {
         if own > 1 {
             counts.of.insert(self.network, own - 1);
         }
-    }
-}
-
-/// Of an address so much as belongs to one client: others are as easy to have for it.
-pub(crate) fn network(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => {
-            let [a, b, c, d, ..] = address.segments();
-            Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0).into()
-        }
-        address @ IpAddr::V4(_) => address,
     }
 }
 

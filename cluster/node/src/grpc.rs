@@ -10,17 +10,20 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::Sleep;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::server::TlsStream;
-use tonic::codegen::tokio_stream;
+use tonic::Status;
+use tonic::codegen::{http, tokio_stream};
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server, Uri};
+use tower::util::MapFutureLayer;
 
 pub use tonic::service::Routes;
 
 use crate::listener::{Caller, alpn, tune};
+use crate::seats::Seat;
 use crate::tls::{Dial, explain};
 
 /// Bytes of an HTTP/2 frame, and of what may be on its way unread.
@@ -61,8 +64,7 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Stream {
     inner: TlsStream<TcpStream>,
     contact: Contact,
-    /// Its place among the open connections.
-    _place: OwnedSemaphorePermit,
+    seat: Seat,
     /// Until when it must have said something; none once it has.
     begin: Option<Pin<Box<Sleep>>>,
 }
@@ -71,14 +73,22 @@ impl Stream {
     pub(crate) fn new(
         inner: TlsStream<TcpStream>,
         contact: Contact,
-        place: OwnedSemaphorePermit,
+        seat: Seat,
         begin_within: Duration,
     ) -> Self {
         Self {
             inner,
             contact,
-            _place: place,
+            seat,
             begin: Some(Box::pin(tokio::time::sleep(begin_within))),
+        }
+    }
+
+    /// The socket, unless the connection has to make room.
+    fn seated(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
+        match Pin::new(&mut self.seat).poll(context) {
+            Poll::Pending => Ok(Pin::new(&mut self.inner)),
+            Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
         }
     }
 }
@@ -95,6 +105,19 @@ pub struct Contact {
 pub fn caller<T>(request: &tonic::Request<T>) -> Caller {
     let found = request.extensions().get::<Contact>();
     found.map_or(Caller::Nobody, |contact| contact.caller)
+}
+
+/// Ends calls that take longer: of services that read strangers' requests, which may never end.
+pub(crate) fn with_deadline(routes: Routes, limit: Duration) -> Routes {
+    async fn in_time<B: Default, E>(
+        limit: Duration,
+        call: impl Future<Output = Result<http::Response<B>, E>>,
+    ) -> Result<http::Response<B>, E> {
+        let late = |_| Ok(Status::deadline_exceeded("the call took too long").into_http());
+        tokio::time::timeout(limit, call).await.unwrap_or_else(late)
+    }
+    let layer = MapFutureLayer::new(move |call| in_time(limit, call));
+    Routes::from(routes.into_axum_router().layer(layer))
 }
 
 /// Serves both. No service may be in both of them.
@@ -120,7 +143,7 @@ impl AsyncRead for Stream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.inner).poll_read(context, buffer);
+        let read = self.seated(context)?.poll_read(context, buffer);
         if buffer.filled().len() > before {
             self.begin = None;
         }
@@ -139,15 +162,15 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(context, bytes)
+        self.seated(context)?.poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(context)
+        self.seated(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(context)
+        self.seated(context)?.poll_shutdown(context)
     }
 
     fn poll_write_vectored(
@@ -155,7 +178,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write_vectored(context, bytes)
+        self.seated(context)?.poll_write_vectored(context, bytes)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -292,6 +315,25 @@ async fn channel(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_call_that_never_ends_is_ended() {
+        use tower::ServiceExt as _;
+        type Answer = Result<http::Response<tonic::body::Body>, Infallible>;
+        let endless = tower::service_fn(|_| std::future::pending::<Answer>());
+        let router = Routes::default()
+            .into_axum_router()
+            .route_service("/", endless);
+        let routes = with_deadline(router.into(), Duration::from_millis(1));
+        let answer = routes
+            .oneshot(http::Request::new(tonic::body::Body::empty()))
+            .await;
+        let status = Status::from_header_map(answer.expect("answers").headers());
+        assert_eq!(
+            status.map(|it| it.code()),
+            Some(tonic::Code::DeadlineExceeded)
+        );
+    }
 
     #[test]
     fn two_routes_with_an_answer_for_the_unknown_are_one() {

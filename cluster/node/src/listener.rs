@@ -4,7 +4,8 @@
 //! - nobody gets behind the handshake without TLS 1.3, and who shows a certificate shows one of
 //!   this cluster; who shows none is nobody, and only gRPC lets nobodies ask;
 //! - a handshake has a limit in time, and all of them together one in number;
-//! - so have gRPC connections, and a silent one is closed.
+//! - so have gRPC connections, and a silent one is closed; where all seats are taken, whoever has
+//!   the most makes room.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use rustls::ServerConfig;
 use rustls::server::Acceptor;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
@@ -25,6 +26,7 @@ use warren_cluster_core::members::AdminKey;
 use crate::astray::Sought;
 use crate::grpc::{self, Allowance, Contact, Routes};
 use crate::link::{Links, Refusal};
+use crate::seats::Seats;
 use crate::tls::{
     self, CertificateDer, Credentials, Key, Name, NameFault, Trust, admin_key, explain, name_of,
     plain_server, public_key,
@@ -72,7 +74,7 @@ pub struct Listener {
 /// How many connections there may be of each kind.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
-    /// Handshakes under way; further connections wait in the system's queue.
+    /// Handshakes under way.
     handshakes: usize,
     /// gRPC connections of nodes and administrators, and of nobodies: these cannot keep those out.
     known: usize,
@@ -176,7 +178,7 @@ impl Listener {
             tasks.push(tokio::spawn(vital("gRPC on the cluster port", served)));
             Entrance {
                 streams,
-                places: Arc::new(Semaphore::new(places)),
+                seats: Seats::new(places),
             }
         };
         let nobodies = serve(routes.clone(), Allowance::NOBODY, self.limits.nobodies);
@@ -246,7 +248,7 @@ struct Door {
 /// Where connections of one kind are served.
 struct Entrance {
     streams: mpsc::Sender<grpc::Stream>,
-    places: Arc<Semaphore>,
+    seats: Arc<Seats>,
 }
 
 async fn accept(
@@ -255,23 +257,25 @@ async fn accept(
     handshakes: usize,
     stop: impl Future<Output = ()>,
 ) {
-    let places = Arc::new(Semaphore::new(handshakes));
+    let seats = Seats::new(handshakes);
     tokio::pin!(stop);
     loop {
         let next = async {
-            let place = places.clone().acquire_owned().await;
-            (place, socket.accept().await)
+            let (tcp, from) = socket.accept().await?;
+            std::io::Result::Ok((tcp, from, seats.take(from.ip()).await))
         };
-        let (place, accepted) = tokio::select! {
+        let accepted = tokio::select! {
             next = next => next,
             () = &mut stop => return,
         };
         match accepted {
-            Ok((tcp, from)) => {
+            Ok((tcp, from, seat)) => {
                 let door = door.clone();
                 tokio::spawn(async move {
-                    door.welcome(tcp, from).await;
-                    drop(place);
+                    tokio::select! {
+                        () = door.welcome(tcp, from) => {}
+                        () = seat => door.refuse(from, &Refusal::Crowded),
+                    }
                 });
             }
             Err(error) => {
@@ -298,14 +302,12 @@ impl Door {
                     Caller::Node(_) | Caller::Admin(_) => &self.known,
                     Caller::Nobody => &self.nobodies,
                 };
-                let Ok(place) = entrance.places.clone().try_acquire_owned() else {
-                    return self.refuse(from, &Refusal::Crowded);
-                };
+                let seat = entrance.seats.take(from.ip()).await;
                 let contact = Contact {
                     caller,
                     address: from,
                 };
-                let stream = grpc::Stream::new(stream, contact, place, self.handshake_timeout);
+                let stream = grpc::Stream::new(stream, contact, seat, self.handshake_timeout);
                 // Fails when the port is being closed.
                 let _ = entrance.streams.send(stream).await;
             }
@@ -316,7 +318,7 @@ impl Door {
     fn refuse(&self, from: SocketAddr, why: &Refusal) {
         match &self.links {
             Some(links) => links.refuse(from, why),
-            None => tracing::warn!(%from, why = %why, "cluster port: refused"),
+            None => why.log(from),
         }
     }
 

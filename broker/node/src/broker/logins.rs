@@ -26,12 +26,12 @@ use warren_broker_core::auth::{self, Authenticator, Login, LoginError, password}
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::session::event::Event;
 use warren_broker_core::topology::{Topology, User};
+use warren_cluster::network;
 
 use self::checks::Checks;
 use self::mistakes::{Fingerprint, Mistakes, Source};
 use super::{Broker, random};
 use crate::lock::lock;
-use crate::places::network;
 
 /// Refusals come so long after the login, or twice as long, and so on: what the check took of that
 /// is not to be seen.

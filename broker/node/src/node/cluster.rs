@@ -63,7 +63,8 @@ pub(crate) async fn prepare(
                 config.data_dir.display()
             );
         }
-        return wait_to_be_offered(config, listener, now).await;
+        let listener = wait_to_be_offered(config, listener, now).await?;
+        return Ok(listener.limited(connections));
     }
     let asks = !config.join.is_empty() || config.has_join_token();
     if !asks || (has_joined && config.join_token.is_none()) {

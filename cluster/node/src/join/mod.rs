@@ -31,7 +31,10 @@ use crate::token::{GrantFault, Secret, TokenId};
 /// The version of joining that this version speaks.
 pub const PROTOCOL: u32 = 1;
 
-/// Bytes that a request or an answer can have.
+/// Bytes that a request can have, and how long it may take with its answer: anybody can send one.
+const REQUEST_BYTES_LIMIT: usize = 64 << 10;
+const CALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
+/// Bytes that an answer can have.
 const MESSAGE_BYTES_LIMIT: usize = 256 << 10;
 /// Characters of a name or a zone.
 const NAME_BYTES_LIMIT: usize = 255;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use tonic::{Response, Status};
 
 use super::{
-    Addresses, Admission, Admitted, MESSAGE_BYTES_LIMIT, NAME_BYTES_LIMIT, PROTOCOL, Refusal,
-    Request,
+    Addresses, Admission, Admitted, CALL_TIMEOUT, MESSAGE_BYTES_LIMIT, NAME_BYTES_LIMIT, PROTOCOL,
+    REQUEST_BYTES_LIMIT, Refusal, Request,
 };
 use crate::grpc::{self, Routes};
 use crate::listener::Caller;
@@ -29,9 +29,12 @@ pub fn routes(cluster: ClusterId, admission: Arc<dyn Admission>) -> Routes {
 #[must_use]
 pub fn add_routes(routes: Routes, cluster: ClusterId, admission: Arc<dyn Admission>) -> Routes {
     let service = JoinServer::new(Server { cluster, admission })
-        .max_decoding_message_size(MESSAGE_BYTES_LIMIT)
+        .max_decoding_message_size(REQUEST_BYTES_LIMIT)
         .max_encoding_message_size(MESSAGE_BYTES_LIMIT);
-    routes.add_service(service)
+    grpc::merge(
+        routes,
+        grpc::with_deadline(Routes::new(service), CALL_TIMEOUT),
+    )
 }
 
 struct Server {

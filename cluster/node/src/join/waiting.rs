@@ -14,7 +14,7 @@ use tonic::{Response, Status};
 use warren_cluster_core::ids::Time;
 
 use super::client::said;
-use super::{MESSAGE_BYTES_LIMIT, OneTimeCode, Pairing};
+use super::{CALL_TIMEOUT, MESSAGE_BYTES_LIMIT, OneTimeCode, Pairing, REQUEST_BYTES_LIMIT};
 use crate::grpc::{self, ConnectError, Contact, Routes};
 use crate::listener::{Listener, Port};
 use crate::proto::join_v1 as proto;
@@ -59,9 +59,9 @@ impl AwaitJoin {
             accepted,
         };
         let service = AwaitServer::new(server)
-            .max_decoding_message_size(MESSAGE_BYTES_LIMIT)
+            .max_decoding_message_size(REQUEST_BYTES_LIMIT)
             .max_encoding_message_size(MESSAGE_BYTES_LIMIT);
-        let routes = Routes::new(service);
+        let routes = grpc::with_deadline(Routes::new(service), CALL_TIMEOUT);
         let port = listener.start_alone(&certificate, key, routes, handshake_timeout)?;
         Ok(Self {
             port,

@@ -14,6 +14,7 @@ use super::peer::Peer;
 use super::{Class, Links, Shared};
 use crate::astray::Sought;
 use crate::listener::Caller;
+use crate::throttle::Throttle;
 use crate::tls::ClusterId;
 
 /// Bytes that are read ahead of small messages; larger ones go past this buffer.
@@ -35,7 +36,7 @@ pub enum Refusal {
     Timeout,
     #[error("it speaks neither links nor gRPC")]
     NoProtocol,
-    #[error("too many gRPC connections are open")]
+    #[error("its network has the most connections, and others want room")]
     Crowded,
     #[error("it shows no certificate")]
     NoCertificate,
@@ -64,6 +65,15 @@ pub enum Refusal {
         class: Class,
         fault: String,
     },
+}
+
+impl Refusal {
+    pub(crate) fn log(&self, from: SocketAddr) {
+        static LINES: Throttle = Throttle::new();
+        if let Some(left_out) = LINES.pass(std::time::Instant::now()) {
+            tracing::warn!(%from, why = %self, left_out, "cluster port: refused");
+        }
+    }
 }
 
 impl Links {
@@ -104,7 +114,7 @@ impl Links {
 
 impl Shared {
     fn refuse(&self, from: SocketAddr, why: &Refusal) {
-        tracing::warn!(%from, why = %why, "cluster port: refused");
+        why.log(from);
         self.events.refused(from, why);
     }
 }

@@ -258,6 +258,28 @@ async fn strangers_from_one_address_leave_places_to_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn strangers_who_stay_at_the_cluster_port_make_room_for_a_user() {
+    let node = Node::start(|_| {}).await;
+    let keys = node.files().node().expect("reads").expect("is there");
+    let dial = user_client(&keys.authority).expect("a client");
+    let mut strangers = Vec::new();
+    // The node has four seats for those without a certificate.
+    for _ in 0..6 {
+        let mut users = UsersClient::new(node.channel(&dial).await.expect("connects"));
+        let refused = users.list_users(LIST).await.expect_err("is refused");
+        assert_eq!(refused.code(), Code::Unauthenticated);
+        strangers.push(users);
+    }
+    let as_guest = || from_user(LIST, "guest", "guest");
+    assert!(strangers[5].list_users(as_guest()).await.is_ok());
+    assert!(
+        strangers[0].list_users(as_guest()).await.is_err(),
+        "it was closed"
+    );
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn another_clusters_administrator_is_not_let_in() {
     let (node, other) = (Node::start(|_| {}).await, Node::start(|_| {}).await);
     let keys = other.files().admin().expect("reads").expect("is there");
