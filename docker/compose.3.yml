@@ -43,6 +43,7 @@ services:
       - --cluster-addr=0.0.0.0:25672
       - --advertise=warren-1:25672
       - --bootstrap-token-file=/run/warren/token
+      - --bootstrap-expect=3
     ports:
       - "127.0.0.1:5672:5672"
       - "127.0.0.1:15672:15672"

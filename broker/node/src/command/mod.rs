@@ -14,6 +14,7 @@ mod node;
 mod output;
 mod parameter;
 mod policy;
+mod process_list;
 mod queue;
 mod shard;
 mod start;
@@ -72,6 +73,8 @@ enum Command {
 /// Runs what the command line asks for; gives the exit code.
 pub(crate) fn run() -> i32 {
     let command = CommandLine::parse().command;
+    // Where the system does not allow it, they stay: the flags' help says so.
+    let _ = process_list::hide_secrets();
     let result = match command {
         None => start::run(&start::Arguments::default()),
         Some(Command::Start(arguments)) => start::run(&arguments),

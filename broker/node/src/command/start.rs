@@ -46,12 +46,15 @@ pub(crate) struct Arguments {
     /// The file that the join token is in.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["token", "await_join"])]
     token_file: Option<PathBuf>,
-    /// The join token (or in the environment: WARREN_JOIN_TOKEN). Whoever lists processes sees it.
+    /// The join token (or in the environment: WARREN_JOIN_TOKEN). The process list may show it.
     #[arg(long, value_name = "TOKEN", conflicts_with = "await_join")]
     token: Option<String>,
     /// The first node of a cluster writes a join token there; one that joins waits for it.
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
+    /// Nodes that the cluster is to have: that token and its file go when they have joined.
+    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u16).range(1..))]
+    bootstrap_expect: Option<u16>,
     /// Wait for `warren node add`, which is given the fingerprint and code that this prints.
     #[arg(long)]
     await_join: bool,
@@ -113,6 +116,7 @@ fn readable((name, value): (std::ffi::OsString, std::ffi::OsString)) -> Option<(
 
 impl Arguments {
     fn apply(&self, config: &mut Config) {
+        config.bootstrap_expect = self.bootstrap_expect.or(config.bootstrap_expect);
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
         }

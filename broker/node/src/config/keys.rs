@@ -153,6 +153,15 @@ pub(super) const KEYS: &[Key] = &[
         },
     },
     Key {
+        name: "warren.bootstrap_expect",
+        set: |c, v| {
+            put(
+                integer(v, 1, 65535).map(|n| Some(n as u16)),
+                &mut c.bootstrap_expect,
+            )
+        },
+    },
+    Key {
         name: "warren.await_join",
         set: |c, v| put(boolean(v), &mut c.await_join),
     },

@@ -33,6 +33,8 @@ pub(crate) struct Config {
     pub(crate) join_token_file: Option<PathBuf>,
     /// The first node writes a token there, others read theirs.
     pub(crate) bootstrap_token_file: Option<PathBuf>,
+    /// Nodes that the cluster is to have: that token is for those that are missing.
+    pub(crate) bootstrap_expect: Option<u16>,
     /// A blank node waits to be offered a token.
     pub(crate) await_join: bool,
     /// It serves although another cluster looks for a member here.
@@ -106,6 +108,7 @@ impl Default for Config {
             join_token: None,
             join_token_file: None,
             bootstrap_token_file: None,
+            bootstrap_expect: None,
             await_join: false,
             new_cluster: false,
             default_user: None,

@@ -102,6 +102,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "A file in which the first node writes a token and others find theirs.",
             ),
             (
+                "warren.bootstrap_expect",
+                "",
+                "Nodes that the cluster is to have: that token goes when they have joined.",
+            ),
+            (
                 "warren.await_join",
                 "false",
                 "A new node waits until a member adds it.",

@@ -258,7 +258,7 @@ pub(crate) async fn start(
         && writes
         && lane.is_first()
     {
-        bootstrap::begin(&cluster, path).await?;
+        bootstrap::begin(&cluster, path, config.bootstrap_expect).await?;
     }
     Ok(cluster)
 }

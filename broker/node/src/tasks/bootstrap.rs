@@ -19,30 +19,50 @@ use warren_cluster::token::JoinToken;
 
 use crate::config::Config;
 
+/// Where nobody says how many nodes there are to be.
 const USES: u32 = 64;
 const LIFE: Duration = Duration::from_secs(3600);
 
-/// Writes a new token to `path`, and sees to it that it goes.
-pub(crate) async fn begin(cluster: &Arc<Cluster>, path: &Path) -> anyhow::Result<()> {
-    let token = cluster.create_join_token(USES, LIFE).await;
-    let token = token.context("cannot make the bootstrap token")?;
-    // A token that an earlier start left there says as much, until it is written over.
+/// Writes a new token to `path` unless all `expected` nodes are there, and sees to it that it goes.
+pub(crate) async fn begin(
+    cluster: &Arc<Cluster>,
+    path: &Path,
+    expected: Option<u16>,
+) -> anyhow::Result<()> {
+    let directory = cluster.directory();
+    let row = directory
+        .cluster
+        .as_ref()
+        .context("there is no cluster yet")?;
+    let cluster_id = ClusterId(row.value.id);
     let left = fs::read_to_string(path).ok();
     let left = left.and_then(|text| JoinToken::parse(&text).ok());
-    if let Some(left) = left.filter(|left| left.cluster != token.cluster) {
+    // A token that an earlier start left there says as much, until it is written over.
+    if let Some(left) = left.as_ref().filter(|left| left.cluster != cluster_id) {
         note(path, left.cluster);
     }
-    let written = files::write(path, format!("{token}\n").as_bytes());
-    written.with_context(|| format!("cannot write {}", path.display()))?;
+    let missing = |all: u16| usize::from(all).saturating_sub(directory.members().count()) as u32;
+    let token = match expected.map_or(USES, missing) {
+        0 => left,
+        uses => {
+            let token = cluster.create_join_token(uses, LIFE).await;
+            let token = token.context("cannot make the bootstrap token")?;
+            let written = files::write(path, format!("{token}\n").as_bytes());
+            written.with_context(|| format!("cannot write {}", path.display()))?;
+            Some(token)
+        }
+    };
     let mut members = cluster.watch();
-    let (cluster_id, beside) = (token.cluster, path.to_owned());
+    let beside = path.to_owned();
     tokio::spawn(async move {
         let joined = members.wait_for(|directory| directory.members().count() > 1);
         if joined.await.is_ok() {
             note(&beside, cluster_id);
         }
     });
-    tokio::spawn(end(Arc::downgrade(cluster), path.to_owned(), token));
+    if let Some(token) = token {
+        tokio::spawn(end(Arc::downgrade(cluster), path.to_owned(), token));
+    }
     Ok(())
 }
 

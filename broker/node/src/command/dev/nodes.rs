@@ -172,6 +172,7 @@ impl Nodes {
             self.folder.join(data_name(number)).into(),
             "--bootstrap-token-file".into(),
             self.folder.join("token").into(),
+            format!("--bootstrap-expect={}", self.children.len()).into(),
         ];
         for (name, address) in self.addresses(number) {
             words.push(format!("--{name}-addr").into());
