@@ -13,6 +13,8 @@ mod definitions;
 mod exclusive_job;
 mod http;
 mod lock;
+#[cfg(test)]
+mod manual;
 mod metrics;
 mod net;
 mod node;

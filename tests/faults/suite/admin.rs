@@ -87,7 +87,7 @@ pub(crate) fn a_first_start_keeps_its_defaults_beside_a_user_who_is_added_at_onc
 }
 
 /// Runs a verb that reads a password.
-fn with_password(mut command: Command, password: &str) -> Result<Output> {
+pub(crate) fn with_password(mut command: Command, password: &str) -> Result<Output> {
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -32,8 +32,11 @@ mod recovery;
 mod refusals;
 mod released;
 mod restart;
+mod rights;
 mod rot;
+mod secrets;
 mod seed;
+mod strangers;
 mod sync_order;
 mod system;
 mod trace;
@@ -126,6 +129,9 @@ const TESTS: &[(&str, Test)] = tests![
     logs::a_log_that_cannot_be_written_stops_nobody,
     logs::a_log_that_nobody_reads_stops_nobody,
     modes::nobody_else_reads_what_is_written,
+    secrets::planted_secrets_are_nowhere,
+    strangers::idle_strangers_at_each_port_keep_nobody_out,
+    rights::a_consumer_ends_with_its_right_its_password_or_its_user,
     released::data_of_the_first_release_opens,
     released::nodes_of_the_first_release_are_upgraded_one_by_one,
     restart::ready_line_and_node_json_agree,

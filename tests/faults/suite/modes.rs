@@ -10,14 +10,14 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::runtime::Runtime;
 
 use crate::Context;
-use crate::admin::{done, json};
+use crate::admin::{json, verb};
 use crate::broker::Node;
 use crate::client::{Client, Kind};
 use crate::system;
 
 const BACKUP_LIMIT: Duration = Duration::from_secs(30);
 /// Runs what follows with a umask that takes no right away.
-const OPEN: [&str; 4] = ["sh", "-c", "umask 000; exec \"$@\"", "sh"];
+pub(crate) const OPEN: [&str; 4] = ["sh", "-c", "umask 000; exec \"$@\"", "sh"];
 
 pub(crate) fn nobody_else_reads_what_is_written(
     context: &Context,
@@ -38,7 +38,12 @@ pub(crate) fn nobody_else_reads_what_is_written(
     })?;
     let exported = node.folder().join("exported.json");
     let file = exported.to_str().context("a folder that is no text")?;
-    done(&node, &["definitions", "export", "--output", file])?;
+    let export = verb(&node, &["definitions", "export", "--output", file]);
+    let mut open = std::process::Command::new(OPEN[0]);
+    open.args(&OPEN[1..])
+        .arg(export.get_program())
+        .args(export.get_args());
+    ensure!(open.output()?.status.success(), "the export fails");
     ensure!(rights(&exported)? == 0o600, "the export");
     let seen = only_the_owners(node.data())?;
     ensure!(seen > 15, "{seen} files and folders");
@@ -59,7 +64,7 @@ fn rights(path: &Path) -> Result<u32> {
 }
 
 /// The folder and all in it.
-fn all(folder: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn all(folder: &Path) -> Result<Vec<PathBuf>> {
     let mut found = vec![folder.to_owned()];
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
@@ -73,7 +78,7 @@ fn all(folder: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Fails when another account has a right to anything; gives how much was looked at.
-fn only_the_owners(folder: &Path) -> Result<usize> {
+pub(crate) fn only_the_owners(folder: &Path) -> Result<usize> {
     let found = all(folder)?;
     for path in &found {
         // The log's next file may have come, or gone, meanwhile.

@@ -16,7 +16,8 @@ use crate::broker::Node;
 use crate::client::{Client, Kind};
 use crate::cluster::{CRITICAL, FAILOVER_LIMIT, Load};
 use crate::homes::{Trio, eventually, must_fail};
-use crate::{Context, Ignored, system};
+use crate::secrets::{authority_key, keeps_apart};
+use crate::{Context, Ignored, modes, system};
 
 /// Written by the build of commit ace249d: three queues bound to a fanout exchange with 2,000
 /// messages each, of 6 bytes and more, and one of 5 MB; of the first 500 in the queue `quorum` a
@@ -36,12 +37,28 @@ pub(crate) fn data_of_the_first_release_opens(context: &Context, runtime: &Runti
     let mut tar = Command::new("tar");
     tar.arg("xzf").arg(archive).arg("-C").arg(node.data());
     ensure!(tar.status()?.success(), "tar cannot open the folder");
+    let key = authority_key(&node)?;
+    ensure!(!keeps_apart(&node, &key)?, "the log has it, too");
+    let running = node.start()?;
+    must_erase(&node, &key)?;
+    // The messages beside the key have moved.
+    running.kill()?;
     let running = node.start()?;
     runtime.block_on(async {
         find_all(&node).await?;
         must_send_letters(&node).await
     })?;
     running.stop()
+}
+
+fn must_erase(node: &Node, key: &str) -> Result<()> {
+    let mark = node.data().join("key-erased");
+    system::until("the key's erasure", FIT_LIMIT, || Ok(mark.exists()))?;
+    ensure!(
+        keeps_apart(node, key)?,
+        "the authority's key is still in the log"
+    );
+    Ok(())
 }
 
 async fn find_all(node: &Node) -> Result<()> {
@@ -70,7 +87,10 @@ pub(crate) fn nodes_of_the_first_release_are_upgraded_one_by_one(
     runtime: &Runtime,
 ) -> Result<()> {
     let released = released_binary()?;
-    let mut trio = Trio::start_with(context, "upgraded", |node| node.set_program(&released))?;
+    let mut trio = Trio::start_with(context, "upgraded", |node| {
+        node.set_program(&released);
+        node.run_under(&modes::OPEN);
+    })?;
     runtime.block_on(keep(&trio))?;
     // Released nodes refuse some publishes while they stop; who publishes is told.
     let (mut confirmed, mut refused) = (0, 0);
@@ -98,18 +118,51 @@ pub(crate) fn nodes_of_the_first_release_are_upgraded_one_by_one(
         }
     }
     println!("beside the upgrade {confirmed} messages were confirmed, {refused} refused");
-    runtime.block_on(async {
-        must_send_letters(trio.node(0)).await?;
-        must_have_kept(&trio).await
-    })?;
+    runtime.block_on(must_send_letters(trio.node(0)))?;
+    let key = authority_key(trio.node(0))?;
     for node in 0..3 {
-        let key = trio.node(node).data().join("tls/ca.key");
-        ensure!(
-            key.exists(),
-            "node {node} lets nobody in: it has no {key:?}"
-        );
+        must_erase(trio.node(node), &key)?;
+        modes::only_the_owners(trio.node(node).data())?;
     }
+    runtime.block_on(async {
+        must_have_kept(&trio).await?;
+        must_rotate(&trio).await
+    })?;
     trio.stop()
+}
+
+/// The cluster gets another authority beside load. A person's certificate of before goes on, until
+/// it is revoked.
+async fn must_rotate(trio: &Trio) -> Result<()> {
+    let folder = trio.node(0).folder().join("ann");
+    done(
+        trio.node(0),
+        &["admin", "add", "ann", "--output", &folder.to_string_lossy()],
+    )?;
+    let is_let_in = |node: usize| {
+        let mut list = Command::new(trio.node(node).binary());
+        list.args([
+            "user",
+            "list",
+            "--server",
+            &trio.node(node).address("cluster"),
+        ]);
+        list.arg("--data-dir")
+            .arg(&folder)
+            .output()
+            .is_ok_and(|it| it.status.success())
+    };
+    let all = [0, 1, 2].map(|node| trio.node(node).uri());
+    let mut load = Load::start("rotation", QUEUES, &all, &all).await?;
+    load.goes_on(Instant::now(), FAILOVER_LIMIT).await?;
+    let former = authority_key(trio.node(2))?;
+    done(trio.node(1), &["cluster", "rotate-authority"])?;
+    ensure!(authority_key(trio.node(2))? != former, "it is the same");
+    load.goes_on(Instant::now(), FAILOVER_LIMIT).await?;
+    ensure!(load.finish().await?.refused == 0, "publishes were refused");
+    ensure!((0..3).all(is_let_in), "she is shut out");
+    done(trio.node(2), &["admin", "revoke", "ann"])?;
+    system::until("the revocation", FIT_LIMIT, || Ok(!(0..3).any(is_let_in)))
 }
 
 fn released_binary() -> Result<PathBuf> {

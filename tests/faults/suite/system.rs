@@ -112,3 +112,21 @@ pub(crate) fn runs(program: &str, arguments: &[&str]) -> bool {
 pub(crate) fn mib(bytes: u64) -> String {
     format!("{:.0} MiB", bytes as f64 / f64::from(1 << 20))
 }
+
+/// Lets this process have so many files open; the test is ignored where the system does not.
+pub(crate) fn allow_descriptors(count: u64) -> Result<()> {
+    let mut limit = libc::rlimit {
+        rlim_cur: 0,
+        rlim_max: 0,
+    };
+    // SAFETY: `limit` is ours, and of the type that the one call fills in and the other reads.
+    let failed = unsafe {
+        libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit);
+        limit.rlim_cur = limit.rlim_cur.max(count);
+        libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) != 0
+    };
+    if failed {
+        return Err(crate::Ignored(format!("it wants {count} descriptors (ulimit -n)")).into());
+    }
+    Ok(())
+}

@@ -72,7 +72,8 @@ enum Command {
 
 /// Runs what the command line asks for; gives the exit code.
 pub(crate) fn run() -> i32 {
-    let command = CommandLine::parse().command;
+    let parsed = CommandLine::try_parse().map_err(process_list::without_secrets);
+    let command = parsed.unwrap_or_else(|error| error.exit()).command;
     // Where the system does not allow it, they stay: the flags' help says so.
     let _ = process_list::hide_secrets();
     let result = match command {

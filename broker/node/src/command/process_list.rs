@@ -7,6 +7,8 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
+use clap::error::{ContextKind, ContextValue};
+
 /// The field of `/proc/self/stat` that says where the arguments are, counted from behind the name.
 const ARGUMENTS_FIELD: usize = 45;
 
@@ -34,6 +36,17 @@ pub(super) fn hide_secrets() -> io::Result<()> {
         return Err(io::ErrorKind::Unsupported.into());
     }
     memory.write_all_at(&masked, address)
+}
+
+/// The error without a password in the value that it repeats.
+pub(super) fn without_secrets(mut error: clap::Error) -> clap::Error {
+    for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg] {
+        if let Some(ContextValue::String(value)) = error.get(kind) {
+            let shown = String::from_utf8_lossy(&masked(value.as_bytes())).into_owned();
+            error.insert(kind, ContextValue::String(shown));
+        }
+    }
+    error
 }
 
 fn masked(line: &[u8]) -> Vec<u8> {

@@ -341,11 +341,5 @@ fn every_key_is_in_the_manual_with_its_default() {
 
 #[test]
 fn the_manuals_page_is_current() {
-    let page = std::fs::read_to_string(PAGE).expect("docs/configuration.md");
-    let (head, written) = page.split_once(BEGIN).expect("the line before the table");
-    if std::env::var_os("WRITE_DOCS").is_some() {
-        std::fs::write(PAGE, format!("{head}{BEGIN}{}", table())).expect("writes");
-    } else {
-        assert_eq!(written, table(), "WRITE_DOCS=1 writes it anew");
-    }
+    crate::manual::compare(PAGE, BEGIN, &table());
 }

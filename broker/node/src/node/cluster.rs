@@ -48,7 +48,7 @@ pub(crate) async fn prepare(
     now: Time,
     connections: usize,
 ) -> anyhow::Result<Listener> {
-    let listener = bind(config.cluster).await?.limited(connections);
+    let listener = bind(config.cluster)?.limited(connections);
     let place = membership(&config.data_dir)?;
     let is_let_in = place.as_ref().is_some_and(|place| place.replica.is_some());
     // One without a certificate was cut short when it joined, and asks again.
@@ -79,10 +79,9 @@ pub(crate) async fn prepare(
     Ok(listener)
 }
 
-async fn bind(address: SocketAddr) -> anyhow::Result<Listener> {
-    let bound = Listener::bind(address).await;
-    bound
-        .with_context(|| format!("cannot listen on {address} (choose another with --cluster-addr)"))
+fn bind(address: SocketAddr) -> anyhow::Result<Listener> {
+    let socket = crate::net::listener::bind(address, "--cluster-addr")?.listen()?;
+    Ok(Listener::new(socket)?)
 }
 
 /// The token that is given, or the one in the file, once it is there; with the addresses that are
@@ -188,7 +187,7 @@ async fn wait_to_be_offered(
     ));
     let token = waiting.token().await;
     let token = token.context("the cluster port failed while waiting to join")?;
-    let listener = bind(address).await?;
+    let listener = bind(address)?;
     join(config, Some(token), address).await?;
     Ok(listener)
 }

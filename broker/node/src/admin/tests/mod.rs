@@ -8,6 +8,7 @@ mod cluster;
 mod events;
 mod files;
 mod limits;
+mod matrix;
 mod messages;
 mod nodes;
 mod policies;

@@ -1,0 +1,168 @@
+//! Secrets that are planted in a cluster are found in no file, log line, error or process list but
+//! where they belong.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use memchr::memmem;
+use tokio::runtime::Runtime;
+
+use crate::admin::{done, said, verb, with_password};
+use crate::broker::Node;
+use crate::client::Client;
+use crate::{Context, modes, system};
+
+/// All passwords here begin with it.
+const PLANTED: &str = "Pl4nted";
+const GONE_LIMIT: Duration = Duration::from_secs(90);
+
+/// The files below `folder` that have `secret` in them.
+fn files_with(folder: &Path, secret: &str) -> Result<Vec<PathBuf>> {
+    let has = |bytes: Vec<u8>| memmem::find(&bytes, secret.as_bytes()).is_some();
+    let mut all = modes::all(folder)?;
+    // Not folders, nor files that went meanwhile.
+    all.retain(|path| fs::read(path).is_ok_and(has));
+    Ok(all)
+}
+
+/// A line of the authority's key that has part of its secret.
+pub(crate) fn authority_key(node: &Node) -> Result<String> {
+    let text = fs::read_to_string(node.data().join("tls/ca.key"))?;
+    Ok(text.lines().skip(2).take(1).collect())
+}
+
+/// Whether the node has this key in `tls/ca.key`, and nowhere else.
+pub(crate) fn keeps_apart(node: &Node, key: &str) -> Result<bool> {
+    Ok(files_with(node.folder(), key)? == [node.data().join("tls/ca.key")])
+}
+
+pub(crate) fn planted_secrets_are_nowhere(context: &Context, runtime: &Runtime) -> Result<()> {
+    let mut first = Node::new(context, "secrets-1")?;
+    let token_file = first.folder().join("token");
+    first.set("WARREN_BOOTSTRAP_TOKEN_FILE", token_file.to_string_lossy());
+    first.set("WARREN_DEFAULT_USER", "boss");
+    first.set("WARREN_DEFAULT_PASS", format!("{PLANTED}-first"));
+    first.add_flags(&["--bootstrap-expect", "2", "--log-level", "debug"]);
+    let one = first.start()?;
+    let token = fs::read_to_string(&token_file)?.trim().to_owned();
+    let mut second = Node::new(context, "secrets-2")?;
+    second.add_flags(&["--token", &token, "--log-level", "debug"]);
+    let two = second.start()?;
+    system::until("a token that is used up to go", GONE_LIMIT, || {
+        Ok(!token_file.exists())
+    })?;
+
+    // What others may read goes into a file beside the node's own.
+    let mut shown = use_passwords(&first, runtime)? + &make_mistakes(&first, &token)?;
+    for pid in [one.pid, two.pid] {
+        shown += &fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
+    }
+    ensure!(shown.contains("--token\0***"), "{shown}");
+    let former = authority_key(&first)?;
+    let verbs = [
+        "cluster rotate-authority",
+        "backup create",
+        "definitions export",
+        "user list --json",
+    ];
+    for words in verbs {
+        shown += &done(&first, &words.split(' ').collect::<Vec<_>>())?;
+    }
+    fs::write(first.folder().join("shown"), shown)?;
+    two.stop()?;
+    one.stop()?;
+    // The cluster is whole: a start writes no other token.
+    first.start()?.stop()?;
+    ensure!(!token_file.exists(), "there is a token again");
+
+    let key = authority_key(&first)?;
+    // The last one is how an HTTP header begins that has ann's password.
+    let secrets = [PLANTED, &token[..token.len() - 1], &former, "YW5uOlBsNG50"];
+    for node in [&first, &second] {
+        ensure!(
+            keeps_apart(node, &key)?,
+            "{:?}",
+            files_with(node.folder(), &key)
+        );
+        for secret in secrets {
+            let found = files_with(node.folder(), secret)?;
+            ensure!(found.is_empty(), "{secret} is in {found:?}");
+        }
+    }
+    let log = fs::read_to_string(first.log_path())?;
+    for outcome in ["login", "login refused"] {
+        let line = format!("{outcome} user=\"ann\" address=127.0.0.1:");
+        ensure!(log.matches(&line).count() >= 2, "of AMQP and gRPC: {line}");
+    }
+    Ok(())
+}
+
+/// Sets passwords, and logs in with right and wrong ones; gives all that was said.
+fn use_passwords(node: &Node, runtime: &Runtime) -> Result<String> {
+    let add = verb(node, &["user", "add", "ann", "--tag", "administrator"]);
+    let mut shown = said(&with_password(add, &format!("{PLANTED}-old"))?);
+    let change = verb(node, &["user", "password", "ann"]);
+    shown += &said(&with_password(change, &format!("{PLANTED}-new"))?);
+    for (age, is_right) in [("new", true), ("old", false)] {
+        let mut list = verb(node, &["vhost", "list", "--user", "ann"]);
+        let output = list
+            .env("WARREN_PASSWORD", format!("{PLANTED}-{age}"))
+            .output()?;
+        ensure!(output.status.success() == is_right, "{}", said(&output));
+        let uri = format!("amqp://ann:{PLANTED}-{age}@{}/%2f", node.address("amqp"));
+        let refused = runtime.block_on(Client::connect(&uri)).err();
+        shown += &format!("{}{refused:?}", said(&output));
+    }
+    Ok(shown)
+}
+
+/// Gives secrets where they do not fit; gives the errors.
+fn make_mistakes(node: &Node, token: &str) -> Result<String> {
+    let user = |fields: &str| format!(r#"{{"users":[{{"name":"bob",{fields}}}]}}"#);
+    let mistakes = [
+        (
+            "start --check --config",
+            format!("default_pass = \"{PLANTED}"),
+        ),
+        (
+            "start --check --config",
+            format!("default_pass = {PLANTED}"),
+        ),
+        (
+            "start --check --config",
+            format!("default_pass = [\"{PLANTED}\"]"),
+        ),
+        (
+            "definitions import",
+            user(&format!(r#""password":["{PLANTED}"]"#)),
+        ),
+        (
+            "definitions import",
+            user(&format!(r#""password_hash":"{PLANTED}!""#)),
+        ),
+        (
+            "definitions import",
+            user(&format!(r#""password":{PLANTED}"#)),
+        ),
+        (
+            "definitions diff",
+            user(&format!(r#""password":"{PLANTED}""#)),
+        ),
+    ];
+    let (file, mut shown) = (node.folder().join("mistake"), String::new());
+    for (words, text) in mistakes {
+        fs::write(&file, &text)?;
+        let path = file.to_string_lossy();
+        let words: Vec<&str> = words.split(' ').chain([&*path]).collect();
+        let output = verb(node, &words).output()?;
+        ensure!(!output.status.success(), "{text} was taken");
+        shown += &said(&output);
+    }
+    fs::remove_file(&file)?;
+    shown += &said(&verb(node, &["cluster", "token-revoke", token]).output()?);
+    let mut perf = std::process::Command::new(node.binary());
+    let uri = format!("amqs://ann:{PLANTED}@127.0.0.1:1");
+    Ok(shown + &said(&perf.args(["perf", "throughput", "--uri", &uri]).output()?))
+}
