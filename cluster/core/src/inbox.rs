@@ -87,7 +87,8 @@ pub enum Input<I, T> {
     Scarce { memory: bool },
     /// What the file system that holds the log has left.
     FreeDisk { bytes: u64 },
-    /// A file of the log has a secret that the definitions have no more ([`crate::log::Log::erase`]).
+    /// A file of the log has a secret that the definitions have no more
+    /// ([`crate::log::Log::erase`]).
     Erase { file: FileName },
     /// Refuse what comes from here on, write checkpoints, sync, then report `Outputs::stopped`.
     Stop,

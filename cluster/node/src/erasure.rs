@@ -6,14 +6,11 @@
 //! - a start goes on where the mark is missing.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::DirEntryExt as _;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use memchr::memmem;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use warren_cluster_core::ids::ShardId;
@@ -25,7 +22,6 @@ use crate::{files, local};
 
 /// In the data folder: the log has been searched, and has no key.
 const MARK: &str = "key-erased";
-const READ_BYTES: u64 = 1 << 20;
 /// Between two searches: it doubles while files stay.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -62,7 +58,7 @@ pub(crate) async fn erase_key(registrar: Arc<Registrar>, data: PathBuf) {
                 registrar.lane.erase(files);
             }
             Err(error) => {
-                tracing::warn!(%error, "the log cannot be searched for the authority's key")
+                tracing::warn!(%error, "the log cannot be searched for the authority's key");
             }
         }
         sleep(if is_clean { PAUSE_MIN } else { pause }).await;
@@ -99,7 +95,7 @@ async fn search(
 ) -> io::Result<Vec<FileName>> {
     let listed = folder.to_owned();
     let mut found = Vec::new();
-    for (name, inode) in spawn_blocking(move || list(&listed)).await?? {
+    for (name, inode) in spawn_blocking(move || local::log::list(&listed)).await?? {
         let is_segment = match name {
             FileName::Segment(id) if !id.is_compacted() && !clean.contains(&inode) => true,
             FileName::Checkpoint {
@@ -117,7 +113,7 @@ async fn search(
         };
         let (path, began) = (folder.join(name.to_string()), Instant::now());
         let key = Arc::clone(key);
-        match spawn_blocking(move || contains(File::open(path)?, key.as_bytes())).await? {
+        match spawn_blocking(move || local::log::has(&path, key.as_bytes())).await? {
             Ok(true) => found.push(name),
             Ok(false) => clean.extend(is_segment.then_some(inode)),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -127,39 +123,4 @@ async fn search(
         sleep(began.elapsed()).await;
     }
     Ok(found)
-}
-
-fn list(folder: &Path) -> io::Result<Vec<(FileName, u64)>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        let name = entry.file_name().to_str().and_then(FileName::parse);
-        files.extend(name.map(|name| (name, entry.ino())));
-    }
-    Ok(files)
-}
-
-fn contains(mut file: impl Read, wanted: &[u8]) -> io::Result<bool> {
-    let mut window = Vec::new();
-    while file.by_ref().take(READ_BYTES).read_to_end(&mut window)? > 0 {
-        if memmem::find(&window, wanted).is_some() {
-            return Ok(true);
-        }
-        window.drain(..window.len().saturating_sub(wanted.len()));
-    }
-    Ok(false)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_key_is_found_across_two_reads() {
-        for before in READ_BYTES - 4..=READ_BYTES {
-            let file = |text: &'static str| io::repeat(0).take(before).chain(text.as_bytes());
-            assert!(contains(file("key"), b"key").expect("reads"), "{before}");
-            assert!(!contains(file("ke"), b"key").expect("reads"), "{before}");
-        }
-    }
 }

@@ -1,5 +1,6 @@
 //! Rotation: the cluster gets another authority while it serves. Links go on, as nodes know each
-//! other by their own keys; each node fetches the new key and signs for itself ([`crate::renewal`]).
+//! other by their own keys; each node fetches the new key and signs for itself
+//! ([`crate::renewal`]).
 //!
 //! Always holds:
 //! - the new key is on this node's disk before the rows name it, and in no row;
@@ -69,7 +70,8 @@ impl Cluster {
         let now = (registrar.wall)();
         let next = Arc::new(Authority::generate(registrar.cluster, now).map_err(failed)?);
         let before = self.directory();
-        // The one that is here and not the row's: that one's key may be lost with the node that made it.
+        // The one that is here and not the row's: that one's key may be lost with the node that
+        // made it.
         let row = row_of(&next, registrar.signer.held().as_deref(), now).map_err(failed)?;
         let mixed =
             || Refused::NotNow("not until all nodes of the cluster are upgraded".to_owned());

@@ -64,6 +64,7 @@ impl Policies for Service {
         &self,
         request: Request<proto::ListPoliciesRequest>,
     ) -> Result<Response<proto::ListPoliciesResponse>, Status> {
+        who(&request)?;
         let wanted = request.into_inner().vhost;
         let topology = self.broker.topology();
         let is_wanted = |vhost: &&Arc<Vhost>| wanted.is_empty() || **vhost.name() == *wanted;

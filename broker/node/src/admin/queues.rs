@@ -84,6 +84,7 @@ impl Queues for Service {
         &self,
         request: Request<proto::ListMessagesRequest>,
     ) -> Result<Response<proto::ListMessagesResponse>, Status> {
+        who(&request)?;
         let proto::ListMessagesRequest {
             vhost,
             name,

@@ -189,6 +189,7 @@ impl Users for Service {
         &self,
         request: Request<proto::ListPermissionsRequest>,
     ) -> Result<Response<proto::ListPermissionsResponse>, Status> {
+        who(&request)?;
         let wanted = request.into_inner();
         let topology = self.broker.topology();
         let is_wanted = |wanted: &str, found: &str| wanted.is_empty() || wanted == found;
@@ -256,6 +257,7 @@ impl Users for Service {
         &self,
         request: Request<proto::ListTopicPermissionsRequest>,
     ) -> Result<Response<proto::ListTopicPermissionsResponse>, Status> {
+        who(&request)?;
         let wanted = request.into_inner();
         let topology = self.broker.topology();
         let is_wanted = |wanted: &str, found: &str| wanted.is_empty() || wanted == found;

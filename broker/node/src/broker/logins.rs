@@ -202,7 +202,8 @@ impl Authenticator for Logins {
     }
 }
 
-/// A login, which is logged and counted when this goes: also where its client leaves before the answer.
+/// A login, which is logged and counted when this goes: also where its client leaves before the
+/// answer.
 struct Attempt<'a> {
     logins: &'a Logins,
     protocol: Protocol,

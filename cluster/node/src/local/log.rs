@@ -5,9 +5,11 @@
 //! there is one; with that file the mark goes, so that a log without files is known to be lost.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::DirEntryExt as _;
 use std::path::{Path, PathBuf};
 
+use memchr::memmem;
 use warren_cluster_core::log::disk::FileName;
 
 use super::LANE;
@@ -16,6 +18,7 @@ use crate::files;
 
 /// The mark's name: none that the log gives to a file.
 const MADE: &str = "made";
+const READ_BYTES: u64 = 1 << 20;
 
 /// Where the data folder has its log.
 pub(crate) fn folder(data: &Path) -> PathBuf {
@@ -69,4 +72,45 @@ fn holds(data: &Path, is_meant: impl Fn(&str) -> bool) -> Result<bool, Error> {
         }
     }
     Ok(false)
+}
+
+/// The files in the log's folder, with their inodes.
+pub(crate) fn list(folder: &Path) -> io::Result<Vec<(FileName, u64)>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().to_str().and_then(FileName::parse);
+        files.extend(name.map(|name| (name, entry.ino())));
+    }
+    Ok(files)
+}
+
+/// Whether these bytes are in a file.
+pub(crate) fn has(path: &Path, wanted: &[u8]) -> io::Result<bool> {
+    contains(fs::File::open(path)?, wanted)
+}
+
+fn contains(mut file: impl Read, wanted: &[u8]) -> io::Result<bool> {
+    let mut window = Vec::new();
+    while file.by_ref().take(READ_BYTES).read_to_end(&mut window)? > 0 {
+        if memmem::find(&window, wanted).is_some() {
+            return Ok(true);
+        }
+        window.drain(..window.len().saturating_sub(wanted.len()));
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_found_across_two_reads() {
+        for before in READ_BYTES - 4..=READ_BYTES {
+            let file = |text: &'static str| io::repeat(0).take(before).chain(text.as_bytes());
+            assert!(contains(file("key"), b"key").expect("reads"), "{before}");
+            assert!(!contains(file("ke"), b"key").expect("reads"), "{before}");
+        }
+    }
 }

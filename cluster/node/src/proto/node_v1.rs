@@ -9,6 +9,9 @@ pub struct DescribeResponse {
     pub version: u32,
     #[prost(message, repeated, tag = "2")]
     pub replicas: ::prost::alloc::vec::Vec<Replica>,
+    /// The SHA-256 of the authority's certificate that it shows. None from nodes of the first version.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub authority: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Replica {

@@ -421,7 +421,8 @@ impl Files {
     }
 }
 
-/// Whether a certificate is at two thirds of its life, does not count yet, or is a former authority's.
+/// Whether a certificate is at two thirds of its life, does not count yet, or is a former
+/// authority's.
 fn is_due(
     certificate: &CertificateDer<'_>,
     authority: &Authority,
