@@ -193,7 +193,7 @@ impl Authority {
         is_key.then_some(&self.key)
     }
 
-    /// Whether the key was in this row, and may be in files of the log.
+    /// Whether its key, or a former one, was in this row, and may be in files of the log.
     #[must_use]
     pub fn was_logged(&self) -> bool {
         self.key == KEY_WAS_LOGGED

@@ -370,25 +370,25 @@ async fn found(
 }
 
 /// A node that is alone may have lost its certificates, and have made itself others: the row of the
-/// authority follows.
+/// authority follows, and neither tokens nor administrators of before count any more.
 async fn know_again(
     registrar: &Registrar,
     directory: &Directory,
     keys: &NodeKeys,
 ) -> Result<(), Error> {
-    let own = Authority {
-        certificate: Bytes::copy_from_slice(&keys.authority),
-        key: Bytes::new(),
-        former: None,
-    };
     let has_own = |directory: &Directory| {
         let row = directory.authority.as_ref();
-        row.is_some_and(|row| row.value.certificate == own.certificate)
+        row.is_some_and(|row| row.value.certificate == keys.authority[..])
     };
     if has_own(directory) || directory.members().count() > 1 {
         return Ok(());
     }
-    if let Some(transaction) = directory.put_authority(&own) {
+    if let Some(mut transaction) = directory.replace_authority(&keys.authority, None) {
+        let admins: Vec<_> = directory.admins.keys().copied().collect();
+        let revoked = directory.revoke_admins(&admins, (registrar.wall)());
+        transaction
+            .writes
+            .extend(revoked.unwrap_or_default().writes);
         let changed = registrar.transact(transaction, has_own).await;
         changed.map_err(Error::Unfounded)?;
     }

@@ -22,6 +22,9 @@ use crate::{files, local};
 
 /// In the data folder: the log has been searched, and has no key.
 const MARK: &str = "key-erased";
+/// How the key begins in its row, with its length in front. Its own text would not do: the
+/// authority may have been rotated since.
+const KEY_BEGIN: &[u8] = b"\xf1\x00-----BEGIN PRIVATE KEY-----";
 /// Between two searches: it doubles while files stay.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -29,18 +32,20 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Erases the key once it has left its row.
 pub(crate) async fn erase_key(registrar: Arc<Registrar>, data: PathBuf) {
     let mark = data.join(MARK);
-    if mark.exists() {
+    let was_logged = |directory: &Arc<Directory>| {
+        let row = directory.authority.as_ref();
+        row.is_some_and(|row| row.value.was_logged())
+    };
+    let mut directory = registrar.directory.clone();
+    if mark.exists() || directory.wait_for(was_logged).await.is_err() {
         return;
     }
-    let Some(key) = withdrawn_key(&registrar).await else {
-        return;
-    };
     let folder = local::log::folder(&data);
     let (mut clean, mut pause) = (BTreeSet::new(), PAUSE_MIN);
     // Twice: a file that is renamed meanwhile may be missing in a folder's list.
     let mut was_clean = false;
     loop {
-        let found = search(&folder, &key, &mut clean).await;
+        let found = search(&folder, &mut clean).await;
         let is_clean = found.as_ref().is_ok_and(Vec::is_empty);
         if is_clean && was_clean {
             break;
@@ -70,29 +75,8 @@ pub(crate) async fn erase_key(registrar: Arc<Registrar>, data: PathBuf) {
     }
 }
 
-/// The key's text, once it has been in its row and is there no more.
-async fn withdrawn_key(registrar: &Registrar) -> Option<Arc<str>> {
-    let was_logged = |directory: &Arc<Directory>| {
-        let row = directory.authority.as_ref();
-        row.is_some_and(|row| row.value.was_logged())
-    };
-    let mut changes = registrar.directory.clone();
-    loop {
-        let directory = changes.wait_for(was_logged).await.ok()?.clone();
-        if let Ok(authority) = registrar.signer.authority(&directory) {
-            return Some(authority.key_to_pem().into());
-        }
-        // This node has lost it, and asks another one.
-        sleep(PAUSE_MAX).await;
-    }
-}
-
 /// The files that have the key, or may be about to. `clean`: inodes of segments that have not.
-async fn search(
-    folder: &Path,
-    key: &Arc<str>,
-    clean: &mut BTreeSet<u64>,
-) -> io::Result<Vec<FileName>> {
+async fn search(folder: &Path, clean: &mut BTreeSet<u64>) -> io::Result<Vec<FileName>> {
     let listed = folder.to_owned();
     let mut found = Vec::new();
     for (name, inode) in spawn_blocking(move || local::log::list(&listed)).await?? {
@@ -112,8 +96,7 @@ async fn search(
             _ => continue,
         };
         let (path, began) = (folder.join(name.to_string()), Instant::now());
-        let key = Arc::clone(key);
-        match spawn_blocking(move || local::log::has(&path, key.as_bytes())).await? {
+        match spawn_blocking(move || local::log::has(&path, KEY_BEGIN)).await? {
             Ok(true) => found.push(name),
             Ok(false) => clean.extend(is_segment.then_some(inode)),
             Err(error) if error.kind() == ErrorKind::NotFound => {}

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 use warren_cluster_core::ids::{NodeId, Time};
-use warren_cluster_core::members::{Authority as AuthorityRow, FormerAuthority};
+use warren_cluster_core::members::{FormerAuthority, KEYS_SINCE};
 
 use crate::administration::Refused;
 use crate::cluster::Cluster;
@@ -72,10 +72,20 @@ impl Cluster {
         let before = self.directory();
         // The one that is here and not the row's: that one's key may be lost with the node that
         // made it.
-        let row = row_of(&next, registrar.signer.held().as_deref(), now).map_err(failed)?;
+        let former = registrar
+            .signer
+            .held()
+            .map(|held| former(&held, &next, now));
+        let certificate = next.certificate().clone();
+        let transaction =
+            before.replace_authority(&certificate, former.transpose().map_err(failed)?);
+        let is_upgraded = before
+            .cluster
+            .as_ref()
+            .is_some_and(|it| it.value.version >= KEYS_SINCE);
         let mixed =
             || Refused::NotNow("not until all nodes of the cluster are upgraded".to_owned());
-        let transaction = before.rotate_authority(&row).ok_or_else(mixed)?;
+        let transaction = transaction.filter(|_| is_upgraded).ok_or_else(mixed)?;
         registrar
             .signer
             .stage(next)
@@ -83,7 +93,11 @@ impl Cluster {
             .map_err(Refused::Unavailable)?;
         let decided = registrar.transact(transaction, |it| it.authority != before.authority);
         let after = decided.await.map_err(Refused::Unavailable)?;
-        if after.authority.as_ref().is_none_or(|it| it.value != row) {
+        if after
+            .authority
+            .as_ref()
+            .is_none_or(|it| it.value.certificate != certificate[..])
+        {
             return Err(busy());
         }
         // Nodes that take longer are named.
@@ -100,21 +114,9 @@ impl Cluster {
     }
 }
 
-fn row_of(
-    next: &Authority,
-    former: Option<&Authority>,
-    now: Time,
-) -> Result<AuthorityRow, tls::Error> {
-    let former = match former {
-        Some(former) => Some(FormerAuthority {
-            certificate: Bytes::copy_from_slice(former.certificate()),
-            cross_signed: Bytes::copy_from_slice(&former.cross_sign(next, now)?),
-        }),
-        None => None,
-    };
-    Ok(AuthorityRow {
-        certificate: Bytes::copy_from_slice(next.certificate()),
-        key: Bytes::new(),
-        former,
+fn former(held: &Authority, next: &Authority, now: Time) -> Result<FormerAuthority, tls::Error> {
+    Ok(FormerAuthority {
+        certificate: Bytes::copy_from_slice(held.certificate()),
+        cross_signed: Bytes::copy_from_slice(&held.cross_sign(next, now)?),
     })
 }

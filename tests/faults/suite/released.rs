@@ -16,7 +16,7 @@ use crate::broker::Node;
 use crate::client::{Client, Kind};
 use crate::cluster::{CRITICAL, FAILOVER_LIMIT, Load};
 use crate::homes::{Trio, eventually, must_fail};
-use crate::secrets::{authority_key, keeps_apart};
+use crate::secrets::{authority_key, files_with, keeps_apart};
 use crate::{Context, Ignored, modes, system};
 
 /// Written by the build of commit ace249d: three queues bound to a fanout exchange with 2,000
@@ -40,6 +40,12 @@ pub(crate) fn data_of_the_first_release_opens(context: &Context, runtime: &Runti
     let key = authority_key(&node)?;
     ensure!(!keeps_apart(&node, &key)?, "the log has it, too");
     let running = node.start()?;
+    // A rotation and a crash in between do not end the erasure.
+    system::until("a rotation", FIT_LIMIT, || {
+        Ok(done(&node, &["cluster", "rotate-authority"]).is_ok())
+    })?;
+    running.kill()?;
+    let running = node.start()?;
     must_erase(&node, &key)?;
     // The messages beside the key have moved.
     running.kill()?;
@@ -55,7 +61,7 @@ fn must_erase(node: &Node, key: &str) -> Result<()> {
     let mark = node.data().join("key-erased");
     system::until("the key's erasure", FIT_LIMIT, || Ok(mark.exists()))?;
     ensure!(
-        keeps_apart(node, key)?,
+        files_with(&node.data().join("lane-0"), key)?.is_empty(),
         "the authority's key is still in the log"
     );
     Ok(())
@@ -124,6 +130,13 @@ pub(crate) fn nodes_of_the_first_release_are_upgraded_one_by_one(
         must_erase(trio.node(node), &key)?;
         modes::only_the_owners(trio.node(node).data())?;
     }
+    let mut fourth = Node::new(context, "upgraded-4")?;
+    fourth.set(
+        "WARREN_JOIN_TOKEN",
+        done(trio.node(0), &["cluster", "token"])?,
+    );
+    let _running = fourth.start()?;
+    must_erase(&fourth, &key)?;
     runtime.block_on(async {
         must_have_kept(&trio).await?;
         must_rotate(&trio).await

@@ -2,6 +2,7 @@
 //! where they belong.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const PLANTED: &str = "Pl4nted";
 const GONE_LIMIT: Duration = Duration::from_secs(90);
 
 /// The files below `folder` that have `secret` in them.
-fn files_with(folder: &Path, secret: &str) -> Result<Vec<PathBuf>> {
+pub(crate) fn files_with(folder: &Path, secret: &str) -> Result<Vec<PathBuf>> {
     let has = |bytes: Vec<u8>| memmem::find(&bytes, secret.as_bytes()).is_some();
     let mut all = modes::all(folder)?;
     // Not folders, nor files that went meanwhile.
@@ -45,8 +46,10 @@ pub(crate) fn planted_secrets_are_nowhere(context: &Context, runtime: &Runtime) 
     first.set("WARREN_DEFAULT_USER", "boss");
     first.set("WARREN_DEFAULT_PASS", format!("{PLANTED}-first"));
     first.add_flags(&["--bootstrap-expect", "2", "--log-level", "debug"]);
-    let one = first.start()?;
+    first.start()?.stop()?;
     let token = fs::read_to_string(&token_file)?.trim().to_owned();
+    // A start in between leaves no second token.
+    let one = first.start()?;
     let mut second = Node::new(context, "secrets-2")?;
     second.add_flags(&["--token", &token, "--log-level", "debug"]);
     let two = second.start()?;
@@ -94,7 +97,7 @@ pub(crate) fn planted_secrets_are_nowhere(context: &Context, runtime: &Runtime) 
     let log = fs::read_to_string(first.log_path())?;
     for outcome in ["login", "login refused"] {
         let line = format!("{outcome} user=\"ann\" address=127.0.0.1:");
-        ensure!(log.matches(&line).count() >= 2, "of AMQP and gRPC: {line}");
+        ensure!(log.matches(&line).count() >= 3, "of each protocol: {line}");
     }
     Ok(())
 }
@@ -105,7 +108,14 @@ fn use_passwords(node: &Node, runtime: &Runtime) -> Result<String> {
     let mut shown = said(&with_password(add, &format!("{PLANTED}-old"))?);
     let change = verb(node, &["user", "password", "ann"]);
     shown += &said(&with_password(change, &format!("{PLANTED}-new"))?);
-    for (age, is_right) in [("new", true), ("old", false)] {
+    for (age, encoded, is_right) in [("new", "bmV3", true), ("old", "b2xk", false)] {
+        let mut http = std::net::TcpStream::connect(node.address("http"))?;
+        let login = format!("Authorization: Basic YW5uOlBsNG50ZWQt{encoded}");
+        write!(
+            http,
+            "GET /api/health/checks/alarms HTTP/1.0\r\n{login}\r\n\r\n"
+        )?;
+        http.read_to_string(&mut shown)?;
         let mut list = verb(node, &["vhost", "list", "--user", "ann"]);
         let output = list
             .env("WARREN_PASSWORD", format!("{PLANTED}-{age}"))
@@ -162,6 +172,7 @@ fn make_mistakes(node: &Node, token: &str) -> Result<String> {
     }
     fs::remove_file(&file)?;
     shown += &said(&verb(node, &["cluster", "token-revoke", token]).output()?);
+    shown += &said(&verb(node, &["start", "--check", token]).output()?);
     let mut perf = std::process::Command::new(node.binary());
     let uri = format!("amqs://ann:{PLANTED}@127.0.0.1:1");
     Ok(shown + &said(&perf.args(["perf", "throughput", "--uri", &uri]).output()?))

@@ -11,6 +11,8 @@ use clap::error::{ContextKind, ContextValue};
 
 /// The field of `/proc/self/stat` that says where the arguments are, counted from behind the name.
 const ARGUMENTS_FIELD: usize = 45;
+/// What join tokens begin with.
+const TOKEN: &str = "warren1.";
 
 /// Once the arguments are parsed: whoever asks for them later gets what others see.
 pub(super) fn hide_secrets() -> io::Result<()> {
@@ -42,7 +44,12 @@ pub(super) fn hide_secrets() -> io::Result<()> {
 pub(super) fn without_secrets(mut error: clap::Error) -> clap::Error {
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg] {
         if let Some(ContextValue::String(value)) = error.get(kind) {
-            let shown = String::from_utf8_lossy(&masked(value.as_bytes())).into_owned();
+            // What is wrong with it may hide where its secret is.
+            let begin = value
+                .find("://")
+                .map(|at| at + 3)
+                .or_else(|| value.starts_with(TOKEN).then_some(TOKEN.len()));
+            let shown = begin.map_or_else(|| value.clone(), |at| format!("{}***", &value[..at]));
             error.insert(kind, ContextValue::String(shown));
         }
     }

@@ -44,6 +44,12 @@ pub(crate) async fn begin(
     let missing = |all: u16| usize::from(all).saturating_sub(directory.members().count()) as u32;
     let token = match expected.map_or(USES, missing) {
         0 => left,
+        // A second one would be good on when all are there.
+        uses if expected.is_some()
+            && left.as_ref().is_some_and(|it| lets_in(cluster, it, uses)) =>
+        {
+            left
+        }
         uses => {
             let token = cluster.create_join_token(uses, LIFE).await;
             let token = token.context("cannot make the bootstrap token")?;
@@ -61,9 +67,19 @@ pub(crate) async fn begin(
         }
     });
     if let Some(token) = token {
-        tokio::spawn(end(Arc::downgrade(cluster), path.to_owned(), token));
+        tokio::spawn(end(
+            Arc::downgrade(cluster),
+            path.to_owned(),
+            token,
+            expected,
+        ));
     }
     Ok(())
+}
+
+fn lets_in(cluster: &Cluster, token: &JoinToken, nodes: u32) -> bool {
+    let mut tokens = cluster.join_tokens().into_iter();
+    tokens.any(|(grant, _)| grant.id == token.id && grant.uses_left >= nodes)
 }
 
 /// The file that says whose first node writes its tokens to `path`.
@@ -105,13 +121,18 @@ pub(crate) fn forget_cluster(config: &Config) -> anyhow::Result<()> {
     }
 }
 
-async fn end(cluster: Weak<Cluster>, path: PathBuf, token: JoinToken) {
+async fn end(cluster: Weak<Cluster>, path: PathBuf, token: JoinToken, expected: Option<u16>) {
     loop {
         let Some(node) = cluster.upgrade() else {
             return;
         };
         let mut changes = node.watch();
         changes.mark_unchanged();
+        let is_whole = expected.is_some_and(|all| node.directory().members().count() >= all.into());
+        // Some have come by other tokens. What fails is tried again at the next change.
+        if is_whole && lets_in(&node, &token, 1) {
+            let _ = node.revoke_join_token(token.id).await;
+        }
         let tokens = node.join_tokens();
         drop(node);
         let good = tokens.iter().find(|(grant, _)| grant.id == token.id);

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::codec::{Value, grant_key, node_key, number, replicas_key, single};
 use super::{
-    AdminKey, Administrator, Authority, Cluster, KEY_WAS_LOGGED, KEYS_SINCE, Next, Node, NodeState,
-    Replicas, Versioned, all_shards, is_own, kind, steps,
+    AdminKey, Administrator, Authority, Cluster, FormerAuthority, KEY_WAS_LOGGED, KEYS_SINCE, Next,
+    Node, NodeState, Replicas, Versioned, all_shards, is_own, kind, steps,
 };
 use crate::ids::{NodeId, ReplicaId, ShardId};
 use crate::inbox::Input;
@@ -294,13 +294,19 @@ impl Directory {
     }
 
     /// Gives the cluster another authority, and forgets the join tokens: they name the one of
-    /// before. `None` while nodes of version 1 may be members.
+    /// before. The mark that a key was logged stays: it is still to be erased.
     #[must_use]
-    pub fn rotate_authority(&self, authority: &Authority) -> Option<Transaction> {
-        self.cluster
-            .as_ref()
-            .filter(|row| row.value.version >= KEYS_SINCE)?;
-        let mut transaction = self.put_authority(authority)?;
+    pub fn replace_authority(
+        &self,
+        certificate: &[u8],
+        former: Option<FormerAuthority>,
+    ) -> Option<Transaction> {
+        let was_logged = !self.authority.as_ref()?.value.key.is_empty();
+        let mut transaction = self.put_authority(&Authority {
+            certificate: Bytes::copy_from_slice(certificate),
+            key: Bytes::from_static(if was_logged { KEY_WAS_LOGGED } else { b"" }),
+            former,
+        })?;
         let tokens = self.grants.keys().map(|token| grant_key(*token));
         transaction
             .writes

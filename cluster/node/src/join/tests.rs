@@ -621,18 +621,23 @@ async fn nobodies_cannot_crowd_administrators_out() {
     };
     let nobody = Dial::anonymous(Arc::new(pin()), registrar.cluster.id()).expect("a dial");
     let mut open = Vec::new();
-    // More than the limit: the last ones find no place.
+    let answers = async |channel| {
+        JoinClient::new(channel)
+            .join(proto::JoinRequest::default())
+            .await
+            .is_ok()
+    };
+    // Two more than the limit: the first ones make room.
     for _ in 0..130 {
-        let token = proto::JoinRequest::default();
-        let Ok(channel) = crate::grpc::connect(&at, &nobody, WITHIN).await else {
-            break;
-        };
-        if JoinClient::new(channel.clone()).join(token).await.is_err() {
-            break;
-        }
+        let channel = crate::grpc::connect(&at, &nobody, WITHIN)
+            .await
+            .expect("connects");
+        assert!(answers(channel.clone()).await);
         open.push(channel);
     }
-    assert_eq!(open.len(), 128);
+    for (number, channel) in open.iter().enumerate() {
+        assert_eq!(answers(channel.clone()).await, number >= 2, "{number}");
+    }
     let admin = admin_client(&registrar.cluster.admin()).expect("a dial");
     let channel = crate::grpc::connect(&at, &admin, WITHIN)
         .await

@@ -132,6 +132,10 @@ pub enum NameFault {
     WrongKey(NodeId),
     #[error("the certificate's fingerprint is not the one that was given")]
     WrongFingerprint,
+    #[error(
+        "its fingerprint is not the token's, which is another cluster's or from before a rotation"
+    )]
+    WrongAuthority,
 }
 
 /// Reads who a certificate is for. Whether to believe it is the chain's matter.

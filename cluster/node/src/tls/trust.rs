@@ -6,7 +6,7 @@
 //!   alone makes nobody a node that there is, or was;
 //! - neither a clock that is wrong nor a certificate that ran out cuts such a node off.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -29,6 +29,8 @@ pub(crate) struct Trust {
     /// As the definitions have it: ahead of that one until this node has the new key.
     row: ArcSwapOption<AuthorityRow>,
     nodes: ArcSwap<BTreeMap<NodeId, Known>>,
+    /// Administrators whose rows say until when they count.
+    people: ArcSwap<BTreeSet<AdminKey>>,
     /// The keys of nodes without a row, as members have told them.
     newer: ArcSwap<BTreeMap<NodeId, Bytes>>,
 }
@@ -53,6 +55,7 @@ impl Trust {
             authority: ArcSwap::from_pointee(authority.clone()),
             row: ArcSwapOption::empty(),
             nodes: ArcSwap::default(),
+            people: ArcSwap::default(),
             newer: ArcSwap::default(),
         })
     }
@@ -72,6 +75,11 @@ impl Trust {
             .load_full()
             .filter(|row| row.certificate == authority)?;
         Some(row.former.as_ref()?.cross_signed.to_vec().into())
+    }
+
+    /// Whether its row alone decides, call by call: who is refused there is told why.
+    pub(super) fn is_a_persons(&self, certificate: &CertificateDer<'_>) -> bool {
+        public_key(certificate).is_ok_and(|key| self.people.load().contains(&admin_key(&key)))
     }
 
     /// Whose signatures get an administrator as far as the question for its row.
@@ -100,6 +108,12 @@ impl Trust {
             (*id, known)
         });
         self.nodes.store(Arc::new(nodes.collect()));
+        let people = directory
+            .admins
+            .iter()
+            .filter(|(_, row)| row.value.until.is_some());
+        self.people
+            .store(Arc::new(people.map(|(key, _)| *key).collect()));
         let row = directory.authority.as_ref();
         self.row.store(row.map(|row| Arc::new(row.value.clone())));
     }

@@ -66,6 +66,9 @@ pub(crate) fn explain(error: &std::io::Error) -> String {
 pub(super) fn explain_tls(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(CertificateError::Other(OtherError(fault))) => fault.to_string(),
+        Error::InvalidCertificate(CertificateError::BadSignature) => {
+            format!("{error} (after a rotation, `warren cluster authority` prints the new ca.pem)")
+        }
         other => other.to_string(),
     }
 }
@@ -146,7 +149,7 @@ impl AuthorityPin {
         let authority = intermediates
             .iter()
             .find(|shown| is_same(Fingerprint::of(shown), self.fingerprint))
-            .ok_or_else(|| fault(NameFault::WrongFingerprint))?;
+            .ok_or_else(|| fault(NameFault::WrongAuthority))?;
         node_of_chain(authority, self.cluster, end_entity, &[], now).map(drop)
     }
 }
@@ -233,6 +236,9 @@ impl ClientCertVerifier for PeerVerifier {
         match checked(end_entity, self.trust.cluster)? {
             Name::Node { .. } => {
                 self.trust.node(end_entity, intermediates, now)?;
+                Ok(ClientCertVerified::assertion())
+            }
+            Name::Admin { .. } if self.trust.is_a_persons(end_entity) => {
                 Ok(ClientCertVerified::assertion())
             }
             Name::Admin { .. } => {

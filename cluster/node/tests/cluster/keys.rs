@@ -63,10 +63,18 @@ async fn a_node_that_is_alone_and_has_lost_its_certificates_makes_others() {
     let one = start(&folders[0], None).await;
     one.propose(1).await;
     let before = one.cluster.directory().authority.clone();
+    one.cluster
+        .create_join_token(1, DAY)
+        .await
+        .expect("a token");
+    one.cluster.make_admin(&folders[0].0).await.expect("counts");
+    let (admin, _) = one.cluster.administrators().remove(0);
     drop(one);
     std::fs::remove_dir_all(folders[0].0.join("tls")).expect("is there");
     let one = start(&folders[0], None).await;
     assert_ne!(one.cluster.directory().authority, before);
+    assert!(one.cluster.join_tokens().is_empty());
+    assert!(one.cluster.administrator(admin).is_err());
     let token = one.cluster.create_join_token(1, DAY).await;
     let two = start(&folders[1], Some(&token.expect("a token"))).await;
     settled(&[&one, &two], 1, 1).await;

@@ -14,18 +14,29 @@ const BEGIN: &str = "<!-- The rest is written by `WRITE_DOCS=1 cargo test -p war
 const PASSWORD: &str = "secret";
 
 /// A section of the page.
-struct Table(String);
+struct Table {
+    text: String,
+    /// Cells that are not as they should be.
+    wrong: Vec<String>,
+}
 
 impl Table {
     fn new<'a>(title: &str, columns: impl Iterator<Item = &'a str>) -> Self {
         let columns: Vec<&str> = columns.collect();
         let (head, rule) = (columns.join(" | "), "---|".repeat(columns.len() + 1));
-        Self(format!("\n## {title}\n\n| | {head} |\n|{rule}\n"))
+        Self {
+            text: format!("\n## {title}\n\n| | {head} |\n|{rule}\n"),
+            wrong: Vec::new(),
+        }
+    }
+
+    fn check(&mut self, is_right: bool, found: String) {
+        self.wrong.extend((!is_right).then_some(found));
     }
 
     fn row(&mut self, operation: &str, allowed: &[bool]) {
         let cells = allowed.iter().map(|it| if *it { " yes |" } else { " - |" });
-        let _ = writeln!(self.0, "| {operation} |{}", cells.collect::<String>());
+        let _ = writeln!(self.text, "| {operation} |{}", cells.collect::<String>());
     }
 }
 
@@ -49,5 +60,7 @@ async fn each_right_allows_what_the_manual_says_and_no_more() {
         calls::grpc(&node).await,
     ];
     node.stop().await;
-    crate::manual::compare(PAGE, BEGIN, &tables.map(|table| table.0).concat());
+    let wrong: Vec<_> = tables.iter().flat_map(|table| &table.wrong).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    crate::manual::compare(PAGE, BEGIN, &tables.map(|table| table.text).concat());
 }

@@ -57,10 +57,17 @@ pub(super) struct Mistakes {
     tries: Recent<Pair, Tries>,
     /// What is wrong with each; `None` of those that were refused unchecked.
     passwords: Recent<Fingerprint, Option<LoginError>>,
-    /// Mistakes of each name and of each network, and when the last one was.
-    spread: Recent<u64, (u32, Instant)>,
+    /// Of each name, and of each network.
+    spread: Recent<u64, Spread>,
     /// Who has logged in from where, and when that was news last.
     familiar: Recent<Pair, Instant>,
+}
+
+/// How many mistakes there were, and the last one.
+struct Spread {
+    count: u32,
+    last: Fingerprint,
+    at: Instant,
 }
 
 #[derive(Default)]
@@ -111,30 +118,38 @@ impl Mistakes {
         match self.familiar.get(&source.pair(), now).copied() {
             Some(news) if now < news + REMEMBERED => return false,
             // Its turn was counted as a mistake.
-            None if self.tries.get(&source.pair(), now).is_some() => self.count(source, -1, now),
+            None if self.tries.get(&source.pair(), now).is_some() => {
+                for key in [source.name, source.network] {
+                    if let Some(spread) = self.spread(key, now) {
+                        spread.count = spread.count.saturating_sub(1);
+                    }
+                }
+            }
             _ => {}
         }
         self.familiar.insert(source.pair(), now, now);
         true
     }
 
-    fn spread(&mut self, key: u64, now: Instant) -> u32 {
-        let known = self.spread.get(&key, now).copied();
-        let recent = known.filter(|(_, last)| now < *last + REMEMBERED);
-        recent.map_or(0, |(count, _)| count)
+    fn spread(&mut self, key: u64, now: Instant) -> Option<&mut Spread> {
+        self.spread
+            .get(&key, now)
+            .filter(|it| now < it.at + REMEMBERED)
     }
 
-    fn count(&mut self, source: Source, more: i32, now: Instant) {
+    fn count(&mut self, source: Source, last: Fingerprint, at: Instant) {
         for key in [source.name, source.network] {
-            let count = self.spread(key, now).saturating_add_signed(more);
-            self.spread.insert(key, (count, now), now);
+            // A fleet that comes back has one password.
+            let count = self
+                .spread(key, at)
+                .map_or(1, |it| it.count.saturating_add((it.last != last).into()));
+            self.spread.insert(key, Spread { count, last, at }, at);
         }
     }
 
     fn delay(&mut self, source: Source, now: Instant) -> Duration {
-        let most = self
-            .spread(source.name, now)
-            .max(self.spread(source.network, now));
+        let mut count = |key| self.spread(key, now).map_or(0, |it| it.count);
+        let most = count(source.name).max(count(source.network));
         DELAY_MAX.min(DELAY_STEP * most.saturating_sub(SPREAD_FREE))
     }
 
@@ -176,7 +191,7 @@ impl Mistakes {
             tries.turns.pop_front();
         }
         tries.turns.push_back((password, at + delay));
-        self.count(source, 1, now);
+        self.count(source, password, now);
         Ok(at + delay)
     }
 

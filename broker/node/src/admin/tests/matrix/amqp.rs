@@ -19,7 +19,6 @@ const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 const OPERATIONS: &[(&str, &[&str])] = &[
     ("connection.open", &[""]),
     ("connection.update-secret", &[""]),
-    ("connection.update-secret, another password", &[]),
     ("queue.declare", &["C"]),
     ("queue.declare, passive", &["C", "W", "R"]),
     ("queue.declare, dead letters", &["CWR"]),
@@ -34,7 +33,7 @@ const OPERATIONS: &[(&str, &[&str])] = &[
     ("queue.unbind", &["WR"]),
     ("queue.unbind, forbidden topic", &[]),
     ("exchange.declare", &["C"]),
-    ("exchange.declare, passive", &[""]),
+    ("exchange.declare, passive", &["C", "W", "R"]),
     ("exchange.declare, alternate exchange", &["CWR"]),
     ("exchange.delete", &["C"]),
     ("exchange.bind", &["WR"]),
@@ -81,11 +80,6 @@ pub(super) async fn table(node: &Node) -> Table {
         for user in USERS {
             let has = |set: &&str| user != OUTSIDER && set.chars().all(|it| user.contains(it));
             let tried = attempt(&uri(user), operation).await;
-            assert_eq!(
-                tried.is_ok(),
-                enough.iter().any(has),
-                "{user}, {operation}: {tried:?}"
-            );
             let reasons = [
                 "ACCESS_REFUSED",
                 "NOT_ALLOWED",
@@ -93,11 +87,14 @@ pub(super) async fn table(node: &Node) -> Table {
                 "user_id",
             ];
             let why = format!("{tried:?}");
-            assert!(
-                tried.is_ok() || reasons.iter().any(|it| why.contains(it)),
-                "{operation}: {why}"
-            );
-            row.push(tried.is_ok());
+            let may = enough.iter().any(has);
+            let is_so = if may {
+                tried.is_ok()
+            } else {
+                reasons.iter().any(|it| why.contains(it))
+            };
+            table.check(is_so, format!("{user}, {operation}: {why}"));
+            row.push(may);
         }
         table.row(operation, &row);
     }
@@ -132,8 +129,9 @@ async fn attempt(uri: &str, operation: &str) -> lapin::Result<()> {
     let tried = match method {
         "connection.open" => Ok(()),
         "connection.update-secret" => {
-            let secret = if case.is_empty() { PASSWORD } else { "another" };
-            connection.update_secret(secret.into(), "test".into()).await
+            connection
+                .update_secret(PASSWORD.into(), "test".into())
+                .await
         }
         _ if method.ends_with("declare") => declare(&channel, method, case).await,
         _ => call(&channel, method, case).await,

@@ -109,10 +109,10 @@ pub(super) async fn grpc(node: &Node) -> Table {
                 Some("warren.join.v1.Join" | "warren.node.v1.Node") => *caller == "node",
                 _ => ["administrator", "certificate"].contains(caller),
             };
-            assert_eq!(
-                passes(channel, &method, caller).await,
-                may,
-                "{caller}, {method}"
+            let passed = passes(channel, &method, caller).await;
+            table.check(
+                passed == may,
+                format!("{caller}, {method}: passed is {passed}"),
             );
             row.push(may);
         }
