@@ -583,3 +583,15 @@ fn in_clusters_of_version_1_the_authoritys_signature_counts() {
     let another = credentials(&keys(&authority, 2));
     assert!(handshake(&server, &another.link_to(NodeId(1)).expect("a dial")).is_ok());
 }
+
+#[test]
+fn a_node_with_rows_of_version_1_knows_its_peers_after_a_rotation() {
+    let away = credentials(&keys(&authority(CLUSTER), 1));
+    let peer = keys(&authority(CLUSTER), 2);
+    away.know(&rows(KEYS_SINCE - 1, &[(&peer, NodeState::Active)]));
+    let now = rustls::pki_types::UnixTime::now();
+    assert_eq!(
+        away.trust().node(&peer.certificate, &[], now),
+        Ok(NodeId(2))
+    );
+}

@@ -40,6 +40,8 @@ pub(crate) struct Trust {
 struct Known {
     key: Bytes,
     is_member: bool,
+    /// No other key counts.
+    is_pinned: bool,
 }
 
 impl Trust {
@@ -95,15 +97,16 @@ impl Trust {
     }
 
     /// Goes by these rows from now on. A cluster of version 1 may have nodes that lost the keys in
-    /// theirs: there the authority's signature counts.
+    /// theirs: there the authority's signature counts, too. The key does in any case: a node whose
+    /// rows are old may have missed a rotation.
     pub(super) fn know(&self, directory: &Directory) {
         let version = directory.cluster.as_ref().map(|row| row.value.version);
-        let counts = version.is_some_and(|version| version >= KEYS_SINCE);
-        let rows = directory.nodes.iter().filter(|_| counts);
-        let nodes = rows.map(|(id, row)| {
+        let is_pinned = version.is_some_and(|version| version >= KEYS_SINCE);
+        let nodes = directory.nodes.iter().map(|(id, row)| {
             let known = Known {
                 key: row.value.key.clone(),
                 is_member: row.value.is_member(),
+                is_pinned,
             };
             (*id, known)
         });
@@ -138,12 +141,13 @@ impl Trust {
     ) -> Result<NodeId, Error> {
         if let Name::Node { node, .. } = checked(certificate, self.cluster)? {
             let (nodes, newer) = (self.nodes.load(), self.newer.load());
-            let key = nodes.get(&node).map(|known| &known.key);
-            if let Some(key) = key.or_else(|| newer.get(&node)) {
-                let is_its_own = public_key(certificate).map_err(fault)? == *key;
-                return is_its_own
-                    .then_some(node)
-                    .ok_or_else(|| fault(NameFault::WrongKey(node)));
+            let key = nodes.get(&node).map(|known| (&known.key, known.is_pinned));
+            match key.or_else(|| Some((newer.get(&node)?, true))) {
+                Some((key, _)) if public_key(certificate).map_err(fault)? == *key => {
+                    return Ok(node);
+                }
+                Some((_, true)) => return Err(fault(NameFault::WrongKey(node))),
+                _ => {}
             }
         }
         node_of_chain(
