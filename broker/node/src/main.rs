@@ -19,8 +19,10 @@ mod metrics;
 mod net;
 mod node;
 mod places;
+mod ports;
 mod proto;
 mod tasks;
+mod tls;
 
 #[cfg(target_env = "gnu")]
 #[global_allocator]

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::{Buf as _, BytesMut};
-use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::{TcpSocket, TcpStream};
 use warren_protocol::limits::FRAME_MAX_BYTES_DEFAULT;
 use warren_protocol::methods::{
@@ -24,6 +23,7 @@ use warren_protocol::{
     FieldTable, FieldValue, Frame, FrameKind, LongStr, Method, ShortStr, ShortString, Table, frame,
 };
 
+use super::stream::Stream;
 use super::uri::Uri;
 
 /// The ports that Linux gives to clients unless told otherwise (`net.ipv4.ip_local_port_range`).
@@ -68,7 +68,7 @@ pub(super) enum Answer {
 /// An open connection.
 #[derive(Debug)]
 pub(super) struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     input: Vec<u8>,
     /// What of `input` was read and not parsed.
     start: usize,
@@ -95,7 +95,7 @@ impl Connection {
         }
         stream.set_nodelay(true)?;
         let mut connection = Self {
-            stream,
+            stream: Stream::new(stream, uri.tls.as_ref())?,
             input: vec![0; options.input_bytes],
             start: 0,
             end: 0,
@@ -303,7 +303,7 @@ impl Connection {
     /// When the connection is lost.
     pub(super) fn flush(&mut self) -> Result<bool> {
         while !self.out.is_empty() {
-            match write(&self.stream, &self.out)? {
+            match write(&mut self.stream, &self.out)? {
                 0 => return Ok(false),
                 bytes => self.out.advance(bytes),
             }
@@ -315,8 +315,8 @@ impl Connection {
     ///
     /// # Errors
     /// When the connection is lost.
-    pub(super) fn write(&self, bytes: &[u8]) -> Result<usize> {
-        write(&self.stream, bytes)
+    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<usize> {
+        write(&mut self.stream, bytes)
     }
 
     /// Waits until there is something to read, or, with `write`, room to write.
@@ -324,13 +324,7 @@ impl Connection {
     /// # Errors
     /// When the runtime ends.
     pub(super) async fn ready(&self, write: bool) -> Result<()> {
-        let interest = if write {
-            Interest::READABLE | Interest::WRITABLE
-        } else {
-            Interest::READABLE
-        };
-        self.stream.ready(interest).await?;
-        Ok(())
+        Ok(self.stream.ready(write).await?)
     }
 }
 
@@ -352,7 +346,7 @@ fn counted(bytes: usize) -> Result<usize> {
     Ok(bytes)
 }
 
-fn write(stream: &TcpStream, bytes: &[u8]) -> Result<usize> {
+fn write(stream: &mut Stream, bytes: &[u8]) -> Result<usize> {
     match stream.try_write(bytes) {
         Ok(bytes) => Ok(bytes),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),

@@ -26,6 +26,7 @@ mod queues;
 mod report;
 mod schedule;
 mod stamp;
+mod stream;
 mod system;
 mod threads;
 mod topology;

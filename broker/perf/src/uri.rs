@@ -3,23 +3,28 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 
+use super::stream::Tls;
+
 /// Where to connect, and as whom.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(super) struct Uri {
     pub(super) address: SocketAddr,
     pub(super) user: String,
     pub(super) password: String,
     pub(super) vhost: String,
+    pub(super) tls: Option<Tls>,
 }
 
 impl FromStr for Uri {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let rest = text
-            .strip_prefix("amqp://")
-            .ok_or_else(|| "it does not begin with amqp://".to_owned())?;
-        let rest = rest.split_once('?').map_or(rest, |(rest, _)| rest);
+        let (has_tls, rest) = match text.split_once("://") {
+            Some(("amqp", rest)) => (false, rest),
+            Some(("amqps", rest)) => (true, rest),
+            _ => return Err("it begins with neither amqp:// nor amqps://".to_owned()),
+        };
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, vhost) = match rest.split_once('/') {
             Some((authority, vhost)) => (authority, decode(vhost)?),
             None => (rest, "/".to_owned()),
@@ -28,8 +33,10 @@ impl FromStr for Uri {
             .rsplit_once('@')
             .unwrap_or(("guest:guest", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
+        let (host, port) = host_and_port(place, if has_tls { "5671" } else { "5672" });
         Ok(Self {
-            address: resolve(place)?,
+            address: resolve(&format!("{host}:{port}"))?,
+            tls: has_tls.then(|| tls(host, query)).transpose()?,
             user: decode(user)?,
             password: decode(password)?,
             vhost,
@@ -37,15 +44,33 @@ impl FromStr for Uri {
     }
 }
 
-fn resolve(place: &str) -> Result<SocketAddr, String> {
-    let has_port = place
-        .rsplit_once(':')
-        .is_some_and(|(host, _)| !host.contains(':') || host.ends_with(']'));
-    let place = match (place.is_empty(), has_port) {
-        (true, _) => "127.0.0.1:5672".to_owned(),
-        (false, true) => place.to_owned(),
-        (false, false) => format!("{place}:5672"),
+/// By RabbitMQ's query parameters.
+fn tls(host: &str, query: &str) -> Result<Tls, String> {
+    let value = |wanted: &str| {
+        let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+        pairs
+            .find(|(name, _)| *name == wanted)
+            .map(|(_, value)| decode(value))
+            .transpose()
     };
+    let cacertfile =
+        value("cacertfile")?.ok_or("amqps wants ?cacertfile=FILE to know the broker by")?;
+    let name = value("server_name_indication")?;
+    let name = name
+        .as_deref()
+        .unwrap_or_else(|| host.trim_matches(['[', ']']));
+    Tls::new(name, &cacertfile, value("certfile")?.zip(value("keyfile")?))
+}
+
+fn host_and_port<'a>(place: &'a str, usual: &'a str) -> (&'a str, &'a str) {
+    match place.rsplit_once(':') {
+        Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port),
+        _ if place.is_empty() => ("127.0.0.1", usual),
+        _ => (place, usual),
+    }
+}
+
+fn resolve(place: &str) -> Result<SocketAddr, String> {
     let mut addresses = place
         .to_socket_addrs()
         .map_err(|error| format!("cannot resolve {place}: {error}"))?;
@@ -105,6 +130,7 @@ mod tests {
     fn what_is_wrong_is_said() {
         for (text, why) in [
             ("http://a", "amqp://"),
+            ("amqps://127.0.0.1", "cacertfile"),
             ("amqp://%4@127.0.0.1", "hex digits"),
             ("amqp://127.0.0.1:port", "cannot resolve"),
         ] {

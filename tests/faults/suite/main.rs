@@ -39,6 +39,7 @@ mod seed;
 mod strangers;
 mod sync_order;
 mod system;
+mod tls;
 mod trace;
 
 use std::path::PathBuf;
@@ -130,6 +131,10 @@ const TESTS: &[(&str, Test)] = tests![
     logs::a_log_that_nobody_reads_stops_nobody,
     modes::nobody_else_reads_what_is_written,
     secrets::planted_secrets_are_nowhere,
+    tls::tls_carries_messages_and_is_reloaded_beside_open_connections,
+    tls::tls_certificates_log_in_whom_they_name_and_nobody_else,
+    tls::tls_handshakes_that_fail_by_the_thousand_keep_nobody_out,
+    tls::a_proxy_header_names_the_client_and_makes_nobody_local,
     strangers::idle_strangers_at_each_port_keep_nobody_out,
     rights::a_consumer_ends_with_its_right_its_password_or_its_user,
     released::data_of_the_first_release_opens,

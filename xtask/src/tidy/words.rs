@@ -188,9 +188,9 @@ const BANS: &[Ban] = &[
         name: None,
         words: &[Word::Crate("rcgen"), Word::Crate("x509_parser")],
         within: &[],
-        except: &["cluster/node/src/tls/"],
+        except: &["cluster/node/src/tls/", "broker/node/src/tls/x509.rs"],
         tests: Tests::Included,
-        why: "certificates are made and read in cluster/node/src/tls alone",
+        why: "certificates are made in cluster/node/src/tls, and read there and in tls/x509.rs",
     },
     Ban {
         name: None,

@@ -21,6 +21,8 @@ pub enum LoginError {
     WrongPassword,
     #[error("the user has no password")]
     NoPassword,
+    #[error("it has shown no certificate that names a user")]
+    NoCertificate,
     #[error("blank passwords are refused")]
     BlankPassword,
     #[error("the user can only connect from this machine")]
@@ -62,6 +64,9 @@ pub trait Authenticator: fmt::Debug + Send + Sync {
         login: &Login,
         from: SocketAddr,
     ) -> Option<Identity>;
+
+    /// Hears what came of a login by a certificate, which takes no check.
+    fn note_certified(&self, user: &str, from: SocketAddr, outcome: Result<(), LoginError>);
 }
 
 /// Checks name and password, and that a user of `loopback_users` comes from this machine. Every
@@ -83,7 +88,7 @@ pub fn log_in(
     admit(user, loopback_users, from)
 }
 
-/// Lets somebody in who knows the user's password, if users of this name may come from there.
+/// Lets somebody in who has proved to be the user, if users of this name may come from there.
 ///
 /// # Errors
 /// They may not.

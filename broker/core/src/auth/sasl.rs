@@ -10,6 +10,8 @@ use crate::exception::Exception;
 pub enum Mechanism {
     Plain,
     AmqPlain,
+    /// The client's certificate says who it is.
+    External,
 }
 
 /// A name and a password, as the client sent them. `Debug` leaves the password out.
@@ -20,8 +22,8 @@ pub struct Credentials<'a> {
 }
 
 impl Mechanism {
-    /// What `connection.start` offers.
-    pub const OFFERED: &'static str = "PLAIN AMQPLAIN";
+    /// What `connection.start` offers unless the configuration says otherwise.
+    pub const USUAL: [Self; 2] = [Self::Plain, Self::AmqPlain];
 
     /// The mechanism of that name.
     #[must_use]
@@ -29,6 +31,7 @@ impl Mechanism {
         match name {
             b"PLAIN" => Some(Self::Plain),
             b"AMQPLAIN" => Some(Self::AmqPlain),
+            b"EXTERNAL" => Some(Self::External),
             _ => None,
         }
     }
@@ -38,6 +41,7 @@ impl Mechanism {
         match self {
             Self::Plain => "PLAIN",
             Self::AmqPlain => "AMQPLAIN",
+            Self::External => "EXTERNAL",
         }
     }
 
@@ -47,6 +51,11 @@ impl Mechanism {
     /// 502 SYNTAX_ERROR, which never repeats what was sent.
     pub fn credentials(self, response: &[u8]) -> Result<Credentials<'_>, Exception> {
         match self {
+            // Clients send nothing, or a filler.
+            Self::External => Ok(Credentials {
+                user: b"",
+                password: b"",
+            }),
             Self::Plain => plain(response)
                 .ok_or_else(|| syntax_error("PLAIN response is not NUL user NUL password")),
             Self::AmqPlain => amqplain(response).ok_or_else(|| {

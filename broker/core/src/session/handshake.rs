@@ -55,6 +55,8 @@ pub(super) struct Handshake {
     step: Step,
     /// Whom the client says that it is.
     claimed: String,
+    /// The user that its certificate names.
+    certified: Option<String>,
     identity: Option<Identity>,
     mechanism: Mechanism,
     client_properties: FieldTable,
@@ -79,6 +81,7 @@ impl Handshake {
             deadline,
             step: Step::Preamble,
             claimed: String::new(),
+            certified: None,
             identity: None,
             mechanism: Mechanism::Plain,
             client_properties: FieldTable::new(),
@@ -102,6 +105,13 @@ impl Handshake {
 }
 
 impl Session {
+    /// The client has shown a certificate that counts, and that names this user.
+    pub fn certify(&mut self, user: String) {
+        if let Phase::Handshake(handshake) = &mut self.phase {
+            handshake.certified = Some(user);
+        }
+    }
+
     /// Judges the first bytes; gives how many are done with.
     pub(super) fn preamble(&mut self, input: &[u8]) -> usize {
         match preamble::parse(input) {
@@ -180,7 +190,8 @@ impl Session {
         let close_on_failure = capability("authentication_failure_close");
         self.common.cancel_notify = capability("consumer_cancel_notify");
         self.common.flow.notify = capability("connection.blocked");
-        let Some(mechanism) = Mechanism::from_name(start_ok.mechanism.as_bytes()) else {
+        let chosen = Mechanism::from_name(start_ok.mechanism.as_bytes());
+        let Some(mechanism) = offered(&self.common).find(|it| Some(*it) == chosen) else {
             let text = format!("unknown authentication mechanism '{}'", start_ok.mechanism);
             return Err(Fault::new(ReplyCode::CommandInvalid, text).of((10, 11)));
         };
@@ -195,6 +206,9 @@ impl Session {
             handshake.mechanism = mechanism;
             handshake.client_properties = client_properties;
             handshake.close_on_failure = close_on_failure;
+        }
+        if mechanism == Mechanism::External {
+            return self.log_in_certified(turn);
         }
         let topology = turn.env.topology;
         let (options, peer) = (&self.common.options, self.common.peer);
@@ -218,6 +232,27 @@ impl Session {
             (Some(checked), _) => self.logged_in(checked, turn),
             (None, _) => Ok(()),
         }
+    }
+
+    fn log_in_certified(&mut self, turn: &mut Turn<'_, '_>) -> Result<(), Fault> {
+        let Phase::Handshake(handshake) = &mut self.phase else {
+            return Ok(());
+        };
+        let (options, peer) = (&self.common.options, self.common.peer);
+        let named = handshake
+            .certified
+            .as_deref()
+            .ok_or(LoginError::NoCertificate);
+        let user =
+            named.and_then(|name| turn.env.topology.user(name).ok_or(LoginError::UnknownUser));
+        let login = user.and_then(|user| auth::admit(user, &options.loopback_users, peer.address));
+        handshake.claimed = handshake.certified.take().unwrap_or_default();
+        if let Some(authenticator) = &options.authenticator {
+            let from = SocketAddr::new(peer.address, peer.port);
+            let outcome = login.as_ref().map(drop).map_err(|why| *why);
+            authenticator.note_certified(&handshake.claimed, from, outcome);
+        }
+        self.logged_in(login, turn)
     }
 
     /// The login has been checked elsewhere; the connection may have come to its end meanwhile.
@@ -353,7 +388,17 @@ impl Session {
     }
 }
 
+/// The mechanisms that this client may choose from.
+fn offered(common: &Common) -> impl Iterator<Item = Mechanism> {
+    let all = common.options.mechanisms.iter().copied();
+    all.filter(|it| common.peer.tls || *it != Mechanism::External)
+}
+
 fn write_start(common: &mut Common) {
+    let mechanisms = offered(common)
+        .map(Mechanism::name)
+        .collect::<Vec<_>>()
+        .join(" ");
     let options = Arc::clone(&common.options);
     let made = || server_properties(&options).to_bytes();
     let properties = options.server_properties.get_or_init(made);
@@ -361,7 +406,7 @@ fn write_start(common: &mut Common) {
         version_major: 0,
         version_minor: 9,
         server_properties: Table::from_raw(properties),
-        mechanisms: LongStr::from(Mechanism::OFFERED),
+        mechanisms: LongStr(mechanisms.as_bytes()),
         locales: LongStr::from("en_US"),
     };
     let out = common.out();

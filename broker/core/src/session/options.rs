@@ -8,6 +8,7 @@ use warren_protocol::limits::{
 };
 
 use crate::auth::Authenticator;
+use crate::auth::sasl::Mechanism;
 use crate::dispatch::shares::Shares;
 use crate::session::room::Room;
 use crate::shard::input::Window;
@@ -50,6 +51,8 @@ pub struct SessionOptions {
     pub server_properties: OnceLock<Vec<u8>>,
     /// Users that can only connect from this machine.
     pub loopback_users: Vec<String>,
+    /// How clients may log in.
+    pub mechanisms: Vec<Mechanism>,
     /// Who checks logins; sessions do it by themselves without one.
     pub authenticator: Option<Arc<dyn Authenticator>>,
     /// What the node's publishers have on their way.
@@ -82,6 +85,7 @@ impl Default for SessionOptions {
             cluster_name: Arc::from("warren"),
             server_properties: OnceLock::new(),
             loopback_users: vec!["guest".to_owned()],
+            mechanisms: Mechanism::USUAL.into(),
             authenticator: None,
             shares: Arc::default(),
             clock: || 0,

@@ -32,7 +32,8 @@ use crate::http::credentials;
 
 /// What an operator needs where no majority is left, by the beginnings of calls' names: to see what
 /// there is, to save it, and to go on with it.
-const WITHOUT_LEADER: [&str; 6] = [
+const WITHOUT_LEADER: [&str; 7] = [
+    "/warren.admin.v1.Diagnostics/",
     "/warren.admin.v1.Cluster/ClusterStatus",
     "/warren.admin.v1.Cluster/ListShards",
     "/warren.admin.v1.Cluster/RecoverShard",

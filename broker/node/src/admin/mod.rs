@@ -8,6 +8,7 @@ mod backup;
 mod cluster;
 mod convert;
 mod definitions;
+mod diagnostics;
 mod import;
 mod parameters;
 mod policies;
@@ -30,6 +31,7 @@ use crate::proto::admin_v1::administrators_server::AdministratorsServer;
 use crate::proto::admin_v1::backup_server::BackupServer;
 use crate::proto::admin_v1::cluster_server::ClusterServer;
 use crate::proto::admin_v1::definitions_server::DefinitionsServer;
+use crate::proto::admin_v1::diagnostics_server::DiagnosticsServer;
 use crate::proto::admin_v1::parameters_server::ParametersServer;
 use crate::proto::admin_v1::policies_server::PoliciesServer;
 use crate::proto::admin_v1::queues_server::QueuesServer;
@@ -39,6 +41,19 @@ use crate::proto::admin_v1::vhosts_server::VhostsServer;
 /// Bytes of a message: of a request about users, and of a piece of a file.
 const MESSAGE_BYTES_LIMIT: usize = 256 << 10;
 const PIECE_BYTES_LIMIT: usize = 2 << 20;
+
+const SERVICES: [&str; 10] = [
+    proto::administrators_server::SERVICE_NAME,
+    proto::backup_server::SERVICE_NAME,
+    proto::cluster_server::SERVICE_NAME,
+    proto::definitions_server::SERVICE_NAME,
+    proto::diagnostics_server::SERVICE_NAME,
+    proto::parameters_server::SERVICE_NAME,
+    proto::policies_server::SERVICE_NAME,
+    proto::queues_server::SERVICE_NAME,
+    proto::users_server::SERVICE_NAME,
+    proto::vhosts_server::SERVICE_NAME,
+];
 
 /// The services, behind the guard.
 pub(crate) fn routes(broker: &Arc<Broker>, backups: &Arc<Backups>) -> anyhow::Result<Routes> {
@@ -67,28 +82,17 @@ pub(crate) fn routes(broker: &Arc<Broker>, backups: &Arc<Backups>) -> anyhow::Re
     let administrators = AdministratorsServer::new(administrators::Service {
         broker: Arc::clone(broker),
     });
+    let diagnostics = DiagnosticsServer::new(diagnostics::Service {
+        broker: Arc::clone(broker),
+    });
     let (health, health_server) = tonic_health::server::health_reporter();
     // Serving from here on: the port opens when the node is ready.
     tokio::spawn(async move {
-        health.set_serving::<UsersServer<users::Service>>().await;
-        health.set_serving::<VhostsServer<vhosts::Service>>().await;
-        health
-            .set_serving::<PoliciesServer<policies::Service>>()
-            .await;
-        health
-            .set_serving::<ParametersServer<parameters::Service>>()
-            .await;
-        health.set_serving::<QueuesServer<queues::Service>>().await;
-        health
-            .set_serving::<DefinitionsServer<definitions::Service>>()
-            .await;
-        health.set_serving::<BackupServer<backup::Service>>().await;
-        health
-            .set_serving::<ClusterServer<cluster::Service>>()
-            .await;
-        health
-            .set_serving::<AdministratorsServer<administrators::Service>>()
-            .await;
+        for name in SERVICES {
+            health
+                .set_service_status(name, tonic_health::ServingStatus::Serving)
+                .await;
+        }
     });
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
@@ -104,6 +108,7 @@ pub(crate) fn routes(broker: &Arc<Broker>, backups: &Arc<Backups>) -> anyhow::Re
         .add_service(backup.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
         .add_service(cluster.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
         .add_service(administrators.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
+        .add_service(diagnostics.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
         .add_service(health_server)
         .add_service(reflection);
     Ok(access::guarded(routes, broker))

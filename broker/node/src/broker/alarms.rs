@@ -21,6 +21,12 @@ pub(crate) struct Alarms {
 }
 
 impl Alarms {
+    /// What is short, in RabbitMQ's words.
+    pub(crate) fn resources(self) -> impl Iterator<Item = &'static str> {
+        let all = [self.memory.then_some("memory"), self.disk.then_some("disk")];
+        all.into_iter().flatten()
+    }
+
     /// RabbitMQ's words for `connection.blocked`; `None` when publishers may go on.
     pub(crate) fn reason(self) -> Option<Arc<str>> {
         match (self.memory, self.disk) {

@@ -73,7 +73,7 @@ impl Logins {
     fn at_once(&self, topology: &Topology, login: &Login, from: IpAddr) -> Option<Identity> {
         let user = topology.user(&login.user)?;
         let password = self.fingerprint(login, Some(user));
-        let (source, now) = (self.source(login, from), Instant::now());
+        let (source, now) = (self.source(&login.user, from), Instant::now());
         if user.proof.is(&password) {
             if lock(&self.mistakes).is_suspect(source, now) {
                 return None;
@@ -102,7 +102,7 @@ impl Logins {
     ) -> Result<Identity, LoginError> {
         let password = self.fingerprint(login, user);
         let now = Instant::now();
-        let turn = lock(&self.mistakes).turn(self.source(login, from), password, now)?;
+        let turn = lock(&self.mistakes).turn(self.source(&login.user, from), password, now)?;
         if turn > now {
             sleep_until(turn).await;
         }
@@ -145,23 +145,18 @@ impl Logins {
         }
     }
 
-    fn source(&self, login: &Login, from: IpAddr) -> Source {
+    fn source(&self, user: &str, from: IpAddr) -> Source {
         Source {
-            name: self.sources.hash_one(&login.user),
+            name: self.sources.hash_one(user),
             network: self.sources.hash_one(network(from)),
         }
     }
 
-    fn attempt<'a>(
-        &'a self,
-        protocol: Protocol,
-        login: &'a Login,
-        from: SocketAddr,
-    ) -> Attempt<'a> {
+    fn attempt<'a>(&'a self, protocol: Protocol, user: &'a str, from: SocketAddr) -> Attempt<'a> {
         Attempt {
             logins: self,
             protocol,
-            login,
+            user,
             from,
             outcome: None,
         }
@@ -190,6 +185,10 @@ impl fmt::Debug for Logins {
 }
 
 impl Authenticator for Logins {
+    fn note_certified(&self, user: &str, from: SocketAddr, outcome: Result<(), LoginError>) {
+        self.attempt(Protocol::Amqp, user, from).end(outcome);
+    }
+
     fn check_at_once(
         &self,
         topology: &Topology,
@@ -197,7 +196,7 @@ impl Authenticator for Logins {
         from: SocketAddr,
     ) -> Option<Identity> {
         let identity = self.at_once(topology, login, from.ip())?;
-        self.attempt(Protocol::Amqp, login, from).end(Ok(()));
+        self.attempt(Protocol::Amqp, &login.user, from).end(Ok(()));
         Some(identity)
     }
 }
@@ -207,7 +206,7 @@ impl Authenticator for Logins {
 struct Attempt<'a> {
     logins: &'a Logins,
     protocol: Protocol,
-    login: &'a Login,
+    user: &'a str,
     from: SocketAddr,
     outcome: Option<Result<(), LoginError>>,
 }
@@ -222,13 +221,13 @@ impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         counter!("rabbitmq_auth_attempts_total").increment(1);
         let (protocol, address) = (self.protocol, self.from);
-        let user: String = self.login.user.chars().take(NAME_CHARS_MAX).collect();
+        let user: String = self.user.chars().take(NAME_CHARS_MAX).collect();
         let why: &dyn fmt::Display = match &self.outcome {
             Some(Err(why)) => why,
             None => &"the client has left before the answer",
             Some(Ok(())) => {
                 counter!("rabbitmq_auth_attempts_succeeded_total").increment(1);
-                let source = self.logins.source(self.login, address.ip());
+                let source = self.logins.source(self.user, address.ip());
                 let is_news = lock(&self.logins.mistakes).was_right(source, Instant::now());
                 // Each HTTP request is a login, and health checks come every few seconds.
                 if protocol == Protocol::Http && !is_news {
@@ -254,7 +253,7 @@ impl Broker {
     ) -> Result<Identity, LoginError> {
         let known = self.logins.at_once(&self.topology(), login, from.ip());
         if let Some(identity) = known {
-            self.logins.attempt(protocol, login, from).end(Ok(()));
+            self.logins.attempt(protocol, &login.user, from).end(Ok(()));
             return Ok(identity);
         }
         self.identify_in_turn(protocol, login, from).await
@@ -268,7 +267,7 @@ impl Broker {
         from: SocketAddr,
     ) -> Result<Identity, LoginError> {
         let came = Instant::now();
-        let attempt = self.logins.attempt(protocol, login, from);
+        let attempt = self.logins.attempt(protocol, &login.user, from);
         let wait = Duration::from_millis(self.config.handshake_timeout);
         let checked = timeout(wait, self.check_in_turn(login, from.ip())).await;
         let checked = checked.unwrap_or(Err(LoginError::Busy));

@@ -14,7 +14,6 @@ pub(crate) mod sessions;
 pub(crate) mod stats;
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 use std::time::Duration;
@@ -55,11 +54,18 @@ use self::stats::Stats;
 use crate::config::Config;
 use crate::lock::lock;
 use crate::metrics::Registry;
+use crate::places::Places;
+use crate::ports::Port;
 
 /// A node's shared state. Made before the lane opens, as it is the lane's sink.
 pub(crate) struct Broker {
     config: Config,
+    ports: Vec<Port>,
     sessions: Sessions,
+    /// Connections of all AMQP ports without a login.
+    pub(crate) strangers: Arc<Places>,
+    /// Of those, how many have no session yet: they are at TLS's handshake, or a PROXY header.
+    pub(crate) opening: AtomicUsize,
     topology: ArcSwap<Topology>,
     lane: OnceLock<Handle<Shard, Ticket>>,
     /// Made for the first client: the cluster's name is known by then.
@@ -97,7 +103,7 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    pub(crate) fn new(config: Config, registry: Registry) -> Self {
+    pub(crate) fn new(config: Config, registry: Registry, ports: Vec<Port>) -> Self {
         let memory = Memory::new();
         let available = memory.available();
         let stats = Stats::new(limits(&config, available));
@@ -106,7 +112,10 @@ impl Broker {
         topology.set_consumer_timeout(config.consumer_timeout);
         topology.set_password_hashing(config.password_hashing);
         Self {
+            ports,
             sessions: Sessions::new(),
+            strangers: Arc::default(),
+            opening: AtomicUsize::new(0),
             topology: ArcSwap::from_pointee(topology),
             lane: OnceLock::new(),
             session_options: OnceLock::new(),
@@ -193,6 +202,17 @@ impl Broker {
         &self.config
     }
 
+    pub(crate) fn ports(&self) -> &[Port] {
+        &self.ports
+    }
+
+    /// Those of them that are open: AMQP's are not while the node starts or stops.
+    pub(crate) fn open_ports(&self) -> impl Iterator<Item = &Port> {
+        self.ports
+            .iter()
+            .filter(|it| it.service != crate::ports::Service::Amqp || self.serves())
+    }
+
     pub(crate) fn sessions(&self) -> &Sessions {
         &self.sessions
     }
@@ -244,13 +264,8 @@ impl Broker {
     }
 
     /// A new client's session.
-    pub(crate) fn open_session(&self, peer: SocketAddr) -> (Session, Arc<Mailbox>) {
+    pub(crate) fn open_session(&self, peer: Peer) -> (Session, Arc<Mailbox>) {
         let (id, mailbox) = self.sessions.open(self.lane().node());
-        let peer = Peer {
-            address: peer.ip(),
-            port: peer.port(),
-            tls: false,
-        };
         let options = self.session_options.get_or_init(|| {
             Arc::new(SessionOptions {
                 authenticator: Some(Arc::<Logins>::clone(&self.logins)),
@@ -442,13 +457,22 @@ impl Broker {
 
     /// Whether clients may come, and are to.
     pub(crate) fn serves(&self) -> bool {
-        let serves = self.serving.load(Ordering::Acquire);
-        serves && self.sends_away().is_none()
+        self.is_running() && self.sends_away().is_none()
+    }
+
+    /// Whether it has started, and is not about to stop.
+    pub(crate) fn is_running(&self) -> bool {
+        self.serving.load(Ordering::Acquire)
     }
 
     /// Whether one more client would be refused.
     pub(crate) fn is_full(&self) -> bool {
-        self.sessions.count() >= self.clients_max()
+        self.free_places() == 0
+    }
+
+    pub(crate) fn free_places(&self) -> usize {
+        let taken = self.sessions.count() + self.opening.load(Ordering::Relaxed);
+        self.clients_max().saturating_sub(taken)
     }
 
     pub(crate) fn clients_max(&self) -> usize {
@@ -562,6 +586,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         consumer_max_per_channel: config.consumer_max_per_channel.unwrap_or(0),
         handshake_timeout_ms: config.handshake_timeout,
         loopback_users: config.loopback_users.clone(),
+        mechanisms: config.mechanisms.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
         clock: events::now_millis,
         shares: Arc::new(Shares::new(random())),

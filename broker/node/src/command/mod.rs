@@ -18,6 +18,7 @@ mod process_list;
 mod queue;
 mod shard;
 mod start;
+mod tls;
 mod user;
 mod vhost;
 
@@ -64,6 +65,8 @@ enum Command {
     Definitions(definitions::Arguments),
     /// Backups of all definitions: make, list, verify, restore.
     Backup(backup::Arguments),
+    /// Certificates for clients: status, reload.
+    Tls(tls::Arguments),
     /// Say whether the node on this machine answers.
     Health(health::Arguments),
     /// Put load on a broker and measure what it does.
@@ -91,6 +94,7 @@ pub(crate) fn run() -> i32 {
         Some(Command::Queue(arguments)) => queue::run(arguments),
         Some(Command::Definitions(arguments)) => definitions::run(arguments),
         Some(Command::Backup(arguments)) => backup::run(arguments),
+        Some(Command::Tls(arguments)) => tls::run(arguments),
         Some(Command::Health(arguments)) => health::run(&arguments),
         Some(Command::Perf(arguments)) => warren_perf::run(&arguments),
     };

@@ -86,6 +86,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<i32> {
         if config.join.is_empty() && !config.data_dir.join("lane-0").exists() {
             first_user(&config)?;
         }
+        crate::ports::Port::configured(&config)?;
         println!("configuration ok");
         return Ok(0);
     }

@@ -1,17 +1,17 @@
 //! Every key that the configuration knows, once.
 
-use super::Config;
 use super::values::{
-    LogFormat, MemoryLimit, address, boolean, fraction, hashing, integer, list, log_level, name,
-    size, text, time_of_day,
+    LogFormat, MemoryLimit, address, boolean, fraction, hashing, integer, list, listeners,
+    log_level, name, size, text, time_of_day,
 };
+use super::{Config, tls};
 
 type Set = fn(&mut Config, &toml::Value) -> Result<(), String>;
 
 /// A key and what it changes.
 pub(super) struct Key {
     pub(super) name: &'static str,
-    set: Set,
+    pub(super) set: Set,
 }
 
 impl Key {
@@ -49,9 +49,6 @@ const RENAMED: &[(&str, &str)] = &[("log.young_bytes", "log.recent_bytes")];
 
 /// Keys of RabbitMQ that this version refuses with a reason rather than as unknown.
 const UNSUPPORTED: &[&str] = &[
-    "listeners.ssl",
-    "ssl_options",
-    "management.ssl",
     "management.load_definitions",
     "load_definitions",
     "definitions",
@@ -61,18 +58,27 @@ const UNSUPPORTED: &[&str] = &[
     "cluster_exchange_limit",
     "cluster_formation",
     "auth_backends",
-    "auth_mechanisms",
     "default_policies",
     "default_limits",
-    "proxy_protocol",
 ];
 
-fn put<T>(value: Result<T, String>, field: &mut T) -> Result<(), String> {
+pub(super) fn put<T>(value: Result<T, String>, field: &mut T) -> Result<(), String> {
     *field = value?;
     Ok(())
 }
 
-pub(super) const KEYS: &[Key] = &[
+/// Those with a row of their own in the manual.
+pub(super) fn listed() -> impl Iterator<Item = &'static Key> {
+    [KEYS, tls::AMQP_KEYS, tls::LOGIN_KEYS]
+        .into_iter()
+        .flatten()
+}
+
+fn all() -> impl Iterator<Item = &'static Key> {
+    listed().chain(tls::HTTP_KEYS.into_iter().flatten())
+}
+
+const KEYS: &[Key] = &[
     Key {
         name: "warren.node_name",
         set: |c, v| put(name(v), &mut c.node_name),
@@ -83,15 +89,48 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: "listeners.tcp.default",
-        set: |c, v| {
-            c.amqp = vec![address(v, Config::default().amqp[0])?];
-            Ok(())
-        },
+        set: |c, v| put(listeners(v, c.interface), &mut c.amqp),
+    },
+    Key {
+        name: "listeners.tcp",
+        set: |c, v| put(listeners(v, c.interface), &mut c.amqp),
+    },
+    Key {
+        name: "listeners.ssl.default",
+        set: |c, v| put(listeners(v, c.interface), &mut c.amqps),
+    },
+    Key {
+        name: "listeners.ssl",
+        set: |c, v| put(listeners(v, c.interface), &mut c.amqps),
+    },
+    Key {
+        name: "management.ssl.port",
+        set: |c, v| put(port(v), &mut c.https.port),
+    },
+    Key {
+        name: "management.ssl.ip",
+        set: |c, v| put(ip(v).map(Some), &mut c.https.ip),
+    },
+    Key {
+        name: "prometheus.ssl.port",
+        set: |c, v| put(port(v), &mut c.metrics_https.port),
+    },
+    Key {
+        name: "prometheus.ssl.ip",
+        set: |c, v| put(ip(v).map(Some), &mut c.metrics_https.ip),
+    },
+    Key {
+        name: "proxy_protocol",
+        set: |c, v| put(boolean(v), &mut c.proxy_protocol),
+    },
+    Key {
+        name: "ssl_handshake_timeout",
+        set: |c, v| put(integer(v, 1, 3_600_000), &mut c.ssl_handshake_timeout),
     },
     Key {
         name: "warren.listeners.tcp",
         set: |c, v| {
-            let fallback = Config::default().amqp[0];
+            let fallback = (c.interface, 0).into();
             c.amqp = list(v)?
                 .into_iter()
                 .map(|item| address(&toml::Value::String(item), fallback))
@@ -422,6 +461,10 @@ pub(super) const KEYS: &[Key] = &[
     },
 ];
 
+fn port(value: &toml::Value) -> Result<Option<u16>, String> {
+    integer(value, 0, u16::MAX.into()).map(|it| Some(it as u16))
+}
+
 fn ip(value: &toml::Value) -> Result<std::net::IpAddr, String> {
     let text = text(value)?;
     text.trim()
@@ -441,11 +484,11 @@ fn tag(config: &mut Config, tag: &str, value: &toml::Value) -> Result<(), String
 pub(super) fn find(name: &str) -> Option<&'static Key> {
     let renamed = RENAMED.iter().find(|(old, _)| *old == name);
     let name = renamed.map_or(name, |(_, present)| present);
-    KEYS.iter().find(|key| key.name == name)
+    all().find(|key| key.name == name)
 }
 
 pub(super) fn find_variable(wanted: &str) -> Option<&'static Key> {
-    let names = KEYS.iter().map(|key| key.name);
+    let names = all().map(|key| key.name);
     let mut names = names.chain(RENAMED.iter().map(|(old, _)| *old));
     find(names.find(|name| variable(name) == wanted)?)
 }
@@ -461,7 +504,7 @@ pub(super) fn hint(unknown: &str) -> String {
     if UNSUPPORTED.iter().find(known).is_some() {
         return " (a key of RabbitMQ that is not supported yet)".to_owned();
     }
-    KEYS.iter()
+    all()
         .map(|key| (distance(unknown, key.name), key.name))
         .min()
         .filter(|(distance, _)| *distance <= 2)

@@ -6,19 +6,39 @@
 mod keys;
 #[cfg(test)]
 mod page;
+pub(crate) mod text;
+pub(crate) mod tls;
 mod values;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 pub(crate) use values::{LogFormat, MemoryLimit, TimeOfDay, log_level};
+use warren_broker_core::auth::sasl::Mechanism;
 use warren_broker_core::definitions::HashingAlgorithm;
+
+use self::tls::{CertificateLogin, TlsOptions};
+
+/// A listener that there is once it has a port.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct OptionalListener {
+    ip: Option<IpAddr>,
+    port: Option<u16>,
+}
+
+impl OptionalListener {
+    pub(crate) fn address(self, interface: IpAddr) -> Option<SocketAddr> {
+        Some((self.ip.unwrap_or(interface), self.port?).into())
+    }
+}
 
 /// What the node runs with. Sizes in bytes, times in milliseconds unless the name says else.
 #[derive(Clone, Debug)]
 pub(crate) struct Config {
     pub(crate) node_name: String,
     pub(crate) data_dir: PathBuf,
+    /// Where a port listens that is given without an address.
+    pub(crate) interface: IpAddr,
     pub(crate) amqp: Vec<SocketAddr>,
     pub(crate) http: SocketAddr,
     pub(crate) metrics: SocketAddr,
@@ -39,6 +59,18 @@ pub(crate) struct Config {
     pub(crate) await_join: bool,
     /// It serves although another cluster looks for a member here.
     pub(crate) new_cluster: bool,
+
+    pub(crate) amqps: Vec<SocketAddr>,
+    pub(crate) https: OptionalListener,
+    pub(crate) metrics_https: OptionalListener,
+    pub(crate) amqp_tls: TlsOptions,
+    pub(crate) http_tls: TlsOptions,
+    pub(crate) metrics_tls: TlsOptions,
+    pub(crate) ssl_handshake_timeout: u64,
+    /// AMQP connections begin with a balancer's word on whose they are.
+    pub(crate) proxy_protocol: bool,
+    pub(crate) mechanisms: Vec<Mechanism>,
+    pub(crate) certificate_login: CertificateLogin,
 
     pub(crate) default_user: Option<String>,
     pub(crate) default_pass: Option<String>,
@@ -98,6 +130,7 @@ impl Default for Config {
         Self {
             node_name: format!("warren@{}", hostname()),
             data_dir: PathBuf::from("./warren-data"),
+            interface: Ipv4Addr::LOCALHOST.into(),
             amqp: vec![local(5672)],
             http: local(15672),
             metrics: local(15692),
@@ -111,6 +144,16 @@ impl Default for Config {
             bootstrap_expect: None,
             await_join: false,
             new_cluster: false,
+            amqps: Vec::new(),
+            https: OptionalListener::default(),
+            metrics_https: OptionalListener::default(),
+            amqp_tls: TlsOptions::new("ssl_options"),
+            http_tls: TlsOptions::new("management.ssl"),
+            metrics_tls: TlsOptions::new("prometheus.ssl"),
+            ssl_handshake_timeout: 5_000,
+            proxy_protocol: false,
+            mechanisms: Mechanism::USUAL.into(),
+            certificate_login: CertificateLogin::default(),
             default_user: None,
             default_pass: None,
             default_vhost: "/".into(),
@@ -403,10 +446,10 @@ mod tests {
             error,
             "test.toml: unknown key 'hartbeat' (did you mean 'heartbeat'?)"
         );
-        let error = from_text("listeners.ssl.default = 5671")
+        let error = from_text("auth_backends.1 = 'ldap'")
             .expect_err("not built")
             .to_string();
-        assert!(error.contains("'listeners.ssl.default'"), "{error}");
+        assert!(error.contains("'auth_backends.1'"), "{error}");
         assert!(error.contains("not supported yet"), "{error}");
     }
 

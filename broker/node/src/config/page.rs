@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::Config;
-use super::keys::{self, KEYS};
+use super::keys;
 
 /// A key, its default as it would be written (empty: none), and what it is for.
 type Row = (&'static str, &'static str, &'static str);
@@ -44,6 +44,16 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "Where AMQP clients connect: a port, or an address with a port.",
             ),
             (
+                "listeners.tcp",
+                "",
+                "`none`, or more such addresses as `listeners.tcp.NAME`.",
+            ),
+            (
+                "proxy_protocol",
+                "false",
+                "AMQP connections must begin with a [PROXY header](tls.md#behind-a-balancer).",
+            ),
+            (
                 "warren.listeners.tcp",
                 "",
                 "Several such addresses, as a list.",
@@ -69,6 +79,107 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "warren.advertise",
                 "",
                 "Where other nodes reach that port, if elsewhere: `HOST:PORT`.",
+            ),
+        ],
+    ),
+    (
+        "TLS",
+        &[
+            (
+                "listeners.ssl.default",
+                "",
+                "Where AMQP clients connect with [TLS](tls.md): 5671 is the usual port.",
+            ),
+            (
+                "listeners.ssl",
+                "",
+                "More such addresses, as `listeners.ssl.NAME`.",
+            ),
+            (
+                "ssl_options.certfile",
+                "",
+                "The node's certificate in PEM form, and those of its issuers.",
+            ),
+            (
+                "ssl_options.keyfile",
+                "",
+                "Its key, unless that is in the same file.",
+            ),
+            (
+                "ssl_options.password",
+                "",
+                "What the key is encrypted with.",
+            ),
+            (
+                "ssl_options.cacertfile",
+                "",
+                "The authorities of clients, and the issuers that `certfile` lacks.",
+            ),
+            (
+                "ssl_options.verify",
+                "verify_none",
+                "`verify_peer` asks clients for a certificate, and checks it.",
+            ),
+            (
+                "ssl_options.fail_if_no_peer_cert",
+                "",
+                "`false` lets clients without one in, too.",
+            ),
+            (
+                "ssl_options.versions",
+                "tlsv1.3,tlsv1.2",
+                "Versions that are allowed. Older ones are never offered.",
+            ),
+            (
+                "ssl_options.ciphers",
+                "",
+                "Ciphers that are allowed, by OpenSSL's names. AES-GCM and ChaCha20 are offered.",
+            ),
+            (
+                "ssl_options.honor_cipher_order",
+                "false",
+                "Their order counts, and not the client's.",
+            ),
+            (
+                "ssl_handshake_timeout",
+                "5000",
+                "Milliseconds for a PROXY header and TLS's handshake.",
+            ),
+            (
+                "auth_mechanisms",
+                "PLAIN,AMQPLAIN",
+                "How clients may log in; `EXTERNAL` is by their certificate.",
+            ),
+            (
+                "ssl_cert_login_from",
+                "distinguished_name",
+                "What of it names the user; or `common_name`, `subject_alternative_name`.",
+            ),
+            (
+                "ssl_cert_login_san_type",
+                "dns",
+                "The kind of that alternative name; or `ip`, `email`, `uri`.",
+            ),
+            ("ssl_cert_login_san_index", "0", "Which one of that kind."),
+            (
+                "management.ssl.port",
+                "",
+                "The HTTP API's port with TLS. `management.ssl` has all keys of `ssl_options`.",
+            ),
+            (
+                "management.ssl.ip",
+                "",
+                "The address that it listens at: 127.0.0.1 unless set.",
+            ),
+            (
+                "prometheus.ssl.port",
+                "",
+                "The metrics' port with TLS. `prometheus.ssl` has all keys of `ssl_options`.",
+            ),
+            (
+                "prometheus.ssl.ip",
+                "",
+                "The address that it listens at: 127.0.0.1 unless set.",
             ),
         ],
     ),
@@ -325,7 +436,7 @@ fn table() -> String {
 #[test]
 fn every_key_is_in_the_manual_with_its_default() {
     let mut listed: Vec<_> = rows().map(|(key, ..)| *key).collect();
-    let mut known: Vec<_> = KEYS.iter().map(|key| key.name).collect();
+    let mut known: Vec<_> = keys::listed().map(|key| key.name).collect();
     listed.sort_unstable();
     known.sort_unstable();
     assert_eq!(listed, known);

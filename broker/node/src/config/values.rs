@@ -1,6 +1,6 @@
 //! Values as people write them: sizes with units, addresses, lists.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
@@ -186,10 +186,41 @@ pub(super) fn hashing(value: &toml::Value) -> Result<HashingAlgorithm, String> {
     algorithm.ok_or_else(|| format!("'{text}' is no way to hash new passwords"))
 }
 
-/// A list of texts, or one text with commas.
+/// The choice with this name.
+pub(super) fn one_of<T: Copy>(value: &toml::Value, all: &[(&str, T)]) -> Result<T, String> {
+    let text = text(value)?;
+    let found = all
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
+    found.map(|(_, it)| *it).ok_or_else(|| {
+        let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
+        format!("'{text}' is none of {}", names.join(", "))
+    })
+}
+
+/// The values of `key.1`, `key.2` and so on by their numbers, behind those with names.
+fn numbered(table: &toml::Table) -> impl Iterator<Item = &toml::Value> {
+    let mut entries: Vec<_> = table.iter().collect();
+    entries.sort_by_key(|(name, _)| name.parse::<u64>().ok());
+    entries.into_iter().map(|(_, value)| value)
+}
+
+/// Addresses by any names, or `none`.
+pub(super) fn listeners(value: &toml::Value, ip: IpAddr) -> Result<Vec<SocketAddr>, String> {
+    match value {
+        toml::Value::Table(all) => numbered(all)
+            .map(|it| address(it, (ip, 0).into()))
+            .collect(),
+        toml::Value::String(text) if text == "none" => Ok(Vec::new()),
+        one => Ok(vec![address(one, (ip, 0).into())?]),
+    }
+}
+
+/// A list of texts, numbered keys, or one text with commas.
 pub(super) fn list(value: &toml::Value) -> Result<Vec<String>, String> {
     match value {
         toml::Value::Array(items) => items.iter().map(text).collect(),
+        toml::Value::Table(items) => numbered(items).map(text).collect(),
         toml::Value::String(all) => Ok(all
             .split(',')
             .map(|item| item.trim().to_owned())
@@ -202,12 +233,14 @@ pub(super) fn list(value: &toml::Value) -> Result<Vec<String>, String> {
 /// A port alone (bound to `host` of the default) or IP:PORT.
 pub(super) fn address(value: &toml::Value, default: SocketAddr) -> Result<SocketAddr, String> {
     if let toml::Value::String(text) = value
-        && text.contains(':')
+        && let Some((ip, port)) = text.trim().rsplit_once(':')
     {
-        return text
+        // RabbitMQ has no brackets around addresses of IPv6.
+        let parsed = text
             .trim()
             .parse()
-            .map_err(|_| format!("'{text}' is not IP:PORT"));
+            .or_else(|_| format!("[{ip}]:{port}").parse());
+        return parsed.map_err(|_| format!("'{text}' is not IP:PORT"));
     }
     let port = integer(value, 0, u64::from(u16::MAX))?;
     Ok(SocketAddr::new(default.ip(), port as u16))

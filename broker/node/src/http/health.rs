@@ -29,10 +29,9 @@ pub(super) async fn alarms(State(broker): State<Arc<Broker>>) -> Response {
         return ok();
     }
     let node = &broker.config().node_name;
-    let raised: Vec<_> = [("memory", alarms.memory), ("disk", alarms.disk)]
-        .into_iter()
-        .filter(|(_, raised)| *raised)
-        .map(|(resource, _)| json!({ "node": node, "resource": resource }))
+    let raised: Vec<_> = alarms
+        .resources()
+        .map(|resource| json!({ "node": node, "resource": resource }))
         .collect();
     failed(json!({
         "reason": "resource alarm(s) in effect",
@@ -97,11 +96,11 @@ pub(super) async fn ready_to_serve_clients(State(broker): State<Arc<Broker>>) ->
     failed(json!({ "reason": reason }))
 }
 
-fn ok() -> Response {
+pub(super) fn ok() -> Response {
     Json(json!({ "status": "ok" })).into_response()
 }
 
-fn failed(body: Value) -> Response {
+pub(super) fn failed(body: Value) -> Response {
     let mut body = body;
     body["status"] = "failed".into();
     (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()

@@ -3,6 +3,7 @@
 //! Bodies and statuses are RabbitMQ's; what does not exist is a 404 in its words.
 
 mod health;
+mod listeners;
 mod serve;
 
 use std::sync::Arc;
@@ -12,38 +13,55 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{MethodRouter, get};
 use base64::Engine;
 use tokio::net::TcpListener;
 use warren_broker_core::auth::Login;
 
 use crate::broker::Broker;
+use crate::ports::{Port, Service};
 
-/// Serves `/metrics`, without a login, until the node stops, to so many connections at a time.
-pub(crate) async fn serve_metrics(broker: Arc<Broker>, listener: TcpListener, limit: usize) {
-    let router = Router::new()
-        .route("/metrics", get(metrics))
-        .with_state(broker);
-    serve::serve(listener, router, limit).await;
+pub(crate) const CHECKS: &str = "/api/health/checks/";
+
+/// The routes below [`CHECKS`].
+pub(crate) fn checks() -> [(&'static str, MethodRouter<Arc<Broker>>); 7] {
+    [
+        ("alarms", get(health::alarms)),
+        ("local-alarms", get(health::alarms)),
+        (
+            "node-is-quorum-critical",
+            get(health::node_is_quorum_critical),
+        ),
+        (
+            "ready-to-serve-clients",
+            get(health::ready_to_serve_clients),
+        ),
+        (
+            "certificate-expiration/{within}/{unit}",
+            get(listeners::certificate_expiration),
+        ),
+        ("port-listener/{port}", get(listeners::port_listener)),
+        (
+            "protocol-listener/{protocols}",
+            get(listeners::protocol_listener),
+        ),
+    ]
 }
 
-/// Serves `/api` until the node stops, to so many connections at a time.
-pub(crate) async fn serve_api(broker: Arc<Broker>, listener: TcpListener, limit: usize) {
-    let router = Router::new()
-        .route("/api/health/checks/alarms", get(health::alarms))
-        .route("/api/health/checks/local-alarms", get(health::alarms))
-        .route(
-            "/api/health/checks/node-is-quorum-critical",
-            get(health::node_is_quorum_critical),
-        )
-        .route(
-            "/api/health/checks/ready-to-serve-clients",
-            get(health::ready_to_serve_clients),
-        )
-        .route_layer(from_fn_with_state(Arc::clone(&broker), health::guard))
-        .fallback(not_found)
-        .with_state(broker);
-    serve::serve(listener, router, limit).await;
+/// Serves `/api`, or `/metrics` without a login, to so many connections at a time.
+pub(crate) async fn serve(broker: Arc<Broker>, port: Port, listener: TcpListener, limit: usize) {
+    let router = if port.service == Service::Metrics {
+        Router::new().route("/metrics", get(metrics))
+    } else {
+        checks()
+            .into_iter()
+            .fold(Router::new(), |router, (path, check)| {
+                router.route(&format!("{CHECKS}{path}"), check)
+            })
+            .route_layer(from_fn_with_state(Arc::clone(&broker), health::guard))
+            .fallback(not_found)
+    };
+    serve::serve(listener, port.tls, router.with_state(broker), limit).await;
 }
 
 async fn metrics(State(broker): State<Arc<Broker>>) -> Response {

@@ -17,7 +17,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 
+use crate::net::socket::{Socket, note_failure};
 use crate::places::Places;
+use crate::tls::Tls;
 
 /// The head of a request must be here within this, of the first one and after each answer: a
 /// little more than the ten seconds that often lie between two scrapes.
@@ -28,11 +30,22 @@ const UNREAD_MAX: Duration = Duration::from_secs(30);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves up to `limit` connections; further ones wait in the system's queue.
-pub(super) async fn serve(listener: TcpListener, router: Router, limit: usize) {
-    serve_within(SILENCE_MAX, listener, router, limit).await;
+pub(super) async fn serve(
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    router: Router,
+    limit: usize,
+) {
+    serve_within(SILENCE_MAX, listener, tls, router, limit).await;
 }
 
-async fn serve_within(silence: Duration, listener: TcpListener, router: Router, limit: usize) {
+async fn serve_within(
+    silence: Duration,
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    router: Router,
+    limit: usize,
+) {
     let places = Arc::new(Semaphore::new(limit));
     let networks = Arc::<Places>::default();
     loop {
@@ -49,9 +62,9 @@ async fn serve_within(silence: Duration, listener: TcpListener, router: Router, 
                         continue;
                     }
                 };
-                let router = router.clone();
+                let (router, tls) = (router.clone(), tls.clone());
                 tokio::spawn(async move {
-                    converse(stream, peer, router, silence).await;
+                    converse(stream, peer, tls.as_deref(), router, silence).await;
                     drop((place, own));
                 });
             }
@@ -63,7 +76,13 @@ async fn serve_within(silence: Duration, listener: TcpListener, router: Router, 
     }
 }
 
-async fn converse(stream: TcpStream, peer: SocketAddr, router: Router, silence: Duration) {
+async fn converse(
+    stream: TcpStream,
+    peer: SocketAddr,
+    tls: Option<&Tls>,
+    router: Router,
+    silence: Duration,
+) {
     let tuned = stream
         .set_nodelay(true)
         .and_then(|()| SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD_MAX)));
@@ -71,6 +90,10 @@ async fn converse(stream: TcpStream, peer: SocketAddr, router: Router, silence: 
         tracing::debug!(%peer, %error, "connection lost before it began");
         return;
     }
+    let stream = match Socket::accept(stream, tls, tokio::time::Instant::now() + silence).await {
+        Ok(stream) => stream,
+        Err(error) => return note_failure(peer, &error),
+    };
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(ConnectInfo(peer));
@@ -108,7 +131,7 @@ mod tests {
         let asked_by = |ConnectInfo(peer): ConnectInfo<SocketAddr>| async move { peer.to_string() };
         let router = Router::new().route("/", get(asked_by));
         let silence = Duration::from_millis(200);
-        let server = tokio::spawn(serve_within(silence, listener, router, 2));
+        let server = tokio::spawn(serve_within(silence, listener, None, router, 2));
 
         let mut silent = TcpStream::connect(address).await.expect("connects");
         let mut slow = TcpStream::connect(address).await.expect("connects");

@@ -8,14 +8,13 @@
 
 use std::cell::RefCell;
 use std::future::Future;
-use std::io::{self, IoSlice};
+use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead as _, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::session::event::Event;
@@ -26,6 +25,7 @@ use crate::broker::Broker;
 use crate::broker::sessions::Mailbox;
 use crate::net::busy_poll::BusyPoll;
 use crate::net::farewell::Farewell;
+use crate::net::socket::Socket;
 use crate::places::Place;
 
 /// Bytes read at once; a thread has one such buffer.
@@ -48,7 +48,7 @@ thread_local! {
 pub(crate) struct Connection {
     broker: Arc<Broker>,
     /// `None` once the connection has ended.
-    stream: Option<TcpStream>,
+    stream: Option<Socket>,
     session: Session,
     mailbox: Arc<Mailbox>,
     /// Held by a client that has not logged in.
@@ -91,7 +91,7 @@ enum Progress {
 impl Connection {
     pub(crate) fn new(
         broker: Arc<Broker>,
-        stream: TcpStream,
+        stream: Socket,
         session: Session,
         mailbox: Arc<Mailbox>,
         place: Place,
@@ -149,7 +149,7 @@ impl Connection {
         let is_checked = self.place.is_some() && !self.session.is_finished();
         let stream = self.stream.as_ref().filter(|_| is_checked);
         let mut next = [0];
-        let peeked = stream.map(|stream| stream.poll_peek(cx, &mut ReadBuf::new(&mut next)));
+        let peeked = stream.map(|stream| stream.tcp().poll_peek(cx, &mut ReadBuf::new(&mut next)));
         if let Some(Poll::Ready(Ok(0) | Err(_))) = peeked {
             self.end = Some(End::Lost);
         }
@@ -244,29 +244,25 @@ impl Connection {
         let mut progress = Progress::None;
         loop {
             self.with_env(Session::pump);
-            if self.session.outbox().is_empty() {
-                break;
-            }
-            let Some(stream) = &self.stream else {
+            let Some(stream) = &mut self.stream else {
                 break;
             };
-            match stream.poll_write_ready(cx) {
-                Poll::Pending => break,
-                Poll::Ready(Err(_)) => {
-                    self.end = Some(End::Lost);
-                    break;
+            if self.session.outbox().is_empty() {
+                // TLS keeps what the socket had no room for.
+                if let Poll::Ready(Err(_)) = Pin::new(stream).poll_flush(cx) {
+                    self.end.get_or_insert(End::Lost);
                 }
-                Poll::Ready(Ok(())) => {}
+                break;
             }
             let mut slices = [IoSlice::new(&[]); SLICES];
             let filled = self.session.outbox().fill(&mut slices);
-            match stream.try_write_vectored(&slices[..filled]) {
-                Ok(count) => {
+            match Pin::new(stream).poll_write_vectored(cx, &slices[..filled]) {
+                Poll::Pending => break,
+                Poll::Ready(Ok(count @ 1..)) => {
                     self.session.outbox().advance(count);
                     progress = Progress::Some;
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-                Err(_) => {
+                Poll::Ready(_) => {
                     self.end = Some(End::Lost);
                     break;
                 }
@@ -308,8 +304,10 @@ impl Connection {
     fn release(&mut self) {
         self.log_end();
         let stream = self.stream.take();
-        if self.end == Some(End::Finished) {
-            self.farewell = stream.and_then(Farewell::begin).map(Box::new);
+        // Clients that end TLS in order wait for this side to do so.
+        let owes_an_end = self.end == Some(End::Left) && matches!(stream, Some(Socket::Tls(_)));
+        if self.end == Some(End::Finished) || owes_an_end {
+            self.farewell = stream.map(Farewell::begin).map(Box::new);
         }
         self.timer = None;
         self.leftover = Vec::new();

@@ -7,15 +7,14 @@
 //! Always holds: a farewell ends, whatever the client does.
 
 use std::mem::MaybeUninit;
-use std::net::Shutdown;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use socket2::SockRef;
-use tokio::io::{AsyncRead as _, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
+
+use super::socket::Socket;
 
 /// For how long the client's end is waited for.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -26,22 +25,32 @@ const READS: usize = 16;
 
 /// A socket that is shut down on this side.
 pub(crate) struct Farewell {
-    stream: TcpStream,
+    stream: Socket,
+    /// The client has been told that nothing more comes.
+    is_shut: bool,
     timer: Pin<Box<Sleep>>,
 }
 
 impl Farewell {
-    /// Tells the client that nothing more comes; `None` when it is gone already.
-    pub(crate) fn begin(stream: TcpStream) -> Option<Self> {
-        SockRef::from(&stream).shutdown(Shutdown::Write).ok()?;
+    pub(crate) fn begin(stream: Socket) -> Self {
         let timer = Box::pin(tokio::time::sleep(PATIENCE));
-        Some(Self { stream, timer })
+        Self {
+            stream,
+            is_shut: false,
+            timer,
+        }
     }
 
     /// Ready when the socket can be closed.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.timer.as_mut().poll(cx).is_ready() {
             return Poll::Ready(());
+        }
+        if !self.is_shut {
+            match Pin::new(&mut self.stream).poll_shutdown(cx) {
+                Poll::Ready(Err(_)) => return Poll::Ready(()),
+                shut => self.is_shut = shut.is_ready(),
+            }
         }
         for _ in 0..READS {
             let mut sink = [MaybeUninit::uninit(); SINK_BYTES];
@@ -62,7 +71,7 @@ mod tests {
     use std::future::poll_fn;
     use std::io::{Read as _, Write as _};
 
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -81,7 +90,7 @@ mod tests {
         ours.writable().await.expect("writable");
         assert_eq!(ours.try_write(b"why").expect("written"), 3);
         client.write_all(&[7; 100_000]).expect("sent");
-        let mut farewell = Farewell::begin(ours).expect("the client is there");
+        let mut farewell = Farewell::begin(Socket::Plain(ours));
         let reader = tokio::task::spawn_blocking(move || {
             client.write_all(&[7; 100_000]).expect("sent");
             let mut said = Vec::new();
@@ -96,7 +105,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_stays_does_not_keep_its_socket() {
         let (ours, mut client) = pair().await;
-        let mut farewell = Farewell::begin(ours).expect("the client is there");
+        let mut farewell = Farewell::begin(Socket::Plain(ours));
         poll_fn(|cx| farewell.poll(cx)).await;
         drop(farewell);
         assert_eq!(client.read(&mut [0; 8]).expect("the end"), 0);

@@ -3,15 +3,21 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, timeout_at};
+use warren_broker_core::session::Peer;
 
 use crate::broker::Broker;
 use crate::net::connection::Connection;
-use crate::places::{Place, Places};
+use crate::net::proxy;
+use crate::net::socket::{self, note_failure};
+use crate::places::Place;
+use crate::tls::{Tls, user_of};
 
 const BACKLOG: i32 = 4096;
 /// A client that says nothing for so long is asked whether it is there, so often.
@@ -64,9 +70,8 @@ impl Bound {
 
 /// Accepts clients for as long as it is polled; ends, and so closes the listener, when none is
 /// served any more.
-pub(crate) async fn accept(broker: Arc<Broker>, listener: TcpListener) {
+pub(crate) async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Option<Arc<Tls>>) {
     let (mut full, mut crowded) = (0_u64, 0_u64);
-    let strangers = Arc::<Places>::default();
     let mut astray = broker.astray();
     loop {
         let accepted = tokio::select! {
@@ -77,13 +82,13 @@ pub(crate) async fn accept(broker: Arc<Broker>, listener: TcpListener) {
         match accepted {
             Ok((stream, peer)) => {
                 let limit = broker.clients_max();
-                let free = limit.saturating_sub(broker.sessions().count());
+                let free = broker.free_places();
                 if free == 0 {
                     note_refusal(&mut full, peer, format_args!("the limit is {limit}"));
                     continue;
                 }
-                match strangers.take(peer.ip(), free) {
-                    Ok(place) => serve(&broker, stream, peer, place),
+                match broker.strangers.take(peer.ip(), free) {
+                    Ok(place) => open(&broker, stream, peer, place, tls.clone()),
                     Err(crowd) => note_refusal(&mut crowded, peer, format_args!("{crowd}")),
                 }
             }
@@ -117,12 +122,58 @@ fn tune(stream: &TcpStream) -> std::io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-fn serve(broker: &Arc<Broker>, stream: TcpStream, peer: SocketAddr, place: Place) {
+fn open(
+    broker: &Arc<Broker>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    place: Place,
+    tls: Option<Arc<Tls>>,
+) {
     if let Err(error) = tune(&stream) {
         tracing::debug!(%peer, %error, "connection lost before it began");
         return;
     }
-    let (session, mailbox) = broker.open_session(peer);
+    if tls.is_none() && !broker.config().proxy_protocol {
+        return serve(broker, socket::Socket::Plain(stream), peer, place);
+    }
+    broker.opening.fetch_add(1, Ordering::Relaxed);
+    let broker = Arc::clone(broker);
+    tokio::spawn(async move {
+        let mut peer = peer;
+        match shake_hands(&broker, stream, &mut peer, tls.as_deref()).await {
+            Ok(stream) => serve(&broker, stream, peer, place),
+            Err(error) => note_failure(peer, &error),
+        }
+        broker.opening.fetch_sub(1, Ordering::Relaxed);
+    });
+}
+
+/// All that comes ahead of AMQP. `peer` becomes whom a balancer names.
+async fn shake_hands(
+    broker: &Broker,
+    mut stream: TcpStream,
+    peer: &mut SocketAddr,
+    tls: Option<&Tls>,
+) -> std::io::Result<socket::Socket> {
+    let until = Instant::now() + Duration::from_millis(broker.config().ssl_handshake_timeout);
+    if broker.config().proxy_protocol {
+        *peer = timeout_at(until, proxy::read_header(&mut stream))
+            .await??
+            .unwrap_or(*peer);
+    }
+    socket::Socket::accept(stream, tls, until).await
+}
+
+fn serve(broker: &Arc<Broker>, stream: socket::Socket, peer: SocketAddr, place: Place) {
+    let (mut session, mailbox) = broker.open_session(Peer {
+        address: peer.ip(),
+        port: peer.port(),
+        tls: matches!(stream, socket::Socket::Tls(_)),
+    });
+    let login = broker.config().certificate_login;
+    if let Some(user) = stream.certificate().and_then(|it| user_of(it, login)) {
+        session.certify(user);
+    }
     tokio::spawn(Connection::new(
         Arc::clone(broker),
         stream,

@@ -4,3 +4,5 @@ mod busy_poll;
 mod connection;
 mod farewell;
 pub(crate) mod listener;
+mod proxy;
+pub(crate) mod socket;

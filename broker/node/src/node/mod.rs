@@ -7,10 +7,10 @@
 
 pub(crate) mod cluster;
 pub(crate) mod descriptors;
+mod listeners;
 mod log_lines;
 pub(crate) mod telemetry;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,17 +18,19 @@ use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{AbortHandle, JoinHandle};
 use warren_cluster::cluster::Cluster;
-use warren_cluster::{files, vital};
+use warren_cluster::vital;
 use warren_cluster_core::ids::Time;
 
 use self::descriptors::Shares;
+use self::listeners::Listeners;
 use crate::backup::Backups;
 use crate::broker::{Broker, alarms, events};
 use crate::config::Config;
 use crate::metrics::Registry;
-use crate::net::listener::{self, Bound};
+use crate::net::listener;
+use crate::ports::Service;
 use crate::tasks::self_check::SelfCheck;
-use crate::tasks::{astray, cleanup, incarnations};
+use crate::tasks::{astray, certificates, cleanup, incarnations};
 use crate::{admin, backup, definitions, http};
 
 /// How often memory and disk are measured; about once a second while there is plenty of both.
@@ -37,79 +39,6 @@ const ALARM_PERIOD: Duration = Duration::from_millis(250);
 const TRIM_PERIOD: Duration = Duration::from_secs(5);
 /// Exit code when a second signal cuts a stop short.
 const EXIT_INTERRUPTED: i32 = 130;
-
-struct Listeners {
-    amqp: Vec<Bound>,
-    /// Until they are served.
-    http: Option<Bound>,
-    metrics: Option<Bound>,
-}
-
-impl Listeners {
-    fn bind(config: &Config) -> anyhow::Result<Self> {
-        let amqp = config
-            .amqp
-            .iter()
-            .map(|&address| listener::bind(address, "--amqp-addr"))
-            .collect::<anyhow::Result<_>>()?;
-        Ok(Self {
-            amqp,
-            http: Some(listener::bind(config.http, "--http-addr")?),
-            metrics: Some(listener::bind(config.metrics, "--metrics-addr")?),
-        })
-    }
-
-    fn addresses(&self, cluster: SocketAddr) -> anyhow::Result<Addresses> {
-        let first = self.amqp.first().context("there is no AMQP listener")?;
-        let http = self.http.as_ref().context("HTTP is served already")?;
-        let metrics = self
-            .metrics
-            .as_ref()
-            .context("metrics are served already")?;
-        Ok(Addresses {
-            amqp: first.address()?,
-            http: http.address()?,
-            metrics: metrics.address()?,
-            cluster,
-        })
-    }
-}
-
-/// Where the node really listens.
-#[derive(Clone, Copy)]
-struct Addresses {
-    amqp: SocketAddr,
-    http: SocketAddr,
-    metrics: SocketAddr,
-    cluster: SocketAddr,
-}
-
-impl Addresses {
-    fn announce(&self, config: &Config) -> anyhow::Result<()> {
-        let Self {
-            amqp,
-            http,
-            metrics,
-            cluster,
-        } = self;
-        let document = serde_json::json!({
-            "node": config.node_name,
-            "pid": std::process::id(),
-            "amqp": amqp.to_string(),
-            "http": http.to_string(),
-            "metrics": metrics.to_string(),
-            "cluster": cluster.to_string(),
-        });
-        let path = config.data_dir.join("node.json");
-        files::write(&path, format!("{document:#}\n").as_bytes())
-            .with_context(|| format!("cannot write {}", path.display()))?;
-        let name = &config.node_name;
-        telemetry::announce(format!(
-            "ready node={name} amqp={amqp} http={http} metrics={metrics} cluster={cluster}"
-        ));
-        Ok(())
-    }
-}
 
 /// Runs a node until it is told to stop; gives the exit code.
 pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
@@ -127,11 +56,11 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
         // Nothing is served yet: the log is whole without a last checkpoint.
         () = wait_for(&mut interrupt, &mut terminate) => std::process::exit(0),
     };
-    let (broker, backups, cluster, addresses) = began;
+    let (broker, backups, cluster) = began;
     let mut disks = DiskWatch::default();
     disks.look(&broker).await;
     let accepting = serve(&broker, backups, listeners, limit, disks)?;
-    addresses.announce(broker.config())?;
+    listeners::announce(broker.config(), broker.ports())?;
     tracing::info!(millis = begin.elapsed().as_millis(), "ready");
 
     let is_member = tokio::select! {
@@ -154,7 +83,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
     std::process::exit(code);
 }
 
-type Began = (Arc<Broker>, Arc<Backups>, Arc<Cluster>, Addresses);
+type Began = (Arc<Broker>, Arc<Backups>, Arc<Cluster>);
 
 /// Everything but serving clients.
 async fn start(
@@ -164,23 +93,34 @@ async fn start(
     shares: Shares,
 ) -> anyhow::Result<Began> {
     let port = cluster::prepare(&config, wall_clock(), shares.cluster).await?;
-    let addresses = listeners.addresses(port.address())?;
-    let broker = Arc::new(Broker::new(config, registry));
+    let ports = listeners.ports(port.address());
+    let first = |service| {
+        let port = ports.iter().find(|port| port.service == service);
+        port.map(|port| port.address)
+            .with_context(|| format!("there is no {service:?} listener"))
+    };
+    let (amqp, http) = (first(Service::Amqp)?, first(Service::Http)?);
+    let broker = Arc::new(Broker::new(config, registry, ports));
     definitions::open(&broker)?;
     definitions::first_definitions(&broker).await?;
     // Whoever looks after the node sees that it runs while it waits for the others.
-    if let Some(http) = listeners.http.take() {
-        let http = http.listen()?;
-        tokio::spawn(http::serve_api(Arc::clone(&broker), http, shares.http));
+    for (service, share) in [
+        (Service::Http, shares.http),
+        (Service::Metrics, shares.metrics),
+    ] {
+        let open = listeners.open(service)?;
+        let limit = share / open.len();
+        for (port, listener) in open {
+            tokio::spawn(http::serve(Arc::clone(&broker), port, listener, limit));
+        }
     }
-    if let Some(metrics) = listeners.metrics.take() {
-        let metrics = metrics.listen()?;
-        let served = http::serve_metrics(Arc::clone(&broker), metrics, shares.metrics);
-        tokio::spawn(served);
-    }
+    tokio::spawn(vital(
+        "the watch on certificates",
+        certificates::watch(Arc::clone(&broker)),
+    ));
     let backups = Arc::new(Backups::new(Arc::clone(&broker), broker.lane().cluster()));
     let routes = admin::routes(&broker, &backups)?;
-    let cluster = cluster::start(&broker, port, addresses.amqp, addresses.http, routes).await?;
+    let cluster = cluster::start(&broker, port, amqp, http, routes).await?;
     tokio::spawn(events::follow(Arc::clone(&broker), Arc::clone(&cluster)));
     // Before clients are served: what was found earlier still holds.
     astray::begin(&broker)?;
@@ -191,7 +131,7 @@ async fn start(
     ));
     incarnations::meet(&broker).await;
     incarnations::begin(&broker).await;
-    Ok((broker, backups, cluster, addresses))
+    Ok((broker, backups, cluster))
 }
 
 fn wall_clock() -> Time {
@@ -211,7 +151,7 @@ async fn wait_for(interrupt: &mut Signal, terminate: &mut Signal) {
 fn serve(
     broker: &Arc<Broker>,
     backups: Arc<Backups>,
-    listeners: Listeners,
+    mut listeners: Listeners,
     limit: usize,
     disks: DiskWatch,
 ) -> anyhow::Result<Vec<AbortHandle>> {
@@ -220,9 +160,8 @@ fn serve(
     broker.check_alarms();
     tokio::spawn(backup::run(backups));
     let mut accepting = Vec::new();
-    for port in listeners.amqp {
-        let listener = port.listen()?;
-        let accept = listener::accept(Arc::clone(broker), listener);
+    for (port, listener) in listeners.open(Service::Amqp)? {
+        let accept = listener::accept(Arc::clone(broker), listener, port.tls);
         let accept = tokio::spawn(vital("an AMQP listener", accept));
         accepting.push(accept.abort_handle());
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod astray;
 pub(crate) mod bootstrap;
+pub(crate) mod certificates;
 pub(crate) mod cleanup;
 pub(crate) mod incarnations;
 pub(crate) mod self_check;

@@ -196,7 +196,7 @@ async fn who_leaves_before_it_is_answered_makes_room() {
     node.broker.begin_serving(32);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let port = listener.local_addr().expect("bound");
-    let accepts = tokio::spawn(accept(Arc::clone(&node.broker), listener));
+    let accepts = tokio::spawn(accept(Arc::clone(&node.broker), listener, None));
     for number in 0..9 {
         let guess = Login {
             user: "guest".to_owned(),
@@ -237,7 +237,7 @@ async fn strangers_from_one_address_leave_places_to_others() {
     node.broker.begin_serving(32);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let port = listener.local_addr().expect("bound");
-    let accepts = tokio::spawn(accept(Arc::clone(&node.broker), listener));
+    let accepts = tokio::spawn(accept(Arc::clone(&node.broker), listener, None));
     let greeted = async |from: [u8; 4]| {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(SocketAddr::from((from, 0))).expect("binds");
@@ -318,6 +318,7 @@ async fn administrators_see_health_and_services() {
         "warren.admin.v1.Backup",
         "warren.admin.v1.Cluster",
         "warren.admin.v1.Definitions",
+        "warren.admin.v1.Diagnostics",
         "warren.admin.v1.Parameters",
         "warren.admin.v1.Policies",
         "warren.admin.v1.Queues",

@@ -77,7 +77,8 @@ impl Node {
         change(&mut config);
         let listener = crate::node::cluster::prepare(&config, now(), 64).await;
         let listener = listener.expect("a port, and a place in the cluster");
-        let broker = Arc::new(Broker::new(config, Registry::default()));
+        let ports = crate::ports::Port::configured(&config).expect("the usual ones");
+        let broker = Arc::new(Broker::new(config, Registry::default(), ports));
         definitions::open(&broker).expect("opens");
         let backups = Arc::new(Backups::new(Arc::clone(&broker), broker.lane().cluster()));
         let routes = routes(&broker, &backups).expect("serves");

@@ -59,7 +59,7 @@ pub(super) async fn table(node: &Node) -> Table {
     define(node, &definitions()).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let address = listener.local_addr().expect("bound");
-    let accepts = tokio::spawn(accept(node.broker.clone(), listener));
+    let accepts = tokio::spawn(accept(node.broker.clone(), listener, None));
     let uri = |user: &str| format!("amqp://{user}:{PASSWORD}@{address}/%2f");
     let owner = Connection::connect(&uri("CWR"), usual())
         .await

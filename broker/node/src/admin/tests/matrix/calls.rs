@@ -11,6 +11,8 @@ use warren_cluster::tls::{AdminKeys, Credentials, SignRequest, user_client};
 use warren_cluster_core::members::NodeState;
 
 use super::*;
+use crate::http;
+use crate::ports::{Port, Service};
 
 /// Each is the name of a user with this tag.
 const TAGS: [&str; 5] = [
@@ -42,25 +44,30 @@ pub(super) async fn add_users(node: &Node) {
 pub(super) async fn http(node: &Node) -> Table {
     let callers = || [ANYBODY].into_iter().chain(TAGS);
     let mut table = Table::new("HTTP", callers());
-    let checks = [
-        "alarms",
-        "local-alarms",
-        "node-is-quorum-critical",
-        "ready-to-serve-clients",
-    ];
-    let paths = checks.map(|name| format!("/api/health/checks/{name}"));
+    let paths = http::checks().map(|(path, _)| format!("{}{path}", http::CHECKS));
     for path in paths.iter().map(String::as_str).chain(["/metrics"]) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
         let (address, broker) = (listener.local_addr().expect("bound"), node.broker.clone());
-        let serves = match path {
-            "/metrics" => tokio::spawn(crate::http::serve_metrics(broker, listener, 16)),
-            _ => tokio::spawn(crate::http::serve_api(broker, listener, 16)),
+        let service = if path == "/metrics" {
+            Service::Metrics
+        } else {
+            Service::Http
         };
+        let port = Port {
+            service,
+            address,
+            tls: None,
+        };
+        let serves = tokio::spawn(http::serve(broker, port, listener, 16));
+        let asked = path
+            .replace("{within}/{unit}", "1/days")
+            .replace("{port}", "5672")
+            .replace("{protocols}", "amqp091");
         let mut row = Vec::new();
         for caller in callers() {
             let may = path == "/metrics" || TAGS[1..].contains(&caller);
             let wanted = if may { "HTTP/1.0 200" } else { "HTTP/1.0 401" };
-            let answer = get(address, path, caller).await;
+            let answer = get(address, &asked, caller).await;
             assert!(answer.starts_with(wanted), "{caller}, {path}: {answer}");
             row.push(may);
         }

@@ -1,0 +1,226 @@
+//! TLS for clients, in RabbitMQ's keys: the same ones below `ssl_options`, `management.ssl` and
+//! `prometheus.ssl`.
+
+use std::path::PathBuf;
+
+use rustls::crypto::ring::{ALL_CIPHER_SUITES, cipher_suite as suite};
+use rustls::version::{TLS12, TLS13};
+use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
+use warren_broker_core::auth::sasl::Mechanism;
+
+use super::keys::{Key, put};
+use super::values::{boolean, integer, list, one_of, text};
+
+/// What a port shows, and whom it believes.
+#[derive(Clone, Debug)]
+pub(crate) struct TlsOptions {
+    /// What its keys begin with.
+    pub(crate) section: &'static str,
+    pub(crate) cacertfile: Option<PathBuf>,
+    pub(crate) certfile: Option<PathBuf>,
+    pub(crate) keyfile: Option<PathBuf>,
+    pub(crate) password: Option<String>,
+    pub(crate) verify_peer: bool,
+    pub(crate) fail_if_no_peer_cert: Option<bool>,
+    pub(crate) versions: Vec<&'static SupportedProtocolVersion>,
+    pub(crate) honor_cipher_order: bool,
+    ciphers: Option<Vec<SupportedCipherSuite>>,
+}
+
+/// Which part of a client's certificate is the name of its user.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CertificateLogin {
+    pub(crate) from: LoginFrom,
+    pub(crate) san_type: SanType,
+    pub(crate) san_index: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum LoginFrom {
+    #[default]
+    DistinguishedName,
+    CommonName,
+    SubjectAlternativeName,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum SanType {
+    #[default]
+    Dns,
+    Ip,
+    Email,
+    Uri,
+}
+
+impl TlsOptions {
+    pub(super) fn new(section: &'static str) -> Self {
+        Self {
+            section,
+            cacertfile: None,
+            certfile: None,
+            keyfile: None,
+            password: None,
+            verify_peer: false,
+            fail_if_no_peer_cert: None,
+            versions: vec![&TLS13, &TLS12],
+            honor_cipher_order: false,
+            ciphers: None,
+        }
+    }
+
+    pub(crate) fn cipher_suites(&self) -> Vec<SupportedCipherSuite> {
+        self.ciphers
+            .as_deref()
+            .unwrap_or(ALL_CIPHER_SUITES)
+            .to_vec()
+    }
+
+    /// Those that there is a cipher for: clients that offer another one are to fall back.
+    pub(crate) fn usable_versions(&self) -> Vec<&'static SupportedProtocolVersion> {
+        let suites = self.cipher_suites();
+        let versions = self.versions.iter().copied();
+        versions
+            .filter(|version| suites.iter().any(|it| it.version() == *version))
+            .collect()
+    }
+}
+
+macro_rules! section {
+    ($section:literal, $of:ident) => {
+        section!($section, $of: cacertfile, cacertfile, path; certfile, certfile, path;
+            keyfile, keyfile, path; password, password, secret; verify, verify_peer, verify;
+            fail_if_no_peer_cert, fail_if_no_peer_cert, flag; versions, versions, versions;
+            ciphers, ciphers, ciphers; honor_cipher_order, honor_cipher_order, boolean)
+    };
+    ($section:literal, $of:ident: $($key:ident, $field:ident, $read:ident);*) => {
+        &[$(Key {
+            name: concat!($section, ".", stringify!($key)),
+            set: |c, v| put($read(v), &mut c.$of.$field),
+        }),*]
+    };
+}
+
+pub(super) const AMQP_KEYS: &[Key] = section!("ssl_options", amqp_tls);
+/// The manual says of these that they are the same.
+pub(super) const HTTP_KEYS: [&[Key]; 2] = [
+    section!("management.ssl", http_tls),
+    section!("prometheus.ssl", metrics_tls),
+];
+
+pub(super) const LOGIN_KEYS: &[Key] = &[
+    Key {
+        name: "auth_mechanisms",
+        set: |c, v| {
+            let all = [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External];
+            put(
+                those_of(v, &all.map(|it| (it.name(), it))),
+                &mut c.mechanisms,
+            )
+        },
+    },
+    Key {
+        name: "ssl_cert_login_from",
+        set: |c, v| {
+            let all = [
+                ("distinguished_name", LoginFrom::DistinguishedName),
+                ("common_name", LoginFrom::CommonName),
+                (
+                    "subject_alternative_name",
+                    LoginFrom::SubjectAlternativeName,
+                ),
+                ("subject_alt_name", LoginFrom::SubjectAlternativeName),
+            ];
+            put(one_of(v, &all), &mut c.certificate_login.from)
+        },
+    },
+    Key {
+        name: "ssl_cert_login_san_type",
+        set: |c, v| {
+            let all = [
+                ("dns", SanType::Dns),
+                ("ip", SanType::Ip),
+                ("email", SanType::Email),
+                ("uri", SanType::Uri),
+            ];
+            put(one_of(v, &all), &mut c.certificate_login.san_type)
+        },
+    },
+    Key {
+        name: "ssl_cert_login_san_index",
+        set: |c, v| {
+            put(
+                integer(v, 0, 1000).map(|it| it as usize),
+                &mut c.certificate_login.san_index,
+            )
+        },
+    },
+];
+
+fn path(value: &toml::Value) -> Result<Option<PathBuf>, String> {
+    text(value).map(|it| Some(it.into()))
+}
+
+fn secret(value: &toml::Value) -> Result<Option<String>, String> {
+    text(value).map(Some)
+}
+
+fn flag(value: &toml::Value) -> Result<Option<bool>, String> {
+    boolean(value).map(Some)
+}
+
+fn verify(value: &toml::Value) -> Result<bool, String> {
+    one_of(value, &[("verify_peer", true), ("verify_none", false)])
+}
+
+fn versions(value: &toml::Value) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
+    those_of(value, &[("tlsv1.3", &TLS13), ("tlsv1.2", &TLS12)])
+}
+
+/// By OpenSSL's names.
+fn ciphers(value: &toml::Value) -> Result<Option<Vec<SupportedCipherSuite>>, String> {
+    let all = [
+        ("TLS_AES_256_GCM_SHA384", suite::TLS13_AES_256_GCM_SHA384),
+        ("TLS_AES_128_GCM_SHA256", suite::TLS13_AES_128_GCM_SHA256),
+        (
+            "TLS_CHACHA20_POLY1305_SHA256",
+            suite::TLS13_CHACHA20_POLY1305_SHA256,
+        ),
+        (
+            "ECDHE-ECDSA-AES256-GCM-SHA384",
+            suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
+        ),
+        (
+            "ECDHE-ECDSA-AES128-GCM-SHA256",
+            suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        ),
+        (
+            "ECDHE-ECDSA-CHACHA20-POLY1305",
+            suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+        ),
+        (
+            "ECDHE-RSA-AES256-GCM-SHA384",
+            suite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+        ),
+        (
+            "ECDHE-RSA-AES128-GCM-SHA256",
+            suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+        ),
+        (
+            "ECDHE-RSA-CHACHA20-POLY1305",
+            suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+        ),
+    ];
+    those_of(value, &all).map(Some)
+}
+
+/// Of a list of what is allowed, those that there are, in its order: fewer are always safe.
+fn those_of<T: Copy>(value: &toml::Value, all: &[(&str, T)]) -> Result<Vec<T>, String> {
+    let listed = list(value)?.into_iter().map(toml::Value::String);
+    let (known, others): (Vec<_>, Vec<_>) =
+        listed.map(|it| one_of(&it, all)).partition(Result::is_ok);
+    match (known.is_empty(), others.is_empty()) {
+        (false, _) => known.into_iter().collect(),
+        (true, false) => others.into_iter().collect(),
+        (true, true) => Err("the list is empty".to_owned()),
+    }
+}

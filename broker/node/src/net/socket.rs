@@ -1,0 +1,200 @@
+//! A client's socket, with TLS or without.
+//!
+//! Always holds:
+//! - handshakes run on threads of their own: a signature takes as long as a thousand messages;
+//! - an idle socket holds no buffer of ours.
+
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll, ready};
+
+use rustls::pki_types::CertificateDer;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{Instant, timeout_at};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use warren_cluster::Throttle;
+
+use crate::tls::Tls;
+
+/// Bytes read at once from a socket that has much: rustls asks for 4 KiB at a time.
+const READ_AHEAD_BYTES: usize = 64 << 10;
+
+static HANDSHAKES: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(2, usize::from);
+    Builder::new_multi_thread()
+        .worker_threads(cores.div_ceil(2))
+        .thread_name("warren-tls")
+        .build()
+});
+
+pub(crate) enum Socket {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<ReadAhead>>),
+}
+
+impl Socket {
+    /// Sees a connection through TLS's handshake, where its port has one.
+    pub(crate) async fn accept(
+        tcp: TcpStream,
+        tls: Option<&Tls>,
+        until: Instant,
+    ) -> io::Result<Self> {
+        let Some(tls) = tls else {
+            return Ok(Self::Plain(tcp));
+        };
+        let stream = ReadAhead {
+            tcp,
+            ahead: Vec::new(),
+            taken: 0,
+            is_busy: false,
+        };
+        let handshake = TlsAcceptor::from(Arc::clone(&tls.loaded().config)).accept(stream);
+        let threads = HANDSHAKES.as_ref().map_err(io::Error::other)?;
+        let stream = threads.spawn(timeout_at(until, handshake)).await???;
+        Ok(Self::Tls(Box::new(stream)))
+    }
+
+    pub(crate) fn tcp(&self) -> &TcpStream {
+        match self {
+            Self::Plain(tcp) => tcp,
+            Self::Tls(tls) => &tls.get_ref().0.tcp,
+        }
+    }
+
+    /// The client's, which has been checked.
+    pub(crate) fn certificate(&self) -> Option<&CertificateDer<'static>> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Tls(tls) => tls.get_ref().1.peer_certificates()?.first(),
+        }
+    }
+}
+
+/// Says why a connection did not get as far as its protocol; not of probes, which only connect.
+pub(crate) fn note_failure(peer: SocketAddr, error: &io::Error) {
+    static LINES: Throttle = Throttle::new();
+    let has_left = matches!(
+        error.kind(),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+    );
+    if !has_left && let Some(left_out) = LINES.pass(std::time::Instant::now()) {
+        tracing::warn!(%peer, %error, left_out, "handshake failed");
+    }
+}
+
+impl AsyncRead for Socket {
+    /// Gives all records that have come: what is read at once becomes one batch.
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let tls = match self.get_mut() {
+            Self::Plain(tcp) => return Pin::new(tcp).poll_read(cx, into),
+            Self::Tls(tls) => tls,
+        };
+        let mut before = into.remaining();
+        ready!(Pin::new(&mut *tls).poll_read(cx, into))?;
+        while (1..before).contains(&into.remaining()) {
+            before = into.remaining();
+            // An end, or an error, is there at the next read, too.
+            let _ = Pin::new(&mut *tls).poll_read(cx, into);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// A socket below TLS.
+pub(crate) struct ReadAhead {
+    tcp: TcpStream,
+    ahead: Vec<u8>,
+    taken: usize,
+    /// The last read got all that it asked for.
+    is_busy: bool,
+}
+
+impl AsyncRead for ReadAhead {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if this.ahead.is_empty() {
+            if !std::mem::take(&mut this.is_busy) {
+                ready!(Pin::new(&mut this.tcp).poll_read(cx, into))?;
+                this.is_busy = into.remaining() == 0;
+                return Poll::Ready(Ok(()));
+            }
+            let mut ahead = Vec::with_capacity(READ_AHEAD_BYTES);
+            this.is_busy =
+                ready!(pin!(this.tcp.read_buf(&mut ahead)).poll(cx))? == READ_AHEAD_BYTES;
+            (this.ahead, this.taken) = (ahead, 0);
+        }
+        let end = this.ahead.len().min(this.taken + into.remaining());
+        into.put_slice(&this.ahead[this.taken..end]);
+        this.taken = end;
+        if end == this.ahead.len() {
+            this.ahead = Vec::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+type Writer<'a> = Pin<&'a mut (dyn AsyncWrite + Unpin)>;
+
+impl Socket {
+    fn writer(&mut self) -> Writer<'_> {
+        match self {
+            Self::Plain(tcp) => Pin::new(tcp),
+            Self::Tls(tls) => Pin::new(tls),
+        }
+    }
+}
+
+impl ReadAhead {
+    fn writer(&mut self) -> Writer<'_> {
+        Pin::new(&mut self.tcp)
+    }
+}
+
+macro_rules! write_through {
+    ($($kind:ty),*) => {$(
+        impl AsyncWrite for $kind {
+            fn poll_write(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                bytes: &[u8],
+            ) -> Poll<io::Result<usize>> {
+                self.get_mut().writer().poll_write(cx, bytes)
+            }
+
+            fn poll_write_vectored(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                slices: &[IoSlice<'_>],
+            ) -> Poll<io::Result<usize>> {
+                self.get_mut().writer().poll_write_vectored(cx, slices)
+            }
+
+            fn is_write_vectored(&self) -> bool {
+                true
+            }
+
+            fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+                self.get_mut().writer().poll_flush(cx)
+            }
+
+            fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+                self.get_mut().writer().poll_shutdown(cx)
+            }
+        }
+    )*};
+}
+
+write_through!(Socket, ReadAhead);

@@ -1,0 +1,64 @@
+//! The ports of a node: all are taken at its start, and each opens when it is served.
+
+use std::net::SocketAddr;
+
+use anyhow::Context as _;
+use serde_json::json;
+use tokio::net::TcpListener;
+use warren_cluster::files;
+
+use super::telemetry;
+use crate::config::Config;
+use crate::net::listener::{self, Bound};
+use crate::ports::{Port, Service};
+
+/// Those that are not served yet.
+pub(super) struct Listeners(Vec<(Port, Bound)>);
+
+impl Listeners {
+    pub(super) fn bind(config: &Config) -> anyhow::Result<Self> {
+        let bound = Port::configured(config)?.into_iter().map(|port| {
+            let bound = listener::bind(port.address, port.names().setting)?;
+            let address = bound.address()?;
+            Ok((Port { address, ..port }, bound))
+        });
+        bound.collect::<anyhow::Result<_>>().map(Self)
+    }
+
+    /// Where they really are, with the cluster's port; those with TLS last.
+    pub(super) fn ports(&self, cluster: SocketAddr) -> Vec<Port> {
+        let mut ports: Vec<Port> = self.0.iter().map(|(port, _)| port.clone()).collect();
+        ports.push(Port {
+            service: Service::Cluster,
+            address: cluster,
+            tls: None,
+        });
+        ports.sort_by_key(|port| port.tls.is_some());
+        ports
+    }
+
+    pub(super) fn open(&mut self, service: Service) -> anyhow::Result<Vec<(Port, TcpListener)>> {
+        let wanted = self.0.extract_if(.., |(port, _)| port.service == service);
+        wanted
+            .map(|(port, bound)| Ok((port, bound.listen()?)))
+            .collect()
+    }
+}
+
+/// Writes `node.json` and the `ready` line, with the first port of each kind.
+pub(super) fn announce(config: &Config, ports: &[Port]) -> anyhow::Result<()> {
+    let mut document = json!({ "node": config.node_name, "pid": std::process::id() });
+    let mut line = format!("ready node={}", config.node_name);
+    for port in ports {
+        let (name, address) = (port.names().own, port.address);
+        if document.get(name).is_none() {
+            document[name] = address.to_string().into();
+            line += &format!(" {name}={address}");
+        }
+    }
+    let path = config.data_dir.join("node.json");
+    files::write(&path, format!("{document:#}\n").as_bytes())
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    telemetry::announce(line);
+    Ok(())
+}

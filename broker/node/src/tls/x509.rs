@@ -1,0 +1,179 @@
+//! What is read out of certificates: their ends, their issuers, and the user that one names.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use rustls::pki_types::CertificateDer;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
+use x509_parser::x509::AttributeTypeAndValue;
+
+use crate::config::tls::{CertificateLogin, LoginFrom, SanType};
+
+/// Attributes of a subject, as RabbitMQ spells them in users' names.
+const ATTRIBUTES: [(&str, &str); 18] = [
+    ("2.5.4.3", "CN"),
+    ("2.5.4.4", "SN"),
+    ("2.5.4.5", "SERIALNUMBER"),
+    ("2.5.4.6", "C"),
+    ("2.5.4.7", "L"),
+    ("2.5.4.8", "ST"),
+    ("2.5.4.9", "STREET"),
+    ("2.5.4.10", "O"),
+    ("2.5.4.11", "OU"),
+    ("2.5.4.12", "TITLE"),
+    ("2.5.4.42", "GIVENNAME"),
+    ("2.5.4.43", "INITIALS"),
+    ("2.5.4.44", "GENERATIONQUALIFIER"),
+    ("2.5.4.46", "DNQUALIFIER"),
+    ("2.5.4.65", "PSEUDONYM"),
+    ("0.9.2342.19200300.100.1.1", "UID"),
+    ("0.9.2342.19200300.100.1.25", "DC"),
+    ("1.2.840.113549.1.9.1", "EMAILADDRESS"),
+];
+
+/// The end of a certificate.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Expiry(ASN1Time);
+
+impl Expiry {
+    /// Seconds since 1970.
+    pub(crate) fn timestamp(self) -> i64 {
+        self.0.timestamp()
+    }
+
+    pub(crate) fn is_within(self, seconds: i64) -> bool {
+        self.timestamp() - ASN1Time::now().timestamp() < seconds
+    }
+}
+
+/// In UTC.
+impl fmt::Display for Expiry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let at = self.0.to_datetime();
+        let (hour, minute, second) = at.to_hms();
+        write!(f, "{} {hour:02}:{minute:02}:{second:02}", at.date())
+    }
+}
+
+fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+    x509_parser::parse_x509_certificate(der)
+        .ok()
+        .map(|(_, it)| it)
+}
+
+pub(super) fn expiries(certificates: &[CertificateDer<'_>]) -> Vec<Expiry> {
+    let parsed = certificates.iter().filter_map(|it| parse(it));
+    parsed.map(|it| Expiry(it.validity().not_after)).collect()
+}
+
+pub(super) fn is_for(certificate: &[u8], public_key: &[u8]) -> bool {
+    parse(certificate).is_some_and(|it| it.public_key().raw == public_key)
+}
+
+/// `own`, and behind it its issuers out of `authorities`: RabbitMQ's users keep intermediates
+/// there.
+pub(super) fn chain(
+    own: &[CertificateDer<'static>],
+    authorities: &[CertificateDer<'static>],
+) -> Vec<CertificateDer<'static>> {
+    let has_signed = |issuer: &[u8], signed: &[u8]| {
+        parse(issuer)
+            .zip(parse(signed))
+            .is_some_and(|(issuer, signed)| {
+                issuer.subject() == signed.issuer()
+                    && signed.verify_signature(Some(issuer.public_key())).is_ok()
+            })
+    };
+    let mut chain = own.to_vec();
+    while let Some(last) = chain.last()
+        && let Some(issuer) = authorities
+            .iter()
+            .find(|it| !chain.contains(it) && has_signed(it, last))
+    {
+        chain.push(issuer.clone());
+    }
+    chain
+}
+
+/// The user that a client's certificate names.
+pub(crate) fn user_of(certificate: &[u8], login: CertificateLogin) -> Option<String> {
+    let certificate = parse(certificate)?;
+    let subject = certificate.subject();
+    let parts: Vec<String> = match login.from {
+        LoginFrom::DistinguishedName => {
+            let names = subject.iter_rdn().map(|name| {
+                let attributes: Option<Vec<String>> = name.iter().map(attribute).collect();
+                Some(attributes?.join("+"))
+            });
+            names
+                .collect::<Option<Vec<_>>>()?
+                .into_iter()
+                .rev()
+                .collect()
+        }
+        LoginFrom::CommonName => {
+            let names = subject
+                .iter_common_name()
+                .map(|it| it.as_str().ok().map(String::from));
+            names.collect::<Option<_>>()?
+        }
+        LoginFrom::SubjectAlternativeName => {
+            let all = &certificate
+                .subject_alternative_name()
+                .ok()??
+                .value
+                .general_names;
+            let mut names = all
+                .iter()
+                .filter_map(|name| alternative(name, login.san_type));
+            vec![names.nth(login.san_index)?]
+        }
+    };
+    Some(parts.join(",")).filter(|name| !name.is_empty())
+}
+
+fn alternative(name: &GeneralName<'_>, wanted: SanType) -> Option<String> {
+    match (name, wanted) {
+        (GeneralName::DNSName(text), SanType::Dns)
+        | (GeneralName::RFC822Name(text), SanType::Email)
+        | (GeneralName::URI(text), SanType::Uri) => Some((*text).to_owned()),
+        (GeneralName::IPAddress(bytes), SanType::Ip) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+            address.ok().map(|it| it.to_string())
+        }
+        _ => None,
+    }
+}
+
+fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let id = attribute.attr_type().to_id_string();
+    let known = ATTRIBUTES.iter().find(|(known, _)| *known == id);
+    let name = known.map_or(&*id, |(_, name)| name);
+    Some(format!("{name}={}", escaped(attribute.as_str().ok()?)))
+}
+
+/// As RFC 4514 has it: no value can pass for several attributes.
+fn escaped(value: &str) -> String {
+    let one = |(at, c): (usize, char)| match c {
+        ',' | '+' | '"' | '\\' | '<' | '>' | ';' => format!("\\{c}"),
+        ' ' | '#' if at == 0 => format!("\\{c}"),
+        ' ' if at + 1 == value.len() => "\\ ".to_owned(),
+        _ if c.is_ascii_control() => format!("\\{:02X}", c as u8),
+        _ => c.to_string(),
+    };
+    value.char_indices().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_cannot_pass_for_other_attributes() {
+        assert_eq!(escaped("ann,O=shop"), r"ann\,O=shop");
+        assert_eq!(escaped("# a+\\\0 "), r"\# a\+\\\00\ ");
+    }
+}

@@ -1,0 +1,156 @@
+//! A client's socket, with TLS or without, that is read and written without waiting.
+
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::sync::Arc;
+
+use bytes::{Buf as _, BytesMut};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
+use tokio::io::{AsyncReadExt as _, Interest};
+use tokio::net::TcpStream;
+
+/// Whom to believe, and what to show.
+#[derive(Debug, Clone)]
+pub(super) struct Tls {
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+}
+
+impl Tls {
+    /// `own`: the files of a certificate and of its key.
+    pub(super) fn new(
+        name: &str,
+        cacertfile: &str,
+        own: Option<(String, String)>,
+    ) -> Result<Self, String> {
+        let certificates = |path: &str| {
+            let read = CertificateDer::pem_file_iter(path)
+                .and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            read.map_err(|error| format!("{path}: {error}"))
+        };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates(cacertfile)?);
+        let builder =
+            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+                .with_safe_default_protocol_versions()
+                .map_err(|error| error.to_string())?
+                .with_root_certificates(roots);
+        let config = match own {
+            None => builder.with_no_client_auth(),
+            Some((certfile, keyfile)) => {
+                let key = PrivateKeyDer::from_pem_file(&keyfile)
+                    .map_err(|error| format!("{keyfile}: {error}"))?;
+                let config = builder.with_client_auth_cert(certificates(&certfile)?, key);
+                config.map_err(|error| format!("{certfile}: {error}"))?
+            }
+        };
+        let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
+        Ok(Self {
+            config: Arc::new(config),
+            name,
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Stream {
+    tcp: TcpStream,
+    /// With what was read and is not decrypted yet.
+    tls: Option<Box<(ClientConnection, BytesMut)>>,
+}
+
+impl Stream {
+    /// The handshake goes along with the first reads and writes.
+    pub(super) fn new(tcp: TcpStream, tls: Option<&Tls>) -> Result<Self, rustls::Error> {
+        let tls = tls.map(|tls| ClientConnection::new(Arc::clone(&tls.config), tls.name.clone()));
+        let tls = tls.transpose()?.map(|tls| Box::new((tls, BytesMut::new())));
+        Ok(Self { tcp, tls })
+    }
+
+    pub(super) async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.tls.is_none() {
+            return self.tcp.read(into).await;
+        }
+        loop {
+            match self.try_read(into) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => self.ready(false).await?,
+                read => return read,
+            }
+        }
+    }
+
+    pub(super) fn try_read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let Some((tls, sealed)) = self.tls.as_deref_mut() else {
+            return self.tcp.try_read(into);
+        };
+        let mut filled = 0;
+        loop {
+            send(tls, &self.tcp)?;
+            match tls.reader().read(&mut into[filled..]) {
+                Ok(0) => return Ok(filled),
+                Ok(count) => filled += count,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+            if filled == into.len() || (filled > 0 && sealed.is_empty()) {
+                return Ok(filled);
+            }
+            if sealed.is_empty() {
+                sealed.reserve(into.len());
+                if self.tcp.try_read_buf(sealed)? == 0 {
+                    return Ok(0);
+                }
+            }
+            tls.read_tls(&mut (&mut *sealed).reader())?;
+            tls.process_new_packets().map_err(io::Error::other)?;
+        }
+    }
+
+    /// What TLS keeps of it goes out with the next call of either kind.
+    pub(super) fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Some((tls, _)) = self.tls.as_deref_mut() else {
+            return self.tcp.try_write(bytes);
+        };
+        let taken = tls.writer().write(bytes)?;
+        send(tls, &self.tcp)?;
+        Ok(taken)
+    }
+
+    /// Waits until there is something to read, or room for what is to be written.
+    pub(super) async fn ready(&self, write: bool) -> io::Result<()> {
+        let interest = if write || self.tls.as_ref().is_some_and(|tls| tls.0.wants_write()) {
+            Interest::READABLE | Interest::WRITABLE
+        } else {
+            Interest::READABLE
+        };
+        self.tcp.ready(interest).await.map(drop)
+    }
+}
+
+/// Writes records for as long as the socket takes them.
+fn send(tls: &mut ClientConnection, tcp: &TcpStream) -> io::Result<()> {
+    while tls.wants_write() {
+        match tls.write_tls(&mut Unwaited(tcp)) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+            written => written?,
+        };
+    }
+    Ok(())
+}
+
+struct Unwaited<'a>(&'a TcpStream);
+
+impl io::Write for Unwaited<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.try_write(bytes)
+    }
+
+    fn write_vectored(&mut self, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        self.0.try_write_vectored(slices)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

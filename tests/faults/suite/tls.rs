@@ -1,0 +1,304 @@
+//! TLS for clients, with OpenSSL's certificates and OpenSSL as the client.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use memchr::memmem;
+use tokio::runtime::Runtime;
+
+use crate::admin::{done, json, said, verb, with_password};
+use crate::alarms::get;
+use crate::broker::{Node, Process};
+use crate::{Context, Ignored, system};
+
+const RELOAD_LIMIT: Duration = Duration::from_secs(30);
+const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
+/// Frames' beginnings, from their size on.
+const TUNE: &[u8] = b"\0\0\0\x0c\0\x0a\0\x1e";
+const REFUSED: &[u8] = b"ACCESS_REFUSED";
+
+/// An authority, one below it for servers, and a stranger's. `issue NAME SUBJECT ISSUER DAYS`.
+const CERTIFICATES: &str = r"
+new='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+issue() {
+    openssl req $new -keyout $1.key -subj $2 -out request
+    echo ${5:-subjectAltName=IP:127.0.0.1,DNS:$1.example} > extensions
+    openssl x509 -req -in request -CA $3.pem -CAkey $3.key -CAcreateserial -days $4 \
+        -extfile extensions -out $1.pem
+}
+for name in ca stranger; do
+    openssl req -x509 $new -keyout $name.key -out $name.pem -subj /CN=$name -days 900
+done
+issue middle /CN=middle ca 900 basicConstraints=CA:true
+cat ca.pem middle.pem > authorities.pem
+issue server /CN=server middle 5
+issue next /CN=server middle 90
+issue ann /O=shop/CN=ann ca 9
+issue nobody /CN=nobody ca 9
+issue forged /O=shop/CN=ann stranger 9
+issue expired /O=shop/CN=ann ca 0
+openssl pkcs8 -topk8 -v2 aes256 -in server.key -out sealed.key -passout pass:bunnies
+";
+
+fn node_with_certificates(context: &Context, name: &str) -> Result<Node> {
+    if !system::runs("openssl", &["version"]) {
+        return Err(Ignored("openssl is missing".to_owned()).into());
+    }
+    let mut node = Node::new(context, name)?;
+    let made = Command::new("sh")
+        .args(["-ec", CERTIFICATES])
+        .current_dir(node.folder())
+        .output()?;
+    ensure!(made.status.success(), "{}", said(&made));
+    let mut text =
+        "listeners.ssl.default = 0\nmanagement.ssl.port = 0\nprometheus.ssl.port = 0\n".to_owned();
+    for section in ["ssl_options", "management.ssl", "prometheus.ssl"] {
+        for (key, file) in [
+            ("cacert", "authorities.pem"),
+            ("cert", "server.pem"),
+            ("key", "sealed.key"),
+        ] {
+            text += &format!("{section}.{key}file = {:?}\n", node.folder().join(file));
+        }
+        text += &format!("{section}.password = 'bunnies'\n");
+    }
+    let file = node.folder().join("warren.toml");
+    fs::write(&file, text)?;
+    node.set("WARREN_CONFIG", file.to_string_lossy());
+    Ok(node)
+}
+
+fn address(node: &Node, port: &str) -> Result<String> {
+    let document: serde_json::Value =
+        serde_json::from_slice(&fs::read(node.data().join("node.json"))?)?;
+    Ok(document[port].as_str().context("no such port")?.to_owned())
+}
+
+/// A connection by `openssl s_client`, which believes the root alone.
+struct Secured(Process);
+
+impl Secured {
+    fn open(node: &Node, port: &str, flags: &str) -> Result<Self> {
+        let child = Command::new("openssl")
+            .args("s_client -quiet -verify_return_error -CAfile ca.pem -connect".split(' '))
+            .arg(address(node, port)?)
+            .args(flags.split_whitespace())
+            .current_dir(node.folder())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()?;
+        Ok(Self(Process(child)))
+    }
+
+    /// Whether `wanted` comes before the end, which the node's limits on silence bring.
+    fn answers(&mut self, question: &[u8], wanted: &[u8]) -> Result<bool> {
+        let child = &mut self.0.0;
+        // A connection that was refused may be gone.
+        let _ = child
+            .stdin
+            .as_mut()
+            .context("is piped")?
+            .write_all(question);
+        Ok(hears(child.stdout.as_mut().context("is piped")?, wanted))
+    }
+}
+
+fn hears(from: &mut impl std::io::Read, wanted: &[u8]) -> bool {
+    let (mut heard, mut piece) = (Vec::new(), [0; 4096]);
+    while memmem::find(&heard, wanted).is_none() {
+        match from.read(&mut piece) {
+            Ok(count @ 1..) => heard.extend(&piece[..count]),
+            _ => return false,
+        }
+    }
+    true
+}
+
+/// connection.start-ok of a client that wants to be told of a refusal.
+fn start_ok(mechanism: &str, response: &str) -> Vec<u8> {
+    let long = |bytes: &[u8]| [&(bytes.len() as u32).to_be_bytes(), bytes].concat();
+    let capabilities = long(b"\x1cauthentication_failure_closet\x01");
+    let method = [
+        &b"\0\x0a\0\x0b"[..],
+        &long(&[&b"\x0ccapabilitiesF"[..], &capabilities].concat()),
+        &[mechanism.len() as u8],
+        mechanism.as_bytes(),
+        &long(response.as_bytes()),
+        b"\x05en_US",
+    ];
+    [&b"\x01\0\0"[..], &long(&method.concat()), b"\xCE"].concat()
+}
+
+pub(crate) fn tls_carries_messages_and_is_reloaded_beside_open_connections(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let mut node = node_with_certificates(context, "tls")?;
+    node.set("WARREN_HANDSHAKE_TIMEOUT", "60000");
+    let running = node.start()?;
+    let file = |name: &str| node.folder().join(name);
+    let uri = format!(
+        "amqps://{}?cacertfile={}",
+        address(&node, "amqps")?,
+        file("ca.pem").display()
+    );
+    for load in [
+        "--size 100 --messages 20000",
+        "--size 3000000 --messages 20",
+    ] {
+        let words = format!("perf throughput --check --durable --confirm 100 {load} --uri");
+        let output = Command::new(node.binary())
+            .args(words.split(' '))
+            .arg(&uri)
+            .output()?;
+        ensure!(output.status.success(), "{load}: {}", said(&output));
+    }
+    for (port, path, answer) in [
+        ("https", "/api/health/checks/alarms", "401 Unauthorized"),
+        (
+            "metrics_tls",
+            "/metrics",
+            "expiry_timestamp_seconds{protocol=\"amqp/ssl\"}",
+        ),
+    ] {
+        let request = format!("GET {path} HTTP/1.0\r\n\r\n");
+        ensure!(
+            Secured::open(&node, port, "-tls1_2")?
+                .answers(request.as_bytes(), answer.as_bytes())?,
+            "{port}"
+        );
+    }
+    let check = || {
+        get(
+            &node.address("http"),
+            "/api/health/checks/certificate-expiration/1/weeks",
+        )
+    };
+    ensure!(check()?.0 == 503, "it ends in five days");
+    system::until("a warning", RELOAD_LIMIT, || {
+        Ok(fs::read_to_string(node.log_path())?.contains("amqp/ssl expires"))
+    })?;
+
+    let mut open = Secured::open(&node, "amqps", "")?;
+    ensure!(open.answers(HEADER, b"PLAIN AMQPLAIN")?);
+    fs::rename(file("next.pem"), file("server.pem"))?;
+    let refused = said(&verb(&node, &["tls", "reload"]).output()?);
+    ensure!(refused.contains("is not the key of"), "{refused}");
+    ensure!(
+        Secured::open(&node, "amqps", "")?.answers(HEADER, b"PLAIN")?,
+        "it has kept the old ones"
+    );
+    fs::rename(file("next.key"), file("sealed.key"))?;
+    system::until("a reload", RELOAD_LIMIT, || Ok(check()?.0 == 200))?;
+    ensure!(json(&node, &["tls", "reload"])?.as_array().map(Vec::len) == Some(3));
+    ensure!(
+        open.answers(&start_ok("PLAIN", "\0guest\0guest"), TUNE)?,
+        "it was closed"
+    );
+    drop(open);
+    running.stop()
+}
+
+pub(crate) fn tls_certificates_log_in_whom_they_name_and_nobody_else(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let mut node = node_with_certificates(context, "external")?;
+    node.set("WARREN_SSL_OPTIONS_VERIFY", "verify_peer");
+    node.set("WARREN_AUTH_MECHANISMS", "EXTERNAL");
+    let external = [HEADER, &start_ok("EXTERNAL", "")].concat();
+    for (from, user) in [
+        ("distinguished_name", "CN=ann,O=shop"),
+        ("common_name", "ann"),
+        ("subject_alternative_name", "ann.example"),
+    ] {
+        node.set("WARREN_SSL_CERT_LOGIN_FROM", from);
+        let running = node.start()?;
+        let as_holder = |name: &str| {
+            Secured::open(&node, "amqps", &format!("-cert {name}.pem -key {name}.key"))
+        };
+        with_password(verb(&node, &["user", "add", user]), "unused")?;
+        ensure!(as_holder("ann")?.answers(&external, TUNE)?, "{from}");
+        ensure!(as_holder("nobody")?.answers(&external, REFUSED)?, "{from}");
+        ensure!(!as_holder("forged")?.answers(HEADER, b"EXTERNAL")?);
+        ensure!(!Secured::open(&node, "amqps", "")?.answers(HEADER, b"EXTERNAL")?);
+        let plain = [HEADER, &start_ok("PLAIN", "\0guest\0guest")].concat();
+        ensure!(
+            !as_holder("ann")?.answers(&plain, TUNE)?,
+            "PLAIN is not offered"
+        );
+        system::until("its one second to pass", RELOAD_LIMIT, || {
+            Ok(!as_holder("expired")?.answers(HEADER, b"EXTERNAL")?)
+        })?;
+        done(&node, &["user", "delete", user])?;
+        running.stop()?;
+    }
+    Ok(())
+}
+
+pub(crate) fn tls_handshakes_that_fail_by_the_thousand_keep_nobody_out(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    system::allow_descriptors(4000)?;
+    let mut node = node_with_certificates(context, "handshakes")?;
+    node.set("WARREN_SSL_HANDSHAKE_TIMEOUT", "3000");
+    let running = node.start()?;
+    let port = address(&node, "amqps")?;
+    let mut strangers = Vec::new();
+    for said in [HEADER, b"\x16\x03\x01\x02\0\x01", b""].repeat(700) {
+        let mut stream = TcpStream::connect(&port)?;
+        stream.write_all(said)?;
+        strangers.push(stream);
+    }
+    ensure!(Secured::open(&node, "amqps", "")?.answers(HEADER, b"PLAIN")?);
+    for mut stream in strangers {
+        stream.set_read_timeout(Some(RELOAD_LIMIT))?;
+        stream
+            .read_to_end(&mut Vec::new())
+            .context("a stranger is kept")?;
+    }
+    running.stop()?;
+    let lines = fs::read_to_string(node.log_path())?
+        .matches("handshake failed")
+        .count();
+    ensure!((1..200).contains(&lines), "{lines} log lines");
+    Ok(())
+}
+
+pub(crate) fn a_proxy_header_names_the_client_and_makes_nobody_local(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let mut node = Node::new(context, "proxied")?;
+    node.set("WARREN_PROXY_PROTOCOL", "true");
+    let running = node.start()?;
+    for (header, answer) in [
+        ("PROXY UNKNOWN\r\n", Some(TUNE)),
+        ("PROXY TCP4 192.0.2.1 192.0.2.2 7 8\r\n", Some(REFUSED)),
+        ("PROXY TCP4 127.0.0.1 127.0.0.1 7 8\r\n", Some(REFUSED)),
+        ("", None),
+    ] {
+        let mut stream = TcpStream::connect(node.address("amqp"))?;
+        stream.write_all(
+            &[
+                header.as_bytes(),
+                HEADER,
+                &start_ok("PLAIN", "\0guest\0guest"),
+            ]
+            .concat(),
+        )?;
+        ensure!(
+            hears(&mut stream, answer.unwrap_or(b"PLAIN")) == answer.is_some(),
+            "{header:?}"
+        );
+    }
+    running.stop()?;
+    ensure!(fs::read_to_string(node.log_path())?.contains("address=192.0.2.1:7"));
+    Ok(())
+}
