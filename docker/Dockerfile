@@ -2,6 +2,8 @@
 #
 #   docker build -f docker/Dockerfile -t warren .
 #
+# With `--target rabbitmq`: one that takes the place of RabbitMQ's (docs/from-rabbitmq.md).
+#
 # The builder has the toolchain of rust-toolchain.toml already; RUSTUP_TOOLCHAIN keeps rustup from
 # fetching the components that only developers need.
 FROM rust:1.95.0-bookworm@sha256:6258907abe69656e41cd992e0b705cdcfabcbbe3db374f92ed2d47121282d4a1 AS build
@@ -13,8 +15,14 @@ RUN cargo build --release --locked --package warren \
     && install -D -m 0755 target/release/warren /out/usr/local/bin/warren \
     && install -d -m 0750 -o 10001 -g 10001 /out/var/lib/warren /out/run/warren
 
+FROM build AS rabbitmq-files
+RUN install -d -m 0750 /out/var/lib/rabbitmq \
+    && install -d /more/usr/local/bin /more/etc/rabbitmq/conf.d \
+    && for name in ctl -server -diagnostics -plugins -queues; do ln -s warren "/more/usr/local/bin/rabbitmq$name"; done \
+    && echo 'loopback_users.guest = false' > /more/etc/rabbitmq/conf.d/10-defaults.conf
+
 # glibc, for name look-ups, and libgcc; no shell, no package manager.
-FROM gcr.io/distroless/cc-debian12:nonroot@sha256:9dac0a79194e45a7da0158a9c6da57b217585af0786db3845d1f0ec1a0dd182f
+FROM gcr.io/distroless/cc-debian12:nonroot@sha256:9dac0a79194e45a7da0158a9c6da57b217585af0786db3845d1f0ec1a0dd182f AS base
 LABEL org.opencontainers.image.title="Warren" \
       org.opencontainers.image.description="A message broker that RabbitMQ's clients use unchanged" \
       org.opencontainers.image.licenses="Apache-2.0"
@@ -22,6 +30,21 @@ COPY --from=build --chown=10001:10001 /out/var/lib/warren /var/lib/warren
 # What nodes of a cluster share when they start; a volume that is mounted here gets this owner.
 COPY --from=build --chown=10001:10001 /out/run/warren /run/warren
 COPY --from=build /out/usr/local/bin/warren /usr/local/bin/warren
+
+FROM base AS rabbitmq
+COPY --from=rabbitmq-files /more/ /
+# Health checks of compose files are lines for a shell.
+COPY --from=build /usr/bin/dash /bin/sh
+# The numbers of RabbitMQ's user, who owns the volumes that there are.
+COPY --from=rabbitmq-files --chown=999:999 /out/var/lib/rabbitmq /var/lib/rabbitmq
+USER 999:999
+WORKDIR /var/lib/rabbitmq
+VOLUME /var/lib/rabbitmq
+ENV WARREN_DATA_DIR=/var/lib/rabbitmq/mnesia/warren
+EXPOSE 5671 5672 15671 15672 15691 15692 25672
+CMD ["rabbitmq-server"]
+
+FROM base
 
 # Fixed numbers, so that a volume keeps its owner from one image to the next.
 USER 10001:10001

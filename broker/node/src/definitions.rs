@@ -22,7 +22,7 @@ const GUEST: &str = "guest";
 const UNPAID_PARTS: u64 = 4;
 
 /// The RabbitMQ that tools may take files of this node for.
-const RABBITMQ_VERSION: &str = "4.3.0";
+pub(crate) const RABBITMQ_VERSION: &str = "4.3.0";
 
 /// Opens the data folder and recovers what it holds: afterwards the topology is as it was.
 pub(crate) fn open(broker: &Arc<Broker>) -> anyhow::Result<()> {

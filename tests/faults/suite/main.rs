@@ -17,6 +17,7 @@ mod client;
 mod cluster;
 mod descriptors;
 mod dev;
+mod drop_in;
 mod failed_sync;
 mod flood;
 mod folder;
@@ -131,6 +132,9 @@ const TESTS: &[(&str, Test)] = tests![
     logs::a_log_that_nobody_reads_stops_nobody,
     modes::nobody_else_reads_what_is_written,
     secrets::planted_secrets_are_nowhere,
+    drop_in::drop_in_starts_by_the_images_variables_and_passes_its_health_checks,
+    drop_in::drop_in_loads_definitions_ahead_of_its_first_client,
+    drop_in::drop_in_does_what_scripts_ask_of_rabbitmqctl,
     tls::tls_carries_messages_and_is_reloaded_beside_open_connections,
     tls::tls_certificates_log_in_whom_they_name_and_nobody_else,
     tls::tls_handshakes_that_fail_by_the_thousand_keep_nobody_out,

@@ -44,6 +44,15 @@ impl Secret {
         Ok(Self { hash, algorithm })
     }
 
+    /// That of a user who logs in by a certificate alone.
+    #[must_use]
+    pub fn none() -> Self {
+        Self {
+            hash: Vec::new(),
+            algorithm: HashingAlgorithm::default(),
+        }
+    }
+
     fn put_into(&self, row: &mut UserRow) {
         row.password_hash.clone_from(&self.hash);
         row.algorithm = self.algorithm;

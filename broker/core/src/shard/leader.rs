@@ -726,8 +726,10 @@ impl Shard {
         context: &mut Context<'_, Effect>,
     ) -> Option<Reply> {
         self.expire(queue, context);
-        // A declare renews the time of a classic queue only.
-        if let Some(slot) = self.slots.get(queue).filter(|it| !it.queue.is_quorum()) {
+        // A client's declare renews the time of a classic queue only; an operator's list none.
+        let is_use =
+            |it: &&Slot| !it.queue.is_quorum() && asker != SessionId::of_node(asker.node());
+        if let Some(slot) = self.slots.get(queue).filter(is_use) {
             self.leader.used(slot, context.now);
         }
         let Some(slot) = self.slots.get_mut(queue) else {

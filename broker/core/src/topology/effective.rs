@@ -146,6 +146,13 @@ fn options_of_own(own: OwnQueue, exchange: &[u8], vhost: Option<&Vhost>) -> Queu
 }
 
 impl Vhost {
+    /// The names of the policy, and of the operator's, that hold for a queue.
+    #[must_use]
+    pub fn policy_names(&self, queue: &Queue) -> [Option<&str>; 2] {
+        self.policies_of(queue)
+            .map(|at| Some(&*self.policies.at(at?)?.name))
+    }
+
     /// Whether queues may refuse, slow or hold what is published, or copies of it are made: each
     /// queue has to be looked at then.
     #[must_use]

@@ -72,8 +72,13 @@ impl Users for Service {
             name,
             password,
             disconnect,
+            clear,
         } = request.into_inner();
-        let secret = self.secret(password).await?;
+        let secret = if clear {
+            Secret::none()
+        } else {
+            self.secret(password).await?
+        };
         let change =
             |topology: &Topology| users::set_password(topology, &name, &secret, disconnect);
         self.broker.change(change).await?;

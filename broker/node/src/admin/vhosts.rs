@@ -8,6 +8,7 @@ use warren_broker_core::operations::{limits, vhosts};
 use warren_broker_core::topology::{Topology, Vhost};
 
 use super::access::who;
+use super::lists;
 use crate::broker::Broker;
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::vhosts_server::Vhosts;
@@ -88,6 +89,33 @@ impl Vhosts for Service {
         self.broker.delete(left).await?;
         tracing::info!(vhost = ?name, %who, "vhost deleted");
         Ok(Response::new(proto::DeleteVhostResponse {}))
+    }
+
+    async fn list_queues(
+        &self,
+        request: Request<proto::ListContentsRequest>,
+    ) -> Result<Response<proto::ListQueuesResponse>, Status> {
+        who(&request)?;
+        let queues = lists::of(&self.broker, &request.get_ref().vhost, lists::queues).await?;
+        Ok(Response::new(proto::ListQueuesResponse { queues }))
+    }
+
+    async fn list_exchanges(
+        &self,
+        request: Request<proto::ListContentsRequest>,
+    ) -> Result<Response<proto::ListExchangesResponse>, Status> {
+        who(&request)?;
+        let exchanges = lists::of(&self.broker, &request.get_ref().vhost, lists::exchanges).await?;
+        Ok(Response::new(proto::ListExchangesResponse { exchanges }))
+    }
+
+    async fn list_bindings(
+        &self,
+        request: Request<proto::ListContentsRequest>,
+    ) -> Result<Response<proto::ListBindingsResponse>, Status> {
+        who(&request)?;
+        let bindings = lists::of(&self.broker, &request.get_ref().vhost, lists::bindings).await?;
+        Ok(Response::new(proto::ListBindingsResponse { bindings }))
     }
 
     async fn list_vhosts(

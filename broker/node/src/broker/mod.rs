@@ -564,8 +564,11 @@ pub(crate) fn random_salt() -> password::Random {
 
 /// `available`: bytes of memory that this process may use.
 fn limits(config: &Config, available: u64) -> Limits {
-    let (memory, disk_free) = (config.memory_high_watermark, config.disk_free_limit);
-    Limits::new(memory, disk_free, available)
+    let relative = config
+        .disk_free_relative
+        .map(|it| (it * available as f64) as u64);
+    let disk_free = relative.unwrap_or(config.disk_free_limit);
+    Limits::new(config.memory_high_watermark, disk_free, available)
 }
 
 fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> SessionOptions {

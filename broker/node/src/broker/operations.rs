@@ -12,14 +12,15 @@ use tokio::sync::oneshot;
 use warren_broker_core::definitions::Store;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::exception::Exception;
-use warren_broker_core::ids::Token;
+use warren_broker_core::ids::{SessionId, Token};
 use warren_broker_core::node::NODE;
 use warren_broker_core::operations::{
     Actor, Answer, Control, Operation, Progress, Refusal, Response, Scene, unavailable,
 };
 use warren_broker_core::session::event::Event;
-use warren_broker_core::shard::effect::Effect;
-use warren_broker_core::topology::Topology;
+use warren_broker_core::shard::effect::{Effect, Reply};
+use warren_broker_core::shard::input::Input;
+use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::rows::{Committed, Transaction};
 
 use super::{Broker, random};
@@ -212,6 +213,39 @@ impl Broker {
         };
         self.operations.close(token);
         result
+    }
+
+    /// Asks the leaders of these queues what they have. `None` of one that gives no answer in time.
+    pub(crate) async fn count(
+        &self,
+        queues: &[Arc<Queue>],
+        within: Duration,
+    ) -> Vec<Option<Reply>> {
+        let (mut work, asker) = (Work::default(), SessionId::of_node(self.home().node));
+        let mut asked = Vec::with_capacity(queues.len());
+        for queue in queues {
+            let (token, answer) = self.operations.open();
+            work.ask(
+                queue.row.shard,
+                Input::Count {
+                    queue: queue.id(),
+                    asker,
+                    token,
+                },
+            );
+            asked.push((token, answer));
+        }
+        self.submit(NODE, &mut work);
+        let until = tokio::time::Instant::now() + within;
+        let mut replies = Vec::with_capacity(asked.len());
+        for (token, mut answer) in asked {
+            replies.push(match tokio::time::timeout_at(until, answer.recv()).await {
+                Ok(Some(Response::Reply(reply))) => Some(reply),
+                _ => None,
+            });
+            self.operations.close(token);
+        }
+        replies
     }
 
     fn scene<'a>(&self, topology: &'a Topology) -> Scene<'a> {

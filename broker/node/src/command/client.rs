@@ -24,7 +24,7 @@ pub(super) const ANSWER_BYTES_MAX: usize = 1 << 30;
 const NODE_FILE: &str = "node.json";
 
 /// Which node, and who asks it.
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub(crate) struct Target {
     /// The node's cluster address (default: that of the node in the data folder, else
     /// 127.0.0.1:25672).
@@ -42,6 +42,8 @@ pub(crate) struct Target {
     /// Log in as this user, with the password in WARREN_PASSWORD or one that is asked for.
     #[arg(long, value_name = "NAME", global = true)]
     user: Option<String>,
+    #[arg(skip)]
+    password: Option<String>,
     /// The cluster's authority, to know the node by (default: DATA/admin/ca.pem).
     #[arg(long, value_name = "FILE", requires = "user", global = true)]
     ca: Option<PathBuf>,
@@ -82,6 +84,26 @@ pub(crate) fn run<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::R
 }
 
 impl Target {
+    /// The node of a data folder, or with its certificate another one.
+    pub(super) fn of_folder(data_dir: PathBuf, server: Option<String>) -> Self {
+        Self {
+            server,
+            data_dir,
+            user: None,
+            password: None,
+            ca: None,
+            json: false,
+        }
+    }
+
+    pub(super) fn as_user(&self, user: String, password: String) -> Self {
+        Self {
+            user: Some(user),
+            password: Some(password),
+            ..self.clone()
+        }
+    }
+
     /// Connects to the node.
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
         let (dial, login) = self.credentials()?;
@@ -106,7 +128,11 @@ impl Target {
         let authority = tls::read_authority(&path)
             .context("cannot know the node (name the cluster's authority with --ca)")?;
         let dial = tls::user_client(&authority).with_context(|| path.display().to_string())?;
-        let password = match std::env::var("WARREN_PASSWORD") {
+        let password = match self
+            .password
+            .clone()
+            .map_or_else(|| std::env::var("WARREN_PASSWORD"), Ok)
+        {
             Ok(password) => password,
             Err(_) => ask(&format!("Password of {user}: "))
                 .context("cannot ask for the password (set WARREN_PASSWORD)")?,
@@ -137,7 +163,11 @@ impl Target {
 fn of_node(text: &str) -> anyhow::Result<String> {
     let document: serde_json::Value = serde_json::from_str(text)?;
     let address = document["cluster"].as_str().context("has no address")?;
-    let mut address: SocketAddr = address.parse().context("has no address")?;
+    Ok(reached_at(address.parse().context("has no address")?).to_string())
+}
+
+/// Where this machine reaches a port that listens there.
+pub(super) fn reached_at(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         // Where it listens on every address it does so on this one.
         address.set_ip(if address.is_ipv4() {
@@ -146,7 +176,7 @@ fn of_node(text: &str) -> anyhow::Result<String> {
             std::net::Ipv6Addr::LOCALHOST.into()
         });
     }
-    Ok(address.to_string())
+    address
 }
 
 /// `HOST`, `HOST:PORT`, `[IPV6]:PORT` or an IPv6 address alone.

@@ -118,7 +118,7 @@ async fn connect(target: &Target) -> anyhow::Result<DefinitionsClient<Connection
         .max_decoding_message_size(client::ANSWER_BYTES_MAX))
 }
 
-async fn export(
+pub(super) async fn export(
     target: &Target,
     request: proto::ExportRequest,
     output: Option<&Path>,
@@ -180,7 +180,7 @@ impl Output {
     }
 }
 
-async fn import(
+pub(super) async fn import(
     target: &Target,
     file: &Path,
     options: proto::ImportOptions,

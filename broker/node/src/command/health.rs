@@ -34,6 +34,14 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<i32> {
     Ok(0)
 }
 
+/// Fails unless a port takes a connection.
+pub(super) fn knock(address: SocketAddr) -> anyhow::Result<()> {
+    let connected = TcpStream::connect_timeout(&address, Duration::from_secs(5));
+    connected
+        .map(drop)
+        .with_context(|| format!("cannot connect to {address}"))
+}
+
 /// The HTTP status with which `/metrics` is answered.
 fn ask(address: SocketAddr, timeout: Duration) -> io::Result<u16> {
     let mut stream = TcpStream::connect_timeout(&address, timeout)?;

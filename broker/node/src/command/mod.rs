@@ -16,6 +16,7 @@ mod parameter;
 mod policy;
 mod process_list;
 mod queue;
+mod rabbitmq;
 mod shard;
 mod start;
 mod tls;
@@ -71,12 +72,23 @@ enum Command {
     Health(health::Arguments),
     /// Put load on a broker and measure what it does.
     Perf(warren_perf::Arguments),
+    /// Run a node by RabbitMQ's files, variables and defaults.
+    RabbitmqServer(start::Arguments),
+    /// RabbitMQ's commands. A link to this program by the name of one of them is that command.
+    #[command(visible_aliases = ["rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues"])]
+    Rabbitmqctl(rabbitmq::Arguments),
 }
 
 /// Runs what the command line asks for; gives the exit code.
 pub(crate) fn run() -> i32 {
-    let parsed = CommandLine::try_parse().map_err(process_list::without_secrets);
-    let command = parsed.unwrap_or_else(|error| error.exit()).command;
+    let words = rabbitmq::with_verb(std::env::args_os().collect());
+    let command = match CommandLine::try_parse_from(&words).map_err(process_list::without_secrets) {
+        Ok(line) => line.command,
+        Err(error) if error.use_stderr() && rabbitmq::is_meant(&words) => {
+            return rabbitmq::misused(&error);
+        }
+        Err(error) => error.exit(),
+    };
     // Where the system does not allow it, they stay: the flags' help says so.
     let _ = process_list::hide_secrets();
     let result = match command {
@@ -95,6 +107,8 @@ pub(crate) fn run() -> i32 {
         Some(Command::Definitions(arguments)) => definitions::run(arguments),
         Some(Command::Backup(arguments)) => backup::run(arguments),
         Some(Command::Tls(arguments)) => tls::run(arguments),
+        Some(Command::RabbitmqServer(arguments)) => start::run_as_rabbitmq(&arguments),
+        Some(Command::Rabbitmqctl(arguments)) => rabbitmq::run(arguments),
         Some(Command::Health(arguments)) => health::run(&arguments),
         Some(Command::Perf(arguments)) => warren_perf::run(&arguments),
     };

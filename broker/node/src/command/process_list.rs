@@ -58,9 +58,9 @@ pub(super) fn without_secrets(mut error: clap::Error) -> clap::Error {
 
 fn masked(line: &[u8]) -> Vec<u8> {
     let mut line = line.to_vec();
-    let mut is_token = false;
+    let (mut is_token, mut is_login) = (false, false);
     for word in line.split_mut(|byte| *byte == 0) {
-        if is_token {
+        if is_token || is_login {
             word.fill(b'*');
         } else if word.starts_with(b"--token=") {
             word["--token=".len()..].fill(b'*');
@@ -69,6 +69,11 @@ fn masked(line: &[u8]) -> Vec<u8> {
             uris.filter_map(password).for_each(|it| it.fill(b'*'));
         }
         is_token = word == b"--token";
+        // Behind these commands of `rabbitmqctl`.
+        is_login |= matches!(
+            &*word,
+            b"add_user" | b"change_password" | b"authenticate_user"
+        );
     }
     line
 }

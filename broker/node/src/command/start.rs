@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::builder::NonEmptyStringValueParser;
 
-use crate::config::{Config, LogFormat, log_level};
+use crate::config::rabbitmq::image;
+use crate::config::{Config, LogFormat, environment, log_level};
 use crate::definitions::first_user;
 use crate::node::{self, telemetry};
 
 /// Flags win over `WARREN_*` variables, those over the file, that over the defaults.
 #[derive(clap::Args, Default)]
 pub(crate) struct Arguments {
-    /// Configuration file (TOML; RabbitMQ's keys).
+    /// Configuration file: TOML, or a rabbitmq.conf.
     #[arg(long, value_name = "FILE", env = "WARREN_CONFIG")]
     config: Option<PathBuf>,
     /// Folder of the node's data (default: ./warren-data).
@@ -73,26 +74,33 @@ pub(crate) struct Arguments {
 
 /// Runs a node; gives the exit code.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<i32> {
-    let (mut config, unknown) = Config::load(
-        arguments.config.as_deref(),
-        std::env::vars_os().filter_map(readable),
-    )?;
+    run_with(Config::default(), arguments)
+}
+
+/// The same where RabbitMQ's files, variables and defaults come first.
+pub(crate) fn run_as_rabbitmq(arguments: &Arguments) -> anyhow::Result<i32> {
+    run_with(image::config(&environment())?, arguments)
+}
+
+fn run_with(config: Config, arguments: &Arguments) -> anyhow::Result<i32> {
+    let mut config = config.load(arguments.config.as_deref(), &environment())?;
     arguments.apply(&mut config);
     if arguments.check {
-        for name in &unknown {
-            eprintln!("warren: warning: environment variable {name} is not known");
+        for note in &config.notes {
+            eprintln!("warren: warning: {note}");
         }
         // Only the first start of a cluster's first node looks at it.
         if config.join.is_empty() && !config.data_dir.join("lane-0").exists() {
             first_user(&config)?;
         }
         crate::ports::Port::configured(&config)?;
+        node::preload::Preload::read(&config)?;
         println!("configuration ok");
         return Ok(0);
     }
     telemetry::start(&config.log_level, config.log_format)?;
-    for name in &unknown {
-        tracing::warn!(variable = %name, "environment variable is not known");
+    for note in &config.notes {
+        tracing::warn!("{note}");
     }
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -109,10 +117,6 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<i32> {
             Ok(1)
         }
     }
-}
-
-fn readable((name, value): (std::ffi::OsString, std::ffi::OsString)) -> Option<(String, String)> {
-    Some((name.into_string().ok()?, value.into_string().ok()?))
 }
 
 impl Arguments {

@@ -45,21 +45,10 @@ pub(super) const MAY_BE_EMPTY: &[&str] = &[
 ];
 
 /// Keys that had another name, which goes on to count: the old and the present one.
-const RENAMED: &[(&str, &str)] = &[("log.young_bytes", "log.recent_bytes")];
-
-/// Keys of RabbitMQ that this version refuses with a reason rather than as unknown.
-const UNSUPPORTED: &[&str] = &[
-    "management.load_definitions",
-    "load_definitions",
-    "definitions",
-    "default_queue_type",
-    "vhost_max",
-    "cluster_queue_limit",
-    "cluster_exchange_limit",
-    "cluster_formation",
-    "auth_backends",
-    "default_policies",
-    "default_limits",
+const RENAMED: &[(&str, &str)] = &[
+    ("log.young_bytes", "log.recent_bytes"),
+    ("management.load_definitions", "load_definitions"),
+    ("definitions.local.path", "load_definitions"),
 ];
 
 pub(super) fn put<T>(value: Result<T, String>, field: &mut T) -> Result<(), String> {
@@ -207,6 +196,10 @@ const KEYS: &[Key] = &[
     Key {
         name: "warren.new_cluster",
         set: |c, v| put(boolean(v), &mut c.new_cluster),
+    },
+    Key {
+        name: "load_definitions",
+        set: |c, v| put(text(v).map(|it| Some(it.into())), &mut c.load_definitions),
     },
     Key {
         name: "default_user",
@@ -358,7 +351,7 @@ const KEYS: &[Key] = &[
         name: "vm_memory_high_watermark.relative",
         set: |c, v| {
             put(
-                fraction(v).map(MemoryLimit::Relative),
+                fraction(v, 1.0).map(MemoryLimit::Relative),
                 &mut c.memory_high_watermark,
             )
         },
@@ -374,7 +367,14 @@ const KEYS: &[Key] = &[
     },
     Key {
         name: "disk_free_limit.absolute",
-        set: |c, v| put(size(v), &mut c.disk_free_limit),
+        set: |c, v| {
+            c.disk_free_relative = None;
+            put(size(v), &mut c.disk_free_limit)
+        },
+    },
+    Key {
+        name: "disk_free_limit.relative",
+        set: |c, v| put(fraction(v, 1000.0).map(Some), &mut c.disk_free_relative),
     },
     Key {
         name: "warren.cluster.fence_after",
@@ -495,20 +495,13 @@ pub(super) fn find_variable(wanted: &str) -> Option<&'static Key> {
 
 /// What to say after "unknown key": that it is RabbitMQ's and not built, or the nearest name.
 pub(super) fn hint(unknown: &str) -> String {
-    let known = |prefix: &&&str| {
-        unknown == **prefix
-            || unknown
-                .strip_prefix(**prefix)
-                .is_some_and(|r| r.starts_with('.'))
-    };
-    if UNSUPPORTED.iter().find(known).is_some() {
-        return " (a key of RabbitMQ that is not supported yet)".to_owned();
-    }
+    let foreign = || " (a key of RabbitMQ that is not supported yet)".to_owned();
     all()
         .map(|key| (distance(unknown, key.name), key.name))
         .min()
         .filter(|(distance, _)| *distance <= 2)
         .map(|(_, name)| format!(" (did you mean '{name}'?)"))
+        .or_else(|| super::rabbitmq::is_foreign(unknown).then(foreign))
         .unwrap_or_default()
 }
 

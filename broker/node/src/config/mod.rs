@@ -1,4 +1,5 @@
-//! The node's configuration: defaults, then the TOML file, then `WARREN_*` variables, then flags.
+//! The node's configuration: defaults, then a file (TOML, or RabbitMQ's), then `WARREN_*`
+//! variables, then flags.
 //!
 //! Keys are RabbitMQ's where it has one. Every key stands once, in `keys.rs`; an unknown key is
 //! refused by name, an unknown variable is warned of.
@@ -6,6 +7,7 @@
 mod keys;
 #[cfg(test)]
 mod page;
+pub(crate) mod rabbitmq;
 pub(crate) mod text;
 pub(crate) mod tls;
 mod values;
@@ -17,6 +19,7 @@ pub(crate) use values::{LogFormat, MemoryLimit, TimeOfDay, log_level};
 use warren_broker_core::auth::sasl::Mechanism;
 use warren_broker_core::definitions::HashingAlgorithm;
 
+use self::rabbitmq::Environment;
 use self::tls::{CertificateLogin, TlsOptions};
 
 /// A listener that there is once it has a port.
@@ -72,6 +75,8 @@ pub(crate) struct Config {
     pub(crate) mechanisms: Vec<Mechanism>,
     pub(crate) certificate_login: CertificateLogin,
 
+    /// A definitions file, or a folder of them, that each start imports.
+    pub(crate) load_definitions: Option<PathBuf>,
     pub(crate) default_user: Option<String>,
     pub(crate) default_pass: Option<String>,
     pub(crate) default_vhost: String,
@@ -98,6 +103,8 @@ pub(crate) struct Config {
     pub(crate) io_threads: Option<usize>,
     pub(crate) memory_high_watermark: MemoryLimit,
     pub(crate) disk_free_limit: u64,
+    /// In its place: so many times the memory.
+    pub(crate) disk_free_relative: Option<f64>,
     pub(crate) shutdown_timeout: u64,
     /// Milliseconds after which a node that is out of reach loses what lives with it.
     pub(crate) fence_after: u64,
@@ -122,6 +129,9 @@ pub(crate) struct Config {
 
     pub(crate) log_level: String,
     pub(crate) log_format: LogFormat,
+
+    /// What was passed over, a line each.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Default for Config {
@@ -154,6 +164,7 @@ impl Default for Config {
             proxy_protocol: false,
             mechanisms: Mechanism::USUAL.into(),
             certificate_login: CertificateLogin::default(),
+            load_definitions: None,
             default_user: None,
             default_pass: None,
             default_vhost: "/".into(),
@@ -173,6 +184,7 @@ impl Default for Config {
             io_threads: None,
             memory_high_watermark: MemoryLimit::Relative(0.6),
             disk_free_limit: 50_000_000,
+            disk_free_relative: None,
             shutdown_timeout: 8_000,
             fence_after: 10_000,
             shards: 64,
@@ -186,6 +198,7 @@ impl Default for Config {
             backup_keep_days: 30,
             log_level: "info".into(),
             log_format: LogFormat::Text,
+            notes: Vec::new(),
         }
     }
 }
@@ -207,6 +220,8 @@ pub(crate) enum Error {
         hint: &'static str,
         cause: String,
     },
+    #[error("{place}: {cause}")]
+    Malformed { place: String, cause: String },
     #[error("{place}: unknown key '{key}'{hint}")]
     Unknown {
         place: String,
@@ -228,21 +243,37 @@ impl Config {
         self.io_threads.unwrap_or(default).max(1)
     }
 
-    /// The defaults, changed by `file` if there is one and by the `WARREN_*` variables in
-    /// `environment`. Also gives the names of variables that mean nothing.
+    /// These settings, changed by `file` if there is one and by the `WARREN_*` variables.
     ///
     /// # Errors
     /// An unreadable file, an unknown key or a value that does not fit its key.
     pub(crate) fn load(
+        mut self,
         file: Option<&Path>,
-        environment: impl Iterator<Item = (String, String)>,
-    ) -> Result<(Self, Vec<String>), Error> {
-        let mut config = Self::default();
+        environment: &Environment,
+    ) -> Result<Self, Error> {
         if let Some(path) = file {
-            config.apply_file(path)?;
+            let is_theirs = path.is_dir()
+                || path
+                    .extension()
+                    .is_some_and(|it| it == "conf" || it == "config");
+            // Such a name may be that of a TOML file, too.
+            let is_toml = !is_theirs || self.clone().apply_file(path).is_ok();
+            if is_toml {
+                self.apply_file(path)?;
+            }
+            let more = path.with_file_name("conf.d");
+            let has_more = path.ends_with("rabbitmq.conf") && more.is_dir();
+            let theirs = [(!is_toml).then_some(path), has_more.then_some(&*more)];
+            rabbitmq::apply_files(&mut self, theirs.into_iter().flatten(), environment)?;
         }
-        let unknown = config.apply_environment(environment)?;
-        Ok((config, unknown))
+        let unknown = self.apply_environment(environment.clone().into_iter())?;
+        self.notes.extend(
+            unknown
+                .iter()
+                .map(|it| format!("environment variable {it} is not known")),
+        );
+        Ok(self)
     }
 
     /// Whether the node is given a token to join a cluster with.
@@ -330,7 +361,7 @@ fn table_of(text: &str, path: &Path) -> Result<toml::Table, Error> {
             line: before.matches('\n').count() + 1,
             column: line.chars().count() + 1,
             hint: if has_bare_text(text) {
-                ", but as RabbitMQ's configuration, which is not read yet (put text into quotes)"
+                " (put text into quotes; RabbitMQ's format is read from files that end in .conf)"
             } else {
                 ""
             },
@@ -350,6 +381,13 @@ fn has_bare_text(text: &str) -> bool {
         let is_toml = value.starts_with(['"', '\'', '[', '{']);
         !is_toml && !["true", "false"].contains(&word) && word.contains(char::is_alphabetic)
     })
+}
+
+/// This process's variables, as far as they are text.
+pub(crate) fn environment() -> Environment {
+    let all = std::env::vars_os();
+    all.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        .collect()
 }
 
 /// The machine's name, without its domain.

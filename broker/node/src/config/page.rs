@@ -253,6 +253,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
         "First user and vhost",
         &[
             (
+                "load_definitions",
+                "",
+                "A definitions file, or a folder of them, that each start imports.",
+            ),
+            (
                 "default_user",
                 "",
                 "The user that a new node begins with: `guest` unless set.",
@@ -347,6 +352,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "vm_memory_high_watermark.absolute",
                 "",
                 "The same in bytes.",
+            ),
+            (
+                "disk_free_limit.relative",
+                "",
+                "Publishers wait while less disk is free than so many times the memory.",
             ),
             (
                 "disk_free_limit.absolute",

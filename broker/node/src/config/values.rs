@@ -66,21 +66,21 @@ pub(super) fn integer(value: &toml::Value, low: u64, high: u64) -> Result<u64, S
     }
 }
 
-/// A fraction above 0 and up to 1.
-pub(super) fn fraction(value: &toml::Value) -> Result<f64, String> {
+/// A fraction above 0 and up to `high`.
+pub(super) fn fraction(value: &toml::Value, high: f64) -> Result<f64, String> {
     let number = match value {
         toml::Value::Float(number) => *number,
-        toml::Value::Integer(1) => 1.0,
+        toml::Value::Integer(number) => *number as f64,
         toml::Value::String(text) => text
             .trim()
             .parse()
             .map_err(|_| format!("'{text}' is not a number"))?,
         other => return Err(format!("{other} is not a number")),
     };
-    if number > 0.0 && number <= 1.0 {
+    if number > 0.0 && number <= high {
         Ok(number)
     } else {
-        Err(format!("{number} is not above 0 and up to 1"))
+        Err(format!("{number} is not above 0 and up to {high}"))
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod cluster;
 pub(crate) mod descriptors;
 mod listeners;
 mod log_lines;
+pub(crate) mod preload;
 pub(crate) mod telemetry;
 
 use std::sync::Arc;
@@ -92,6 +93,7 @@ async fn start(
     listeners: &mut Listeners,
     shares: Shares,
 ) -> anyhow::Result<Began> {
+    let preload = preload::Preload::read(&config)?;
     let port = cluster::prepare(&config, wall_clock(), shares.cluster).await?;
     let ports = listeners.ports(port.address());
     let first = |service| {
@@ -102,7 +104,9 @@ async fn start(
     let (amqp, http) = (first(Service::Amqp)?, first(Service::Http)?);
     let broker = Arc::new(Broker::new(config, registry, ports));
     definitions::open(&broker)?;
-    definitions::first_definitions(&broker).await?;
+    if !preload.has_users() {
+        definitions::first_definitions(&broker).await?;
+    }
     // Whoever looks after the node sees that it runs while it waits for the others.
     for (service, share) in [
         (Service::Http, shares.http),
@@ -131,6 +135,7 @@ async fn start(
     ));
     incarnations::meet(&broker).await;
     incarnations::begin(&broker).await;
+    preload.import(&broker).await?;
     Ok((broker, backups, cluster))
 }
 

@@ -1,0 +1,133 @@
+//! Queues, exchanges and bindings.
+
+use anyhow::Result;
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::output::{Column, chosen};
+use super::{Call, vhosts};
+use crate::proto::admin_v1 as proto;
+use crate::proto::admin_v1::queues_client::QueuesClient;
+
+#[derive(Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(super) enum Verb {
+    ListQueues { columns: Vec<String> },
+    ListExchanges { columns: Vec<String> },
+    ListBindings { columns: Vec<String> },
+    PurgeQueue { name: String },
+    DeleteQueue(Deletion),
+}
+
+#[derive(clap::Args)]
+pub(super) struct Deletion {
+    name: String,
+    #[arg(short = 'e', long)]
+    if_empty: bool,
+    #[arg(short = 'u', long)]
+    if_unused: bool,
+}
+
+const QUEUES: [Column<proto::Queue>; 13] = [
+    ("name", |it| name(&it.name)),
+    ("messages", |it| {
+        json!(it.counts.map(|it| it.ready + it.unacked))
+    }),
+    ("messages_ready", |it| json!(it.counts.map(|it| it.ready))),
+    ("messages_unacknowledged", |it| {
+        json!(it.counts.map(|it| it.unacked))
+    }),
+    ("consumers", |it| json!(it.counts.map(|it| it.consumers))),
+    ("state", |it| json!(it.counts.map_or("down", |_| "running"))),
+    ("type", |it| json!(it.kind)),
+    ("durable", |it| json!(it.durable)),
+    ("auto_delete", |it| json!(it.auto_delete)),
+    ("exclusive", |it| json!(it.exclusive)),
+    ("arguments", |it| arguments(&it.arguments)),
+    ("policy", |it| json!(it.policy)),
+    ("operator_policy", |it| json!(it.operator_policy)),
+];
+
+const EXCHANGES: [Column<proto::Exchange>; 6] = [
+    ("name", |it| name(&it.name)),
+    ("type", |it| json!(it.kind)),
+    ("durable", |it| json!(it.durable)),
+    ("auto_delete", |it| json!(it.auto_delete)),
+    ("internal", |it| json!(it.internal)),
+    ("arguments", |it| arguments(&it.arguments)),
+];
+
+const BINDINGS: [Column<proto::Binding>; 6] = [
+    ("source_name", |it| name(&it.source)),
+    ("source_kind", |_| json!("exchange")),
+    ("destination_name", |it| name(&it.destination)),
+    ("destination_kind", |it| {
+        json!(if it.to_exchange { "exchange" } else { "queue" })
+    }),
+    ("routing_key", |it| name(&it.routing_key)),
+    ("arguments", |it| arguments(&it.arguments)),
+];
+
+fn name(bytes: &[u8]) -> Value {
+    String::from_utf8_lossy(bytes).into()
+}
+
+/// None are `[]`, as scripts know it.
+fn arguments(text: &str) -> Value {
+    let some = serde_json::from_str(text).ok().filter(|_| text != "{}");
+    some.unwrap_or_else(|| json!([]))
+}
+
+pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
+    let (out, vhost) = (&call.output, call.vhost());
+    let request = proto::ListContentsRequest {
+        vhost: call.vhost(),
+    };
+    match verb {
+        Verb::ListQueues { columns } => {
+            let columns = chosen(&columns, &QUEUES, 2)?;
+            // Scripts count on two lines here.
+            out.banner(format!("Timeout: {}.0 seconds", call.timeout));
+            out.banner(format!("Listing queues for vhost {vhost}"));
+            let all = vhosts::connect(call).await?.list_queues(request).await?;
+            out.table(&all.get_ref().queues, &columns)
+        }
+        Verb::ListExchanges { columns } => {
+            out.banner(format!("Listing exchanges for vhost {vhost}"));
+            let all = vhosts::connect(call).await?.list_exchanges(request).await?;
+            out.table(&all.get_ref().exchanges, &chosen(&columns, &EXCHANGES, 2)?)
+        }
+        Verb::ListBindings { columns } => {
+            out.banner(format!("Listing bindings for vhost {vhost}"));
+            let all = vhosts::connect(call).await?.list_bindings(request).await?;
+            out.table(&all.get_ref().bindings, &chosen(&columns, &BINDINGS, 6)?)
+        }
+        Verb::PurgeQueue { name } => {
+            out.banner(format!("Purging queue '{name}' in vhost '{vhost}'"));
+            let request = proto::PurgeQueueRequest {
+                vhost,
+                name: name.into(),
+            };
+            QueuesClient::new(call.connect().await?)
+                .purge_queue(request)
+                .await?;
+            Ok(())
+        }
+        Verb::DeleteQueue(it) => {
+            out.banner(format!("Deleting queue '{}' on vhost '{vhost}'", it.name));
+            let request = proto::DeleteQueueRequest {
+                vhost,
+                name: it.name.into(),
+                if_empty: it.if_empty,
+                if_unused: it.if_unused,
+            };
+            let deleted = QueuesClient::new(call.connect().await?)
+                .delete_queue(request)
+                .await?;
+            out.passed(format!(
+                "Queue was successfully deleted with {} ready messages",
+                deleted.get_ref().messages
+            ))
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! `rabbitmqctl` and its relatives, over the admin API: their words, output and exit codes.
+//!
+//! They are one command here: each of the names takes the verbs of all.
+
+mod checks;
+mod contents;
+mod output;
+mod plugins;
+mod policies;
+mod users;
+mod vhosts;
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Subcommand;
+use tonic::{Code, Status};
+
+use self::output::Output;
+use super::client::{self, Connection, Target};
+use crate::config::rabbitmq::image;
+use crate::proto::admin_v1 as proto;
+
+/// Exit codes.
+const USAGE: i32 = 64;
+const DATA_ERROR: i32 = 65;
+const NO_USER: i32 = 67;
+const UNAVAILABLE: i32 = 69;
+const SOFTWARE: i32 = 70;
+const TIMED_OUT: i32 = 75;
+
+/// Flags that every verb takes.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// The node to ask, by its name (default: the one on this machine).
+    #[arg(short, long, global = true)]
+    node: Option<String>,
+    /// The vhost (default: /).
+    #[arg(short = 'p', long, global = true)]
+    vhost: Option<String>,
+    /// How long it may take.
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_name = "SECONDS",
+        default_value_t = 300
+    )]
+    timeout: u64,
+    #[command(flatten)]
+    output: Output,
+    #[arg(short, long, global = true, hide = true)]
+    longnames: bool,
+    #[arg(long, global = true, hide = true)]
+    erlang_cookie: Option<String>,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    #[command(flatten)]
+    Checks(checks::Verb),
+    #[command(flatten)]
+    Users(users::Verb),
+    #[command(flatten)]
+    Permissions(users::Permissions),
+    #[command(flatten)]
+    Vhosts(vhosts::Verb),
+    #[command(flatten)]
+    Policies(policies::Verb),
+    #[command(flatten)]
+    Contents(contents::Verb),
+    #[command(flatten)]
+    Plugins(plugins::Verb),
+    #[command(external_subcommand)]
+    Other(Vec<String>),
+}
+
+/// What a verb works with.
+#[derive(Clone)]
+struct Call {
+    node: Option<String>,
+    vhost: Option<String>,
+    timeout: u64,
+    output: Output,
+}
+
+/// An error with an exit code of its own.
+#[derive(Debug, thiserror::Error)]
+#[error("{1}")]
+struct Failure(i32, String);
+
+fn is_ours(word: &OsString) -> bool {
+    word.as_encoded_bytes().starts_with(b"rabbitmq")
+}
+
+/// A command line on which the program's name, if it is one of RabbitMQ's, is the verb.
+pub(super) fn with_verb(mut words: Vec<OsString>) -> Vec<OsString> {
+    let name = words
+        .first()
+        .and_then(|it| Path::new(it).file_name())
+        .map(OsString::from);
+    if let Some(name) = name.filter(is_ours) {
+        words.splice(..1, ["warren".into(), name]);
+    }
+    words
+}
+
+pub(super) fn is_meant(words: &[OsString]) -> bool {
+    words.get(1).is_some_and(is_ours)
+}
+
+pub(super) fn misused(error: &clap::Error) -> i32 {
+    // The exit code says it, too.
+    let _ = error.print();
+    USAGE
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> Result<i32> {
+    let Arguments {
+        node,
+        vhost,
+        timeout,
+        output,
+        verb,
+        ..
+    } = arguments;
+    let call = Call {
+        node,
+        vhost,
+        timeout,
+        output,
+    };
+    let done = client::run(async {
+        let done = tokio::time::timeout(Duration::from_secs(timeout), dispatch(verb, &call)).await;
+        done.map_err(|_| Failure(TIMED_OUT, format!("no result within {timeout} s")))?
+    });
+    let error = match done {
+        Err(error) if !super::is_broken_pipe(&error) => error,
+        _ => return Ok(0),
+    };
+    let (code, error) = match error.downcast::<Status>() {
+        Ok(status) => (code_of(&status), client::refused(status)),
+        Err(error) => (
+            error
+                .downcast_ref()
+                .map_or(UNAVAILABLE, |it: &Failure| it.0),
+            error,
+        ),
+    };
+    eprintln!("Error:\n{error:#}");
+    Ok(code)
+}
+
+fn code_of(status: &Status) -> i32 {
+    match status.code() {
+        Code::NotFound if status.message().starts_with("no user") => NO_USER,
+        Code::NotFound => DATA_ERROR,
+        Code::AlreadyExists | Code::InvalidArgument => SOFTWARE,
+        _ => UNAVAILABLE,
+    }
+}
+
+async fn dispatch(verb: Verb, call: &Call) -> Result<()> {
+    match verb {
+        Verb::Checks(verb) => checks::run(verb, call).await,
+        Verb::Users(verb) => users::run(verb, call).await,
+        Verb::Permissions(verb) => users::permissions(verb, call).await,
+        Verb::Vhosts(verb) => vhosts::run(verb, call).await,
+        Verb::Policies(verb) => policies::run(verb, call).await,
+        Verb::Contents(verb) => contents::run(verb, call).await,
+        Verb::Plugins(verb) => plugins::run(verb, call),
+        Verb::Other(words) => foreign(words.first().map_or("", String::as_str)),
+    }
+}
+
+/// A verb that Warren does not have.
+fn foreign(verb: &str) -> Result<()> {
+    let instead = match verb {
+        "enable_feature_flag" | "force_gc" | "rotate_logs" | "sync_queue" => {
+            eprintln!("'{verb}' is passed over: there is nothing to do for it in Warren");
+            return Ok(());
+        }
+        "join_cluster" | "stop_app" | "start_app" | "reset" | "force_reset" => {
+            "an empty node joins as it starts, by `--join` and a token"
+        }
+        "forget_cluster_node" => "`warren node remove` takes a node out",
+        "stop" | "shutdown" => "SIGTERM stops a node in order",
+        "grow" | "shrink" | "add_member" | "delete_member" | "quorum_status" => {
+            "replicas are placed by themselves, see `warren shard`"
+        }
+        "set_parameter" | "clear_parameter" => "there is no federation and no shovel",
+        _ => "`rabbitmqctl help` lists what there is",
+    };
+    Err(Failure(USAGE, format!("Warren has no command '{verb}': {instead}")).into())
+}
+
+impl Call {
+    fn vhost(&self) -> String {
+        self.vhost.as_deref().unwrap_or("/").to_owned()
+    }
+
+    async fn target(&self) -> Result<Target> {
+        let folder = image::data_dir(&crate::config::environment());
+        let here = Target::of_folder(folder.clone(), None);
+        let Some(name) = &self.node else {
+            return Ok(here);
+        };
+        let mut cluster = super::cluster::connect(&here).await?;
+        let status = cluster
+            .cluster_status(proto::ClusterStatusRequest {})
+            .await?
+            .into_inner();
+        // The last one: a node that has replaced another may have its name.
+        let node = status
+            .nodes
+            .into_iter()
+            .rfind(|it| it.name == *name || it.name == image::node_name(name));
+        let node = node.with_context(|| format!("no node of this cluster is called '{name}'"))?;
+        let is_other = node.id != status.answered_by;
+        Ok(Target::of_folder(
+            folder,
+            node.addresses.into_iter().find(|_| is_other),
+        ))
+    }
+
+    async fn connect(&self) -> Result<Connection> {
+        self.target().await?.connect().await
+    }
+}
+
+/// An outcome in which this refusal is as good as a success: scripts run more than once.
+fn or_already<T>(outcome: Result<T, Status>, is_so: impl Fn(&Status) -> bool) -> Result<()> {
+    match outcome {
+        Err(status) if !is_so(&status) => Err(status.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Sets limits by JSON like `{"max-connections": 5}`, in which a negative number is no limit.
+fn set_limits(text: &str, mut limits: [(&str, &mut Option<u64>); 2]) -> Result<()> {
+    let wrong = |why: String| Failure(DATA_ERROR, format!("limits: {why}"));
+    let given: std::collections::BTreeMap<String, i64> =
+        serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;
+    for (name, value) in given {
+        let known = limits.iter_mut().find(|(known, _)| *known == name);
+        *known
+            .ok_or_else(|| wrong(format!("there is no '{name}'")))?
+            .1 = value.try_into().ok();
+    }
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! Vhosts, their limits, and definitions files.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use clap::Subcommand;
+use serde_json::json;
+use tonic::Code;
+
+use super::output::{Column, chosen};
+use super::{Call, DATA_ERROR, Failure, or_already, set_limits};
+use crate::command::client::{ANSWER_BYTES_MAX, Connection};
+use crate::command::definitions;
+use crate::proto::admin_v1 as proto;
+use crate::proto::admin_v1::vhosts_client::VhostsClient;
+
+#[derive(clap::Args)]
+pub(super) struct Metadata {
+    name: String,
+    #[arg(long)]
+    description: Option<String>,
+    #[arg(long, value_delimiter = ',')]
+    tags: Option<Vec<String>>,
+    #[arg(long)]
+    default_queue_type: Option<String>,
+}
+
+#[derive(Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(super) enum Verb {
+    AddVhost(Metadata),
+    UpdateVhostMetadata(Metadata),
+    DeleteVhost {
+        name: String,
+    },
+    ListVhosts {
+        columns: Vec<String>,
+    },
+    SetVhostLimits {
+        definition: String,
+    },
+    ClearVhostLimits,
+    TraceOn,
+    TraceOff,
+    ExportDefinitions {
+        file: PathBuf,
+    },
+    ImportDefinitions {
+        #[arg(default_value = "-")]
+        file: PathBuf,
+    },
+}
+
+const COLUMNS: [Column<proto::Vhost>; 5] = [
+    ("name", |it| json!(it.name)),
+    ("description", |it| json!(it.description)),
+    ("tags", |it| json!(it.tags)),
+    ("default_queue_type", |it| json!(it.default_queue_type)),
+    ("tracing", |it| json!(it.tracing)),
+];
+
+pub(super) async fn connect(call: &Call) -> Result<VhostsClient<Connection>> {
+    Ok(VhostsClient::new(call.connect().await?).max_decoding_message_size(ANSWER_BYTES_MAX))
+}
+
+pub(super) async fn all(call: &Call) -> Result<Vec<proto::Vhost>> {
+    let answer = connect(call)
+        .await?
+        .list_vhosts(proto::ListVhostsRequest {})
+        .await?;
+    Ok(answer.into_inner().vhosts)
+}
+
+pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
+    let out = &call.output;
+    match verb {
+        Verb::AddVhost(it) => {
+            out.banner(format!("Adding vhost {:?}", it.name));
+            let vhost = Some(proto::Vhost {
+                name: it.name,
+                description: it.description.unwrap_or_default(),
+                tags: it.tags.unwrap_or_default(),
+                default_queue_type: it.default_queue_type.unwrap_or_default(),
+                ..proto::Vhost::default()
+            });
+            let added = connect(call)
+                .await?
+                .add_vhost(proto::AddVhostRequest { vhost })
+                .await;
+            or_already(added, |it| it.code() == Code::AlreadyExists)?;
+        }
+        Verb::UpdateVhostMetadata(it) => {
+            out.banner(format!("Updating metadata of vhost {:?}", it.name));
+            let request = proto::ChangeVhostRequest {
+                name: it.name,
+                description: it.description,
+                tags: it.tags.map(|tags| proto::VhostTags { tags }),
+                default_queue_type: it.default_queue_type,
+            };
+            connect(call).await?.change_vhost(request).await?;
+        }
+        Verb::DeleteVhost { name } => {
+            out.banner(format!("Deleting vhost {name:?}"));
+            let request = proto::DeleteVhostRequest { name };
+            connect(call).await?.delete_vhost(request).await?;
+        }
+        Verb::ListVhosts { columns } => {
+            out.banner("Listing vhosts");
+            out.table(&all(call).await?, &chosen(&columns, &COLUMNS, 1)?)?;
+        }
+        Verb::SetVhostLimits { definition } => limit(&definition, call).await?,
+        Verb::ClearVhostLimits => limit("{}", call).await?,
+        Verb::TraceOn | Verb::TraceOff => {
+            let (name, tracing) = (call.vhost(), matches!(verb, Verb::TraceOn));
+            let request = proto::SetVhostTracingRequest { name, tracing };
+            connect(call).await?.set_vhost_tracing(request).await?;
+        }
+        Verb::ExportDefinitions { file } => {
+            let file = Some(&*file).filter(|it| *it != Path::new("-"));
+            definitions::export(&call.target().await?, Default::default(), file).await?;
+        }
+        Verb::ImportDefinitions { file } => {
+            let code =
+                definitions::import(&call.target().await?, &file, Default::default()).await?;
+            ensure!(
+                code == 0,
+                Failure(DATA_ERROR, "some of it was left out".to_owned())
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn limit(definition: &str, call: &Call) -> Result<()> {
+    let (name, mut limits) = (call.vhost(), proto::VhostLimits::default());
+    call.output.banner(format!(
+        "Setting vhost limits to \"{definition}\" for vhost {name:?}"
+    ));
+    set_limits(
+        definition,
+        [
+            ("max-connections", &mut limits.max_connections),
+            ("max-queues", &mut limits.max_queues),
+        ],
+    )?;
+    let request = proto::SetVhostLimitsRequest {
+        name,
+        limits: Some(limits),
+    };
+    connect(call).await?.set_vhost_limits(request).await?;
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! A node that is started as `rabbitmq-server`: RabbitMQ's places, variables and defaults.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+
+use super::{Config, Environment, Error, Setting, apply, erlang, plugins, read, settings_in};
+use crate::config::hostname;
+
+/// Variables, without `RABBITMQ_`, and their keys. With `_FILE` they name a file with the value.
+const VARIABLES: [(&str, &str); 5] = [
+    ("DEFAULT_USER", "default_user"),
+    ("DEFAULT_PASS", "default_pass"),
+    ("DEFAULT_VHOST", "default_vhost"),
+    ("NODENAME", "warren.node_name"),
+    ("DIST_PORT", "warren.cluster_addr"),
+];
+
+/// The `RABBITMQ_` variables that nobody has asked for yet.
+struct Variables(Environment);
+
+impl Variables {
+    fn new(environment: &Environment) -> Self {
+        let set = environment.iter().filter(|(_, value)| !value.is_empty());
+        let own = set.filter_map(|(name, value)| {
+            Some((name.strip_prefix("RABBITMQ_")?.to_owned(), value.clone()))
+        });
+        Self(own.collect())
+    }
+
+    fn path(&mut self, name: &str, usual: &str) -> PathBuf {
+        self.0
+            .remove(name)
+            .unwrap_or_else(|| usual.to_owned())
+            .into()
+    }
+
+    /// Below both of the folders that people mount.
+    fn data_dir(&mut self) -> PathBuf {
+        let base = self.path("MNESIA_BASE", "/var/lib/rabbitmq/mnesia");
+        self.0
+            .remove("MNESIA_DIR")
+            .map_or(base, PathBuf::from)
+            .join("warren")
+    }
+
+    /// In the order in which they count.
+    fn files(&mut self) -> Result<Vec<PathBuf>, Error> {
+        let is_named = self.0.contains_key("CONFIG_FILE");
+        let main = self.path("CONFIG_FILE", "/etc/rabbitmq/rabbitmq");
+        let spellings = [
+            main.clone(),
+            main.with_added_extension("conf"),
+            main.with_added_extension("config"),
+        ];
+        let found = spellings.into_iter().find(|it| it.is_file());
+        if is_named && found.is_none() {
+            return Err(Error::Read {
+                path: main,
+                cause: std::io::ErrorKind::NotFound.into(),
+            });
+        }
+        let mut more = self.path("CONFIG_FILES", "/etc/rabbitmq/conf.d");
+        if more.ends_with("*.conf") {
+            more.pop();
+        }
+        let advanced = self.path("ADVANCED_CONFIG_FILE", "/etc/rabbitmq/advanced.config");
+        Ok(found
+            .into_iter()
+            .chain([more, advanced])
+            .filter(|it| it.exists())
+            .collect())
+    }
+
+    fn settings(&mut self) -> Result<Vec<Setting>, Error> {
+        let place = |name: &str| format!("environment variable RABBITMQ_{name}");
+        let mut settings = Vec::new();
+        for name in ["SERVER_ADDITIONAL_ERL_ARGS", "SERVER_START_ARGS"] {
+            settings.extend(erlang::flags(
+                &self.0.remove(name).unwrap_or_default(),
+                &place(name),
+            )?);
+        }
+        let mut set = |name, key: &str, value| {
+            settings.push(Setting {
+                place: place(name),
+                key: key.to_owned(),
+                value,
+            })
+        };
+        for (name, key) in VARIABLES {
+            if let Some(file) = self.0.remove(&format!("{name}_FILE")) {
+                set(
+                    name,
+                    key,
+                    read(Path::new(&file))?.trim_end_matches('\n').to_owned(),
+                );
+            }
+            if let Some(value) = self.0.remove(name) {
+                set(name, key, value);
+            }
+        }
+        let (ip, port) = (self.0.remove("NODE_IP_ADDRESS"), self.0.remove("NODE_PORT"));
+        if ip.is_some() || port.is_some() {
+            let (ip, port) = (
+                ip.as_deref().unwrap_or("0.0.0.0"),
+                port.as_deref().unwrap_or("5672"),
+            );
+            set("NODE_PORT", "listeners.tcp", format!("{ip}:{port}"));
+        }
+        if let Some(name) = self
+            .0
+            .keys()
+            .find(|it| it.contains("SSL_") && it.ends_with("FILE"))
+        {
+            let cause = "TLS is set up by ssl_options in rabbitmq.conf".to_owned();
+            return Err(Error::Malformed {
+                place: place(name),
+                cause,
+            });
+        }
+        Ok(settings)
+    }
+
+    fn plugins(&mut self) -> Result<Vec<String>, Error> {
+        let file = self.path("ENABLED_PLUGINS_FILE", "/etc/rabbitmq/enabled_plugins");
+        match self.0.remove("ENABLED_PLUGINS") {
+            Some(names) => Ok(names.split(',').map(|it| it.trim().to_owned()).collect()),
+            None if file.is_file() => erlang::names(&read(&file)?, &file.display().to_string()),
+            None => Ok(Vec::new()),
+        }
+    }
+}
+
+/// Where the node has its data, for the commands beside it.
+pub(crate) fn data_dir(environment: &Environment) -> PathBuf {
+    let own = environment
+        .get("WARREN_DATA_DIR")
+        .filter(|it| !it.is_empty());
+    let configured = || {
+        config(environment)
+            .map_or_else(|_| Variables::new(environment).data_dir(), |it| it.data_dir)
+    };
+    own.map_or_else(configured, PathBuf::from)
+}
+
+/// A node's whole name, of one that may lack the machine's.
+pub(crate) fn node_name(name: &str) -> String {
+    if name.contains('@') {
+        name.to_owned()
+    } else {
+        format!("{name}@{}", hostname())
+    }
+}
+
+/// What RabbitMQ's files and variables say.
+///
+/// # Errors
+/// Where one of them is wrong, or asks for what it is not safe to pass over.
+pub(crate) fn config(environment: &Environment) -> Result<Config, Error> {
+    let mut variables = Variables::new(environment);
+    let interface = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+    let mut config = Config {
+        node_name: "rabbit".to_owned(),
+        data_dir: variables.data_dir(),
+        interface,
+        ..Config::default()
+    };
+    let others = [&mut config.http, &mut config.metrics, &mut config.cluster];
+    config
+        .amqp
+        .iter_mut()
+        .chain(others)
+        .for_each(|it| it.set_ip(interface));
+    let mut settings = Vec::new();
+    for path in variables.files()? {
+        settings.extend(settings_in(&path, environment)?);
+    }
+    settings.extend(variables.settings()?);
+    apply(&mut config, settings)?;
+    config.node_name = node_name(&config.node_name);
+    config.notes.extend(
+        variables
+            .plugins()?
+            .iter()
+            .filter_map(|it| plugins::note(it)),
+    );
+    config.notes.extend(left_behind(&config.data_dir));
+    let unused = variables.0.keys().map(|it| {
+        format!("environment variable RABBITMQ_{it} is passed over, unless a file names it")
+    });
+    config.notes.extend(unused);
+    Ok(config)
+}
+
+/// A word about a RabbitMQ's data in the same volume: its queues would seem to be lost.
+fn left_behind(data: &Path) -> Option<String> {
+    let mut beside = std::fs::read_dir(data.parent()?)
+        .ok()?
+        .flatten()
+        .map(|it| it.path());
+    let folder = beside.find(|it| it.join("msg_stores").is_dir())?;
+    Some(format!(
+        "{} has a RabbitMQ's users, queues and messages: they are left alone, and not read",
+        folder.display()
+    ))
+}

@@ -1,0 +1,101 @@
+//! RabbitMQ's formats, as people write them.
+
+use super::*;
+
+fn applied(settings: Result<Vec<Setting>, Error>) -> Result<Config, String> {
+    let mut config = Config::default();
+    let applied = settings.and_then(|settings| apply(&mut config, settings));
+    applied.map(|()| config).map_err(|error| error.to_string())
+}
+
+fn of_conf(text: &str) -> Result<Config, String> {
+    let environment = [("WHO".to_owned(), "ann".to_owned())].into();
+    applied(conf::settings(text, "it", &environment))
+}
+
+#[test]
+fn lines_are_read_as_rabbitmq_reads_them() {
+    let config = of_conf(
+        "## all\n  heartbeat   = 5 # s\nheartbeat=7\ndefault_user = $(WHO)-1\ndefault_pass = 'a#b' # c\n\
+         listeners.tcp.2 = :::2\nlisteners.tcp.default = 1\nloopback_users.guest = false\n\
+         ssl_options.versions.1 = tlsv1.1\nssl_options.versions.2 = tlsv1.2\nhipe_compile = false",
+    ).expect("fits");
+    assert_eq!(config.heartbeat_secs, 7);
+    assert_eq!(
+        config.default_user.zip(config.default_pass),
+        Some(("ann-1".into(), "a#b".into()))
+    );
+    assert_eq!(format!("{:?}", config.amqp), "[127.0.0.1:1, [::]:2]");
+    assert_eq!(
+        (config.loopback_users.len(), config.amqp_tls.versions.len()),
+        (0, 1)
+    );
+    assert!(matches!(&config.notes[..], [one] if one.starts_with("it, line 11: 'hipe_compile'")));
+}
+
+#[test]
+fn what_is_wrong_or_unsafe_to_pass_over_is_refused_by_its_place() {
+    for (line, why) in [
+        ("default_pass hunter2", "`key = value`"),
+        ("default_pass = encrypted:hunter2", "encrypted"),
+        ("default_pass = $(NOBODY)", "NOBODY"),
+        ("hartbeat = 1", "did you mean 'heartbeat'"),
+        ("management.ssl.verfy = verify_peer", "did you mean"),
+        ("auth_backends.1 = ldap", "Warren's own"),
+        ("ssl_options.crl_check = peer", "Warren's own"),
+        ("ssl_options.versions.1 = tlsv1", "none of tlsv1.3"),
+        (
+            "cluster_formation.classic_config.nodes.1 = rabbit@a",
+            "warren.join",
+        ),
+    ] {
+        let error = of_conf(&format!("auth_backends.1 = internal\n{line}")).expect_err(line);
+        assert!(
+            error.starts_with("it, line 2: ") && error.contains(why),
+            "{error}"
+        );
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn erlangs_terms_and_flags_say_what_lines_say() {
+    let lines = "loopback_users = none\nlisteners.tcp.1 = 127.0.0.2:7\ndefault_pass = a\"b\n\
+                 disk_free_limit.relative = 1.5\nload_definitions = /d.json\nmanagement.ssl.port = 9";
+    let terms = r#"% old
+        [{rabbit, [{loopback_users, []}, {tcp_listeners, [{"127.0.0.2", 7}]}, % more
+                   {default_pass, <<"a\"b">>}, {disk_free_limit, {mem_relative, 1.5}}]},
+         {rabbitmq_management, [{load_definitions, "/d.json"},
+                                {listener, [{port, 9}, {ssl, true}]}]}]."#;
+    let flags = r#"+S 2:2 -rabbit loopback_users [] tcp_listeners [{"127.0.0.2",7}] -setcookie x
+        -rabbit default_pass <<"a\"b">> disk_free_limit {mem_relative,1.5}
+        -rabbitmq_management load_definitions "/d.json" ssl_config [{port,9}]"#;
+    let expected = format!("{:?}", of_conf(lines).expect("fits"));
+    for settings in [erlang::settings(terms, "it"), erlang::flags(flags, "it")] {
+        assert_eq!(format!("{:?}", applied(settings).expect("fits")), expected);
+    }
+    for end in 20..terms.len() {
+        assert!(erlang::settings(&terms[..end], "it").is_err(), "{end}");
+    }
+    assert!(erlang::names(&"[".repeat(1 << 20), "it").is_err());
+}
+
+#[test]
+fn the_manuals_page_lists_what_is_passed_over_or_refused() {
+    const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/from-rabbitmq.md");
+    const BEGIN: &str =
+        "<!-- The rest is written by `WRITE_DOCS=1 cargo test -p warren page`. -->\n";
+    let rows = foreign::TABLE.map(|(verdict, keys)| {
+        let keys = keys.replace(' ', "`, `");
+        match verdict {
+            Verdict::Refused(why) => format!("| `{keys}` | refused | {why} |\n"),
+            Verdict::PassedOver(why) => format!("| `{keys}` | passed over | {why} |\n"),
+            Verdict::Holds => String::new(),
+        }
+    });
+    let table = format!(
+        "\n| keys that begin with | are | as |\n|---|---|---|\n{}",
+        rows.concat()
+    );
+    crate::manual::compare(PAGE, BEGIN, &table);
+}

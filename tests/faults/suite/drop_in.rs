@@ -1,0 +1,251 @@
+//! What compose files and scripts for RabbitMQ set, mount and run: `rabbitmq-server` and the
+//! commands beside it, by links of these names.
+
+use std::fs::{self, File};
+use std::process::{Command, Stdio};
+
+use anyhow::{Result, ensure};
+use lapin::types::{AMQPValue, FieldTable};
+use tokio::runtime::Runtime;
+
+use crate::admin::said;
+use crate::broker::{Node, Process};
+use crate::client::{Client, Kind};
+use crate::homes::{eventually, must_fail};
+use crate::{Context, folder};
+
+const NAMES: [&str; 5] = [
+    "rabbitmq-server",
+    "rabbitmqctl",
+    "rabbitmq-diagnostics",
+    "rabbitmq-plugins",
+    "rabbitmq-queues",
+];
+/// Where the image has its files, as variables say it, below the test's folder.
+const PLACES: [(&str, &str); 5] = [
+    ("CONFIG_FILE", "rabbitmq"),
+    ("CONFIG_FILES", "conf.d"),
+    ("ADVANCED_CONFIG_FILE", "advanced.config"),
+    ("ENABLED_PLUGINS_FILE", "enabled_plugins"),
+    ("MNESIA_BASE", "mnesia"),
+];
+const HEALTH_CHECKS: &str = "rabbitmq-diagnostics -q ping
+    rabbitmqctl status
+    rabbitmq-diagnostics check_port_connectivity
+    rabbitmq-diagnostics -q check_running && rabbitmq-diagnostics -q check_local_alarms
+    rabbitmq-diagnostics check_protocol_listener amqp091
+    rabbitmq-diagnostics check_alarms
+    rabbitmqctl node_health_check
+    rabbitmqctl -n rabbit cluster_status
+    rabbitmq-queues check_if_node_is_quorum_critical";
+
+/// A container, as far as a node can tell.
+struct Service(Node);
+
+impl Service {
+    fn new(context: &Context, name: &str, mounted: &[(&str, &str)]) -> Result<Self> {
+        let node = Node::new(context, name)?;
+        fs::create_dir(node.folder().join("conf.d"))?;
+        for name in NAMES {
+            std::os::unix::fs::symlink(&context.binary, node.folder().join(name))?;
+        }
+        let ports = [
+            ("listeners.tcp.default", "amqp"),
+            ("management.tcp.port", "http"),
+            ("prometheus.tcp.port", "metrics"),
+            ("warren.cluster_addr", "cluster"),
+        ];
+        let ports = ports
+            .map(|(key, port)| format!("{key} = {}\n", node.address(port)))
+            .concat();
+        for (file, text) in [("rabbitmq.conf", ""), ("conf.d/99-ports.conf", &ports)]
+            .iter()
+            .chain(mounted)
+        {
+            fs::write(node.folder().join(file), text)?;
+        }
+        Ok(Self(node))
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let (mut shell, folder) = (Command::new("/bin/sh"), self.0.folder());
+        shell
+            .args(["-ec", script])
+            .current_dir(folder)
+            .stdin(Stdio::null());
+        shell.env_clear().env("PATH", folder);
+        shell.envs(PLACES.map(|(name, file)| (format!("RABBITMQ_{name}"), folder.join(file))));
+        shell
+    }
+
+    /// Gives what a script prints, which has to end with this code.
+    fn run(&self, script: &str, code: i32) -> Result<String> {
+        let output = self.shell(script).output()?;
+        let log = folder::tail(&self.0.log_path());
+        ensure!(
+            output.status.code() == Some(code),
+            "{script}: {}: {}\n{log}",
+            output.status,
+            said(&output)
+        );
+        Ok(said(&output))
+    }
+
+    fn prints(&self, script: &str, expected: &str) -> Result<()> {
+        let printed = self.run(script, 0)?;
+        ensure!(printed == expected, "{script}: {printed:?}");
+        Ok(())
+    }
+
+    fn start(&self, variables: &[(&str, &str)]) -> Result<Process> {
+        let mut server = self.shell("exec rabbitmq-server");
+        server.envs(variables.iter().copied()).stdout(Stdio::null());
+        let server = Process(server.stderr(File::create(self.0.log_path())?).spawn()?);
+        self.run("rabbitmqctl await_startup --timeout 60", 0)?;
+        Ok(server)
+    }
+
+    async fn client(&self, login: &str, vhost: &str) -> Result<Client> {
+        Client::connect(&format!(
+            "amqp://{login}@{}/{vhost}",
+            self.0.address("amqp")
+        ))
+        .await
+    }
+}
+
+pub(crate) fn drop_in_starts_by_the_images_variables_and_passes_its_health_checks(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let mounted = [
+        ("password", "secret\n"),
+        (
+            "enabled_plugins",
+            "[rabbitmq_prometheus,\n rabbitmq_mqtt].\n",
+        ),
+    ];
+    let service = Service::new(context, "drop-in-variables", &mounted)?;
+    let server = service.start(&[
+        ("RABBITMQ_DEFAULT_USER", "ann"),
+        ("RABBITMQ_DEFAULT_PASS_FILE", "password"),
+        ("RABBITMQ_DEFAULT_VHOST", "shop"),
+        ("RABBITMQ_ERLANG_COOKIE", "crumbs"),
+    ])?;
+    runtime.block_on(async { service.client("ann:secret", "shop").await?.close().await })?;
+    HEALTH_CHECKS
+        .lines()
+        .try_for_each(|it| service.run(it, 0).map(drop))?;
+    let log = fs::read_to_string(service.0.log_path())?;
+    ensure!(
+        log.contains("rabbitmq_mqtt") && log.contains("ERLANG_COOKIE") && !log.contains("crumbs"),
+        "{log}"
+    );
+    drop(server);
+    HEALTH_CHECKS
+        .lines()
+        .try_for_each(|it| service.run(it, 69).map(drop))?;
+    let _server = service.start(&[(
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
+        "-rabbit disk_free_limit 900PB",
+    )])?;
+    service
+        .run("rabbitmq-diagnostics check_local_alarms", 69)
+        .map(drop)
+}
+
+pub(crate) fn drop_in_loads_definitions_ahead_of_its_first_client(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let definitions = r#"{"vhosts":[{"name":"/"}],"users":[{"name":"ann","password":"a","tags":""}],
+        "permissions":[{"user":"ann","vhost":"/","configure":".*","write":".*","read":".*"}],
+        "queues":[{"name":"orders","vhost":"/","durable":true}]}"#;
+    let conf = "\u{feff}listeners.tcp.default = 5672\r\nmanagement.load_definitions = d.json\r\n";
+    let service = Service::new(
+        context,
+        "drop-in-files",
+        &[("rabbitmq.conf", conf), ("d.json", "{,}")],
+    )?;
+    ensure!(service.run("rabbitmq-server", 1)?.contains("d.json"));
+    fs::write(service.0.folder().join("d.json"), definitions)?;
+    for starts in 1..=2 {
+        let _server = service.start(&[])?;
+        runtime.block_on(async {
+            must_fail(
+                "guest",
+                service.client("guest:guest", "%2f").await,
+                "ACCESS_REFUSED",
+            )?;
+            let client = service.client("ann:a", "%2f").await?;
+            client.publish("orders", b"kept").await?;
+            client.close().await
+        })?;
+        service.prints("rabbitmqctl -s list_queues", &format!("orders\t{starts}\n"))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn drop_in_does_what_scripts_ask_of_rabbitmqctl(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    const SETUP: &str = r#"rabbitmq-plugins enable --offline rabbitmq_delayed_message_exchange
+        rabbitmqctl add_vhost shop; rabbitmqctl add_vhost shop
+        echo first | rabbitmqctl add_user ann; rabbitmqctl change_password ann second
+        rabbitmqctl set_user_tags ann monitoring; rabbitmqctl authenticate_user ann second
+        rabbitmqctl set_permissions -p shop ann '.*' '.*' '.*'
+        rabbitmqctl set_policy -p shop few '^q' '{"max-length":2}' --apply-to queues --priority 3
+        rabbitmqctl export_definitions all.json; rabbitmqctl delete_vhost shop
+        rabbitmqctl import_definitions all.json; rabbitmqctl delete_user guest"#;
+    let service = Service::new(context, "drop-in-scripts", &[])?;
+    let _server = service.start(&[])?;
+    service.run(SETUP, 0)?;
+    runtime.block_on(async {
+        let client = service.client("ann:second", "shop").await?;
+        client.declare("q\t1", Kind::Durable).await?;
+        client.publish("q\t1", b"held").await?;
+        client.get("q\t1").await?;
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-expires".into(), AMQPValue::LongInt(1000));
+        client
+            .declare_with("unused", Kind::Durable, arguments)
+            .await?;
+        let list = "rabbitmqctl list_queues -sp shop name,policy messages_unacknowledged";
+        eventually("lists keep no queue alive", || async {
+            service.prints(list, "q\\t1\tfew\t1\n")
+        })
+        .await?;
+        client.close().await
+    })?;
+    for (words, expected) in [
+        (
+            "list_users",
+            "Listing users ...\nuser\ttags\nann\t[monitoring]\n",
+        ),
+        (
+            "list_vhosts --formatter json",
+            "[\n{\"name\":\"/\"}\n,{\"name\":\"shop\"}\n]\n",
+        ),
+        ("-s list_user_permissions ann", "shop\t.*\t.*\t.*\n"),
+        (
+            "-s list_policies -p shop",
+            "shop\tfew\t^q\tqueues\t{\"max-length\":2}\t3\n",
+        ),
+    ] {
+        service.prints(&format!("rabbitmqctl {words}"), expected)?;
+    }
+    for (words, code) in [
+        ("add_user ann again", 70),
+        ("change_password nobody x", 67),
+        ("list_queues colour", 64),
+        ("join_cluster rabbit@a", 64),
+        ("-n rabbit@elsewhere delete_user ann", 69),
+        ("enable rabbitmq_mqtt", 70),
+        ("clear_password ann", 0),
+        ("authenticate_user ann second", 65),
+    ] {
+        service.run(&format!("rabbitmqctl {words}"), code)?;
+    }
+    Ok(())
+}
