@@ -121,7 +121,7 @@ impl Batch {
     ///
     /// # Errors
     /// When the connection is lost.
-    pub(super) fn write(&mut self, connection: &Connection) -> Result<bool> {
+    pub(super) fn write(&mut self, connection: &mut Connection) -> Result<bool> {
         while self.written < self.end {
             match connection.write(&self.buffer[self.written..self.end])? {
                 0 => return Ok(false),

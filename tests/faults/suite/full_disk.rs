@@ -197,6 +197,23 @@ pub(crate) fn kill_on_a_full_disk_loses_nothing(
     Ok(())
 }
 
+pub(crate) fn a_start_that_waits_for_room_says_so_and_goes_on(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let (mut node, disk) = node_on_small_disk(context, "full-disk-start", "0")?;
+    // What a start cuts off the last segment is then too little for another one.
+    node.set("WARREN_LOG_SEGMENT_BYTES", "1MiB");
+    node.start()?.kill()?;
+    disk.take_all_but(0)?;
+    let starting = node.spawn()?;
+    crate::system::until("a warning", ROOM_LIMIT, || {
+        Ok(fs::read_to_string(node.log_path())?.contains("the disk is full"))
+    })?;
+    disk.enlarge()?;
+    starting.wait(&node)?.stop()
+}
+
 /// What fills the disk dies: its letters take room before they make any.
 pub(crate) fn dead_letters_move_on_a_full_disk(context: &Context, runtime: &Runtime) -> Result<()> {
     const LETTERS: &str = "letters";

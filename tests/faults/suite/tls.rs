@@ -211,6 +211,7 @@ pub(crate) fn tls_certificates_log_in_whom_they_name_and_nobody_else(
     let mut node = node_with_certificates(context, "external")?;
     node.set("WARREN_SSL_OPTIONS_VERIFY", "verify_peer");
     node.set("WARREN_AUTH_MECHANISMS", "EXTERNAL");
+    node.set("WARREN_HANDSHAKE_TIMEOUT", "3000");
     let external = [HEADER, &start_ok("EXTERNAL", "")].concat();
     for (from, user) in [
         ("distinguished_name", "CN=ann,O=shop"),

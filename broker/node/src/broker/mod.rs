@@ -302,6 +302,11 @@ impl Broker {
         *lock(&self.alarms)
     }
 
+    /// Bytes of disk, as last measured.
+    pub(crate) fn disk_free(&self) -> u64 {
+        self.stats.readings().disk_free
+    }
+
     /// Resident memory in bytes, as last measured.
     pub(crate) fn resident(&self) -> u64 {
         self.stats.readings().resident

@@ -136,6 +136,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
             Verb::Password { name, disconnect } => {
                 let password = client::new_password()?;
                 let request = proto::ChangePasswordRequest {
+                    clear: false,
                     name,
                     password,
                     disconnect,

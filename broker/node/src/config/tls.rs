@@ -38,7 +38,7 @@ pub(crate) struct CertificateLogin {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum LoginFrom {
     #[default]
-    DistinguishedName,
+    Subject,
     CommonName,
     SubjectAlternativeName,
 }
@@ -122,7 +122,7 @@ pub(super) const LOGIN_KEYS: &[Key] = &[
         name: "ssl_cert_login_from",
         set: |c, v| {
             let all = [
-                ("distinguished_name", LoginFrom::DistinguishedName),
+                ("distinguished_name", LoginFrom::Subject),
                 ("common_name", LoginFrom::CommonName),
                 (
                     "subject_alternative_name",

@@ -104,6 +104,7 @@ async fn start(
     let (amqp, http) = (first(Service::Amqp)?, first(Service::Http)?);
     let broker = Arc::new(Broker::new(config, registry, ports));
     definitions::open(&broker)?;
+    tokio::spawn(watch_start(Arc::clone(&broker)));
     if !preload.has_users() {
         definitions::first_definitions(&broker).await?;
     }
@@ -192,6 +193,24 @@ impl DiskWatch {
         if tokio::time::timeout(ALARM_PERIOD, looking).await.is_ok() {
             self.0 = None;
         }
+    }
+}
+
+/// Has the disks measured until the node serves: a start that waits for room says so, and goes on
+/// as soon as there is some.
+async fn watch_start(broker: Arc<Broker>) {
+    let (mut disks, mut was_short) = (DiskWatch::default(), false);
+    loop {
+        tokio::time::sleep(warren_cluster::until_next_look()).await;
+        if broker.is_running() {
+            return;
+        }
+        disks.look(&broker).await;
+        let is_short = broker.disk_free() < u64::from(broker.config().segment_bytes);
+        if is_short && !was_short {
+            tracing::warn!("the disk is full: the start may wait until there is room for the log");
+        }
+        was_short = is_short;
     }
 }
 

@@ -80,7 +80,8 @@ impl Preload {
             {
                 tracing::warn!(%file, ?note, "load_definitions");
             }
-            tracing::info!(%file, created = outcome.created, changed = outcome.changed, "definitions loaded");
+            let (created, changed) = (outcome.created, outcome.changed);
+            tracing::info!(%file, created, changed, "definitions loaded");
         }
         Ok(())
     }
@@ -94,7 +95,7 @@ async fn warn_of_omissions(mut steps: mpsc::Receiver<Step>) {
         for entry in entries {
             if matches!(entry.action, Action::Conflict | Action::Unsupported) {
                 let (name, vhost, cause) = (entry.name, entry.vhost.as_deref(), entry.cause);
-                tracing::warn!(kind = ?entry.kind, name, vhost, cause, "load_definitions: left out");
+                tracing::warn!(kind = ?entry.kind, name, vhost, cause, "not loaded");
             }
         }
     }

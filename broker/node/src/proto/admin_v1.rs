@@ -319,6 +319,87 @@ pub struct PredictLossResponse {
     #[prost(uint64, tag = "3")]
     pub queue_count: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListContentsRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQueuesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub queues: ::prost::alloc::vec::Vec<Queue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Queue {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    /// `classic` or `quorum`.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub durable: bool,
+    #[prost(bool, tag = "4")]
+    pub auto_delete: bool,
+    #[prost(bool, tag = "5")]
+    pub exclusive: bool,
+    /// JSON, as all arguments here.
+    #[prost(string, tag = "6")]
+    pub arguments: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub policy: ::prost::alloc::string::String,
+    #[prost(string, tag = "8")]
+    pub operator_policy: ::prost::alloc::string::String,
+    /// None while its leader does not answer.
+    #[prost(message, optional, tag = "9")]
+    pub counts: ::core::option::Option<QueueCounts>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueCounts {
+    #[prost(uint64, tag = "1")]
+    pub ready: u64,
+    #[prost(uint64, tag = "2")]
+    pub unacked: u64,
+    #[prost(uint32, tag = "3")]
+    pub consumers: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListExchangesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub exchanges: ::prost::alloc::vec::Vec<Exchange>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Exchange {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub durable: bool,
+    #[prost(bool, tag = "4")]
+    pub auto_delete: bool,
+    #[prost(bool, tag = "5")]
+    pub internal: bool,
+    #[prost(string, tag = "6")]
+    pub arguments: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListBindingsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub bindings: ::prost::alloc::vec::Vec<Binding>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Binding {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub source: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub destination: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "3")]
+    pub to_exchange: bool,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub routing_key: ::prost::bytes::Bytes,
+    #[prost(string, tag = "5")]
+    pub arguments: ::prost::alloc::string::String,
+}
 /// What is not set has no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VhostLimits {
@@ -640,6 +721,9 @@ pub struct ChangePasswordRequest {
     /// the cluster can do that.
     #[prost(bool, tag = "3")]
     pub disconnect: bool,
+    /// The user has no password from now on, and logs in by a certificate alone.
+    #[prost(bool, tag = "4")]
+    pub clear: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangePasswordResponse {}
@@ -1040,6 +1124,47 @@ pub struct RevokeAdministratorResponse {
     /// Not empty: somebody may still let the administrator in, and until when. For people.
     #[prost(string, tag = "1")]
     pub warning: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeNodeRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReloadCertificatesRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeDescription {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub pid: u32,
+    /// It has started, and is not about to stop.
+    #[prost(bool, tag = "4")]
+    pub running: bool,
+    /// It runs, and is not drained.
+    #[prost(bool, tag = "5")]
+    pub serving: bool,
+    /// `memory`, `disk`.
+    #[prost(string, repeated, tag = "6")]
+    pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Those that are open.
+    #[prost(message, repeated, tag = "7")]
+    pub listeners: ::prost::alloc::vec::Vec<Listener>,
+    #[prost(uint64, tag = "8")]
+    pub connections: u64,
+    #[prost(uint64, tag = "9")]
+    pub resident_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Listener {
+    /// As RabbitMQ calls it: `amqp`, `amqp/ssl`, `http`, `https`, `http/prometheus`, `clustering`.
+    #[prost(string, tag = "1")]
+    pub protocol: ::prost::alloc::string::String,
+    /// ip:port.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// When the first of its certificates ends, in seconds since 1970.
+    #[prost(int64, optional, tag = "3")]
+    pub certificate_expiry: ::core::option::Option<i64>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2673,6 +2798,53 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "SetVhostTracing"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks the leader of each queue; that is no use of the queue for `x-expires`.
+        pub async fn list_queues(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListContentsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListQueuesResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Vhosts/ListQueues");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "ListQueues"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_exchanges(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListContentsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListExchangesResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Vhosts/ListExchanges");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "ListExchanges"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_bindings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListContentsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListBindingsResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Vhosts/ListBindings");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "ListBindings"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2717,6 +2889,19 @@ pub mod vhosts_server {
             &self,
             request: tonic::Request<super::SetVhostTracingRequest>,
         ) -> std::result::Result<tonic::Response<super::SetVhostTracingResponse>, tonic::Status>;
+        /// Asks the leader of each queue; that is no use of the queue for `x-expires`.
+        async fn list_queues(
+            &self,
+            request: tonic::Request<super::ListContentsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListQueuesResponse>, tonic::Status>;
+        async fn list_exchanges(
+            &self,
+            request: tonic::Request<super::ListContentsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListExchangesResponse>, tonic::Status>;
+        async fn list_bindings(
+            &self,
+            request: tonic::Request<super::ListContentsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListBindingsResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct VhostsServer<T> {
@@ -3008,6 +3193,120 @@ pub mod vhosts_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetVhostTracingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Vhosts/ListQueues" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListQueuesSvc<T: Vhosts>(pub Arc<T>);
+                    impl<T: Vhosts> tonic::server::UnaryService<super::ListContentsRequest> for ListQueuesSvc<T> {
+                        type Response = super::ListQueuesResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListContentsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Vhosts>::list_queues(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListQueuesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Vhosts/ListExchanges" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListExchangesSvc<T: Vhosts>(pub Arc<T>);
+                    impl<T: Vhosts> tonic::server::UnaryService<super::ListContentsRequest> for ListExchangesSvc<T> {
+                        type Response = super::ListExchangesResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListContentsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Vhosts>::list_exchanges(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListExchangesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Vhosts/ListBindings" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListBindingsSvc<T: Vhosts>(pub Arc<T>);
+                    impl<T: Vhosts> tonic::server::UnaryService<super::ListContentsRequest> for ListBindingsSvc<T> {
+                        type Response = super::ListBindingsResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListContentsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Vhosts>::list_bindings(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListBindingsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6445,5 +6744,339 @@ pub mod administrators_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Generated client implementations.
+pub mod diagnostics_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::http::Uri;
+    use tonic::codegen::*;
+    /// The node that is asked.
+    #[derive(Debug, Clone)]
+    pub struct DiagnosticsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> DiagnosticsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DiagnosticsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                    http::Request<tonic::body::Body>,
+                    Response = http::Response<
+                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    >,
+                >,
+            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
+                Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DiagnosticsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn describe_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::NodeDescription>, tonic::Status> {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Diagnostics/DescribeNode");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new(
+                "warren.admin.v1.Diagnostics",
+                "DescribeNode",
+            ));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads the files of clients' TLS again; connections stay. FAILED_PRECONDITION: some cannot be
+        /// used, and their ports go on with what they had.
+        pub async fn reload_certificates(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReloadCertificatesRequest>,
+        ) -> std::result::Result<tonic::Response<super::NodeDescription>, tonic::Status> {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.admin.v1.Diagnostics/ReloadCertificates",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new(
+                "warren.admin.v1.Diagnostics",
+                "ReloadCertificates",
+            ));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod diagnostics_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DiagnosticsServer.
+    #[async_trait]
+    pub trait Diagnostics: std::marker::Send + std::marker::Sync + 'static {
+        async fn describe_node(
+            &self,
+            request: tonic::Request<super::DescribeNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::NodeDescription>, tonic::Status>;
+        /// Reads the files of clients' TLS again; connections stay. FAILED_PRECONDITION: some cannot be
+        /// used, and their ports go on with what they had.
+        async fn reload_certificates(
+            &self,
+            request: tonic::Request<super::ReloadCertificatesRequest>,
+        ) -> std::result::Result<tonic::Response<super::NodeDescription>, tonic::Status>;
+    }
+    /// The node that is asked.
+    #[derive(Debug)]
+    pub struct DiagnosticsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DiagnosticsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for DiagnosticsServer<T>
+    where
+        T: Diagnostics,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.admin.v1.Diagnostics/DescribeNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescribeNodeSvc<T: Diagnostics>(pub Arc<T>);
+                    impl<T: Diagnostics> tonic::server::UnaryService<super::DescribeNodeRequest>
+                        for DescribeNodeSvc<T>
+                    {
+                        type Response = super::NodeDescription;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DescribeNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Diagnostics>::describe_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescribeNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Diagnostics/ReloadCertificates" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReloadCertificatesSvc<T: Diagnostics>(pub Arc<T>);
+                    impl<T: Diagnostics>
+                        tonic::server::UnaryService<super::ReloadCertificatesRequest>
+                        for ReloadCertificatesSvc<T>
+                    {
+                        type Response = super::NodeDescription;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReloadCertificatesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Diagnostics>::reload_certificates(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReloadCertificatesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => Box::pin(async move {
+                    let mut response = http::Response::new(tonic::body::Body::default());
+                    let headers = response.headers_mut();
+                    headers.insert(
+                        tonic::Status::GRPC_STATUS,
+                        (tonic::Code::Unimplemented as i32).into(),
+                    );
+                    headers.insert(
+                        http::header::CONTENT_TYPE,
+                        tonic::metadata::GRPC_CONTENT_TYPE,
+                    );
+                    Ok(response)
+                }),
+            }
+        }
+    }
+    impl<T> Clone for DiagnosticsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.admin.v1.Diagnostics";
+    impl<T> tonic::server::NamedService for DiagnosticsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// The encoded descriptors of the file, for reflection.
-pub const DESCRIPTORS: &[u8] = b"\n\xdf~\n\x1bwarren/admin/v1/admin.proto\x12\x0fwarren.admin.v1\"\x16\n\x14ClusterStatusRequest\"\xa9\x03\n\x15ClusterStatusResponse\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07version\x18\x03 \x01(\rR\x07version\x12\x16\n\x06shards\x18\x04 \x01(\rR\x06shards\x12\x1f\n\x0banswered_by\x18\x05 \x01(\x04R\nansweredBy\x121\n\x05nodes\x18\x06 \x03(\x0b2\x1b.warren.admin.v1.NodeStatusR\x05nodes\x12%\n\x0eshards_settled\x18\x07 \x01(\rR\rshardsSettled\x12#\n\rshards_moving\x18\x08 \x01(\rR\x0cshardsMoving\x122\n\x15shards_without_leader\x18\t \x01(\rR\x13shardsWithoutLeader\x12\'\n\x0fshards_degraded\x18\n \x01(\rR\x0eshardsDegraded\x12\x18\n\x07settled\x18\x0b \x01(\x08R\x07settled\x12#\n\rconfirm_disks\x18\x0c \x01(\rR\x0cconfirmDisks\"\xd3\x02\n\nNodeStatus\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04zone\x18\x03 \x01(\tR\x04zone\x120\n\x05state\x18\x04 \x01(\x0e2\x1a.warren.admin.v1.NodeStateR\x05state\x12\x1c\n\treachable\x18\x05 \x01(\x08R\treachable\x12\x1c\n\taddresses\x18\x06 \x03(\tR\taddresses\x12\x12\n\x04amqp\x18\x07 \x03(\tR\x04amqp\x12\x12\n\x04http\x18\x08 \x03(\tR\x04http\x12\x1a\n\x08replicas\x18\t \x01(\rR\x08replicas\x12\x18\n\x07leaders\x18\n \x01(\rR\x07leaders\x12\x18\n\x07version\x18\x0b \x01(\rR\x07version\x12\'\n\x0fquorum_critical\x18\x0c \x01(\x08R\x0equorumCritical\"9\n\x12WatchEventsRequest\x12#\n\rpresent_names\x18\x01 \x01(\x08R\x0cpresentNames\"\xa2\x01\n\x05Event\x12\x1f\n\x0btime_millis\x18\x01 \x01(\x04R\ntimeMillis\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x12\n\x04node\x18\x03 \x01(\x04R\x04node\x12\x19\n\x05shard\x18\x04 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x12\n\x04text\x18\x05 \x01(\tR\x04text\x12\x17\n\x07told_by\x18\x06 \x01(\x04R\x06toldByB\x08\n\x06_shard\"M\n\x16CreateJoinTokenRequest\x12\x12\n\x04uses\x18\x01 \x01(\rR\x04uses\x12\x1f\n\x0bttl_seconds\x18\x02 \x01(\x04R\nttlSeconds\"?\n\x17CreateJoinTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\"\x17\n\x15ListJoinTokensRequest\"L\n\x16ListJoinTokensResponse\x122\n\x06tokens\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.JoinTokenR\x06tokens\"[\n\tJoinToken\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n\tuses_left\x18\x02 \x01(\rR\x08usesLeft\x12!\n\x0cseconds_left\x18\x03 \x01(\x04R\x0bsecondsLeft\"(\n\x16RevokeJoinTokenRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x19\n\x17RevokeJoinTokenResponse\"\x15\n\x13GetAuthorityRequest\"\x18\n\x16RotateAuthorityRequest\"t\n\tAuthority\x12 \n\x0bcertificate\x18\x01 \x01(\tR\x0bcertificate\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\x12#\n\rpending_nodes\x18\x03 \x03(\x04R\x0cpendingNodes\"L\n\x0eAddNodeRequest\x12\x18\n\x07address\x18\x01 \x01(\tR\x07address\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\"B\n\x0fAddNodeResponse\x12/\n\x04node\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.NodeStatusR\x04node\"&\n\x10DrainNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\'\n\x11ResumeNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n\x12ResumeNodeResponse\"=\n\x11RemoveNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x14\n\x05force\x18\x02 \x01(\x08R\x05force\"8\n\x12ReplaceNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02by\x18\x02 \x01(\x04R\x02by\"h\n\x0cWorkProgress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12\x1a\n\x08finished\x18\x04 \x01(\x08R\x08finished\"\x13\n\x11ListShardsRequest\"D\n\x12ListShardsResponse\x12.\n\x06shards\x18\x01 \x03(\x0b2\x16.warren.admin.v1.ShardR\x06shards\"\xc9\x01\n\x05Shard\x12\x0e\n\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n\x06leader\x18\x02 \x01(\x04R\x06leader\x12\x12\n\x04term\x18\x03 \x01(\x04R\x04term\x124\n\x08replicas\x18\x04 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x18\n\x07settled\x18\x05 \x01(\x08R\x07settled\x12\x1c\n\tcommitted\x18\x06 \x01(\x04R\tcommitted\x12\x16\n\x06queues\x18\x07 \x01(\rR\x06queues\"\x93\x01\n\x07Replica\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02id\x18\x02 \x01(\x04R\x02id\x12\x12\n\x04role\x18\x03 \x01(\tR\x04role\x12\x17\n\x04last\x18\x04 \x01(\x04H\x00R\x04last\x88\x01\x01\x12 \n\tlast_term\x18\x05 \x01(\x04H\x01R\x08lastTerm\x88\x01\x01B\x07\n\x05_lastB\x0c\n\n_last_term\"N\n\x12MoveReplicaRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\"=\n\x15TransferLeaderRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x0e\n\x02to\x18\x02 \x01(\x04R\x02to\"+\n\x10RebalanceRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\"=\n\x11RebalanceResponse\x12\x14\n\x05moves\x18\x01 \x03(\tR\x05moves\x12\x12\n\x04held\x18\x02 \x03(\tR\x04held\"Y\n\x13RecoverShardRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x18\n\x07confirm\x18\x03 \x01(\x08R\x07confirm\"~\n\x14RecoverShardResponse\x124\n\x08replicas\x18\x01 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12\x1c\n\trecovered\x18\x03 \x01(\x08R\trecovered\">\n\x12PredictLossRequest\x12\x14\n\x05nodes\x18\x01 \x03(\x04R\x05nodes\x12\x12\n\x04zone\x18\x02 \x01(\tR\x04zone\"f\n\x13PredictLossResponse\x12\x16\n\x06shards\x18\x01 \x03(\rR\x06shards\x12\x16\n\x06queues\x18\x02 \x03(\tR\x06queues\x12\x1f\n\x0bqueue_count\x18\x03 \x01(\x04R\nqueueCount\"\x82\x01\n\x0bVhostLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12\"\n\nmax_queues\x18\x02 \x01(\x04H\x01R\tmaxQueues\x88\x01\x01B\x12\n\x10_max_connectionsB\r\n\x0b_max_queues\"a\n\x15SetVhostLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x124\n\x06limits\x18\x02 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\"\x18\n\x16SetVhostLimitsResponse\"F\n\x16SetVhostTracingRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07tracing\x18\x02 \x01(\x08R\x07tracing\"\x19\n\x17SetVhostTracingResponse\"?\n\x0fAddVhostRequest\x12,\n\x05vhost\x18\x01 \x01(\x0b2\x16.warren.admin.v1.VhostR\x05vhost\"\x12\n\x10AddVhostResponse\"\xd9\x01\n\x12ChangeVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0bdescription\x18\x02 \x01(\tH\x00R\x0bdescription\x88\x01\x01\x12.\n\x04tags\x18\x03 \x01(\x0b2\x1a.warren.admin.v1.VhostTagsR\x04tags\x121\n\x12default_queue_type\x18\x04 \x01(\tH\x01R\x10defaultQueueType\x88\x01\x01B\x0e\n\x0c_descriptionB\x15\n\x13_default_queue_type\"\x1f\n\tVhostTags\x12\x12\n\x04tags\x18\x01 \x03(\tR\x04tags\"\x15\n\x13ChangeVhostResponse\"(\n\x12DeleteVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x15\n\x13DeleteVhostResponse\"\x13\n\x11ListVhostsRequest\"D\n\x12ListVhostsResponse\x12.\n\x06vhosts\x18\x01 \x03(\x0b2\x16.warren.admin.v1.VhostR\x06vhosts\"\xcf\x01\n\x05Vhost\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12 \n\x0bdescription\x18\x02 \x01(\tR\x0bdescription\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12,\n\x12default_queue_type\x18\x04 \x01(\tR\x10defaultQueueType\x124\n\x06limits\x18\x05 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\x12\x18\n\x07tracing\x18\x06 \x01(\x08R\x07tracing\"5\n\tParameter\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\"O\n\x13SetParameterRequest\x128\n\tparameter\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.ParameterR\tparameter\"\x16\n\x14SetParameterResponse\"+\n\x15ClearParameterRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x18\n\x16ClearParameterResponse\"\x17\n\x15ListParametersRequest\"T\n\x16ListParametersResponse\x12:\n\nparameters\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.ParameterR\nparameters\"\xbf\x01\n\x06Policy\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\x12\x18\n\x07pattern\x18\x04 \x01(\tR\x07pattern\x12\x19\n\x08apply_to\x18\x05 \x01(\tR\x07applyTo\x12\x1a\n\x08priority\x18\x06 \x01(\x03R\x08priority\x12\x1e\n\ndefinition\x18\x07 \x01(\tR\ndefinition\"C\n\x10SetPolicyRequest\x12/\n\x06policy\x18\x01 \x01(\x0b2\x17.warren.admin.v1.PolicyR\x06policy\"\x13\n\x11SetPolicyResponse\"Z\n\x12ClearPolicyRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\"\x15\n\x13ClearPolicyResponse\"+\n\x13ListPoliciesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"K\n\x14ListPoliciesResponse\x123\n\x08policies\x18\x01 \x03(\x0b2\x17.warren.admin.v1.PolicyR\x08policies\"=\n\x11PurgeQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\"0\n\x12PurgeQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"v\n\x12DeleteQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x19\n\x08if_empty\x18\x03 \x01(\x08R\x07ifEmpty\x12\x1b\n\tif_unused\x18\x04 \x01(\x08R\x08ifUnused\"1\n\x13DeleteQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"i\n\x13ListMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x12\n\x04from\x18\x03 \x01(\x04R\x04from\x12\x14\n\x05limit\x18\x04 \x01(\rR\x05limit\"f\n\x14ListMessagesResponse\x12:\n\x08messages\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.QueuedMessageR\x08messages\x12\x12\n\x04next\x18\x02 \x01(\x04R\x04next\"\xc0\x01\n\rQueuedMessage\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n\x06due_ms\x18\x02 \x01(\x04H\x00R\x05dueMs\x88\x01\x01\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1f\n\x08exchange\x18\x04 \x01(\x0cH\x01R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x05 \x01(\x0cH\x02R\nroutingKey\x88\x01\x01B\t\n\x07_due_msB\x0b\n\t_exchangeB\x0e\n\x0c_routing_key\"T\n\x16DiscardMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x10\n\x03ids\x18\x03 \x03(\x04R\x03ids\"5\n\x17DiscardMessagesResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"\x81\x01\n\x0fTopicPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"]\n\x19SetTopicPermissionRequest\x12@\n\npermission\x18\x01 \x01(\x0b2 .warren.admin.v1.TopicPermissionR\npermission\"\x1c\n\x1aSetTopicPermissionResponse\"c\n\x1bClearTopicPermissionRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\"\x1e\n\x1cClearTopicPermissionResponse\"G\n\x1bListTopicPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"b\n\x1cListTopicPermissionsResponse\x12B\n\x0bpermissions\x18\x01 \x03(\x0b2 .warren.admin.v1.TopicPermissionR\x0bpermissions\"T\n\x0eAddUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\"\x11\n\x0fAddUserResponse\"g\n\x15ChangePasswordRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x1e\n\ndisconnect\x18\x03 \x01(\x08R\ndisconnect\"\x18\n\x16ChangePasswordResponse\"\'\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x14\n\x12DeleteUserResponse\"\x12\n\x10ListUsersRequest\"@\n\x11ListUsersResponse\x12+\n\x05users\x18\x01 \x03(\x0b2\x15.warren.admin.v1.UserR\x05users\"\x86\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\x12!\n\x0chas_password\x18\x03 \x01(\x08R\x0bhasPassword\x123\n\x06limits\x18\x04 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x87\x01\n\nUserLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12&\n\x0cmax_channels\x18\x02 \x01(\x04H\x01R\x0bmaxChannels\x88\x01\x01B\x12\n\x10_max_connectionsB\x0f\n\r_max_channels\"_\n\x14SetUserLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x123\n\x06limits\x18\x02 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x17\n\x15SetUserLimitsResponse\"8\n\x0eSetTagsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\"\x11\n\x0fSetTagsResponse\"T\n\x15SetPermissionsRequest\x12;\n\npermission\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.PermissionR\npermission\"\x18\n\x16SetPermissionsResponse\"C\n\x17ClearPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"\x1a\n\x18ClearPermissionsResponse\"B\n\x16ListPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"X\n\x17ListPermissionsResponse\x12=\n\x0bpermissions\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.PermissionR\x0bpermissions\"~\n\nPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1c\n\tconfigure\x18\x03 \x01(\tR\tconfigure\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"T\n\rExportRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12-\n\x12internal_exchanges\x18\x02 \x01(\x08R\x11internalExchanges\"a\n\x0eExportResponse\x12\x16\n\x05chunk\x18\x01 \x01(\x0cH\x00R\x05chunk\x12/\n\x04done\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ExportedH\x00R\x04doneB\x06\n\x04part\":\n\x08Exported\x12\x18\n\x07objects\x18\x01 \x01(\x04R\x07objects\x12\x14\n\x05notes\x18\x02 \x03(\tR\x05notes\"k\n\rImportRequest\x12:\n\x07options\x18\x01 \x01(\x0b2\x1e.warren.admin.v1.ImportOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"l\n\rImportOptions\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x02 \x01(\x08R\x05prune\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x16\n\x06strict\x18\x04 \x01(\x08R\x06strict\"\xc0\x01\n\x0eImportResponse\x124\n\x07entries\x18\x01 \x01(\x0b2\x18.warren.admin.v1.EntriesH\x00R\x07entries\x127\n\x08progress\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ProgressH\x00R\x08progress\x127\n\x06result\x18\x03 \x01(\x0b2\x1d.warren.admin.v1.ImportResultH\x00R\x06resultB\x06\n\x04part\";\n\x07Entries\x120\n\x07entries\x18\x01 \x03(\x0b2\x16.warren.admin.v1.EntryR\x07entries\"\x8c\x01\n\x05Entry\x12/\n\x06action\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ActionR\x06action\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x05 \x01(\tR\x05cause\"4\n\x08Progress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\"\xd3\x01\n\x0cImportResult\x12\x18\n\x07created\x18\x01 \x01(\x04R\x07created\x12\x18\n\x07changed\x18\x02 \x01(\x04R\x07changed\x12\x18\n\x07deleted\x18\x03 \x01(\x04R\x07deleted\x12\x12\n\x04same\x18\x04 \x01(\x04R\x04same\x122\n\x07blocked\x18\x05 \x03(\x0b2\x18.warren.admin.v1.BlockedR\x07blocked\x12\x14\n\x05notes\x18\x06 \x03(\tR\x05notes\x12\x17\n\x07dry_run\x18\x07 \x01(\x08R\x06dryRun\"3\n\x07Blocked\x12\x12\n\x04unit\x18\x01 \x01(\tR\x04unit\x12\x14\n\x05cause\x18\x02 \x01(\tR\x05cause\"g\n\x0bDiffRequest\x128\n\x07options\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.DiffOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"#\n\x0bDiffOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"M\n\x0cDiffResponse\x12=\n\x0bdifferences\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.DifferenceR\x0bdifferences\"\x93\x01\n\nDifference\x12/\n\x06change\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ChangeR\x06change\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n\x06fields\x18\x05 \x03(\tR\x06fields\"\x0f\n\rCreateRequest\"E\n\x0eCreateResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\"\r\n\x0bListRequest\"]\n\x0cListResponse\x12\x16\n\x06folder\x18\x01 \x01(\tR\x06folder\x125\n\x07backups\x18\x02 \x03(\x0b2\x1b.warren.admin.v1.BackupInfoR\x07backups\"\x85\x01\n\nBackupInfo\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\ncreated_ms\x18\x02 \x01(\x04R\tcreatedMs\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07objects\x18\x04 \x01(\x04R\x07objects\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05fault\"#\n\rVerifyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"]\n\x0eVerifyResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\x12\x16\n\x06faults\x18\x02 \x03(\tR\x06faults\"S\n\x0eRestoreRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n\x07dry_run\x18\x02 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x03 \x01(\x08R\x05prune\"\x7f\n\x17AddAdministratorRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12/\n\x13certificate_request\x18\x02 \x01(\x0cR\x12certificateRequest\x12\x1f\n\x0bttl_seconds\x18\x03 \x01(\x04R\nttlSeconds\"j\n\x18AddAdministratorResponse\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12 \n\x0bcertificate\x18\x02 \x01(\x0cR\x0bcertificate\x12\x1c\n\tauthority\x18\x03 \x01(\x0cR\tauthority\"\x1b\n\x19ListAdministratorsRequest\"d\n\x1aListAdministratorsResponse\x12F\n\x0eadministrators\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.AdministratorR\x0eadministrators\"\x86\x01\n\rAdministrator\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x17\n\x07made_ms\x18\x03 \x01(\x04R\x06madeMs\x12\x19\n\x08until_ms\x18\x04 \x01(\x04R\x07untilMs\x12\x1d\n\nrevoked_ms\x18\x05 \x01(\x04R\trevokedMs\"B\n\x1aRevokeAdministratorRequest\x12$\n\radministrator\x18\x01 \x01(\tR\radministrator\"7\n\x1bRevokeAdministratorResponse\x12\x18\n\x07warning\x18\x01 \x01(\tR\x07warning*\x87\x01\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n\x13NODE_STATE_DRAINING\x10\x02\x12\x16\n\x12NODE_STATE_LEAVING\x10\x03\x12\x16\n\x12NODE_STATE_REMOVED\x10\x04*\x86\x01\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_CHANGE\x10\x02\x12\x13\n\x0fACTION_CONFLICT\x10\x03\x12\x16\n\x12ACTION_UNSUPPORTED\x10\x04\x12\x11\n\rACTION_DELETE\x10\x05*Z\n\x06Change\x12\x16\n\x12CHANGE_UNSPECIFIED\x10\x00\x12\x10\n\x0cCHANGE_ADDED\x10\x01\x12\x12\n\x0eCHANGE_REMOVED\x10\x02\x12\x12\n\x0eCHANGE_CHANGED\x10\x032\xc0\x0c\n\x07Cluster\x12^\n\rClusterStatus\x12%.warren.admin.v1.ClusterStatusRequest\x1a&.warren.admin.v1.ClusterStatusResponse\x12L\n\x0bWatchEvents\x12#.warren.admin.v1.WatchEventsRequest\x1a\x16.warren.admin.v1.Event0\x01\x12d\n\x0fCreateJoinToken\x12\'.warren.admin.v1.CreateJoinTokenRequest\x1a(.warren.admin.v1.CreateJoinTokenResponse\x12a\n\x0eListJoinTokens\x12&.warren.admin.v1.ListJoinTokensRequest\x1a\'.warren.admin.v1.ListJoinTokensResponse\x12d\n\x0fRevokeJoinToken\x12\'.warren.admin.v1.RevokeJoinTokenRequest\x1a(.warren.admin.v1.RevokeJoinTokenResponse\x12P\n\x0cGetAuthority\x12$.warren.admin.v1.GetAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12V\n\x0fRotateAuthority\x12\'.warren.admin.v1.RotateAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12L\n\x07AddNode\x12\x1f.warren.admin.v1.AddNodeRequest\x1a .warren.admin.v1.AddNodeResponse\x12O\n\tDrainNode\x12!.warren.admin.v1.DrainNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nResumeNode\x12\".warren.admin.v1.ResumeNodeRequest\x1a#.warren.admin.v1.ResumeNodeResponse\x12Q\n\nRemoveNode\x12\".warren.admin.v1.RemoveNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12S\n\x0bReplaceNode\x12#.warren.admin.v1.ReplaceNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nListShards\x12\".warren.admin.v1.ListShardsRequest\x1a#.warren.admin.v1.ListShardsResponse\x12S\n\x0bMoveReplica\x12#.warren.admin.v1.MoveReplicaRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12Y\n\x0eTransferLeader\x12&.warren.admin.v1.TransferLeaderRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12R\n\tRebalance\x12!.warren.admin.v1.RebalanceRequest\x1a\".warren.admin.v1.RebalanceResponse\x12[\n\x0cRecoverShard\x12$.warren.admin.v1.RecoverShardRequest\x1a%.warren.admin.v1.RecoverShardResponse\x12X\n\x0bPredictLoss\x12#.warren.admin.v1.PredictLossRequest\x1a$.warren.admin.v1.PredictLossResponse2\xad\x04\n\x06Vhosts\x12O\n\x08AddVhost\x12 .warren.admin.v1.AddVhostRequest\x1a!.warren.admin.v1.AddVhostResponse\x12X\n\x0bChangeVhost\x12#.warren.admin.v1.ChangeVhostRequest\x1a$.warren.admin.v1.ChangeVhostResponse\x12X\n\x0bDeleteVhost\x12#.warren.admin.v1.DeleteVhostRequest\x1a$.warren.admin.v1.DeleteVhostResponse\x12U\n\nListVhosts\x12\".warren.admin.v1.ListVhostsRequest\x1a#.warren.admin.v1.ListVhostsResponse\x12a\n\x0eSetVhostLimits\x12&.warren.admin.v1.SetVhostLimitsRequest\x1a\'.warren.admin.v1.SetVhostLimitsResponse\x12d\n\x0fSetVhostTracing\x12\'.warren.admin.v1.SetVhostTracingRequest\x1a(.warren.admin.v1.SetVhostTracingResponse2\xaf\x02\n\nParameters\x12[\n\x0cSetParameter\x12$.warren.admin.v1.SetParameterRequest\x1a%.warren.admin.v1.SetParameterResponse\x12a\n\x0eClearParameter\x12&.warren.admin.v1.ClearParameterRequest\x1a\'.warren.admin.v1.ClearParameterResponse\x12a\n\x0eListParameters\x12&.warren.admin.v1.ListParametersRequest\x1a\'.warren.admin.v1.ListParametersResponse2\x95\x02\n\x08Policies\x12R\n\tSetPolicy\x12!.warren.admin.v1.SetPolicyRequest\x1a\".warren.admin.v1.SetPolicyResponse\x12X\n\x0bClearPolicy\x12#.warren.admin.v1.ClearPolicyRequest\x1a$.warren.admin.v1.ClearPolicyResponse\x12[\n\x0cListPolicies\x12$.warren.admin.v1.ListPoliciesRequest\x1a%.warren.admin.v1.ListPoliciesResponse2\xfc\x02\n\x06Queues\x12U\n\nPurgeQueue\x12\".warren.admin.v1.PurgeQueueRequest\x1a#.warren.admin.v1.PurgeQueueResponse\x12X\n\x0bDeleteQueue\x12#.warren.admin.v1.DeleteQueueRequest\x1a$.warren.admin.v1.DeleteQueueResponse\x12[\n\x0cListMessages\x12$.warren.admin.v1.ListMessagesRequest\x1a%.warren.admin.v1.ListMessagesResponse\x12d\n\x0fDiscardMessages\x12\'.warren.admin.v1.DiscardMessagesRequest\x1a(.warren.admin.v1.DiscardMessagesResponse2\x9c\t\n\x05Users\x12L\n\x07AddUser\x12\x1f.warren.admin.v1.AddUserRequest\x1a .warren.admin.v1.AddUserResponse\x12a\n\x0eChangePassword\x12&.warren.admin.v1.ChangePasswordRequest\x1a\'.warren.admin.v1.ChangePasswordResponse\x12U\n\nDeleteUser\x12\".warren.admin.v1.DeleteUserRequest\x1a#.warren.admin.v1.DeleteUserResponse\x12R\n\tListUsers\x12!.warren.admin.v1.ListUsersRequest\x1a\".warren.admin.v1.ListUsersResponse\x12L\n\x07SetTags\x12\x1f.warren.admin.v1.SetTagsRequest\x1a .warren.admin.v1.SetTagsResponse\x12^\n\rSetUserLimits\x12%.warren.admin.v1.SetUserLimitsRequest\x1a&.warren.admin.v1.SetUserLimitsResponse\x12a\n\x0eSetPermissions\x12&.warren.admin.v1.SetPermissionsRequest\x1a\'.warren.admin.v1.SetPermissionsResponse\x12g\n\x10ClearPermissions\x12(.warren.admin.v1.ClearPermissionsRequest\x1a).warren.admin.v1.ClearPermissionsResponse\x12d\n\x0fListPermissions\x12\'.warren.admin.v1.ListPermissionsRequest\x1a(.warren.admin.v1.ListPermissionsResponse\x12m\n\x12SetTopicPermission\x12*.warren.admin.v1.SetTopicPermissionRequest\x1a+.warren.admin.v1.SetTopicPermissionResponse\x12s\n\x14ClearTopicPermission\x12,.warren.admin.v1.ClearTopicPermissionRequest\x1a-.warren.admin.v1.ClearTopicPermissionResponse\x12s\n\x14ListTopicPermissions\x12,.warren.admin.v1.ListTopicPermissionsRequest\x1a-.warren.admin.v1.ListTopicPermissionsResponse2\xf2\x01\n\x0bDefinitions\x12K\n\x06Export\x12\x1e.warren.admin.v1.ExportRequest\x1a\x1f.warren.admin.v1.ExportResponse0\x01\x12M\n\x06Import\x12\x1e.warren.admin.v1.ImportRequest\x1a\x1f.warren.admin.v1.ImportResponse(\x010\x01\x12G\n\x04Diff\x12\x1c.warren.admin.v1.DiffRequest\x1a\x1d.warren.admin.v1.DiffResponse(\x010\x012\xb2\x02\n\x06Backup\x12I\n\x06Create\x12\x1e.warren.admin.v1.CreateRequest\x1a\x1f.warren.admin.v1.CreateResponse\x12C\n\x04List\x12\x1c.warren.admin.v1.ListRequest\x1a\x1d.warren.admin.v1.ListResponse\x12I\n\x06Verify\x12\x1e.warren.admin.v1.VerifyRequest\x1a\x1f.warren.admin.v1.VerifyResponse\x12M\n\x07Restore\x12\x1f.warren.admin.v1.RestoreRequest\x1a\x1f.warren.admin.v1.ImportResponse0\x012\xda\x02\n\x0eAdministrators\x12g\n\x10AddAdministrator\x12(.warren.admin.v1.AddAdministratorRequest\x1a).warren.admin.v1.AddAdministratorResponse\x12m\n\x12ListAdministrators\x12*.warren.admin.v1.ListAdministratorsRequest\x1a+.warren.admin.v1.ListAdministratorsResponse\x12p\n\x13RevokeAdministrator\x12+.warren.admin.v1.RevokeAdministratorRequest\x1a,.warren.admin.v1.RevokeAdministratorResponseb\x06proto3";
+pub const DESCRIPTORS: &[u8] = b"\n\x9a\x8e\x01\n\x1bwarren/admin/v1/admin.proto\x12\x0fwarren.admin.v1\"\x16\n\x14ClusterStatusRequest\"\xa9\x03\n\x15ClusterStatusResponse\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07version\x18\x03 \x01(\rR\x07version\x12\x16\n\x06shards\x18\x04 \x01(\rR\x06shards\x12\x1f\n\x0banswered_by\x18\x05 \x01(\x04R\nansweredBy\x121\n\x05nodes\x18\x06 \x03(\x0b2\x1b.warren.admin.v1.NodeStatusR\x05nodes\x12%\n\x0eshards_settled\x18\x07 \x01(\rR\rshardsSettled\x12#\n\rshards_moving\x18\x08 \x01(\rR\x0cshardsMoving\x122\n\x15shards_without_leader\x18\t \x01(\rR\x13shardsWithoutLeader\x12\'\n\x0fshards_degraded\x18\n \x01(\rR\x0eshardsDegraded\x12\x18\n\x07settled\x18\x0b \x01(\x08R\x07settled\x12#\n\rconfirm_disks\x18\x0c \x01(\rR\x0cconfirmDisks\"\xd3\x02\n\nNodeStatus\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04zone\x18\x03 \x01(\tR\x04zone\x120\n\x05state\x18\x04 \x01(\x0e2\x1a.warren.admin.v1.NodeStateR\x05state\x12\x1c\n\treachable\x18\x05 \x01(\x08R\treachable\x12\x1c\n\taddresses\x18\x06 \x03(\tR\taddresses\x12\x12\n\x04amqp\x18\x07 \x03(\tR\x04amqp\x12\x12\n\x04http\x18\x08 \x03(\tR\x04http\x12\x1a\n\x08replicas\x18\t \x01(\rR\x08replicas\x12\x18\n\x07leaders\x18\n \x01(\rR\x07leaders\x12\x18\n\x07version\x18\x0b \x01(\rR\x07version\x12\'\n\x0fquorum_critical\x18\x0c \x01(\x08R\x0equorumCritical\"9\n\x12WatchEventsRequest\x12#\n\rpresent_names\x18\x01 \x01(\x08R\x0cpresentNames\"\xa2\x01\n\x05Event\x12\x1f\n\x0btime_millis\x18\x01 \x01(\x04R\ntimeMillis\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x12\n\x04node\x18\x03 \x01(\x04R\x04node\x12\x19\n\x05shard\x18\x04 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x12\n\x04text\x18\x05 \x01(\tR\x04text\x12\x17\n\x07told_by\x18\x06 \x01(\x04R\x06toldByB\x08\n\x06_shard\"M\n\x16CreateJoinTokenRequest\x12\x12\n\x04uses\x18\x01 \x01(\rR\x04uses\x12\x1f\n\x0bttl_seconds\x18\x02 \x01(\x04R\nttlSeconds\"?\n\x17CreateJoinTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\"\x17\n\x15ListJoinTokensRequest\"L\n\x16ListJoinTokensResponse\x122\n\x06tokens\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.JoinTokenR\x06tokens\"[\n\tJoinToken\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n\tuses_left\x18\x02 \x01(\rR\x08usesLeft\x12!\n\x0cseconds_left\x18\x03 \x01(\x04R\x0bsecondsLeft\"(\n\x16RevokeJoinTokenRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x19\n\x17RevokeJoinTokenResponse\"\x15\n\x13GetAuthorityRequest\"\x18\n\x16RotateAuthorityRequest\"t\n\tAuthority\x12 \n\x0bcertificate\x18\x01 \x01(\tR\x0bcertificate\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\x12#\n\rpending_nodes\x18\x03 \x03(\x04R\x0cpendingNodes\"L\n\x0eAddNodeRequest\x12\x18\n\x07address\x18\x01 \x01(\tR\x07address\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\"B\n\x0fAddNodeResponse\x12/\n\x04node\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.NodeStatusR\x04node\"&\n\x10DrainNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\'\n\x11ResumeNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n\x12ResumeNodeResponse\"=\n\x11RemoveNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x14\n\x05force\x18\x02 \x01(\x08R\x05force\"8\n\x12ReplaceNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02by\x18\x02 \x01(\x04R\x02by\"h\n\x0cWorkProgress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12\x1a\n\x08finished\x18\x04 \x01(\x08R\x08finished\"\x13\n\x11ListShardsRequest\"D\n\x12ListShardsResponse\x12.\n\x06shards\x18\x01 \x03(\x0b2\x16.warren.admin.v1.ShardR\x06shards\"\xc9\x01\n\x05Shard\x12\x0e\n\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n\x06leader\x18\x02 \x01(\x04R\x06leader\x12\x12\n\x04term\x18\x03 \x01(\x04R\x04term\x124\n\x08replicas\x18\x04 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x18\n\x07settled\x18\x05 \x01(\x08R\x07settled\x12\x1c\n\tcommitted\x18\x06 \x01(\x04R\tcommitted\x12\x16\n\x06queues\x18\x07 \x01(\rR\x06queues\"\x93\x01\n\x07Replica\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02id\x18\x02 \x01(\x04R\x02id\x12\x12\n\x04role\x18\x03 \x01(\tR\x04role\x12\x17\n\x04last\x18\x04 \x01(\x04H\x00R\x04last\x88\x01\x01\x12 \n\tlast_term\x18\x05 \x01(\x04H\x01R\x08lastTerm\x88\x01\x01B\x07\n\x05_lastB\x0c\n\n_last_term\"N\n\x12MoveReplicaRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\"=\n\x15TransferLeaderRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x0e\n\x02to\x18\x02 \x01(\x04R\x02to\"+\n\x10RebalanceRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\"=\n\x11RebalanceResponse\x12\x14\n\x05moves\x18\x01 \x03(\tR\x05moves\x12\x12\n\x04held\x18\x02 \x03(\tR\x04held\"Y\n\x13RecoverShardRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x18\n\x07confirm\x18\x03 \x01(\x08R\x07confirm\"~\n\x14RecoverShardResponse\x124\n\x08replicas\x18\x01 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12\x1c\n\trecovered\x18\x03 \x01(\x08R\trecovered\">\n\x12PredictLossRequest\x12\x14\n\x05nodes\x18\x01 \x03(\x04R\x05nodes\x12\x12\n\x04zone\x18\x02 \x01(\tR\x04zone\"f\n\x13PredictLossResponse\x12\x16\n\x06shards\x18\x01 \x03(\rR\x06shards\x12\x16\n\x06queues\x18\x02 \x03(\tR\x06queues\x12\x1f\n\x0bqueue_count\x18\x03 \x01(\x04R\nqueueCount\"+\n\x13ListContentsRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"D\n\x12ListQueuesResponse\x12.\n\x06queues\x18\x01 \x03(\x0b2\x16.warren.admin.v1.QueueR\x06queues\"\x9d\x02\n\x05Queue\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1c\n\texclusive\x18\x05 \x01(\x08R\texclusive\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\x12\x16\n\x06policy\x18\x07 \x01(\tR\x06policy\x12\'\n\x0foperator_policy\x18\x08 \x01(\tR\x0eoperatorPolicy\x124\n\x06counts\x18\t \x01(\x0b2\x1c.warren.admin.v1.QueueCountsR\x06counts\"[\n\x0bQueueCounts\x12\x14\n\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x18\n\x07unacked\x18\x02 \x01(\x04R\x07unacked\x12\x1c\n\tconsumers\x18\x03 \x01(\rR\tconsumers\"P\n\x15ListExchangesResponse\x127\n\texchanges\x18\x01 \x03(\x0b2\x19.warren.admin.v1.ExchangeR\texchanges\"\xa7\x01\n\x08Exchange\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1a\n\x08internal\x18\x05 \x01(\x08R\x08internal\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\"L\n\x14ListBindingsResponse\x124\n\x08bindings\x18\x01 \x03(\x0b2\x18.warren.admin.v1.BindingR\x08bindings\"\xa3\x01\n\x07Binding\x12\x16\n\x06source\x18\x01 \x01(\x0cR\x06source\x12 \n\x0bdestination\x18\x02 \x01(\x0cR\x0bdestination\x12\x1f\n\x0bto_exchange\x18\x03 \x01(\x08R\ntoExchange\x12\x1f\n\x0brouting_key\x18\x04 \x01(\x0cR\nroutingKey\x12\x1c\n\targuments\x18\x05 \x01(\tR\targuments\"\x82\x01\n\x0bVhostLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12\"\n\nmax_queues\x18\x02 \x01(\x04H\x01R\tmaxQueues\x88\x01\x01B\x12\n\x10_max_connectionsB\r\n\x0b_max_queues\"a\n\x15SetVhostLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x124\n\x06limits\x18\x02 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\"\x18\n\x16SetVhostLimitsResponse\"F\n\x16SetVhostTracingRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07tracing\x18\x02 \x01(\x08R\x07tracing\"\x19\n\x17SetVhostTracingResponse\"?\n\x0fAddVhostRequest\x12,\n\x05vhost\x18\x01 \x01(\x0b2\x16.warren.admin.v1.VhostR\x05vhost\"\x12\n\x10AddVhostResponse\"\xd9\x01\n\x12ChangeVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0bdescription\x18\x02 \x01(\tH\x00R\x0bdescription\x88\x01\x01\x12.\n\x04tags\x18\x03 \x01(\x0b2\x1a.warren.admin.v1.VhostTagsR\x04tags\x121\n\x12default_queue_type\x18\x04 \x01(\tH\x01R\x10defaultQueueType\x88\x01\x01B\x0e\n\x0c_descriptionB\x15\n\x13_default_queue_type\"\x1f\n\tVhostTags\x12\x12\n\x04tags\x18\x01 \x03(\tR\x04tags\"\x15\n\x13ChangeVhostResponse\"(\n\x12DeleteVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x15\n\x13DeleteVhostResponse\"\x13\n\x11ListVhostsRequest\"D\n\x12ListVhostsResponse\x12.\n\x06vhosts\x18\x01 \x03(\x0b2\x16.warren.admin.v1.VhostR\x06vhosts\"\xcf\x01\n\x05Vhost\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12 \n\x0bdescription\x18\x02 \x01(\tR\x0bdescription\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12,\n\x12default_queue_type\x18\x04 \x01(\tR\x10defaultQueueType\x124\n\x06limits\x18\x05 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\x12\x18\n\x07tracing\x18\x06 \x01(\x08R\x07tracing\"5\n\tParameter\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\"O\n\x13SetParameterRequest\x128\n\tparameter\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.ParameterR\tparameter\"\x16\n\x14SetParameterResponse\"+\n\x15ClearParameterRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x18\n\x16ClearParameterResponse\"\x17\n\x15ListParametersRequest\"T\n\x16ListParametersResponse\x12:\n\nparameters\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.ParameterR\nparameters\"\xbf\x01\n\x06Policy\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\x12\x18\n\x07pattern\x18\x04 \x01(\tR\x07pattern\x12\x19\n\x08apply_to\x18\x05 \x01(\tR\x07applyTo\x12\x1a\n\x08priority\x18\x06 \x01(\x03R\x08priority\x12\x1e\n\ndefinition\x18\x07 \x01(\tR\ndefinition\"C\n\x10SetPolicyRequest\x12/\n\x06policy\x18\x01 \x01(\x0b2\x17.warren.admin.v1.PolicyR\x06policy\"\x13\n\x11SetPolicyResponse\"Z\n\x12ClearPolicyRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\"\x15\n\x13ClearPolicyResponse\"+\n\x13ListPoliciesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"K\n\x14ListPoliciesResponse\x123\n\x08policies\x18\x01 \x03(\x0b2\x17.warren.admin.v1.PolicyR\x08policies\"=\n\x11PurgeQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\"0\n\x12PurgeQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"v\n\x12DeleteQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x19\n\x08if_empty\x18\x03 \x01(\x08R\x07ifEmpty\x12\x1b\n\tif_unused\x18\x04 \x01(\x08R\x08ifUnused\"1\n\x13DeleteQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"i\n\x13ListMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x12\n\x04from\x18\x03 \x01(\x04R\x04from\x12\x14\n\x05limit\x18\x04 \x01(\rR\x05limit\"f\n\x14ListMessagesResponse\x12:\n\x08messages\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.QueuedMessageR\x08messages\x12\x12\n\x04next\x18\x02 \x01(\x04R\x04next\"\xc0\x01\n\rQueuedMessage\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n\x06due_ms\x18\x02 \x01(\x04H\x00R\x05dueMs\x88\x01\x01\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1f\n\x08exchange\x18\x04 \x01(\x0cH\x01R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x05 \x01(\x0cH\x02R\nroutingKey\x88\x01\x01B\t\n\x07_due_msB\x0b\n\t_exchangeB\x0e\n\x0c_routing_key\"T\n\x16DiscardMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x10\n\x03ids\x18\x03 \x03(\x04R\x03ids\"5\n\x17DiscardMessagesResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"\x81\x01\n\x0fTopicPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"]\n\x19SetTopicPermissionRequest\x12@\n\npermission\x18\x01 \x01(\x0b2 .warren.admin.v1.TopicPermissionR\npermission\"\x1c\n\x1aSetTopicPermissionResponse\"c\n\x1bClearTopicPermissionRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\"\x1e\n\x1cClearTopicPermissionResponse\"G\n\x1bListTopicPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"b\n\x1cListTopicPermissionsResponse\x12B\n\x0bpermissions\x18\x01 \x03(\x0b2 .warren.admin.v1.TopicPermissionR\x0bpermissions\"T\n\x0eAddUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\"\x11\n\x0fAddUserResponse\"}\n\x15ChangePasswordRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x1e\n\ndisconnect\x18\x03 \x01(\x08R\ndisconnect\x12\x14\n\x05clear\x18\x04 \x01(\x08R\x05clear\"\x18\n\x16ChangePasswordResponse\"\'\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x14\n\x12DeleteUserResponse\"\x12\n\x10ListUsersRequest\"@\n\x11ListUsersResponse\x12+\n\x05users\x18\x01 \x03(\x0b2\x15.warren.admin.v1.UserR\x05users\"\x86\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\x12!\n\x0chas_password\x18\x03 \x01(\x08R\x0bhasPassword\x123\n\x06limits\x18\x04 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x87\x01\n\nUserLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12&\n\x0cmax_channels\x18\x02 \x01(\x04H\x01R\x0bmaxChannels\x88\x01\x01B\x12\n\x10_max_connectionsB\x0f\n\r_max_channels\"_\n\x14SetUserLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x123\n\x06limits\x18\x02 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x17\n\x15SetUserLimitsResponse\"8\n\x0eSetTagsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\"\x11\n\x0fSetTagsResponse\"T\n\x15SetPermissionsRequest\x12;\n\npermission\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.PermissionR\npermission\"\x18\n\x16SetPermissionsResponse\"C\n\x17ClearPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"\x1a\n\x18ClearPermissionsResponse\"B\n\x16ListPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"X\n\x17ListPermissionsResponse\x12=\n\x0bpermissions\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.PermissionR\x0bpermissions\"~\n\nPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1c\n\tconfigure\x18\x03 \x01(\tR\tconfigure\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"T\n\rExportRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12-\n\x12internal_exchanges\x18\x02 \x01(\x08R\x11internalExchanges\"a\n\x0eExportResponse\x12\x16\n\x05chunk\x18\x01 \x01(\x0cH\x00R\x05chunk\x12/\n\x04done\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ExportedH\x00R\x04doneB\x06\n\x04part\":\n\x08Exported\x12\x18\n\x07objects\x18\x01 \x01(\x04R\x07objects\x12\x14\n\x05notes\x18\x02 \x03(\tR\x05notes\"k\n\rImportRequest\x12:\n\x07options\x18\x01 \x01(\x0b2\x1e.warren.admin.v1.ImportOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"l\n\rImportOptions\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x02 \x01(\x08R\x05prune\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x16\n\x06strict\x18\x04 \x01(\x08R\x06strict\"\xc0\x01\n\x0eImportResponse\x124\n\x07entries\x18\x01 \x01(\x0b2\x18.warren.admin.v1.EntriesH\x00R\x07entries\x127\n\x08progress\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ProgressH\x00R\x08progress\x127\n\x06result\x18\x03 \x01(\x0b2\x1d.warren.admin.v1.ImportResultH\x00R\x06resultB\x06\n\x04part\";\n\x07Entries\x120\n\x07entries\x18\x01 \x03(\x0b2\x16.warren.admin.v1.EntryR\x07entries\"\x8c\x01\n\x05Entry\x12/\n\x06action\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ActionR\x06action\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x05 \x01(\tR\x05cause\"4\n\x08Progress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\"\xd3\x01\n\x0cImportResult\x12\x18\n\x07created\x18\x01 \x01(\x04R\x07created\x12\x18\n\x07changed\x18\x02 \x01(\x04R\x07changed\x12\x18\n\x07deleted\x18\x03 \x01(\x04R\x07deleted\x12\x12\n\x04same\x18\x04 \x01(\x04R\x04same\x122\n\x07blocked\x18\x05 \x03(\x0b2\x18.warren.admin.v1.BlockedR\x07blocked\x12\x14\n\x05notes\x18\x06 \x03(\tR\x05notes\x12\x17\n\x07dry_run\x18\x07 \x01(\x08R\x06dryRun\"3\n\x07Blocked\x12\x12\n\x04unit\x18\x01 \x01(\tR\x04unit\x12\x14\n\x05cause\x18\x02 \x01(\tR\x05cause\"g\n\x0bDiffRequest\x128\n\x07options\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.DiffOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"#\n\x0bDiffOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"M\n\x0cDiffResponse\x12=\n\x0bdifferences\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.DifferenceR\x0bdifferences\"\x93\x01\n\nDifference\x12/\n\x06change\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ChangeR\x06change\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n\x06fields\x18\x05 \x03(\tR\x06fields\"\x0f\n\rCreateRequest\"E\n\x0eCreateResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\"\r\n\x0bListRequest\"]\n\x0cListResponse\x12\x16\n\x06folder\x18\x01 \x01(\tR\x06folder\x125\n\x07backups\x18\x02 \x03(\x0b2\x1b.warren.admin.v1.BackupInfoR\x07backups\"\x85\x01\n\nBackupInfo\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\ncreated_ms\x18\x02 \x01(\x04R\tcreatedMs\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07objects\x18\x04 \x01(\x04R\x07objects\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05fault\"#\n\rVerifyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"]\n\x0eVerifyResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\x12\x16\n\x06faults\x18\x02 \x03(\tR\x06faults\"S\n\x0eRestoreRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n\x07dry_run\x18\x02 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x03 \x01(\x08R\x05prune\"\x7f\n\x17AddAdministratorRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12/\n\x13certificate_request\x18\x02 \x01(\x0cR\x12certificateRequest\x12\x1f\n\x0bttl_seconds\x18\x03 \x01(\x04R\nttlSeconds\"j\n\x18AddAdministratorResponse\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12 \n\x0bcertificate\x18\x02 \x01(\x0cR\x0bcertificate\x12\x1c\n\tauthority\x18\x03 \x01(\x0cR\tauthority\"\x1b\n\x19ListAdministratorsRequest\"d\n\x1aListAdministratorsResponse\x12F\n\x0eadministrators\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.AdministratorR\x0eadministrators\"\x86\x01\n\rAdministrator\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x17\n\x07made_ms\x18\x03 \x01(\x04R\x06madeMs\x12\x19\n\x08until_ms\x18\x04 \x01(\x04R\x07untilMs\x12\x1d\n\nrevoked_ms\x18\x05 \x01(\x04R\trevokedMs\"B\n\x1aRevokeAdministratorRequest\x12$\n\radministrator\x18\x01 \x01(\tR\radministrator\"7\n\x1bRevokeAdministratorResponse\x12\x18\n\x07warning\x18\x01 \x01(\tR\x07warning\"\x15\n\x13DescribeNodeRequest\"\x1b\n\x19ReloadCertificatesRequest\"\x9f\x02\n\x0fNodeDescription\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version\x12\x10\n\x03pid\x18\x03 \x01(\rR\x03pid\x12\x18\n\x07running\x18\x04 \x01(\x08R\x07running\x12\x18\n\x07serving\x18\x05 \x01(\x08R\x07serving\x12\x16\n\x06alarms\x18\x06 \x03(\tR\x06alarms\x127\n\tlisteners\x18\x07 \x03(\x0b2\x19.warren.admin.v1.ListenerR\tlisteners\x12 \n\x0bconnections\x18\x08 \x01(\x04R\x0bconnections\x12%\n\x0eresident_bytes\x18\t \x01(\x04R\rresidentBytes\"\x8b\x01\n\x08Listener\x12\x1a\n\x08protocol\x18\x01 \x01(\tR\x08protocol\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x122\n\x12certificate_expiry\x18\x03 \x01(\x03H\x00R\x11certificateExpiry\x88\x01\x01B\x15\n\x13_certificate_expiry*\x87\x01\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n\x13NODE_STATE_DRAINING\x10\x02\x12\x16\n\x12NODE_STATE_LEAVING\x10\x03\x12\x16\n\x12NODE_STATE_REMOVED\x10\x04*\x86\x01\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_CHANGE\x10\x02\x12\x13\n\x0fACTION_CONFLICT\x10\x03\x12\x16\n\x12ACTION_UNSUPPORTED\x10\x04\x12\x11\n\rACTION_DELETE\x10\x05*Z\n\x06Change\x12\x16\n\x12CHANGE_UNSPECIFIED\x10\x00\x12\x10\n\x0cCHANGE_ADDED\x10\x01\x12\x12\n\x0eCHANGE_REMOVED\x10\x02\x12\x12\n\x0eCHANGE_CHANGED\x10\x032\xc0\x0c\n\x07Cluster\x12^\n\rClusterStatus\x12%.warren.admin.v1.ClusterStatusRequest\x1a&.warren.admin.v1.ClusterStatusResponse\x12L\n\x0bWatchEvents\x12#.warren.admin.v1.WatchEventsRequest\x1a\x16.warren.admin.v1.Event0\x01\x12d\n\x0fCreateJoinToken\x12\'.warren.admin.v1.CreateJoinTokenRequest\x1a(.warren.admin.v1.CreateJoinTokenResponse\x12a\n\x0eListJoinTokens\x12&.warren.admin.v1.ListJoinTokensRequest\x1a\'.warren.admin.v1.ListJoinTokensResponse\x12d\n\x0fRevokeJoinToken\x12\'.warren.admin.v1.RevokeJoinTokenRequest\x1a(.warren.admin.v1.RevokeJoinTokenResponse\x12P\n\x0cGetAuthority\x12$.warren.admin.v1.GetAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12V\n\x0fRotateAuthority\x12\'.warren.admin.v1.RotateAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12L\n\x07AddNode\x12\x1f.warren.admin.v1.AddNodeRequest\x1a .warren.admin.v1.AddNodeResponse\x12O\n\tDrainNode\x12!.warren.admin.v1.DrainNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nResumeNode\x12\".warren.admin.v1.ResumeNodeRequest\x1a#.warren.admin.v1.ResumeNodeResponse\x12Q\n\nRemoveNode\x12\".warren.admin.v1.RemoveNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12S\n\x0bReplaceNode\x12#.warren.admin.v1.ReplaceNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nListShards\x12\".warren.admin.v1.ListShardsRequest\x1a#.warren.admin.v1.ListShardsResponse\x12S\n\x0bMoveReplica\x12#.warren.admin.v1.MoveReplicaRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12Y\n\x0eTransferLeader\x12&.warren.admin.v1.TransferLeaderRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12R\n\tRebalance\x12!.warren.admin.v1.RebalanceRequest\x1a\".warren.admin.v1.RebalanceResponse\x12[\n\x0cRecoverShard\x12$.warren.admin.v1.RecoverShardRequest\x1a%.warren.admin.v1.RecoverShardResponse\x12X\n\x0bPredictLoss\x12#.warren.admin.v1.PredictLossRequest\x1a$.warren.admin.v1.PredictLossResponse2\xc2\x06\n\x06Vhosts\x12O\n\x08AddVhost\x12 .warren.admin.v1.AddVhostRequest\x1a!.warren.admin.v1.AddVhostResponse\x12X\n\x0bChangeVhost\x12#.warren.admin.v1.ChangeVhostRequest\x1a$.warren.admin.v1.ChangeVhostResponse\x12X\n\x0bDeleteVhost\x12#.warren.admin.v1.DeleteVhostRequest\x1a$.warren.admin.v1.DeleteVhostResponse\x12U\n\nListVhosts\x12\".warren.admin.v1.ListVhostsRequest\x1a#.warren.admin.v1.ListVhostsResponse\x12a\n\x0eSetVhostLimits\x12&.warren.admin.v1.SetVhostLimitsRequest\x1a\'.warren.admin.v1.SetVhostLimitsResponse\x12d\n\x0fSetVhostTracing\x12\'.warren.admin.v1.SetVhostTracingRequest\x1a(.warren.admin.v1.SetVhostTracingResponse\x12W\n\nListQueues\x12$.warren.admin.v1.ListContentsRequest\x1a#.warren.admin.v1.ListQueuesResponse\x12]\n\rListExchanges\x12$.warren.admin.v1.ListContentsRequest\x1a&.warren.admin.v1.ListExchangesResponse\x12[\n\x0cListBindings\x12$.warren.admin.v1.ListContentsRequest\x1a%.warren.admin.v1.ListBindingsResponse2\xaf\x02\n\nParameters\x12[\n\x0cSetParameter\x12$.warren.admin.v1.SetParameterRequest\x1a%.warren.admin.v1.SetParameterResponse\x12a\n\x0eClearParameter\x12&.warren.admin.v1.ClearParameterRequest\x1a\'.warren.admin.v1.ClearParameterResponse\x12a\n\x0eListParameters\x12&.warren.admin.v1.ListParametersRequest\x1a\'.warren.admin.v1.ListParametersResponse2\x95\x02\n\x08Policies\x12R\n\tSetPolicy\x12!.warren.admin.v1.SetPolicyRequest\x1a\".warren.admin.v1.SetPolicyResponse\x12X\n\x0bClearPolicy\x12#.warren.admin.v1.ClearPolicyRequest\x1a$.warren.admin.v1.ClearPolicyResponse\x12[\n\x0cListPolicies\x12$.warren.admin.v1.ListPoliciesRequest\x1a%.warren.admin.v1.ListPoliciesResponse2\xfc\x02\n\x06Queues\x12U\n\nPurgeQueue\x12\".warren.admin.v1.PurgeQueueRequest\x1a#.warren.admin.v1.PurgeQueueResponse\x12X\n\x0bDeleteQueue\x12#.warren.admin.v1.DeleteQueueRequest\x1a$.warren.admin.v1.DeleteQueueResponse\x12[\n\x0cListMessages\x12$.warren.admin.v1.ListMessagesRequest\x1a%.warren.admin.v1.ListMessagesResponse\x12d\n\x0fDiscardMessages\x12\'.warren.admin.v1.DiscardMessagesRequest\x1a(.warren.admin.v1.DiscardMessagesResponse2\x9c\t\n\x05Users\x12L\n\x07AddUser\x12\x1f.warren.admin.v1.AddUserRequest\x1a .warren.admin.v1.AddUserResponse\x12a\n\x0eChangePassword\x12&.warren.admin.v1.ChangePasswordRequest\x1a\'.warren.admin.v1.ChangePasswordResponse\x12U\n\nDeleteUser\x12\".warren.admin.v1.DeleteUserRequest\x1a#.warren.admin.v1.DeleteUserResponse\x12R\n\tListUsers\x12!.warren.admin.v1.ListUsersRequest\x1a\".warren.admin.v1.ListUsersResponse\x12L\n\x07SetTags\x12\x1f.warren.admin.v1.SetTagsRequest\x1a .warren.admin.v1.SetTagsResponse\x12^\n\rSetUserLimits\x12%.warren.admin.v1.SetUserLimitsRequest\x1a&.warren.admin.v1.SetUserLimitsResponse\x12a\n\x0eSetPermissions\x12&.warren.admin.v1.SetPermissionsRequest\x1a\'.warren.admin.v1.SetPermissionsResponse\x12g\n\x10ClearPermissions\x12(.warren.admin.v1.ClearPermissionsRequest\x1a).warren.admin.v1.ClearPermissionsResponse\x12d\n\x0fListPermissions\x12\'.warren.admin.v1.ListPermissionsRequest\x1a(.warren.admin.v1.ListPermissionsResponse\x12m\n\x12SetTopicPermission\x12*.warren.admin.v1.SetTopicPermissionRequest\x1a+.warren.admin.v1.SetTopicPermissionResponse\x12s\n\x14ClearTopicPermission\x12,.warren.admin.v1.ClearTopicPermissionRequest\x1a-.warren.admin.v1.ClearTopicPermissionResponse\x12s\n\x14ListTopicPermissions\x12,.warren.admin.v1.ListTopicPermissionsRequest\x1a-.warren.admin.v1.ListTopicPermissionsResponse2\xf2\x01\n\x0bDefinitions\x12K\n\x06Export\x12\x1e.warren.admin.v1.ExportRequest\x1a\x1f.warren.admin.v1.ExportResponse0\x01\x12M\n\x06Import\x12\x1e.warren.admin.v1.ImportRequest\x1a\x1f.warren.admin.v1.ImportResponse(\x010\x01\x12G\n\x04Diff\x12\x1c.warren.admin.v1.DiffRequest\x1a\x1d.warren.admin.v1.DiffResponse(\x010\x012\xb2\x02\n\x06Backup\x12I\n\x06Create\x12\x1e.warren.admin.v1.CreateRequest\x1a\x1f.warren.admin.v1.CreateResponse\x12C\n\x04List\x12\x1c.warren.admin.v1.ListRequest\x1a\x1d.warren.admin.v1.ListResponse\x12I\n\x06Verify\x12\x1e.warren.admin.v1.VerifyRequest\x1a\x1f.warren.admin.v1.VerifyResponse\x12M\n\x07Restore\x12\x1f.warren.admin.v1.RestoreRequest\x1a\x1f.warren.admin.v1.ImportResponse0\x012\xda\x02\n\x0eAdministrators\x12g\n\x10AddAdministrator\x12(.warren.admin.v1.AddAdministratorRequest\x1a).warren.admin.v1.AddAdministratorResponse\x12m\n\x12ListAdministrators\x12*.warren.admin.v1.ListAdministratorsRequest\x1a+.warren.admin.v1.ListAdministratorsResponse\x12p\n\x13RevokeAdministrator\x12+.warren.admin.v1.RevokeAdministratorRequest\x1a,.warren.admin.v1.RevokeAdministratorResponse2\xc9\x01\n\x0bDiagnostics\x12V\n\x0cDescribeNode\x12$.warren.admin.v1.DescribeNodeRequest\x1a .warren.admin.v1.NodeDescription\x12b\n\x12ReloadCertificates\x12*.warren.admin.v1.ReloadCertificatesRequest\x1a .warren.admin.v1.NodeDescriptionb\x06proto3";

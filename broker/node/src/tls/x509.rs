@@ -102,7 +102,7 @@ pub(crate) fn user_of(certificate: &[u8], login: CertificateLogin) -> Option<Str
     let certificate = parse(certificate)?;
     let subject = certificate.subject();
     let parts: Vec<String> = match login.from {
-        LoginFrom::DistinguishedName => {
+        LoginFrom::Subject => {
             let names = subject.iter_rdn().map(|name| {
                 let attributes: Option<Vec<String>> = name.iter().map(attribute).collect();
                 Some(attributes?.join("+"))

@@ -177,6 +177,8 @@ fn a_failed_login_tells_only_those_who_understand() {
 struct Elsewhere;
 
 impl Authenticator for Elsewhere {
+    fn note_certified(&self, _: &str, _: SocketAddr, _: Result<(), LoginError>) {}
+
     fn check_at_once(&self, _: &Topology, _: &Login, _: SocketAddr) -> Option<Identity> {
         None
     }

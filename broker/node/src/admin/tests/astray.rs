@@ -52,14 +52,19 @@ async fn serve(node: &Node) -> Served {
     let address = |it: &TcpListener| it.local_addr().expect("is bound");
     let (amqp_at, http_at) = (address(&amqp), address(&http));
     node.broker.begin_serving(CLIENTS_MAX);
-    tokio::spawn(http::serve_api(Arc::clone(&node.broker), http, 8));
+    tokio::spawn(http::serve(
+        Arc::clone(&node.broker),
+        node.broker.ports()[1].clone(),
+        http,
+        8,
+    ));
     let events = Watcher::start(node).await;
     let (broker, cluster) = (Arc::clone(&node.broker), Arc::clone(&node.cluster));
     tokio::spawn(astray::watch(broker, cluster));
     Served {
         amqp: amqp_at,
         http: http_at,
-        accepting: tokio::spawn(listener::accept(Arc::clone(&node.broker), amqp)),
+        accepting: tokio::spawn(listener::accept(Arc::clone(&node.broker), amqp, None)),
         events,
     }
 }

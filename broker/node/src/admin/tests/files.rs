@@ -273,9 +273,11 @@ async fn pruning_sends_away_who_needs_what_goes() {
     let file = br#"{"vhosts":[{"name":"/"},{"name":"v"}],"users":[{"name":"u"},
         {"name":"guest","password":"guest","tags":"administrator"}]}"#;
     node.import(file, PLAIN).await.expect("imports");
-    let (_, mailbox) = node
-        .broker
-        .open_session("127.0.0.1:9".parse().expect("an address"));
+    let (_, mailbox) = node.broker.open_session(warren_broker_core::session::Peer {
+        address: [127, 0, 0, 1].into(),
+        port: 9,
+        tls: false,
+    });
     let prune = proto::ImportOptions {
         prune: true,
         ..PLAIN

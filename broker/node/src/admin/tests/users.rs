@@ -48,6 +48,7 @@ async fn a_user_from_beginning_to_end() {
     let again = users.add_user(add("bob", "two", &[])).await;
     assert_eq!(again.expect_err("is there").code(), Code::AlreadyExists);
     let request = proto::ChangePasswordRequest {
+        clear: false,
         name: "bob".to_owned(),
         password: "two".to_owned(),
         disconnect: true,
@@ -107,6 +108,7 @@ async fn what_cannot_be_is_refused_and_changes_nothing() {
     }
     let name = || "nobody".to_owned();
     let request = proto::ChangePasswordRequest {
+        clear: false,
         name: name(),
         password: "x".to_owned(),
         disconnect: false,

@@ -238,13 +238,13 @@ pub(super) async fn permissions(verb: Permissions, call: &Call) -> Result<()> {
                 .await?;
         }
         Permissions::ClearTopic { user, exchange } => {
-            clear_topics(&mut users, user, exchange, call).await?
+            clear_topics(&mut users, user, exchange, call).await?;
         }
         Permissions::List => list(&mut users, String::new(), vhost, call).await?,
         Permissions::ListOfUser { user } => list(&mut users, user, String::new(), call).await?,
         Permissions::ListTopic => list_topics(&mut users, String::new(), vhost, call).await?,
         Permissions::ListTopicOfUser { user } => {
-            list_topics(&mut users, user, String::new(), call).await?
+            list_topics(&mut users, user, String::new(), call).await?;
         }
     }
     Ok(())

@@ -186,11 +186,11 @@ fn flatten(key: &str, term: &Term, place: &str, out: &mut Vec<Setting>) {
         let numbered = below(key, &number.to_string());
         match item {
             Term::Text(name) if ["loopback_users", "default_user_tags"].contains(&key) => {
-                out.push(setting(&below(key, name), "true"))
+                out.push(setting(&below(key, name), "true"));
             }
             Term::Tuple(parts) => match &parts[..] {
                 [Term::Text(ip), Term::Text(port)] if is_listener => {
-                    out.push(setting(&numbered, &format!("{ip}:{port}")))
+                    out.push(setting(&numbered, &format!("{ip}:{port}")));
                 }
                 [Term::Text(name), value] => flatten(&below(key, name), value, place, out),
                 _ => out.push(setting(&numbered, "a tuple")),

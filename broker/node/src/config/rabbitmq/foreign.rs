@@ -68,7 +68,8 @@ pub(super) const TABLE: [(Verdict, &str); 12] = [
     ),
     (
         Verdict::PassedOver("Warren has no such plugin"),
-        "auth_oauth2 auth_ldap auth_http auth_cache federation shovel message_interceptors rabbitmq_",
+        "auth_oauth2 auth_ldap auth_http auth_cache federation shovel \
+         message_interceptors rabbitmq_",
     ),
     (
         Verdict::PassedOver("log lines go to standard error, as log.console.level says"),
@@ -76,8 +77,9 @@ pub(super) const TABLE: [(Verdict, &str); 12] = [
     ),
     (
         Verdict::PassedOver("Warren's TLS has no such choice"),
-        "ssl_options.depth ssl_options.honor_ecc_order ssl_options.reuse_sessions ssl_options.log_ \
+        "ssl_options.depth ssl_options.honor_ecc_order ssl_options.reuse_sessions \
          ssl_options.secure_renegotiate ssl_options.client_renegotiation ssl_options.dh \
+         ssl_options.log_ \
          ssl_options.hibernate_after ssl_options.bypass_pem_cache ssl_allow_poodle_attack",
     ),
     (

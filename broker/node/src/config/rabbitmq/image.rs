@@ -85,7 +85,7 @@ impl Variables {
                 place: place(name),
                 key: key.to_owned(),
                 value,
-            })
+            });
         };
         for (name, key) in VARIABLES {
             if let Some(file) = self.0.remove(&format!("{name}_FILE")) {

@@ -16,10 +16,12 @@ fn of_conf(text: &str) -> Result<Config, String> {
 #[test]
 fn lines_are_read_as_rabbitmq_reads_them() {
     let config = of_conf(
-        "## all\n  heartbeat   = 5 # s\nheartbeat=7\ndefault_user = $(WHO)-1\ndefault_pass = 'a#b' # c\n\
+        "## all\n  heartbeat   = 5 # s\nheartbeat=7\ndefault_user = $(WHO)-1\n\
+         default_pass = 'a#b' # c\n\
          listeners.tcp.2 = :::2\nlisteners.tcp.default = 1\nloopback_users.guest = false\n\
          ssl_options.versions.1 = tlsv1.1\nssl_options.versions.2 = tlsv1.2\nhipe_compile = false",
-    ).expect("fits");
+    )
+    .expect("fits");
     assert_eq!(config.heartbeat_secs, 7);
     assert_eq!(
         config.default_user.zip(config.default_pass),
@@ -61,7 +63,8 @@ fn what_is_wrong_or_unsafe_to_pass_over_is_refused_by_its_place() {
 #[test]
 fn erlangs_terms_and_flags_say_what_lines_say() {
     let lines = "loopback_users = none\nlisteners.tcp.1 = 127.0.0.2:7\ndefault_pass = a\"b\n\
-                 disk_free_limit.relative = 1.5\nload_definitions = /d.json\nmanagement.ssl.port = 9";
+                 disk_free_limit.relative = 1.5\nload_definitions = /d.json\n\
+                 management.ssl.port = 9";
     let terms = r#"% old
         [{rabbit, [{loopback_users, []}, {tcp_listeners, [{"127.0.0.2", 7}]}, % more
                    {default_pass, <<"a\"b">>}, {disk_free_limit, {mem_relative, 1.5}}]},
