@@ -1,6 +1,6 @@
 //! Rotation: the cluster gets another authority while it serves. Links go on, as nodes know each
 //! other by their own keys; each node fetches the new key and signs for itself
-//! ([`crate::renewal`]).
+//! (`renewal.rs`).
 //!
 //! Always holds:
 //! - the new key is on this node's disk before the rows name it, and in no row;
