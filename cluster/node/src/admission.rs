@@ -20,6 +20,7 @@ use warren_cluster_core::rows::{Transaction, Version};
 use crate::announced::Announced;
 pub(crate) use crate::announced::{whereabouts, with_announced};
 use crate::join::{Admission, Admitted, Peer, Refusal, Request, Signed};
+use crate::listener::Identity;
 use crate::peers::Lane;
 use crate::signing::Signer;
 use crate::tls::{self, Authority, CertificateDer, ClusterId, Fingerprint, SignRequest};
@@ -278,14 +279,21 @@ impl Admission for Registrar {
 
     fn renew<'a>(
         &'a self,
-        node: NodeId,
+        caller: Identity,
         key: SignRequest,
     ) -> Pin<Box<dyn Future<Output = Result<Signed, Refusal>> + Send + 'a>> {
-        Box::pin(async move { self.sign(node, &key) })
+        Box::pin(async move {
+            let signed = self.sign(caller.node, &key)?;
+            // The order matters: the row may come between the two questions.
+            if caller.is_forged(&self.directory()) {
+                return Err(not_a_member(caller.node));
+            }
+            Ok(signed)
+        })
     }
 
-    fn announced(&self, node: NodeId, addresses: Vec<String>) -> Result<Vec<Peer>, Refusal> {
-        self.heard_from(node, addresses)
+    fn announced(&self, caller: Identity, addresses: Vec<String>) -> Result<Vec<Peer>, Refusal> {
+        self.heard_from(caller, addresses)
     }
 }
 

@@ -13,6 +13,7 @@ use warren_cluster_core::members::{Directory, KEYS_SINCE};
 
 use crate::admission::{Registrar, not_a_member};
 use crate::join::{Peer, Refusal};
+use crate::listener::Identity;
 use crate::token::ADDRESSES_LIMIT;
 
 /// Nodes that may have joined meanwhile.
@@ -177,7 +178,7 @@ impl Registrar {
     /// where: it may have been away when they joined, and must know whoever leads the definitions.
     pub(crate) fn heard_from(
         &self,
-        node: NodeId,
+        caller: Identity,
         addresses: Vec<String>,
     ) -> Result<Vec<Peer>, Refusal> {
         let may_be_old = self.lane.is_behind();
@@ -186,9 +187,18 @@ impl Registrar {
             directory,
             may_be_old,
         };
-        let mut heard = Ok(false);
+        let (node, mut heard) = (caller.node, Ok(false));
         self.announced.send_if_modified(|announced| {
-            heard = announced.heard_from(node, addresses, &rows);
+            let is_anothers = rows.have_keys()
+                && announced
+                    .keys()
+                    .get(&node)
+                    .is_some_and(|key| !caller.has_key(key));
+            heard = if is_anothers || caller.is_forged(directory) {
+                Err(not_a_member(node))
+            } else {
+                announced.heard_from(node, addresses, &rows)
+            };
             matches!(heard, Ok(true))
         });
         heard?;

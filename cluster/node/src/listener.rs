@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
+use sha2::{Digest as _, Sha256};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -21,7 +22,7 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use warren_cluster_core::ids::NodeId;
-use warren_cluster_core::members::AdminKey;
+use warren_cluster_core::members::{AdminKey, Directory, KEYS_SINCE};
 
 use crate::astray::Sought;
 use crate::grpc::{self, Allowance, Contact, Routes};
@@ -55,12 +56,39 @@ pub(crate) mod alpn {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Caller {
     /// A node of this cluster.
-    Node(NodeId),
+    Node(Identity),
     /// Somebody with an administrator's certificate of this cluster. Whether it counts stands in
     /// the definitions.
     Admin(AdminKey),
     /// Somebody who shows no certificate.
     Nobody,
+}
+
+/// The name and the key that a node has shown. A connection may be older than the row of that name,
+/// so the key is compared at every call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Identity {
+    pub node: NodeId,
+    key_hash: [u8; 32],
+}
+
+impl std::fmt::Debug for Identity {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.node.fmt(out)
+    }
+}
+
+impl Identity {
+    pub(crate) fn has_key(&self, key: &[u8]) -> bool {
+        self.key_hash == <[u8; 32]>::from(Sha256::digest(key))
+    }
+
+    /// Whether the rows know this name by another key.
+    pub(crate) fn is_forged(&self, directory: &Directory) -> bool {
+        let (cluster, row) = (directory.cluster.as_ref(), directory.nodes.get(&self.node));
+        cluster.is_some_and(|it| it.value.version >= KEYS_SINCE)
+            && row.is_some_and(|it| !self.has_key(&it.value.key))
+    }
 }
 
 /// The bound cluster port; nothing is accepted before [`Listener::start`].
@@ -298,7 +326,7 @@ impl Door {
             (Some(alpn::GRPC), _) => {
                 let is_removed = |node| self.trust.as_ref().is_some_and(|it| it.is_removed(node));
                 let entrance = match caller {
-                    Caller::Node(node) if is_removed(node) => &self.nobodies,
+                    Caller::Node(it) if is_removed(it.node) => &self.nobodies,
                     Caller::Node(_) | Caller::Admin(_) => &self.known,
                     Caller::Nobody => &self.nobodies,
                 };
@@ -358,7 +386,10 @@ impl Door {
 
 fn caller_of(certificate: &CertificateDer<'_>) -> Result<Caller, NameFault> {
     match name_of(certificate)? {
-        Name::Node { node, .. } => Ok(Caller::Node(node)),
+        Name::Node { node, .. } => {
+            let key_hash = Sha256::digest(public_key(certificate)?).into();
+            Ok(Caller::Node(Identity { node, key_hash }))
+        }
         Name::Admin { .. } => public_key(certificate).map(|key| Caller::Admin(admin_key(&key))),
     }
 }

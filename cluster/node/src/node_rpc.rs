@@ -27,7 +27,7 @@ use warren_cluster_core::placement::driver::{self, Report, Reports};
 use crate::admission::{Registrar, with_announced};
 use crate::event_log::{EVENT_BYTES_MAX, EventLog, Logged, Position, Reader};
 use crate::grpc::{self, Routes};
-use crate::listener::Caller;
+use crate::listener::{Caller, Identity};
 use crate::peers::{Leaving, lock};
 use crate::proto::node_v1 as proto;
 use crate::proto::node_v1::node_client::NodeClient;
@@ -341,10 +341,11 @@ struct Server {
 impl Server {
     /// The member that asks.
     fn member<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
-        let Caller::Node(node) = grpc::caller(request) else {
+        let Caller::Node(identity @ Identity { node, .. }) = grpc::caller(request) else {
             return Err(Status::unauthenticated("only a node may ask this"));
         };
-        if self.rpc.is_member(node) {
+        // The order matters: the row may come between the two questions.
+        if self.rpc.is_member(node) && !identity.is_forged(&self.rpc.registrar.directory()) {
             return Ok(node);
         }
         let text = format!("node {node} is no member of this cluster");

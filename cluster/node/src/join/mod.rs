@@ -25,6 +25,7 @@ pub use pairing::{OneTimeCode, Pairing, PairingFault};
 pub use server::{add_routes, routes};
 pub use waiting::{AwaitJoin, OfferError, offer};
 
+use crate::listener::Identity;
 use crate::tls::{Authority, CertificateDer, SignRequest};
 use crate::token::{GrantFault, Secret, TokenId};
 
@@ -57,7 +58,7 @@ pub trait Admission: Send + Sync + 'static {
     /// goes with it: the node may have lost its key.
     fn renew<'a>(
         &'a self,
-        node: NodeId,
+        node: Identity,
         key: SignRequest,
     ) -> Pin<Box<dyn Future<Output = Result<Signed, Refusal>> + Send + 'a>>;
 
@@ -67,7 +68,7 @@ pub trait Admission: Send + Sync + 'static {
     ///
     /// # Errors
     /// When it is no member.
-    fn announced(&self, node: NodeId, addresses: Vec<String>) -> Result<Vec<Peer>, Refusal>;
+    fn announced(&self, node: Identity, addresses: Vec<String>) -> Result<Vec<Peer>, Refusal>;
 }
 
 /// Nodes and where they are, `host:port` each.

@@ -82,7 +82,7 @@ impl Admission for Registrar {
 
     fn renew<'a>(
         &'a self,
-        node: NodeId,
+        Identity { node, .. }: Identity,
         key: SignRequest,
     ) -> Pin<Box<dyn Future<Output = Result<Signed, Refusal>> + Send + 'a>> {
         // Of node 8 the cluster knows that it was removed; of node 9 it says another's.
@@ -99,7 +99,11 @@ impl Admission for Registrar {
         })
     }
 
-    fn announced(&self, node: NodeId, addresses: Vec<String>) -> Result<Vec<Peer>, Refusal> {
+    fn announced(
+        &self,
+        Identity { node, .. }: Identity,
+        addresses: Vec<String>,
+    ) -> Result<Vec<Peer>, Refusal> {
         if node == NodeId(8) {
             return Err(Refusal::NotAdmitted("it was removed".to_owned()));
         }

@@ -124,8 +124,8 @@ async fn hello(
     stream: &mut TlsStream<TcpStream>,
     caller: Caller,
 ) -> Result<(Arc<Peer>, Hello), Refusal> {
-    let shown = match caller {
-        Caller::Node(node) => node,
+    let (shown, identity) = match caller {
+        Caller::Node(identity) => (identity.node, identity),
         Caller::Admin(_) => return Err(Refusal::NotANode),
         Caller::Nobody => return Err(Refusal::NoCertificate),
     };
@@ -153,6 +153,10 @@ async fn hello(
         return Err(Refusal::Misled(hello.to));
     }
     let peer = shared.peer(shown).ok_or(Refusal::NotAPeer(shown))?;
+    // The order matters: a node's key is known before it is a peer.
+    if shared.credentials.trust().is_forged(&identity) {
+        return Err(Refusal::NotAPeer(shown));
+    }
     Ok((peer, hello))
 }
 

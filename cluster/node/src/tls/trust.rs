@@ -19,6 +19,7 @@ use warren_cluster_core::members::{AdminKey, Authority as AuthorityRow, Director
 
 use super::verify::{checked, fault, node_of_chain};
 use super::{ClusterId, Name, NameFault};
+use crate::listener::Identity;
 
 /// The cluster as this node knows it.
 #[derive(Debug)]
@@ -130,6 +131,18 @@ impl Trust {
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
         let nodes = self.nodes.load();
         nodes.get(&node).is_some_and(|known| !known.is_member)
+    }
+
+    /// Whether the node has become known by another key since its handshake.
+    pub(crate) fn is_forged(&self, shown: &Identity) -> bool {
+        match self.nodes.load().get(&shown.node) {
+            Some(known) => known.is_pinned && !shown.has_key(&known.key),
+            None => self
+                .newer
+                .load()
+                .get(&shown.node)
+                .is_some_and(|key| !shown.has_key(key)),
+        }
     }
 
     /// The node that a certificate is of.

@@ -51,3 +51,25 @@ async fn the_authoritys_key_makes_nobody_a_node_where_the_rows_may_be_old() {
         "{told:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_in_the_name_of_the_next_node_does_not_become_that_node() {
+    let folders = [1, 2].map(|at| Folder::new(&format!("ahead-{at}")));
+    let one = start(&folders[0], None).await;
+    let dial = forged(&folders[0], NodeId(2)).grpc_to(None).expect("dials");
+    let address = [one.cluster.address().to_string()];
+    let channel = warren_cluster::grpc::connect(&address, &dial, PATIENCE).await;
+    let mut client = tonic::client::Grpc::new(channel.expect("the authority has signed"));
+    let mut describe = async || {
+        client.ready().await.expect("is open");
+        let path = "/warren.node.v1.Node/Describe".parse().expect("a path");
+        let codec = tonic_prost::ProstCodec::<(), ()>::default();
+        let answer = client.unary(tonic::Request::new(()), path, codec).await;
+        answer.expect_err("is refused").code()
+    };
+    assert_eq!(describe().await, tonic::Code::PermissionDenied);
+    let token = one.cluster.create_join_token(1, DAY).await;
+    let two = start(&folders[1], Some(&token.expect("a token"))).await;
+    assert_eq!(two.cluster.node(), NodeId(2));
+    assert_eq!(describe().await, tonic::Code::PermissionDenied);
+}
