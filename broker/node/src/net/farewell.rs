@@ -18,6 +18,8 @@ use super::socket::Socket;
 
 /// For how long the client's end is waited for.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// The time that a slow reader has for what TLS still holds. The reason of the close comes last.
+const FLUSH_PATIENCE: Duration = Duration::from_secs(30);
 /// Bytes thrown away at once.
 const SINK_BYTES: usize = 4096;
 /// Reads before others get their turn.
@@ -33,7 +35,7 @@ pub(crate) struct Farewell {
 
 impl Farewell {
     pub(crate) fn begin(stream: Socket) -> Self {
-        let timer = Box::pin(tokio::time::sleep(PATIENCE));
+        let timer = Box::pin(tokio::time::sleep(FLUSH_PATIENCE));
         Self {
             stream,
             is_shut: false,
@@ -43,14 +45,20 @@ impl Farewell {
 
     /// Ready when the socket can be closed.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.timer.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(());
-        }
         if !self.is_shut {
             match Pin::new(&mut self.stream).poll_shutdown(cx) {
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
-                shut => self.is_shut = shut.is_ready(),
+                Poll::Ready(Ok(())) => {
+                    self.is_shut = true;
+                    self.timer
+                        .as_mut()
+                        .reset(tokio::time::Instant::now() + PATIENCE);
+                }
+                Poll::Pending => {}
             }
+        }
+        if self.timer.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(());
         }
         for _ in 0..READS {
             let mut sink = [MaybeUninit::uninit(); SINK_BYTES];

@@ -139,8 +139,8 @@ fn open(
     broker.opening.fetch_add(1, Ordering::Relaxed);
     let broker = Arc::clone(broker);
     tokio::spawn(async move {
-        let mut peer = peer;
-        match shake_hands(&broker, stream, &mut peer, tls.as_deref()).await {
+        let (mut peer, mut place) = (peer, place);
+        match shake_hands(&broker, stream, (&mut peer, &mut place), tls.as_deref()).await {
             Ok(stream) => serve(&broker, stream, peer, place),
             Err(error) => note_failure(peer, &error),
         }
@@ -152,7 +152,7 @@ fn open(
 async fn shake_hands(
     broker: &Broker,
     mut stream: TcpStream,
-    peer: &mut SocketAddr,
+    (peer, place): (&mut SocketAddr, &mut Place),
     tls: Option<&Tls>,
 ) -> std::io::Result<socket::Socket> {
     let until = Instant::now() + Duration::from_millis(broker.config().ssl_handshake_timeout);
@@ -160,6 +160,9 @@ async fn shake_hands(
         *peer = timeout_at(until, proxy::read_header(&mut stream))
             .await??
             .unwrap_or(*peer);
+        // One client's crowd must not count against all who come through the balancer.
+        let own = broker.strangers.take(peer.ip(), broker.free_places());
+        *place = own.map_err(std::io::Error::other)?;
     }
     socket::Socket::accept(stream, tls, until).await
 }

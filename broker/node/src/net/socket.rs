@@ -94,18 +94,10 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let tls = match self.get_mut() {
-            Self::Plain(tcp) => return Pin::new(tcp).poll_read(cx, into),
-            Self::Tls(tls) => tls,
-        };
-        let mut before = into.remaining();
-        ready!(Pin::new(&mut *tls).poll_read(cx, into))?;
-        while (1..before).contains(&into.remaining()) {
-            before = into.remaining();
-            // An end, or an error, is there at the next read, too.
-            let _ = Pin::new(&mut *tls).poll_read(cx, into);
+        match self.get_mut() {
+            Self::Plain(tcp) => Pin::new(tcp).poll_read(cx, into),
+            Self::Tls(tls) => Pin::new(tls).poll_read(cx, into),
         }
-        Poll::Ready(Ok(()))
     }
 }
 
