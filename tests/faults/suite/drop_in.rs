@@ -22,7 +22,8 @@ const NAMES: [&str; 5] = [
     "rabbitmq-queues",
 ];
 /// Where the image has its files, as variables say it, below the test's folder.
-const PLACES: [(&str, &str); 5] = [
+const PLACES: [(&str, &str); 6] = [
+    ("CONF_ENV_FILE", "rabbitmq-env.conf"),
     ("CONFIG_FILE", "rabbitmq"),
     ("CONFIG_FILES", "conf.d"),
     ("ADVANCED_CONFIG_FILE", "advanced.config"),
@@ -121,6 +122,10 @@ pub(crate) fn drop_in_starts_by_the_images_variables_and_passes_its_health_check
     let mounted = [
         ("password", "secret\n"),
         (
+            "rabbitmq-env.conf",
+            "# Ports of the files go first.\nNODE_PORT=1\nexport DEFAULT_VHOST=\"shop\"\n",
+        ),
+        (
             "enabled_plugins",
             "[rabbitmq_prometheus,\n rabbitmq_mqtt].\n",
         ),
@@ -129,7 +134,6 @@ pub(crate) fn drop_in_starts_by_the_images_variables_and_passes_its_health_check
     let server = service.start(&[
         ("RABBITMQ_DEFAULT_USER", "ann"),
         ("RABBITMQ_DEFAULT_PASS_FILE", "password"),
-        ("RABBITMQ_DEFAULT_VHOST", "shop"),
         ("RABBITMQ_ERLANG_COOKIE", "crumbs"),
     ])?;
     runtime.block_on(async { service.client("ann:secret", "shop").await?.close().await })?;
@@ -186,6 +190,29 @@ pub(crate) fn drop_in_loads_definitions_ahead_of_its_first_client(
     Ok(())
 }
 
+pub(crate) fn drop_in_opens_nothing_that_rabbitmq_would_not(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let conf = "load_definitions = d.json\ndefinitions.skip_if_unchanged = true";
+    let mounted = [
+        ("rabbitmq.conf", conf),
+        ("d.json", r#"{"vhosts":[{"name":"v"}]}"#),
+    ];
+    let service = Service::new(context, "drop-in-closed", &mounted)?;
+    let server = service.start(&[])?;
+    service.prints(
+        "rabbitmqctl -s list_users; rabbitmqctl -q delete_vhost v",
+        "",
+    )?;
+    drop(server);
+    let _server = service.start(&[])?;
+    service.prints("rabbitmqctl -s list_vhosts", "")?;
+    service
+        .run("RABBITMQ_CONFIG_FILE=conf.d rabbitmq-server --check", 1)
+        .map(drop)
+}
+
 pub(crate) fn drop_in_does_what_scripts_ask_of_rabbitmqctl(
     context: &Context,
     runtime: &Runtime,
@@ -227,6 +254,8 @@ pub(crate) fn drop_in_does_what_scripts_ask_of_rabbitmqctl(
             "list_vhosts --formatter json",
             "[\n{\"name\":\"/\"}\n,{\"name\":\"shop\"}\n]\n",
         ),
+        ("-q set_vhost_limits '{\"max-queues\":7}'", ""),
+        ("-q list_vhost_limits", "{\"max-queues\":7}\n"),
         ("-s list_user_permissions ann", "shop\t.*\t.*\t.*\n"),
         (
             "-s list_policies -p shop",
@@ -239,6 +268,9 @@ pub(crate) fn drop_in_does_what_scripts_ask_of_rabbitmqctl(
         ("add_user ann again", 70),
         ("change_password nobody x", 67),
         ("list_queues colour", 64),
+        ("clear_permissions -p shop ''", 67),
+        ("clear_permissions -p '' ann", 64),
+        ("-q -q add_user certified ''", 0),
         ("join_cluster rabbit@a", 64),
         ("-n rabbit@elsewhere delete_user ann", 69),
         ("enable rabbitmq_mqtt", 70),

@@ -136,6 +136,7 @@ const TESTS: &[(&str, Test)] = tests![
     drop_in::drop_in_starts_by_the_images_variables_and_passes_its_health_checks,
     drop_in::drop_in_loads_definitions_ahead_of_its_first_client,
     drop_in::drop_in_does_what_scripts_ask_of_rabbitmqctl,
+    drop_in::drop_in_opens_nothing_that_rabbitmq_would_not,
     tls::tls_carries_messages_and_is_reloaded_beside_open_connections,
     tls::tls_certificates_log_in_whom_they_name_and_nobody_else,
     tls::tls_handshakes_that_fail_by_the_thousand_keep_nobody_out,

@@ -55,8 +55,13 @@ impl Users for Service {
             name,
             password,
             tags,
+            without_password,
         } = request.into_inner();
-        let secret = self.secret(password).await?;
+        let secret = if without_password {
+            Secret::none()
+        } else {
+            self.secret(password).await?
+        };
         let change = |topology: &Topology| users::add(topology, &name, &secret, &tags);
         self.broker.change(change).await?;
         tracing::info!(user = ?name, ?tags, %who, "user added");

@@ -126,6 +126,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
             Verb::Add { name, tags } => {
                 let password = client::new_password()?;
                 let request = proto::AddUserRequest {
+                    without_password: false,
                     name,
                     password,
                     tags,

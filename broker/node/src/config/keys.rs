@@ -152,6 +152,10 @@ const KEYS: &[Key] = &[
         set: |c, v| put(address(v, c.cluster), &mut c.cluster),
     },
     Key {
+        name: "distribution.listener.interface",
+        set: |c, v| ip(v).map(|ip| c.cluster.set_ip(ip)),
+    },
+    Key {
         name: "warren.advertise",
         set: |c, v| put(text(v).map(Some), &mut c.advertise),
     },
@@ -200,6 +204,10 @@ const KEYS: &[Key] = &[
     Key {
         name: "load_definitions",
         set: |c, v| put(text(v).map(|it| Some(it.into())), &mut c.load_definitions),
+    },
+    Key {
+        name: "definitions.skip_if_unchanged",
+        set: |c, v| put(boolean(v), &mut c.skip_unchanged_definitions),
     },
     Key {
         name: "default_user",

@@ -77,6 +77,7 @@ pub(crate) struct Config {
 
     /// A definitions file, or a folder of them, that each start imports.
     pub(crate) load_definitions: Option<PathBuf>,
+    pub(crate) skip_unchanged_definitions: bool,
     pub(crate) default_user: Option<String>,
     pub(crate) default_pass: Option<String>,
     pub(crate) default_vhost: String,
@@ -130,6 +131,8 @@ pub(crate) struct Config {
     pub(crate) log_level: String,
     pub(crate) log_format: LogFormat,
 
+    /// It is started as `rabbitmq-server`.
+    pub(crate) is_drop_in: bool,
     /// What was passed over, a line each.
     pub(crate) notes: Vec<String>,
 }
@@ -165,6 +168,7 @@ impl Default for Config {
             mechanisms: Mechanism::USUAL.into(),
             certificate_login: CertificateLogin::default(),
             load_definitions: None,
+            skip_unchanged_definitions: false,
             default_user: None,
             default_pass: None,
             default_vhost: "/".into(),
@@ -198,6 +202,7 @@ impl Default for Config {
             backup_keep_days: 30,
             log_level: "info".into(),
             log_format: LogFormat::Text,
+            is_drop_in: false,
             notes: Vec::new(),
         }
     }

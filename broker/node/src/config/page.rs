@@ -76,6 +76,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "Where other nodes and the admin commands connect.",
             ),
             (
+                "distribution.listener.interface",
+                "127.0.0.1",
+                "That address without its port.",
+            ),
+            (
                 "warren.advertise",
                 "",
                 "Where other nodes reach that port, if elsewhere: `HOST:PORT`.",
@@ -256,6 +261,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "load_definitions",
                 "",
                 "A definitions file, or a folder of them, that each start imports.",
+            ),
+            (
+                "definitions.skip_if_unchanged",
+                "false",
+                "They are imported only when they have changed.",
             ),
             (
                 "default_user",

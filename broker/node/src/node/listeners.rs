@@ -60,5 +60,9 @@ pub(super) fn announce(config: &Config, ports: &[Port]) -> anyhow::Result<()> {
     files::write(&path, format!("{document:#}\n").as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))?;
     telemetry::announce(line);
+    if config.is_drop_in {
+        // The line that test containers wait for.
+        telemetry::announce("Server startup complete".to_owned());
+    }
     Ok(())
 }

@@ -105,7 +105,7 @@ async fn start(
     let broker = Arc::new(Broker::new(config, registry, ports));
     definitions::open(&broker)?;
     tokio::spawn(watch_start(Arc::clone(&broker)));
-    if !preload.has_users() {
+    if preload.leaves_defaults(broker.config()) {
         definitions::first_definitions(&broker).await?;
     }
     // Whoever looks after the node sees that it runs while it waits for the others.

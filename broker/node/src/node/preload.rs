@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use warren_broker_core::interchange::plan::Action;
 use warren_broker_core::interchange::{Definitions, parse};
@@ -22,12 +23,19 @@ const OPTIONS: ImportOptions = ImportOptions {
     strict: false,
 };
 
-pub(crate) struct Preload(Vec<(PathBuf, Definitions)>);
+/// In the data folder: the digest of what was imported last.
+const IMPORTED: &str = "definitions.sha256";
+
+#[derive(Default)]
+pub(crate) struct Preload {
+    files: Vec<(PathBuf, Definitions)>,
+    digest: String,
+}
 
 impl Preload {
     pub(crate) fn read(config: &Config) -> anyhow::Result<Self> {
         let Some(path) = &config.load_definitions else {
-            return Ok(Self(Vec::new()));
+            return Ok(Self::default());
         };
         let paths = rabbitmq::files(path, "json")?;
         // What Docker mounts in place of a file that is not there.
@@ -37,27 +45,34 @@ impl Preload {
             "load_definitions: {} is an empty folder",
             path.display()
         );
-        let files = paths.into_iter().map(|path| {
+        let (mut files, mut digest) = (Vec::new(), Sha256::new());
+        for path in paths {
             let place = || format!("load_definitions: {}", path.display());
-            let definitions =
-                parse(&std::fs::read(&path).with_context(place)?, None).with_context(place)?;
-            Ok((path, definitions))
-        });
-        files.collect::<anyhow::Result<_>>().map(Self)
+            let bytes = std::fs::read(&path).with_context(place)?;
+            digest.update(&bytes);
+            let definitions = parse(&bytes, None).with_context(place)?;
+            files.push((path, definitions));
+        }
+        let digest = format!("{:x}\n", digest.finalize());
+        Ok(Self { files, digest })
     }
 
-    /// Whether they say who the users are: then there is no default one.
-    pub(super) fn has_users(&self) -> bool {
-        self.0.iter().any(|(_, it)| {
-            !it.users.is_empty()
-                || it
-                    .unread
-                    .contains(&warren_broker_core::interchange::Section::Users)
-        })
+    /// Whether a blank node gets its default user and vhost: beside definitions never `guest`, and
+    /// one that is asked for only where they have no users.
+    pub(super) fn leaves_defaults(&self, config: &Config) -> bool {
+        let has_users = self.files.iter().any(|(_, it)| !it.users.is_empty());
+        config.load_definitions.is_none() || (config.default_user.is_some() && !has_users)
     }
 
     pub(super) async fn import(self, broker: &Arc<Broker>) -> anyhow::Result<()> {
-        for (path, definitions) in self.0 {
+        let (skips, mark) = (
+            broker.config().skip_unchanged_definitions,
+            broker.config().data_dir.join(IMPORTED),
+        );
+        if skips && std::fs::read_to_string(&mark).is_ok_and(|it| it == self.digest) {
+            return Ok(());
+        }
+        for (path, definitions) in self.files {
             let (listener, steps) = mpsc::channel(1);
             let importing = async move {
                 import(
@@ -82,6 +97,9 @@ impl Preload {
             }
             let (created, changed) = (outcome.created, outcome.changed);
             tracing::info!(%file, created, changed, "definitions loaded");
+        }
+        if skips && let Err(error) = warren_cluster::files::write(&mark, self.digest.as_bytes()) {
+            tracing::warn!(%error, "the definitions will be loaded again at the next start");
         }
         Ok(())
     }

@@ -30,6 +30,7 @@ const LIST: proto::ListUsersRequest = proto::ListUsersRequest {};
 
 async fn add(node: &Node, name: &str, tags: &[&str]) {
     let request = proto::AddUserRequest {
+        without_password: false,
         name: name.to_owned(),
         password: format!("{name}'s"),
         tags: tags.iter().map(ToString::to_string).collect(),

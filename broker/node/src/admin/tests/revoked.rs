@@ -75,6 +75,7 @@ async fn a_file_that_comes_after_the_revocation_changes_nothing() {
 
     let mut users = UsersClient::new(node.admin().await);
     let bob = proto::AddUserRequest {
+        without_password: false,
         name: "bob".to_owned(),
         password: "bob's".to_owned(),
         tags: vec!["administrator".to_owned()],
@@ -124,6 +125,7 @@ async fn a_request_that_comes_after_the_revocation_is_refused() {
     listed.map(drop).expect("is let in");
     revoke(&node, "ann").await;
     let eve = proto::AddUserRequest {
+        without_password: false,
         name: "eve".to_owned(),
         password: "eve's".to_owned(),
         tags: vec!["administrator".to_owned()],

@@ -14,6 +14,7 @@ const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 50_000
 
 fn add(name: &str, password: &str, tags: &[&str]) -> proto::AddUserRequest {
     proto::AddUserRequest {
+        without_password: false,
         name: name.to_owned(),
         password: password.to_owned(),
         tags: tags.iter().map(ToString::to_string).collect(),

@@ -192,7 +192,13 @@ fn check(verb: Check, node: &proto::NodeDescription, call: &Call) -> Result<()> 
     let (name, mut listeners) = (&node.name, node.listeners.iter());
     let found = match verb {
         Check::Ping => "Ping succeeded".to_owned(),
-        Check::Status => return show(&status(node), call),
+        Check::Status => {
+            if !call.output.is_json() {
+                // The line that tools choose their ways by.
+                writeln!(io::stdout(), "RabbitMQ version: {RABBITMQ_VERSION}")?;
+            }
+            return show(&status(node), call);
+        }
         Check::Listeners => return show(&json!({ "listeners": status(node)["listeners"] }), call),
         Check::Running => format!("RabbitMQ on node {name} is fully booted and running"),
         Check::LocalAlarms => {

@@ -11,11 +11,13 @@ mod users;
 mod vhosts;
 
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
+use clap::builder::NonEmptyStringValueParser;
 use tonic::{Code, Status};
 
 use self::output::Output;
@@ -33,12 +35,13 @@ const TIMED_OUT: i32 = 75;
 
 /// Flags that every verb takes.
 #[derive(clap::Args)]
+#[command(args_override_self = true)]
 pub(crate) struct Arguments {
     /// The node to ask, by its name (default: the one on this machine).
     #[arg(short, long, global = true)]
     node: Option<String>,
     /// The vhost (default: /).
-    #[arg(short = 'p', long, global = true)]
+    #[arg(short = 'p', long, global = true, value_parser = NonEmptyStringValueParser::new())]
     vhost: Option<String>,
     /// How long it may take.
     #[arg(
@@ -152,7 +155,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
             error,
         ),
     };
-    eprintln!("Error:\n{error:#}");
+    // The exit code says it, too.
+    let _ = writeln!(std::io::stderr(), "Error:\n{error:#}");
     Ok(code)
 }
 

@@ -56,6 +56,13 @@ impl Output {
         Ok(())
     }
 
+    /// As JSON whatever the formatter, which is what tools read.
+    pub(super) fn limits(&self, limits: [(&'static str, Option<u64>); 2]) -> Result<()> {
+        self.banner("Listing limits");
+        let limits = serde_json::json!(crate::command::output::limits(limits));
+        Ok(writeln!(io::stdout(), "{limits}")?)
+    }
+
     pub(super) fn table<T>(&self, rows: &[T], columns: &[Column<T>]) -> Result<()> {
         let mut out = BufWriter::new(io::stdout().lock());
         let heads: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();

@@ -24,12 +24,29 @@ pub(super) enum Verb {
     AddUser(Login),
     AuthenticateUser(Login),
     ChangePassword(Login),
-    ClearPassword { name: String },
-    DeleteUser { name: String },
-    SetUserTags { name: String, tags: Vec<String> },
-    SetUserLimits { name: String, definition: String },
-    ClearUserLimits { name: String, limit: String },
+    ClearPassword {
+        name: String,
+    },
+    DeleteUser {
+        name: String,
+    },
+    SetUserTags {
+        name: String,
+        tags: Vec<String>,
+    },
+    SetUserLimits {
+        name: String,
+        definition: String,
+    },
+    ClearUserLimits {
+        name: String,
+        limit: String,
+    },
     ListUsers,
+    ListUserLimits {
+        #[arg(long)]
+        user: String,
+    },
 }
 
 #[derive(clap::Args)]
@@ -86,25 +103,7 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
     let (mut users, out) = (connect(call).await?, &call.output);
     let mut change = proto::ChangePasswordRequest::default();
     match verb {
-        Verb::AddUser(login) => {
-            let ((name, password), tags) = (login.read()?, Vec::new());
-            out.banner(format!("Adding user {name:?}"));
-            let exists = Status::already_exists(format!("User {name:?} already exists"));
-            let added = users
-                .add_user(proto::AddUserRequest {
-                    name,
-                    password,
-                    tags,
-                })
-                .await;
-            added.map_err(|it| {
-                if it.code() == exists.code() {
-                    exists
-                } else {
-                    it
-                }
-            })?;
-        }
+        Verb::AddUser(login) => add(&mut users, login, call).await?,
         Verb::AuthenticateUser(login) => authenticate(login, call).await?,
         Verb::ChangePassword(login) => {
             (change.name, change.password) = login.read()?;
@@ -137,6 +136,13 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
             };
             limit(&mut users, name, &none.to_string()).await?;
         }
+        Verb::ListUserLimits { user } => {
+            let it = limits_of(&mut users, &user).await?;
+            out.limits([
+                ("max-connections", it.max_connections),
+                ("max-channels", it.max_channels),
+            ])?;
+        }
         Verb::ListUsers => {
             out.banner("Listing users");
             let all = users.list_users(proto::ListUsersRequest {}).await?;
@@ -146,6 +152,27 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
             )?;
         }
     }
+    Ok(())
+}
+
+async fn add(users: &mut Client, login: Login, call: &Call) -> Result<()> {
+    let (name, password) = login.read()?;
+    call.output.banner(format!("Adding user {name:?}"));
+    let exists = Status::already_exists(format!("User {name:?} already exists"));
+    let request = proto::AddUserRequest {
+        name,
+        without_password: password.is_empty(),
+        password,
+        tags: Vec::new(),
+    };
+    let added = users.add_user(request).await;
+    added.map_err(|it| {
+        if it.code() == exists.code() {
+            exists
+        } else {
+            it
+        }
+    })?;
     Ok(())
 }
 
@@ -168,8 +195,7 @@ async fn authenticate(login: Login, call: &Call) -> Result<()> {
     call.output.passed("Success")
 }
 
-/// Limits that `definition` does not name stay.
-async fn limit(users: &mut Client, name: String, definition: &str) -> Result<()> {
+async fn limits_of(users: &mut Client, name: &str) -> Result<proto::UserLimits> {
     let all = users
         .list_users(proto::ListUsersRequest {})
         .await?
@@ -177,7 +203,12 @@ async fn limit(users: &mut Client, name: String, definition: &str) -> Result<()>
         .users;
     let user = all.into_iter().find(|it| it.name == name);
     let user = user.with_context(|| Failure(NO_USER, format!("no user '{name}'")))?;
-    let mut limits = user.limits.unwrap_or_default();
+    Ok(user.limits.unwrap_or_default())
+}
+
+/// Limits that `definition` does not name stay.
+async fn limit(users: &mut Client, name: String, definition: &str) -> Result<()> {
+    let mut limits = limits_of(users, &name).await?;
     set_limits(
         definition,
         [
@@ -195,28 +226,22 @@ async fn limit(users: &mut Client, name: String, definition: &str) -> Result<()>
 pub(super) async fn permissions(verb: Permissions, call: &Call) -> Result<()> {
     let (mut users, out, vhost) = (connect(call).await?, &call.output, call.vhost());
     match verb {
+        // To the admin API's lists an empty name is every user.
+        Permissions::Clear { user }
+        | Permissions::ClearTopic { user, .. }
+        | Permissions::ListOfUser { user }
+        | Permissions::ListTopicOfUser { user }
+            if user.is_empty() =>
+        {
+            return Err(Failure(NO_USER, "the user's name is empty".to_owned()).into());
+        }
         Permissions::Set(patterns) => permit(&mut users, &patterns, vhost, call).await?,
         Permissions::SetGlobally(patterns) => {
             for vhost in super::vhosts::all(call).await? {
                 permit(&mut users, &patterns, vhost.name, call).await?;
             }
         }
-        Permissions::Clear { user } => {
-            out.banner(format!(
-                "Clearing permissions for user {user:?} in vhost {vhost:?}"
-            ));
-            let request = proto::ListPermissionsRequest { user, vhost };
-            for proto::Permission { user, vhost, .. } in users
-                .list_permissions(request)
-                .await?
-                .into_inner()
-                .permissions
-            {
-                users
-                    .clear_permissions(proto::ClearPermissionsRequest { user, vhost })
-                    .await?;
-            }
-        }
+        Permissions::Clear { user } => clear(&mut users, user, call).await?,
         Permissions::SetTopic {
             user,
             exchange,
@@ -265,6 +290,20 @@ async fn permit(users: &mut Client, patterns: &Patterns, vhost: String, call: &C
     users
         .set_permissions(proto::SetPermissionsRequest { permission })
         .await?;
+    Ok(())
+}
+
+async fn clear(users: &mut Client, user: String, call: &Call) -> Result<()> {
+    let vhost = call.vhost();
+    call.output.banner(format!(
+        "Clearing permissions for user {user:?} in vhost {vhost:?}"
+    ));
+    let listed = users.list_permissions(proto::ListPermissionsRequest { user, vhost });
+    for proto::Permission { user, vhost, .. } in listed.await?.into_inner().permissions {
+        users
+            .clear_permissions(proto::ClearPermissionsRequest { user, vhost })
+            .await?;
+    }
     Ok(())
 }
 

@@ -40,6 +40,7 @@ pub(super) enum Verb {
         definition: String,
     },
     ClearVhostLimits,
+    ListVhostLimits,
     TraceOn,
     TraceOff,
     ExportDefinitions {
@@ -110,6 +111,7 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
         }
         Verb::SetVhostLimits { definition } => limit(&definition, call).await?,
         Verb::ClearVhostLimits => limit("{}", call).await?,
+        Verb::ListVhostLimits => list_limits(call).await?,
         Verb::TraceOn | Verb::TraceOff => {
             let (name, tracing) = (call.vhost(), matches!(verb, Verb::TraceOn));
             let request = proto::SetVhostTracingRequest { name, tracing };
@@ -129,6 +131,17 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
         }
     }
     Ok(())
+}
+
+async fn list_limits(call: &Call) -> Result<()> {
+    let name = call.vhost();
+    let vhost = all(call).await?.into_iter().find(|it| it.name == name);
+    let vhost = vhost.ok_or_else(|| Failure(DATA_ERROR, format!("no vhost '{name}'")))?;
+    let it = vhost.limits.unwrap_or_default();
+    call.output.limits([
+        ("max-connections", it.max_connections),
+        ("max-queues", it.max_queues),
+    ])
 }
 
 async fn limit(definition: &str, call: &Call) -> Result<()> {

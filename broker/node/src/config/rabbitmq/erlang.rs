@@ -79,7 +79,7 @@ impl Reader<'_> {
         let Some(quote @ ('"' | '\'')) = chars.next() else {
             let end = self
                 .0
-                .find(|c: char| c.is_whitespace() || ",[]{}%>".contains(c));
+                .find(|c: char| c.is_whitespace() || ",[]{}>".contains(c));
             let (word, rest) = self.0.split_at(end.unwrap_or(self.0.len()));
             self.0 = rest;
             return (!word.is_empty()).then(|| word.to_owned());

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use super::{Config, Environment, Error, Setting, apply, erlang, plugins, read, settings_in};
+use super::{Config, Environment, Error, Setting, apply, conf, erlang, plugins, read, settings_in};
 use crate::config::hostname;
 
 /// Variables, without `RABBITMQ_`, and their keys. With `_FILE` they name a file with the value.
@@ -43,6 +43,31 @@ impl Variables {
             .join("warren")
     }
 
+    /// Takes those of `rabbitmq-env.conf` that the environment does not have.
+    fn add_file(&mut self) -> Result<(), Error> {
+        let path = self.path("CONF_ENV_FILE", "/etc/rabbitmq/rabbitmq-env.conf");
+        if !exists(&path) {
+            return Ok(());
+        }
+        let text = read(&path)?.replace("export ", "");
+        for line in conf::settings(&text, &path.display().to_string(), &Environment::new())? {
+            if line.value.contains(['$', '`']) {
+                return Err(
+                    line.refused("no shell reads this file: write the value itself".to_owned())
+                );
+            }
+            let unquoted = line
+                .value
+                .strip_prefix('"')
+                .and_then(|it| it.strip_suffix('"'));
+            let name = line.key.trim_start_matches("RABBITMQ_").to_owned();
+            self.0
+                .entry(name)
+                .or_insert_with(|| unquoted.unwrap_or(&line.value).to_owned());
+        }
+        Ok(())
+    }
+
     /// In the order in which they count.
     fn files(&mut self) -> Result<Vec<PathBuf>, Error> {
         let is_named = self.0.contains_key("CONFIG_FILE");
@@ -52,7 +77,9 @@ impl Variables {
             main.with_added_extension("conf"),
             main.with_added_extension("config"),
         ];
-        let found = spellings.into_iter().find(|it| it.is_file());
+        let found = spellings.into_iter().find(|it| exists(it));
+        // A folder is what Docker mounts in place of a file that is not there.
+        found.as_deref().map(read).transpose()?;
         if is_named && found.is_none() {
             return Err(Error::Read {
                 path: main,
@@ -67,19 +94,22 @@ impl Variables {
         Ok(found
             .into_iter()
             .chain([more, advanced])
-            .filter(|it| it.exists())
+            .filter(|it| exists(it))
             .collect())
     }
 
-    fn settings(&mut self) -> Result<Vec<Setting>, Error> {
+    /// Those of the files, and behind them those of the variables.
+    fn settings(&mut self, mut settings: Vec<Setting>) -> Result<Vec<Setting>, Error> {
         let place = |name: &str| format!("environment variable RABBITMQ_{name}");
-        let mut settings = Vec::new();
         for name in ["SERVER_ADDITIONAL_ERL_ARGS", "SERVER_START_ARGS"] {
             settings.extend(erlang::flags(
                 &self.0.remove(name).unwrap_or_default(),
                 &place(name),
             )?);
         }
+        let has_listeners = settings
+            .iter()
+            .any(|it| it.key.starts_with("listeners.tcp"));
         let mut set = |name, key: &str, value| {
             settings.push(Setting {
                 place: place(name),
@@ -100,7 +130,7 @@ impl Variables {
             }
         }
         let (ip, port) = (self.0.remove("NODE_IP_ADDRESS"), self.0.remove("NODE_PORT"));
-        if ip.is_some() || port.is_some() {
+        if !has_listeners && (ip.is_some() || port.is_some()) {
             let (ip, port) = (
                 ip.as_deref().unwrap_or("0.0.0.0"),
                 port.as_deref().unwrap_or("5672"),
@@ -131,6 +161,11 @@ impl Variables {
     }
 }
 
+/// Also what cannot be looked at: a node must not start without it, and its reader says why.
+fn exists(path: &Path) -> bool {
+    path.try_exists().unwrap_or(true)
+}
+
 /// Where the node has its data, for the commands beside it.
 pub(crate) fn data_dir(environment: &Environment) -> PathBuf {
     let own = environment
@@ -158,11 +193,13 @@ pub(crate) fn node_name(name: &str) -> String {
 /// Where one of them is wrong, or asks for what it is not safe to pass over.
 pub(crate) fn config(environment: &Environment) -> Result<Config, Error> {
     let mut variables = Variables::new(environment);
+    variables.add_file()?;
     let interface = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let mut config = Config {
         node_name: "rabbit".to_owned(),
         data_dir: variables.data_dir(),
         interface,
+        is_drop_in: true,
         ..Config::default()
     };
     let others = [&mut config.http, &mut config.metrics, &mut config.cluster];
@@ -175,8 +212,7 @@ pub(crate) fn config(environment: &Environment) -> Result<Config, Error> {
     for path in variables.files()? {
         settings.extend(settings_in(&path, environment)?);
     }
-    settings.extend(variables.settings()?);
-    apply(&mut config, settings)?;
+    apply(&mut config, variables.settings(settings)?)?;
     config.node_name = node_name(&config.node_name);
     config.notes.extend(
         variables
