@@ -102,9 +102,15 @@ pub(crate) fn unknown_flags_and_keys_are_refused(context: &Context, _: &Runtime)
     };
     with_file("hartbeat = 30\n", &["'hartbeat'", "'heartbeat'"])?;
     with_file("[log]\nsyncs = \"os\"\n", &["'log.syncs'"])?;
-    with_file("listeners.ssl.default = 5671\n", &["listeners.ssl.default"])?;
+
     with_file("heartbeat = \"often\"\n", &["'heartbeat'", "often"])?;
     with_file("heartbeat = \n", &[])?;
+    let mut bare = Command::new(&context.binary);
+    bare.env("WARREN_CONFIG", &file).current_dir(node.folder());
+    refused(&mut bare, 1, &["warren.toml"])?;
+    std::fs::write(&file, "listeners.ssl.default = 5671\n")?;
+    let keys = ["listeners.ssl", "ssl_options.certfile"];
+    refused(node.command().arg("--config").arg(&file), 1, &keys)?;
     let missing = node.folder().join("missing.toml");
     let mut command = node.command();
     refused(command.arg("--config").arg(missing), 1, &["missing.toml"])?;

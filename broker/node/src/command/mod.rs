@@ -81,7 +81,11 @@ enum Command {
 
 /// Runs what the command line asks for; gives the exit code.
 pub(crate) fn run() -> i32 {
-    let words = rabbitmq::with_verb(std::env::args_os().collect());
+    let mut words = rabbitmq::with_verb(std::env::args_os().collect());
+    if words.len() == 1 {
+        // The parser reads the variables of a verb only where the verb is given.
+        words.push("start".into());
+    }
     let command = match CommandLine::try_parse_from(&words).map_err(process_list::without_secrets) {
         Ok(line) => line.command,
         Err(error) if error.use_stderr() && rabbitmq::is_meant(&words) => {

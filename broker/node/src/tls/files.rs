@@ -39,10 +39,14 @@ impl Contents {
         let read = |key: &str, path: &Path| {
             File::read(format!("{section}.{key} ({})", path.display()), path)
         };
+        let listener = match section {
+            "ssl_options" => "listeners.ssl".to_owned(),
+            _ => format!("{section}.port"),
+        };
         let certfile = options
             .certfile
             .as_ref()
-            .with_context(|| format!("a TLS listener wants {section}.certfile"))?;
+            .with_context(|| format!("{listener} is set, and {section}.certfile is not"))?;
         Ok(Self {
             certificate: read("certfile", certfile)?,
             key: read("keyfile", options.keyfile.as_ref().unwrap_or(certfile))?,
