@@ -21,6 +21,10 @@ pub enum Identity {
 pub enum Right {
     /// Uses the HTTP API, and sees what its own rights reach.
     Management,
+    /// Sees all vhosts, nodes and connections.
+    Monitoring,
+    /// Changes policies and parameters where it has permissions.
+    Policies,
     /// Changes everything.
     Administration,
 }
@@ -45,6 +49,8 @@ impl Identity {
     pub fn may(&self, right: Right) -> bool {
         let tags: &[&str] = match right {
             Right::Management => &["management", "policymaker", "monitoring", ADMINISTRATOR],
+            Right::Monitoring => &["monitoring", ADMINISTRATOR],
+            Right::Policies => &["policymaker", ADMINISTRATOR],
             Right::Administration => &[ADMINISTRATOR],
         };
         matches!(self, Self::Operator) || tags.iter().any(|tag| self.has_tag(tag))
@@ -56,10 +62,7 @@ impl Identity {
         match self {
             Self::Operator => true,
             Self::User(user) => {
-                ["monitoring", ADMINISTRATOR]
-                    .iter()
-                    .any(|tag| self.has_tag(tag))
-                    || topology.permission(&user.name, vhost).is_some()
+                self.may(Right::Monitoring) || topology.permission(&user.name, vhost).is_some()
             }
         }
     }

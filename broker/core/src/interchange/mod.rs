@@ -46,6 +46,20 @@ pub use parse::parse;
 pub use values::normalized;
 pub use values::to_text as arguments_text;
 
+/// Arguments from JSON.
+///
+/// # Errors
+/// What is wrong with them, to stand behind their name: `.x-max-length: ..` or `: ..`.
+pub fn table_from_json(json: &serde_json::Value) -> Result<FieldTable, String> {
+    values::table(json).map_err(|wrong| format!("{}: {}", wrong.path, wrong.cause))
+}
+
+/// Arguments as JSON.
+#[must_use]
+pub fn table_to_json(table: &FieldTable) -> serde_json::Value {
+    values::table_to_json(table, &mut false)
+}
+
 /// A policy's definition from JSON.
 ///
 /// # Errors

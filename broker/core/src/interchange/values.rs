@@ -56,7 +56,7 @@ pub(super) fn text(bytes: &[u8], lossy: &mut bool) -> String {
     text.into_owned()
 }
 
-fn table_to_json(table: &FieldTable, lossy: &mut bool) -> Value {
+pub(super) fn table_to_json(table: &FieldTable, lossy: &mut bool) -> Value {
     let mut fields = Map::new();
     for (name, value) in table.iter() {
         let name = text(name.as_bytes(), lossy);

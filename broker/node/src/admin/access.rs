@@ -12,7 +12,6 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
@@ -41,9 +40,6 @@ const WITHOUT_LEADER: [&str; 7] = [
     "/warren.admin.v1.Definitions/Export",
     "/grpc.",
 ];
-/// How long a call waits for fresh definitions: longer than another leader takes.
-const FRESH_WITHIN: Duration = Duration::from_secs(5);
-const FRESH_PERIOD: Duration = Duration::from_millis(20);
 
 /// Who calls. In the extensions of every request that a service sees.
 #[derive(Clone)]
@@ -118,14 +114,8 @@ pub(super) fn who<T>(request: &tonic::Request<T>) -> Result<Administrator, Statu
 
 /// Waits until this node has all definitions, and with them all revocations.
 async fn fresh(broker: &Broker) -> Result<(), Status> {
-    let mut period = tokio::time::interval(FRESH_PERIOD);
-    let waiting = async {
-        while broker.lane().is_behind() {
-            period.tick().await;
-        }
-    };
-    let waited = tokio::time::timeout(FRESH_WITHIN, waiting).await;
-    waited.map_err(|_| stale())
+    let is_fresh = broker.await_fresh_definitions().await;
+    is_fresh.then_some(()).ok_or_else(stale)
 }
 
 fn stale() -> Status {

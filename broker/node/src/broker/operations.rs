@@ -30,6 +30,9 @@ use crate::lock::lock;
 const SILENCE: Duration = Duration::from_secs(10);
 /// How often a lost race is run again.
 const TRIES_MAX: usize = 8;
+/// How long a caller waits for fresh definitions: longer than another leader takes.
+const FRESH_WITHIN: Duration = Duration::from_secs(5);
+const FRESH_PERIOD: Duration = Duration::from_millis(20);
 
 /// What the node waits for.
 #[derive(Default)]
@@ -121,6 +124,17 @@ impl Operations {
 }
 
 impl Broker {
+    /// Waits until this node has all definitions, and with them all revocations; false when that
+    /// takes too long.
+    pub(crate) async fn await_fresh_definitions(&self) -> bool {
+        let waiting = async {
+            while self.lane().is_behind() {
+                tokio::time::sleep(FRESH_PERIOD).await;
+            }
+        };
+        tokio::time::timeout(FRESH_WITHIN, waiting).await.is_ok()
+    }
+
     /// Hands a transaction over, behind those handed over before; what is given waits for its
     /// outcome: `None` when the lane refused it (stopping, no room in the log).
     pub(crate) fn commit(

@@ -3,6 +3,7 @@
 
 mod amqp;
 mod calls;
+mod http;
 
 use std::fmt::Write as _;
 
@@ -56,7 +57,7 @@ async fn each_right_allows_what_the_manual_says_and_no_more() {
     calls::add_users(&node).await;
     let tables = [
         amqp::table(&node).await,
-        calls::http(&node).await,
+        http::table(&node).await,
         calls::grpc(&node).await,
     ];
     node.stop().await;

@@ -1,8 +1,6 @@
-//! HTTP's routes and all gRPC calls of the contracts, with each kind of credential.
+//! All gRPC calls of the contracts, with each kind of credential.
 
 use serde_json::json;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
 use tonic::Code;
 use tonic_prost::ProstCodec;
 use warren_cluster::cluster::become_member;
@@ -11,18 +9,16 @@ use warren_cluster::tls::{AdminKeys, Credentials, SignRequest, user_client};
 use warren_cluster_core::members::NodeState;
 
 use super::*;
-use crate::http;
-use crate::ports::{Port, Service};
 
 /// Each is the name of a user with this tag.
-const TAGS: [&str; 5] = [
+pub(super) const TAGS: [&str; 5] = [
     "impersonator",
     "management",
     "policymaker",
     "monitoring",
     "administrator",
 ];
-const ANYBODY: &str = "anybody";
+pub(super) const ANYBODY: &str = "anybody";
 const CONTRACTS: [&str; 3] = [
     include_str!("../../../../proto/warren/admin/v1/admin.proto"),
     include_str!("../../../../../../cluster/node/proto/warren/node/v1/node.proto"),
@@ -39,58 +35,6 @@ const ANSWERING: [&str; 2] = ["warren.join.v1.Join/Renew", "warren.join.v1.Join/
 pub(super) async fn add_users(node: &Node) {
     let users = TAGS.map(|tag| json!({ "name": tag, "password": PASSWORD, "tags": [tag] }));
     define(node, &json!({ "users": users })).await;
-}
-
-pub(super) async fn http(node: &Node) -> Table {
-    let callers = || [ANYBODY].into_iter().chain(TAGS);
-    let mut table = Table::new("HTTP", callers());
-    let paths = http::checks().map(|(path, _)| format!("{}{path}", http::CHECKS));
-    for path in paths.iter().map(String::as_str).chain(["/metrics"]) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
-        let (address, broker) = (listener.local_addr().expect("bound"), node.broker.clone());
-        let service = if path == "/metrics" {
-            Service::Metrics
-        } else {
-            Service::Http
-        };
-        let port = Port {
-            service,
-            address,
-            tls: None,
-        };
-        let serves = tokio::spawn(http::serve(broker, port, listener, 16));
-        let asked = path
-            .replace("{within}/{unit}", "1/days")
-            .replace("{port}", "5672")
-            .replace("{protocols}", "amqp091");
-        let mut row = Vec::new();
-        for caller in callers() {
-            let may = path == "/metrics" || TAGS[1..].contains(&caller);
-            let wanted = if may { "HTTP/1.0 200" } else { "HTTP/1.0 401" };
-            let answer = get(address, &asked, caller).await;
-            assert!(answer.starts_with(wanted), "{caller}, {path}: {answer}");
-            row.push(may);
-        }
-        table.row(&format!("GET {path}"), &row);
-        serves.abort();
-    }
-    table
-}
-
-async fn get(address: SocketAddr, path: &str, caller: &str) -> String {
-    let headers = as_caller((), caller).into_parts().0.into_headers();
-    let mut request = format!("GET {path} HTTP/1.0\r\n");
-    for (name, value) in &headers {
-        let _ = write!(request, "{name}: {}\r\n", value.to_str().expect("is text"));
-    }
-    let mut stream = TcpStream::connect(address).await.expect("connects");
-    stream
-        .write_all((request + "\r\n").as_bytes())
-        .await
-        .expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("answered");
-    answer
 }
 
 fn as_caller<T>(message: T, caller: &str) -> Request<T> {

@@ -1,37 +1,41 @@
 //! Health checks of the node's ports, and of their certificates.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use axum::Json;
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
-use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 
-use super::error;
-use super::health::{failed, ok};
-use crate::broker::Broker;
+use super::health::{checks, failed, ok};
+use crate::http::answer::{self, Answer};
+use crate::http::call::Call;
+use crate::http::error::Error;
+use crate::http::route::Needs::Management;
+use crate::http::route::Route;
 use crate::ports;
 use crate::tls::Expiry;
 
 const MISSING: &str = "No active listener";
 
-fn bad_request(reason: &str) -> Response {
-    error(StatusCode::BAD_REQUEST, "bad_request", reason)
+#[rustfmt::skip]
+pub(super) fn routes() -> Vec<Route> {
+    checks([
+        Route::get("/api/health/checks/certificate-expiration/{within}/{unit}", Management,
+            "Fails if a certificate ends within that time", certificate_expiration),
+        Route::get("/api/health/checks/port-listener/{port}", Management,
+            "Fails unless this node listens on the port", port_listener),
+        Route::get("/api/health/checks/protocol-listener/{protocols}", Management,
+            "Fails unless this node listens for all of the protocols", protocol_listener),
+    ])
 }
 
-pub(super) async fn certificate_expiration(
-    State(broker): State<Arc<Broker>>,
-    Path((within, unit)): Path<(String, String)>,
-) -> Response {
+async fn certificate_expiration(call: Call) -> Answer {
+    let (broker, within, unit) = (&call.broker, call.text("within")?, call.text("unit")?);
     let Ok(within) = within.parse::<i64>() else {
-        return bad_request("Invalid expiration value.");
+        return Err(Error::bad_request("Invalid expiration value."));
     };
-    let Some(seconds) = ports::unit_seconds(&unit).map(|it| it.saturating_mul(within)) else {
-        return bad_request(
+    let Some(seconds) = ports::unit_seconds(unit).map(|it| it.saturating_mul(within)) else {
+        return Err(Error::bad_request(
             "Time unit not recognised. Supported units: days, weeks, months, years.",
-        );
+        ));
     };
     let near = |all: &[Expiry]| -> Vec<String> {
         all.iter()
@@ -60,31 +64,27 @@ pub(super) async fn certificate_expiration(
     failed(json!({ "reason": "Certificates expiring", "expired": expired }))
 }
 
-pub(super) async fn port_listener(
-    State(broker): State<Arc<Broker>>,
-    Path(port): Path<String>,
-) -> Response {
+async fn port_listener(call: Call) -> Answer {
+    let (broker, port) = (&call.broker, call.text("port")?);
     let Ok(port) = port.parse::<u16>() else {
-        return bad_request("Invalid port");
+        return Err(Error::bad_request("Invalid port"));
     };
     let ports: Vec<u16> = broker.open_ports().map(|it| it.address.port()).collect();
     if ports.contains(&port) {
-        return Json(json!({ "status": "ok", "port": port })).into_response();
+        return answer::object(&call, &json!({ "status": "ok", "port": port }));
     }
     failed(json!({ "reason": MISSING, "missing": port, "ports": ports }))
 }
 
-pub(super) async fn protocol_listener(
-    State(broker): State<Arc<Broker>>,
-    Path(asked): Path<String>,
-) -> Response {
+async fn protocol_listener(call: Call) -> Answer {
+    let (broker, asked) = (&call.broker, call.text("protocols")?);
     let protocols: BTreeSet<&str> = broker.open_ports().map(|it| it.names().protocol).collect();
     let asked = asked.split(',').map(ports::protocol);
     let missing: Vec<String> = asked
         .filter(|it| !protocols.contains(it.as_str()))
         .collect();
     if missing.is_empty() {
-        return Json(json!({ "status": "ok", "protocols": protocols })).into_response();
+        return answer::object(&call, &json!({ "status": "ok", "protocols": protocols }));
     }
     failed(json!({ "reason": MISSING, "missing": missing, "protocols": protocols }))
 }

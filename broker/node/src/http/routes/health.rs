@@ -1,20 +1,15 @@
 //! `/api/health/checks/...`: 200 and `ok`, or 503 and what is wrong.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
-
-use axum::extract::{ConnectInfo, Request, State};
+use axum::Json;
 use axum::http::StatusCode;
-use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
-use warren_broker_core::auth::identity::{Identity, Right};
 use warren_cluster_core::placement;
 
-use super::{credentials, error, not_authorised};
-use crate::broker::Broker;
-use crate::broker::logins::Protocol;
+use crate::http::answer::Answer;
+use crate::http::call::Call;
+use crate::http::route::Needs::{Management, Nothing};
+use crate::http::route::{Route, Schema};
 
 /// RabbitMQ's words.
 const CRITICAL: &str =
@@ -22,8 +17,30 @@ const CRITICAL: &str =
 /// Queues that one answer names.
 const QUEUES_MAX: usize = 1000;
 
+const HEALTH: Schema = Schema::Object("Health", &[("status", Schema::Text)]);
+
+#[rustfmt::skip]
+pub(super) fn routes() -> Vec<Route> {
+    checks([
+        Route::get("/api/health/checks/alarms", Management,
+            "Fails while a resource alarm is raised", alarms),
+        Route::get("/api/health/checks/local-alarms", Management,
+            "Fails while this node has a resource alarm", alarms),
+        Route::get("/api/health/checks/node-is-quorum-critical", Management,
+            "Fails if shards would lose their majority with this node", node_is_quorum_critical),
+        Route::get("/api/health/checks/ready-to-serve-clients", Nothing,
+            "Fails unless this node is in service and has room", ready_to_serve_clients),
+    ])
+}
+
+/// What all checks have in common: they are asked most when a cluster is unwell.
+pub(super) fn checks(routes: impl IntoIterator<Item = Route>) -> Vec<Route> {
+    let check = |route: Route| route.gives(&HEALTH).without_leader();
+    routes.into_iter().map(check).collect()
+}
+
 /// Whether any resource alarm is raised at this node.
-pub(super) async fn alarms(State(broker): State<Arc<Broker>>) -> Response {
+async fn alarms(Call { broker, .. }: Call) -> Answer {
     let alarms = broker.alarms();
     if alarms.reason().is_none() {
         return ok();
@@ -41,10 +58,7 @@ pub(super) async fn alarms(State(broker): State<Arc<Broker>>) -> Response {
 
 /// Whether shards would lose their majority if this node went: an orchestrator must not stop it
 /// then. A cluster of one is not critical: there is nothing to wait for.
-pub(super) async fn node_is_quorum_critical(
-    State(broker): State<Arc<Broker>>,
-    Extension(asker): Extension<Identity>,
-) -> Response {
+async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
     let Some(cluster) = broker.cluster() else {
         return ok();
     };
@@ -58,7 +72,7 @@ pub(super) async fn node_is_quorum_critical(
     let queues = topology
         .queues()
         .filter(|it| critical.contains(&it.row.shard))
-        .filter(|it| asker.may_see(&topology, &it.vhost));
+        .filter(|it| caller.may_see(&topology, &it.vhost));
     let queues: Vec<_> = queues
         .take(QUEUES_MAX)
         .map(|queue| {
@@ -81,7 +95,7 @@ pub(super) async fn node_is_quorum_critical(
 
 /// Whether clients are let in: the node has started, does not stop, is not in maintenance and not
 /// where another cluster's node should be, and there is room for one more.
-pub(super) async fn ready_to_serve_clients(State(broker): State<Arc<Broker>>) -> Response {
+async fn ready_to_serve_clients(Call { broker, .. }: Call) -> Answer {
     let serves = broker.serves();
     if serves && !broker.is_full() {
         return ok();
@@ -96,36 +110,12 @@ pub(super) async fn ready_to_serve_clients(State(broker): State<Arc<Broker>>) ->
     failed(json!({ "reason": reason }))
 }
 
-pub(super) fn ok() -> Response {
-    Json(json!({ "status": "ok" })).into_response()
+pub(super) fn ok() -> Answer {
+    Ok(Json(json!({ "status": "ok" })).into_response())
 }
 
-pub(super) fn failed(body: Value) -> Response {
+pub(super) fn failed(body: Value) -> Answer {
     let mut body = body;
     body["status"] = "failed".into();
-    (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
-}
-
-/// Stands before the checks: any user with a tag may ask.
-pub(super) async fn guard(
-    State(broker): State<Arc<Broker>>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let Some(given) = credentials(request.headers()) else {
-        return not_authorised();
-    };
-    match broker.identify(Protocol::Http, &given, peer).await {
-        Ok(identity) if identity.may(Right::Management) => {
-            request.extensions_mut().insert(identity);
-            next.run(request).await
-        }
-        Err(why) if why.is_for_now() => error(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "Service Unavailable",
-            &why.to_string(),
-        ),
-        Ok(_) | Err(_) => not_authorised(),
-    }
+    Ok((StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response())
 }

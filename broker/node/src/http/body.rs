@@ -1,0 +1,102 @@
+//! Bodies of requests, read whole: up to a size, at a least speed, and few large ones at a time.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::StatusCode;
+use bytes::Bytes;
+use futures_lite::StreamExt as _;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
+
+use super::error::Error;
+
+/// How long a body may take, and how many bytes earn it another second.
+const TIME_MIN: Duration = Duration::from_secs(10);
+const BYTES_PER_SECOND_MIN: usize = 64 << 10;
+/// Bodies of more bytes need one of [`LARGE`].
+const SMALL_BYTES_MAX: usize = 1 << 20;
+/// Bytes beyond the limit that are read and dropped: many clients look at no answer before they
+/// have sent all.
+const DROPPED_BYTES_MAX: usize = 32 << 20;
+
+/// Places for large bodies.
+static LARGE: Semaphore = Semaphore::const_new(4);
+
+/// A whole body.
+#[derive(Default)]
+pub(super) struct Received {
+    pub(super) bytes: Bytes,
+    _place: Option<SemaphorePermit<'static>>,
+}
+
+pub(super) async fn receive(body: Body, limit: usize) -> Result<Received, Error> {
+    receive_within(TIME_MIN, body, limit).await
+}
+
+async fn receive_within(time: Duration, body: Body, limit: usize) -> Result<Received, Error> {
+    let (began, mut pieces) = (Instant::now(), body.into_data_stream());
+    let (mut kept, mut seen, mut place) = (Vec::new(), 0, None);
+    while seen <= limit.saturating_add(DROPPED_BYTES_MAX) {
+        let earned = Duration::from_secs((seen.min(limit) / BYTES_PER_SECOND_MIN) as u64);
+        let deadline = began + time + earned;
+        let piece = match timeout_at(deadline, pieces.next()).await {
+            Ok(Some(Ok(piece))) => piece,
+            Ok(None) => break,
+            Ok(Some(Err(_))) | Err(_) if seen > limit => break,
+            Ok(Some(Err(_))) => return Err(Error::bad_request("the request's body is cut off")),
+            Err(_) => {
+                let (status, reason) = (StatusCode::REQUEST_TIMEOUT, "the body comes too slowly");
+                return Err(Error::new(status, "request_timeout", reason));
+            }
+        };
+        seen += piece.len();
+        if seen > limit {
+            (kept, place) = (Vec::new(), None);
+            continue;
+        }
+        if seen > SMALL_BYTES_MAX && place.is_none() {
+            let free = timeout_at(deadline, LARGE.acquire()).await;
+            let free = free.ok().and_then(Result::ok);
+            place = Some(free.ok_or_else(|| Error::unavailable("too many large requests"))?);
+        }
+        kept.extend_from_slice(&piece);
+    }
+    if seen > limit {
+        return Err(Error::bad_request("Exceeded HTTP request body size limit"));
+    }
+    Ok(Received {
+        bytes: kept.into(),
+        _place: place,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use axum::response::IntoResponse as _;
+    use futures_lite::stream;
+
+    use super::*;
+
+    fn piece(bytes: usize) -> Result<Bytes, Infallible> {
+        Ok(vec![b' '; bytes].into())
+    }
+
+    async fn status(body: Body) -> Option<StatusCode> {
+        let received = receive_within(Duration::from_millis(50), body, 1000).await;
+        received.err().map(|error| error.into_response().status())
+    }
+
+    #[tokio::test]
+    async fn a_body_that_stalls_or_never_ends_is_refused() {
+        assert_eq!(status(vec![0; 1000].into()).await, None);
+        let too_long = Some(StatusCode::BAD_REQUEST);
+        assert_eq!(status(vec![0; 1001].into()).await, too_long);
+        let endless = Body::from_stream(stream::repeat(piece(4096)));
+        assert_eq!(status(endless).await, too_long);
+        let stalled = Body::from_stream(stream::once(piece(10)).chain(stream::pending()));
+        assert_eq!(status(stalled).await, Some(StatusCode::REQUEST_TIMEOUT));
+    }
+}

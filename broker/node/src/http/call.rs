@@ -1,0 +1,144 @@
+//! What a handler is given: who calls, and the request's path, query and body.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, Method};
+use warren_broker_core::auth::identity::{Identity, Right};
+use warren_broker_core::operations::{Actor, Answer, Operation};
+use warren_broker_core::topology::{Topology, Vhost};
+
+use super::body::Received;
+use super::error::Error;
+use super::fields::Fields;
+use super::route::{Route, parameter};
+use crate::broker::Broker;
+
+/// What paths call the exchange without a name.
+const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
+
+/// Who calls.
+#[derive(Clone, Debug)]
+pub(super) struct Caller {
+    /// `None` where the route asks for no credentials.
+    pub(super) identity: Option<Identity>,
+    pub(super) address: SocketAddr,
+}
+
+/// A request that the guard has let in, with its whole body.
+pub(crate) struct Call {
+    pub(super) broker: Arc<Broker>,
+    pub(super) caller: Caller,
+    pub(super) route: &'static Route,
+    /// Of the path, decoded.
+    pub(super) segments: Vec<Vec<u8>>,
+    pub(super) query: Vec<(String, String)>,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Received,
+}
+
+impl Caller {
+    pub(super) fn anonymous(address: SocketAddr) -> Self {
+        Self {
+            identity: None,
+            address,
+        }
+    }
+
+    /// The user's name; empty without a login, which no user's is.
+    pub(super) fn name(&self) -> &str {
+        let user = self.identity.as_ref().and_then(Identity::user);
+        user.map_or("", |name| name)
+    }
+
+    pub(super) fn may(&self, right: Right) -> bool {
+        self.identity.as_ref().is_some_and(|it| it.may(right))
+    }
+
+    /// Whether it may know what there is in the vhost.
+    pub(super) fn may_see(&self, topology: &Topology, vhost: &str) -> bool {
+        let identity = self.identity.as_ref();
+        identity.is_some_and(|it| it.may_see(topology, vhost))
+    }
+}
+
+/// For logs, and for those who are told who is at work.
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "user '{}' from {}", self.name(), self.address)
+    }
+}
+
+impl Call {
+    /// The segment of the path that the route calls `{name}`, if it has one.
+    pub(super) fn segment(&self, name: &str) -> Option<&[u8]> {
+        let mut segments = self.route.path.split('/').zip(&self.segments);
+        let found = segments.find(|(segment, _)| parameter(segment) == Some(name));
+        found.map(|(_, given)| given.as_slice())
+    }
+
+    /// A segment that may hold any bytes, as the names of queues do.
+    pub(super) fn bytes(&self, name: &str) -> &[u8] {
+        self.segment(name).unwrap_or_default()
+    }
+
+    /// A segment that is text, as the names of users and vhosts are.
+    pub(super) fn text(&self, name: &str) -> Result<&str, Error> {
+        let text = str::from_utf8(self.bytes(name));
+        text.map_err(|_| Error::bad_request(format!("the {name} in the path is not UTF-8")))
+    }
+
+    /// A segment that names an exchange.
+    pub(super) fn exchange_name(&self, name: &str) -> &[u8] {
+        match self.bytes(name) {
+            DEFAULT_EXCHANGE => b"",
+            name => name,
+        }
+    }
+
+    /// The path's `{vhost}`, or 404 in the words that RabbitMQ has for the method.
+    pub(super) fn vhost(&self) -> Result<Arc<Vhost>, Error> {
+        let vhost = self.broker.topology().vhost(self.text("vhost")?).cloned();
+        vhost.ok_or_else(|| match self.route.method {
+            Method::PUT | Method::POST => Error::missing("vhost_not_found"),
+            _ => Error::not_found(),
+        })
+    }
+
+    /// The vhosts that a list is of: the path's `{vhost}`, else all that the caller may see.
+    pub(super) fn vhosts(&self) -> Result<Vec<Arc<Vhost>>, Error> {
+        if self.segment("vhost").is_some() {
+            return Ok(vec![self.vhost()?]);
+        }
+        let topology = self.broker.topology();
+        let is_seen = |vhost: &&Arc<Vhost>| self.caller.may_see(&topology, vhost.name());
+        Ok(topology.vhosts().filter(is_seen).cloned().collect())
+    }
+
+    /// An option of the query.
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
+        let found = self.query.iter().find(|(key, _)| key == name);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    /// Whether an option of the query is `true`; anything else is taken for `false`.
+    pub(super) fn flag(&self, name: &str) -> bool {
+        self.option(name) == Some("true")
+    }
+
+    /// The body as a JSON object.
+    pub(super) async fn fields(&self) -> Result<Fields, Error> {
+        Fields::parse(self.body.bytes.clone()).await
+    }
+
+    /// Carries an operation out in the path's `{vhost}`, with the caller's permissions.
+    pub(super) async fn run(&self, operation: Operation) -> Result<Answer, Error> {
+        let actor = Actor {
+            user: Some(self.caller.name().into()),
+            vhost: Arc::clone(self.vhost()?.name()),
+            session: None,
+        };
+        Ok(self.broker.run(operation, actor).await?)
+    }
+}

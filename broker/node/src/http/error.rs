@@ -1,0 +1,124 @@
+//! Errors in RabbitMQ's form, `{"error": .., "reason": ..}`, and what becomes one.
+
+use std::borrow::Cow;
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+use tokio::task::JoinError;
+use warren_broker_core::exception::Exception;
+use warren_broker_core::operations::Refusal;
+use warren_protocol::ReplyCode;
+
+use crate::broker::operations::ChangeError;
+
+type Reason = Cow<'static, str>;
+
+/// Why a request is not done.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Error {
+    status: StatusCode,
+    /// `error` and `reason`.
+    body: Option<(&'static str, Reason)>,
+}
+
+impl Error {
+    pub(super) fn new(status: StatusCode, error: &'static str, reason: impl Into<Reason>) -> Self {
+        let body = Some((error, reason.into()));
+        Self { status, body }
+    }
+
+    /// One without a body. A 401 of these asks for credentials.
+    pub(super) fn bare(status: StatusCode) -> Self {
+        Self { status, body: None }
+    }
+
+    pub(super) fn bad_request(reason: impl Into<Reason>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "bad_request", reason)
+    }
+
+    /// What the path names is not there.
+    pub(super) fn not_found() -> Self {
+        Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")
+    }
+
+    /// Something that a change needs is not there.
+    pub(super) fn missing(reason: impl Into<Reason>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, "not_found", reason)
+    }
+
+    /// The caller is known, and lacks a right.
+    pub(super) fn not_authorised(reason: &'static str) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
+    }
+
+    /// It may work later, or at another node.
+    pub(super) fn unavailable(reason: impl Into<Reason>) -> Self {
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        Self::new(status, "Service Unavailable", reason)
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        match self.body {
+            Some((error, reason)) => {
+                let body = json!({ "error": error, "reason": reason });
+                (self.status, Json(body)).into_response()
+            }
+            None if self.status == StatusCode::UNAUTHORIZED => {
+                let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
+                (self.status, [(header::WWW_AUTHENTICATE, challenge)]).into_response()
+            }
+            None => self.status.into_response(),
+        }
+    }
+}
+
+impl From<Exception> for Error {
+    fn from(exception: Exception) -> Self {
+        match exception.code {
+            ReplyCode::NotFound => Self::missing(exception.text),
+            ReplyCode::AccessRefused | ReplyCode::NotAllowed => {
+                Self::not_authorised("Access refused.")
+            }
+            ReplyCode::InternalError => Self::unavailable(exception.text),
+            _ => Self::bad_request(exception.text),
+        }
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::NotFound(_) => Self::not_found(),
+            Refusal::Invalid(_) | Refusal::Exists(_) => Self::bad_request(refusal.to_string()),
+        }
+    }
+}
+
+impl From<ChangeError> for Error {
+    fn from(error: ChangeError) -> Self {
+        match error {
+            ChangeError::Refused(refusal) => refusal.into(),
+            ChangeError::Unavailable | ChangeError::Contended => {
+                Self::unavailable(error.to_string())
+            }
+        }
+    }
+}
+
+impl From<JoinError> for Error {
+    fn from(error: JoinError) -> Self {
+        tracing::error!(%error, "HTTP: a request was cut short");
+        Self::unavailable("the request was cut short: the node is stopping, or see its log")
+    }
+}
+
+impl From<serde_json::Error> for Error {
+    fn from(error: serde_json::Error) -> Self {
+        tracing::error!(%error, "HTTP: an answer cannot be written");
+        Self::bare(StatusCode::INTERNAL_SERVER_ERROR)
+    }
+}

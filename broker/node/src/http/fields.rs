@@ -1,0 +1,104 @@
+//! The JSON object of a request, read as leniently as RabbitMQ does: unknown fields are passed
+//! over, `null` is a missing value, and a wrong type is a 400 that names the field.
+
+use bytes::Bytes;
+use serde_json::{Map, Value};
+use warren_broker_core::interchange;
+use warren_protocol::FieldTable;
+
+use super::answer::blocking;
+use super::error::Error;
+
+/// Longer bodies are parsed on a thread that serves nobody.
+const PARSED_AT_ONCE_BYTES_MAX: usize = 16 << 10;
+
+/// A request's object.
+#[derive(Default, Debug)]
+pub(super) struct Fields(Map<String, Value>);
+
+impl Fields {
+    pub(super) async fn parse(body: Bytes) -> Result<Self, Error> {
+        if body.len() > PARSED_AT_ONCE_BYTES_MAX {
+            return blocking(move || Self::parse_here(&body)).await?;
+        }
+        Self::parse_here(&body)
+    }
+
+    fn parse_here(body: &[u8]) -> Result<Self, Error> {
+        match serde_json::from_slice(body) {
+            Ok(Value::Object(fields)) => Ok(Self(fields)),
+            Ok(Value::Null) => Ok(Self::default()),
+            Err(_) if body.is_empty() => Ok(Self::default()),
+            Ok(Value::String(_)) => Err(Error::bad_request(
+                "invalid payload: the request body JSON-decoded to a string. Is the input \
+                 doubly-JSON-encoded?",
+            )),
+            Ok(_) | Err(_) => Err(Error::bad_request("not_json")),
+        }
+    }
+
+    /// Refuses a body that lacks one of these keys, and names all that it lacks.
+    pub(super) fn require(&self, keys: &[&str]) -> Result<(), Error> {
+        let missing = keys.iter().filter(|key| !self.0.contains_key(**key));
+        let missing: Vec<_> = missing.map(|it| format!("{{key_missing,{it}}}")).collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        Err(Error::bad_request(format!("[{}]", missing.join(","))))
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Value> {
+        self.0.get(key).filter(|value| !value.is_null())
+    }
+
+    pub(super) fn text(&self, key: &str) -> Result<Option<&str>, Error> {
+        self.typed(key, "a string", Value::as_str)
+    }
+
+    pub(super) fn integer(&self, key: &str) -> Result<Option<i64>, Error> {
+        self.typed(key, "an integer", Value::as_i64)
+    }
+
+    /// `true` or `false`, also in quotes.
+    pub(super) fn flag(&self, key: &str) -> Result<Option<bool>, Error> {
+        let read = |value: &Value| value.as_bool().or_else(|| value.as_str()?.parse().ok());
+        self.typed(key, "true or false", read)
+    }
+
+    pub(super) fn texts(&self, key: &str) -> Result<Option<Vec<String>>, Error> {
+        self.typed(key, "a list of strings", texts)
+    }
+
+    /// A list of strings, or one string with commas.
+    pub(super) fn tags(&self, key: &str) -> Result<Option<Vec<String>>, Error> {
+        let split = |text: &str| {
+            let tags = text.split(',').map(str::trim).filter(|it| !it.is_empty());
+            tags.map(str::to_owned).collect()
+        };
+        let read = |value: &Value| value.as_str().map(split).or_else(|| texts(value));
+        self.typed(key, "a string or a list of strings", read)
+    }
+
+    /// Arguments; none where the key is missing.
+    pub(super) fn table(&self, key: &str) -> Result<FieldTable, Error> {
+        let table = self.get(key).map(interchange::table_from_json).transpose();
+        let table = table.map_err(|cause| Error::bad_request(format!("{key}{cause}")))?;
+        Ok(table.unwrap_or_default())
+    }
+
+    fn typed<'a, T>(
+        &'a self,
+        key: &str,
+        kind: &str,
+        read: impl FnOnce(&'a Value) -> Option<T>,
+    ) -> Result<Option<T>, Error> {
+        let wrong = || Error::bad_request(format!("{key} should be {kind}"));
+        let value = self.get(key).map(|value| read(value).ok_or_else(wrong));
+        value.transpose()
+    }
+}
+
+fn texts(value: &Value) -> Option<Vec<String>> {
+    let texts = value.as_array()?.iter();
+    texts.map(|it| it.as_str().map(str::to_owned)).collect()
+}

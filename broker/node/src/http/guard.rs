@@ -1,0 +1,162 @@
+//! Who may call a route: a Basic login, the user's tags, and the vhosts that it can see.
+//!
+//! Invariants:
+//! - no handler runs and no body is read before the caller is known to have the route's right;
+//! - the caller is looked at again when the body has come whole: who sends slowly gains nothing;
+//! - a node that may lack definitions, and so revocations, answers only routes `without_leader`;
+//! - who cannot see a vhost does not learn whether it exists.
+
+use std::net::SocketAddr;
+
+use axum::http::{HeaderMap, StatusCode, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use warren_broker_core::auth::Login;
+use warren_broker_core::auth::identity::{Identity, Right};
+
+use super::call::Call;
+use super::error::Error;
+use super::route::Needs;
+use crate::broker::Broker;
+use crate::broker::logins::Protocol;
+
+const NOT_FOR_OBJECT: &str = "User not authorised to access object";
+
+/// Logs the caller in, if the route wants that, and checks its right.
+pub(super) async fn admit(call: &mut Call) -> Result<(), Error> {
+    if call.route.needs == Needs::Nothing {
+        return Ok(());
+    }
+    let Some(login) = credentials(&call.headers) else {
+        return Err(match authorization(&call.headers) {
+            None => Error::bare(StatusCode::UNAUTHORIZED),
+            Some((scheme, _)) if is_basic(scheme) => Error::bare(StatusCode::BAD_REQUEST),
+            Some(_) => wrong_credentials(),
+        });
+    };
+    fresh(call).await?;
+    let identity = log_in(&call.broker, &login, call.caller.address).await?;
+    authorise(call, &identity)?;
+    call.caller.identity = Some(identity);
+    Ok(())
+}
+
+/// Checks the caller again, before something has an effect that was asked for a while ago.
+pub(super) async fn confirm(call: &Call) -> Result<(), Error> {
+    let Some(Identity::User(before)) = &call.caller.identity else {
+        return Ok(());
+    };
+    fresh(call).await?;
+    let user = call.broker.topology().user(&before.name).cloned();
+    let user = user.filter(|user| user.row.password_hash == before.row.password_hash);
+    authorise(call, &Identity::User(user.ok_or_else(wrong_credentials)?))
+}
+
+/// Whose credentials these are, if that user may use the API at all.
+pub(super) async fn log_in(
+    broker: &Broker,
+    login: &Login,
+    from: SocketAddr,
+) -> Result<Identity, Error> {
+    match broker.identify(Protocol::Http, login, from).await {
+        Ok(identity) => require(&identity, Right::Management).map(|()| identity),
+        Err(why) if why.is_for_now() => Err(Error::unavailable(why.to_string())),
+        Err(_) => Err(wrong_credentials()),
+    }
+}
+
+/// Waits until this node has all definitions, where the route needs that.
+pub(super) async fn fresh(call: &Call) -> Result<(), Error> {
+    if call.route.without_leader || call.broker.await_fresh_definitions().await {
+        return Ok(());
+    }
+    Err(Error::unavailable(
+        "this node hears from no leader of the definitions, and cannot tell who may do what: ask \
+         another node",
+    ))
+}
+
+fn authorise(call: &Call, identity: &Identity) -> Result<(), Error> {
+    let topology = call.broker.topology();
+    let name = identity.user().map_or("", |name| name);
+    let vhost = call.segment("vhost").map(String::from_utf8_lossy);
+    match call.route.needs {
+        Needs::Nothing | Needs::Management => require(identity, Right::Management)?,
+        Needs::Monitoring => require(identity, Right::Monitoring)?,
+        Needs::Administrator => require(identity, Right::Administration)?,
+        Needs::OwnOr(_) if call.bytes("user") == name.as_bytes() => {
+            require(identity, Right::Management)?;
+        }
+        Needs::OwnOr(right) => require(identity, right)?,
+        Needs::Policymaker => {
+            require(identity, Right::Policies)?;
+            let is_inside = |vhost: &str| topology.permission(name, vhost).is_some();
+            if !identity.may(Right::Administration) && !vhost.as_deref().is_none_or(is_inside) {
+                return Err(Error::not_authorised(NOT_FOR_OBJECT));
+            }
+        }
+    }
+    match vhost {
+        Some(vhost) if !identity.may_see(&topology, &vhost) => Err(Error::missing("Not Found")),
+        _ => Ok(()),
+    }
+}
+
+fn require(identity: &Identity, right: Right) -> Result<(), Error> {
+    if identity.may(right) {
+        return Ok(());
+    }
+    Err(Error::not_authorised(match right {
+        Right::Management => "Not management user",
+        Right::Monitoring => "Not monitor user",
+        Right::Policies => NOT_FOR_OBJECT,
+        Right::Administration => "Not administrator user",
+    }))
+}
+
+/// One answer for whatever was wrong with a login.
+pub(super) fn wrong_credentials() -> Error {
+    Error::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
+}
+
+/// The scheme of the authorization header, and what follows it.
+fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
+    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    value.split_once(' ')
+}
+
+fn is_basic(scheme: &str) -> bool {
+    scheme.eq_ignore_ascii_case("basic")
+}
+
+/// The name and password of a `Basic` authorization header.
+pub(crate) fn credentials(headers: &HeaderMap) -> Option<Login> {
+    let (_, encoded) = authorization(headers).filter(|(scheme, _)| is_basic(scheme))?;
+    let decoded = STANDARD.decode(encoded.trim()).ok()?;
+    let colon = decoded.iter().position(|&byte| byte == b':')?;
+    let user = String::from_utf8(decoded[..colon].to_vec()).ok()?;
+    let password = decoded[colon + 1..].to_vec();
+    Some(Login { user, password })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_may_hold_colons_and_raw_bytes() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(credentials(&headers), None);
+        headers.insert(
+            header::AUTHORIZATION,
+            "Basic Z3Vlc3Q6YTpi".parse().expect("ascii"),
+        );
+        let (user, password) = ("guest".to_owned(), b"a:b".to_vec());
+        assert_eq!(credentials(&headers), Some(Login { user, password }));
+        headers.insert(
+            header::AUTHORIZATION,
+            "Bearer Z3Vlc3Q6".parse().expect("ascii"),
+        );
+        assert_eq!(credentials(&headers), None);
+    }
+}

@@ -1,0 +1,147 @@
+//! Lists: filtered, sorted, cut into pages, and written as they are sent.
+//!
+//! Invariants:
+//! - rows are gathered, sorted and written on blocking threads, a piece at a time: a client that
+//!   reads slowly holds its rows, and no thread;
+//! - only rows that go out are serialised, unless the sort is by a field that has no [`Row::key`];
+//! - few long lists are under way at a time, and none for ever.
+
+mod order;
+mod page;
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use futures_lite::{StreamExt as _, stream};
+use serde::Serialize;
+use serde_json::Value;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+pub(super) use self::order::Key;
+use self::order::Order;
+use self::page::Page;
+use super::answer::{self, Answer, blocking};
+use super::call::Call;
+use super::columns::Columns;
+use super::error::Error;
+use super::route::Gives;
+
+/// Bytes that are written in one turn.
+const PIECE_BYTES: usize = 256 << 10;
+/// The same for the first turn, which is to hold any usual page.
+const FIRST_PIECE_BYTES: usize = 1 << 20;
+/// How long a client may take to read a list.
+const STREAM_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// Places for lists of more than one piece.
+static STREAMS: Semaphore = Semaphore::const_new(16);
+
+/// What a list is made of. A row should be a few references: all are made for each request.
+/// Without a `sort`, rows go by vhost, then by name, then as they were given.
+pub(super) trait Row: Serialize + Send + 'static {
+    /// What the option `name` filters by.
+    fn name(&self) -> &[u8];
+
+    fn vhost(&self) -> &str {
+        ""
+    }
+
+    /// The value of a field such as `messages_ready` or `message_stats.publish_details.rate`,
+    /// where it can be had without serialising the row.
+    fn key(&self, _field: &str) -> Option<Key<'_>> {
+        None
+    }
+}
+
+/// For lists that are never long.
+impl Row for Value {
+    fn name(&self) -> &[u8] {
+        self["name"].as_str().unwrap_or_default().as_bytes()
+    }
+
+    fn vhost(&self) -> &str {
+        self["vhost"].as_str().unwrap_or_default()
+    }
+}
+
+/// Answers with the rows that `gather` gives, as the query wants them. `gather` runs on a blocking
+/// thread.
+pub(super) async fn list<R: Row>(
+    call: &Call,
+    gather: impl FnOnce() -> Vec<R> + Send + 'static,
+) -> Answer {
+    let page = match call.route.gives {
+        Gives::Pages(_) => Page::of(call)?,
+        _ => None,
+    };
+    let (order, columns) = (Order::of(call), Columns::of(call));
+    let begun = blocking(move || {
+        let mut rows = gather();
+        let (head, tail, range) = match page {
+            Some(page) => {
+                let (head, range) = page.cut(&mut rows)?;
+                (head, "]}", range)
+            }
+            None => ("[".to_owned(), "]", 0..rows.len()),
+        };
+        let writer = Writer {
+            rows: order.select(rows, range)?.into_iter(),
+            columns,
+            tail,
+        };
+        writer.piece(head.into_bytes(), FIRST_PIECE_BYTES)
+    });
+    match begun.await?? {
+        (whole, None) => Ok(answer::json(whole)),
+        (first, Some(writer)) => {
+            let busy = |_| Error::unavailable("too many long lists are being read; ask for pages");
+            let place = STREAMS.try_acquire().map_err(busy)?;
+            Ok(answer::json(streamed(first, writer, place)))
+        }
+    }
+}
+
+/// The rows that are still to be written.
+struct Writer<R> {
+    rows: std::vec::IntoIter<R>,
+    columns: Columns,
+    /// What follows the last one.
+    tail: &'static str,
+}
+
+impl<R: Row> Writer<R> {
+    /// Fills a piece; gives itself back while there are more.
+    fn piece(mut self, mut piece: Vec<u8>, bytes: usize) -> Result<(Vec<u8>, Option<Self>), Error> {
+        while let Some(row) = self.rows.next() {
+            self.columns.write(&row, &mut piece)?;
+            if self.rows.len() > 0 {
+                piece.push(b',');
+                if piece.len() >= bytes {
+                    return Ok((piece, Some(self)));
+                }
+            }
+        }
+        piece.extend_from_slice(self.tail.as_bytes());
+        Ok((piece, None))
+    }
+}
+
+/// A body whose pieces are written when the connection has room for them. An error ends the
+/// connection, so that no client takes a part for the whole.
+fn streamed<R: Row>(first: Vec<u8>, writer: Writer<R>, place: SemaphorePermit<'static>) -> Body {
+    let deadline = Instant::now() + STREAM_TIME_MAX;
+    let rest = stream::try_unfold((Some(writer), place), move |(writer, place)| async move {
+        let Some(writer) = writer else {
+            return Ok(None);
+        };
+        if Instant::now() > deadline {
+            return Err(io::Error::from(io::ErrorKind::TimedOut));
+        }
+        let written = blocking(|| writer.piece(Vec::new(), PIECE_BYTES)).await;
+        let cut_short = |_| io::Error::other("a list was cut short");
+        let (piece, writer) = written.and_then(|it| it).map_err(cut_short)?;
+        Ok(Some((piece, (writer, place))))
+    });
+    Body::from_stream(stream::once(Ok(first)).chain(rest))
+}

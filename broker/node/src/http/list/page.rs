@@ -1,0 +1,101 @@
+//! The options `page` and `page_size`, and `name` and `use_regex`, which count only beside them.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use warren_broker_core::definitions::Pattern;
+
+use super::Row;
+use crate::http::call::Call;
+use crate::http::error::Error;
+
+/// Rows of a page.
+const SIZE_DEFAULT: i64 = 100;
+const SIZE_MAX: i64 = 500;
+/// How long an expression may take for all names: one that backtracks can take a while for each.
+const FILTER_TIME_MAX: Duration = Duration::from_secs(2);
+/// Names between two looks at the clock.
+const NAMES_AT_A_TIME: usize = 256;
+
+/// The page that a query wants.
+pub(super) struct Page {
+    /// From 1.
+    number: usize,
+    size: usize,
+    name: String,
+    is_regex: bool,
+}
+
+impl Page {
+    pub(super) fn of(call: &Call) -> Result<Option<Self>, Error> {
+        let integer = |name| {
+            let parsed = call.option(name).map(str::parse::<i64>).transpose();
+            parsed.map_err(|_| Error::bad_request("Pagination parameters are invalid"))
+        };
+        let (Some(number), given_size) = (integer("page")?, integer("page_size")?) else {
+            return Ok(None);
+        };
+        let size = given_size.unwrap_or(SIZE_DEFAULT);
+        if number < 1 || !(1..=SIZE_MAX).contains(&size) {
+            let size = given_size.map_or_else(|| "undefined".to_owned(), |it| it.to_string());
+            return Err(Error::new(
+                StatusCode::BAD_REQUEST,
+                "invalid_pagination_parameters",
+                format!("Invalid pagination parameters: page number {number}, page size {size}"),
+            ));
+        }
+        Ok(Some(Self {
+            number: usize::try_from(number).unwrap_or(usize::MAX),
+            size: size as usize,
+            name: call.option("name").unwrap_or_default().to_owned(),
+            is_regex: call.flag("use_regex"),
+        }))
+    }
+
+    /// Filters the rows; gives the answer up to its first row, and the page's places among them.
+    pub(super) fn cut<R: Row>(&self, rows: &mut Vec<R>) -> Result<(String, Range<usize>), Error> {
+        let total = rows.len();
+        self.filter(rows)?;
+        let (number, size, filtered) = (self.number, self.size, rows.len());
+        let pages = filtered.div_ceil(size);
+        if number > pages.max(1) {
+            return Err(Error::new(
+                StatusCode::BAD_REQUEST,
+                "page_out_of_range",
+                format!("Page out of range, page: {number} page size: {size}, len: {filtered}"),
+            ));
+        }
+        let places = (number - 1) * size..filtered.min(number * size);
+        let head = format!(
+            "{{\"filtered_count\":{filtered},\"item_count\":{},\"page\":{number},\
+             \"page_count\":{pages},\"page_size\":{size},\"total_count\":{total},\"items\":[",
+            places.len()
+        );
+        Ok((head, places))
+    }
+
+    /// Keeps rows by their names, whatever the case. What is no expression matches nothing.
+    fn filter<R: Row>(&self, rows: &mut Vec<R>) -> Result<(), Error> {
+        if self.name.is_empty() {
+            return Ok(());
+        }
+        if !self.is_regex {
+            let part = self.name.as_bytes();
+            let is_part = |window: &[u8]| window.eq_ignore_ascii_case(part);
+            rows.retain(|row| row.name().windows(part.len()).any(is_part));
+            return Ok(());
+        }
+        let pattern = Pattern::new(&format!("(?i){}", self.name));
+        let (began, mut seen, mut is_late) = (Instant::now(), 0, false);
+        rows.retain(|row| {
+            seen += 1;
+            is_late |= seen % NAMES_AT_A_TIME == 0 && began.elapsed() > FILTER_TIME_MAX;
+            !is_late && pattern.matches(row.name())
+        });
+        match is_late {
+            true => Err(Error::bad_request("name: the expression takes too long")),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! A request's way: its route, the guard, the body, the handler, and the headers of every answer.
+//!
+//! Paths are matched segment by segment after decoding, as RabbitMQ does: a segment may be empty or
+//! hold any bytes, and a slash at the end means nothing. The router of axum can do none of these.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use percent_encoding::percent_decode_str;
+
+use super::answer::Answer;
+use super::call::{Call, Caller};
+use super::error::Error;
+use super::route::{Route, parameter};
+use super::{body, guard, routes};
+use crate::broker::Broker;
+
+/// In the order of the header `Allow`.
+const METHODS: [Method; 4] = [Method::GET, Method::PUT, Method::POST, Method::DELETE];
+
+/// Answers any request to the API's port.
+pub(super) async fn answer(
+    State(broker): State<Arc<Broker>>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    request: Request,
+) -> Response {
+    let Some(segments) = segments(request.uri().path()) else {
+        let wrong = Error::bad_request("the path has a '%' without two hexadecimal digits");
+        return with_headers(wrong.into_response(), &[], false);
+    };
+    let routes = matching(&segments);
+    let method = match request.method() {
+        &Method::HEAD => Method::GET,
+        method => method.clone(),
+    };
+    let response = match routes.iter().find(|route| route.method == method) {
+        Some(route) => call(broker, peer, route, segments, request).await,
+        None if routes.is_empty() => Err(Error::not_found()),
+        None if method == Method::OPTIONS => Ok(StatusCode::OK.into_response()),
+        None => Err(Error::bare(StatusCode::METHOD_NOT_ALLOWED)),
+    };
+    let is_read = method == Method::GET && response.is_ok();
+    with_headers(response.into_response(), &routes, is_read)
+}
+
+async fn call(
+    broker: Arc<Broker>,
+    peer: SocketAddr,
+    route: &'static Route,
+    segments: Vec<Vec<u8>>,
+    request: Request,
+) -> Answer {
+    let (head, incoming) = request.into_parts();
+    let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let mut call = Call {
+        broker,
+        caller: Caller::anonymous(peer),
+        route,
+        segments,
+        query: query.into_owned().collect(),
+        headers: head.headers,
+        body: body::Received::default(),
+    };
+    guard::admit(&mut call).await?;
+    if !accepts_json(&call.headers) {
+        return Err(Error::bare(StatusCode::NOT_ACCEPTABLE));
+    }
+    if route.method == Method::GET {
+        return (route.handler)(call).await;
+    }
+    call.body = body::receive(incoming, (route.body_limit)(&call.broker)).await?;
+    guard::confirm(&call).await?;
+    // A change of several steps goes to its end, whatever becomes of the connection.
+    tokio::spawn((route.handler)(call)).await?
+}
+
+/// The decoded segments of a path; `None` where an escape is broken.
+fn segments(path: &str) -> Option<Vec<Vec<u8>>> {
+    let is_escape = |rest: &str| {
+        let digits = rest.as_bytes().first_chunk::<2>();
+        digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
+    };
+    let segments = path.strip_suffix('/').unwrap_or(path).split('/');
+    let decoded = segments.map(|segment| percent_decode_str(segment).collect());
+    let is_valid = path.split('%').skip(1).all(is_escape);
+    is_valid.then(|| decoded.collect())
+}
+
+/// The routes of a path. A word goes ahead of a variable in the same place.
+fn matching(segments: &[Vec<u8>]) -> Vec<&'static Route> {
+    let fits = |route: &&Route| {
+        let mut given = segments.iter();
+        let mut fits = |wanted: &str| {
+            let given = given.next();
+            given.is_some_and(|given| parameter(wanted).is_some() || wanted.as_bytes() == given)
+        };
+        route.path.split('/').all(&mut fits) && given.next().is_none()
+    };
+    let mut found: Vec<_> = routes::all().iter().filter(fits).collect();
+    found.sort_by_cached_key(|route| {
+        let segments = route.path.split('/');
+        let variables = segments.map(|segment| parameter(segment).is_some());
+        variables.collect::<Vec<_>>()
+    });
+    found
+}
+
+fn accepts_json(headers: &HeaderMap) -> bool {
+    let accept = headers.get(header::ACCEPT).and_then(|it| it.to_str().ok());
+    let is_json = |range: &str| {
+        let kind = range.split(';').next().unwrap_or_default().trim();
+        let fitting = ["application/json", "application/*", "*/*", "*", ""];
+        fitting.iter().any(|it| kind.eq_ignore_ascii_case(it))
+    };
+    accept.is_none_or(|accept| accept.split(',').any(is_json))
+}
+
+fn with_headers(mut response: Response, routes: &[&Route], is_read: bool) -> Response {
+    let caching = match is_read {
+        true => "no-cache",
+        false => "public, max-age=0, must-revalidate",
+    };
+    let headers = response.headers_mut();
+    for (name, value) in [
+        (header::CACHE_CONTROL, caching),
+        (
+            header::CONTENT_SECURITY_POLICY,
+            "script-src 'self'; object-src 'self'",
+        ),
+        (header::VARY, "accept, accept-encoding, origin"),
+        // Names are the users' own text: no browser is to take an answer for a page.
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    headers.extend(allowed(routes).map(|methods| (header::ALLOW, methods)));
+    response
+}
+
+fn allowed(routes: &[&Route]) -> Option<HeaderValue> {
+    let has = |method: &&Method| routes.iter().any(|route| route.method == *method);
+    let methods = METHODS;
+    let head = has(&&Method::GET).then_some("HEAD");
+    let own = methods.iter().filter(has).map(Method::as_str);
+    let all: Vec<&str> = head.into_iter().chain(own).chain(["OPTIONS"]).collect();
+    let value = HeaderValue::try_from(all.join(", ")).ok();
+    value.filter(|_| !routes.is_empty())
+}

@@ -1,0 +1,3 @@
+//! The API of a whole node, over a port.
+
+pub(crate) mod client;
