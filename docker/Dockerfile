@@ -35,6 +35,8 @@ FROM base AS rabbitmq
 COPY --from=rabbitmq-files /more/ /
 # Health checks of compose files are lines for a shell.
 COPY --from=build /usr/bin/dash /bin/sh
+# What their commands begin with; these need no library but glibc.
+COPY --from=build /usr/bin/cat /usr/bin/chmod /usr/bin/sleep /usr/bin/
 # The numbers of RabbitMQ's user, who owns the volumes that there are.
 COPY --from=rabbitmq-files --chown=999:999 /out/var/lib/rabbitmq /var/lib/rabbitmq
 USER 999:999

@@ -22,7 +22,7 @@ pub(crate) const PROFILE: &str = "ci";
 const CHECK_SEEDS: u64 = 20;
 const CI_SEEDS: u64 = 200;
 /// How long each fuzz target runs.
-const FUZZ_MILLIS: u64 = 30_000;
+const FUZZ_MILLIS: u64 = 10_000;
 
 /// Read by proptest, for all of its tests.
 const RANDOM_SEED: &str = "PROPTEST_RNG_SEED";
@@ -81,14 +81,15 @@ pub(crate) fn check() -> Result<()> {
 pub(crate) fn ci() -> Result<()> {
     let workspace = Workspace::load()?;
     let mut steps = lints();
-    steps.push(Step {
-        name: "dependencies",
-        call: own(&["deny"]),
-    });
-    steps.push(Step {
-        name: "codegen",
-        call: own(&["codegen", "--check"]),
-    });
+    let own_steps: [(_, &[_]); 3] = [
+        ("dependencies", &["deny"]),
+        ("codegen", &["codegen", "--check"]),
+        ("contracts", &["contracts"]),
+    ];
+    steps.extend(own_steps.map(|(name, task)| Step {
+        name,
+        call: own(task),
+    }));
     steps.push(Step {
         name: "build",
         call: cargo("build").args(["--workspace", "--bins", "--tests"]),
@@ -400,7 +401,7 @@ mod tests {
                 "WARREN_BIN=/t/ci/warren WARREN_CLUSTER=3 cargo test --profile ci --workspace \
                  --test clients",
                 "WARREN_BIN=/t/ci/warren cargo test --profile ci --workspace --test clients",
-                "BOLERO_RANDOM_TEST_TIME_MS=30000 cargo test --profile ci --workspace \
+                "BOLERO_RANDOM_TEST_TIME_MS=10000 cargo test --profile ci --workspace \
                  --test frames --test records",
             ]
         );

@@ -6,7 +6,7 @@
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -20,7 +20,7 @@ const SPEC: &str = "protocol/spec/methods.toml";
 const OUTPUT: &str = "protocol/src/methods.rs";
 
 /// Our gRPC: folder, file in it, output, whether reflection describes it.
-const GRPC: &[(&str, &str, &str, bool)] = &[
+pub(crate) const GRPC: &[(&str, &str, &str, bool)] = &[
     (
         "cluster/node/proto",
         "warren/join/v1/join.proto",
@@ -91,14 +91,11 @@ enum Kind {
 /// # Errors
 /// When a source is wrong, rustfmt is missing, or (with `check`) a committed file is stale.
 pub(crate) fn run(check: bool) -> Result<()> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .context("xtask has a parent")?;
+    let workspace = Workspace::load()?;
+    let root = &workspace.root;
     let spec = std::fs::read_to_string(root.join(SPEC)).context(SPEC)?;
     put(root, OUTPUT, &generate(&spec)?, check)?;
-    let build = ["--profile", PROFILE, "--workspace", "--bin", COMPILER];
-    Call::cargo("build").args(build).run()?;
-    let compiler = Workspace::load()?.binary(PROFILE, COMPILER);
+    let compiler = compiler(&workspace)?;
     for &(folder, file, output, described) in GRPC {
         let folder_path = root.join(folder).to_string_lossy().into_owned();
         let call = Call::new(&compiler).arg(folder_path).arg(file).quiet();
@@ -108,6 +105,16 @@ pub(crate) fn run(check: bool) -> Result<()> {
         put(root, output, &(header + &code), check)?;
     }
     Ok(())
+}
+
+/// Builds what compiles proto files, and says where it is.
+///
+/// # Errors
+/// When the build fails.
+pub(crate) fn compiler(workspace: &Workspace) -> Result<PathBuf> {
+    let build = ["--profile", PROFILE, "--workspace", "--bin", COMPILER];
+    Call::cargo("build").args(build).run()?;
+    Ok(workspace.binary(PROFILE, COMPILER))
 }
 
 /// Formats `code` and makes it the file `output`, or says that it is not.

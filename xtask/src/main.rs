@@ -6,6 +6,7 @@ mod arguments;
 mod bench;
 mod ci;
 mod codegen;
+mod contracts;
 mod counts;
 mod deny;
 mod docker;
@@ -29,6 +30,8 @@ cargo xtask TASK
   ci                    everything: check, all tests, 200 seeds, real clients, fuzz smoke, docs
   tidy                  the house rules that no compiler knows: layers, words, lengths, headers
   codegen [--check]     writes the generated files; with --check fails when one is stale
+  contracts             fails when a proto file or docs/openapi.json breaks what was published
+      --publish         then takes what there is for published (xtask/published.txt)
   deny                  checks dependencies: known faults, licences, sources (deny.toml)
   docker                lints docker/, and checks the command line of each service with `warren`
   sim                   runs the simulator
@@ -45,6 +48,7 @@ cargo xtask TASK
                         WARREN_BIN names a `warren` to measure in place of one that is built
       --rounds N        that many rounds, of which the medians count (default 5; of `failover` 50)
       --only TEXT       of `versus` and `cluster`, the loads whose name contains TEXT
+      --seconds N       of `tls`, how long each load runs; --connections N: how many are idle
   released              builds the released version, which tests of upgrades begin with
   help                  this text
 ";
@@ -76,6 +80,10 @@ fn task(arguments: &mut Arguments) -> Result<()> {
         "codegen" => {
             let check = arguments.flag("--check");
             arguments.finish().and_then(|()| codegen::run(check))
+        }
+        "contracts" => {
+            let publish = arguments.flag("--publish");
+            arguments.finish().and_then(|()| contracts::run(publish))
         }
         "bench" => bench::run(arguments),
         "measure" => measure::run(arguments),

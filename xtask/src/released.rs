@@ -36,6 +36,17 @@ fn folder(workspace: &Workspace) -> PathBuf {
 /// When the repository lacks the commit, or the build fails.
 pub(crate) fn run() -> Result<()> {
     let workspace = Workspace::load()?;
+    let source = source(&workspace)?;
+    build(&workspace, &source.to_string_lossy()).run()?;
+    println!("WARREN_RELEASED_BIN={}", binary(&workspace).display());
+    Ok(())
+}
+
+/// Unpacks its tree and says where that is.
+///
+/// # Errors
+/// When the repository lacks the commit.
+pub(crate) fn source(workspace: &Workspace) -> Result<PathBuf> {
     let root = workspace.root.to_string_lossy();
     let git = |args: &[&str]| {
         Call::new("git")
@@ -48,7 +59,7 @@ pub(crate) fn run() -> Result<()> {
              a shallow one, `git fetch --unshallow` brings it"
         );
     }
-    let source = folder(&workspace).join("source");
+    let source = folder(workspace).join("source");
     std::fs::create_dir_all(&source).with_context(|| source.display().to_string())?;
     let source = source.to_string_lossy().into_owned();
     let archive = format!("{source}.tar");
@@ -56,9 +67,7 @@ pub(crate) fn run() -> Result<()> {
     Call::new("tar")
         .args(["xf", &archive, "-C", &source])
         .run()?;
-    build(&workspace, &source).run()?;
-    println!("WARREN_RELEASED_BIN={}", binary(&workspace).display());
-    Ok(())
+    Ok(source.into())
 }
 
 /// The build. What it needs of others is the same as today's, and there already, if its features

@@ -50,6 +50,8 @@ pub(crate) const BREAKS: &[(&str, bool)] = &[
     ("held_goes_on", false),
     ("letters_are_dropped", false),
     ("copies_not_awaited", false),
+    ("unplaced_is_dropped", false),
+    ("turned_away_stays", false),
 ];
 /// Tells this program that it stands in for the compiler.
 const COMPILER_VARIABLE: &str = "WARREN_BREAKS";

@@ -9,7 +9,7 @@ pub struct SessionId(pub u64);
 
 /// A queue, unique for ever: the version of the row that created it. Queues of the local
 /// definitions have the top bit set.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct QueueId(pub u64);
 
 /// A message within its queue: ascending in the order of arrival, from 1.

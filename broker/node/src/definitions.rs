@@ -12,7 +12,8 @@ use warren_broker_core::shard::{Shard, ShardOptions};
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Committed, Precondition, Transaction, Write};
 
-use crate::broker::{Broker, random_salt};
+use crate::audit::{Event, Who, on_behalf_of};
+use crate::broker::{Broker, random, random_salt};
 use crate::config::Config;
 
 /// The user that a blank node has when the configuration names none; from loopback alone.
@@ -42,6 +43,13 @@ pub(crate) fn open(broker: &Arc<Broker>) -> anyhow::Result<()> {
     let machine = |shard: ShardId| Shard::new(ShardOptions::of(shard));
     let sink = Arc::clone(broker);
     let lane = warren_cluster::start(&options, machine, sink)?;
+    let audit = broker.audit();
+    audit.open(lane.node(), &config.node_name, random())?;
+    let started = Event::new("node", "start").name(lane.node());
+    audit.record_by(
+        Who::SYSTEM,
+        started.with("version", env!("CARGO_PKG_VERSION")),
+    );
     broker.set_lane(lane);
     Ok(())
 }
@@ -60,8 +68,8 @@ pub(crate) async fn first_definitions(broker: &Broker) -> anyhow::Result<()> {
         return Ok(());
     }
     let transaction = first_transaction(broker.config(), topology.password_hashing())?;
-    let committed = broker.commit(Store::Replicated, transaction).await;
-    match committed {
+    let committed = async { broker.commit(Store::Replicated, transaction).await };
+    match on_behalf_of(Who::CONFIGURATION, committed).await {
         Some(Committed::Yes { .. }) => Ok(()),
         Some(Committed::Conflict { row, .. }) => bail!("first definitions: {row:?} exists"),
         None => bail!("the node could not store its first definitions"),

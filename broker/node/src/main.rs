@@ -5,21 +5,26 @@
 mod admin;
 #[cfg(target_env = "gnu")]
 mod allocator;
+mod audit;
 mod backup;
 mod broker;
+mod causes;
 mod command;
 mod config;
 mod definitions;
 mod exclusive_job;
 mod http;
+mod import;
 mod lock;
 #[cfg(test)]
 mod manual;
+mod messages;
 mod metrics;
 mod net;
 mod node;
 mod places;
 mod ports;
+mod prometheus;
 mod proto;
 mod tasks;
 mod tls;

@@ -1,7 +1,5 @@
-//! The node's metrics: a recorder behind the `metrics` facade, and Prometheus' text form.
-//!
-//! Names are RabbitMQ's, so that its dashboards work. What is counted per message is counted in
-//! the session and added here once a turn.
+//! A recorder behind the `metrics` facade, for what the node's parts count of rare things, and its
+//! text for Prometheus. What is counted of messages, queues and connections is in `prometheus/`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,7 +14,7 @@ use metrics::{
 use crate::lock::lock;
 
 /// Upper bounds of every histogram's buckets, with the spelling that dashboards expect.
-const BUCKETS: [(f64, &str); 8] = [
+pub(crate) const BUCKETS: [(f64, &str); 8] = [
     (100.0, "100.0"),
     (1e3, "1000.0"),
     (1e4, "10000.0"),

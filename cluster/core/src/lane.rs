@@ -55,6 +55,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::batch::{Batch, Outcome};
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId};
 use crate::inbox::{Input, Outputs};
+use crate::latencies::Latencies;
 use crate::log::disk::{DiskError, Op};
 use crate::machine::{Machine, Malformed};
 use crate::peer_message::Beat;
@@ -153,6 +154,8 @@ pub enum Error {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Figures {
     pub log_bytes: u64,
+    pub live_bytes: u64,
+    pub commits: Latencies,
     pub segments: u32,
     pub recent_bytes: u64,
     pub memory_bytes: u64,
@@ -362,6 +365,18 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     #[must_use]
     pub fn figures(&self) -> Figures {
         self.store.figures()
+    }
+
+    /// Of a logged shard: the index of its checkpoint on disk, and the microseconds that the last
+    /// entry took which this node has committed there.
+    #[must_use]
+    pub fn progress(&self, shard: ShardId) -> Option<(Option<Index>, u64)> {
+        let commit_micros = match rows_at(shard) {
+            Some(at) => self.rows[at].commit_micros,
+            None => self.queues[queue_at(shard, &self.options)?].commit_micros,
+        };
+        let checkpoint = self.store.log.durable_checkpoint(shard);
+        Some((checkpoint.map(|it| it.index), commit_micros))
     }
 
     /// What a checkpoint of a shard would begin with: how far it is applied, its origins.

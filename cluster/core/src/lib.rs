@@ -11,6 +11,7 @@ pub mod dedup;
 pub mod ids;
 pub mod inbox;
 pub mod lane;
+pub mod latencies;
 pub mod log;
 pub mod machine;
 pub mod members;

@@ -66,6 +66,8 @@ struct Appended {
     index: Index,
     term: Term,
     place: Place,
+    /// `None` of one that was found at the start.
+    at: Option<Instant>,
 }
 
 /// One shard's copy.
@@ -115,12 +117,15 @@ pub(crate) struct Replica<M: Machine, T> {
     asked: Instant,
     /// Where its log ends, if it lacks what it has acknowledged to a leader.
     forgot: Option<Index>,
+    /// What the last entry took that it has committed as the leader.
+    pub(crate) commit_micros: u64,
 }
 
 impl<M: Machine, T: Copy> Replica<M, T> {
     pub(crate) fn new(state: State<M>, consensus: Consensus, origin: Origin<T>) -> Self {
         Self {
             forgot: None,
+            commit_micros: 0,
             time: EntryTime::default(),
             agreed: state.applied().0,
             state,
@@ -354,7 +359,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// An entry was put into the log.
-    pub(crate) fn appended(&mut self, entry: &Entry, place: Place) {
+    pub(crate) fn appended(&mut self, entry: &Entry, place: Place, at: Instant) {
         while self
             .appended
             .back()
@@ -366,6 +371,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             index: entry.index,
             term: entry.term,
             place,
+            at: Some(at),
         });
     }
 
@@ -379,6 +385,14 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.appended
             .front()
             .map_or_else(Place::default, |it| it.place)
+    }
+
+    /// Where this replica leads a logged shard: microseconds since the entry that is applied next
+    /// was put into the log.
+    pub(crate) fn next_waited(&self, now: Instant) -> Option<u64> {
+        let counts = self.leads.is_some() && !self.consensus.is_unlogged();
+        let next = self.appended.front().filter(|_| counts)?;
+        Some(now.micros_since(next.at?))
     }
 
     /// Applies a committed entry. Gives tickets and outcome when it settles batches of this node.

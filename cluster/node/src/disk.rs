@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam::channel::{Receiver, Sender, TryRecvError, unbounded};
+use warren_cluster_core::latencies::Latencies;
 use warren_cluster_core::log::disk::{
     Completion, Data, DiskError, FileName, Op, Queue, RecoveryDisk,
 };
@@ -143,6 +144,9 @@ pub(crate) struct Gauges {
     pub(crate) syncs: AtomicU64,
     /// When the sync in flight began, in microseconds of the node's clock; 0 when there is none.
     pub(crate) sync_since: AtomicU64,
+    /// Of each write of the log with its sync.
+    pub(crate) latencies: Mutex<Latencies>,
+    pub(crate) written_bytes: AtomicU64,
 }
 
 /// The threads of a disk. They end when it is dropped, after what they have begun.
@@ -309,13 +313,15 @@ impl Files {
         gauges: &Gauges,
     ) -> io::Result<()> {
         let file = self.file(name)?;
-        gauges
-            .sync_since
-            .store(clock.mono().0.max(1), Ordering::Relaxed);
+        let began = clock.mono();
+        gauges.sync_since.store(began.0.max(1), Ordering::Relaxed);
+        let bytes = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+        gauges.written_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut written = write_all_at(&file, buffers, offset);
         if written.is_ok() && sync {
             written = file.sync_data();
             gauges.syncs.fetch_add(1, Ordering::Relaxed);
+            crate::peers::lock(&gauges.latencies).add(clock.mono().micros_since(began));
         }
         gauges.sync_since.store(0, Ordering::Relaxed);
         written

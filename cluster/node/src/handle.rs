@@ -7,6 +7,7 @@ use std::time::Duration;
 use warren_cluster_core::ids::{Incarnation, Instant, NodeId, Now, ShardId};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane::{self, Lane, ShardStatus};
+use warren_cluster_core::latencies::Latencies;
 use warren_cluster_core::machine::Machine;
 use warren_cluster_core::members::all_shards;
 use warren_cluster_core::members::steps::is_settled;
@@ -29,6 +30,14 @@ const START_SECONDS_MAX: u64 = 120;
 pub struct Status {
     /// Bytes of the log's files.
     pub log_bytes: u64,
+    /// Of these, bytes of messages that queues still have.
+    pub live_bytes: u64,
+    /// Bytes written to the log since the start.
+    pub written_bytes: u64,
+    /// From an entry's append to its commit, in the shards that this node leads.
+    pub commit_latencies: Latencies,
+    /// Of each write of the log with its sync.
+    pub sync_latencies: Latencies,
     /// Files of the log.
     pub segments: u32,
     /// Message bodies in memory, in bytes of their backing buffers.
@@ -362,6 +371,11 @@ where
     /// When it does not say.
     pub fn free_log_bytes(&self) -> std::io::Result<u64> {
         self.shared().free_log_bytes()
+    }
+
+    /// Shows the lane between two turns. Nobody is served meanwhile: `look` takes microseconds.
+    pub fn look<R>(&self, look: impl FnOnce(&Lane<M, T>) -> R) -> R {
+        self.shared().look(look)
     }
 
     /// Figures for metrics.

@@ -28,6 +28,7 @@ mod options;
 mod peers;
 mod placement_driver;
 mod proto;
+mod questions;
 mod renewal;
 pub mod rotation;
 mod seats;

@@ -47,13 +47,14 @@ const STARTS_LOST_MAX: u64 = 1_000;
 /// The lanes' folders begin so.
 const LANE: &str = "lane-";
 /// What else of a data folder is ours, by how its name begins.
-const OURS: [&str; 9] = [
+const OURS: [&str; 10] = [
     LOCK,
     STORE,
     record::FILE,
     LANE,
     "tls",
     "admin",
+    "audit",
     "backups",
     "node.json",
     "astray",

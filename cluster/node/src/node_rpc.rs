@@ -11,13 +11,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, Bytes, BytesMut};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+use tonic::codegen::tokio_stream::{self, wrappers::ReceiverStream};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 use warren_cluster_core::consensus::Members;
 use warren_cluster_core::ids::{Index, NodeId, ReplicaId, ShardId, Term};
 use warren_cluster_core::lane::ShardStatus;
@@ -33,6 +33,7 @@ use crate::proto::node_v1 as proto;
 use crate::proto::node_v1::node_client::NodeClient;
 use crate::proto::node_v1::node_server::{Node, NodeServer};
 use crate::proto::node_v1::watch_response::What;
+use crate::questions::Topics;
 use crate::tls::{Credentials, Fingerprint};
 
 /// How long one answer may take.
@@ -41,8 +42,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 const RECORD_PERIOD: Duration = Duration::from_millis(50);
 const MESSAGE_BYTES_LIMIT: usize = 4 << 20;
-/// Requests are some numbers.
+/// Requests are some numbers and names.
 const REQUEST_BYTES_LIMIT: usize = 16 << 10;
+/// An answer to a question of [`crate::questions`], and a piece of it: small enough that encrypting
+/// one holds up no client's task on the same thread.
+const ANSWER_BYTES_LIMIT: usize = 256 << 20;
+const PIECE_BYTES: usize = 64 << 10;
 /// Bytes around what is told.
 const EVENT_MESSAGE_BYTES_LIMIT: usize = EVENT_BYTES_MAX + 64;
 /// What is told waits here for the node that asked for it, else among what is kept.
@@ -52,6 +57,7 @@ const EVENTS_WAITING: usize = 16;
 pub(crate) struct NodeRpc {
     pub(crate) registrar: Arc<Registrar>,
     pub(crate) event_log: Arc<EventLog>,
+    pub(crate) topics: Topics,
     credentials: Arc<Credentials>,
     /// Open connections. One that fails is made anew when it is wanted.
     channels: Mutex<BTreeMap<NodeId, NodeClient<Channel>>>,
@@ -76,6 +82,7 @@ impl NodeRpc {
             registrar,
             leaving,
             event_log,
+            topics: Topics::default(),
             credentials,
             channels: Mutex::default(),
             dismissed: Arc::default(),
@@ -228,6 +235,35 @@ impl NodeRpc {
             client.watch(request).await
         });
         stream.await.map(EventStream)
+    }
+
+    /// A node's whole answer, however long it takes.
+    pub(crate) async fn ask(
+        &self,
+        node: NodeId,
+        topic: &str,
+        question: Bytes,
+    ) -> Result<Bytes, String> {
+        let failed = |status: Status| match status.code() {
+            Code::Unimplemented => "it runs an older version".to_owned(),
+            Code::FailedPrecondition => status.message().to_owned(),
+            code => {
+                self.forget(node);
+                format!("{code}: {}", status.message())
+            }
+        };
+        let topic = topic.to_owned();
+        let mut client = self.client(node).await?;
+        let asked = client.ask(proto::AskRequest { topic, question }).await;
+        let mut pieces = asked.map_err(failed)?.into_inner();
+        let mut answer = BytesMut::new();
+        while let Some(next) = pieces.message().await.map_err(failed)? {
+            if answer.len() + next.piece.len() > ANSWER_BYTES_LIMIT {
+                return Err("its answer is too long".to_owned());
+            }
+            answer.extend_from_slice(&next.piece);
+        }
+        Ok(answer.freeze())
     }
 
     /// The node is about to go, or has: what is asked of it next goes by a new connection.
@@ -430,6 +466,23 @@ impl Node for Server {
         let (sender, receiver) = mpsc::channel(EVENTS_WAITING);
         tokio::spawn(tell(Arc::clone(&self.rpc), node, reader, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    type AskStream = tokio_stream::Iter<std::vec::IntoIter<Result<proto::AskResponse, Status>>>;
+
+    async fn ask(
+        &self,
+        request: Request<proto::AskRequest>,
+    ) -> Result<Response<Self::AskStream>, Status> {
+        self.member(&request)?;
+        let proto::AskRequest { topic, question } = request.into_inner();
+        let answer = self.rpc.topics.answer(&topic, question).await;
+        let answer = answer.map_err(Status::failed_precondition)?;
+        let pieces = answer.chunks(PIECE_BYTES).map(|it| answer.slice_ref(it));
+        let pieces: Vec<_> = pieces
+            .map(|piece| Ok(proto::AskResponse { piece }))
+            .collect();
+        Ok(Response::new(tokio_stream::iter(pieces)))
     }
 }
 

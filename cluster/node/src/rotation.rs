@@ -23,6 +23,11 @@ use crate::tls::{self, Authority, CertificateDer, Fingerprint};
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(15);
 const SPREAD_PERIOD: Duration = Duration::from_millis(50);
 
+const KEY_IS_LACKING: &str = "this node lacks the key of the cluster's authority (tls/ca.key): \
+                              until another node has given it, this one lets nobody join and \
+                              renews no certificate. Where all nodes have lost it, run `warren \
+                              cluster rotate-authority`";
+
 /// The cluster's authority, and how far it has spread.
 #[derive(Debug)]
 pub struct Spread {
@@ -56,6 +61,13 @@ impl Cluster {
             certificate,
             pending,
         })
+    }
+
+    /// What operators have to know of a node that cannot sign, if this is one.
+    #[must_use]
+    pub fn authority_warning(&self) -> Option<&'static str> {
+        let lacks = self.registrar.signer.authority(&self.directory()).is_err();
+        lacks.then_some(KEY_IS_LACKING)
     }
 
     /// Replaces the authority, and withdraws all join tokens. Waits for the nodes that answer.

@@ -266,6 +266,20 @@ where
         driver
     }
 
+    /// Shows the driver between two turns.
+    fn look_at_driver<R>(&self, look: impl FnOnce(&Driver<M, T>) -> R) -> R {
+        let seen = look(&self.lock_driver());
+        // Whoever brought work meanwhile has met the lock, and left.
+        if !self.inbox().is_empty() {
+            self.wake();
+        }
+        seen
+    }
+
+    pub(crate) fn look<R>(&self, look: impl FnOnce(&Lane<M, T>) -> R) -> R {
+        self.look_at_driver(|driver| look(&driver.lane))
+    }
+
     /// On the clock of [`Clock::awake`].
     pub(crate) fn definitions_valid_until(&self) -> Instant {
         // In this order: whoever sees what the lane saw sees what it made of it.
@@ -301,15 +315,15 @@ where
 
     pub(crate) fn is_gone(&self, node: NodeId) -> bool {
         let now = self.clock.mono();
-        self.lock_driver().lane.is_lost(node, now)
+        self.look(|lane| lane.is_lost(node, now))
     }
 
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
-        self.lock_driver().lane.incarnation_of(node)
+        self.look(|lane| lane.incarnation_of(node))
     }
 
     pub(crate) fn is_in_step_with(&self, node: NodeId) -> bool {
-        self.lock_driver().lane.is_in_step_with(node)
+        self.look(|lane| lane.is_in_step_with(node))
     }
 
     /// One bounded turn; true when there is more to do at once.
@@ -411,38 +425,40 @@ where
         &self,
         wanted: impl IntoIterator<Item = ShardId>,
     ) -> Vec<ShardStatus> {
-        let driver = self.lock_driver();
         let wanted = wanted.into_iter();
-        wanted
-            .filter_map(|shard| driver.lane.status(shard))
-            .collect()
+        self.look(|lane| wanted.filter_map(|shard| lane.status(shard)).collect())
     }
 
     /// What keeps a lane that is to stop; waits for the turn in progress, if there is one.
     pub(crate) fn unfinished(&self) -> String {
-        self.lock_driver().lane.unfinished()
+        self.look(Lane::unfinished)
     }
 
     /// Figures of the lane; waits for the turn in progress, if there is one.
     pub(crate) fn status(&self) -> Status {
-        let driver = self.lock_driver();
-        let figures = driver.lane.figures();
-        let gauges = driver.disk.as_ref().map(|disk| &disk.gauges);
-        let syncs = gauges.map_or(0, |gauges| gauges.syncs.load(Ordering::Relaxed));
-        let since = gauges.map_or(0, |gauges| gauges.sync_since.load(Ordering::Relaxed));
+        let (figures, gauges, turn_micros) = self.look_at_driver(|driver| {
+            let gauges = driver.disk.as_ref().map(|disk| Arc::clone(&disk.gauges));
+            (driver.lane.figures(), gauges, driver.turns.longest())
+        });
+        let gauges = gauges.unwrap_or_default();
+        let since = gauges.sync_since.load(Ordering::Relaxed);
         let now = self.clock.mono().0;
         Status {
             log_bytes: figures.log_bytes,
+            live_bytes: figures.live_bytes.min(figures.log_bytes),
+            written_bytes: gauges.written_bytes.load(Ordering::Relaxed),
+            commit_latencies: figures.commits,
+            sync_latencies: *crate::peers::lock(&gauges.latencies),
             segments: figures.segments,
             recent_bytes: figures.recent_bytes,
             memory_bytes: figures.memory_bytes,
-            syncs,
+            syncs: gauges.syncs.load(Ordering::Relaxed),
             sync_micros: if since == 0 {
                 0
             } else {
                 now.saturating_sub(since)
             },
-            turn_micros: driver.turns.longest(),
+            turn_micros,
         }
     }
 }

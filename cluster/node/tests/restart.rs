@@ -380,3 +380,16 @@ fn a_folder_in_use_is_refused_by_name() {
 fn path(path: &Path) -> String {
     path.display().to_string()
 }
+
+#[test]
+fn work_that_comes_while_somebody_looks_at_the_lane_is_done() {
+    let folder = Folder::new("look");
+    let (node, sink) = start(&folder);
+    propose(&node, &sink, 1, 1, &[b"one"]);
+    // After some rounds the lane has nothing left that would wake it.
+    for _ in 0..20 {
+        let (shard, input) = (ShardId(1), ());
+        node.look(|_| node.submit(&mut vec![Input::Machine { shard, input }]));
+        assert_eq!(sink.wait(|outputs| outputs.effects.pop()), [&b"one"[..]]);
+    }
+}

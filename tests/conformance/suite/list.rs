@@ -118,6 +118,13 @@ const BY_THE_QUEUE: &[&str] = &[
     "event_exchange",
     "consumer_timeout_by_policy",
     "topic_permissions",
+    "dead_letter_at_least_once",
+    "local_random_exchange",
+    "slow_publish",
+    "operator_policy",
+    "firehose",
+    "vhost_limits",
+    "user_limits",
 ];
 
 /// Programs of frameworks with the settings that they come with.
@@ -195,6 +202,48 @@ pub(crate) const OPERATED: &[(&str, &[&str])] = &[
             "^orders[.]",
         ],
     ),
+    (
+        "dead_letter_at_least_once",
+        &[
+            "policy",
+            "set",
+            "kept",
+            "[.]dead_letter_at_least_once[.]",
+            r#"{"dead-letter-strategy": "at-least-once", "overflow": "reject-publish"}"#,
+        ],
+    ),
+    (
+        "slow_publish",
+        &[
+            "policy",
+            "set",
+            "slow",
+            "[.]slow_publish[.]",
+            r#"{"max-length": 2, "overflow": "slow-publish"}"#,
+        ],
+    ),
+    (
+        "operator_policy",
+        &[
+            "policy",
+            "set",
+            "short",
+            "[.]operator_policy[.]",
+            r#"{"max-length": 2}"#,
+            "--operator",
+        ],
+    ),
+    ("vhost_limits", IMPORT),
+    ("user_limits", IMPORT),
+    ("firehose", IMPORT),
+    ("firehose", &["vhost", "trace", "conf.firehose", "on"]),
+];
+
+/// Makes the vhosts and users that checks have for themselves.
+const IMPORT: &[&str] = &[
+    "definitions",
+    "import",
+    concat!(env!("CARGO_MANIFEST_DIR"), "/suite/operated.json"),
 ];
 
 /// (client, check): the client's API cannot say it, or the client stops it before the wire.

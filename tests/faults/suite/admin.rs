@@ -1,8 +1,7 @@
 //! `warren user`, `definitions` and `backup` as people run them, against a real node.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -49,7 +48,7 @@ pub(crate) fn done(node: &Node, words: &[&str]) -> Result<String> {
 }
 
 /// Runs a verb that must end with `wanted`; gives what it prints.
-fn ends_with(node: &Node, words: &[&str], wanted: i32) -> Result<String> {
+pub(crate) fn ends_with(node: &Node, words: &[&str], wanted: i32) -> Result<String> {
     let output = verb(node, words).output()?;
     let text = said(&output);
     ensure!(code(&output) == Some(wanted), "{words:?}: {text}");
@@ -316,14 +315,7 @@ pub(crate) fn backups_are_made_verified_and_restored(
 
 /// The value of a metric without labels.
 pub(crate) fn metric(node: &Node, name: &str) -> Result<f64> {
-    let mut stream = TcpStream::connect(node.address("metrics"))?;
-    stream.set_read_timeout(Some(BACKUP_LIMIT))?;
-    write!(
-        stream,
-        "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
-    )?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
+    let text = crate::http::get(&node.address("metrics"), "/metrics")?;
     let of = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
     text.lines()
         .find_map(of)

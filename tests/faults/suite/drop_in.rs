@@ -281,3 +281,50 @@ pub(crate) fn drop_in_does_what_scripts_ask_of_rabbitmqctl(
     }
     Ok(())
 }
+
+pub(crate) fn drop_in_lists_and_closes_connections(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let service = Service::new(context, "drop-in-closing", &[])?;
+    let _server = service.start(&[])?;
+    let listed = |users: &'static str| {
+        let list = || async { service.prints("rabbitmqctl -s list_connections user", users) };
+        runtime.block_on(eventually("the list", list))
+    };
+    runtime.block_on(async {
+        let client = service.client("guest:guest", "%2f").await?;
+        client.declare("q", Kind::Durable).await?;
+        client.publish("q", b"held").await?;
+        let _consumer = client.consume("q").await?;
+        let lists = "rabbitmqctl -s list_connections user,channels
+            rabbitmqctl -s list_channels number,consumer_count
+            rabbitmqctl -s list_consumers queue_name active
+            rabbitmqctl -s list_queues --online messages_unacknowledged leader";
+        eventually("statistics have the client", || async {
+            let printed = service.run(lists, 0)?;
+            let wanted = "guest\t1\n1\t1\nq\ttrue\n1\trabbit@";
+            ensure!(printed.starts_with(wanted), "{printed:?}");
+            Ok(())
+        })
+        .await?;
+        client.close().await
+    })?;
+    listed("")?;
+    for close in [
+        r#"close_connection "$(rabbitmqctl -s list_connections pid)" why"#,
+        "close_all_connections why",
+        "close_all_connections --global --per-connection-delay 1 why",
+        "close_all_user_connections guest why",
+    ] {
+        let _client = runtime.block_on(service.client("guest:guest", "%2f"))?;
+        listed("guest\n")?;
+        let nobody = "rabbitmqctl -q close_all_user_connections ann why";
+        service.prints(nobody, "Closed 0 connections\n")?;
+        service.run(&format!("rabbitmqctl {close}"), 0)?;
+        listed("")?;
+    }
+    service
+        .run("rabbitmqctl close_connection '<0.1.0>' why", 65)
+        .map(drop)
+}

@@ -11,6 +11,8 @@
 
 mod admin;
 mod alarms;
+mod api_clients;
+mod audit;
 mod backlog;
 mod broker;
 mod client;
@@ -23,11 +25,14 @@ mod flood;
 mod folder;
 mod full_disk;
 mod homes;
+mod http;
 mod kills;
 mod lifecycle;
 mod logs;
+mod management;
 mod modes;
 mod objects;
+mod operating;
 mod perf;
 mod recovery;
 mod refusals;
@@ -37,6 +42,7 @@ mod rights;
 mod rot;
 mod secrets;
 mod seed;
+mod statistics;
 mod strangers;
 mod sync_order;
 mod system;
@@ -131,11 +137,18 @@ const TESTS: &[(&str, Test)] = tests![
     lifecycle::second_signal_exits_at_once,
     logs::a_log_that_cannot_be_written_stops_nobody,
     logs::a_log_that_nobody_reads_stops_nobody,
+    management::management_answers_as_a_rabbitmq_did,
+    management::management_refuses_bad_input_and_changes_nothing,
+    management::management_takes_back_what_is_revoked_and_keeps_what_is_protected,
+    management::management_streams_long_lists_and_files,
+    management::management_serves_below_a_prefix_and_the_pages_of_allowed_sites,
     modes::nobody_else_reads_what_is_written,
+    audit::audit_records_outlive_a_kill_and_a_torn_line,
     secrets::planted_secrets_are_nowhere,
     drop_in::drop_in_starts_by_the_images_variables_and_passes_its_health_checks,
     drop_in::drop_in_loads_definitions_ahead_of_its_first_client,
     drop_in::drop_in_does_what_scripts_ask_of_rabbitmqctl,
+    drop_in::drop_in_lists_and_closes_connections,
     drop_in::drop_in_opens_nothing_that_rabbitmq_would_not,
     tls::tls_carries_messages_and_is_reloaded_beside_open_connections,
     tls::tls_certificates_log_in_whom_they_name_and_nobody_else,
@@ -150,6 +163,13 @@ const TESTS: &[(&str, Test)] = tests![
     admin::a_first_start_keeps_its_defaults_beside_a_user_who_is_added_at_once,
     admin::users_of_the_command_line_log_in_over_amqp,
     objects::operators_purge_and_delete_queues_and_vhosts,
+    operating::operators_publish_get_and_move_messages,
+    operating::a_move_loses_nothing_when_its_node_is_killed,
+    operating::operators_see_queues_and_clients_and_close_connections,
+    operating::shells_and_man_are_told_of_all_commands,
+    api_clients::api_client_rabbitmqadmin_v2,
+    api_clients::api_client_rabbitmqadmin_in_python,
+    api_clients::api_client_flower,
     admin::strangers_are_told_why_they_are_not_let_in,
     admin::definitions_go_out_and_come_in,
     admin::backups_are_made_verified_and_restored,
@@ -161,6 +181,8 @@ const TESTS: &[(&str, Test)] = tests![
     homes::a_fenced_node_goes_on_in_a_new_life,
     homes::consumers_go_on_after_a_pause,
     homes::who_needs_what_is_deleted_is_sent_away_everywhere,
+    statistics::any_node_shows_the_queues_and_clients_of_all,
+    statistics::prometheus_has_data_for_every_query_of_the_dashboards,
     recovery::clients_recover_by_themselves,
     dev::dev_runs_a_cluster,
     dev::dev_keeps_what_it_is_to_keep,
@@ -176,9 +198,10 @@ const TESTS: &[(&str, Test)] = tests![
 
 fn main() -> ExitCode {
     let mut args = Arguments::from_args();
-    let recovery = Trial::test("clients_recover_by_themselves", || Ok(()));
-    if !cluster::has_entered() && !args.list && !args.is_filtered_out(&recovery) {
-        recovery::prepare();
+    let runs = |name| !args.list && !args.is_filtered_out(&Trial::test(name, || Ok(())));
+    let recovers = runs("clients_recover_by_themselves");
+    if !cluster::has_entered() && (recovers || runs("api_client_flower")) {
+        recovery::prepare(recovers);
     }
     cluster::enter();
     args.test_threads.get_or_insert(1);

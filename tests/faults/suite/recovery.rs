@@ -31,8 +31,8 @@ fn sources(language: &str) -> PathBuf {
 
 /// Installs what the programs need. Tests run without a network that leads anywhere, so this comes
 /// before them; what is missing is told by the test.
-pub(crate) fn prepare() {
-    let made = prepare_python().and_then(|()| prepare_java());
+pub(crate) fn prepare(with_java: bool) {
+    let made = prepare_python().and_then(|()| if with_java { prepare_java() } else { Ok(()) });
     if let Err(error) = made {
         eprintln!("recovering clients: {error:#}");
     }
@@ -74,8 +74,13 @@ fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
+/// A program of the packages that `clients/python` names.
+pub(crate) fn python_program(name: &str) -> PathBuf {
+    folder().join("python/bin").join(name)
+}
+
 fn python() -> Command {
-    let mut command = Command::new(folder().join("python/bin/python"));
+    let mut command = Command::new(python_program("python"));
     command.arg(sources("python").join("recovery.py"));
     command
 }

@@ -69,6 +69,7 @@ pub(crate) fn planted_secrets_are_nowhere(context: &Context, runtime: &Runtime) 
         "backup create",
         "definitions export",
         "user list --json",
+        "audit --json",
     ];
     for words in verbs {
         shown += &done(&first, &words.split(' ').collect::<Vec<_>>())?;

@@ -250,13 +250,17 @@ pub(crate) fn tls_handshakes_that_fail_by_the_thousand_keep_nobody_out(
     let mut node = node_with_certificates(context, "handshakes")?;
     node.set("WARREN_SSL_HANDSHAKE_TIMEOUT", "3000");
     let running = node.start()?;
-    let port = address(&node, "amqps")?;
     let mut strangers = Vec::new();
-    for said in [HEADER, b"\x16\x03\x01\x02\0\x01", b""].repeat(700) {
-        let mut stream = TcpStream::connect(&port)?;
-        stream.write_all(said)?;
-        strangers.push(stream);
+    for (port, times) in [("amqps", 700), ("https", 40)] {
+        let port = address(&node, port)?;
+        for said in [HEADER, b"\x16\x03\x01\x02\0\x01", b""].repeat(times) {
+            let mut stream = TcpStream::connect(&port)?;
+            stream.write_all(said)?;
+            strangers.push(stream);
+        }
     }
+    let request = b"GET /api/whoami HTTP/1.0\r\n\r\n";
+    ensure!(Secured::open(&node, "https", "")?.answers(request, b"401 Unauthorized")?);
     ensure!(Secured::open(&node, "amqps", "")?.answers(HEADER, b"PLAIN")?);
     for mut stream in strangers {
         stream.set_read_timeout(Some(RELOAD_LIMIT))?;

@@ -85,6 +85,8 @@ pub struct Names {
 struct Fate {
     confirmed: bool,
     refused: bool,
+    /// Its dead letter says that a full queue did not let it in.
+    is_turned_away: bool,
     /// The queue is not logged: it may go with the node.
     fragile: bool,
     /// It expires, but not before this.
@@ -304,6 +306,7 @@ impl Checker {
             fate.stored_before = (!fate.goes_around).then_some(self.published);
             self.confirmed += 1;
         }
+        self.compare_with_refusal(key);
     }
 
     /// The message dies first, and comes to its queue as a dead letter of another one.

@@ -36,7 +36,9 @@ pub(crate) use queue_spec::{
     CHANGING, HOLDING, LETTERS, PRIORITY_MAX, VALUES_MAX, has_dead_letters,
     has_letters_by_argument, has_priorities, priority_of,
 };
-use queue_spec::{LETTERS_TAG, consume_both, declare_detour, declare_for_letters, declare_later};
+use queue_spec::{
+    LETTERS_TAG, bind_for_letters, consume_both, declare_detour, declare_for_letters, declare_later,
+};
 
 const CHANNEL: u16 = 1;
 const FRAME_MAX: u32 = 131_072;
@@ -576,7 +578,12 @@ impl Client {
                 auto_ack,
                 prefetch,
                 ..
-            } => self.send(|out| consume_both(queue, auto_ack, prefetch, out)),
+            } => {
+                if queue.keeps_letters() && (self.draining || self.rng.permille(200)) {
+                    self.send(|out| bind_for_letters(queue, out));
+                }
+                self.send(|out| consume_both(queue, auto_ack, prefetch, out));
+            }
         }
     }
 

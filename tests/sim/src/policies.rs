@@ -11,6 +11,8 @@ use crate::rng::Rng;
 /// Milliseconds that messages live by it, and how many may wait.
 const TTL_MILLIS: i64 = 20;
 const LENGTH_MAX: i64 = 3;
+/// So many messages may wait before their publishers do.
+const SLOWING_LENGTH: i64 = 10;
 
 /// The headers that say until when a queue holds a message, and when it drops it.
 pub(crate) const HOLD_UNTIL: &str = "eta";
@@ -34,6 +36,8 @@ pub struct Policy {
     pub has_ttl: bool,
     pub has_length: bool,
     pub has_letters: bool,
+    /// In place of a length that drops: one that slows publishers, and costs no message.
+    pub slows: bool,
 }
 
 impl Policy {
@@ -43,6 +47,7 @@ impl Policy {
             has_ttl,
             has_length,
             has_letters,
+            slows: !has_length && rng.permille(300),
         }
     }
 
@@ -54,6 +59,11 @@ impl Policy {
         }
         if self.has_length {
             definition = definition.with("max-length", LENGTH_MAX);
+        }
+        if self.slows {
+            definition = definition
+                .with("max-length", SLOWING_LENGTH)
+                .with("overflow", "slow-publish");
         }
         if self.has_letters {
             definition = definition
@@ -77,6 +87,8 @@ impl Policy {
             has_ttl: options.message_ttl.is_some(),
             has_length: options.max_length.is_some(),
             has_letters: options.dead_letters.is_some(),
+            // Sessions see to that, not the queue.
+            slows: self.slows,
         };
         obeyed == self
     }

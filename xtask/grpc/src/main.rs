@@ -1,8 +1,11 @@
 //! Prints the Rust code of one file of our gRPC, made without protoc: `xtask-grpc FOLDER FILE`;
-//! with `--descriptors` also what a server needs to describe it (reflection).
+//! with `--descriptors` also what a server needs to describe it (reflection). With `--outline` it
+//! prints what the file promises instead, for `cargo xtask contracts`.
 //!
 //! Apart from xtask so that nobody waits for a protobuf compiler who only wants to run a task;
 //! `cargo xtask codegen` builds it, formats what it prints and compares or writes it.
+
+mod outline;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,10 +18,20 @@ fn main() -> Result<()> {
     let (folder, file, described) = match arguments.as_slice() {
         [folder, file] => (folder, file, false),
         [folder, file, flag] if flag == "--descriptors" => (folder, file, true),
-        _ => bail!("usage: xtask-grpc FOLDER FILE [--descriptors]"),
+        [folder, file, flag] if flag == "--outline" => {
+            println!("{}", outline_of(folder, file)?.join("\n"));
+            return Ok(());
+        }
+        _ => bail!("usage: xtask-grpc FOLDER FILE [--descriptors | --outline]"),
     };
     print!("{}", generate(folder, file, described)?);
     Ok(())
+}
+
+fn outline_of(folder: &str, file: &str) -> Result<Vec<String>> {
+    let mut compiler = protox::Compiler::new([folder])?;
+    let files = compiler.open_file(file)?.descriptor_pool();
+    Ok(outline::outline(&files))
 }
 
 fn generate(folder: &str, file: &str, described: bool) -> Result<String> {

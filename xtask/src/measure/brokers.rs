@@ -123,11 +123,11 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Where the first of [`Self::warren_cluster`]'s nodes tells its metrics.
-    pub(super) fn metrics(&self) -> Option<String> {
+    /// Where the first of [`Self::warren_cluster`]'s nodes has its port `http`, or `metrics`.
+    pub(super) fn address(&self, port: &str) -> Option<String> {
         let said = fs::read_to_string(self.folder.join("stdout")).ok()?;
         let mut words = said.split_whitespace();
-        words.find(|word| *word == "metrics")?;
+        words.find(|word| *word == port)?;
         words.next().map(str::to_owned)
     }
 
@@ -364,7 +364,7 @@ fn start(command: &mut Command, folder: &Path) -> Result<Child> {
 }
 
 /// A new folder for a broker's data, where temporary files go.
-fn folder(name: &str) -> Result<PathBuf> {
+pub(super) fn folder(name: &str) -> Result<PathBuf> {
     let stem = format!("warren-measure-{}-{name}", std::process::id());
     for attempt in 0..100 {
         let path = std::env::temp_dir().join(format!("{stem}-{attempt}"));

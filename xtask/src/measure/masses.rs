@@ -1,8 +1,6 @@
 //! `measure masses`: a million messages that expire, die or are purged at once, and a policy for
 //! 100,000 queues; and what others' traffic on the same node notices of it.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::Child;
 use std::thread;
@@ -13,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::admin::Admin;
 use super::brokers::{self, Broker};
-use super::contents;
 use super::table::{Figures, field, markdown};
+use super::{contents, http};
 use crate::arguments::Arguments;
 use crate::run::Call;
 
@@ -161,12 +159,9 @@ impl Bench<'_> {
 
     /// What the node says of its longest turn of late, in seconds.
     fn longest_turn(&self) -> Result<f64> {
-        let address = self.node.metrics().context("the node has no metrics")?;
-        let mut socket = TcpStream::connect(&address)?;
-        let request = format!("GET /metrics HTTP/1.0\r\nhost: {address}\r\n\r\n");
-        socket.write_all(request.as_bytes())?;
-        let mut text = String::new();
-        socket.read_to_string(&mut text)?;
+        let mut text = Vec::new();
+        http::get(&self.node, "metrics", "/metrics", &mut text)?;
+        let text = String::from_utf8(text)?;
         let mut lines = text.lines();
         let value = lines.find_map(|line| line.strip_prefix("warren_turn_longest_seconds "));
         Ok(value.context("no such metric")?.parse()?)

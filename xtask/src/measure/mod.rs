@@ -10,14 +10,17 @@ mod contents;
 mod definitions;
 mod empty;
 mod failover;
+mod http;
 mod loads;
 mod logins;
+mod management;
 mod masses;
 mod nodes;
 mod process;
 mod queues;
 mod restart;
 mod table;
+mod tls;
 mod users;
 mod versus;
 
@@ -60,6 +63,11 @@ const MEASUREMENTS: &[Measurement] = &[
         logins::run,
     ),
     (
+        "management",
+        "the HTTP API and the metrics of three nodes with 100,000 queues and 18,000 connections",
+        management::run,
+    ),
+    (
         "masses",
         "a million messages that go at once, a policy for 100,000 queues: what others notice",
         masses::run,
@@ -78,6 +86,11 @@ const MEASUREMENTS: &[Measurement] = &[
         "restart",
         "one of three nodes with 10,000 queues: until it serves, and leads, again",
         restart::run,
+    ),
+    (
+        "tls",
+        "throughput at 1 KiB and memory of an idle connection, with TLS and without",
+        tls::run,
     ),
     (
         "users",

@@ -14,7 +14,7 @@ use warren_protocol::ReplyCode;
 use crate::definitions::Pattern;
 use crate::exception::{Exception, resource};
 use crate::names::Name;
-use crate::topology::{Grants, Topology};
+use crate::topology::{Grants, Queue, Topology};
 
 /// So many names that matched an expression a session remembers.
 const REMEMBERED_MAX: usize = 16;
@@ -101,6 +101,20 @@ pub fn check(
         return Ok(());
     }
     Err(refusal(user, vhost, access, resource))
+}
+
+/// The server's own queues are closed to users: what waits there is meant for other queues, whose
+/// permissions a pattern for `amq.` would get around.
+///
+/// # Errors
+/// 403.
+pub fn check_not_own(queue: &Queue) -> Result<(), Exception> {
+    if !queue.is_own() {
+        return Ok(());
+    }
+    let named = resource("queue", &queue.name, &queue.vhost);
+    let text = format!("access to system {named} not allowed");
+    Err(Exception::new(ReplyCode::AccessRefused, text))
 }
 
 fn pattern(grants: &Grants, access: Access) -> Option<&Pattern> {

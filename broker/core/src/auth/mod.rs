@@ -67,6 +67,9 @@ pub trait Authenticator: fmt::Debug + Send + Sync {
 
     /// Hears what came of a login by a certificate, which takes no check.
     fn note_certified(&self, user: &str, from: SocketAddr, outcome: Result<(), LoginError>);
+
+    /// Hears that somebody who has logged in is not let into a vhost.
+    fn note_kept_out(&self, _user: &str, _from: SocketAddr, _vhost: &str, _why: &str) {}
 }
 
 /// Checks name and password, and that a user of `loopback_users` comes from this machine. Every

@@ -210,7 +210,7 @@ impl Predeclared {
 }
 
 impl ExchangeKind {
-    const ALL: [Self; 11] = [
+    pub const ALL: [Self; 11] = [
         Self::Direct,
         Self::Fanout,
         Self::Topic,

@@ -45,7 +45,7 @@ pub use exchange::{
 pub use gathered::TRANSACTION_BYTES_MAX;
 pub(crate) use gathered::{Chunks, Gathered};
 pub use incarnation::{IncarnationRow, NodeIncarnation};
-pub use parameter::{ParameterKey, ParameterRow};
+pub use parameter::{CLUSTER_NAME, ParameterKey, ParameterRow};
 pub use pattern::Pattern;
 pub use permission::{PermissionKey, PermissionRow, TopicPermissionKey, TopicPermissionRow};
 pub use policy::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};

@@ -1,7 +1,8 @@
 //! A runtime parameter. Key: vhost (empty for the whole cluster), component, name. Value, version
 //! 1: a table whose field `value` is the parameter.
 //!
-//! Of those of vhosts there are the limits, and whether messages are traced.
+//! Of those of vhosts there are the limits, whether messages are traced, and whether it is
+//! protected from deletion. A node passes over those that it does not know.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;
@@ -12,6 +13,9 @@ use super::kind;
 
 const VERSION: u8 = 1;
 const VALUE: &str = "value";
+
+/// The global parameter that renames the cluster.
+pub const CLUSTER_NAME: &str = "cluster_name";
 
 /// What names a parameter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +49,16 @@ impl<'a> ParameterKey<'a> {
             vhost,
             component: "vhost-tracing",
             name: "tracing",
+        }
+    }
+
+    /// Whether a vhost is protected from deletion.
+    #[must_use]
+    pub fn protection(vhost: &'a str) -> Self {
+        Self {
+            vhost,
+            component: "vhost-protection",
+            name: "deletion",
         }
     }
 
@@ -95,6 +109,12 @@ impl ParameterRow {
     #[must_use]
     pub fn value(&self) -> Option<&FieldValue> {
         self.table.get(VALUE)
+    }
+
+    /// The value, if it is text.
+    #[must_use]
+    pub fn text(&self) -> Option<&str> {
+        str::from_utf8(self.value()?.as_long_str()?).ok()
     }
 
     #[must_use]

@@ -77,6 +77,18 @@ impl ApplyTo {
         Self::ALL.into_iter().find(|it| it.name() == name)
     }
 
+    /// What a request says; nothing is [`Self::All`].
+    ///
+    /// # Errors
+    /// A text that lists the names.
+    pub fn parse(name: &str) -> Result<Self, String> {
+        if name.is_empty() {
+            return Ok(Self::default());
+        }
+        let known = Self::ALL.map(Self::name).join(", ");
+        Self::from_name(name).ok_or_else(|| format!("apply-to: '{name}' is none of {known}"))
+    }
+
     #[must_use]
     pub fn takes_queue(self, kind: QueueKind) -> bool {
         match self {

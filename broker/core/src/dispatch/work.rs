@@ -1,11 +1,14 @@
 //! What one turn of a session (or of an operation) wants done, in order.
 
+use std::sync::Arc;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::rows::{Transaction, WaitFor};
 
 use super::reply_address::ReplyAddress;
+use crate::exception::Exception;
 use crate::ids::{SessionId, Token};
 use crate::message::Parts;
 use crate::shard::input::Input;
@@ -69,6 +72,19 @@ impl DirectReply {
     }
 }
 
+/// An operation's end that no changed row tells of.
+#[derive(Debug)]
+pub struct Ended {
+    /// The kind of object, and the verb.
+    pub action: (&'static str, &'static str),
+    pub vhost: Arc<str>,
+    pub name: Vec<u8>,
+    /// Of a binding.
+    pub source: Option<Vec<u8>>,
+    /// How many messages it has removed, or that its actor lacks the right.
+    pub result: Result<u64, Exception>,
+}
+
 /// One thing to hand over; those for one shard keep their order.
 #[derive(Debug)]
 pub enum Item {
@@ -96,6 +112,8 @@ pub enum Item {
         token: Token,
     },
     Reply(DirectReply),
+    /// For the audit log.
+    Ended(Box<Ended>),
 }
 
 /// What one turn wants done; its driver hands it over and leaves it empty.

@@ -344,6 +344,9 @@ impl File<'_> {
         if !row.default_queue_type.is_empty() {
             self.text_field("default_queue_type", &row.default_queue_type);
         }
+        if vhost.is_protected() {
+            self.buffer.push_str(",\"protected_from_deletion\":true");
+        }
         self.buffer.push('}');
         self.first = false;
     }

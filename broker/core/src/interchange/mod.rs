@@ -43,8 +43,8 @@ pub(super) use export::touches_internal;
 pub use export::{ExportOptions, Exported, NoSuchVhost, Scope, export};
 pub use notes::Notes;
 pub use parse::parse;
-pub use values::normalized;
 pub use values::to_text as arguments_text;
+pub use values::{normalized, parameter_to_json};
 
 /// Arguments from JSON.
 ///
@@ -81,7 +81,7 @@ pub fn parameter_from_json(json: &str) -> Result<ParameterRow, String> {
 /// A parameter's value as JSON.
 #[must_use]
 pub fn parameter_text(row: &ParameterRow) -> String {
-    values::parameter_to_json(row).to_string()
+    parameter_to_json(row).to_string()
 }
 
 /// What files of ours say that they are of.
@@ -150,6 +150,8 @@ pub struct Definitions {
     pub permissions: BTreeMap<(String, String), PermissionRow>,
     /// By user, vhost and exchange.
     pub topic_permissions: BTreeMap<(String, String, String), TopicPermissionRow>,
+    /// Vhosts that the file protects from deletion. No import lifts a protection.
+    pub protected: BTreeSet<String>,
     /// By vhost.
     pub vhost_limits: BTreeMap<String, VhostLimits>,
     pub global_parameters: BTreeMap<String, ParameterRow>,

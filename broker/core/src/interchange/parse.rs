@@ -327,11 +327,7 @@ impl Parser {
             .map_err(|cause| item.error("limits", cause))?;
         let row = item.vhost_row()?;
         if item.is_protected() {
-            let note = format!(
-                "vhost '{name}' is protected from deletion in the file, and is not here: Warren \
-                 does not have that"
-            );
-            self.definitions.notes.push(note);
+            self.definitions.protected.insert(name.clone());
         }
         unique(&mut self.definitions.vhosts, name, row, item)
     }

@@ -360,6 +360,7 @@ fn what_is_odd_keeps_nothing_else_out() {
     assert_eq!(file.users["old"].tags, ["administrator"]);
     assert_eq!(file.users.len(), 2);
     assert_eq!(file.vhosts["/"].default_queue_type, "quorum");
+    assert!(file.protected.contains("/"));
     let permission = &file.permissions[&("old".to_owned(), "/".to_owned())];
     assert_eq!(
         [&*permission.configure, &permission.write, &permission.read],
@@ -378,8 +379,6 @@ fn what_is_odd_keeps_nothing_else_out() {
         "users[0] is no object: left out",
         "no password matches the hash of user 'short'",
         "vhosts[0] is no object: left out",
-        "vhost '/' is protected from deletion in the file, and is not here: Warren does not have \
-         that",
         "global parameter 'cluster_tags' is the other cluster's own: left out",
         "the default exchange is in every vhost already: left out",
         "queues[0] is no object: left out",

@@ -124,7 +124,9 @@ pub(super) fn parameter(value: &Value) -> Result<ParameterRow, WrongValue> {
     Ok(ParameterRow { table })
 }
 
-pub(super) fn parameter_to_json(row: &ParameterRow) -> Value {
+/// A parameter's value.
+#[must_use]
+pub fn parameter_to_json(row: &ParameterRow) -> Value {
     let value = row.value().map(|value| to_json(value, &mut false));
     value.unwrap_or_default()
 }

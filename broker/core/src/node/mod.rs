@@ -20,7 +20,7 @@ use warren_cluster_core::inbox::{Damage, Input, Outputs};
 use warren_cluster_core::rows::Change;
 
 use crate::definitions::NodeIncarnation;
-use crate::dispatch::work::{DirectReply, Item, Ticket};
+use crate::dispatch::work::{DirectReply, Ended, Item, Ticket};
 use crate::ids::SessionId;
 use crate::operations::cleanups::Cleanup;
 use crate::session::event::{Deletion, Event};
@@ -129,6 +129,7 @@ pub enum Destination {
     Lane(LaneInput),
     /// A session of this node.
     Session(DirectReply),
+    Audit(Box<Ended>),
 }
 
 /// Says where one of the things goes that a session of this node wants done.
@@ -159,6 +160,7 @@ pub fn hand_over(session: SessionId, item: Item) -> Destination {
             node,
             ticket: Ticket::of(session, token),
         },
+        Item::Ended(ended) => return Destination::Audit(ended),
         Item::Reply(reply) => {
             let to = reply.address.session.node();
             if to == session.node() {

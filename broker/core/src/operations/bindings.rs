@@ -11,7 +11,7 @@ use warren_protocol::ReplyCode;
 
 use super::removal::Removal;
 use super::{Next, Stage, Step};
-use crate::auth::access::{Access, AccessCache, Resource};
+use crate::auth::access::{self, Access, AccessCache, Resource};
 use crate::definitions::changes::End;
 use crate::definitions::{
     Bind, BindingKey, DestinationKind, ExchangeKind, OwnQueue, QueueKind, Store, changes,
@@ -182,6 +182,8 @@ impl Step<'_, '_> {
             DestinationKind::Queue => {
                 let queue = vhost.require_queue(&names.destination)?;
                 self.check_owner(queue)?;
+                // Operators neither: what comes into it says by itself where it goes next.
+                access::check_not_own(queue)?;
                 let end = End::queue(vhost.name(), &names.destination, queue.store);
                 (end, Some(queue.row.kind))
             }

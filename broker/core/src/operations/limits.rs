@@ -1,7 +1,8 @@
 //! Limits of vhosts and users: how they are set, and whom they keep out.
 //!
-//! Connections that count are told to all nodes ([`ConnectionRow`]); two that come at once at
-//! different nodes may both be let in. Those that were open before there was a limit do not count.
+//! Connections that count are told to all nodes ([`ConnectionRow`]) before they are open; two that
+//! come at once at different nodes may both be let in. Those that were open before there was a
+//! limit do not count.
 
 use warren_cluster_core::rows::{Precondition, Transaction, Write};
 use warren_protocol::ReplyCode;
@@ -12,7 +13,7 @@ use crate::definitions::{
 };
 use crate::dispatch::work::Work;
 use crate::exception::Exception;
-use crate::ids::SessionId;
+use crate::ids::{SessionId, Token};
 use crate::topology::{Topology, Vhost};
 
 /// Gives a vhost these limits in place of those that it has.
@@ -32,6 +33,28 @@ pub fn set_of_vhost(
         preconditions: vec![vhost],
         writes: vec![write(name, limits)],
     })
+}
+
+/// Changes some of a vhost's limits; the others stay, whoever sets them meanwhile.
+///
+/// # Errors
+/// No such vhost.
+pub fn change_of_vhost(
+    topology: &Topology,
+    name: &str,
+    change: impl FnOnce(&mut VhostLimits),
+) -> Result<Transaction, Refusal> {
+    let vhost = topology.vhost(name);
+    let mut limits = vhost.map(|vhost| vhost.limits()).unwrap_or_default();
+    change(&mut limits);
+    let mut transaction = set_of_vhost(topology, name, limits)?;
+    let row = ParameterKey::limits(name).encode();
+    let unchanged = match vhost.and_then(|vhost| vhost.limits_version()) {
+        Some(version) => Precondition::Unchanged(row, version),
+        None => Precondition::Absent(row),
+    };
+    transaction.preconditions.push(unchanged);
+    Ok(transaction)
 }
 
 /// The row of a vhost's limits, which is none without any.
@@ -106,8 +129,14 @@ pub fn counts(topology: &Topology, vhost: &Vhost, user: &str) -> bool {
         && (of_user || vhost.limits().connections_max.is_some())
 }
 
-/// Tells all nodes of a connection that counts; of one that is gone with `None`.
-pub fn tell(session: SessionId, row: Option<&ConnectionRow>, work: &mut Work) {
+/// Tells all nodes of a connection that counts; of one that is gone with `None`. A `token` is
+/// answered when they know.
+pub fn tell(
+    session: SessionId,
+    row: Option<&ConnectionRow>,
+    token: Option<Token>,
+    work: &mut Work,
+) {
     let key = ConnectionRow::key(session);
     let write = match row {
         Some(row) => Write::Put {
@@ -120,5 +149,5 @@ pub fn tell(session: SessionId, row: Option<&ConnectionRow>, work: &mut Work) {
         preconditions: Vec::new(),
         writes: vec![write],
     };
-    work.transact(Store::Local.shard(), transaction, None);
+    work.transact(Store::Local.shard(), transaction, token);
 }

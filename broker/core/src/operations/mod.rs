@@ -29,7 +29,7 @@ use warren_protocol::ReplyCode;
 use crate::auth::access::{self, Access, Resource};
 pub use crate::definitions::NodeIncarnation;
 use crate::definitions::{IncarnationRow, Store};
-use crate::dispatch::work::Work;
+use crate::dispatch::work::{Item, Work};
 use crate::exception::Exception;
 use crate::ids::{QueueId, SessionId, Token};
 use crate::shard::effect::Reply;
@@ -197,6 +197,7 @@ impl Control {
             Operation::Bind(bind) => step.bind(bind),
             Operation::Unbind(bind) => step.unbind(bind),
         };
+        self.tell_of_end(&next, work);
         self.settle(next)
     }
 
@@ -268,7 +269,19 @@ impl Control {
                 return Progress::Waiting(self);
             }
         };
+        self.tell_of_end(&next, work);
         self.settle(next)
+    }
+
+    /// The audit log sees changed rows by itself; of removed messages and refusals it is told.
+    fn tell_of_end(&self, next: &Result<Next, Exception>, work: &mut Work) {
+        let result = match next {
+            Ok(Next::Done(Answer::QueuePurged { messages })) => Ok(*messages),
+            Err(refusal) if refusal.code == ReplyCode::AccessRefused => Err(refusal.clone()),
+            Ok(_) | Err(_) => return,
+        };
+        let ended = self.operation.ended(&self.actor.vhost, result);
+        work.items.extend(ended.map(Box::new).map(Item::Ended));
     }
 
     fn settle(mut self, next: Result<Next, Exception>) -> Progress {

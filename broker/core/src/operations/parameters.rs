@@ -4,7 +4,7 @@ use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
 use super::Refusal;
 use super::users::check_name;
-use crate::definitions::{ParameterKey, ParameterRow};
+use crate::definitions::{CLUSTER_NAME, ParameterKey, ParameterRow};
 use crate::topology::Topology;
 
 /// Sets a parameter, in place of the one of that name.
@@ -13,6 +13,9 @@ use crate::topology::Topology;
 /// A name that cannot be.
 pub fn set(name: &str, row: &ParameterRow) -> Result<Transaction, Refusal> {
     check_name("the parameter's name", name)?;
+    if name == CLUSTER_NAME {
+        check_name("the cluster's name", row.text().unwrap_or_default())?;
+    }
     Ok(Transaction {
         preconditions: Vec::new(),
         writes: vec![Write::Put {

@@ -7,7 +7,7 @@ use warren_protocol::ReplyCode;
 
 use super::removal::Removal;
 use super::{Next, Stage, Step};
-use crate::auth::access::{Access, Resource};
+use crate::auth::access::{self, Access, Resource};
 use crate::definitions::{
     DeclareQueue, OPTIONS_SINCE, Owner, QueueKind, QueueRow, Store, arguments, changes, equivalence,
 };
@@ -271,6 +271,9 @@ impl Step<'_, '_> {
         self.require(Access::Read, Resource::Queue(&name))?;
         let queue = self.vhost()?.require_queue(&name)?.clone();
         self.check_owner(&queue)?;
+        if self.actor.user.is_some() {
+            access::check_not_own(&queue)?;
+        }
         let (asker, token) = (self.asker(), self.token);
         let shard = queue.row.shard;
         let queue = queue.id();

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use warren_cluster_core::rows::Committed;
 
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue};
+use crate::dispatch::work::Ended;
+use crate::exception::Exception;
 use crate::ids::{MessageId, SessionId};
 use crate::shard::effect::{MessagePage, Reply};
 
@@ -51,6 +53,32 @@ pub enum Operation {
     },
     Bind(Bind),
     Unbind(Bind),
+}
+
+impl Operation {
+    /// Its end, for the audit log; `None` where it only reads.
+    pub(super) fn ended(&self, vhost: &Arc<str>, result: Result<u64, Exception>) -> Option<Ended> {
+        let (action, name, source) = match self {
+            Self::DeclareQueue(it) if !it.passive => (("queue", "create"), &it.name, None),
+            Self::DeleteQueue { name, .. } => (("queue", "delete"), name, None),
+            Self::PurgeQueue { name } => (("queue", "purge"), name, None),
+            Self::DiscardMessages { name, .. } => (("queue", "discard"), name, None),
+            Self::DeclareExchange(it) if !it.passive => (("exchange", "create"), &it.name, None),
+            Self::DeleteExchange { name, .. } => (("exchange", "delete"), name, None),
+            Self::Bind(it) => (("binding", "create"), &it.destination, Some(&it.source)),
+            Self::Unbind(it) => (("binding", "delete"), &it.destination, Some(&it.source)),
+            Self::DeclareQueue(_) | Self::DeclareExchange(_) | Self::ListMessages { .. } => {
+                return None;
+            }
+        };
+        Some(Ended {
+            action,
+            vhost: Arc::clone(vhost),
+            name: name.clone(),
+            source: source.cloned(),
+            result,
+        })
+    }
 }
 
 /// What an operation ends with when it succeeds.

@@ -120,6 +120,7 @@ impl World {
                     response = reply(&input).map(Response::Reply);
                     self.asked.push(input);
                 }
+                Item::Ended(_) => {}
                 Item::Propose { .. } | Item::CatchUp { .. } | Item::Reply(_) => {
                     panic!("operations publish nothing")
                 }

@@ -44,6 +44,33 @@ impl Secret {
         Ok(Self { hash, algorithm })
     }
 
+    /// A hash in base64 that was made elsewhere: by the algorithm of that name, else by the one
+    /// that makes hashes of its length.
+    ///
+    /// # Errors
+    /// What no password could match, and an algorithm that not all nodes know.
+    pub fn hashed(
+        topology: &Topology,
+        algorithm: Option<&str>,
+        hash: &str,
+    ) -> Result<Self, Refusal> {
+        let wrong = |cause: &str| Refusal::Invalid(format!("password_hash: {cause}"));
+        let hash = password::from_base64(hash).ok_or_else(|| wrong("it is no base64"))?;
+        let fits = |it: &HashingAlgorithm| {
+            password::hash_bytes(*it) == hash.len()
+                && algorithm.is_none_or(|name| name == it.name())
+        };
+        let found = HashingAlgorithm::ALL.into_iter().find(fits);
+        let algorithm = found.ok_or_else(|| match algorithm {
+            Some(name) => wrong(&format!("it is no hash of '{name}'")),
+            None => wrong("no algorithm makes a hash of its length"),
+        })?;
+        if !topology.knows_hashing(algorithm) {
+            return Err(wrong("not all nodes of the cluster know its algorithm"));
+        }
+        Ok(Self { hash, algorithm })
+    }
+
     /// That of a user who logs in by a certificate alone.
     #[must_use]
     pub fn none() -> Self {
@@ -85,6 +112,26 @@ pub fn add(
             row: key,
             value: row.encode(),
         }],
+    })
+}
+
+/// Makes a user, or gives the one of that name this password and these tags.
+///
+/// # Errors
+/// A name or tags that cannot be.
+pub fn put(
+    topology: &Topology,
+    name: &str,
+    secret: &Secret,
+    tags: &[String],
+) -> Result<Transaction, Refusal> {
+    if topology.user(name).is_none() {
+        return add(topology, name, secret, tags);
+    }
+    let tags = checked_tags(tags)?;
+    change(topology, name, |row| {
+        secret.put_into(row);
+        row.tags = tags;
     })
 }
 

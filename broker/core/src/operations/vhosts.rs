@@ -8,7 +8,7 @@ use super::users::{check_name, checked_tags, delete_grants};
 use super::{Refusal, limits};
 use crate::definitions::limits::TEXT_BYTES_MAX;
 use crate::definitions::{
-    Gathered, ParameterKey, ParameterRow, PolicyKey, VhostKey, VhostLimits, VhostRow,
+    Gathered, OPTIONS_SINCE, ParameterKey, ParameterRow, PolicyKey, VhostKey, VhostLimits, VhostRow,
 };
 use crate::topology::{Topology, Vhost};
 
@@ -78,8 +78,43 @@ fn checked(row: VhostRow) -> Result<VhostRow, Refusal> {
 /// # Errors
 /// No such vhost.
 pub fn set_tracing(topology: &Topology, name: &str, is_on: bool) -> Result<Transaction, Refusal> {
+    switch(topology, ParameterKey::tracing(name), is_on)
+}
+
+/// Protects a vhost from deletion, or lifts that.
+///
+/// # Errors
+/// No such vhost, and nodes that would not obey.
+pub fn set_protection(
+    topology: &Topology,
+    name: &str,
+    is_on: bool,
+) -> Result<Transaction, Refusal> {
+    if topology.cluster_version() < OPTIONS_SINCE {
+        let text = "vhosts cannot be protected until all nodes of the cluster have been upgraded";
+        return Err(Refusal::Invalid(text.to_owned()));
+    }
+    switch(topology, ParameterKey::protection(name), is_on)
+}
+
+/// Whether somebody may begin to [`delete`] a vhost.
+///
+/// # Errors
+/// It is protected.
+pub fn check_unprotected(vhost: &Vhost) -> Result<(), Refusal> {
+    if !vhost.is_protected() {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "Refusing to delete virtual host '{}' because it is protected from deletion",
+        vhost.name()
+    )))
+}
+
+/// Sets a parameter of a vhost that is there or not.
+fn switch(topology: &Topology, key: ParameterKey<'_>, is_on: bool) -> Result<Transaction, Refusal> {
+    let (name, row) = (key.vhost, key.encode());
     find(topology, name)?;
-    let row = ParameterKey::tracing(name).encode();
     let write = match is_on {
         true => Write::Put {
             row,
@@ -127,9 +162,9 @@ pub fn delete(topology: &Topology, name: &str) -> Vec<Transaction> {
     }));
     last.writes
         .push(limits::write(name, VhostLimits::default()));
-    last.writes.push(Write::Delete {
-        row: ParameterKey::tracing(name).encode(),
-    });
+    let switches = [ParameterKey::tracing(name), ParameterKey::protection(name)];
+    last.writes
+        .extend(switches.map(|key| Write::Delete { row: key.encode() }));
     let grants = topology.all_grants();
     for (user, vhost, _) in grants.filter(|(_, vhost, _)| ***vhost == *name) {
         delete_grants(topology, user, vhost, &mut last);

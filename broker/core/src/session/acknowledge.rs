@@ -81,6 +81,7 @@ impl Common {
             return;
         };
         holding.outstanding = holding.outstanding.saturating_sub(1);
+        holding.acked += u64::from(matches!(verdict, Verdict::Ack));
         let settle = single(holding.queue, holder, entry.message, verdict);
         self.settles.add(holding.shard, settle, turn.work);
         if holding.detached && holding.outstanding == 0 {

@@ -1,7 +1,7 @@
 //! What sessions tell the event exchange: connections, logins, channels and consumers that come and
 //! go.
 
-use warren_protocol::FieldTable;
+use warren_protocol::{FieldTable, Table};
 
 use super::common::{Common, Turn};
 use super::holders::Holding;
@@ -16,7 +16,8 @@ impl Common {
         headers: impl FnOnce(&Self, FieldTable) -> FieldTable,
     ) {
         let topology = turn.env.topology;
-        if !event_exchange::is_heard(topology) {
+        let is_internal = self.login.as_ref().is_some_and(|it| it.internal.is_some());
+        if is_internal || !event_exchange::is_heard(topology) {
             return;
         }
         let peer = self.peer;
@@ -50,7 +51,9 @@ impl Common {
                 .with("frame_max", i64::from(common.frame_max))
                 .with(
                     "client_properties",
-                    login.client_properties.as_ref().clone(),
+                    Table::from_raw(&login.client_properties)
+                        .to_field_table()
+                        .unwrap_or_default(),
                 )
         });
     }

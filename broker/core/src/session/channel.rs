@@ -22,6 +22,7 @@ use super::fault::Fault;
 use super::locked::Locked;
 use super::lookup::FoundQueue;
 use super::publish::Content;
+use super::tally::Tally;
 use super::transaction::Transaction;
 use super::unacked::UnackedTable;
 use crate::ids::{QueueId, Token};
@@ -63,6 +64,8 @@ pub(super) struct Channel {
     pub(super) last_queue: ShortString,
     /// The newest batch with a publish of this channel, plus one; 0 is none.
     pub(super) batches_end: u64,
+    /// `None` while nothing has passed since it was taken.
+    pub(super) tally: Option<Box<Tally>>,
 }
 
 /// What publishing on a channel means.
@@ -154,6 +157,7 @@ impl Channel {
             reply: None,
             last_queue: ShortString::default(),
             batches_end: 0,
+            tally: None,
         }
     }
 
@@ -335,13 +339,10 @@ impl Channel {
         common.announce("channel.closed", turn, |_, headers| {
             headers.with("number", i32::from(number))
         });
-        let gone: Vec<_> = common
-            .holders
-            .extract(|holding| holding.channel == number)
-            .collect();
-        for holding in gone {
+        for holding in common.holders.extract(|holding| holding.channel == number) {
             common.gone(holding.shard, holding.queue, holding.number, turn.work);
         }
+        self.leave_tally(common);
         common.flow.held_bytes -= self.held.len();
         self.held = BytesMut::new();
         if let Some(content) = self.content.take() {

@@ -134,7 +134,7 @@ impl Session {
         for shard in shards {
             turn.work.ask(shard, Input::SessionGone { session });
         }
-        common.holders = super::holders::HolderTable::default();
+        common.holders.extract(|_| true);
         common.deliveries = std::collections::VecDeque::new();
         common.routing = None;
         for channel in self.channels.iter_mut() {
@@ -146,7 +146,7 @@ impl Session {
                 .announce("connection.closed", turn, |_, headers| headers);
         }
         if std::mem::take(&mut self.common.is_counted) {
-            operations::limits::tell(self.common.id, None, turn.work);
+            operations::limits::tell(self.common.id, None, None, turn.work);
         }
         self.give_up_queues(turn);
     }

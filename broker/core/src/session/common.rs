@@ -4,17 +4,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use warren_cluster_core::ids::{Instant, NodeId, ShardId};
 use warren_cluster_core::rows::Version;
-use warren_protocol::{FieldTable, ShortString};
+use warren_protocol::ShortString;
 
 use super::flow::Flow;
 use super::gates::Gates;
 use super::holders::HolderTable;
+use super::internal::Internal;
 use super::options::{Peer, SessionOptions};
 use super::outbox::Outbox;
 use super::random::Random;
+use super::tally::SessionTally;
 use crate::auth;
 use crate::dispatch::publish::Publisher;
 use crate::dispatch::reply_address::ReplyAddress;
@@ -79,11 +81,14 @@ pub(super) struct Login {
     pub(super) user: Arc<str>,
     pub(super) vhost: Arc<str>,
     pub(super) mechanism: &'static str,
-    pub(super) client_properties: Arc<FieldTable>,
+    /// As it sent them: a fraction of the memory that they take decoded.
+    pub(super) client_properties: Bytes,
     /// The version of the definitions that it was let in by.
     pub(super) definitions: Version,
     /// The open channels that other nodes know of, of a connection that counts.
     pub(super) channels_told: Option<u32>,
+    /// `None` for a client.
+    pub(super) internal: Option<Internal>,
 }
 
 impl Login {
@@ -114,7 +119,7 @@ pub(super) enum Pending {
     Overdue { number: u32, timeout: u64 },
     Reply {
         address: ReplyAddress,
-        message: bytes::Bytes,
+        message: Bytes,
     },
 }
 
@@ -159,6 +164,7 @@ pub(super) struct Common {
     pub(super) replies_changed: bool,
     /// The connection counts towards a limit: other nodes are told of it.
     pub(super) is_counted: bool,
+    pub(super) tally: Option<Box<SessionTally>>,
     next_token: u64,
     next_incarnation: u32,
 }
@@ -192,6 +198,7 @@ impl Common {
             says_close_ok: false,
             replies_changed: false,
             is_counted: false,
+            tally: None,
             next_token: 0,
             next_incarnation: 0,
             options,

@@ -39,6 +39,8 @@ pub(super) struct Confirms {
     acks: Vec<Range>,
     nacks: Vec<Range>,
     spread: BTreeMap<u64, Spread>,
+    /// Publishes that were acked since the tally was taken.
+    pub(super) acked: u64,
 }
 
 impl Default for Confirms {
@@ -50,6 +52,7 @@ impl Default for Confirms {
             acks: Vec::new(),
             nacks: Vec::new(),
             spread: BTreeMap::new(),
+            acked: 0,
         }
     }
 }
@@ -125,6 +128,7 @@ impl Confirms {
         self.acks.sort_unstable();
         for at in 0..self.acks.len() {
             let range = self.acks[at];
+            self.acked += range.end - range.first;
             self.answer(range);
             if range.end <= self.low {
                 // Ranges that have come together are told by the last of them.

@@ -35,11 +35,7 @@ impl Channel {
         }
         let name = short(self.queue_name(consume.queue.as_bytes())?);
         self.check_tag_is_free(consume.consumer_tag, common)?;
-        let limit = common.options.consumer_max_per_channel;
-        if limit != 0 && self.consumers.len() >= limit as usize {
-            let text = format!("reached maximum ({limit}) of consumers per channel");
-            return Err(Fault::new(ReplyCode::NotAllowed, text));
-        }
+        self.check_room_for_consumer(common)?;
         lookup::may_read_queue(common, turn, name.as_bytes())?;
         let queue = lookup::queue(common, turn, name.as_bytes())?;
         consume.arguments.validate()?;
@@ -72,6 +68,8 @@ impl Channel {
             outstanding: 0,
             window: window.messages,
             written_bytes: 0,
+            acked: 0,
+            timeout,
         });
         self.consumers.push(number);
         let attach = Attach {
@@ -346,6 +344,15 @@ impl Channel {
         Ok(())
     }
 
+    fn check_room_for_consumer(&self, common: &Common) -> Result<(), Fault> {
+        let limit = common.options.consumer_max_per_channel;
+        if limit != 0 && self.consumers.len() >= limit as usize {
+            let text = format!("reached maximum ({limit}) of consumers per channel");
+            return Err(Fault::new(ReplyCode::NotAllowed, text));
+        }
+        Ok(())
+    }
+
     /// The holder for `basic.get` on this queue.
     pub(super) fn getter(
         &mut self,
@@ -375,6 +382,8 @@ impl Channel {
             outstanding: 0,
             window: 0,
             written_bytes: 0,
+            acked: 0,
+            timeout: None,
         });
         self.getters.push((queue.id, number));
         number

@@ -48,6 +48,9 @@ impl Channel {
             return self.declare_reply_queue(name, declare.nowait, common, turn);
         }
         let (operation, nowait) = self.translate(method)?;
+        if matches!(method, Method::QueueDeclare(declare) if !declare.passive) {
+            common.tally().queues_declared += 1;
+        }
         let Some(login) = &common.login else {
             return Err(lookup::unexpected(method));
         };

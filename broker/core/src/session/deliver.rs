@@ -17,6 +17,7 @@ use warren_protocol::{Properties, ShortStr, content, limits};
 use super::channel::{Channel, Wait};
 use super::common::{Common, Pending, Turn};
 use super::outbox::{BY_REFERENCE_BYTES, Outbox};
+use super::tally::Count;
 use crate::dispatch::settle::single;
 use crate::ids::{QueueId, Token};
 use crate::message::Parts;
@@ -57,10 +58,8 @@ impl Channel {
             .traces()
             .then(|| messages.as_slice().to_vec());
         let mut written = Written::All;
-        loop {
-            if messages.as_slice().is_empty() {
-                break;
-            }
+        let (first_tag, mut redelivered) = (self.next_tag, 0);
+        while !messages.as_slice().is_empty() {
             if common.outbox.len() >= limit {
                 written = Written::OutboxFull;
                 break;
@@ -79,6 +78,7 @@ impl Channel {
                 holding.outstanding += 1;
                 room -= 1;
             }
+            redelivered += u64::from(delivered.redelivered);
             holding.window = holding.window.saturating_sub(1);
             holding.written_bytes += delivered.message.len() as u64;
             let counted = (holding.counts && delivered.delivery_count > 0)
@@ -96,6 +96,11 @@ impl Channel {
                 &delivered,
             );
         }
+        let count = match holding.auto_ack {
+            true => Count::DeliverNoAck,
+            false => Count::Deliver,
+        };
+        self.count_out(queue, count, self.next_tag - first_tag, redelivered);
         if let Some(traced) = traced {
             let out = traced.len() - messages.as_slice().len();
             common.trace_deliveries(self.number, queue, &traced[..out], turn);
@@ -191,6 +196,13 @@ impl Channel {
         }
         let (queue, auto_ack) = (*queue, *auto_ack);
         self.wait = None;
+        let count = match (message, auto_ack) {
+            (None, _) => Count::GetEmpty,
+            (Some(_), true) => Count::GetNoAck,
+            (Some(_), false) => Count::Get,
+        };
+        let redelivered = message.is_some_and(|it| it.redelivered);
+        self.count_out(queue.id, count, 1, u64::from(redelivered));
         match message {
             None => BasicGetEmpty.encode_frame(self.number, common.out()),
             Some(delivered) => {
@@ -225,11 +237,7 @@ fn with_delivery_count(delivered: &Delivered) -> Delivered {
     let headers = known.headers();
     let headers = headers.and_then(|headers| headers.to_field_table().ok());
     let mut headers = headers.unwrap_or_default();
-    let counts = delivered.delivery_count;
-    for (name, count) in [
-        (DELIVERY_COUNT, counts & 0xffff),
-        (ACQUIRED_COUNT, counts >> 16),
-    ] {
+    for (name, count) in counts(delivered.delivery_count) {
         if count > 0 {
             let name = ShortStr::truncated(name).to_short_string();
             headers.set(name, i64::from(count).into());
@@ -246,6 +254,16 @@ fn with_delivery_count(delivered: &Delivered) -> Delivered {
         message: message.freeze(),
         ..delivered.clone()
     }
+}
+
+/// The two counts that a shard gives in one number. A new leader knows the failures alone, and the
+/// message was out at least as often.
+fn counts(both: u32) -> [(&'static str, u32); 2] {
+    let (failed, acquired) = (both & 0xffff, both >> 16);
+    [
+        (DELIVERY_COUNT, failed),
+        (ACQUIRED_COUNT, acquired.max(failed)),
+    ]
 }
 
 fn parts(message: &Bytes) -> Parts<'_> {
@@ -420,4 +438,16 @@ pub(super) fn get_input(
         token,
     };
     work.ask(shard, input);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_was_out_as_often_as_it_has_failed_at_least() {
+        assert_eq!(counts(2), [(DELIVERY_COUNT, 2), (ACQUIRED_COUNT, 2)]);
+        let both = 5 << 16 | 2;
+        assert_eq!(counts(both), [(DELIVERY_COUNT, 2), (ACQUIRED_COUNT, 5)]);
+    }
 }

@@ -10,6 +10,7 @@ use super::channel::Channel;
 use super::common::{Common, Pending, Turn, short};
 use super::deliver::write_delivery;
 use super::fault::Fault;
+use super::tally::{Count, NO_QUEUE};
 use crate::dispatch::reply_address::{self, ReplyAddress};
 use crate::ids::MessageId;
 use crate::shard::effect::Delivered;
@@ -98,6 +99,7 @@ impl Channel {
         if !self.reply.as_deref().is_some_and(is_it) {
             return;
         }
+        self.count_out(NO_QUEUE, Count::DeliverNoAck, 1, 0);
         let tag = self.tag();
         let Some(reply) = &self.reply else { return };
         let delivered = Delivered {

@@ -192,6 +192,10 @@ impl Session {
     }
 
     fn respond(&mut self, token: Token, response: Response, turn: &mut Turn<'_, '_>) {
+        if matches!(&self.phase, Phase::Handshake(it) if it.counted_by() == Some(token)) {
+            self.let_in();
+            return;
+        }
         if let Some(at) = self.common.leaving.iter().position(|it| *it == token) {
             self.common.leaving.swap_remove(at);
             return;

@@ -271,12 +271,15 @@ impl Session {
             );
             return Err(Fault::new(ReplyCode::NotAllowed, text).of((20, 10)));
         }
-        if let Some(login) = self.common.login.as_deref() {
+        if let Some(login) = self.common.login.as_deref()
+            && login.internal.is_none()
+        {
             let of = (&*login.user, self.common.id);
             let open = self.channels.iter().count() as u64;
             let checked = limits::check_channel(turn.env.topology, of, open);
             checked.map_err(|refusal| Fault::from(refusal).of((20, 10)))?;
         }
+        self.common.tally().channels_opened += 1;
         let incarnation = self.common.incarnation();
         let channel = Box::new(Channel::new(number, incarnation));
         self.channels.set(number, Slot::Open(channel));

@@ -9,6 +9,7 @@
 use core::net::SocketAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::Frame;
 use warren_protocol::limits::FRAME_MAX_BYTES_MIN;
@@ -29,6 +30,7 @@ use crate::auth::sasl::Mechanism;
 use crate::auth::{self, LoginError};
 use crate::definitions::Store;
 use crate::dispatch::shares::Publishing;
+use crate::ids::Token;
 use crate::operations::limits;
 
 /// The version of RabbitMQ that we answer as; clients choose their ways by it.
@@ -49,6 +51,10 @@ const CAPABILITIES: [&str; 9] = [
 /// More than `connection.start` has beside its properties.
 const START_BYTES: usize = 128;
 
+/// For so long a connection that counts towards a limit waits until all nodes know of it: a node
+/// that is out of reach keeps nobody out.
+const COUNTED_MILLIS: u64 = 2_000;
+
 /// What is only needed until the connection is open.
 pub(super) struct Handshake {
     pub(super) deadline: Instant,
@@ -59,7 +65,7 @@ pub(super) struct Handshake {
     certified: Option<String>,
     identity: Option<Identity>,
     mechanism: Mechanism,
-    client_properties: FieldTable,
+    client_properties: Bytes,
     /// The client understands why it is sent away.
     close_on_failure: bool,
 }
@@ -73,6 +79,8 @@ enum Step {
     Checked,
     TuneOk,
     Open,
+    /// Nothing: the other nodes are being told that it counts towards a limit.
+    Counted(Token),
 }
 
 impl Handshake {
@@ -84,14 +92,22 @@ impl Handshake {
             certified: None,
             identity: None,
             mechanism: Mechanism::Plain,
-            client_properties: FieldTable::new(),
+            client_properties: Bytes::new(),
             close_on_failure: false,
         }
     }
 
-    /// Whether somebody else checks the login: what the client sends meanwhile waits.
+    /// Whether somebody else checks the login, or counts it: what the client sends meanwhile waits.
     pub(super) fn is_being_checked(&self) -> bool {
-        self.step == Step::Checked
+        matches!(self.step, Step::Checked | Step::Counted(_))
+    }
+
+    /// The answer that `connection.open-ok` waits for.
+    pub(super) fn counted_by(&self) -> Option<Token> {
+        match self.step {
+            Step::Counted(token) => Some(token),
+            _ => None,
+        }
     }
 
     pub(super) fn wants_preamble(&self) -> bool {
@@ -100,7 +116,7 @@ impl Handshake {
 
     /// Whether the client has logged in, so that it may know why it is sent away.
     pub(super) fn may_be_told(&self) -> bool {
-        matches!(self.step, Step::TuneOk | Step::Open)
+        matches!(self.step, Step::TuneOk | Step::Open | Step::Counted(_))
     }
 }
 
@@ -155,7 +171,7 @@ impl Session {
                 return self.start_ok(start_ok, turn);
             }
             (Step::TuneOk, Method::ConnectionTuneOk(tune_ok)) => self.tune_ok(tune_ok),
-            (Step::Open, Method::ConnectionOpen(open)) => self.open(open, turn),
+            (Step::Open, Method::ConnectionOpen(open)) => self.open_or_tell(open, turn),
             (_, Method::ConnectionClose(_)) => {
                 self.let_go(turn);
                 Ok(())
@@ -164,7 +180,7 @@ impl Session {
                 let state = match step {
                     Step::Preamble | Step::StartOk | Step::Checked => "starting",
                     Step::TuneOk => "tuning",
-                    Step::Open => "opening",
+                    Step::Open | Step::Counted(_) => "opening",
                 };
                 let text = format!("unexpected method in connection state {state}");
                 Err(Fault::new(ReplyCode::ChannelError, text))
@@ -204,7 +220,8 @@ impl Session {
         if let Phase::Handshake(handshake) = &mut self.phase {
             handshake.claimed.clone_from(&login.user);
             handshake.mechanism = mechanism;
-            handshake.client_properties = client_properties;
+            handshake.client_properties =
+                Bytes::copy_from_slice(start_ok.client_properties.as_bytes());
             handshake.close_on_failure = close_on_failure;
         }
         if mechanism == Mechanism::External {
@@ -265,7 +282,7 @@ impl Session {
         turn: &mut Turn<'_, '_>,
     ) {
         if let Phase::Handshake(handshake) = &self.phase
-            && handshake.is_being_checked()
+            && handshake.step == Step::Checked
             && !login.as_ref().is_err_and(|error| error.is_for_now())
             && let Err(fault) = self.logged_in(login, turn)
         {
@@ -340,6 +357,26 @@ impl Session {
         Ok(())
     }
 
+    /// A refusal is the end of a login, and told as such.
+    fn open_or_tell(
+        &mut self,
+        open: &ConnectionOpen<'_>,
+        turn: &mut Turn<'_, '_>,
+    ) -> Result<(), Fault> {
+        let user = match &self.phase {
+            Phase::Handshake(handshake) => handshake.identity.as_ref(),
+            _ => None,
+        };
+        let user = user.and_then(Identity::user).cloned();
+        self.open(open, turn).inspect_err(|fault| {
+            if let (Some(user), Some(authenticator)) = (user, &self.common.options.authenticator) {
+                let from = SocketAddr::new(self.common.peer.address, self.common.peer.port);
+                let vhost = open.virtual_host.to_string();
+                authenticator.note_kept_out(&user, from, &vhost, &fault.exception.text);
+            }
+        })
+    }
+
     fn open(&mut self, open: &ConnectionOpen<'_>, turn: &mut Turn<'_, '_>) -> Result<(), Fault> {
         let Phase::Handshake(handshake) = &mut self.phase else {
             return Ok(());
@@ -377,14 +414,28 @@ impl Session {
             vhost: vhost.name().clone(),
             user,
             mechanism: handshake.mechanism.name(),
-            client_properties: Arc::new(std::mem::take(&mut handshake.client_properties)),
+            client_properties: std::mem::take(&mut handshake.client_properties),
             definitions: topology.version(Store::Replicated),
             channels_told: None,
+            internal: None,
         }));
-        self.phase = Phase::Open;
         self.common.announce_connection(turn);
-        ConnectionOpenOk.encode_frame(0, self.common.out());
+        if self.common.is_counted {
+            // The client's next connection may come to another node.
+            let token = self.common.token(0);
+            handshake.step = Step::Counted(token);
+            handshake.deadline = turn.now.plus_millis(COUNTED_MILLIS);
+            self.tell_what_is_open(Some(token), turn);
+        } else {
+            self.let_in();
+        }
         Ok(())
+    }
+
+    /// The end of the handshake.
+    pub(super) fn let_in(&mut self) {
+        self.phase = Phase::Open;
+        ConnectionOpenOk.encode_frame(0, self.common.out());
     }
 }
 

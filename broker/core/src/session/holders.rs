@@ -4,6 +4,8 @@
 //! - numbers ascend and are never reused within a session;
 //! - a holder stays until nothing of it is outstanding, so that its messages can be settled.
 
+use std::collections::BTreeMap;
+
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::ShortString;
 
@@ -32,6 +34,10 @@ pub(super) struct Holding {
     pub(super) window: u32,
     /// Written, and not yet told to the shard.
     pub(super) written_bytes: u64,
+    /// Acknowledged since the tally was taken.
+    pub(super) acked: u64,
+    /// Its own `x-consumer-timeout`.
+    pub(super) timeout: Option<u32>,
 }
 
 /// Holders by number.
@@ -39,6 +45,8 @@ pub(super) struct Holding {
 pub(super) struct HolderTable {
     holders: Vec<Holding>,
     last_number: u32,
+    /// What holders that are gone have acknowledged, by channel and queue.
+    acks: BTreeMap<(u16, QueueId), u64>,
 }
 
 impl HolderTable {
@@ -71,6 +79,7 @@ impl HolderTable {
 
     pub(super) fn remove(&mut self, number: u32) -> Option<Holding> {
         let at = self.position(number)?;
+        count_acks(&mut self.holders[at], &mut self.acks);
         Some(self.holders.remove(at))
     }
 
@@ -80,16 +89,29 @@ impl HolderTable {
             && self.holders[at].detached
             && self.holders[at].outstanding == 0
         {
-            self.holders.remove(at);
+            self.remove(number);
         }
     }
 
     /// Takes out those that `goes` picks.
-    pub(super) fn extract(
-        &mut self,
-        mut goes: impl FnMut(&Holding) -> bool,
-    ) -> impl Iterator<Item = Holding> {
-        self.holders.extract_if(.., move |holding| goes(holding))
+    pub(super) fn extract(&mut self, mut goes: impl FnMut(&Holding) -> bool) -> Vec<Holding> {
+        let mut gone: Vec<_> = self.holders.extract_if(.., |it| goes(it)).collect();
+        for holding in &mut gone {
+            count_acks(holding, &mut self.acks);
+        }
+        gone
+    }
+
+    /// What was acknowledged since the last call, by channel and queue.
+    pub(super) fn take_acks(&mut self) -> BTreeMap<(u16, QueueId), u64> {
+        for holding in &mut self.holders {
+            count_acks(holding, &mut self.acks);
+        }
+        std::mem::take(&mut self.acks)
+    }
+
+    pub(super) fn acks_of_the_gone(&mut self) -> &mut BTreeMap<(u16, QueueId), u64> {
+        &mut self.acks
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Holding> {
@@ -104,5 +126,12 @@ impl HolderTable {
         self.holders
             .binary_search_by_key(&number, |holding| holding.number)
             .ok()
+    }
+}
+
+fn count_acks(holding: &mut Holding, acks: &mut BTreeMap<(u16, QueueId), u64>) {
+    if holding.acked > 0 {
+        let sum = acks.entry((holding.channel, holding.queue)).or_default();
+        *sum += std::mem::take(&mut holding.acked);
     }
 }

@@ -1,8 +1,8 @@
-//! A picture of a session, for the log.
+//! A picture of a session, for the log and for statistics.
 
 use std::sync::Arc;
 
-use warren_protocol::FieldTable;
+use bytes::Bytes;
 
 use super::channel::{Channel, Mode};
 use super::options::Peer;
@@ -33,7 +33,8 @@ pub struct SessionInfo {
     pub user: Arc<str>,
     pub vhost: Arc<str>,
     pub mechanism: &'static str,
-    pub client_properties: Arc<FieldTable>,
+    /// The entries of a table, as the client sent them.
+    pub client_properties: Bytes,
     pub frame_max: u32,
     pub channel_max: u16,
     /// Seconds; 0 is off.
@@ -45,12 +46,15 @@ pub struct SessionInfo {
 #[derive(Clone, Debug)]
 pub struct ChannelInfo {
     pub number: u16,
+    /// Tells it from an earlier one of that number.
+    pub incarnation: u32,
     pub confirm: bool,
     pub transactional: bool,
     pub prefetch_count: u16,
     pub global_prefetch_count: u16,
     pub messages_unacknowledged: usize,
     pub messages_unconfirmed: u64,
+    pub messages_uncommitted: u64,
     pub acks_uncommitted: usize,
     pub consumers: Vec<ConsumerInfo>,
 }
@@ -58,11 +62,15 @@ pub struct ChannelInfo {
 /// A consumer.
 #[derive(Clone, Debug)]
 pub struct ConsumerInfo {
+    /// Of its [`crate::ids::Holder`].
+    pub number: u32,
     pub tag: Vec<u8>,
     pub queue: QueueId,
     pub auto_ack: bool,
     pub exclusive: bool,
     pub priority: i32,
+    /// Its own `x-consumer-timeout`.
+    pub timeout: Option<u32>,
     pub prefetch_count: u32,
     pub messages_unacknowledged: u32,
 }
@@ -80,13 +88,20 @@ impl Session {
             vhost: login.map_or_else(|| Arc::from(""), |l| l.vhost.clone()),
             mechanism: login.map_or("", |l| l.mechanism),
             client_properties: login
-                .map(|l| Arc::clone(&l.client_properties))
+                .map(|l| l.client_properties.clone())
                 .unwrap_or_default(),
             frame_max: common.frame_max,
             channel_max: common.channel_max,
             heartbeat: self.heartbeat.seconds(),
             channels: self.channels.iter().map(|c| self.channel(c)).collect(),
         }
+    }
+
+    /// The other end, and its user once the connection is open.
+    #[must_use]
+    pub fn client(&self) -> (Peer, Option<&Arc<str>>) {
+        let user = self.common.login.as_ref().map(|login| &login.user);
+        (self.common.peer, user)
     }
 
     fn state(&self) -> State {
@@ -103,20 +118,22 @@ impl Session {
     }
 
     fn channel(&self, channel: &Channel) -> ChannelInfo {
-        let (unconfirmed, uncommitted) = match &channel.mode {
-            Mode::Plain => (0, 0),
-            Mode::Confirm(confirms) => (confirms.unconfirmed(), 0),
-            Mode::Transaction(transaction) => (0, transaction.settles()),
+        let (unconfirmed, messages_uncommitted, acks_uncommitted) = match &channel.mode {
+            Mode::Plain => (0, 0, 0),
+            Mode::Confirm(confirms) => (confirms.unconfirmed(), 0, 0),
+            Mode::Transaction(transaction) => (0, transaction.messages, transaction.settles()),
         };
         ChannelInfo {
             number: channel.number,
+            incarnation: channel.incarnation,
             confirm: matches!(channel.mode, Mode::Confirm(_)),
             transactional: matches!(channel.mode, Mode::Transaction(_)),
             prefetch_count: channel.prefetch,
             global_prefetch_count: channel.global_prefetch,
             messages_unacknowledged: channel.unacked.len(),
             messages_unconfirmed: unconfirmed,
-            acks_uncommitted: uncommitted,
+            messages_uncommitted,
+            acks_uncommitted,
             consumers: self.consumers(channel),
         }
     }
@@ -126,11 +143,13 @@ impl Session {
         let holdings = channel.consumers.iter().filter_map(|n| holders.get(*n));
         holdings
             .map(|holding| ConsumerInfo {
+                number: holding.number,
                 tag: holding.tag.as_bytes().to_vec(),
                 queue: holding.queue,
                 auto_ack: holding.auto_ack,
                 exclusive: holding.exclusive,
                 priority: holding.priority,
+                timeout: holding.timeout,
                 prefetch_count: holding.prefetch,
                 messages_unacknowledged: holding.outstanding,
             })

@@ -87,7 +87,7 @@ pub(super) fn may_read_queue(
     turn: &Turn<'_, '_>,
     name: &[u8],
 ) -> Result<(), Fault> {
-    let Some(login) = common.login.as_deref() else {
+    let Some(login) = common.login.as_deref().filter(|it| !it.is_operator()) else {
         return Ok(());
     };
     access::check(
@@ -97,5 +97,9 @@ pub(super) fn may_read_queue(
         Access::Read,
         Resource::Queue(name),
     )?;
+    let vhost = turn.env.topology.vhost(&login.vhost);
+    if let Some(queue) = vhost.and_then(|vhost| vhost.queue(name)) {
+        access::check_not_own(queue)?;
+    }
     Ok(())
 }

@@ -13,7 +13,8 @@
 //! 5. once [`Session::is_finished`], the outbox is written and the socket closed; the session can
 //!    be dropped when [`Session::is_over`] (after [`Session::handle_disconnect`] too). A client
 //!    that has closed its connection is [`Session::is_leaving`] before that: its socket is the
-//!    client's to close.
+//!    client's to close;
+//! 6. [`Session::take_tally`] every few seconds while the session is busy, and at its end.
 //!
 //! Invariants:
 //! - no input panics, and every queue in here is bounded;
@@ -44,6 +45,7 @@ mod handshake;
 mod heartbeat;
 mod holders;
 mod info;
+mod internal;
 mod locked;
 mod lookup;
 mod options;
@@ -53,6 +55,7 @@ mod random;
 pub mod rights;
 pub mod room;
 mod routing;
+pub mod tally;
 mod trace;
 mod transaction;
 mod unacked;
@@ -66,6 +69,7 @@ use warren_cluster_core::ids::Instant;
 
 pub use common::{Env, ReplyDirectory};
 pub use info::{ChannelInfo, ConsumerInfo, SessionInfo, State};
+pub use internal::InternalLogin;
 pub use options::{Peer, SessionOptions};
 
 use self::channels::ChannelTable;
@@ -78,7 +82,7 @@ use self::outbox::Outbox;
 use crate::auth::Login;
 use crate::definitions::ConnectionRow;
 use crate::dispatch::work::Work;
-use crate::ids::SessionId;
+use crate::ids::{SessionId, Token};
 use crate::operations::limits;
 
 /// Spare memory is given back after so long without anything to do.
@@ -227,7 +231,13 @@ impl Session {
     pub fn handle_timeout(&mut self, now: Instant, env: &Env<'_>, work: &mut Work) {
         let mut turn = Turn::new(now, env, work);
         match &self.phase {
-            Phase::Handshake(handshake) if now >= handshake.deadline => self.cut_off(&mut turn),
+            Phase::Handshake(handshake) if now >= handshake.deadline => {
+                if handshake.counted_by().is_some() {
+                    self.let_in();
+                } else {
+                    self.cut_off(&mut turn);
+                }
+            }
             Phase::Draining { deadline }
             | Phase::Closing { deadline, .. }
             | Phase::Leaving { deadline }
@@ -405,13 +415,13 @@ impl Session {
             self.note_what_came();
         }
         if self.common.is_counted {
-            self.tell_what_is_open(turn);
+            self.tell_what_is_open(None, turn);
         }
     }
 
     /// The other nodes know how many channels a connection has that counts towards a limit.
     #[cold]
-    fn tell_what_is_open(&mut self, turn: &mut Turn<'_, '_>) {
+    fn tell_what_is_open(&mut self, token: Option<Token>, turn: &mut Turn<'_, '_>) {
         let channels = self.channels.iter().count() as u32;
         let common = &mut self.common;
         if let Some(login) = common.login.as_deref_mut()
@@ -423,7 +433,7 @@ impl Session {
                 user: login.user.to_string(),
                 channels,
             };
-            limits::tell(common.id, Some(&row), turn.work);
+            limits::tell(common.id, Some(&row), token, turn.work);
         }
     }
 

@@ -396,9 +396,8 @@ impl Channel {
                     };
                     common.trace_publish(self.number, &parts, &[], turn);
                 }
-                if publish.mandatory && !refused {
-                    write_return(common, self.number, publish, properties, body);
-                }
+                let is_returned = publish.mandatory && !refused;
+                self.unroutable(publish, (properties, body), is_returned, common);
                 self.answer_at_once(seq, refused, common);
             }
             Ok(()) => {
@@ -452,6 +451,7 @@ impl Channel {
         common: &mut Common,
         turn: &mut Turn<'_, '_>,
     ) {
+        self.count_publish(parts.exchange, parts.body, found.len());
         if !common.publisher.is_open() {
             // A queue may take a value again whose message was acknowledged just before.
             common.settles.flush(turn.work);
@@ -590,8 +590,22 @@ impl Channel {
         }
     }
 
+    /// A message that no queue takes goes back to its publisher, or nowhere.
+    pub(super) fn unroutable(
+        &mut self,
+        publish: &Publish<'_>,
+        (properties, body): (Properties<'_>, &[u8]),
+        is_returned: bool,
+        common: &mut Common,
+    ) {
+        self.count_unroutable(publish.exchange, body, is_returned);
+        if is_returned {
+            write_return(common, self.number, publish, properties, body);
+        }
+    }
+
     pub(super) fn publish_reply(
-        &self,
+        &mut self,
         publish: &Publish<'_>,
         properties: Properties<'_>,
         body: &[u8],
@@ -599,11 +613,9 @@ impl Channel {
         turn: &mut Turn<'_, '_>,
     ) {
         let Some(address) = common.reply_consumer(publish.routing_key, turn) else {
-            if publish.mandatory {
-                write_return(common, self.number, publish, properties, body);
-            }
-            return;
+            return self.unroutable(publish, (properties, body), publish.mandatory, common);
         };
+        self.count_publish(publish.exchange, body, 1);
         let parts = Parts {
             exchange: publish.exchange,
             routing_key: publish.routing_key,
@@ -726,7 +738,10 @@ fn check_user(
     };
     let user = &login.user;
     let known = || turn.env.topology.user(user);
-    if claimed == **user || known().is_some_and(|it| it.row.has_tag("impersonator")) {
+    if claimed == **user
+        || login.is_operator()
+        || known().is_some_and(|it| it.row.has_tag("impersonator"))
+    {
         return Ok(());
     }
     let text = format!("user_id property set to '{claimed}' but authenticated user was '{user}'");
@@ -734,7 +749,7 @@ fn check_user(
 }
 
 /// Gives an unroutable message back.
-pub(super) fn write_return(
+fn write_return(
     common: &mut Common,
     channel: u16,
     publish: &Publish<'_>,

@@ -9,6 +9,7 @@ use warren_protocol::{Properties, Property, Table};
 
 use super::common::{Common, Turn};
 use super::fault::Fault;
+use super::internal::Internal;
 use super::publish::Publish;
 use crate::auth::access::{Access, AccessCache, Resource};
 use crate::definitions::ExchangeKind;
@@ -24,15 +25,17 @@ pub(super) struct Routing {
     buffer: RouteBuffer,
     /// The queues of one shard.
     queues: Vec<QueueId>,
+    internal: Internal,
 }
 
 impl Routing {
-    fn new(user: &Arc<str>, vhost: &Arc<str>, random: u64) -> Self {
+    fn new(user: &Arc<str>, vhost: &Arc<str>, random: u64, internal: Internal) -> Self {
         Self {
             access: AccessCache::new(user.clone(), vhost.clone()),
             cache: RouteCache::new(),
             buffer: RouteBuffer::new(random),
             queues: Vec::new(),
+            internal,
         }
     }
 
@@ -48,6 +51,9 @@ impl Routing {
         publish: &Publish<'_>,
         properties: Properties<'_>,
     ) -> Result<(), Fault> {
+        if self.internal.is_operator {
+            return Ok(());
+        }
         let topology = turn.env.topology;
         let exchange = publish.exchange;
         self.access
@@ -89,6 +95,11 @@ impl Routing {
         properties: Properties<'_>,
     ) -> Result<(), Fault> {
         let (exchange, key) = (publish.exchange, publish.routing_key);
+        let properties = if self.internal.ignores_cc && exchange.is_empty() {
+            Properties::EMPTY
+        } else {
+            properties
+        };
         self.cache
             .route(vhost, exchange, key, properties, &mut self.buffer)?;
         Ok(())
@@ -157,7 +168,13 @@ impl Common {
             Some(login) => (&login.user, &login.vhost),
             None => (&nobody, &nobody),
         };
-        Box::new(Routing::new(user, vhost, random))
+        let internal = self.login.as_ref().and_then(|login| login.internal);
+        Box::new(Routing::new(
+            user,
+            vhost,
+            random,
+            internal.unwrap_or_default(),
+        ))
     }
 }
 

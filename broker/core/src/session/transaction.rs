@@ -15,7 +15,7 @@ use warren_protocol::{Properties, ReplyCode};
 use super::channel::{Channel, Mode, Wait};
 use super::common::{Common, Turn};
 use super::fault::Fault;
-use super::publish::{Publish, write_return};
+use super::publish::Publish;
 use super::unacked::Unacked;
 use crate::ids::{QueueId, Token};
 use crate::message::Parts;
@@ -39,6 +39,8 @@ const OUT_OF_REACH: u8 = 2;
 pub(super) struct Transaction {
     /// As [`Kept`] has them.
     publishes: BytesMut,
+    /// How many they are.
+    pub(super) messages: u64,
     settles: Vec<(Unacked, Verdict)>,
     /// Numbers publishes, so that runs of them can be folded.
     pub(super) next: u64,
@@ -98,12 +100,14 @@ impl Transaction {
         }
         self.publishes.put_u32(parts.encoded_len() as u32);
         parts.encode(&mut self.publishes);
+        self.messages += 1;
         Ok(())
     }
 
     fn take(&mut self, common: &mut Common) -> (BytesMut, Vec<(Unacked, Verdict)>) {
         common.flow.transaction_bytes -= self.bytes();
         common.count_unfinished();
+        self.messages = 0;
         (
             std::mem::take(&mut self.publishes),
             std::mem::take(&mut self.settles),
@@ -232,8 +236,9 @@ impl Channel {
         let properties = Properties::from_raw(parts.properties);
         if publish.is_reply() {
             self.publish_reply(&publish, properties, parts.body, common, turn);
-        } else if publish.mandatory && !publish.out_of_reach {
-            write_return(common, self.number, &publish, properties, parts.body);
+        } else {
+            let is_returned = publish.mandatory && !publish.out_of_reach;
+            self.unroutable(&publish, (properties, parts.body), is_returned, common);
         }
     }
 

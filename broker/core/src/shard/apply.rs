@@ -182,6 +182,7 @@ impl Shard {
             let slot = self.slots.insert(queue);
             if self.leader.is_here() {
                 self.leader.schedule(slot, now);
+                self.tally.queues_created += 1;
             }
         }
         self.leader.created(create.queue);
@@ -197,7 +198,8 @@ impl Shard {
         }
         slot.queue.release_all(context.bodies);
         slot.queue.bury_unposted(context.bodies);
-        (slot.queue.closed, slot.queue.dropped) = (true, true);
+        slot.queue.closed = true;
+        slot.queue.set_dropped();
         self.leader.forget_times(queue);
         self.leader.forwarding.forget(queue);
         self.forget_dropped(queue, context);

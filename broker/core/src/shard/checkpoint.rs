@@ -369,7 +369,7 @@ fn write_queue(queue: &Queue, chunk: &mut Vec<u8>) {
     let dead = queue.dead().map(|dead| dead.messages.len());
     let flags = u8::from(queue.auto_delete) * AUTO_DELETE
         + u8::from(queue.closed) * CLOSED
-        + u8::from(queue.dropped) * DROPPED
+        + u8::from(queue.is_dropped()) * DROPPED
         + u8::from(dead.is_some()) * DEAD
         + u8::from(queue.active().is_some()) * ACTIVE
         + u8::from(queue.counted_from() != 0) * COUNTED
@@ -480,7 +480,9 @@ fn read_queue(
     queue.reserved = reserved;
     queue.auto_delete = flags & AUTO_DELETE != 0;
     queue.closed = flags & CLOSED != 0;
-    queue.dropped = flags & DROPPED != 0;
+    if flags & DROPPED != 0 {
+        queue.set_dropped();
+    }
     queue.options = options;
     queue.set_unseen(unseen);
     queue.set_active(active);

@@ -40,7 +40,7 @@ impl Shard {
     /// Forgets a queue whose definition is gone, unless letters of it are on their way.
     pub(super) fn forget_dropped(&mut self, queue: QueueId, context: &mut Context<'_, Effect>) {
         let slot = self.slots.get(queue);
-        if slot.is_none_or(|slot| !slot.queue.dropped || slot.queue.dead().is_some()) {
+        if slot.is_none_or(|slot| !slot.queue.is_dropped() || slot.queue.dead().is_some()) {
             return;
         }
         self.slots.remove(queue);
@@ -48,6 +48,7 @@ impl Shard {
             self.gone.push(queue);
         }
         if self.leader.is_here() {
+            self.tally.queues_deleted += 1;
             context.effects.push(Effect::Dropped { queue });
         }
     }
@@ -109,6 +110,7 @@ impl Shard {
         if self.leader.is_here() {
             let urgency = Urgency::of(&slot.queue);
             self.leader.forwarding.died(urgency, id, (next, next));
+            self.tally.count_deaths(&slot.queue, death.0, 1);
         }
     }
 

@@ -579,6 +579,7 @@ impl Shard {
             } if forwarding.is_asked.contains_key(&(*queue, message.0)) => {
                 let slot = self.slots.get(*queue);
                 let keeps = slot.is_some_and(|slot| slot.queue.keeps_dead());
+                let keeps = keeps && !broken!("unplaced_is_dropped");
                 if to.is_empty() && keeps && forwarding.keep(*queue, *message, now) {
                     return;
                 }

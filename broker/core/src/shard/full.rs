@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use warren_cluster_core::broken;
 use warren_cluster_core::ids::{Index, Instant};
 use warren_cluster_core::machine::Context;
 
@@ -199,6 +200,7 @@ impl Shard {
                     return true;
                 }
                 turned_away.push(queue, message);
+                return broken!("turned_away_stays");
             }
             return false;
         }

@@ -357,6 +357,7 @@ impl Shard {
             delivery.serve(&mut slot.queue, terms, &mut self.leader.sessions, context);
         }
         delivery.propose(&slot.queue, context);
+        delivery.count_deaths(&slot.queue, &mut self.tally);
         self.leader.begin_rounds(&slot.queue, delivery, context.now);
         if let Some(until) = delivery.next_rest() {
             self.leader.rests.by(slot.queue.id, until);

@@ -7,6 +7,7 @@
 //! - an effect is emitted, and a proposal made, only while this replica leads.
 
 mod apply;
+pub mod census;
 mod checkpoint;
 mod claims;
 pub mod client;
@@ -54,6 +55,7 @@ use crate::definitions::{Overflow, QueueOptions};
 use crate::ids::QueueId;
 use crate::shard::client::QueueClient;
 
+use census::ShardTally;
 use checkpoint::Saving;
 use effect::Effect;
 use gone::Gone;
@@ -94,6 +96,7 @@ pub struct Shard {
     saving: Saving,
     /// Of the newest definitions that queues have their options from.
     configured: Version,
+    tally: ShardTally,
 }
 
 impl Shard {
@@ -109,6 +112,7 @@ impl Shard {
             leader: Leader::default(),
             saving: Saving::default(),
             configured: Version(0),
+            tally: ShardTally::default(),
         }
     }
 
@@ -167,6 +171,7 @@ impl Machine for Shard {
     fn blank(&self) -> Self {
         Self {
             batches: self.batches,
+            tally: self.tally,
             ..Self::new(self.options)
         }
     }

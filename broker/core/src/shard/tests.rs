@@ -10,6 +10,7 @@ use super::input::{Attach, Input, QueueConfig, Settle, Verdict, Window};
 use super::rig::Rig;
 use super::{Shard, ShardOptions};
 
+mod census;
 mod expiry;
 mod handover;
 mod letters;

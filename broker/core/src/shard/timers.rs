@@ -263,6 +263,7 @@ impl Shard {
             next = Some(context.now.wall);
         }
         delivery.propose(&slot.queue, context);
+        delivery.count_deaths(&slot.queue, &mut self.tally);
         self.leader.due.set(queue, next);
         if delivery.wants() {
             // What is behind the expired may go out now.

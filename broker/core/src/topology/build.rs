@@ -184,6 +184,9 @@ impl Topology {
                 vhost.count_refusing(None, None);
             });
             self.traces = self.vhosts.values().any(|vhost| vhost.is_traced);
+        } else if key == ParameterKey::protection(key.vhost) {
+            let is_on = row.is_some();
+            self.in_vhost(key.vhost, step, |vhost, _| vhost.is_protected = is_on);
         } else if key == ParameterKey::global(key.name) {
             let name = Arc::from(key.name);
             let parameters = &mut self.indexes.parameters;
@@ -402,6 +405,7 @@ impl Vhost {
             refusing: 0,
             may_refuse: false,
             is_traced: false,
+            is_protected: false,
         }
     }
 

@@ -141,6 +141,7 @@ pub struct Vhost {
     may_refuse: bool,
     /// Copies of its messages go to `amq.rabbitmq.trace`.
     is_traced: bool,
+    is_protected: bool,
 }
 
 /// An exchange and its routing table.

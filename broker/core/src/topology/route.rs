@@ -252,14 +252,14 @@ impl Vhost {
 
     /// The default exchange: every queue is bound to it by its name, and nothing else is.
     fn queues_by_name(&self, message: &Routed<'_>, destinations: &mut Vec<Destination>) {
-        message.for_each_key(|key| {
-            // Queues of an exchange, or of those that hold messages, are not for clients to fill.
-            if let Some(queue) = self.queue(key)
-                && !(key.starts_with(OWN_PREFIX) && queue.is_own())
-            {
-                destinations.push(queue.destination());
-            }
-        });
+        message.for_each_key(|key| destinations.extend(self.queue_by_name(key)));
+    }
+
+    /// Queues of an exchange, or of those that hold messages, are not for clients to fill.
+    #[inline]
+    fn queue_by_name(&self, key: &[u8]) -> Option<Destination> {
+        let queue = self.queue(key)?;
+        (!(key.starts_with(OWN_PREFIX) && queue.is_own())).then(|| queue.destination())
     }
 
     /// Shows the targets at one exchange, some of them maybe more than once; says whether there

@@ -82,6 +82,12 @@ impl Vhost {
         self.is_traced
     }
 
+    /// Whether it is protected from deletion.
+    #[must_use]
+    pub fn is_protected(&self) -> bool {
+        self.is_protected
+    }
+
     /// None without a row.
     #[must_use]
     pub fn limits(&self) -> VhostLimits {

@@ -17,14 +17,16 @@ use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::Response;
-use tonic::Status;
+use tonic::{Code, Status};
 use warren_broker_core::auth::Login;
-use warren_broker_core::auth::identity::{ADMINISTRATOR, Right};
+use warren_broker_core::auth::identity::{ADMINISTRATOR, Identity, Right};
 use warren_cluster::administration;
+use warren_cluster::administrators::title;
 use warren_cluster::grpc::{Contact, Routes};
 use warren_cluster::listener::Caller;
 use warren_cluster_core::members::AdminKey;
 
+use crate::audit::{Call, Event, Via, Who};
 use crate::broker::Broker;
 use crate::broker::logins::Protocol;
 use crate::http::credentials;
@@ -40,6 +42,19 @@ const WITHOUT_LEADER: [&str; 7] = [
     "/warren.admin.v1.Definitions/Export",
     "/grpc.",
 ];
+/// How the names of calls begin that change nothing.
+const READING: [&str; 10] = [
+    "ClusterStatus",
+    "Describe",
+    "Diff",
+    "GetAuthority",
+    "List",
+    "Predict",
+    "Search",
+    "Show",
+    "Verify",
+    "Watch",
+];
 
 /// Who calls. In the extensions of every request that a service sees.
 #[derive(Clone)]
@@ -48,6 +63,7 @@ pub(crate) struct Administrator {
     name: String,
     address: SocketAddr,
     proof: Proof,
+    audited: Who,
     /// The call does nothing that wants a leader of the definitions.
     without_leader: bool,
     broker: Arc<Broker>,
@@ -61,6 +77,10 @@ enum Proof {
 }
 
 impl Administrator {
+    pub(super) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Says whether it may go on, in the middle of a call that lasts.
     ///
     /// # Errors
@@ -134,63 +154,94 @@ pub(super) fn guarded(routes: Routes, broker: &Arc<Broker>) -> Routes {
 async fn pass(State(broker): State<Arc<Broker>>, mut request: Request, next: Next) -> Response {
     let contact = request.extensions().get::<Contact>().copied();
     let path = request.uri().path();
-    let without_leader = WITHOUT_LEADER.iter().any(|it| path.starts_with(it));
-    match administrator(&broker, contact, request.headers(), without_leader).await {
+    match administrator(&broker, contact, request.headers(), path).await {
         Ok(administrator) => {
+            let who = administrator.audited.clone();
+            let call = Call::new(broker.audit(), who, None, path, only_reads(path));
             request.extensions_mut().insert(administrator);
-            next.run(request).await
+            let response = call.run(next.run(request)).await;
+            // A call that fails has its status in the head; one that succeeds, behind its answer.
+            match Status::from_header_map(response.headers()) {
+                Some(status) if status.code() != Code::Ok => call.failed(status.message()),
+                _ => call.succeeded(),
+            }
+            response
         }
         Err(status) => status.into_http(),
     }
+}
+
+/// Whether the call is known to change nothing. All others are in the audit log.
+fn only_reads(path: &str) -> bool {
+    let method = path.rsplit('/').next().unwrap_or_default();
+    path.starts_with("/grpc.") || READING.iter().any(|verb| method.starts_with(verb))
 }
 
 async fn administrator(
     broker: &Arc<Broker>,
     contact: Option<Contact>,
     headers: &HeaderMap,
-    without_leader: bool,
+    path: &str,
 ) -> Result<Administrator, Status> {
+    let without_leader = WITHOUT_LEADER.iter().any(|it| path.starts_with(it));
     let Some(Contact { caller, address }) = contact else {
         return Err(Status::unauthenticated("the call came from nowhere"));
     };
+    let refuse = |who: Who, status: Status| {
+        let login = Event::login().failed(status.message());
+        broker.audit().record_login(who, login);
+        status
+    };
+    let stranger = || Who::client(Via::Grpc, None, address);
     let shown = match (caller, credentials(headers)) {
         (Caller::Admin(key), _) => Ok(key),
         (Caller::Node(_) | Caller::Nobody, Some(login)) => Err(login),
         (Caller::Node(_), None) => {
             let text = "a node's certificate is no administrator's";
-            return Err(Status::unauthenticated(text));
+            return Err(refuse(stranger(), Status::unauthenticated(text)));
         }
         (Caller::Nobody, None) => {
             let text = "an administrator's certificate or a user's password is needed";
-            return Err(Status::unauthenticated(text));
+            return Err(refuse(stranger(), Status::unauthenticated(text)));
         }
     };
     if !without_leader {
         fresh(broker).await?;
     }
-    let (name, proof) = match shown {
+    let (name, proof, audited) = match shown {
         Ok(key) => {
-            let name = certified(broker, key).inspect_err(|status| {
+            let who = Who::caller(Via::Grpc, &Identity::Operator, address);
+            let who = who.with_certificate(key, holder(broker, key));
+            let name = certified(broker, key).map_err(|status| {
                 tracing::warn!(%address, why = status.message(), "admin API: refused");
+                refuse(who.clone(), status)
             })?;
-            (name, Proof::Certificate(key))
+            broker.audit().record_login(who.clone(), Event::login());
+            (name, Proof::Certificate(key), who)
         }
         Err(login) => {
-            let name = logged_in(broker, &login, address).await?;
-            (name, Proof::User(login.user))
+            let identity = logged_in(broker, &login, address, path).await?;
+            let who = Who::caller(Via::Grpc, &identity, address);
+            (identity.to_string(), Proof::User(login.user), who)
         }
     };
     Ok(Administrator {
         name,
         address,
         proof,
+        audited,
         without_leader,
         broker: Arc::clone(broker),
     })
 }
 
-/// What a user is called who has the tag.
-async fn logged_in(broker: &Broker, login: &Login, address: SocketAddr) -> Result<String, Status> {
+/// A user who has the tag.
+async fn logged_in(
+    broker: &Broker,
+    login: &Login,
+    address: SocketAddr,
+    path: &str,
+) -> Result<Identity, Status> {
     let identity = broker.identify(Protocol::Grpc, login, address).await;
     let identity = identity.map_err(|error| {
         if error.is_for_now() {
@@ -203,9 +254,17 @@ async fn logged_in(broker: &Broker, login: &Login, address: SocketAddr) -> Resul
     if !identity.may(Right::Administration) {
         tracing::warn!(%identity, %address, "admin API: not an administrator");
         let text = format!("{identity} has not the tag '{ADMINISTRATOR}'");
+        let who = Who::caller(Via::Grpc, &identity, address);
+        Call::new(broker.audit(), who, None, path, false).denied(&text);
         return Err(Status::permission_denied(text));
     }
-    Ok(identity.to_string())
+    Ok(identity)
+}
+
+/// Whose the certificate is or was, as `warren admin list` says it.
+fn holder(broker: &Broker, key: AdminKey) -> Option<String> {
+    let directory = broker.cluster()?.directory();
+    Some(title(&directory.admins.get(&key)?.value))
 }
 
 /// What the holder of a certificate is called.

@@ -11,6 +11,7 @@ use warren_cluster::tls::SignRequest;
 
 use super::access::who;
 use super::cluster::refused;
+use crate::audit::{Event, describe};
 use crate::broker::Broker;
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::administrators_server::Administrators;
@@ -46,6 +47,10 @@ impl Administrators for Service {
             0 => LIFE_SECONDS,
             seconds => seconds,
         };
+        let event = Event::new("administrator", "create")
+            .name(&name)
+            .with("seconds", seconds);
+        describe(event.clone());
         if seconds > LIFE_SECONDS_MAX {
             let text = format!("a certificate is for {LIFE_SECONDS_MAX} seconds at most");
             return Err(Status::invalid_argument(text));
@@ -55,6 +60,7 @@ impl Administrators for Service {
         let life = Duration::from_secs(seconds);
         let added = self.node()?.add_administrator(&name, &asked, life).await;
         let added = added.map_err(|why| refused(&why))?;
+        describe(event.with("id", added.key.to_string()));
         tracing::info!(%who, ?name, id = %added.key, seconds, "an administrator was added");
         Ok(Response::new(proto::AddAdministratorResponse {
             id: added.key.to_string(),
@@ -87,6 +93,7 @@ impl Administrators for Service {
     ) -> Result<Response<proto::RevokeAdministratorResponse>, Status> {
         let who = who(&request)?;
         let administrator = request.into_inner().administrator;
+        describe(Event::new("administrator", "revoke").name(&administrator));
         let revoked = self.node()?.revoke_administrator(&administrator).await;
         let Revoked { keys, warning } = revoked.map_err(|why| refused(&why))?;
         tracing::warn!(%who, ?administrator, keys, warning, "an administrator was revoked");

@@ -9,10 +9,11 @@ use warren_broker_core::interchange::parse;
 use super::access::who;
 use super::convert;
 use super::definitions::{Answers, imported, stopping};
-use super::import::ImportOptions;
+use crate::audit::{Event, describe};
 use crate::backup::Backups;
 use crate::broker::Broker;
 use crate::exclusive_job::ExclusiveJob;
+use crate::import::ImportOptions;
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::backup_server::Backup;
 
@@ -30,6 +31,7 @@ impl Backup for Service {
         request: Request<proto::CreateRequest>,
     ) -> Result<Response<proto::CreateResponse>, Status> {
         let who = who(&request)?.to_string();
+        describe(Event::new("backup", "create"));
         let held = self.backups.job().take("a backup", &who)?;
         let backups = Arc::clone(&self.backups);
         let made = tokio::task::spawn_blocking(move || {
@@ -37,6 +39,7 @@ impl Backup for Service {
             backups.create()
         });
         let made = made.await.map_err(stopping)??;
+        describe(Event::new("backup", "create").name(&made.name));
         Ok(Response::new(proto::CreateResponse {
             backup: Some(convert::backup(made)),
         }))
@@ -87,6 +90,9 @@ impl Backup for Service {
         let wanted = request.into_inner();
         let backups = Arc::clone(&self.backups);
         let name = wanted.name.clone();
+        if !wanted.dry_run {
+            describe(Event::new("backup", "restore").name(&name));
+        }
         let read = tokio::task::spawn_blocking(move || {
             let file = backups.read(&name)?;
             parse(&file, None).map_err(|error| Status::data_loss(format!("{name}: {error}")))

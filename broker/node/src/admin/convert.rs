@@ -5,10 +5,10 @@ use warren_broker_core::interchange::diff;
 use warren_broker_core::interchange::plan::{Action, Blocked, Entry};
 use warren_broker_core::operations::Refusal;
 
-use super::import::{ImportError, Outcome, Step};
 use crate::backup;
 use crate::broker::operations::ChangeError;
 use crate::exclusive_job::Busy;
+use crate::import::{ImportError, Outcome, Step};
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::import_response::Part;
 

@@ -13,17 +13,16 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use warren_broker_core::interchange::diff::{Change, Difference, diff};
-use warren_broker_core::interchange::{
-    Definitions, FILE_BYTES_MAX, ObjectKind, Scope, Section, parse,
-};
+use warren_broker_core::interchange::{Definitions, ObjectKind, Scope, Section, parse};
 use warren_broker_core::topology::{Exchange, Topology};
 
 use super::access::{Administrator, who};
 use super::convert;
-use super::import::{ImportOptions, import};
+use crate::audit::{self, Event};
 use crate::broker::Broker;
 use crate::definitions::export;
 use crate::exclusive_job::{ExclusiveJob, Held};
+use crate::import::{ImportOptions, bytes_limit, import};
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::definitions_server::Definitions as Served;
 use crate::proto::admin_v1::{diff_request, export_response, import_request};
@@ -34,8 +33,6 @@ const PIECE_WAIT: Duration = Duration::from_secs(60);
 const WAITING_LIMIT: usize = 8;
 /// Files that may be written at a time.
 const EXPORTS_LIMIT: usize = 4;
-/// Of so many parts of memory a file may have one: what is made of it takes many times as much.
-const FILE_PARTS: u64 = 16;
 /// Differences that are told of at a time.
 const DIFFERENCES_AT_A_TIME: usize = 500;
 
@@ -78,6 +75,12 @@ impl Served for Service {
             return Err(Status::not_found(format!("no vhost '{vhost}'")));
         }
         tracing::info!(vhost, %who, "definitions exported");
+        // Hashes of passwords leave the node with it.
+        audit::describe(
+            vhost
+                .iter()
+                .fold(Event::new("definitions", "export"), Event::vhost),
+        );
         let (sender, receiver) = mpsc::channel(WAITING_LIMIT);
         let broker = Arc::clone(&self.broker);
         tokio::task::spawn_blocking(move || {
@@ -236,7 +239,9 @@ pub(super) fn imported(
         }
         outcome
     };
-    let work = tokio::spawn(work);
+    // The import records itself.
+    audit::pass_over();
+    let work = tokio::spawn(audit::inherit(work));
     tokio::spawn(async move {
         while let Some(step) = steps.recv().await {
             if sender.send(Ok(convert::step(step))).await.is_err() {
@@ -261,14 +266,9 @@ pub(super) fn stopping(error: tokio::task::JoinError) -> Status {
     Status::unavailable("the call was cut short: the node is stopping, or see its log")
 }
 
-async fn next<T>(stream: &mut Streaming<T>) -> Result<Option<T>, Status> {
+pub(super) async fn next<T>(stream: &mut Streaming<T>) -> Result<Option<T>, Status> {
     let next = tokio::time::timeout(PIECE_WAIT, stream.message()).await;
     next.unwrap_or_else(|_| Err(Status::deadline_exceeded("the file does not go on")))
-}
-
-/// The longest file that is taken: as long as what a node with this memory can have written.
-fn bytes_limit(broker: &Broker) -> usize {
-    broker.memory_share(FILE_PARTS, FILE_BYTES_MAX)
 }
 
 /// The whole file.

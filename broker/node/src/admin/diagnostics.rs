@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use super::access::who;
+use crate::audit::{Event, describe};
 use crate::broker::Broker;
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::diagnostics_server::Diagnostics;
@@ -29,6 +30,7 @@ impl Diagnostics for Service {
         request: Request<proto::ReloadCertificatesRequest>,
     ) -> Result<Response<proto::NodeDescription>, Status> {
         who(&request)?;
+        describe(Event::new("certificate", "reload"));
         let mut failed = Vec::new();
         for (protocol, tls) in certificates::all(&self.broker) {
             failed.extend(

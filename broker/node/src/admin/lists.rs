@@ -52,7 +52,7 @@ pub(super) fn queues(broker: &Broker, vhost: &Vhost) -> Vec<proto::Queue> {
     listed
 }
 
-fn queue(vhost: &Vhost, queue: &Queue, reply: Option<&Reply>) -> proto::Queue {
+pub(super) fn queue(vhost: &Vhost, queue: &Queue, reply: Option<&Reply>) -> proto::Queue {
     let [policy, operator_policy] = vhost
         .policy_names(queue)
         .map(|it| it.unwrap_or_default().to_owned());

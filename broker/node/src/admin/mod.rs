@@ -4,16 +4,19 @@
 
 mod access;
 mod administrators;
+mod audit;
 mod backup;
 mod cluster;
 mod convert;
 mod definitions;
 mod diagnostics;
-pub(crate) mod import;
+mod figures;
 mod lists;
+mod messages;
 mod parameters;
 mod policies;
 mod queues;
+mod statistics;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -26,9 +29,9 @@ use warren_cluster::grpc::Routes;
 
 use crate::backup::Backups;
 use crate::broker::Broker;
-use crate::exclusive_job::ExclusiveJob;
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::administrators_server::AdministratorsServer;
+use crate::proto::admin_v1::audit_server::AuditServer;
 use crate::proto::admin_v1::backup_server::BackupServer;
 use crate::proto::admin_v1::cluster_server::ClusterServer;
 use crate::proto::admin_v1::definitions_server::DefinitionsServer;
@@ -43,23 +46,28 @@ use crate::proto::admin_v1::vhosts_server::VhostsServer;
 const MESSAGE_BYTES_LIMIT: usize = 256 << 10;
 const PIECE_BYTES_LIMIT: usize = 2 << 20;
 
-const SERVICES: [&str; 10] = [
+const SERVICES: [&str; 13] = [
     proto::administrators_server::SERVICE_NAME,
+    proto::audit_server::SERVICE_NAME,
     proto::backup_server::SERVICE_NAME,
     proto::cluster_server::SERVICE_NAME,
     proto::definitions_server::SERVICE_NAME,
     proto::diagnostics_server::SERVICE_NAME,
+    proto::messages_server::SERVICE_NAME,
     proto::parameters_server::SERVICE_NAME,
     proto::policies_server::SERVICE_NAME,
     proto::queues_server::SERVICE_NAME,
+    proto::statistics_server::SERVICE_NAME,
     proto::users_server::SERVICE_NAME,
     proto::vhosts_server::SERVICE_NAME,
 ];
 
 /// The services, behind the guard.
 pub(crate) fn routes(broker: &Arc<Broker>, backups: &Arc<Backups>) -> anyhow::Result<Routes> {
-    let imports = Arc::new(ExclusiveJob::default());
-    let users = UsersServer::new(users::Service::new(Arc::clone(broker)));
+    let imports = Arc::clone(&broker.imports);
+    let users = UsersServer::new(users::Service {
+        broker: Arc::clone(broker),
+    });
     let vhosts = VhostsServer::new(vhosts::Service {
         broker: Arc::clone(broker),
     });
@@ -86,6 +94,7 @@ pub(crate) fn routes(broker: &Arc<Broker>, backups: &Arc<Backups>) -> anyhow::Re
     let diagnostics = DiagnosticsServer::new(diagnostics::Service {
         broker: Arc::clone(broker),
     });
+    let audit = AuditServer::new(audit::Service::new(Arc::clone(broker)));
     let (health, health_server) = tonic_health::server::health_reporter();
     // Serving from here on: the port opens when the node is ready.
     tokio::spawn(async move {
@@ -110,6 +119,9 @@ pub(crate) fn routes(broker: &Arc<Broker>, backups: &Arc<Backups>) -> anyhow::Re
         .add_service(cluster.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
         .add_service(administrators.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
         .add_service(diagnostics.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
+        .add_service(audit.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
+        .add_service(messages::server(broker))
+        .add_service(statistics::server(broker))
         .add_service(health_server)
         .add_service(reflection);
     Ok(access::guarded(routes, broker))

@@ -91,15 +91,7 @@ fn kind(operator: bool) -> PolicyKind {
 }
 
 fn row(policy: &proto::Policy) -> Result<PolicyRow, Status> {
-    let apply_to = match &*policy.apply_to {
-        "" => Some(ApplyTo::default()),
-        name => ApplyTo::from_name(name),
-    };
-    let apply_to = apply_to.ok_or_else(|| {
-        let known = ApplyTo::ALL.map(ApplyTo::name).join(", ");
-        let text = format!("apply-to: '{}' is none of {known}", policy.apply_to);
-        Status::invalid_argument(text)
-    })?;
+    let apply_to = ApplyTo::parse(&policy.apply_to).map_err(Status::invalid_argument)?;
     let definition = interchange::definition_from_json(&policy.definition);
     let definition =
         definition.map_err(|cause| Status::invalid_argument(format!("definition: {cause}")))?;

@@ -139,7 +139,7 @@ fn queued(message: WaitingMessage) -> proto::QueuedMessage {
 }
 
 /// Why an operation is not carried out, as a call's outcome.
-fn refused(exception: &Exception) -> Status {
+pub(super) fn refused(exception: &Exception) -> Status {
     let text = exception.text.clone();
     match exception.code {
         ReplyCode::NotFound | ReplyCode::NotAllowed => Status::not_found(text),

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 use warren_broker_core::definitions::{
     PermissionRow, TopicPermissionKey, TopicPermissionRow, UserLimits,
@@ -11,37 +10,12 @@ use warren_broker_core::operations::users::{self, Secret};
 use warren_broker_core::topology::Topology;
 
 use super::access::who;
-use super::definitions::stopping;
-use crate::broker::operations::ChangeError;
-use crate::broker::{Broker, random_salt};
+use crate::broker::Broker;
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::users_server::Users;
 
 pub(super) struct Service {
-    broker: Arc<Broker>,
-    /// Held by who hashes a password: that takes megabytes.
-    hashing: Arc<Mutex<()>>,
-}
-
-impl Service {
-    pub(super) fn new(broker: Arc<Broker>) -> Self {
-        Self {
-            broker,
-            hashing: Arc::default(),
-        }
-    }
-
-    /// Hashes a new password, on a thread that serves nobody.
-    async fn secret(&self, password: String) -> Result<Secret, Status> {
-        let algorithm = self.broker.topology().password_hashing();
-        let turn = Arc::clone(&self.hashing).lock_owned().await;
-        let hash = move || {
-            let _turn = turn;
-            Secret::new(algorithm, random_salt(), &password)
-        };
-        let secret = tokio::task::spawn_blocking(hash).await.map_err(stopping)?;
-        Ok(secret.map_err(ChangeError::from)?)
-    }
+    pub(super) broker: Arc<Broker>,
 }
 
 #[tonic::async_trait]
@@ -60,7 +34,7 @@ impl Users for Service {
         let secret = if without_password {
             Secret::none()
         } else {
-            self.secret(password).await?
+            self.broker.hash_password(password).await?
         };
         let change = |topology: &Topology| users::add(topology, &name, &secret, &tags);
         self.broker.change(change).await?;
@@ -82,7 +56,7 @@ impl Users for Service {
         let secret = if clear {
             Secret::none()
         } else {
-            self.secret(password).await?
+            self.broker.hash_password(password).await?
         };
         let change =
             |topology: &Topology| users::set_password(topology, &name, &secret, disconnect);

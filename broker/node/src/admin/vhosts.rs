@@ -82,9 +82,11 @@ impl Vhosts for Service {
     ) -> Result<Response<proto::DeleteVhostResponse>, Status> {
         let who = who(&request)?;
         let name = request.into_inner().name;
-        if self.broker.topology().vhost(&name).is_none() {
+        let Some(vhost) = self.broker.topology().vhost(&name).cloned() else {
             return Err(Status::not_found(format!("no vhost '{name}'")));
-        }
+        };
+        let unprotected = vhosts::check_unprotected(&vhost);
+        unprotected.map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
         let left = |topology: &Topology| vhosts::delete(topology, &name);
         self.broker.delete(left).await?;
         tracing::info!(vhost = ?name, %who, "vhost deleted");

@@ -82,7 +82,7 @@ impl Backups {
         describe_gauge!(LAST_SUCCESS, "When the last backup was made.");
         counter!(FAILED).increment(0);
         let config = broker.config();
-        let folder = config.backup_folder.clone();
+        let folder = config.backup.folder.clone();
         let folder = folder.unwrap_or_else(|| config.data_dir.join("backups"));
         Self {
             broker,
@@ -260,7 +260,7 @@ impl Backups {
     /// Deletes what is older than it need be, now that `newest` is there and verified. As many as
     /// there are days stay in any case: by a clock that is ahead all are old.
     fn prune(&self, newest: &Info) {
-        let days = self.broker.config().backup_keep_days;
+        let days = self.broker.config().backup.keep_days;
         let until = newest.created_ms.saturating_sub(u64::from(days) * DAY_MS);
         let found = match self.list() {
             Ok(found) => found,

@@ -31,7 +31,7 @@ async fn make(backups: &Arc<Backups>) {
     let mut period = tokio::time::interval(PERIOD);
     let mut not_before = 0;
     let mut last = newest(backups).await;
-    let Some(time) = backups.broker.config().backup_time else {
+    let Some(time) = backups.broker.config().backup.time else {
         return;
     };
     loop {

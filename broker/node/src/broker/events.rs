@@ -10,12 +10,14 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use prost::Message as _;
+use serde_json::json;
 use warren_cluster::cluster::Cluster;
 use warren_cluster::event_log::{EventLog, Logged, Scope};
 use warren_cluster::watch::NodeEvent;
 use warren_cluster_core::ids::{NodeId, ShardId};
-use warren_cluster_core::members::{Directory, NodeState};
+use warren_cluster_core::members::{Directory, Node, NodeState};
 
+use crate::audit::{self, Audit, Who};
 use crate::broker::Broker;
 use crate::proto::admin_v1::Event;
 
@@ -70,7 +72,7 @@ impl Events {
 }
 
 /// Milliseconds since 1970.
-pub(super) fn now_millis() -> u64 {
+pub(crate) fn now_millis() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     let millis = since.map_or(0, |since| since.as_millis());
     u64::try_from(millis).unwrap_or(u64::MAX)
@@ -138,6 +140,9 @@ pub(crate) async fn follow(broker: Arc<Broker>, cluster: Arc<Cluster>) {
         }
         let now = directory.borrow_and_update().clone();
         tell_rows(broker.events(), &before, &now);
+        if cluster.leads_definitions() {
+            record_nodes(broker.audit(), &before, &now);
+        }
         before = now;
         let now = reachable.borrow_and_update().clone();
         for node in now.difference(&there) {
@@ -149,6 +154,21 @@ pub(crate) async fn follow(broker: Arc<Broker>, cluster: Arc<Cluster>) {
             broker.events().tell("node-down", Some(*node), None, text);
         }
         there = now;
+    }
+}
+
+/// Nodes join, and end their leaving, without an administrator's call.
+fn record_nodes(audit: &Audit, before: &Directory, now: &Directory) {
+    let state =
+        |it: &Node| json!({ "name": it.name, "state": format!("{:?}", it.state).to_lowercase() });
+    for (id, row) in &now.nodes {
+        let old = before.nodes.get(id).map(|row| &row.value);
+        if old.is_none_or(|old| old.state != row.value.state) {
+            let verb = if old.is_some() { "change" } else { "join" };
+            let event = audit::Event::new("node", verb).name(id);
+            let event = event.states(old.map(state), Some(state(&row.value)));
+            audit.record_by(Who::SYSTEM, event);
+        }
     }
 }
 

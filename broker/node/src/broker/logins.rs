@@ -18,7 +18,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use metrics::counter;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until, timeout};
 use warren_broker_core::auth::identity::Identity;
@@ -30,7 +29,9 @@ use warren_cluster::network;
 
 use self::checks::Checks;
 use self::mistakes::{Fingerprint, Mistakes, Source};
+use super::statistics::logins::LoginCounts;
 use super::{Broker, random};
+use crate::audit::{self, Audit, Outcome, Via, Who};
 use crate::lock::lock;
 
 /// Refusals come so long after the login, or twice as long, and so on: what the check took of that
@@ -39,6 +40,7 @@ const REFUSED_AFTER: Duration = Duration::from_secs(1);
 
 /// Of a name that somebody claims to have, so much is said.
 const NAME_CHARS_MAX: usize = 64;
+const LEFT: &str = "the client has left before the answer";
 
 /// What this node knows of those who have tried to log in.
 pub(crate) struct Logins {
@@ -48,6 +50,8 @@ pub(crate) struct Logins {
     sources: RandomState,
     mistakes: Mutex<Mistakes>,
     checks: Checks,
+    audit: Arc<Audit>,
+    counts: Arc<LoginCounts>,
 }
 
 /// What somebody logs in by.
@@ -60,13 +64,20 @@ pub(crate) enum Protocol {
 
 impl Logins {
     /// `memory`: bytes that this process may use.
-    pub(super) fn new(loopback_users: Vec<String>, memory: u64) -> Self {
+    pub(super) fn new(
+        loopback_users: Vec<String>,
+        memory: u64,
+        counts: Arc<LoginCounts>,
+        audit: Arc<Audit>,
+    ) -> Self {
         Self {
+            counts,
             loopback_users,
             key: std::array::from_fn(|_| random()),
             sources: RandomState::new(),
             mistakes: Mutex::default(),
             checks: Checks::new(memory),
+            audit,
         }
     }
 
@@ -189,6 +200,12 @@ impl Authenticator for Logins {
         self.attempt(Protocol::Amqp, user, from).end(outcome);
     }
 
+    fn note_kept_out(&self, user: &str, from: SocketAddr, vhost: &str, why: &str) {
+        let who = Who::client(Via::Amqp, Some(user.into()), from);
+        let event = audit::Event::login().vhost(vhost).failed(why);
+        self.audit.record_login(who, event);
+    }
+
     fn check_at_once(
         &self,
         topology: &Topology,
@@ -215,18 +232,35 @@ impl Attempt<'_> {
     fn end(mut self, outcome: Result<(), LoginError>) {
         self.outcome = Some(outcome);
     }
+
+    fn record(&self, user: &str) {
+        let via = match self.protocol {
+            Protocol::Amqp => Via::Amqp,
+            Protocol::Http => Via::Http,
+            Protocol::Grpc => Via::Grpc,
+        };
+        let login = audit::Event::login();
+        let login = match self.outcome {
+            Some(Ok(())) => login,
+            Some(Err(why)) => login.failed(why),
+            None => login.ended(Outcome::Unknown, LEFT),
+        };
+        let who = Who::client(via, Some(user.into()), self.from);
+        self.logins.audit.record_login(who, login);
+    }
 }
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        counter!("rabbitmq_auth_attempts_total").increment(1);
         let (protocol, address) = (self.protocol, self.from);
+        let succeeded = matches!(self.outcome, Some(Ok(())));
+        self.logins.counts.count(protocol, succeeded);
         let user: String = self.user.chars().take(NAME_CHARS_MAX).collect();
+        self.record(if succeeded { self.user } else { &user });
         let why: &dyn fmt::Display = match &self.outcome {
             Some(Err(why)) => why,
-            None => &"the client has left before the answer",
+            None => &LEFT,
             Some(Ok(())) => {
-                counter!("rabbitmq_auth_attempts_succeeded_total").increment(1);
                 let source = self.logins.source(self.user, address.ip());
                 let is_news = lock(&self.logins.mistakes).was_right(source, Instant::now());
                 // Each HTTP request is a login, and health checks come every few seconds.
@@ -238,7 +272,6 @@ impl Drop for Attempt<'_> {
                 return;
             }
         };
-        counter!("rabbitmq_auth_attempts_failed_total").increment(1);
         tracing::warn!(?user, %address, ?protocol, %why, "login refused");
     }
 }
@@ -345,7 +378,8 @@ mod tests {
 
     /// With one check at a time.
     fn logins() -> Arc<Logins> {
-        Arc::new(Logins::new(Vec::new(), 1 << 30))
+        let audit = Arc::new(Audit::new(&crate::config::Config::default()));
+        Arc::new(Logins::new(Vec::new(), 1 << 30, Arc::default(), audit))
     }
 
     #[tokio::test(flavor = "multi_thread")]

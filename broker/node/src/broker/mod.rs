@@ -7,11 +7,13 @@ pub(crate) mod alarms;
 pub(crate) mod available;
 pub(crate) mod damage;
 pub(crate) mod events;
+pub(crate) mod gauges;
+mod internal;
 pub(crate) mod logins;
 pub(crate) mod node_tasks;
 pub(crate) mod operations;
 pub(crate) mod sessions;
-pub(crate) mod stats;
+pub(crate) mod statistics;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -21,6 +23,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 use warren_broker_core::auth::password;
+use warren_broker_core::definitions::CLUSTER_NAME;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::shares::Shares;
 use warren_broker_core::dispatch::work::{DirectReply, Ticket, Work};
@@ -46,12 +49,16 @@ use warren_protocol::FieldTable;
 use self::alarms::{Alarms, Intake, Limits};
 use self::available::Memory;
 use self::events::Events;
+use self::gauges::Gauges;
+use self::internal::InternalPlaces;
 use self::logins::Logins;
 use self::node_tasks::NodeTasks;
 use self::operations::Operations;
 use self::sessions::{Mailbox, Sessions};
-use self::stats::Stats;
+use self::statistics::Statistics;
+use crate::audit::{Audit, Who};
 use crate::config::Config;
+use crate::exclusive_job::ExclusiveJob;
 use crate::lock::lock;
 use crate::metrics::Registry;
 use crate::places::Places;
@@ -66,6 +73,7 @@ pub(crate) struct Broker {
     pub(crate) strangers: Arc<Places>,
     /// Of those, how many have no session yet: they are at TLS's handshake, or a PROXY header.
     pub(crate) opening: AtomicUsize,
+    pub(crate) internal_places: InternalPlaces,
     topology: ArcSwap<Topology>,
     lane: OnceLock<Handle<Shard, Ticket>>,
     /// Made for the first client: the cluster's name is known by then.
@@ -79,6 +87,8 @@ pub(crate) struct Broker {
     measuring: Mutex<()>,
     /// What the node itself waits for.
     operations: Operations,
+    /// Held for an import, a comparison or a restore, by whatever API: each takes much memory.
+    pub(crate) imports: Arc<ExclusiveJob>,
     logins: Arc<Logins>,
     node_tasks: NodeTasks,
     /// This node, once the lane is open; 0 before.
@@ -97,25 +107,30 @@ pub(crate) struct Broker {
     /// Another cluster's node should be here: no client is served.
     astray: watch::Sender<bool>,
     registry: Registry,
-    stats: Stats,
+    gauges: Gauges,
+    statistics: Statistics,
     cluster: OnceLock<Arc<Cluster>>,
     events: Events,
+    audit: Arc<Audit>,
 }
 
 impl Broker {
     pub(crate) fn new(config: Config, registry: Registry, ports: Vec<Port>) -> Self {
         let memory = Memory::new();
         let available = memory.available();
-        let stats = Stats::new(limits(&config, available));
+        let statistics = Statistics::default();
+        let gauges = Gauges::new();
         damage::describe();
         let mut topology = Topology::new(random());
         topology.set_consumer_timeout(config.consumer_timeout);
         topology.set_password_hashing(config.password_hashing);
+        let audit = Arc::new(Audit::new(&config));
         Self {
             ports,
             sessions: Sessions::new(),
             strangers: Arc::default(),
             opening: AtomicUsize::new(0),
+            internal_places: InternalPlaces::default(),
             topology: ArcSwap::from_pointee(topology),
             lane: OnceLock::new(),
             session_options: OnceLock::new(),
@@ -125,7 +140,13 @@ impl Broker {
             intake: Intake::new(),
             measuring: Mutex::default(),
             operations: Operations::default(),
-            logins: Arc::new(Logins::new(config.loopback_users.clone(), available)),
+            imports: Arc::default(),
+            logins: Arc::new(Logins::new(
+                config.loopback_users.clone(),
+                available,
+                Arc::clone(&statistics.logins),
+                Arc::clone(&audit),
+            )),
             node_tasks: NodeTasks::default(),
             node: AtomicU64::new(0),
             incarnation: AtomicU64::new(0),
@@ -137,8 +158,10 @@ impl Broker {
             astray: watch::Sender::new(false),
             cluster: OnceLock::new(),
             events: Events::new(random()),
+            audit,
             registry,
-            stats,
+            gauges,
+            statistics,
             config,
         }
     }
@@ -170,6 +193,7 @@ impl Broker {
 
     /// The node has taken its place among others.
     pub(crate) fn set_cluster(&self, cluster: Arc<Cluster>) {
+        self.audit.join(&cluster);
         assert!(self.cluster.set(cluster).is_ok(), "a node starts once");
     }
 
@@ -178,14 +202,23 @@ impl Broker {
         self.cluster.get().cloned()
     }
 
-    /// The name that operators and clients see for the cluster: what the configuration says, else
-    /// the one that it was founded with, the same at all nodes.
+    /// The name that operators and clients see for the cluster: the one that it was given last,
+    /// else what the configuration says, else the one that it was founded with.
     pub(crate) fn cluster_name(&self) -> String {
-        let configured = self.config.cluster_name.clone();
+        let configured = self
+            .given_name()
+            .or_else(|| self.config.cluster_name.clone());
         // Early versions let it be empty.
         let founded = || self.founded_name().filter(|name| !name.is_empty());
         let name = configured.or_else(founded);
         name.unwrap_or_else(|| self.config.node_name.clone())
+    }
+
+    /// The name that an administrator has given the running cluster, if any.
+    pub(crate) fn given_name(&self) -> Option<String> {
+        let topology = self.topology();
+        let (_, row) = topology.global_parameter(CLUSTER_NAME)?;
+        row.text().map(str::to_owned)
     }
 
     /// The name in the cluster's own row; `None` while the node starts.
@@ -196,6 +229,10 @@ impl Broker {
 
     pub(crate) fn events(&self) -> &Events {
         &self.events
+    }
+
+    pub(crate) fn audit(&self) -> &Audit {
+        &self.audit
     }
 
     pub(crate) fn config(&self) -> &Config {
@@ -250,10 +287,24 @@ impl Broker {
 
     /// Hands over what a turn of a session wants done.
     pub(crate) fn submit(&self, session: SessionId, work: &mut Work) {
+        self.submit_for(Who::current, session, work);
+    }
+
+    /// The same, where the audit log is to name somebody else than whom this task works for.
+    pub(crate) fn submit_for(&self, who: impl Fn() -> Who, session: SessionId, work: &mut Work) {
         let mut inputs: Vec<LaneInput> = Vec::with_capacity(work.items.len());
         for item in work.items.drain(..) {
             match node::hand_over(session, item) {
-                Destination::Lane(input) => inputs.push(input),
+                Destination::Lane(mut input) => {
+                    if let Input::Transact {
+                        transaction, wait, ..
+                    } = &mut input
+                    {
+                        self.audit.watch(who(), &self.topology(), transaction, wait);
+                    }
+                    inputs.push(input);
+                }
+                Destination::Audit(ended) => self.audit.record_ended(who(), &ended),
                 Destination::Session(DirectReply { address, message }) => {
                     let event = Event::DirectReply { address, message };
                     self.sessions.put(address.session, [event]);
@@ -266,13 +317,23 @@ impl Broker {
     /// A new client's session.
     pub(crate) fn open_session(&self, peer: Peer) -> (Session, Arc<Mailbox>) {
         let (id, mailbox) = self.sessions.open(self.lane().node());
+        self.gauges.connection_opened();
+        (self.new_session(id, peer, &mailbox), mailbox)
+    }
+
+    /// A session that knows of the alarms, and whether it is to go.
+    fn new_session(&self, id: SessionId, peer: Peer, mailbox: &Mailbox) -> Session {
         let options = self.session_options.get_or_init(|| {
             Arc::new(SessionOptions {
                 authenticator: Some(Arc::<Logins>::clone(&self.logins)),
                 ..session_options(&self.config, &self.cluster_name(), self.limits())
             })
         });
-        let options = Arc::clone(options);
+        let mut options = Arc::clone(options);
+        let name = self.cluster_name();
+        if *options.cluster_name != name {
+            Arc::make_mut(&mut options).cluster_name = name.into();
+        }
         let seed = u128::from(random()) << 64 | u128::from(random());
         let session = Session::new(options, id, peer, self.now(), seed);
         {
@@ -285,13 +346,12 @@ impl Broker {
         if let Some(text) = self.sends_away() {
             mailbox.put([close_event(text)]);
         }
-        self.stats.connection_opened();
-        (session, mailbox)
+        session
     }
 
     pub(crate) fn session_closed(&self, id: SessionId) {
         self.sessions.close(id);
-        self.stats.connection_closed();
+        self.gauges.connection_closed();
         // What comes from here on finds that the session is gone.
         for cleanup in leftovers::of_session(&self.topology(), id) {
             self.node_tasks.note(NodeTask::Cleanup(cleanup));
@@ -304,12 +364,12 @@ impl Broker {
 
     /// Bytes of disk, as last measured.
     pub(crate) fn disk_free(&self) -> u64 {
-        self.stats.readings().disk_free
+        self.gauges.readings().disk_free
     }
 
     /// Resident memory in bytes, as last measured.
     pub(crate) fn resident(&self) -> u64 {
-        self.stats.readings().resident
+        self.gauges.readings().resident
     }
 
     /// One of so many parts of the memory that this process may use, as last looked up, but so many
@@ -329,13 +389,12 @@ impl Broker {
         let before = self.available.swap(available, Ordering::Relaxed);
         if available != before {
             tracing::info!(before, available, "the memory that there is has changed");
-            self.stats.set_limits(self.limits());
         }
     }
 
     /// Whether no alarm of memory or disk can be near, as last measured.
     pub(crate) fn has_plenty(&self) -> bool {
-        self.limits().has_plenty(self.stats.readings())
+        self.limits().has_plenty(self.gauges.readings())
     }
 
     /// An event of this node.
@@ -363,7 +422,9 @@ impl Broker {
             }
         };
         let had_plenty = self.has_plenty();
-        self.stats.set_disk_free(data.min(log));
+        self.gauges.set_disk_free(data.min(log));
+        let room = data.saturating_sub(self.limits().disk_free);
+        self.audit.set_room(room);
         if !(had_plenty && self.has_plenty()) {
             // What waits for room goes on once there is some, though nobody else steps the lane.
             self.lane()
@@ -387,7 +448,7 @@ impl Broker {
             }
         };
         self.look_up_memory();
-        let readings = self.stats.set_resident(resident);
+        let readings = self.gauges.set_resident(resident);
         self.intake.looked(self.limits(), readings);
         let (before, after) = {
             let mut alarms = lock(&self.alarms);
@@ -409,7 +470,6 @@ impl Broker {
             };
             self.tell_of_itself("alarm", text);
             self.announce_alarms(before, after);
-            self.stats.set_alarms(after);
             let memory = after.memory;
             self.lane().submit(&mut vec![Input::Scarce { memory }]);
             self.sessions.put_all(&Event::Blocked(after.reason()));
@@ -532,9 +592,13 @@ impl Broker {
         }
     }
 
-    pub(crate) fn render_metrics(&self) -> String {
-        self.stats.refresh(self);
-        self.registry.render()
+    pub(crate) fn gauges(&self) -> &Gauges {
+        &self.gauges
+    }
+
+    /// Metrics that the node's parts keep for themselves.
+    pub(crate) fn registry(&self) -> &Registry {
+        &self.registry
     }
 }
 
@@ -694,6 +758,7 @@ impl Driver for &Broker {
 
 impl Sink<Shard, Ticket> for Broker {
     fn outputs(&self, outputs: &mut LaneOutputs, follow_ups: &mut VecDeque<LaneInput>) {
+        self.audit.settle(&outputs.committed);
         node::take(&mut &*self, outputs, follow_ups);
     }
 }

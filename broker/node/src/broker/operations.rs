@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use warren_broker_core::definitions::Store;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::{SessionId, Token};
 use warren_broker_core::node::NODE;
+use warren_broker_core::operations::users::Secret;
 use warren_broker_core::operations::{
     Actor, Answer, Control, Operation, Progress, Refusal, Response, Scene, unavailable,
 };
@@ -23,7 +24,8 @@ use warren_broker_core::shard::input::Input;
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::rows::{Committed, Transaction};
 
-use super::{Broker, random};
+use super::{Broker, random, random_salt};
+use crate::audit;
 use crate::lock::lock;
 
 /// Between two lines in the log that say the same.
@@ -124,6 +126,20 @@ impl Operations {
 }
 
 impl Broker {
+    /// Hashes a new password, on a thread that serves nobody, and one at a time: that takes
+    /// megabytes.
+    pub(crate) async fn hash_password(&self, password: String) -> Result<Secret, ChangeError> {
+        static HASHING: Semaphore = Semaphore::const_new(1);
+        let algorithm = self.topology().password_hashing();
+        let turn = HASHING.acquire().await;
+        let hash = move || {
+            let _turn = turn;
+            Secret::new(algorithm, random_salt(), &password)
+        };
+        let hashed = tokio::task::spawn_blocking(hash).await;
+        Ok(hashed.map_err(|_| ChangeError::Unavailable)??)
+    }
+
     /// Waits until this node has all definitions, and with them all revocations; false when that
     /// takes too long.
     pub(crate) async fn await_fresh_definitions(&self) -> bool {
@@ -201,7 +217,8 @@ impl Broker {
         actor: Actor,
     ) -> Result<Answer, Exception> {
         let broker = Arc::clone(self);
-        let running = tokio::spawn(async move { broker.run_here(operation, &actor).await });
+        let running = async move { broker.run_here(operation, &actor).await };
+        let running = tokio::spawn(audit::inherit(running));
         running.await.unwrap_or_else(|_| Err(unavailable()))
     }
 

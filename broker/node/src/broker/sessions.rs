@@ -27,6 +27,10 @@ struct Inner {
     sleeper: Option<Waker>,
     /// The reply consumers of this session, by channel.
     replies: Vec<(u16, u64)>,
+    /// Its task has done something since its last report.
+    is_changed: bool,
+    /// A survey waits for its report.
+    is_asked: bool,
 }
 
 impl Mailbox {
@@ -63,6 +67,9 @@ impl Mailbox {
         if !inner.events.is_empty() {
             return false;
         }
+        if inner.is_asked {
+            waker.wake_by_ref();
+        }
         match &mut inner.sleeper {
             Some(present) => present.clone_from(waker),
             empty => *empty = Some(waker.clone()),
@@ -73,6 +80,24 @@ impl Mailbox {
     /// The task runs again: nobody needs to wake it.
     pub(crate) fn awake(&self) {
         lock(&self.inner).sleeper = None;
+    }
+
+    /// The same of a connection's task, which surveys ask; true when it is to report now.
+    pub(crate) fn begin_turn(&self) -> bool {
+        let mut inner = lock(&self.inner);
+        inner.sleeper = None;
+        inner.is_changed = !inner.is_asked;
+        std::mem::take(&mut inner.is_asked)
+    }
+
+    /// The turn that began with a report has done something.
+    pub(crate) fn mark_changed(&self) {
+        lock(&self.inner).is_changed = true;
+    }
+
+    pub(super) fn ask_for_report(&self) {
+        lock(&self.inner).is_asked = true;
+        self.put([]);
     }
 
     /// The session's reply consumers, as (channel, nonce).
@@ -100,11 +125,15 @@ pub(crate) struct Sessions {
 struct Slots {
     entries: Vec<Slot>,
     free: Vec<u32>,
+    /// Entries of connections that have a mailbox.
+    open: usize,
 }
 
 #[derive(Default)]
 struct Slot {
     uses: u32,
+    /// The node has opened it for itself: it is no connection.
+    is_internal: bool,
     mailbox: Option<Arc<Mailbox>>,
 }
 
@@ -117,13 +146,24 @@ impl Sessions {
 
     /// A new session's id and mailbox.
     pub(crate) fn open(&self, node: NodeId) -> (SessionId, Arc<Mailbox>) {
+        self.take_slot(node, false)
+    }
+
+    /// The same for a session that is no connection.
+    pub(super) fn open_internal(&self, node: NodeId) -> (SessionId, Arc<Mailbox>) {
+        self.take_slot(node, true)
+    }
+
+    fn take_slot(&self, node: NodeId, is_internal: bool) -> (SessionId, Arc<Mailbox>) {
         let mut slots = self.slots.write().unwrap_or_else(PoisonError::into_inner);
         let index = slots.free.pop().unwrap_or_else(|| {
             slots.entries.push(Slot::default());
             (slots.entries.len() - 1) as u32
         });
+        slots.open += usize::from(!is_internal);
         let slot = &mut slots.entries[index as usize];
         slot.uses += 1;
+        slot.is_internal = is_internal;
         let mailbox = Arc::new(Mailbox::default());
         slot.mailbox = Some(Arc::clone(&mailbox));
         let number = u64::from(slot.uses) << INDEX_BITS | u64::from(index);
@@ -137,8 +177,13 @@ impl Sessions {
         let Some(slot) = slots.entries.get_mut(index as usize) else {
             return;
         };
+        if slot.uses != uses || slot.mailbox.take().is_none() {
+            return;
+        }
+        let was_connection = !slot.is_internal;
+        slots.open -= usize::from(was_connection);
         // A slot that was used as often as an id can tell is not used again.
-        if slot.uses == uses && slot.mailbox.take().is_some() && uses < USES_MAX {
+        if uses < USES_MAX {
             slots.free.push(index);
         }
     }
@@ -173,17 +218,23 @@ impl Sessions {
         self.all().iter().for_each(|mailbox| mailbox.take_back());
     }
 
+    /// Those that have something new to report.
+    pub(super) fn changed(&self) -> Vec<Arc<Mailbox>> {
+        let mut all = self.all();
+        all.retain(|mailbox| lock(&mailbox.inner).is_changed);
+        all
+    }
+
     fn all(&self) -> Vec<Arc<Mailbox>> {
         let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
         let mailboxes = slots.entries.iter().map(|slot| slot.mailbox.clone());
         mailboxes.flatten().collect()
     }
 
-    /// How many there are.
+    /// How many connections there are.
     pub(crate) fn count(&self) -> usize {
         let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
-        let open = |slot: &&Slot| slot.mailbox.is_some();
-        slots.entries.iter().filter(open).count()
+        slots.open
     }
 
     /// Whether a reply consumer is still there.

@@ -110,6 +110,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
 }
 
 fn authority(answer: &proto::Authority, text: &str, is_json: bool) -> anyhow::Result<i32> {
+    warn(&answer.warning);
     if is_json {
         output::json(&json!({
             "certificate": answer.certificate,
@@ -123,6 +124,12 @@ fn authority(answer: &proto::Authority, text: &str, is_json: bool) -> anyhow::Re
         eprintln!("node {node} does not answer, or has a former authority: it follows by itself");
     }
     Ok(0)
+}
+
+fn warn(warning: &str) {
+    if !warning.is_empty() {
+        eprintln!("warning: {warning}");
+    }
 }
 
 pub(super) async fn connect(target: &Target) -> anyhow::Result<ClusterClient<Connection>> {
@@ -319,7 +326,9 @@ async fn token(
 ) -> anyhow::Result<i32> {
     let request = proto::CreateJoinTokenRequest { uses, ttl_seconds };
     let answer = cluster.create_join_token(request).await;
-    let proto::CreateJoinTokenResponse { token, id } = answer.map_err(refused)?.into_inner();
+    let proto::CreateJoinTokenResponse { token, id, warning } =
+        answer.map_err(refused)?.into_inner();
+    warn(&warning);
     if is_json {
         output::json(&json!({ "token": token, "id": id }))?;
     } else {

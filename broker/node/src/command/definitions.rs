@@ -146,13 +146,13 @@ pub(super) async fn export(
 }
 
 /// Where an export goes. A file has its name when it is whole, and not before.
-enum Output {
+pub(super) enum Output {
     Stdout(BufWriter<io::Stdout>),
     File(PathBuf, BufWriter<NewFile>),
 }
 
 impl Output {
-    fn open(path: Option<&Path>) -> anyhow::Result<Self> {
+    pub(super) fn open(path: Option<&Path>) -> anyhow::Result<Self> {
         let Some(path) = path else {
             return Ok(Self::Stdout(BufWriter::new(io::stdout())));
         };
@@ -161,14 +161,14 @@ impl Output {
         Ok(Self::File(path.to_owned(), BufWriter::new(file)))
     }
 
-    fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+    pub(super) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         Ok(match self {
             Self::Stdout(out) => out.write_all(bytes),
             Self::File(_, file) => file.write_all(bytes),
         }?)
     }
 
-    fn finish(self) -> anyhow::Result<()> {
+    pub(super) fn finish(self) -> anyhow::Result<()> {
         match self {
             Self::Stdout(mut out) => Ok(out.flush()?),
             Self::File(path, file) => {

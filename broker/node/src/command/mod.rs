@@ -3,13 +3,18 @@
 //! nodes as its children.
 
 mod admin;
+mod audit;
 mod backup;
 mod client;
 mod cluster;
+mod connection;
 mod definitions;
 mod dev;
+mod exchange;
 mod health;
+mod help;
 mod import;
+mod message;
 mod node;
 mod output;
 mod parameter;
@@ -19,13 +24,16 @@ mod queue;
 mod rabbitmq;
 mod shard;
 mod start;
+mod statistics;
+mod tables;
 mod tls;
+mod top;
 mod user;
 mod vhost;
 
 use std::io::Write as _;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 #[derive(Parser)]
 #[command(
@@ -60,18 +68,38 @@ enum Command {
     Policy(policy::Arguments),
     /// Parameters of the whole cluster: set, clear, list.
     Parameter(parameter::Arguments),
-    /// Queues: messages, discard, purge, delete.
+    /// Queues: list, show, messages, discard, purge, delete.
     Queue(queue::Arguments),
+    /// Exchanges: list, show.
+    Exchange(exchange::Arguments<exchange::Exchanges>),
+    /// Bindings: list.
+    Binding(exchange::Arguments<exchange::Bindings>),
+    /// Clients' connections at all nodes: list, show, close.
+    Connection(connection::Arguments<connection::Connections>),
+    /// Channels: list, show.
+    Channel(connection::Arguments<connection::Channels>),
+    /// Consumers: list.
+    Consumer(connection::Arguments<connection::Consumers>),
+    /// Watch nodes, queues and connections.
+    Top(top::Arguments),
+    /// Messages: publish, get, move.
+    Message(message::Arguments),
     /// Definitions files: write, read in, compare.
     Definitions(definitions::Arguments),
     /// Backups of all definitions: make, list, verify, restore.
     Backup(backup::Arguments),
+    /// The audit log: who has changed what, and who has tried to log in.
+    Audit(audit::Arguments),
     /// Certificates for clients: status, reload.
     Tls(tls::Arguments),
     /// Say whether the node on this machine answers.
     Health(health::Arguments),
     /// Put load on a broker and measure what it does.
     Perf(warren_perf::Arguments),
+    /// Print completions for a shell.
+    Completions(help::Completions),
+    /// Write man pages.
+    Man(help::Man),
     /// Run a node by RabbitMQ's files, variables and defaults.
     RabbitmqServer(start::Arguments),
     /// RabbitMQ's commands. A link to this program by the name of one of them is that command.
@@ -108,8 +136,18 @@ pub(crate) fn run() -> i32 {
         Some(Command::Policy(arguments)) => policy::run(arguments),
         Some(Command::Parameter(arguments)) => parameter::run(arguments),
         Some(Command::Queue(arguments)) => queue::run(arguments),
+        Some(Command::Exchange(arguments)) => exchange::run(arguments),
+        Some(Command::Binding(arguments)) => exchange::run_bindings(arguments),
+        Some(Command::Connection(arguments)) => connection::run(arguments),
+        Some(Command::Channel(arguments)) => connection::run_channels(arguments),
+        Some(Command::Consumer(arguments)) => connection::run_consumers(arguments),
+        Some(Command::Top(arguments)) => top::run(&arguments),
+        Some(Command::Message(arguments)) => message::run(arguments),
+        Some(Command::Completions(it)) => help::completions(&it, CommandLine::command()),
+        Some(Command::Man(arguments)) => help::man(&arguments, CommandLine::command()),
         Some(Command::Definitions(arguments)) => definitions::run(arguments),
         Some(Command::Backup(arguments)) => backup::run(arguments),
+        Some(Command::Audit(arguments)) => audit::run(&arguments),
         Some(Command::Tls(arguments)) => tls::run(arguments),
         Some(Command::RabbitmqServer(arguments)) => start::run_as_rabbitmq(&arguments),
         Some(Command::Rabbitmqctl(arguments)) => rabbitmq::run(arguments),
@@ -122,7 +160,7 @@ pub(crate) fn run() -> i32 {
         Err(error) if is_broken_pipe(&error) => 0,
         Err(error) => {
             // The exit code says it, too, where nothing can be written.
-            let _ = writeln!(std::io::stderr(), "warren: {error:#}");
+            let _ = writeln!(std::io::stderr(), "warren: {}", output::error(&error));
             1
         }
     }

@@ -2,12 +2,16 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::client::{self, Connection, Target, refused};
-use super::output;
+use super::exchange::bindings;
+use super::output::{self, lossy};
+use super::statistics::{Statistics, channels, consumers};
+use super::tables::{self, Details};
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::queues_client::QueuesClient;
 
@@ -23,8 +27,61 @@ pub(crate) struct Arguments {
     verb: Verb,
 }
 
+/// The largest come first.
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(super) enum Order {
+    /// By vhost and name.
+    Name,
+    /// Ready and unacknowledged ones.
+    Messages,
+    /// Messages a second that come.
+    In,
+    /// Messages a second that are delivered.
+    Out,
+}
+
+impl Order {
+    pub(super) fn proto(self) -> proto::QueueOrder {
+        match self {
+            Self::Name => proto::QueueOrder::Unspecified,
+            Self::Messages => proto::QueueOrder::Messages,
+            Self::In => proto::QueueOrder::PublishRate,
+            Self::Out => proto::QueueOrder::DeliverRate,
+        }
+    }
+}
+
 #[derive(Subcommand)]
 enum Verb {
+    #[command(flatten)]
+    Look(Look),
+    #[command(flatten)]
+    Contents(Contents),
+}
+
+#[derive(Subcommand)]
+enum Look {
+    /// List queues with their messages and rates.
+    List {
+        /// Of this vhost alone.
+        #[arg(long, value_name = "NAME")]
+        vhost: Option<String>,
+        #[arg(long, default_value = "name")]
+        sort: Order,
+        /// The first so many.
+        #[arg(long, value_name = "COUNT")]
+        limit: Option<u32>,
+    },
+    /// Show a queue with its bindings and consumers.
+    Show {
+        name: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+    },
+}
+
+#[derive(Subcommand)]
+enum Contents {
     /// Delete a queue's messages that are ready; those that a consumer has stay.
     Purge {
         name: String,
@@ -69,17 +126,64 @@ enum Verb {
 /// Does it; gives the exit code.
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
     let Arguments { target, verb } = arguments;
+    match verb {
+        Verb::Look(verb) => client::run(look(verb, &target)).map(|()| 0),
+        Verb::Contents(verb) => contents(verb, &target),
+    }
+}
+
+async fn look(verb: Look, target: &Target) -> anyhow::Result<()> {
+    let connection = target.connect().await?;
+    let mut statistics = Statistics::new(connection.clone());
+    match verb {
+        Look::List { vhost, sort, limit } => {
+            let request = proto::ListQueueStatusRequest {
+                vhost,
+                name: None,
+                order: sort.proto().into(),
+                limit,
+            };
+            let found = statistics.queues(request).await.map_err(refused)?;
+            Ok(tables::list(&found, target.json)?)
+        }
+        Look::Show { name, vhost } => {
+            let found = statistics.queues(proto::ListQueueStatusRequest {
+                vhost: Some(vhost.clone()),
+                name: Some(name.clone().into()),
+                ..Default::default()
+            });
+            let found = found.await.map_err(refused)?.pop();
+            let found = found.with_context(|| format!("no queue '{name}' in vhost '{vhost}'"))?;
+            let connections = statistics.connections(proto::ListConnectionsRequest {
+                vhost: Some(vhost.clone()),
+                queue: Some(name.clone().into()),
+                ..Default::default()
+            });
+            let connections = connections.await.map_err(refused)?;
+            let consumers = consumers(&channels(&connections), Some(&name));
+            let bindings = bindings(connection, vhost, |it| {
+                !it.to_exchange && it.destination == name
+            });
+            let details = Details::of(&found).with("bindings", &bindings.await?);
+            Ok(details
+                .with("consumer_details", &consumers)
+                .print(target.json)?)
+        }
+    }
+}
+
+fn contents(verb: Contents, target: &Target) -> anyhow::Result<i32> {
     client::run(async {
         let mut queues = QueuesClient::new(target.connect().await?)
             .max_decoding_message_size(client::ANSWER_BYTES_MAX);
         let messages = match verb {
-            Verb::Purge { name, vhost } => {
+            Contents::Purge { name, vhost } => {
                 let name = name.into_bytes().into();
                 let request = proto::PurgeQueueRequest { vhost, name };
                 let answer = queues.purge_queue(request).await.map_err(refused)?;
                 answer.into_inner().messages
             }
-            Verb::Delete {
+            Contents::Delete {
                 name,
                 vhost,
                 if_empty,
@@ -94,8 +198,10 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                 let answer = queues.delete_queue(request).await.map_err(refused)?;
                 answer.into_inner().messages
             }
-            Verb::Discard { name, ids, vhost } => discard(&mut queues, name, &ids, &vhost).await?,
-            Verb::Messages {
+            Contents::Discard { name, ids, vhost } => {
+                discard(&mut queues, name, &ids, &vhost).await?
+            }
+            Contents::Messages {
                 name,
                 vhost,
                 limit,
@@ -167,8 +273,8 @@ fn as_json(message: &proto::QueuedMessage) -> Value {
     json!({
         "id": message.id,
         "due_ms": message.due_ms,
-        "exchange": message.exchange.as_ref().map(text),
-        "routing_key": message.routing_key.as_ref().map(text),
+        "exchange": message.exchange.as_deref().map(lossy),
+        "routing_key": message.routing_key.as_deref().map(lossy),
         "bytes": message.bytes,
     })
 }
@@ -179,12 +285,8 @@ fn until(millis: u64) -> String {
     output::duration(Duration::from_millis(millis).saturating_sub(now))
 }
 
-fn text(name: &Bytes) -> String {
-    String::from_utf8_lossy(name).into_owned()
-}
-
 fn as_row(message: proto::QueuedMessage) -> [String; 5] {
-    let name = |name: Option<Bytes>| name.map_or_else(|| "?".to_owned(), |name| text(&name));
+    let name = |name: Option<Bytes>| name.map_or_else(|| "?".to_owned(), |name| lossy(&name));
     [
         message.id.to_string(),
         message.due_ms.map(until).unwrap_or_default(),

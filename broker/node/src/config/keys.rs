@@ -2,7 +2,7 @@
 
 use super::values::{
     LogFormat, MemoryLimit, address, boolean, fraction, hashing, integer, list, listeners,
-    log_level, name, size, text, time_of_day,
+    log_level, name, path_prefix, size, text, time_of_day,
 };
 use super::{Config, tls};
 
@@ -138,6 +138,22 @@ const KEYS: &[Key] = &[
     Key {
         name: "management.tcp.ip",
         set: |c, v| ip(v).map(|ip| c.http.set_ip(ip)),
+    },
+    Key {
+        name: "management.path_prefix",
+        set: |c, v| put(path_prefix(v), &mut c.path_prefix),
+    },
+    Key {
+        name: "management.cors.allow_origins",
+        set: |c, v| put(list(v), &mut c.cors.origins),
+    },
+    Key {
+        name: "management.cors.max_age",
+        set: |c, v| put(integer(v, 0, 31_536_000), &mut c.cors.max_age),
+    },
+    Key {
+        name: "prometheus.return_per_object_metrics",
+        set: |c, v| put(boolean(v), &mut c.per_object_metrics),
     },
     Key {
         name: "prometheus.tcp.port",
@@ -411,19 +427,36 @@ const KEYS: &[Key] = &[
     },
     Key {
         name: "warren.backup.folder",
-        set: |c, v| put(text(v).map(|path| Some(path.into())), &mut c.backup_folder),
+        set: |c, v| put(text(v).map(|path| Some(path.into())), &mut c.backup.folder),
     },
     Key {
         name: "warren.backup.time",
-        set: |c, v| put(time_of_day(v), &mut c.backup_time),
+        set: |c, v| put(time_of_day(v), &mut c.backup.time),
     },
     Key {
         name: "warren.backup.keep_days",
         set: |c, v| {
             put(
                 integer(v, 1, 36_500).map(|n| n as u32),
-                &mut c.backup_keep_days,
+                &mut c.backup.keep_days,
             )
+        },
+    },
+    Key {
+        name: "warren.audit.max_size",
+        set: |c, v| {
+            let enough = |bytes| match bytes < 16 << 20 {
+                true => Err("the audit log needs 16MiB at least".to_owned()),
+                false => Ok(bytes),
+            };
+            put(size(v).and_then(enough), &mut c.audit.max_bytes)
+        },
+    },
+    Key {
+        name: "warren.audit.keep_days",
+        set: |c, v| {
+            let days = integer(v, 1, 36_500).map(|n| n as u32);
+            put(days, &mut c.audit.keep_days)
         },
     },
     Key {

@@ -8,6 +8,7 @@ mod keys;
 #[cfg(test)]
 mod page;
 pub(crate) mod rabbitmq;
+mod sections;
 pub(crate) mod text;
 pub(crate) mod tls;
 mod values;
@@ -20,6 +21,7 @@ use warren_broker_core::auth::sasl::Mechanism;
 use warren_broker_core::definitions::HashingAlgorithm;
 
 use self::rabbitmq::Environment;
+use self::sections::{Audit, Backup, Cors};
 use self::tls::{CertificateLogin, TlsOptions};
 
 /// A listener that there is once it has a port.
@@ -45,6 +47,8 @@ pub(crate) struct Config {
     pub(crate) amqp: Vec<SocketAddr>,
     pub(crate) http: SocketAddr,
     pub(crate) metrics: SocketAddr,
+    /// `/metrics` answers as `/metrics/per-object` does.
+    pub(crate) per_object_metrics: bool,
     pub(crate) cluster: SocketAddr,
     /// Where other nodes reach the cluster port, `host:port`; `None`: where it listens.
     pub(crate) advertise: Option<String>,
@@ -62,6 +66,10 @@ pub(crate) struct Config {
     pub(crate) await_join: bool,
     /// It serves although another cluster looks for a member here.
     pub(crate) new_cluster: bool,
+
+    /// In front of the HTTP API's paths: empty, or with a slash ahead and none behind.
+    pub(crate) path_prefix: String,
+    pub(crate) cors: Cors,
 
     pub(crate) amqps: Vec<SocketAddr>,
     pub(crate) https: OptionalListener,
@@ -122,11 +130,8 @@ pub(crate) struct Config {
     /// Bodies kept in memory beside what queues without a log hold.
     pub(crate) recent_bytes: u64,
 
-    /// Where backups go; `None`: `backups` in the data folder.
-    pub(crate) backup_folder: Option<PathBuf>,
-    /// When backups are made every day; `None`: only when they are asked for.
-    pub(crate) backup_time: Option<TimeOfDay>,
-    pub(crate) backup_keep_days: u32,
+    pub(crate) backup: Backup,
+    pub(crate) audit: Audit,
 
     pub(crate) log_level: String,
     pub(crate) log_format: LogFormat,
@@ -157,6 +162,8 @@ impl Default for Config {
             bootstrap_expect: None,
             await_join: false,
             new_cluster: false,
+            path_prefix: String::new(),
+            cors: Cors::default(),
             amqps: Vec::new(),
             https: OptionalListener::default(),
             metrics_https: OptionalListener::default(),
@@ -164,6 +171,7 @@ impl Default for Config {
             http_tls: TlsOptions::new("management.ssl"),
             metrics_tls: TlsOptions::new("prometheus.ssl"),
             ssl_handshake_timeout: 5_000,
+            per_object_metrics: false,
             proxy_protocol: false,
             mechanisms: Mechanism::USUAL.into(),
             certificate_login: CertificateLogin::default(),
@@ -197,9 +205,8 @@ impl Default for Config {
             log_sync: true,
             segment_bytes: 64 * 1024 * 1024,
             recent_bytes: 64 * 1024 * 1024,
-            backup_folder: None,
-            backup_time: Some(TimeOfDay { minutes: 2 * 60 }),
-            backup_keep_days: 30,
+            backup: Backup::default(),
+            audit: Audit::default(),
             log_level: "info".into(),
             log_format: LogFormat::Text,
             is_drop_in: false,
@@ -574,10 +581,10 @@ mod tests {
     fn backups_have_a_time_of_day_or_none() {
         let config = from_text("warren.backup.time = '23:59'\nwarren.backup.keep_days = 7");
         let config = config.expect("known keys");
-        assert_eq!(config.backup_time, Some(TimeOfDay { minutes: 1439 }));
-        assert_eq!(config.backup_keep_days, 7);
+        assert_eq!(config.backup.time, Some(TimeOfDay { minutes: 1439 }));
+        assert_eq!(config.backup.keep_days, 7);
         let config = from_text("warren.backup.time = 'off'").expect("known");
-        assert_eq!(config.backup_time, None);
+        assert_eq!(config.backup.time, None);
         for wrong in ["24:00", "2", "02:60", "2:00 pm", "+2:00"] {
             let error = from_text(&format!("warren.backup.time = '{wrong}'")).expect_err("no time");
             assert!(error.to_string().contains("HH:MM"), "{error}");

@@ -64,7 +64,27 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "127.0.0.1",
                 "The address that it listens at.",
             ),
+            (
+                "management.path_prefix",
+                "",
+                "A path in front of its `/api`.",
+            ),
+            (
+                "management.cors.allow_origins",
+                "",
+                "Sites whose pages may call it, as a list, or `*`.",
+            ),
+            (
+                "management.cors.max_age",
+                "1800",
+                "Seconds for which browsers remember that.",
+            ),
             ("prometheus.tcp.port", "15692", "The port of the metrics."),
+            (
+                "prometheus.return_per_object_metrics",
+                "false",
+                "`/metrics` has [a series for each object](monitoring.md#metrics).",
+            ),
             (
                 "prometheus.tcp.ip",
                 "127.0.0.1",
@@ -407,6 +427,21 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "warren.backup.keep_days",
                 "30",
                 "Days for which they are kept.",
+            ),
+        ],
+    ),
+    (
+        "Audit log",
+        &[
+            (
+                "warren.audit.max_size",
+                "512MiB",
+                "Disk that the [audit log](audit.md) takes on each node at most; 16MiB or more.",
+            ),
+            (
+                "warren.audit.keep_days",
+                "90",
+                "Days after which its records are deleted.",
             ),
         ],
     ),

@@ -230,6 +230,17 @@ pub(super) fn list(value: &toml::Value) -> Result<Vec<String>, String> {
     }
 }
 
+/// A path with a slash ahead and none behind, or nothing.
+pub(super) fn path_prefix(value: &toml::Value) -> Result<String, String> {
+    let text = text(value)?;
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/-._~".contains(it);
+    match text.trim_matches('/') {
+        "" => Ok(String::new()),
+        path if path.chars().all(is_plain) => Ok(format!("/{path}")),
+        _ => Err(format!("'{text}' has more than letters, digits and /-._~")),
+    }
+}
+
 /// A port alone (bound to `host` of the default) or IP:PORT.
 pub(super) fn address(value: &toml::Value, default: SocketAddr) -> Result<SocketAddr, String> {
     if let toml::Value::String(text) = value

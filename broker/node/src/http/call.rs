@@ -3,11 +3,15 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::{HeaderMap, Method};
+use tokio::time::{sleep, timeout};
 use warren_broker_core::auth::identity::{Identity, Right};
-use warren_broker_core::operations::{Actor, Answer, Operation};
-use warren_broker_core::topology::{Topology, Vhost};
+use warren_broker_core::interchange::NAME_BYTES_MAX;
+use warren_broker_core::operations::{Actor, Answer, Operation, Refusal};
+use warren_broker_core::topology::{Topology, User, Vhost};
+use warren_cluster_core::rows::Transaction;
 
 use super::body::Received;
 use super::error::Error;
@@ -17,6 +21,10 @@ use crate::broker::Broker;
 
 /// What paths call the exchange without a name.
 const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
+/// How long a change is waited for: one that needs a shard without a majority would hold its
+/// connection for ever.
+const CHANGE_TIME_MAX: Duration = Duration::from_secs(30);
+const NO_MAJORITY: &str = "no majority has answered in time; it may still be done";
 
 /// Who calls.
 #[derive(Clone, Debug)]
@@ -106,6 +114,17 @@ impl Call {
         })
     }
 
+    /// The path's `{user}`, or 404.
+    pub(super) fn user(&self) -> Result<Arc<User>, Error> {
+        let user = self.broker.topology().user(self.text("user")?).cloned();
+        user.ok_or_else(Error::not_found)
+    }
+
+    /// The newest topology, to be kept for as long as the answer needs it.
+    pub(super) fn topology(&self) -> Arc<Topology> {
+        Arc::clone(&self.broker.topology())
+    }
+
     /// The vhosts that a list is of: the path's `{vhost}`, else all that the caller may see.
     pub(super) fn vhosts(&self) -> Result<Vec<Arc<Vhost>>, Error> {
         if self.segment("vhost").is_some() {
@@ -139,6 +158,64 @@ impl Call {
             vhost: Arc::clone(self.vhost()?.name()),
             session: None,
         };
-        Ok(self.broker.run(operation, actor).await?)
+        self.changed(self.broker.run(operation, actor)).await
     }
+
+    /// Commits what `plan` makes of the topology.
+    pub(super) async fn change(
+        &self,
+        plan: impl Fn(&Topology) -> Result<Transaction, Refusal> + Send + Sync,
+    ) -> Result<(), Error> {
+        self.changed(self.broker.change(plan)).await
+    }
+
+    /// Deletes until `left` finds nothing that is left to delete, however long that takes.
+    pub(super) async fn delete(
+        &self,
+        left: impl Fn(&Topology) -> Vec<Transaction> + Send + Sync,
+    ) -> Result<(), Error> {
+        self.while_led(self.broker.delete(left)).await??;
+        self.log();
+        Ok(())
+    }
+
+    /// Waits for a change of many commits, for as long as the definitions have a leader.
+    pub(super) async fn while_led<T>(&self, change: impl Future<Output = T>) -> Result<T, Error> {
+        let leaderless = async {
+            sleep(CHANGE_TIME_MAX).await;
+            while self.broker.await_fresh_definitions().await {
+                sleep(CHANGE_TIME_MAX).await;
+            }
+        };
+        tokio::select! {
+            outcome = change => Ok(outcome),
+            () = leaderless => Err(Error::unavailable(NO_MAJORITY)),
+        }
+    }
+
+    async fn changed<T, E: Into<Error>>(
+        &self,
+        change: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Error> {
+        let late = |_| Error::unavailable(NO_MAJORITY);
+        let outcome = timeout(CHANGE_TIME_MAX, change).await.map_err(late)?;
+        outcome.inspect(|_| self.log()).map_err(Into::into)
+    }
+
+    fn log(&self) {
+        let path = self.segments.join(&b'/');
+        let (method, path) = (&self.route.method, String::from_utf8_lossy(&path));
+        tracing::info!(%method, ?path, who = %self.caller, "changed over HTTP");
+    }
+}
+
+/// A name or key, if AMQP can carry it.
+pub(super) fn short(what: &str, name: &[u8]) -> Result<Vec<u8>, Error> {
+    if name.len() > NAME_BYTES_MAX {
+        let bytes = name.len();
+        return Err(Error::bad_request(format!(
+            "{what} should be less than {NAME_BYTES_MAX} bytes, actually was {bytes}"
+        )));
+    }
+    Ok(name.to_vec())
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::task::JoinError;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::operations::Refusal;
@@ -15,27 +15,41 @@ use crate::broker::operations::ChangeError;
 
 type Reason = Cow<'static, str>;
 
+/// The `error` of a 401 that asks for credentials. RabbitMQ sends either a body or the challenge;
+/// the released version sent both, and its callers may read either.
+pub(super) const NO_LOGIN: &str = "not_authorized";
+
 /// Why a request is not done.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Error {
     status: StatusCode,
     /// `error` and `reason`.
-    body: Option<(&'static str, Reason)>,
+    body: Option<(&'static str, Value)>,
 }
 
 impl Error {
     pub(super) fn new(status: StatusCode, error: &'static str, reason: impl Into<Reason>) -> Self {
-        let body = Some((error, reason.into()));
+        let body = Some((error, reason.into().into()));
         Self { status, body }
     }
 
-    /// One without a body. A 401 of these asks for credentials.
+    /// One without a body.
     pub(super) fn bare(status: StatusCode) -> Self {
         Self { status, body: None }
     }
 
+    pub(super) fn status(&self) -> StatusCode {
+        self.status
+    }
+
     pub(super) fn bad_request(reason: impl Into<Reason>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "bad_request", reason)
+    }
+
+    /// A 400 whose reason is no string, as RabbitMQ gives it for some values.
+    pub(super) fn bad_value(reason: Value) -> Self {
+        let (status, body) = (StatusCode::BAD_REQUEST, Some(("bad_request", reason)));
+        Self { status, body }
     }
 
     /// What the path names is not there.
@@ -64,12 +78,10 @@ impl IntoResponse for Error {
     fn into_response(self) -> Response {
         match self.body {
             Some((error, reason)) => {
-                let body = json!({ "error": error, "reason": reason });
-                (self.status, Json(body)).into_response()
-            }
-            None if self.status == StatusCode::UNAUTHORIZED => {
                 let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
-                (self.status, [(header::WWW_AUTHENTICATE, challenge)]).into_response()
+                let asks = (error == NO_LOGIN).then_some([(header::WWW_AUTHENTICATE, challenge)]);
+                let body = json!({ "error": error, "reason": reason });
+                (self.status, asks, Json(body)).into_response()
             }
             None => self.status.into_response(),
         }

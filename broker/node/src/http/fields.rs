@@ -12,6 +12,24 @@ use super::error::Error;
 /// Longer bodies are parsed on a thread that serves nobody.
 const PARSED_AT_ONCE_BYTES_MAX: usize = 16 << 10;
 
+/// Values in a body: parsed, each can take a hundred times its bytes.
+const VALUES_MAX: usize = 20_000;
+
+/// About how many values a JSON text has.
+fn values(body: &[u8]) -> usize {
+    let (mut is_text, mut is_escaped, mut values) = (false, false, 0);
+    for byte in body {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = true,
+            b'"' => is_text = !is_text,
+            b',' | b'[' | b'{' if !is_text => values += 1,
+            _ => {}
+        }
+    }
+    values
+}
+
 /// A request's object.
 #[derive(Default, Debug)]
 pub(super) struct Fields(Map<String, Value>);
@@ -25,6 +43,10 @@ impl Fields {
     }
 
     fn parse_here(body: &[u8]) -> Result<Self, Error> {
+        if values(body) > VALUES_MAX {
+            let reason = format!("the body has more than {VALUES_MAX} values");
+            return Err(Error::bad_request(reason));
+        }
         match serde_json::from_slice(body) {
             Ok(Value::Object(fields)) => Ok(Self(fields)),
             Ok(Value::Null) => Ok(Self::default()),
@@ -53,6 +75,20 @@ impl Fields {
 
     pub(super) fn text(&self, key: &str) -> Result<Option<&str>, Error> {
         self.typed(key, "a string", Value::as_str)
+    }
+
+    /// Strings that must all be there.
+    pub(super) fn required_texts<const N: usize>(
+        &self,
+        keys: [&str; N],
+    ) -> Result<[String; N], Error> {
+        self.require(&keys)?;
+        let mut texts = [const { String::new() }; N];
+        for (text, key) in texts.iter_mut().zip(keys) {
+            let null = || Error::bad_request(format!("{key} should be a string"));
+            self.text(key)?.ok_or_else(null)?.clone_into(text);
+        }
+        Ok(texts)
     }
 
     pub(super) fn integer(&self, key: &str) -> Result<Option<i64>, Error> {

@@ -15,7 +15,7 @@ use warren_broker_core::auth::Login;
 use warren_broker_core::auth::identity::{Identity, Right};
 
 use super::call::Call;
-use super::error::Error;
+use super::error::{Error, NO_LOGIN};
 use super::route::Needs;
 use crate::broker::Broker;
 use crate::broker::logins::Protocol;
@@ -29,16 +29,16 @@ pub(super) async fn admit(call: &mut Call) -> Result<(), Error> {
     }
     let Some(login) = credentials(&call.headers) else {
         return Err(match authorization(&call.headers) {
-            None => Error::bare(StatusCode::UNAUTHORIZED),
             Some((scheme, _)) if is_basic(scheme) => Error::bare(StatusCode::BAD_REQUEST),
-            Some(_) => wrong_credentials(),
+            _ => wrong_credentials(),
         });
     };
     fresh(call).await?;
-    let identity = log_in(&call.broker, &login, call.caller.address).await?;
-    authorise(call, &identity)?;
-    call.caller.identity = Some(identity);
-    Ok(())
+    let identity = identify(&call.broker, &login, call.caller.address).await?;
+    // Also of who is refused: the audit log names that user.
+    call.caller.identity = Some(identity.clone());
+    require(&identity, Right::Management)?;
+    authorise(call, &identity)
 }
 
 /// Checks the caller again, before something has an effect that was asked for a while ago.
@@ -58,8 +58,13 @@ pub(super) async fn log_in(
     login: &Login,
     from: SocketAddr,
 ) -> Result<Identity, Error> {
+    let identity = identify(broker, login, from).await?;
+    require(&identity, Right::Management).map(|()| identity)
+}
+
+async fn identify(broker: &Broker, login: &Login, from: SocketAddr) -> Result<Identity, Error> {
     match broker.identify(Protocol::Http, login, from).await {
-        Ok(identity) => require(&identity, Right::Management).map(|()| identity),
+        Ok(identity) => Ok(identity),
         Err(why) if why.is_for_now() => Err(Error::unavailable(why.to_string())),
         Err(_) => Err(wrong_credentials()),
     }
@@ -102,6 +107,12 @@ fn authorise(call: &Call, identity: &Identity) -> Result<(), Error> {
     }
 }
 
+/// Checks a right that only some requests of a route need.
+pub(super) fn require_of(call: &Call, right: Right) -> Result<(), Error> {
+    let identity = call.caller.identity.as_ref();
+    require(identity.ok_or_else(wrong_credentials)?, right)
+}
+
 fn require(identity: &Identity, right: Right) -> Result<(), Error> {
     if identity.may(right) {
         return Ok(());
@@ -116,7 +127,7 @@ fn require(identity: &Identity, right: Right) -> Result<(), Error> {
 
 /// One answer for whatever was wrong with a login.
 pub(super) fn wrong_credentials() -> Error {
-    Error::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
+    Error::new(StatusCode::UNAUTHORIZED, NO_LOGIN, "Not_Authorized")
 }
 
 /// The scheme of the authorization header, and what follows it.

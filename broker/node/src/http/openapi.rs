@@ -128,7 +128,6 @@ impl Components {
             Schema::Any => json!({}),
             Schema::Text => json!({ "type": "string" }),
             Schema::Integer => json!({ "type": "integer" }),
-            Schema::Number => json!({ "type": "number" }),
             Schema::Boolean => json!({ "type": "boolean" }),
             Schema::Map => json!({ "type": "object" }),
             Schema::List(item) => json!({ "type": "array", "items": self.schema(item) }),

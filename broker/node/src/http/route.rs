@@ -38,7 +38,6 @@ pub(crate) enum Schema {
     Any,
     Text,
     Integer,
-    Number,
     Boolean,
     /// An object with any keys.
     Map,

@@ -12,14 +12,17 @@ use axum::response::{IntoResponse as _, Response};
 use percent_encoding::percent_decode_str;
 
 use super::answer::Answer;
+use super::audited;
 use super::call::{Call, Caller};
 use super::error::Error;
 use super::route::{Route, parameter};
-use super::{body, guard, routes};
+use super::{body, cors, guard, routes};
 use crate::broker::Broker;
 
 /// In the order of the header `Allow`.
 const METHODS: [Method; 4] = [Method::GET, Method::PUT, Method::POST, Method::DELETE];
+
+const NO_PAGE: &str = "Warren has no web page. api/openapi.json describes its HTTP API.\n";
 
 /// Answers any request to the API's port.
 pub(super) async fn answer(
@@ -27,7 +30,16 @@ pub(super) async fn answer(
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Response {
-    let Some(segments) = segments(request.uri().path()) else {
+    let for_browsers = cors::headers(broker.config(), request.method(), request.headers());
+    let mut response = route(broker, peer, request).await;
+    response.headers_mut().extend(for_browsers);
+    response
+}
+
+async fn route(broker: Arc<Broker>, peer: SocketAddr, request: Request) -> Response {
+    let path = request.uri().path();
+    let path = path.strip_prefix(&broker.config().path_prefix);
+    let Some(segments) = segments(path.unwrap_or_default()) else {
         let wrong = Error::bad_request("the path has a '%' without two hexadecimal digits");
         return with_headers(wrong.into_response(), &[], false);
     };
@@ -38,6 +50,8 @@ pub(super) async fn answer(
     };
     let response = match routes.iter().find(|route| route.method == method) {
         Some(route) => call(broker, peer, route, segments, request).await,
+        // Health checks of containers ask for the web page.
+        None if path == Some("/") && method == Method::GET => Ok(NO_PAGE.into_response()),
         None if routes.is_empty() => Err(Error::not_found()),
         None if method == Method::OPTIONS => Ok(StatusCode::OK.into_response()),
         None => Err(Error::bare(StatusCode::METHOD_NOT_ALLOWED)),
@@ -54,6 +68,7 @@ async fn call(
     request: Request,
 ) -> Answer {
     let (head, incoming) = request.into_parts();
+    cors::check(broker.config(), &head.method, &head.headers)?;
     let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
     let mut call = Call {
         broker,
@@ -64,8 +79,25 @@ async fn call(
         headers: head.headers,
         body: body::Received::default(),
     };
-    guard::admit(&mut call).await?;
-    if !accepts_json(&call.headers) {
+    let admitted = guard::admit(&mut call).await;
+    let broker = Arc::clone(&call.broker);
+    let record = audited::begin(broker.audit(), &call, head.uri.path());
+    let handled = async {
+        admitted?;
+        handle(call, incoming).await
+    };
+    let Some(record) = record else {
+        return handled.await;
+    };
+    let answer = record.run(handled).await;
+    audited::end(record, &answer);
+    answer
+}
+
+async fn handle(mut call: Call, incoming: axum::body::Body) -> Answer {
+    let route = call.route;
+    // Probes of load balancers accept all sorts of things, and read the status alone.
+    if !route.path.starts_with("/api/health/") && !accepts_json(&call.headers) {
         return Err(Error::bare(StatusCode::NOT_ACCEPTABLE));
     }
     if route.method == Method::GET {
@@ -74,7 +106,7 @@ async fn call(
     call.body = body::receive(incoming, (route.body_limit)(&call.broker)).await?;
     guard::confirm(&call).await?;
     // A change of several steps goes to its end, whatever becomes of the connection.
-    tokio::spawn((route.handler)(call)).await?
+    tokio::spawn(crate::audit::inherit((route.handler)(call))).await?
 }
 
 /// The decoded segments of a path; `None` where an escape is broken.

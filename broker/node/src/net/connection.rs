@@ -18,11 +18,14 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::session::event::Event;
-use warren_broker_core::session::{Env, Session};
+use warren_broker_core::session::{Env, Session, State};
 use warren_cluster_core::ids::Instant;
 
-use crate::broker::Broker;
+use crate::audit::{Via, Who};
 use crate::broker::sessions::Mailbox;
+use crate::broker::statistics::report::SocketCounts;
+use crate::broker::statistics::{Endpoint, SessionReport};
+use crate::broker::{Broker, events};
 use crate::net::busy_poll::BusyPoll;
 use crate::net::farewell::Farewell;
 use crate::net::socket::Socket;
@@ -68,6 +71,11 @@ pub(crate) struct Connection {
     busy_poll: BusyPoll,
     end: Option<End>,
     farewell: Option<Box<Farewell>>,
+    counts: SocketCounts,
+    /// Milliseconds since 1970.
+    connected_at: u64,
+    /// Statistics have its endpoint.
+    is_listed: bool,
 }
 
 /// Why a connection's task ends.
@@ -113,6 +121,9 @@ impl Connection {
             busy_poll: BusyPoll::default(),
             end: None,
             farewell: None,
+            counts: SocketCounts::default(),
+            connected_at: events::now_millis(),
+            is_listed: false,
         };
         // An alarm that is on holds whatever comes with the first bytes.
         connection.take_events();
@@ -186,6 +197,8 @@ impl Connection {
                 return Progress::None;
             }
             self.turn_read += count;
+            self.counts.received_bytes += count as u64;
+            self.counts.reads += 1;
             self.feed(&buffer[..kept + count]);
             self.broker.came_in(count);
             Progress::Some
@@ -218,7 +231,13 @@ impl Connection {
             self.place = None;
         }
         if !self.work.items.is_empty() {
-            self.broker.submit(self.session.id(), &mut self.work);
+            let session = &self.session;
+            let who = || {
+                let (peer, user) = session.client();
+                let from = SocketAddr::new(peer.address, peer.port);
+                Who::client(Via::Amqp, user.cloned(), from)
+            };
+            self.broker.submit_for(who, session.id(), &mut self.work);
         }
     }
 
@@ -260,6 +279,8 @@ impl Connection {
                 Poll::Pending => break,
                 Poll::Ready(Ok(count @ 1..)) => {
                     self.session.outbox().advance(count);
+                    self.counts.sent_bytes += count as u64;
+                    self.counts.writes += 1;
                     progress = Progress::Some;
                 }
                 Poll::Ready(_) => {
@@ -313,6 +334,34 @@ impl Connection {
         self.leftover = Vec::new();
         self.with_env(Session::handle_disconnect);
         self.hand_over();
+        let mut report = SessionReport::of(&mut self.session);
+        report.socket = Some(self.counts);
+        self.broker.report_last(report, self.is_listed);
+    }
+
+    /// Answers a survey. The end of a connection is told once, when its socket goes.
+    fn report(&mut self) {
+        let mut report = SessionReport::of(&mut self.session);
+        if report.info.state == State::Closed {
+            report.info.state = State::Closing;
+        }
+        self.counts.pending_bytes = self.session.outbox().len() as u64;
+        report.socket = Some(self.counts);
+        match &self.stream {
+            // Without a user a report is entered nowhere.
+            None => report.info.user = Arc::default(),
+            Some(stream) if !self.is_listed && self.session.is_let_in() => {
+                self.is_listed = true;
+                let unknown = SocketAddr::from(([0; 4], 0));
+                report.endpoint = Some(Box::new(Endpoint {
+                    local: stream.tcp().local_addr().unwrap_or(unknown),
+                    connected_at: self.connected_at,
+                    tls: stream.describe_tls(),
+                }));
+            }
+            Some(_) => {}
+        }
+        self.broker.report(report);
     }
 
     fn log_end(&self) {
@@ -368,7 +417,10 @@ impl Future for Connection {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        this.mailbox.awake();
+        let mut has_reported = this.mailbox.begin_turn();
+        if has_reported {
+            this.report();
+        }
         if this.end.is_some() {
             return this.poll_over(cx);
         }
@@ -380,6 +432,9 @@ impl Future for Connection {
                 return this.poll_over(cx);
             }
             if progress {
+                if std::mem::take(&mut has_reported) {
+                    this.mailbox.mark_changed();
+                }
                 this.busy_poll.moved(this.broker.now());
             } else if this.busy_poll.stays(this.broker.now()) {
                 return come_back(cx);

@@ -10,6 +10,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 
+use rustls::ProtocolVersion;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -19,7 +20,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use warren_cluster::Throttle;
 
-use crate::tls::Tls;
+use crate::broker::statistics::report;
+use crate::tls::{Tls, x509};
 
 /// Bytes read at once from a socket that has much: rustls asks for 4 KiB at a time.
 const READ_AHEAD_BYTES: usize = 64 << 10;
@@ -72,6 +74,32 @@ impl Socket {
             Self::Plain(_) => None,
             Self::Tls(tls) => tls.get_ref().1.peer_certificates()?.first(),
         }
+    }
+
+    /// What was agreed on, for statistics.
+    pub(crate) fn describe_tls(&self) -> Option<report::Tls> {
+        let Self::Tls(tls) = self else {
+            return None;
+        };
+        let session = tls.get_ref().1;
+        let protocol = match session.protocol_version()? {
+            ProtocolVersion::TLSv1_2 => "tlsv1.2",
+            _ => "tlsv1.3",
+        };
+        let cipher = session.negotiated_cipher_suite()?.suite().as_str();
+        let group = session.negotiated_key_exchange_group();
+        let key_exchange = group.and_then(|it| it.name().as_str());
+        let described = self.certificate().and_then(|it| x509::describe(it));
+        let [subject, issuer, serial_number, validity] = described.unwrap_or_default();
+        Some(report::Tls {
+            protocol: protocol.to_owned(),
+            cipher: cipher.unwrap_or_default().replacen("TLS13", "TLS", 1),
+            key_exchange: key_exchange.unwrap_or_default().to_ascii_lowercase(),
+            subject,
+            issuer,
+            serial_number,
+            validity,
+        })
     }
 }
 

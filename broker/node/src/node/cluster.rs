@@ -20,7 +20,7 @@ use warren_cluster::token::{JoinToken, is_address};
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::members::{CLUSTER_VERSION, KINDS_FIRST, NodeState};
 
-use crate::broker::Broker;
+use crate::broker::{Broker, statistics};
 use crate::config::Config;
 use crate::node::telemetry;
 use crate::tasks::bootstrap;
@@ -208,7 +208,7 @@ fn advertised(config: &Config, at: SocketAddr) -> anyhow::Result<Vec<String>> {
 /// Opens the port for other nodes and for `routes`; a blank folder founds its cluster. Returns
 /// when the node has the definitions.
 pub(crate) async fn start(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     listener: Listener,
     amqp: SocketAddr,
     http: SocketAddr,
@@ -233,6 +233,7 @@ pub(crate) async fn start(
     let cluster = Arc::new(cluster);
     // An operator may have to help before the node is ready.
     broker.set_cluster(Arc::clone(&cluster));
+    statistics::start(broker, &cluster);
     loop {
         tokio::select! {
             ready = cluster.ready(READY_REPORT) => match ready {

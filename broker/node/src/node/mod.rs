@@ -24,6 +24,7 @@ use warren_cluster_core::ids::Time;
 
 use self::descriptors::Shares;
 use self::listeners::Listeners;
+use crate::audit::{Event, Who, on_behalf_of};
 use crate::backup::Backups;
 use crate::broker::{Broker, alarms, events};
 use crate::config::Config;
@@ -80,6 +81,11 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
             EXIT_INTERRUPTED
         }
     };
+    if code != EXIT_INTERRUPTED {
+        let stopped = Event::new("node", "stop").name(cluster.node());
+        broker.audit().record_by(Who::SYSTEM, stopped);
+        broker.audit().close().await;
+    }
     // Tasks of clients that did not close in time must not keep the process.
     std::process::exit(code);
 }
@@ -136,7 +142,7 @@ async fn start(
     ));
     incarnations::meet(&broker).await;
     incarnations::begin(&broker).await;
-    preload.import(&broker).await?;
+    on_behalf_of(Who::CONFIGURATION, preload.import(&broker)).await?;
     Ok((broker, backups, cluster))
 }
 

@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 use warren_broker_core::interchange::plan::Action;
 use warren_broker_core::interchange::{Definitions, parse};
 
-use crate::admin::import::{ImportOptions, Step, import};
 use crate::broker::Broker;
 use crate::config::{Config, rabbitmq};
+use crate::import::{ImportOptions, Step, import};
 
 const OPTIONS: ImportOptions = ImportOptions {
     dry_run: false,

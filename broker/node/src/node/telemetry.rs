@@ -84,7 +84,7 @@ extern "C" fn write_the_rest() {
 
 /// Writes to the log why the node ends, whatever its level.
 pub(crate) fn say_why(error: &anyhow::Error) {
-    LINES.put_last_words(&format!("warren: {error:#}\n"));
+    LINES.put_last_words(&format!("warren: {}\n", crate::causes::explain(error)));
 }
 
 /// Prints a line for whoever started the node. From a thread of its own: who stopped reading, or

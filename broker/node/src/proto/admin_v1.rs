@@ -114,6 +114,9 @@ pub struct CreateJoinTokenResponse {
     /// By which it is listed and withdrawn.
     #[prost(string, tag = "2")]
     pub id: ::prost::alloc::string::String,
+    /// Not empty where the node that answers lacks the key of the authority.
+    #[prost(string, tag = "3")]
+    pub warning: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJoinTokensRequest {}
@@ -154,6 +157,9 @@ pub struct Authority {
     /// Nodes that do not answer, or show a former authority. They follow by themselves.
     #[prost(uint64, repeated, tag = "3")]
     pub pending_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Not empty where the node that answers lacks the key of the authority.
+    #[prost(string, tag = "4")]
+    pub warning: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddNodeRequest {
@@ -565,6 +571,388 @@ pub struct ListPoliciesResponse {
     /// By vhost; operators' behind users', the highest priority first.
     #[prost(message, repeated, tag = "1")]
     pub policies: ::prost::alloc::vec::Vec<Policy>,
+}
+/// Messages a second, in the last five seconds that are over.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct MessageRates {
+    #[prost(double, tag = "1")]
+    pub publish: f64,
+    /// To consumers and by basic.get.
+    #[prost(double, tag = "2")]
+    pub deliver: f64,
+    #[prost(double, tag = "3")]
+    pub ack: f64,
+    #[prost(double, tag = "4")]
+    pub redeliver: f64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOverviewRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Overview {
+    #[prost(string, tag = "1")]
+    pub cluster_name: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeUsage>,
+    #[prost(uint64, tag = "3")]
+    pub queues: u64,
+    #[prost(uint64, tag = "4")]
+    pub ready: u64,
+    #[prost(uint64, tag = "5")]
+    pub unacked: u64,
+    #[prost(uint64, tag = "6")]
+    pub connections: u64,
+    #[prost(uint64, tag = "7")]
+    pub channels: u64,
+    #[prost(uint64, tag = "8")]
+    pub consumers: u64,
+    #[prost(message, optional, tag = "9")]
+    pub rates: ::core::option::Option<MessageRates>,
+}
+/// Sizes are bytes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeUsage {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Without this all below is empty.
+    #[prost(bool, tag = "2")]
+    pub reported: bool,
+    #[prost(uint64, tag = "3")]
+    pub memory_used: u64,
+    #[prost(uint64, tag = "4")]
+    pub memory_limit: u64,
+    #[prost(uint64, tag = "5")]
+    pub disk_free: u64,
+    /// `memory`, `disk`.
+    #[prost(string, repeated, tag = "6")]
+    pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "7")]
+    pub connections: u64,
+    #[prost(uint64, tag = "8")]
+    pub uptime_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQueueStatusRequest {
+    /// What is not set is any.
+    #[prost(string, optional, tag = "1")]
+    pub vhost: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub name: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(enumeration = "QueueOrder", tag = "3")]
+    pub order: i32,
+    /// The first so many.
+    #[prost(uint32, optional, tag = "4")]
+    pub limit: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQueueStatusResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub queues: ::prost::alloc::vec::Vec<QueueStatus>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueStatus {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub queue: ::core::option::Option<Queue>,
+    /// Of the messages that are ready or unacknowledged.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// Names of nodes.
+    #[prost(string, tag = "4")]
+    pub leader: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "5")]
+    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "6")]
+    pub online: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "7")]
+    pub rates: ::core::option::Option<MessageRates>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListConnectionsRequest {
+    /// What is not set is any.
+    #[prost(string, optional, tag = "1")]
+    pub vhost: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "2")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
+    /// The whole name, or the client's `HOST:PORT`.
+    #[prost(string, optional, tag = "3")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
+    /// Those with a consumer of this queue.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub queue: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Those of the node that is asked.
+    #[prost(bool, tag = "5")]
+    pub local: bool,
+    /// Those with the most bytes a second first, not by name.
+    #[prost(bool, tag = "6")]
+    pub by_traffic: bool,
+    /// The first so many.
+    #[prost(uint32, optional, tag = "7")]
+    pub limit: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListConnectionsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub connections: ::prost::alloc::vec::Vec<ClientConnection>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClientConnection {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// `PEER_HOST:PEER_PORT -> HOST:PORT`.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub vhost: ::prost::alloc::string::String,
+    /// RabbitMQ's word, such as `running`, `flow` or `blocked`.
+    #[prost(string, tag = "6")]
+    pub state: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub peer_host: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "8")]
+    pub peer_port: u32,
+    #[prost(string, tag = "9")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "10")]
+    pub port: u32,
+    #[prost(string, tag = "11")]
+    pub mechanism: ::prost::alloc::string::String,
+    /// JSON.
+    #[prost(string, tag = "12")]
+    pub client_properties: ::prost::alloc::string::String,
+    /// What the client calls it.
+    #[prost(string, tag = "13")]
+    pub client_name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "14")]
+    pub connected_ms: u64,
+    #[prost(uint32, tag = "15")]
+    pub frame_max: u32,
+    #[prost(uint32, tag = "16")]
+    pub channel_max: u32,
+    #[prost(uint64, tag = "17")]
+    pub heartbeat_seconds: u64,
+    #[prost(message, optional, tag = "18")]
+    pub tls: ::core::option::Option<ConnectionTls>,
+    #[prost(uint64, tag = "19")]
+    pub received_bytes: u64,
+    #[prost(uint64, tag = "20")]
+    pub sent_bytes: u64,
+    /// Not yet taken by the socket.
+    #[prost(uint64, tag = "21")]
+    pub pending_bytes: u64,
+    #[prost(uint64, tag = "22")]
+    pub reads: u64,
+    #[prost(uint64, tag = "23")]
+    pub writes: u64,
+    /// Bytes a second.
+    #[prost(double, tag = "24")]
+    pub receive_rate: f64,
+    #[prost(double, tag = "25")]
+    pub send_rate: f64,
+    #[prost(message, repeated, tag = "26")]
+    pub channels: ::prost::alloc::vec::Vec<ClientChannel>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConnectionTls {
+    #[prost(string, tag = "1")]
+    pub protocol: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub cipher: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub key_exchange: ::prost::alloc::string::String,
+    /// Of the client's certificate; empty without one.
+    #[prost(string, tag = "4")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub issuer: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub validity: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClientChannel {
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    #[prost(bool, tag = "2")]
+    pub confirm: bool,
+    #[prost(bool, tag = "3")]
+    pub transactional: bool,
+    #[prost(uint32, tag = "4")]
+    pub prefetch: u32,
+    #[prost(uint32, tag = "5")]
+    pub global_prefetch: u32,
+    #[prost(uint64, tag = "6")]
+    pub unacked: u64,
+    #[prost(uint64, tag = "7")]
+    pub unconfirmed: u64,
+    #[prost(uint64, tag = "8")]
+    pub messages_uncommitted: u64,
+    #[prost(uint64, tag = "9")]
+    pub acks_uncommitted: u64,
+    #[prost(message, optional, tag = "10")]
+    pub rates: ::core::option::Option<MessageRates>,
+    #[prost(message, repeated, tag = "11")]
+    pub consumers: ::prost::alloc::vec::Vec<ClientConsumer>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientConsumer {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub tag: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub queue: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "3")]
+    pub ack_required: bool,
+    #[prost(bool, tag = "4")]
+    pub exclusive: bool,
+    /// Not while it waits for its turn as the single active one.
+    #[prost(bool, tag = "5")]
+    pub active: bool,
+    #[prost(int32, tag = "6")]
+    pub priority: i32,
+    #[prost(uint32, tag = "7")]
+    pub prefetch: u32,
+    #[prost(uint32, tag = "8")]
+    pub unacked: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseConnectionsRequest {
+    #[prost(uint64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<u64>,
+    /// For the clients.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseConnectionsResponse {
+    #[prost(uint64, tag = "1")]
+    pub closed: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Message {
+    /// Empty for the default exchange.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub exchange: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub routing_key: ::prost::bytes::Bytes,
+    /// A JSON object such as {"delivery_mode":2,"headers":{"a":1}}, or empty.
+    #[prost(string, tag = "3")]
+    pub properties: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub body: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublishRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub message: ::core::option::Option<Message>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublishResponse {
+    /// Whether it went to any queue.
+    #[prost(bool, tag = "1")]
+    pub routed: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetMessagesRequest {
+    #[prost(oneof = "get_messages_request::Part", tags = "1, 2")]
+    pub part: ::core::option::Option<get_messages_request::Part>,
+}
+/// Nested message and enum types in `GetMessagesRequest`.
+pub mod get_messages_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Part {
+        #[prost(message, tag = "1")]
+        Options(super::GetOptions),
+        #[prost(enumeration = "super::AckMode", tag = "2")]
+        Settle(i32),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOptions {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub queue: ::prost::bytes::Bytes,
+    /// From 1 to 50,000. No more come than were ready at the beginning.
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
+    /// So many bytes of each body at most.
+    #[prost(uint64, optional, tag = "4")]
+    pub truncate: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetMessagesResponse {
+    #[prost(oneof = "get_messages_response::Part", tags = "1, 2, 3")]
+    pub part: ::core::option::Option<get_messages_response::Part>,
+}
+/// Nested message and enum types in `GetMessagesResponse`.
+pub mod get_messages_response {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Part {
+        #[prost(message, tag = "1")]
+        Message(super::GotMessage),
+        #[prost(message, tag = "2")]
+        End(super::EndOfMessages),
+        /// How many; the last answer.
+        #[prost(uint64, tag = "3")]
+        Settled(u64),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GotMessage {
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<Message>,
+    /// Of the whole body.
+    #[prost(uint64, tag = "2")]
+    pub body_bytes: u64,
+    #[prost(bool, tag = "3")]
+    pub redelivered: bool,
+    /// Messages that were ready behind it.
+    #[prost(uint64, tag = "4")]
+    pub remaining: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndOfMessages {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveMessagesRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub queue: ::prost::bytes::Bytes,
+    /// So many at most. No more are moved than were ready at the beginning.
+    #[prost(uint64, optional, tag = "5")]
+    pub count: ::core::option::Option<u64>,
+    #[prost(oneof = "move_messages_request::Target", tags = "3, 4")]
+    pub target: ::core::option::Option<move_messages_request::Target>,
+}
+/// Nested message and enum types in `MoveMessagesRequest`.
+pub mod move_messages_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Target {
+        #[prost(bytes, tag = "3")]
+        ToQueue(::prost::bytes::Bytes),
+        #[prost(message, tag = "4")]
+        ToExchange(super::TargetExchange),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TargetExchange {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    /// Without one each message keeps its own.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub routing_key: ::core::option::Option<::prost::bytes::Bytes>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveMessagesResponse {
+    #[prost(uint64, tag = "1")]
+    pub moved: u64,
+    #[prost(uint64, tag = "2")]
+    pub total: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeQueueRequest {
@@ -1128,6 +1516,70 @@ pub struct RevokeAdministratorResponse {
     #[prost(string, tag = "1")]
     pub warning: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SearchAuditRequest {
+    #[prost(message, optional, tag = "1")]
+    pub filter: ::core::option::Option<AuditFilter>,
+    #[prost(bool, tag = "2")]
+    pub newest_first: bool,
+    /// Records at most; 0: all.
+    #[prost(uint64, tag = "3")]
+    pub limit: u64,
+}
+/// A record has to match all that is not empty.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditFilter {
+    /// Milliseconds since 1970: from the one on, and before the other.
+    #[prost(uint64, tag = "1")]
+    pub since_ms: u64,
+    #[prost(uint64, optional, tag = "2")]
+    pub until_ms: ::core::option::Option<u64>,
+    /// `user.name`.
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    /// `source.ip`.
+    #[prost(string, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+    /// `event.action`, or its part ahead of the dot.
+    #[prost(string, tag = "5")]
+    pub action: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub vhost: ::prost::alloc::string::String,
+    /// `warren.name` or `warren.exchange`.
+    #[prost(string, tag = "7")]
+    pub object: ::prost::alloc::string::String,
+    /// `success`, `failure`, `unknown`.
+    #[prost(string, tag = "8")]
+    pub outcome: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SearchAuditResponse {
+    /// A JSON object with ECS fields each, without line breaks.
+    #[prost(string, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// In the last message: an answer without it was cut short.
+    #[prost(message, optional, tag = "2")]
+    pub end: ::core::option::Option<SearchEnd>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SearchEnd {
+    /// Members whose records are missing, in whole or in part.
+    #[prost(message, repeated, tag = "1")]
+    pub missing: ::prost::alloc::vec::Vec<MissingNode>,
+    /// Lines of the files that were no records.
+    #[prost(uint64, tag = "2")]
+    pub damaged_lines: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MissingNode {
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// For people.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeNodeRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1200,6 +1652,79 @@ impl NodeState {
             "NODE_STATE_DRAINING" => Some(Self::Draining),
             "NODE_STATE_LEAVING" => Some(Self::Leaving),
             "NODE_STATE_REMOVED" => Some(Self::Removed),
+            _ => None,
+        }
+    }
+}
+/// The largest come first; names decide among equal ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum QueueOrder {
+    /// By vhost and name.
+    Unspecified = 0,
+    Messages = 1,
+    PublishRate = 2,
+    DeliverRate = 3,
+}
+impl QueueOrder {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "QUEUE_ORDER_UNSPECIFIED",
+            Self::Messages => "QUEUE_ORDER_MESSAGES",
+            Self::PublishRate => "QUEUE_ORDER_PUBLISH_RATE",
+            Self::DeliverRate => "QUEUE_ORDER_DELIVER_RATE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "QUEUE_ORDER_UNSPECIFIED" => Some(Self::Unspecified),
+            "QUEUE_ORDER_MESSAGES" => Some(Self::Messages),
+            "QUEUE_ORDER_PUBLISH_RATE" => Some(Self::PublishRate),
+            "QUEUE_ORDER_DELIVER_RATE" => Some(Self::DeliverRate),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AckMode {
+    Unspecified = 0,
+    /// The messages go back.
+    Requeue = 1,
+    /// They are deleted.
+    Ack = 2,
+    /// They go back, and that counts towards a delivery limit.
+    RejectAndRequeue = 3,
+    /// They become dead letters.
+    Reject = 4,
+}
+impl AckMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ACK_MODE_UNSPECIFIED",
+            Self::Requeue => "ACK_MODE_REQUEUE",
+            Self::Ack => "ACK_MODE_ACK",
+            Self::RejectAndRequeue => "ACK_MODE_REJECT_AND_REQUEUE",
+            Self::Reject => "ACK_MODE_REJECT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ACK_MODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ACK_MODE_REQUEUE" => Some(Self::Requeue),
+            "ACK_MODE_ACK" => Some(Self::Ack),
+            "ACK_MODE_REJECT_AND_REQUEUE" => Some(Self::RejectAndRequeue),
+            "ACK_MODE_REJECT" => Some(Self::Reject),
             _ => None,
         }
     }
@@ -4130,6 +4655,896 @@ pub mod policies_server {
     }
 }
 /// Generated client implementations.
+pub mod statistics_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::http::Uri;
+    use tonic::codegen::*;
+    /// The whole cluster as its nodes have reported it: a few seconds ago, where it is large. Lists come
+    /// in pages. RESOURCE_EXHAUSTED: many lists are being read at this node.
+    #[derive(Debug, Clone)]
+    pub struct StatisticsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> StatisticsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> StatisticsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                    http::Request<tonic::body::Body>,
+                    Response = http::Response<
+                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    >,
+                >,
+            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
+                Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            StatisticsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn get_overview(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetOverviewRequest>,
+        ) -> std::result::Result<tonic::Response<super::Overview>, tonic::Status> {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Statistics/GetOverview");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Statistics", "GetOverview"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_queue_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListQueueStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ListQueueStatusResponse>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Statistics/ListQueueStatus");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new(
+                "warren.admin.v1.Statistics",
+                "ListQueueStatus",
+            ));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// With their channels and consumers.
+        pub async fn list_connections(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListConnectionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ListConnectionsResponse>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Statistics/ListConnections");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new(
+                "warren.admin.v1.Statistics",
+                "ListConnections",
+            ));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// At whichever nodes they are, with 320 CONNECTION_FORCED. Ids of no connection are passed over.
+        pub async fn close_connections(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CloseConnectionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::CloseConnectionsResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.admin.v1.Statistics/CloseConnections",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new(
+                "warren.admin.v1.Statistics",
+                "CloseConnections",
+            ));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod statistics_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with StatisticsServer.
+    #[async_trait]
+    pub trait Statistics: std::marker::Send + std::marker::Sync + 'static {
+        async fn get_overview(
+            &self,
+            request: tonic::Request<super::GetOverviewRequest>,
+        ) -> std::result::Result<tonic::Response<super::Overview>, tonic::Status>;
+        /// Server streaming response type for the ListQueueStatus method.
+        type ListQueueStatusStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ListQueueStatusResponse, tonic::Status>,
+            > + std::marker::Send
+            + 'static;
+        async fn list_queue_status(
+            &self,
+            request: tonic::Request<super::ListQueueStatusRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ListQueueStatusStream>, tonic::Status>;
+        /// Server streaming response type for the ListConnections method.
+        type ListConnectionsStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ListConnectionsResponse, tonic::Status>,
+            > + std::marker::Send
+            + 'static;
+        /// With their channels and consumers.
+        async fn list_connections(
+            &self,
+            request: tonic::Request<super::ListConnectionsRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ListConnectionsStream>, tonic::Status>;
+        /// At whichever nodes they are, with 320 CONNECTION_FORCED. Ids of no connection are passed over.
+        async fn close_connections(
+            &self,
+            request: tonic::Request<super::CloseConnectionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::CloseConnectionsResponse>, tonic::Status>;
+    }
+    /// The whole cluster as its nodes have reported it: a few seconds ago, where it is large. Lists come
+    /// in pages. RESOURCE_EXHAUSTED: many lists are being read at this node.
+    #[derive(Debug)]
+    pub struct StatisticsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> StatisticsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for StatisticsServer<T>
+    where
+        T: Statistics,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.admin.v1.Statistics/GetOverview" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetOverviewSvc<T: Statistics>(pub Arc<T>);
+                    impl<T: Statistics> tonic::server::UnaryService<super::GetOverviewRequest> for GetOverviewSvc<T> {
+                        type Response = super::Overview;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetOverviewRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Statistics>::get_overview(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetOverviewSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Statistics/ListQueueStatus" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListQueueStatusSvc<T: Statistics>(pub Arc<T>);
+                    impl<T: Statistics>
+                        tonic::server::ServerStreamingService<super::ListQueueStatusRequest>
+                        for ListQueueStatusSvc<T>
+                    {
+                        type Response = super::ListQueueStatusResponse;
+                        type ResponseStream = T::ListQueueStatusStream;
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListQueueStatusRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Statistics>::list_queue_status(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListQueueStatusSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Statistics/ListConnections" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListConnectionsSvc<T: Statistics>(pub Arc<T>);
+                    impl<T: Statistics>
+                        tonic::server::ServerStreamingService<super::ListConnectionsRequest>
+                        for ListConnectionsSvc<T>
+                    {
+                        type Response = super::ListConnectionsResponse;
+                        type ResponseStream = T::ListConnectionsStream;
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListConnectionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Statistics>::list_connections(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListConnectionsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Statistics/CloseConnections" => {
+                    #[allow(non_camel_case_types)]
+                    struct CloseConnectionsSvc<T: Statistics>(pub Arc<T>);
+                    impl<T: Statistics> tonic::server::UnaryService<super::CloseConnectionsRequest>
+                        for CloseConnectionsSvc<T>
+                    {
+                        type Response = super::CloseConnectionsResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CloseConnectionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Statistics>::close_connections(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CloseConnectionsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => Box::pin(async move {
+                    let mut response = http::Response::new(tonic::body::Body::default());
+                    let headers = response.headers_mut();
+                    headers.insert(
+                        tonic::Status::GRPC_STATUS,
+                        (tonic::Code::Unimplemented as i32).into(),
+                    );
+                    headers.insert(
+                        http::header::CONTENT_TYPE,
+                        tonic::metadata::GRPC_CONTENT_TYPE,
+                    );
+                    Ok(response)
+                }),
+            }
+        }
+    }
+    impl<T> Clone for StatisticsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.admin.v1.Statistics";
+    impl<T> tonic::server::NamedService for StatisticsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod messages_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::http::Uri;
+    use tonic::codegen::*;
+    /// Messages, by the way that those of clients take. The caller needs no permissions in the vhost.
+    /// RESOURCE_EXHAUSTED: an alarm blocks publishers, a queue rejects, or many such calls are under way.
+    #[derive(Debug, Clone)]
+    pub struct MessagesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> MessagesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> MessagesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                    http::Request<tonic::body::Body>,
+                    Response = http::Response<
+                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    >,
+                >,
+            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
+                Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            MessagesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Answers when all queues of the message have it.
+        pub async fn publish(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PublishRequest>,
+        ) -> std::result::Result<tonic::Response<super::PublishResponse>, tonic::Status> {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Messages/Publish");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Messages", "Publish"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The caller sends `options`, receives messages up to `end`, and then sends `settle`. A call that
+        /// ends in another way, or lasts for two minutes, leaves all messages in the queue.
+        pub async fn get_messages(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::GetMessagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::GetMessagesResponse>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Messages/GetMessages");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Messages", "GetMessages"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// A message leaves its queue when the target has confirmed it; the move ends at the first batch
+        /// with one that is not, or when the caller goes away. The last answer has the final count, also
+        /// ahead of an error.
+        pub async fn move_messages(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveMessagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::MoveMessagesResponse>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Messages/MoveMessages");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Messages", "MoveMessages"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod messages_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with MessagesServer.
+    #[async_trait]
+    pub trait Messages: std::marker::Send + std::marker::Sync + 'static {
+        /// Answers when all queues of the message have it.
+        async fn publish(
+            &self,
+            request: tonic::Request<super::PublishRequest>,
+        ) -> std::result::Result<tonic::Response<super::PublishResponse>, tonic::Status>;
+        /// Server streaming response type for the GetMessages method.
+        type GetMessagesStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::GetMessagesResponse, tonic::Status>,
+            > + std::marker::Send
+            + 'static;
+        /// The caller sends `options`, receives messages up to `end`, and then sends `settle`. A call that
+        /// ends in another way, or lasts for two minutes, leaves all messages in the queue.
+        async fn get_messages(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::GetMessagesRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::GetMessagesStream>, tonic::Status>;
+        /// Server streaming response type for the MoveMessages method.
+        type MoveMessagesStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::MoveMessagesResponse, tonic::Status>,
+            > + std::marker::Send
+            + 'static;
+        /// A message leaves its queue when the target has confirmed it; the move ends at the first batch
+        /// with one that is not, or when the caller goes away. The last answer has the final count, also
+        /// ahead of an error.
+        async fn move_messages(
+            &self,
+            request: tonic::Request<super::MoveMessagesRequest>,
+        ) -> std::result::Result<tonic::Response<Self::MoveMessagesStream>, tonic::Status>;
+    }
+    /// Messages, by the way that those of clients take. The caller needs no permissions in the vhost.
+    /// RESOURCE_EXHAUSTED: an alarm blocks publishers, a queue rejects, or many such calls are under way.
+    #[derive(Debug)]
+    pub struct MessagesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> MessagesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for MessagesServer<T>
+    where
+        T: Messages,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.admin.v1.Messages/Publish" => {
+                    #[allow(non_camel_case_types)]
+                    struct PublishSvc<T: Messages>(pub Arc<T>);
+                    impl<T: Messages> tonic::server::UnaryService<super::PublishRequest> for PublishSvc<T> {
+                        type Response = super::PublishResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PublishRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Messages>::publish(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PublishSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Messages/GetMessages" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetMessagesSvc<T: Messages>(pub Arc<T>);
+                    impl<T: Messages> tonic::server::StreamingService<super::GetMessagesRequest> for GetMessagesSvc<T> {
+                        type Response = super::GetMessagesResponse;
+                        type ResponseStream = T::GetMessagesStream;
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::GetMessagesRequest>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Messages>::get_messages(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetMessagesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Messages/MoveMessages" => {
+                    #[allow(non_camel_case_types)]
+                    struct MoveMessagesSvc<T: Messages>(pub Arc<T>);
+                    impl<T: Messages>
+                        tonic::server::ServerStreamingService<super::MoveMessagesRequest>
+                        for MoveMessagesSvc<T>
+                    {
+                        type Response = super::MoveMessagesResponse;
+                        type ResponseStream = T::MoveMessagesStream;
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MoveMessagesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Messages>::move_messages(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MoveMessagesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => Box::pin(async move {
+                    let mut response = http::Response::new(tonic::body::Body::default());
+                    let headers = response.headers_mut();
+                    headers.insert(
+                        tonic::Status::GRPC_STATUS,
+                        (tonic::Code::Unimplemented as i32).into(),
+                    );
+                    headers.insert(
+                        http::header::CONTENT_TYPE,
+                        tonic::metadata::GRPC_CONTENT_TYPE,
+                    );
+                    Ok(response)
+                }),
+            }
+        }
+    }
+    impl<T> Clone for MessagesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.admin.v1.Messages";
+    impl<T> tonic::server::NamedService for MessagesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
 pub mod queues_client {
     #![allow(
         unused_variables,
@@ -6748,6 +8163,280 @@ pub mod administrators_server {
     }
 }
 /// Generated client implementations.
+pub mod audit_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::http::Uri;
+    use tonic::codegen::*;
+    /// The record of every change and login attempt, on all nodes.
+    #[derive(Debug, Clone)]
+    pub struct AuditClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AuditClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AuditClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                    http::Request<tonic::body::Body>,
+                    Response = http::Response<
+                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    >,
+                >,
+            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
+                Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AuditClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Ends with what was recorded when it began. RESOURCE_EXHAUSTED: many search at this node.
+        pub async fn search_audit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SearchAuditRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::SearchAuditResponse>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Audit/SearchAudit");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Audit", "SearchAudit"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod audit_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AuditServer.
+    #[async_trait]
+    pub trait Audit: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the SearchAudit method.
+        type SearchAuditStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::SearchAuditResponse, tonic::Status>,
+            > + std::marker::Send
+            + 'static;
+        /// Ends with what was recorded when it began. RESOURCE_EXHAUSTED: many search at this node.
+        async fn search_audit(
+            &self,
+            request: tonic::Request<super::SearchAuditRequest>,
+        ) -> std::result::Result<tonic::Response<Self::SearchAuditStream>, tonic::Status>;
+    }
+    /// The record of every change and login attempt, on all nodes.
+    #[derive(Debug)]
+    pub struct AuditServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AuditServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AuditServer<T>
+    where
+        T: Audit,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.admin.v1.Audit/SearchAudit" => {
+                    #[allow(non_camel_case_types)]
+                    struct SearchAuditSvc<T: Audit>(pub Arc<T>);
+                    impl<T: Audit> tonic::server::ServerStreamingService<super::SearchAuditRequest>
+                        for SearchAuditSvc<T>
+                    {
+                        type Response = super::SearchAuditResponse;
+                        type ResponseStream = T::SearchAuditStream;
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SearchAuditRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Audit>::search_audit(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SearchAuditSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => Box::pin(async move {
+                    let mut response = http::Response::new(tonic::body::Body::default());
+                    let headers = response.headers_mut();
+                    headers.insert(
+                        tonic::Status::GRPC_STATUS,
+                        (tonic::Code::Unimplemented as i32).into(),
+                    );
+                    headers.insert(
+                        http::header::CONTENT_TYPE,
+                        tonic::metadata::GRPC_CONTENT_TYPE,
+                    );
+                    Ok(response)
+                }),
+            }
+        }
+    }
+    impl<T> Clone for AuditServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.admin.v1.Audit";
+    impl<T> tonic::server::NamedService for AuditServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
 pub mod diagnostics_client {
     #![allow(
         unused_variables,
@@ -7082,4 +8771,4 @@ pub mod diagnostics_server {
     }
 }
 /// The encoded descriptors of the file, for reflection.
-pub const DESCRIPTORS: &[u8] = b"\n\xc5\x8e\x01\n\x1bwarren/admin/v1/admin.proto\x12\x0fwarren.admin.v1\"\x16\n\x14ClusterStatusRequest\"\xa9\x03\n\x15ClusterStatusResponse\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07version\x18\x03 \x01(\rR\x07version\x12\x16\n\x06shards\x18\x04 \x01(\rR\x06shards\x12\x1f\n\x0banswered_by\x18\x05 \x01(\x04R\nansweredBy\x121\n\x05nodes\x18\x06 \x03(\x0b2\x1b.warren.admin.v1.NodeStatusR\x05nodes\x12%\n\x0eshards_settled\x18\x07 \x01(\rR\rshardsSettled\x12#\n\rshards_moving\x18\x08 \x01(\rR\x0cshardsMoving\x122\n\x15shards_without_leader\x18\t \x01(\rR\x13shardsWithoutLeader\x12\'\n\x0fshards_degraded\x18\n \x01(\rR\x0eshardsDegraded\x12\x18\n\x07settled\x18\x0b \x01(\x08R\x07settled\x12#\n\rconfirm_disks\x18\x0c \x01(\rR\x0cconfirmDisks\"\xd3\x02\n\nNodeStatus\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04zone\x18\x03 \x01(\tR\x04zone\x120\n\x05state\x18\x04 \x01(\x0e2\x1a.warren.admin.v1.NodeStateR\x05state\x12\x1c\n\treachable\x18\x05 \x01(\x08R\treachable\x12\x1c\n\taddresses\x18\x06 \x03(\tR\taddresses\x12\x12\n\x04amqp\x18\x07 \x03(\tR\x04amqp\x12\x12\n\x04http\x18\x08 \x03(\tR\x04http\x12\x1a\n\x08replicas\x18\t \x01(\rR\x08replicas\x12\x18\n\x07leaders\x18\n \x01(\rR\x07leaders\x12\x18\n\x07version\x18\x0b \x01(\rR\x07version\x12\'\n\x0fquorum_critical\x18\x0c \x01(\x08R\x0equorumCritical\"9\n\x12WatchEventsRequest\x12#\n\rpresent_names\x18\x01 \x01(\x08R\x0cpresentNames\"\xa2\x01\n\x05Event\x12\x1f\n\x0btime_millis\x18\x01 \x01(\x04R\ntimeMillis\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x12\n\x04node\x18\x03 \x01(\x04R\x04node\x12\x19\n\x05shard\x18\x04 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x12\n\x04text\x18\x05 \x01(\tR\x04text\x12\x17\n\x07told_by\x18\x06 \x01(\x04R\x06toldByB\x08\n\x06_shard\"M\n\x16CreateJoinTokenRequest\x12\x12\n\x04uses\x18\x01 \x01(\rR\x04uses\x12\x1f\n\x0bttl_seconds\x18\x02 \x01(\x04R\nttlSeconds\"?\n\x17CreateJoinTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\"\x17\n\x15ListJoinTokensRequest\"L\n\x16ListJoinTokensResponse\x122\n\x06tokens\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.JoinTokenR\x06tokens\"[\n\tJoinToken\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n\tuses_left\x18\x02 \x01(\rR\x08usesLeft\x12!\n\x0cseconds_left\x18\x03 \x01(\x04R\x0bsecondsLeft\"(\n\x16RevokeJoinTokenRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x19\n\x17RevokeJoinTokenResponse\"\x15\n\x13GetAuthorityRequest\"\x18\n\x16RotateAuthorityRequest\"t\n\tAuthority\x12 \n\x0bcertificate\x18\x01 \x01(\tR\x0bcertificate\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\x12#\n\rpending_nodes\x18\x03 \x03(\x04R\x0cpendingNodes\"L\n\x0eAddNodeRequest\x12\x18\n\x07address\x18\x01 \x01(\tR\x07address\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\"B\n\x0fAddNodeResponse\x12/\n\x04node\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.NodeStatusR\x04node\"&\n\x10DrainNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\'\n\x11ResumeNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n\x12ResumeNodeResponse\"=\n\x11RemoveNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x14\n\x05force\x18\x02 \x01(\x08R\x05force\"8\n\x12ReplaceNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02by\x18\x02 \x01(\x04R\x02by\"h\n\x0cWorkProgress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12\x1a\n\x08finished\x18\x04 \x01(\x08R\x08finished\"\x13\n\x11ListShardsRequest\"D\n\x12ListShardsResponse\x12.\n\x06shards\x18\x01 \x03(\x0b2\x16.warren.admin.v1.ShardR\x06shards\"\xc9\x01\n\x05Shard\x12\x0e\n\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n\x06leader\x18\x02 \x01(\x04R\x06leader\x12\x12\n\x04term\x18\x03 \x01(\x04R\x04term\x124\n\x08replicas\x18\x04 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x18\n\x07settled\x18\x05 \x01(\x08R\x07settled\x12\x1c\n\tcommitted\x18\x06 \x01(\x04R\tcommitted\x12\x16\n\x06queues\x18\x07 \x01(\rR\x06queues\"\x93\x01\n\x07Replica\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02id\x18\x02 \x01(\x04R\x02id\x12\x12\n\x04role\x18\x03 \x01(\tR\x04role\x12\x17\n\x04last\x18\x04 \x01(\x04H\x00R\x04last\x88\x01\x01\x12 \n\tlast_term\x18\x05 \x01(\x04H\x01R\x08lastTerm\x88\x01\x01B\x07\n\x05_lastB\x0c\n\n_last_term\"N\n\x12MoveReplicaRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\"=\n\x15TransferLeaderRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x0e\n\x02to\x18\x02 \x01(\x04R\x02to\"+\n\x10RebalanceRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\"=\n\x11RebalanceResponse\x12\x14\n\x05moves\x18\x01 \x03(\tR\x05moves\x12\x12\n\x04held\x18\x02 \x03(\tR\x04held\"Y\n\x13RecoverShardRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x18\n\x07confirm\x18\x03 \x01(\x08R\x07confirm\"~\n\x14RecoverShardResponse\x124\n\x08replicas\x18\x01 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12\x1c\n\trecovered\x18\x03 \x01(\x08R\trecovered\">\n\x12PredictLossRequest\x12\x14\n\x05nodes\x18\x01 \x03(\x04R\x05nodes\x12\x12\n\x04zone\x18\x02 \x01(\tR\x04zone\"f\n\x13PredictLossResponse\x12\x16\n\x06shards\x18\x01 \x03(\rR\x06shards\x12\x16\n\x06queues\x18\x02 \x03(\tR\x06queues\x12\x1f\n\x0bqueue_count\x18\x03 \x01(\x04R\nqueueCount\"+\n\x13ListContentsRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"D\n\x12ListQueuesResponse\x12.\n\x06queues\x18\x01 \x03(\x0b2\x16.warren.admin.v1.QueueR\x06queues\"\x9d\x02\n\x05Queue\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1c\n\texclusive\x18\x05 \x01(\x08R\texclusive\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\x12\x16\n\x06policy\x18\x07 \x01(\tR\x06policy\x12\'\n\x0foperator_policy\x18\x08 \x01(\tR\x0eoperatorPolicy\x124\n\x06counts\x18\t \x01(\x0b2\x1c.warren.admin.v1.QueueCountsR\x06counts\"[\n\x0bQueueCounts\x12\x14\n\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x18\n\x07unacked\x18\x02 \x01(\x04R\x07unacked\x12\x1c\n\tconsumers\x18\x03 \x01(\rR\tconsumers\"P\n\x15ListExchangesResponse\x127\n\texchanges\x18\x01 \x03(\x0b2\x19.warren.admin.v1.ExchangeR\texchanges\"\xa7\x01\n\x08Exchange\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1a\n\x08internal\x18\x05 \x01(\x08R\x08internal\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\"L\n\x14ListBindingsResponse\x124\n\x08bindings\x18\x01 \x03(\x0b2\x18.warren.admin.v1.BindingR\x08bindings\"\xa3\x01\n\x07Binding\x12\x16\n\x06source\x18\x01 \x01(\x0cR\x06source\x12 \n\x0bdestination\x18\x02 \x01(\x0cR\x0bdestination\x12\x1f\n\x0bto_exchange\x18\x03 \x01(\x08R\ntoExchange\x12\x1f\n\x0brouting_key\x18\x04 \x01(\x0cR\nroutingKey\x12\x1c\n\targuments\x18\x05 \x01(\tR\targuments\"\x82\x01\n\x0bVhostLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12\"\n\nmax_queues\x18\x02 \x01(\x04H\x01R\tmaxQueues\x88\x01\x01B\x12\n\x10_max_connectionsB\r\n\x0b_max_queues\"a\n\x15SetVhostLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x124\n\x06limits\x18\x02 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\"\x18\n\x16SetVhostLimitsResponse\"F\n\x16SetVhostTracingRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07tracing\x18\x02 \x01(\x08R\x07tracing\"\x19\n\x17SetVhostTracingResponse\"?\n\x0fAddVhostRequest\x12,\n\x05vhost\x18\x01 \x01(\x0b2\x16.warren.admin.v1.VhostR\x05vhost\"\x12\n\x10AddVhostResponse\"\xd9\x01\n\x12ChangeVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0bdescription\x18\x02 \x01(\tH\x00R\x0bdescription\x88\x01\x01\x12.\n\x04tags\x18\x03 \x01(\x0b2\x1a.warren.admin.v1.VhostTagsR\x04tags\x121\n\x12default_queue_type\x18\x04 \x01(\tH\x01R\x10defaultQueueType\x88\x01\x01B\x0e\n\x0c_descriptionB\x15\n\x13_default_queue_type\"\x1f\n\tVhostTags\x12\x12\n\x04tags\x18\x01 \x03(\tR\x04tags\"\x15\n\x13ChangeVhostResponse\"(\n\x12DeleteVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x15\n\x13DeleteVhostResponse\"\x13\n\x11ListVhostsRequest\"D\n\x12ListVhostsResponse\x12.\n\x06vhosts\x18\x01 \x03(\x0b2\x16.warren.admin.v1.VhostR\x06vhosts\"\xcf\x01\n\x05Vhost\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12 \n\x0bdescription\x18\x02 \x01(\tR\x0bdescription\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12,\n\x12default_queue_type\x18\x04 \x01(\tR\x10defaultQueueType\x124\n\x06limits\x18\x05 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\x12\x18\n\x07tracing\x18\x06 \x01(\x08R\x07tracing\"5\n\tParameter\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\"O\n\x13SetParameterRequest\x128\n\tparameter\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.ParameterR\tparameter\"\x16\n\x14SetParameterResponse\"+\n\x15ClearParameterRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x18\n\x16ClearParameterResponse\"\x17\n\x15ListParametersRequest\"T\n\x16ListParametersResponse\x12:\n\nparameters\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.ParameterR\nparameters\"\xbf\x01\n\x06Policy\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\x12\x18\n\x07pattern\x18\x04 \x01(\tR\x07pattern\x12\x19\n\x08apply_to\x18\x05 \x01(\tR\x07applyTo\x12\x1a\n\x08priority\x18\x06 \x01(\x03R\x08priority\x12\x1e\n\ndefinition\x18\x07 \x01(\tR\ndefinition\"C\n\x10SetPolicyRequest\x12/\n\x06policy\x18\x01 \x01(\x0b2\x17.warren.admin.v1.PolicyR\x06policy\"\x13\n\x11SetPolicyResponse\"Z\n\x12ClearPolicyRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\"\x15\n\x13ClearPolicyResponse\"+\n\x13ListPoliciesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"K\n\x14ListPoliciesResponse\x123\n\x08policies\x18\x01 \x03(\x0b2\x17.warren.admin.v1.PolicyR\x08policies\"=\n\x11PurgeQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\"0\n\x12PurgeQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"v\n\x12DeleteQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x19\n\x08if_empty\x18\x03 \x01(\x08R\x07ifEmpty\x12\x1b\n\tif_unused\x18\x04 \x01(\x08R\x08ifUnused\"1\n\x13DeleteQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"i\n\x13ListMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x12\n\x04from\x18\x03 \x01(\x04R\x04from\x12\x14\n\x05limit\x18\x04 \x01(\rR\x05limit\"f\n\x14ListMessagesResponse\x12:\n\x08messages\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.QueuedMessageR\x08messages\x12\x12\n\x04next\x18\x02 \x01(\x04R\x04next\"\xc0\x01\n\rQueuedMessage\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n\x06due_ms\x18\x02 \x01(\x04H\x00R\x05dueMs\x88\x01\x01\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1f\n\x08exchange\x18\x04 \x01(\x0cH\x01R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x05 \x01(\x0cH\x02R\nroutingKey\x88\x01\x01B\t\n\x07_due_msB\x0b\n\t_exchangeB\x0e\n\x0c_routing_key\"T\n\x16DiscardMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x10\n\x03ids\x18\x03 \x03(\x04R\x03ids\"5\n\x17DiscardMessagesResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"\x81\x01\n\x0fTopicPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"]\n\x19SetTopicPermissionRequest\x12@\n\npermission\x18\x01 \x01(\x0b2 .warren.admin.v1.TopicPermissionR\npermission\"\x1c\n\x1aSetTopicPermissionResponse\"c\n\x1bClearTopicPermissionRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\"\x1e\n\x1cClearTopicPermissionResponse\"G\n\x1bListTopicPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"b\n\x1cListTopicPermissionsResponse\x12B\n\x0bpermissions\x18\x01 \x03(\x0b2 .warren.admin.v1.TopicPermissionR\x0bpermissions\"\x7f\n\x0eAddUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12)\n\x10without_password\x18\x04 \x01(\x08R\x0fwithoutPassword\"\x11\n\x0fAddUserResponse\"}\n\x15ChangePasswordRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x1e\n\ndisconnect\x18\x03 \x01(\x08R\ndisconnect\x12\x14\n\x05clear\x18\x04 \x01(\x08R\x05clear\"\x18\n\x16ChangePasswordResponse\"\'\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x14\n\x12DeleteUserResponse\"\x12\n\x10ListUsersRequest\"@\n\x11ListUsersResponse\x12+\n\x05users\x18\x01 \x03(\x0b2\x15.warren.admin.v1.UserR\x05users\"\x86\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\x12!\n\x0chas_password\x18\x03 \x01(\x08R\x0bhasPassword\x123\n\x06limits\x18\x04 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x87\x01\n\nUserLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12&\n\x0cmax_channels\x18\x02 \x01(\x04H\x01R\x0bmaxChannels\x88\x01\x01B\x12\n\x10_max_connectionsB\x0f\n\r_max_channels\"_\n\x14SetUserLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x123\n\x06limits\x18\x02 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x17\n\x15SetUserLimitsResponse\"8\n\x0eSetTagsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\"\x11\n\x0fSetTagsResponse\"T\n\x15SetPermissionsRequest\x12;\n\npermission\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.PermissionR\npermission\"\x18\n\x16SetPermissionsResponse\"C\n\x17ClearPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"\x1a\n\x18ClearPermissionsResponse\"B\n\x16ListPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"X\n\x17ListPermissionsResponse\x12=\n\x0bpermissions\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.PermissionR\x0bpermissions\"~\n\nPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1c\n\tconfigure\x18\x03 \x01(\tR\tconfigure\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"T\n\rExportRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12-\n\x12internal_exchanges\x18\x02 \x01(\x08R\x11internalExchanges\"a\n\x0eExportResponse\x12\x16\n\x05chunk\x18\x01 \x01(\x0cH\x00R\x05chunk\x12/\n\x04done\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ExportedH\x00R\x04doneB\x06\n\x04part\":\n\x08Exported\x12\x18\n\x07objects\x18\x01 \x01(\x04R\x07objects\x12\x14\n\x05notes\x18\x02 \x03(\tR\x05notes\"k\n\rImportRequest\x12:\n\x07options\x18\x01 \x01(\x0b2\x1e.warren.admin.v1.ImportOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"l\n\rImportOptions\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x02 \x01(\x08R\x05prune\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x16\n\x06strict\x18\x04 \x01(\x08R\x06strict\"\xc0\x01\n\x0eImportResponse\x124\n\x07entries\x18\x01 \x01(\x0b2\x18.warren.admin.v1.EntriesH\x00R\x07entries\x127\n\x08progress\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ProgressH\x00R\x08progress\x127\n\x06result\x18\x03 \x01(\x0b2\x1d.warren.admin.v1.ImportResultH\x00R\x06resultB\x06\n\x04part\";\n\x07Entries\x120\n\x07entries\x18\x01 \x03(\x0b2\x16.warren.admin.v1.EntryR\x07entries\"\x8c\x01\n\x05Entry\x12/\n\x06action\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ActionR\x06action\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x05 \x01(\tR\x05cause\"4\n\x08Progress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\"\xd3\x01\n\x0cImportResult\x12\x18\n\x07created\x18\x01 \x01(\x04R\x07created\x12\x18\n\x07changed\x18\x02 \x01(\x04R\x07changed\x12\x18\n\x07deleted\x18\x03 \x01(\x04R\x07deleted\x12\x12\n\x04same\x18\x04 \x01(\x04R\x04same\x122\n\x07blocked\x18\x05 \x03(\x0b2\x18.warren.admin.v1.BlockedR\x07blocked\x12\x14\n\x05notes\x18\x06 \x03(\tR\x05notes\x12\x17\n\x07dry_run\x18\x07 \x01(\x08R\x06dryRun\"3\n\x07Blocked\x12\x12\n\x04unit\x18\x01 \x01(\tR\x04unit\x12\x14\n\x05cause\x18\x02 \x01(\tR\x05cause\"g\n\x0bDiffRequest\x128\n\x07options\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.DiffOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"#\n\x0bDiffOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"M\n\x0cDiffResponse\x12=\n\x0bdifferences\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.DifferenceR\x0bdifferences\"\x93\x01\n\nDifference\x12/\n\x06change\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ChangeR\x06change\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n\x06fields\x18\x05 \x03(\tR\x06fields\"\x0f\n\rCreateRequest\"E\n\x0eCreateResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\"\r\n\x0bListRequest\"]\n\x0cListResponse\x12\x16\n\x06folder\x18\x01 \x01(\tR\x06folder\x125\n\x07backups\x18\x02 \x03(\x0b2\x1b.warren.admin.v1.BackupInfoR\x07backups\"\x85\x01\n\nBackupInfo\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\ncreated_ms\x18\x02 \x01(\x04R\tcreatedMs\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07objects\x18\x04 \x01(\x04R\x07objects\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05fault\"#\n\rVerifyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"]\n\x0eVerifyResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\x12\x16\n\x06faults\x18\x02 \x03(\tR\x06faults\"S\n\x0eRestoreRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n\x07dry_run\x18\x02 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x03 \x01(\x08R\x05prune\"\x7f\n\x17AddAdministratorRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12/\n\x13certificate_request\x18\x02 \x01(\x0cR\x12certificateRequest\x12\x1f\n\x0bttl_seconds\x18\x03 \x01(\x04R\nttlSeconds\"j\n\x18AddAdministratorResponse\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12 \n\x0bcertificate\x18\x02 \x01(\x0cR\x0bcertificate\x12\x1c\n\tauthority\x18\x03 \x01(\x0cR\tauthority\"\x1b\n\x19ListAdministratorsRequest\"d\n\x1aListAdministratorsResponse\x12F\n\x0eadministrators\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.AdministratorR\x0eadministrators\"\x86\x01\n\rAdministrator\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x17\n\x07made_ms\x18\x03 \x01(\x04R\x06madeMs\x12\x19\n\x08until_ms\x18\x04 \x01(\x04R\x07untilMs\x12\x1d\n\nrevoked_ms\x18\x05 \x01(\x04R\trevokedMs\"B\n\x1aRevokeAdministratorRequest\x12$\n\radministrator\x18\x01 \x01(\tR\radministrator\"7\n\x1bRevokeAdministratorResponse\x12\x18\n\x07warning\x18\x01 \x01(\tR\x07warning\"\x15\n\x13DescribeNodeRequest\"\x1b\n\x19ReloadCertificatesRequest\"\x9f\x02\n\x0fNodeDescription\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version\x12\x10\n\x03pid\x18\x03 \x01(\rR\x03pid\x12\x18\n\x07running\x18\x04 \x01(\x08R\x07running\x12\x18\n\x07serving\x18\x05 \x01(\x08R\x07serving\x12\x16\n\x06alarms\x18\x06 \x03(\tR\x06alarms\x127\n\tlisteners\x18\x07 \x03(\x0b2\x19.warren.admin.v1.ListenerR\tlisteners\x12 \n\x0bconnections\x18\x08 \x01(\x04R\x0bconnections\x12%\n\x0eresident_bytes\x18\t \x01(\x04R\rresidentBytes\"\x8b\x01\n\x08Listener\x12\x1a\n\x08protocol\x18\x01 \x01(\tR\x08protocol\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x122\n\x12certificate_expiry\x18\x03 \x01(\x03H\x00R\x11certificateExpiry\x88\x01\x01B\x15\n\x13_certificate_expiry*\x87\x01\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n\x13NODE_STATE_DRAINING\x10\x02\x12\x16\n\x12NODE_STATE_LEAVING\x10\x03\x12\x16\n\x12NODE_STATE_REMOVED\x10\x04*\x86\x01\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_CHANGE\x10\x02\x12\x13\n\x0fACTION_CONFLICT\x10\x03\x12\x16\n\x12ACTION_UNSUPPORTED\x10\x04\x12\x11\n\rACTION_DELETE\x10\x05*Z\n\x06Change\x12\x16\n\x12CHANGE_UNSPECIFIED\x10\x00\x12\x10\n\x0cCHANGE_ADDED\x10\x01\x12\x12\n\x0eCHANGE_REMOVED\x10\x02\x12\x12\n\x0eCHANGE_CHANGED\x10\x032\xc0\x0c\n\x07Cluster\x12^\n\rClusterStatus\x12%.warren.admin.v1.ClusterStatusRequest\x1a&.warren.admin.v1.ClusterStatusResponse\x12L\n\x0bWatchEvents\x12#.warren.admin.v1.WatchEventsRequest\x1a\x16.warren.admin.v1.Event0\x01\x12d\n\x0fCreateJoinToken\x12\'.warren.admin.v1.CreateJoinTokenRequest\x1a(.warren.admin.v1.CreateJoinTokenResponse\x12a\n\x0eListJoinTokens\x12&.warren.admin.v1.ListJoinTokensRequest\x1a\'.warren.admin.v1.ListJoinTokensResponse\x12d\n\x0fRevokeJoinToken\x12\'.warren.admin.v1.RevokeJoinTokenRequest\x1a(.warren.admin.v1.RevokeJoinTokenResponse\x12P\n\x0cGetAuthority\x12$.warren.admin.v1.GetAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12V\n\x0fRotateAuthority\x12\'.warren.admin.v1.RotateAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12L\n\x07AddNode\x12\x1f.warren.admin.v1.AddNodeRequest\x1a .warren.admin.v1.AddNodeResponse\x12O\n\tDrainNode\x12!.warren.admin.v1.DrainNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nResumeNode\x12\".warren.admin.v1.ResumeNodeRequest\x1a#.warren.admin.v1.ResumeNodeResponse\x12Q\n\nRemoveNode\x12\".warren.admin.v1.RemoveNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12S\n\x0bReplaceNode\x12#.warren.admin.v1.ReplaceNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nListShards\x12\".warren.admin.v1.ListShardsRequest\x1a#.warren.admin.v1.ListShardsResponse\x12S\n\x0bMoveReplica\x12#.warren.admin.v1.MoveReplicaRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12Y\n\x0eTransferLeader\x12&.warren.admin.v1.TransferLeaderRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12R\n\tRebalance\x12!.warren.admin.v1.RebalanceRequest\x1a\".warren.admin.v1.RebalanceResponse\x12[\n\x0cRecoverShard\x12$.warren.admin.v1.RecoverShardRequest\x1a%.warren.admin.v1.RecoverShardResponse\x12X\n\x0bPredictLoss\x12#.warren.admin.v1.PredictLossRequest\x1a$.warren.admin.v1.PredictLossResponse2\xc2\x06\n\x06Vhosts\x12O\n\x08AddVhost\x12 .warren.admin.v1.AddVhostRequest\x1a!.warren.admin.v1.AddVhostResponse\x12X\n\x0bChangeVhost\x12#.warren.admin.v1.ChangeVhostRequest\x1a$.warren.admin.v1.ChangeVhostResponse\x12X\n\x0bDeleteVhost\x12#.warren.admin.v1.DeleteVhostRequest\x1a$.warren.admin.v1.DeleteVhostResponse\x12U\n\nListVhosts\x12\".warren.admin.v1.ListVhostsRequest\x1a#.warren.admin.v1.ListVhostsResponse\x12a\n\x0eSetVhostLimits\x12&.warren.admin.v1.SetVhostLimitsRequest\x1a\'.warren.admin.v1.SetVhostLimitsResponse\x12d\n\x0fSetVhostTracing\x12\'.warren.admin.v1.SetVhostTracingRequest\x1a(.warren.admin.v1.SetVhostTracingResponse\x12W\n\nListQueues\x12$.warren.admin.v1.ListContentsRequest\x1a#.warren.admin.v1.ListQueuesResponse\x12]\n\rListExchanges\x12$.warren.admin.v1.ListContentsRequest\x1a&.warren.admin.v1.ListExchangesResponse\x12[\n\x0cListBindings\x12$.warren.admin.v1.ListContentsRequest\x1a%.warren.admin.v1.ListBindingsResponse2\xaf\x02\n\nParameters\x12[\n\x0cSetParameter\x12$.warren.admin.v1.SetParameterRequest\x1a%.warren.admin.v1.SetParameterResponse\x12a\n\x0eClearParameter\x12&.warren.admin.v1.ClearParameterRequest\x1a\'.warren.admin.v1.ClearParameterResponse\x12a\n\x0eListParameters\x12&.warren.admin.v1.ListParametersRequest\x1a\'.warren.admin.v1.ListParametersResponse2\x95\x02\n\x08Policies\x12R\n\tSetPolicy\x12!.warren.admin.v1.SetPolicyRequest\x1a\".warren.admin.v1.SetPolicyResponse\x12X\n\x0bClearPolicy\x12#.warren.admin.v1.ClearPolicyRequest\x1a$.warren.admin.v1.ClearPolicyResponse\x12[\n\x0cListPolicies\x12$.warren.admin.v1.ListPoliciesRequest\x1a%.warren.admin.v1.ListPoliciesResponse2\xfc\x02\n\x06Queues\x12U\n\nPurgeQueue\x12\".warren.admin.v1.PurgeQueueRequest\x1a#.warren.admin.v1.PurgeQueueResponse\x12X\n\x0bDeleteQueue\x12#.warren.admin.v1.DeleteQueueRequest\x1a$.warren.admin.v1.DeleteQueueResponse\x12[\n\x0cListMessages\x12$.warren.admin.v1.ListMessagesRequest\x1a%.warren.admin.v1.ListMessagesResponse\x12d\n\x0fDiscardMessages\x12\'.warren.admin.v1.DiscardMessagesRequest\x1a(.warren.admin.v1.DiscardMessagesResponse2\x9c\t\n\x05Users\x12L\n\x07AddUser\x12\x1f.warren.admin.v1.AddUserRequest\x1a .warren.admin.v1.AddUserResponse\x12a\n\x0eChangePassword\x12&.warren.admin.v1.ChangePasswordRequest\x1a\'.warren.admin.v1.ChangePasswordResponse\x12U\n\nDeleteUser\x12\".warren.admin.v1.DeleteUserRequest\x1a#.warren.admin.v1.DeleteUserResponse\x12R\n\tListUsers\x12!.warren.admin.v1.ListUsersRequest\x1a\".warren.admin.v1.ListUsersResponse\x12L\n\x07SetTags\x12\x1f.warren.admin.v1.SetTagsRequest\x1a .warren.admin.v1.SetTagsResponse\x12^\n\rSetUserLimits\x12%.warren.admin.v1.SetUserLimitsRequest\x1a&.warren.admin.v1.SetUserLimitsResponse\x12a\n\x0eSetPermissions\x12&.warren.admin.v1.SetPermissionsRequest\x1a\'.warren.admin.v1.SetPermissionsResponse\x12g\n\x10ClearPermissions\x12(.warren.admin.v1.ClearPermissionsRequest\x1a).warren.admin.v1.ClearPermissionsResponse\x12d\n\x0fListPermissions\x12\'.warren.admin.v1.ListPermissionsRequest\x1a(.warren.admin.v1.ListPermissionsResponse\x12m\n\x12SetTopicPermission\x12*.warren.admin.v1.SetTopicPermissionRequest\x1a+.warren.admin.v1.SetTopicPermissionResponse\x12s\n\x14ClearTopicPermission\x12,.warren.admin.v1.ClearTopicPermissionRequest\x1a-.warren.admin.v1.ClearTopicPermissionResponse\x12s\n\x14ListTopicPermissions\x12,.warren.admin.v1.ListTopicPermissionsRequest\x1a-.warren.admin.v1.ListTopicPermissionsResponse2\xf2\x01\n\x0bDefinitions\x12K\n\x06Export\x12\x1e.warren.admin.v1.ExportRequest\x1a\x1f.warren.admin.v1.ExportResponse0\x01\x12M\n\x06Import\x12\x1e.warren.admin.v1.ImportRequest\x1a\x1f.warren.admin.v1.ImportResponse(\x010\x01\x12G\n\x04Diff\x12\x1c.warren.admin.v1.DiffRequest\x1a\x1d.warren.admin.v1.DiffResponse(\x010\x012\xb2\x02\n\x06Backup\x12I\n\x06Create\x12\x1e.warren.admin.v1.CreateRequest\x1a\x1f.warren.admin.v1.CreateResponse\x12C\n\x04List\x12\x1c.warren.admin.v1.ListRequest\x1a\x1d.warren.admin.v1.ListResponse\x12I\n\x06Verify\x12\x1e.warren.admin.v1.VerifyRequest\x1a\x1f.warren.admin.v1.VerifyResponse\x12M\n\x07Restore\x12\x1f.warren.admin.v1.RestoreRequest\x1a\x1f.warren.admin.v1.ImportResponse0\x012\xda\x02\n\x0eAdministrators\x12g\n\x10AddAdministrator\x12(.warren.admin.v1.AddAdministratorRequest\x1a).warren.admin.v1.AddAdministratorResponse\x12m\n\x12ListAdministrators\x12*.warren.admin.v1.ListAdministratorsRequest\x1a+.warren.admin.v1.ListAdministratorsResponse\x12p\n\x13RevokeAdministrator\x12+.warren.admin.v1.RevokeAdministratorRequest\x1a,.warren.admin.v1.RevokeAdministratorResponse2\xc9\x01\n\x0bDiagnostics\x12V\n\x0cDescribeNode\x12$.warren.admin.v1.DescribeNodeRequest\x1a .warren.admin.v1.NodeDescription\x12b\n\x12ReloadCertificates\x12*.warren.admin.v1.ReloadCertificatesRequest\x1a .warren.admin.v1.NodeDescriptionb\x06proto3";
+pub const DESCRIPTORS: &[u8] = b"\n\x87\xc0\x01\n\x1bwarren/admin/v1/admin.proto\x12\x0fwarren.admin.v1\"\x16\n\x14ClusterStatusRequest\"\xa9\x03\n\x15ClusterStatusResponse\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07version\x18\x03 \x01(\rR\x07version\x12\x16\n\x06shards\x18\x04 \x01(\rR\x06shards\x12\x1f\n\x0banswered_by\x18\x05 \x01(\x04R\nansweredBy\x121\n\x05nodes\x18\x06 \x03(\x0b2\x1b.warren.admin.v1.NodeStatusR\x05nodes\x12%\n\x0eshards_settled\x18\x07 \x01(\rR\rshardsSettled\x12#\n\rshards_moving\x18\x08 \x01(\rR\x0cshardsMoving\x122\n\x15shards_without_leader\x18\t \x01(\rR\x13shardsWithoutLeader\x12\'\n\x0fshards_degraded\x18\n \x01(\rR\x0eshardsDegraded\x12\x18\n\x07settled\x18\x0b \x01(\x08R\x07settled\x12#\n\rconfirm_disks\x18\x0c \x01(\rR\x0cconfirmDisks\"\xd3\x02\n\nNodeStatus\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04zone\x18\x03 \x01(\tR\x04zone\x120\n\x05state\x18\x04 \x01(\x0e2\x1a.warren.admin.v1.NodeStateR\x05state\x12\x1c\n\treachable\x18\x05 \x01(\x08R\treachable\x12\x1c\n\taddresses\x18\x06 \x03(\tR\taddresses\x12\x12\n\x04amqp\x18\x07 \x03(\tR\x04amqp\x12\x12\n\x04http\x18\x08 \x03(\tR\x04http\x12\x1a\n\x08replicas\x18\t \x01(\rR\x08replicas\x12\x18\n\x07leaders\x18\n \x01(\rR\x07leaders\x12\x18\n\x07version\x18\x0b \x01(\rR\x07version\x12\'\n\x0fquorum_critical\x18\x0c \x01(\x08R\x0equorumCritical\"9\n\x12WatchEventsRequest\x12#\n\rpresent_names\x18\x01 \x01(\x08R\x0cpresentNames\"\xa2\x01\n\x05Event\x12\x1f\n\x0btime_millis\x18\x01 \x01(\x04R\ntimeMillis\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x12\n\x04node\x18\x03 \x01(\x04R\x04node\x12\x19\n\x05shard\x18\x04 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x12\n\x04text\x18\x05 \x01(\tR\x04text\x12\x17\n\x07told_by\x18\x06 \x01(\x04R\x06toldByB\x08\n\x06_shard\"M\n\x16CreateJoinTokenRequest\x12\x12\n\x04uses\x18\x01 \x01(\rR\x04uses\x12\x1f\n\x0bttl_seconds\x18\x02 \x01(\x04R\nttlSeconds\"Y\n\x17CreateJoinTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07warning\x18\x03 \x01(\tR\x07warning\"\x17\n\x15ListJoinTokensRequest\"L\n\x16ListJoinTokensResponse\x122\n\x06tokens\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.JoinTokenR\x06tokens\"[\n\tJoinToken\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n\tuses_left\x18\x02 \x01(\rR\x08usesLeft\x12!\n\x0cseconds_left\x18\x03 \x01(\x04R\x0bsecondsLeft\"(\n\x16RevokeJoinTokenRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x19\n\x17RevokeJoinTokenResponse\"\x15\n\x13GetAuthorityRequest\"\x18\n\x16RotateAuthorityRequest\"\x8e\x01\n\tAuthority\x12 \n\x0bcertificate\x18\x01 \x01(\tR\x0bcertificate\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\x12#\n\rpending_nodes\x18\x03 \x03(\x04R\x0cpendingNodes\x12\x18\n\x07warning\x18\x04 \x01(\tR\x07warning\"L\n\x0eAddNodeRequest\x12\x18\n\x07address\x18\x01 \x01(\tR\x07address\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\"B\n\x0fAddNodeResponse\x12/\n\x04node\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.NodeStatusR\x04node\"&\n\x10DrainNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\'\n\x11ResumeNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n\x12ResumeNodeResponse\"=\n\x11RemoveNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x14\n\x05force\x18\x02 \x01(\x08R\x05force\"8\n\x12ReplaceNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02by\x18\x02 \x01(\x04R\x02by\"h\n\x0cWorkProgress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12\x1a\n\x08finished\x18\x04 \x01(\x08R\x08finished\"\x13\n\x11ListShardsRequest\"D\n\x12ListShardsResponse\x12.\n\x06shards\x18\x01 \x03(\x0b2\x16.warren.admin.v1.ShardR\x06shards\"\xc9\x01\n\x05Shard\x12\x0e\n\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n\x06leader\x18\x02 \x01(\x04R\x06leader\x12\x12\n\x04term\x18\x03 \x01(\x04R\x04term\x124\n\x08replicas\x18\x04 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x18\n\x07settled\x18\x05 \x01(\x08R\x07settled\x12\x1c\n\tcommitted\x18\x06 \x01(\x04R\tcommitted\x12\x16\n\x06queues\x18\x07 \x01(\rR\x06queues\"\x93\x01\n\x07Replica\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02id\x18\x02 \x01(\x04R\x02id\x12\x12\n\x04role\x18\x03 \x01(\tR\x04role\x12\x17\n\x04last\x18\x04 \x01(\x04H\x00R\x04last\x88\x01\x01\x12 \n\tlast_term\x18\x05 \x01(\x04H\x01R\x08lastTerm\x88\x01\x01B\x07\n\x05_lastB\x0c\n\n_last_term\"N\n\x12MoveReplicaRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\"=\n\x15TransferLeaderRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x0e\n\x02to\x18\x02 \x01(\x04R\x02to\"+\n\x10RebalanceRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\"=\n\x11RebalanceResponse\x12\x14\n\x05moves\x18\x01 \x03(\tR\x05moves\x12\x12\n\x04held\x18\x02 \x03(\tR\x04held\"Y\n\x13RecoverShardRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x18\n\x07confirm\x18\x03 \x01(\x08R\x07confirm\"~\n\x14RecoverShardResponse\x124\n\x08replicas\x18\x01 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12\x1c\n\trecovered\x18\x03 \x01(\x08R\trecovered\">\n\x12PredictLossRequest\x12\x14\n\x05nodes\x18\x01 \x03(\x04R\x05nodes\x12\x12\n\x04zone\x18\x02 \x01(\tR\x04zone\"f\n\x13PredictLossResponse\x12\x16\n\x06shards\x18\x01 \x03(\rR\x06shards\x12\x16\n\x06queues\x18\x02 \x03(\tR\x06queues\x12\x1f\n\x0bqueue_count\x18\x03 \x01(\x04R\nqueueCount\"+\n\x13ListContentsRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"D\n\x12ListQueuesResponse\x12.\n\x06queues\x18\x01 \x03(\x0b2\x16.warren.admin.v1.QueueR\x06queues\"\x9d\x02\n\x05Queue\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1c\n\texclusive\x18\x05 \x01(\x08R\texclusive\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\x12\x16\n\x06policy\x18\x07 \x01(\tR\x06policy\x12\'\n\x0foperator_policy\x18\x08 \x01(\tR\x0eoperatorPolicy\x124\n\x06counts\x18\t \x01(\x0b2\x1c.warren.admin.v1.QueueCountsR\x06counts\"[\n\x0bQueueCounts\x12\x14\n\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x18\n\x07unacked\x18\x02 \x01(\x04R\x07unacked\x12\x1c\n\tconsumers\x18\x03 \x01(\rR\tconsumers\"P\n\x15ListExchangesResponse\x127\n\texchanges\x18\x01 \x03(\x0b2\x19.warren.admin.v1.ExchangeR\texchanges\"\xa7\x01\n\x08Exchange\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1a\n\x08internal\x18\x05 \x01(\x08R\x08internal\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\"L\n\x14ListBindingsResponse\x124\n\x08bindings\x18\x01 \x03(\x0b2\x18.warren.admin.v1.BindingR\x08bindings\"\xa3\x01\n\x07Binding\x12\x16\n\x06source\x18\x01 \x01(\x0cR\x06source\x12 \n\x0bdestination\x18\x02 \x01(\x0cR\x0bdestination\x12\x1f\n\x0bto_exchange\x18\x03 \x01(\x08R\ntoExchange\x12\x1f\n\x0brouting_key\x18\x04 \x01(\x0cR\nroutingKey\x12\x1c\n\targuments\x18\x05 \x01(\tR\targuments\"\x82\x01\n\x0bVhostLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12\"\n\nmax_queues\x18\x02 \x01(\x04H\x01R\tmaxQueues\x88\x01\x01B\x12\n\x10_max_connectionsB\r\n\x0b_max_queues\"a\n\x15SetVhostLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x124\n\x06limits\x18\x02 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\"\x18\n\x16SetVhostLimitsResponse\"F\n\x16SetVhostTracingRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07tracing\x18\x02 \x01(\x08R\x07tracing\"\x19\n\x17SetVhostTracingResponse\"?\n\x0fAddVhostRequest\x12,\n\x05vhost\x18\x01 \x01(\x0b2\x16.warren.admin.v1.VhostR\x05vhost\"\x12\n\x10AddVhostResponse\"\xd9\x01\n\x12ChangeVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0bdescription\x18\x02 \x01(\tH\x00R\x0bdescription\x88\x01\x01\x12.\n\x04tags\x18\x03 \x01(\x0b2\x1a.warren.admin.v1.VhostTagsR\x04tags\x121\n\x12default_queue_type\x18\x04 \x01(\tH\x01R\x10defaultQueueType\x88\x01\x01B\x0e\n\x0c_descriptionB\x15\n\x13_default_queue_type\"\x1f\n\tVhostTags\x12\x12\n\x04tags\x18\x01 \x03(\tR\x04tags\"\x15\n\x13ChangeVhostResponse\"(\n\x12DeleteVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x15\n\x13DeleteVhostResponse\"\x13\n\x11ListVhostsRequest\"D\n\x12ListVhostsResponse\x12.\n\x06vhosts\x18\x01 \x03(\x0b2\x16.warren.admin.v1.VhostR\x06vhosts\"\xcf\x01\n\x05Vhost\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12 \n\x0bdescription\x18\x02 \x01(\tR\x0bdescription\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12,\n\x12default_queue_type\x18\x04 \x01(\tR\x10defaultQueueType\x124\n\x06limits\x18\x05 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\x12\x18\n\x07tracing\x18\x06 \x01(\x08R\x07tracing\"5\n\tParameter\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\"O\n\x13SetParameterRequest\x128\n\tparameter\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.ParameterR\tparameter\"\x16\n\x14SetParameterResponse\"+\n\x15ClearParameterRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x18\n\x16ClearParameterResponse\"\x17\n\x15ListParametersRequest\"T\n\x16ListParametersResponse\x12:\n\nparameters\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.ParameterR\nparameters\"\xbf\x01\n\x06Policy\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\x12\x18\n\x07pattern\x18\x04 \x01(\tR\x07pattern\x12\x19\n\x08apply_to\x18\x05 \x01(\tR\x07applyTo\x12\x1a\n\x08priority\x18\x06 \x01(\x03R\x08priority\x12\x1e\n\ndefinition\x18\x07 \x01(\tR\ndefinition\"C\n\x10SetPolicyRequest\x12/\n\x06policy\x18\x01 \x01(\x0b2\x17.warren.admin.v1.PolicyR\x06policy\"\x13\n\x11SetPolicyResponse\"Z\n\x12ClearPolicyRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\"\x15\n\x13ClearPolicyResponse\"+\n\x13ListPoliciesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"K\n\x14ListPoliciesResponse\x123\n\x08policies\x18\x01 \x03(\x0b2\x17.warren.admin.v1.PolicyR\x08policies\"r\n\x0cMessageRates\x12\x18\n\x07publish\x18\x01 \x01(\x01R\x07publish\x12\x18\n\x07deliver\x18\x02 \x01(\x01R\x07deliver\x12\x10\n\x03ack\x18\x03 \x01(\x01R\x03ack\x12\x1c\n\tredeliver\x18\x04 \x01(\x01R\tredeliver\"\x14\n\x12GetOverviewRequest\"\xb8\x02\n\x08Overview\x12!\n\x0ccluster_name\x18\x01 \x01(\tR\x0bclusterName\x120\n\x05nodes\x18\x02 \x03(\x0b2\x1a.warren.admin.v1.NodeUsageR\x05nodes\x12\x16\n\x06queues\x18\x03 \x01(\x04R\x06queues\x12\x14\n\x05ready\x18\x04 \x01(\x04R\x05ready\x12\x18\n\x07unacked\x18\x05 \x01(\x04R\x07unacked\x12 \n\x0bconnections\x18\x06 \x01(\x04R\x0bconnections\x12\x1a\n\x08channels\x18\x07 \x01(\x04R\x08channels\x12\x1c\n\tconsumers\x18\x08 \x01(\x04R\tconsumers\x123\n\x05rates\x18\t \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\"\xf3\x01\n\tNodeUsage\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08reported\x18\x02 \x01(\x08R\x08reported\x12\x1f\n\x0bmemory_used\x18\x03 \x01(\x04R\nmemoryUsed\x12!\n\x0cmemory_limit\x18\x04 \x01(\x04R\x0bmemoryLimit\x12\x1b\n\tdisk_free\x18\x05 \x01(\x04R\x08diskFree\x12\x16\n\x06alarms\x18\x06 \x03(\tR\x06alarms\x12 \n\x0bconnections\x18\x07 \x01(\x04R\x0bconnections\x12\x1b\n\tuptime_ms\x18\x08 \x01(\x04R\x08uptimeMs\"\xb7\x01\n\x16ListQueueStatusRequest\x12\x19\n\x05vhost\x18\x01 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\x02 \x01(\x0cH\x01R\x04name\x88\x01\x01\x121\n\x05order\x18\x03 \x01(\x0e2\x1b.warren.admin.v1.QueueOrderR\x05order\x12\x19\n\x05limit\x18\x04 \x01(\rH\x02R\x05limit\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_nameB\x08\n\x06_limit\"O\n\x17ListQueueStatusResponse\x124\n\x06queues\x18\x01 \x03(\x0b2\x1c.warren.admin.v1.QueueStatusR\x06queues\"\xe6\x01\n\x0bQueueStatus\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12,\n\x05queue\x18\x02 \x01(\x0b2\x16.warren.admin.v1.QueueR\x05queue\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n\x06leader\x18\x04 \x01(\tR\x06leader\x12\x18\n\x07members\x18\x05 \x03(\tR\x07members\x12\x16\n\x06online\x18\x06 \x03(\tR\x06online\x123\n\x05rates\x18\x07 \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\"\x80\x02\n\x16ListConnectionsRequest\x12\x19\n\x05vhost\x18\x01 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04user\x18\x02 \x01(\tH\x01R\x04user\x88\x01\x01\x12\x17\n\x04name\x18\x03 \x01(\tH\x02R\x04name\x88\x01\x01\x12\x19\n\x05queue\x18\x04 \x01(\x0cH\x03R\x05queue\x88\x01\x01\x12\x14\n\x05local\x18\x05 \x01(\x08R\x05local\x12\x1d\n\nby_traffic\x18\x06 \x01(\x08R\tbyTraffic\x12\x19\n\x05limit\x18\x07 \x01(\rH\x04R\x05limit\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_userB\x07\n\x05_nameB\x08\n\x06_queueB\x08\n\x06_limit\"^\n\x17ListConnectionsResponse\x12C\n\x0bconnections\x18\x01 \x03(\x0b2!.warren.admin.v1.ClientConnectionR\x0bconnections\"\xad\x06\n\x10ClientConnection\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04node\x18\x03 \x01(\tR\x04node\x12\x12\n\x04user\x18\x04 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x05 \x01(\tR\x05vhost\x12\x14\n\x05state\x18\x06 \x01(\tR\x05state\x12\x1b\n\tpeer_host\x18\x07 \x01(\tR\x08peerHost\x12\x1b\n\tpeer_port\x18\x08 \x01(\rR\x08peerPort\x12\x12\n\x04host\x18\t \x01(\tR\x04host\x12\x12\n\x04port\x18\n \x01(\rR\x04port\x12\x1c\n\tmechanism\x18\x0b \x01(\tR\tmechanism\x12+\n\x11client_properties\x18\x0c \x01(\tR\x10clientProperties\x12\x1f\n\x0bclient_name\x18\r \x01(\tR\nclientName\x12!\n\x0cconnected_ms\x18\x0e \x01(\x04R\x0bconnectedMs\x12\x1b\n\tframe_max\x18\x0f \x01(\rR\x08frameMax\x12\x1f\n\x0bchannel_max\x18\x10 \x01(\rR\nchannelMax\x12+\n\x11heartbeat_seconds\x18\x11 \x01(\x04R\x10heartbeatSeconds\x120\n\x03tls\x18\x12 \x01(\x0b2\x1e.warren.admin.v1.ConnectionTlsR\x03tls\x12%\n\x0ereceived_bytes\x18\x13 \x01(\x04R\rreceivedBytes\x12\x1d\n\nsent_bytes\x18\x14 \x01(\x04R\tsentBytes\x12#\n\rpending_bytes\x18\x15 \x01(\x04R\x0cpendingBytes\x12\x14\n\x05reads\x18\x16 \x01(\x04R\x05reads\x12\x16\n\x06writes\x18\x17 \x01(\x04R\x06writes\x12!\n\x0creceive_rate\x18\x18 \x01(\x01R\x0breceiveRate\x12\x1b\n\tsend_rate\x18\x19 \x01(\x01R\x08sendRate\x12:\n\x08channels\x18\x1a \x03(\x0b2\x1e.warren.admin.v1.ClientChannelR\x08channels\"\xb4\x01\n\rConnectionTls\x12\x1a\n\x08protocol\x18\x01 \x01(\tR\x08protocol\x12\x16\n\x06cipher\x18\x02 \x01(\tR\x06cipher\x12!\n\x0ckey_exchange\x18\x03 \x01(\tR\x0bkeyExchange\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x12\x16\n\x06issuer\x18\x05 \x01(\tR\x06issuer\x12\x1a\n\x08validity\x18\x06 \x01(\tR\x08validity\"\xba\x03\n\rClientChannel\x12\x16\n\x06number\x18\x01 \x01(\rR\x06number\x12\x18\n\x07confirm\x18\x02 \x01(\x08R\x07confirm\x12$\n\rtransactional\x18\x03 \x01(\x08R\rtransactional\x12\x1a\n\x08prefetch\x18\x04 \x01(\rR\x08prefetch\x12\'\n\x0fglobal_prefetch\x18\x05 \x01(\rR\x0eglobalPrefetch\x12\x18\n\x07unacked\x18\x06 \x01(\x04R\x07unacked\x12 \n\x0bunconfirmed\x18\x07 \x01(\x04R\x0bunconfirmed\x121\n\x14messages_uncommitted\x18\x08 \x01(\x04R\x13messagesUncommitted\x12)\n\x10acks_uncommitted\x18\t \x01(\x04R\x0facksUncommitted\x123\n\x05rates\x18\n \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\x12=\n\tconsumers\x18\x0b \x03(\x0b2\x1f.warren.admin.v1.ClientConsumerR\tconsumers\"\xe3\x01\n\x0eClientConsumer\x12\x10\n\x03tag\x18\x01 \x01(\x0cR\x03tag\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12!\n\x0cack_required\x18\x03 \x01(\x08R\x0backRequired\x12\x1c\n\texclusive\x18\x04 \x01(\x08R\texclusive\x12\x16\n\x06active\x18\x05 \x01(\x08R\x06active\x12\x1a\n\x08priority\x18\x06 \x01(\x05R\x08priority\x12\x1a\n\x08prefetch\x18\x07 \x01(\rR\x08prefetch\x12\x18\n\x07unacked\x18\x08 \x01(\rR\x07unacked\"C\n\x17CloseConnectionsRequest\x12\x10\n\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\"2\n\x18CloseConnectionsResponse\x12\x16\n\x06closed\x18\x01 \x01(\x04R\x06closed\"z\n\x07Message\x12\x1a\n\x08exchange\x18\x01 \x01(\x0cR\x08exchange\x12\x1f\n\x0brouting_key\x18\x02 \x01(\x0cR\nroutingKey\x12\x1e\n\nproperties\x18\x03 \x01(\tR\nproperties\x12\x12\n\x04body\x18\x04 \x01(\x0cR\x04body\"Z\n\x0ePublishRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x122\n\x07message\x18\x02 \x01(\x0b2\x18.warren.admin.v1.MessageR\x07message\")\n\x0fPublishResponse\x12\x16\n\x06routed\x18\x01 \x01(\x08R\x06routed\"\x89\x01\n\x12GetMessagesRequest\x127\n\x07options\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.GetOptionsH\x00R\x07options\x122\n\x06settle\x18\x02 \x01(\x0e2\x18.warren.admin.v1.AckModeH\x00R\x06settleB\x06\n\x04part\"|\n\nGetOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12\x14\n\x05count\x18\x03 \x01(\x04R\x05count\x12\x1f\n\x08truncate\x18\x04 \x01(\x04H\x00R\x08truncate\x88\x01\x01B\x0b\n\t_truncate\"\xa6\x01\n\x13GetMessagesResponse\x127\n\x07message\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.GotMessageH\x00R\x07message\x122\n\x03end\x18\x02 \x01(\x0b2\x1e.warren.admin.v1.EndOfMessagesH\x00R\x03end\x12\x1a\n\x07settled\x18\x03 \x01(\x04H\x00R\x07settledB\x06\n\x04part\"\x9f\x01\n\nGotMessage\x122\n\x07message\x18\x01 \x01(\x0b2\x18.warren.admin.v1.MessageR\x07message\x12\x1d\n\nbody_bytes\x18\x02 \x01(\x04R\tbodyBytes\x12 \n\x0bredelivered\x18\x03 \x01(\x08R\x0bredelivered\x12\x1c\n\tremaining\x18\x04 \x01(\x04R\tremaining\"\x0f\n\rEndOfMessages\"\xd1\x01\n\x13MoveMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12\x1b\n\x08to_queue\x18\x03 \x01(\x0cH\x00R\x07toQueue\x12B\n\x0bto_exchange\x18\x04 \x01(\x0b2\x1f.warren.admin.v1.TargetExchangeH\x00R\ntoExchange\x12\x19\n\x05count\x18\x05 \x01(\x04H\x01R\x05count\x88\x01\x01B\x08\n\x06targetB\x08\n\x06_count\"Z\n\x0eTargetExchange\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12$\n\x0brouting_key\x18\x02 \x01(\x0cH\x00R\nroutingKey\x88\x01\x01B\x0e\n\x0c_routing_key\"B\n\x14MoveMessagesResponse\x12\x14\n\x05moved\x18\x01 \x01(\x04R\x05moved\x12\x14\n\x05total\x18\x02 \x01(\x04R\x05total\"=\n\x11PurgeQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\"0\n\x12PurgeQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"v\n\x12DeleteQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x19\n\x08if_empty\x18\x03 \x01(\x08R\x07ifEmpty\x12\x1b\n\tif_unused\x18\x04 \x01(\x08R\x08ifUnused\"1\n\x13DeleteQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"i\n\x13ListMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x12\n\x04from\x18\x03 \x01(\x04R\x04from\x12\x14\n\x05limit\x18\x04 \x01(\rR\x05limit\"f\n\x14ListMessagesResponse\x12:\n\x08messages\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.QueuedMessageR\x08messages\x12\x12\n\x04next\x18\x02 \x01(\x04R\x04next\"\xc0\x01\n\rQueuedMessage\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n\x06due_ms\x18\x02 \x01(\x04H\x00R\x05dueMs\x88\x01\x01\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1f\n\x08exchange\x18\x04 \x01(\x0cH\x01R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x05 \x01(\x0cH\x02R\nroutingKey\x88\x01\x01B\t\n\x07_due_msB\x0b\n\t_exchangeB\x0e\n\x0c_routing_key\"T\n\x16DiscardMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x10\n\x03ids\x18\x03 \x03(\x04R\x03ids\"5\n\x17DiscardMessagesResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"\x81\x01\n\x0fTopicPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"]\n\x19SetTopicPermissionRequest\x12@\n\npermission\x18\x01 \x01(\x0b2 .warren.admin.v1.TopicPermissionR\npermission\"\x1c\n\x1aSetTopicPermissionResponse\"c\n\x1bClearTopicPermissionRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\"\x1e\n\x1cClearTopicPermissionResponse\"G\n\x1bListTopicPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"b\n\x1cListTopicPermissionsResponse\x12B\n\x0bpermissions\x18\x01 \x03(\x0b2 .warren.admin.v1.TopicPermissionR\x0bpermissions\"\x7f\n\x0eAddUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12)\n\x10without_password\x18\x04 \x01(\x08R\x0fwithoutPassword\"\x11\n\x0fAddUserResponse\"}\n\x15ChangePasswordRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x1e\n\ndisconnect\x18\x03 \x01(\x08R\ndisconnect\x12\x14\n\x05clear\x18\x04 \x01(\x08R\x05clear\"\x18\n\x16ChangePasswordResponse\"\'\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x14\n\x12DeleteUserResponse\"\x12\n\x10ListUsersRequest\"@\n\x11ListUsersResponse\x12+\n\x05users\x18\x01 \x03(\x0b2\x15.warren.admin.v1.UserR\x05users\"\x86\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\x12!\n\x0chas_password\x18\x03 \x01(\x08R\x0bhasPassword\x123\n\x06limits\x18\x04 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x87\x01\n\nUserLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12&\n\x0cmax_channels\x18\x02 \x01(\x04H\x01R\x0bmaxChannels\x88\x01\x01B\x12\n\x10_max_connectionsB\x0f\n\r_max_channels\"_\n\x14SetUserLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x123\n\x06limits\x18\x02 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x17\n\x15SetUserLimitsResponse\"8\n\x0eSetTagsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\"\x11\n\x0fSetTagsResponse\"T\n\x15SetPermissionsRequest\x12;\n\npermission\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.PermissionR\npermission\"\x18\n\x16SetPermissionsResponse\"C\n\x17ClearPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"\x1a\n\x18ClearPermissionsResponse\"B\n\x16ListPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"X\n\x17ListPermissionsResponse\x12=\n\x0bpermissions\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.PermissionR\x0bpermissions\"~\n\nPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1c\n\tconfigure\x18\x03 \x01(\tR\tconfigure\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"T\n\rExportRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12-\n\x12internal_exchanges\x18\x02 \x01(\x08R\x11internalExchanges\"a\n\x0eExportResponse\x12\x16\n\x05chunk\x18\x01 \x01(\x0cH\x00R\x05chunk\x12/\n\x04done\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ExportedH\x00R\x04doneB\x06\n\x04part\":\n\x08Exported\x12\x18\n\x07objects\x18\x01 \x01(\x04R\x07objects\x12\x14\n\x05notes\x18\x02 \x03(\tR\x05notes\"k\n\rImportRequest\x12:\n\x07options\x18\x01 \x01(\x0b2\x1e.warren.admin.v1.ImportOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"l\n\rImportOptions\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x02 \x01(\x08R\x05prune\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x16\n\x06strict\x18\x04 \x01(\x08R\x06strict\"\xc0\x01\n\x0eImportResponse\x124\n\x07entries\x18\x01 \x01(\x0b2\x18.warren.admin.v1.EntriesH\x00R\x07entries\x127\n\x08progress\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ProgressH\x00R\x08progress\x127\n\x06result\x18\x03 \x01(\x0b2\x1d.warren.admin.v1.ImportResultH\x00R\x06resultB\x06\n\x04part\";\n\x07Entries\x120\n\x07entries\x18\x01 \x03(\x0b2\x16.warren.admin.v1.EntryR\x07entries\"\x8c\x01\n\x05Entry\x12/\n\x06action\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ActionR\x06action\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x05 \x01(\tR\x05cause\"4\n\x08Progress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\"\xd3\x01\n\x0cImportResult\x12\x18\n\x07created\x18\x01 \x01(\x04R\x07created\x12\x18\n\x07changed\x18\x02 \x01(\x04R\x07changed\x12\x18\n\x07deleted\x18\x03 \x01(\x04R\x07deleted\x12\x12\n\x04same\x18\x04 \x01(\x04R\x04same\x122\n\x07blocked\x18\x05 \x03(\x0b2\x18.warren.admin.v1.BlockedR\x07blocked\x12\x14\n\x05notes\x18\x06 \x03(\tR\x05notes\x12\x17\n\x07dry_run\x18\x07 \x01(\x08R\x06dryRun\"3\n\x07Blocked\x12\x12\n\x04unit\x18\x01 \x01(\tR\x04unit\x12\x14\n\x05cause\x18\x02 \x01(\tR\x05cause\"g\n\x0bDiffRequest\x128\n\x07options\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.DiffOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"#\n\x0bDiffOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"M\n\x0cDiffResponse\x12=\n\x0bdifferences\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.DifferenceR\x0bdifferences\"\x93\x01\n\nDifference\x12/\n\x06change\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ChangeR\x06change\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n\x06fields\x18\x05 \x03(\tR\x06fields\"\x0f\n\rCreateRequest\"E\n\x0eCreateResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\"\r\n\x0bListRequest\"]\n\x0cListResponse\x12\x16\n\x06folder\x18\x01 \x01(\tR\x06folder\x125\n\x07backups\x18\x02 \x03(\x0b2\x1b.warren.admin.v1.BackupInfoR\x07backups\"\x85\x01\n\nBackupInfo\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\ncreated_ms\x18\x02 \x01(\x04R\tcreatedMs\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07objects\x18\x04 \x01(\x04R\x07objects\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05fault\"#\n\rVerifyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"]\n\x0eVerifyResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\x12\x16\n\x06faults\x18\x02 \x03(\tR\x06faults\"S\n\x0eRestoreRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n\x07dry_run\x18\x02 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x03 \x01(\x08R\x05prune\"\x7f\n\x17AddAdministratorRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12/\n\x13certificate_request\x18\x02 \x01(\x0cR\x12certificateRequest\x12\x1f\n\x0bttl_seconds\x18\x03 \x01(\x04R\nttlSeconds\"j\n\x18AddAdministratorResponse\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12 \n\x0bcertificate\x18\x02 \x01(\x0cR\x0bcertificate\x12\x1c\n\tauthority\x18\x03 \x01(\x0cR\tauthority\"\x1b\n\x19ListAdministratorsRequest\"d\n\x1aListAdministratorsResponse\x12F\n\x0eadministrators\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.AdministratorR\x0eadministrators\"\x86\x01\n\rAdministrator\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x17\n\x07made_ms\x18\x03 \x01(\x04R\x06madeMs\x12\x19\n\x08until_ms\x18\x04 \x01(\x04R\x07untilMs\x12\x1d\n\nrevoked_ms\x18\x05 \x01(\x04R\trevokedMs\"B\n\x1aRevokeAdministratorRequest\x12$\n\radministrator\x18\x01 \x01(\tR\radministrator\"7\n\x1bRevokeAdministratorResponse\x12\x18\n\x07warning\x18\x01 \x01(\tR\x07warning\"\x83\x01\n\x12SearchAuditRequest\x124\n\x06filter\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.AuditFilterR\x06filter\x12!\n\x0cnewest_first\x18\x02 \x01(\x08R\x0bnewestFirst\x12\x14\n\x05limit\x18\x03 \x01(\x04R\x05limit\"\xe3\x01\n\x0bAuditFilter\x12\x19\n\x08since_ms\x18\x01 \x01(\x04R\x07sinceMs\x12\x1e\n\x08until_ms\x18\x02 \x01(\x04H\x00R\x07untilMs\x88\x01\x01\x12\x12\n\x04user\x18\x03 \x01(\tR\x04user\x12\x18\n\x07address\x18\x04 \x01(\tR\x07address\x12\x16\n\x06action\x18\x05 \x01(\tR\x06action\x12\x14\n\x05vhost\x18\x06 \x01(\tR\x05vhost\x12\x16\n\x06object\x18\x07 \x01(\tR\x06object\x12\x18\n\x07outcome\x18\x08 \x01(\tR\x07outcomeB\x0b\n\t_until_ms\"]\n\x13SearchAuditResponse\x12\x18\n\x07records\x18\x01 \x03(\tR\x07records\x12,\n\x03end\x18\x02 \x01(\x0b2\x1a.warren.admin.v1.SearchEndR\x03end\"h\n\tSearchEnd\x126\n\x07missing\x18\x01 \x03(\x0b2\x1c.warren.admin.v1.MissingNodeR\x07missing\x12#\n\rdamaged_lines\x18\x02 \x01(\x04R\x0cdamagedLines\"K\n\x0bMissingNode\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x03 \x01(\tR\x05cause\"\x15\n\x13DescribeNodeRequest\"\x1b\n\x19ReloadCertificatesRequest\"\x9f\x02\n\x0fNodeDescription\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version\x12\x10\n\x03pid\x18\x03 \x01(\rR\x03pid\x12\x18\n\x07running\x18\x04 \x01(\x08R\x07running\x12\x18\n\x07serving\x18\x05 \x01(\x08R\x07serving\x12\x16\n\x06alarms\x18\x06 \x03(\tR\x06alarms\x127\n\tlisteners\x18\x07 \x03(\x0b2\x19.warren.admin.v1.ListenerR\tlisteners\x12 \n\x0bconnections\x18\x08 \x01(\x04R\x0bconnections\x12%\n\x0eresident_bytes\x18\t \x01(\x04R\rresidentBytes\"\x8b\x01\n\x08Listener\x12\x1a\n\x08protocol\x18\x01 \x01(\tR\x08protocol\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x122\n\x12certificate_expiry\x18\x03 \x01(\x03H\x00R\x11certificateExpiry\x88\x01\x01B\x15\n\x13_certificate_expiry*\x87\x01\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n\x13NODE_STATE_DRAINING\x10\x02\x12\x16\n\x12NODE_STATE_LEAVING\x10\x03\x12\x16\n\x12NODE_STATE_REMOVED\x10\x04*\x7f\n\nQueueOrder\x12\x1b\n\x17QUEUE_ORDER_UNSPECIFIED\x10\x00\x12\x18\n\x14QUEUE_ORDER_MESSAGES\x10\x01\x12\x1c\n\x18QUEUE_ORDER_PUBLISH_RATE\x10\x02\x12\x1c\n\x18QUEUE_ORDER_DELIVER_RATE\x10\x03*\x81\x01\n\x07AckMode\x12\x18\n\x14ACK_MODE_UNSPECIFIED\x10\x00\x12\x14\n\x10ACK_MODE_REQUEUE\x10\x01\x12\x10\n\x0cACK_MODE_ACK\x10\x02\x12\x1f\n\x1bACK_MODE_REJECT_AND_REQUEUE\x10\x03\x12\x13\n\x0fACK_MODE_REJECT\x10\x04*\x86\x01\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_CHANGE\x10\x02\x12\x13\n\x0fACTION_CONFLICT\x10\x03\x12\x16\n\x12ACTION_UNSUPPORTED\x10\x04\x12\x11\n\rACTION_DELETE\x10\x05*Z\n\x06Change\x12\x16\n\x12CHANGE_UNSPECIFIED\x10\x00\x12\x10\n\x0cCHANGE_ADDED\x10\x01\x12\x12\n\x0eCHANGE_REMOVED\x10\x02\x12\x12\n\x0eCHANGE_CHANGED\x10\x032\xc0\x0c\n\x07Cluster\x12^\n\rClusterStatus\x12%.warren.admin.v1.ClusterStatusRequest\x1a&.warren.admin.v1.ClusterStatusResponse\x12L\n\x0bWatchEvents\x12#.warren.admin.v1.WatchEventsRequest\x1a\x16.warren.admin.v1.Event0\x01\x12d\n\x0fCreateJoinToken\x12\'.warren.admin.v1.CreateJoinTokenRequest\x1a(.warren.admin.v1.CreateJoinTokenResponse\x12a\n\x0eListJoinTokens\x12&.warren.admin.v1.ListJoinTokensRequest\x1a\'.warren.admin.v1.ListJoinTokensResponse\x12d\n\x0fRevokeJoinToken\x12\'.warren.admin.v1.RevokeJoinTokenRequest\x1a(.warren.admin.v1.RevokeJoinTokenResponse\x12P\n\x0cGetAuthority\x12$.warren.admin.v1.GetAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12V\n\x0fRotateAuthority\x12\'.warren.admin.v1.RotateAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12L\n\x07AddNode\x12\x1f.warren.admin.v1.AddNodeRequest\x1a .warren.admin.v1.AddNodeResponse\x12O\n\tDrainNode\x12!.warren.admin.v1.DrainNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nResumeNode\x12\".warren.admin.v1.ResumeNodeRequest\x1a#.warren.admin.v1.ResumeNodeResponse\x12Q\n\nRemoveNode\x12\".warren.admin.v1.RemoveNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12S\n\x0bReplaceNode\x12#.warren.admin.v1.ReplaceNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nListShards\x12\".warren.admin.v1.ListShardsRequest\x1a#.warren.admin.v1.ListShardsResponse\x12S\n\x0bMoveReplica\x12#.warren.admin.v1.MoveReplicaRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12Y\n\x0eTransferLeader\x12&.warren.admin.v1.TransferLeaderRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12R\n\tRebalance\x12!.warren.admin.v1.RebalanceRequest\x1a\".warren.admin.v1.RebalanceResponse\x12[\n\x0cRecoverShard\x12$.warren.admin.v1.RecoverShardRequest\x1a%.warren.admin.v1.RecoverShardResponse\x12X\n\x0bPredictLoss\x12#.warren.admin.v1.PredictLossRequest\x1a$.warren.admin.v1.PredictLossResponse2\xc2\x06\n\x06Vhosts\x12O\n\x08AddVhost\x12 .warren.admin.v1.AddVhostRequest\x1a!.warren.admin.v1.AddVhostResponse\x12X\n\x0bChangeVhost\x12#.warren.admin.v1.ChangeVhostRequest\x1a$.warren.admin.v1.ChangeVhostResponse\x12X\n\x0bDeleteVhost\x12#.warren.admin.v1.DeleteVhostRequest\x1a$.warren.admin.v1.DeleteVhostResponse\x12U\n\nListVhosts\x12\".warren.admin.v1.ListVhostsRequest\x1a#.warren.admin.v1.ListVhostsResponse\x12a\n\x0eSetVhostLimits\x12&.warren.admin.v1.SetVhostLimitsRequest\x1a\'.warren.admin.v1.SetVhostLimitsResponse\x12d\n\x0fSetVhostTracing\x12\'.warren.admin.v1.SetVhostTracingRequest\x1a(.warren.admin.v1.SetVhostTracingResponse\x12W\n\nListQueues\x12$.warren.admin.v1.ListContentsRequest\x1a#.warren.admin.v1.ListQueuesResponse\x12]\n\rListExchanges\x12$.warren.admin.v1.ListContentsRequest\x1a&.warren.admin.v1.ListExchangesResponse\x12[\n\x0cListBindings\x12$.warren.admin.v1.ListContentsRequest\x1a%.warren.admin.v1.ListBindingsResponse2\xaf\x02\n\nParameters\x12[\n\x0cSetParameter\x12$.warren.admin.v1.SetParameterRequest\x1a%.warren.admin.v1.SetParameterResponse\x12a\n\x0eClearParameter\x12&.warren.admin.v1.ClearParameterRequest\x1a\'.warren.admin.v1.ClearParameterResponse\x12a\n\x0eListParameters\x12&.warren.admin.v1.ListParametersRequest\x1a\'.warren.admin.v1.ListParametersResponse2\x95\x02\n\x08Policies\x12R\n\tSetPolicy\x12!.warren.admin.v1.SetPolicyRequest\x1a\".warren.admin.v1.SetPolicyResponse\x12X\n\x0bClearPolicy\x12#.warren.admin.v1.ClearPolicyRequest\x1a$.warren.admin.v1.ClearPolicyResponse\x12[\n\x0cListPolicies\x12$.warren.admin.v1.ListPoliciesRequest\x1a%.warren.admin.v1.ListPoliciesResponse2\x94\x03\n\nStatistics\x12M\n\x0bGetOverview\x12#.warren.admin.v1.GetOverviewRequest\x1a\x19.warren.admin.v1.Overview\x12f\n\x0fListQueueStatus\x12\'.warren.admin.v1.ListQueueStatusRequest\x1a(.warren.admin.v1.ListQueueStatusResponse0\x01\x12f\n\x0fListConnections\x12\'.warren.admin.v1.ListConnectionsRequest\x1a(.warren.admin.v1.ListConnectionsResponse0\x01\x12g\n\x10CloseConnections\x12(.warren.admin.v1.CloseConnectionsRequest\x1a).warren.admin.v1.CloseConnectionsResponse2\x95\x02\n\x08Messages\x12L\n\x07Publish\x12\x1f.warren.admin.v1.PublishRequest\x1a .warren.admin.v1.PublishResponse\x12\\\n\x0bGetMessages\x12#.warren.admin.v1.GetMessagesRequest\x1a$.warren.admin.v1.GetMessagesResponse(\x010\x01\x12]\n\x0cMoveMessages\x12$.warren.admin.v1.MoveMessagesRequest\x1a%.warren.admin.v1.MoveMessagesResponse0\x012\xfc\x02\n\x06Queues\x12U\n\nPurgeQueue\x12\".warren.admin.v1.PurgeQueueRequest\x1a#.warren.admin.v1.PurgeQueueResponse\x12X\n\x0bDeleteQueue\x12#.warren.admin.v1.DeleteQueueRequest\x1a$.warren.admin.v1.DeleteQueueResponse\x12[\n\x0cListMessages\x12$.warren.admin.v1.ListMessagesRequest\x1a%.warren.admin.v1.ListMessagesResponse\x12d\n\x0fDiscardMessages\x12\'.warren.admin.v1.DiscardMessagesRequest\x1a(.warren.admin.v1.DiscardMessagesResponse2\x9c\t\n\x05Users\x12L\n\x07AddUser\x12\x1f.warren.admin.v1.AddUserRequest\x1a .warren.admin.v1.AddUserResponse\x12a\n\x0eChangePassword\x12&.warren.admin.v1.ChangePasswordRequest\x1a\'.warren.admin.v1.ChangePasswordResponse\x12U\n\nDeleteUser\x12\".warren.admin.v1.DeleteUserRequest\x1a#.warren.admin.v1.DeleteUserResponse\x12R\n\tListUsers\x12!.warren.admin.v1.ListUsersRequest\x1a\".warren.admin.v1.ListUsersResponse\x12L\n\x07SetTags\x12\x1f.warren.admin.v1.SetTagsRequest\x1a .warren.admin.v1.SetTagsResponse\x12^\n\rSetUserLimits\x12%.warren.admin.v1.SetUserLimitsRequest\x1a&.warren.admin.v1.SetUserLimitsResponse\x12a\n\x0eSetPermissions\x12&.warren.admin.v1.SetPermissionsRequest\x1a\'.warren.admin.v1.SetPermissionsResponse\x12g\n\x10ClearPermissions\x12(.warren.admin.v1.ClearPermissionsRequest\x1a).warren.admin.v1.ClearPermissionsResponse\x12d\n\x0fListPermissions\x12\'.warren.admin.v1.ListPermissionsRequest\x1a(.warren.admin.v1.ListPermissionsResponse\x12m\n\x12SetTopicPermission\x12*.warren.admin.v1.SetTopicPermissionRequest\x1a+.warren.admin.v1.SetTopicPermissionResponse\x12s\n\x14ClearTopicPermission\x12,.warren.admin.v1.ClearTopicPermissionRequest\x1a-.warren.admin.v1.ClearTopicPermissionResponse\x12s\n\x14ListTopicPermissions\x12,.warren.admin.v1.ListTopicPermissionsRequest\x1a-.warren.admin.v1.ListTopicPermissionsResponse2\xf2\x01\n\x0bDefinitions\x12K\n\x06Export\x12\x1e.warren.admin.v1.ExportRequest\x1a\x1f.warren.admin.v1.ExportResponse0\x01\x12M\n\x06Import\x12\x1e.warren.admin.v1.ImportRequest\x1a\x1f.warren.admin.v1.ImportResponse(\x010\x01\x12G\n\x04Diff\x12\x1c.warren.admin.v1.DiffRequest\x1a\x1d.warren.admin.v1.DiffResponse(\x010\x012\xb2\x02\n\x06Backup\x12I\n\x06Create\x12\x1e.warren.admin.v1.CreateRequest\x1a\x1f.warren.admin.v1.CreateResponse\x12C\n\x04List\x12\x1c.warren.admin.v1.ListRequest\x1a\x1d.warren.admin.v1.ListResponse\x12I\n\x06Verify\x12\x1e.warren.admin.v1.VerifyRequest\x1a\x1f.warren.admin.v1.VerifyResponse\x12M\n\x07Restore\x12\x1f.warren.admin.v1.RestoreRequest\x1a\x1f.warren.admin.v1.ImportResponse0\x012\xda\x02\n\x0eAdministrators\x12g\n\x10AddAdministrator\x12(.warren.admin.v1.AddAdministratorRequest\x1a).warren.admin.v1.AddAdministratorResponse\x12m\n\x12ListAdministrators\x12*.warren.admin.v1.ListAdministratorsRequest\x1a+.warren.admin.v1.ListAdministratorsResponse\x12p\n\x13RevokeAdministrator\x12+.warren.admin.v1.RevokeAdministratorRequest\x1a,.warren.admin.v1.RevokeAdministratorResponse2c\n\x05Audit\x12Z\n\x0bSearchAudit\x12#.warren.admin.v1.SearchAuditRequest\x1a$.warren.admin.v1.SearchAuditResponse0\x012\xc9\x01\n\x0bDiagnostics\x12V\n\x0cDescribeNode\x12$.warren.admin.v1.DescribeNodeRequest\x1a .warren.admin.v1.NodeDescription\x12b\n\x12ReloadCertificates\x12*.warren.admin.v1.ReloadCertificatesRequest\x1a .warren.admin.v1.NodeDescriptionb\x06proto3";

@@ -5,7 +5,7 @@
 //! - a reload concerns connections that come, and none that is open.
 
 mod files;
-mod x509;
+pub(crate) mod x509;
 
 use std::sync::{Arc, Mutex};
 

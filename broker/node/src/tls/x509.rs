@@ -97,22 +97,37 @@ pub(super) fn chain(
     chain
 }
 
+/// A name as RabbitMQ writes it.
+fn distinguished(name: &x509_parser::x509::X509Name<'_>) -> Option<String> {
+    let parts = name.iter_rdn().map(|part| {
+        let attributes: Option<Vec<String>> = part.iter().map(attribute).collect();
+        Some(attributes?.join("+"))
+    });
+    let mut parts: Vec<String> = parts.collect::<Option<_>>()?;
+    parts.reverse();
+    Some(parts.join(","))
+}
+
+/// Subject, issuer, serial number and validity.
+pub(crate) fn describe(certificate: &[u8]) -> Option<[String; 4]> {
+    let certificate = parse(certificate)?;
+    let validity = certificate.validity();
+    let [from, until] = [validity.not_before, validity.not_after]
+        .map(|time| Expiry(time).to_string().replace(' ', "T"));
+    Some([
+        distinguished(certificate.subject()).unwrap_or_default(),
+        distinguished(certificate.issuer()).unwrap_or_default(),
+        certificate.serial.to_string(),
+        format!("{from}Z - {until}Z"),
+    ])
+}
+
 /// The user that a client's certificate names.
 pub(crate) fn user_of(certificate: &[u8], login: CertificateLogin) -> Option<String> {
     let certificate = parse(certificate)?;
     let subject = certificate.subject();
     let parts: Vec<String> = match login.from {
-        LoginFrom::Subject => {
-            let names = subject.iter_rdn().map(|name| {
-                let attributes: Option<Vec<String>> = name.iter().map(attribute).collect();
-                Some(attributes?.join("+"))
-            });
-            names
-                .collect::<Option<Vec<_>>>()?
-                .into_iter()
-                .rev()
-                .collect()
-        }
+        LoginFrom::Subject => vec![distinguished(subject)?],
         LoginFrom::CommonName => {
             let names = subject
                 .iter_common_name()

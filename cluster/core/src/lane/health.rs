@@ -33,7 +33,7 @@ const TELL_MILLIS: u64 = 1_000;
 pub(super) struct Room {
     /// Nodes that have said that they have none.
     full: BTreeSet<NodeId>,
-    /// Bytes that the others have for publishes.
+    /// Bytes that the others have for publishes; none of them is in `full`.
     bytes: BTreeMap<NodeId, u64>,
     /// What others were told last, and when they are told again.
     told: Option<bool>,
@@ -67,6 +67,7 @@ impl Room {
             self.bytes.insert(from, bytes);
         } else {
             self.full.insert(from);
+            self.bytes.remove(&from);
         }
     }
 
@@ -79,6 +80,12 @@ impl Room {
     /// The next tick tells everybody.
     pub(super) fn tell_again(&mut self) {
         self.told = None;
+    }
+
+    /// Whether another voter has said that it has room, and nothing else since.
+    fn is_with_any(&self, members: &Members) -> bool {
+        let mut voters = members.voters.iter();
+        voters.any(|voter| self.bytes.contains_key(&voter.node()))
     }
 
     /// Whether all voters have room, and this much for themselves.
@@ -160,8 +167,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if self.store.log.room_for_publishes().is_some() {
             return false;
         }
-        let mut voters = self.rows[0].consensus().members().voters.iter();
-        voters.any(|voter| self.room.bytes.contains_key(&voter.node()))
+        self.room.is_with_any(self.rows[0].consensus().members())
     }
 
     /// Whether another node would not keep the lead of the shard, for want of room.
@@ -174,5 +180,31 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let room = self.store.log.room_for_publishes();
         let mail = &mut self.store.mail;
         self.room.tell(room, &self.nodes, now, mail);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::ReplicaId;
+
+    #[test]
+    fn where_all_disks_have_filled_up_nobody_is_waited_for_to_lead() {
+        let voters = [1, 2, 3].map(|node| ReplicaId::new(NodeId(node), 1));
+        let members = Members {
+            voters: voters.into_iter().collect(),
+            ..Members::default()
+        };
+        let mut room = Room::default();
+        for (node, bytes, expected) in [
+            (2, Some(100), true),
+            (3, Some(100), true),
+            (2, None, true),
+            (3, None, false),
+            (2, Some(1), true),
+        ] {
+            room.heard(NodeId(node), bytes);
+            assert_eq!(room.is_with_any(&members), expected, "{node}: {bytes:?}");
+        }
     }
 }

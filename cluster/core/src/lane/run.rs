@@ -61,7 +61,7 @@ fn drain<M: Machine, T: Copy>(
     // Nobody counts on what is said of it.
     let idle = replica.is_idle(FOLLOWER_IDLE_MILLIS, now.mono) && !replica.votes_on_definitions();
     while let Some(mut ready) = replica.ready() {
-        append(replica, store, &ready);
+        append(replica, store, &ready, now);
         for message in std::mem::take(&mut ready.messages) {
             let (to, shard) = (message.to.node(), replica.shard());
             let can_wait = message.can_wait();
@@ -76,6 +76,10 @@ fn drain<M: Machine, T: Copy>(
         }
         for entry in &ready.committed {
             let place = replica.next_place();
+            if let Some(micros) = replica.next_waited(now.mono) {
+                replica.commit_micros = micros;
+                store.commits.add(micros);
+            }
             let mut turn = store.turn(replica.shard(), now, out.effects);
             let answered = replica.apply(entry, &mut turn)?;
             if let Some((tickets, outcome)) = answered {
@@ -95,7 +99,12 @@ fn drain<M: Machine, T: Copy>(
     Ok(())
 }
 
-fn append<M: Machine, T: Copy>(replica: &mut Replica<M, T>, store: &mut Store, ready: &Ready) {
+fn append<M: Machine, T: Copy>(
+    replica: &mut Replica<M, T>,
+    store: &mut Store,
+    ready: &Ready,
+    now: Now,
+) {
     let shard = replica.shard();
     let hard = ready.hard;
     let hard = hard.filter(|_| !broken!("vote_not_synced"));
@@ -104,7 +113,7 @@ fn append<M: Machine, T: Copy>(replica: &mut Replica<M, T>, store: &mut Store, r
     }
     for entry in &ready.entries {
         let place = store.append(shard, entry);
-        replica.appended(entry, place);
+        replica.appended(entry, place, now.mono);
     }
     if !ready.entries.is_empty()
         && let Some(hard) = replica.commit_to_record()

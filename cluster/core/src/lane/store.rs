@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use super::Figures;
 use crate::consensus::{Entry, Hard};
 use crate::ids::{Instant, Now, Place, ShardId};
+use crate::latencies::Latencies;
 use crate::log::disk::Op;
 use crate::log::{HardState, Log, Position};
 use crate::machine::CheckpointWriter;
@@ -20,6 +21,8 @@ pub(super) struct Store {
     pub(super) known: Version,
     /// Clients were served just now, as of this moment.
     pub(super) others_until: Instant,
+    /// From an entry's append to its commit, in the shards that this node leads.
+    pub(super) commits: Latencies,
     /// Readies that count as persisted when the log is, up to the position; in its order.
     awaited: VecDeque<Awaited>,
 }
@@ -38,6 +41,7 @@ impl Store {
             mail: Mail::default(),
             known: Version(0),
             others_until: Instant(0),
+            commits: Latencies::default(),
             awaited: VecDeque::new(),
         }
     }
@@ -123,6 +127,8 @@ impl Store {
         let status = self.log.status();
         Figures {
             log_bytes: status.log_bytes,
+            live_bytes: status.live_bytes,
+            commits: self.commits,
             segments: status.segments,
             recent_bytes: status.recent_bytes + status.read_cache_bytes,
             memory_bytes: status.memory_bytes,

@@ -159,6 +159,8 @@ pub enum Error {
 pub struct Status {
     /// Bytes of segment files, the log's and the compacted ones together.
     pub log_bytes: u64,
+    /// Of these, bytes of messages that queues still have.
+    pub live_bytes: u64,
     pub segments: u32,
     /// Recent entries in memory, in bytes.
     pub recent_bytes: u64,
@@ -496,6 +498,7 @@ impl Log {
         let (compacted, survivor_bytes) = self.store.compacted.totals(0);
         Status {
             log_bytes: bytes + survivor_bytes,
+            live_bytes: self.store.segments.live_bytes() + self.store.compacted.live_bytes(),
             segments: segments + compacted,
             recent_bytes: self.store.recent.bytes(),
             read_cache_bytes: self.store.extents.bytes(),

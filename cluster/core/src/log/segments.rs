@@ -497,6 +497,15 @@ impl Segments {
         self.table.iter().filter(sealed).count()
     }
 
+    /// A body that several queues have counts for each, but no segment for more than it holds.
+    pub(super) fn live_bytes(&self) -> u64 {
+        let live = |segment: &Segment| match segment.state {
+            State::Sealed => segment.live_bytes.min(u64::from(segment.used)),
+            _ => segment.live_bytes,
+        };
+        self.table.iter().map(live).sum()
+    }
+
     /// How many segments exist, and their bytes; one that is open counts as `open_bytes`.
     pub(super) fn totals(&self, open_bytes: u32) -> (u32, u64) {
         let existing = self.table.iter().filter(|s| s.state != State::Gone);

@@ -129,7 +129,13 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// An entry of the log that is not known to be agreed on: found there at the start.
     pub(crate) fn found(&mut self, index: Index, term: Term, place: Place) {
-        self.appended.push_back(Appended { index, term, place });
+        let at = None;
+        self.appended.push_back(Appended {
+            index,
+            term,
+            place,
+            at,
+        });
     }
 
     /// Where its log ends, when not all of it is known to be agreed on.

@@ -21,6 +21,7 @@ pub(crate) async fn keep(
     node: NodeId,
 ) -> Result<bool, String> {
     let _turn = registrar.admin_folder.lock().await;
+    on_disk(files, Files::restore_authority_of_admin).await?;
     // First, and whatever comes of the rest: what is there counts.
     let entered = match old_key(registrar, files)? {
         Some(key) => enter_old(registrar, key, node).await,

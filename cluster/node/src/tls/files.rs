@@ -23,6 +23,15 @@ const FILE_BYTES_LIMIT: u64 = 64 << 10;
 /// The key of the next authority, until it is `ca.key`.
 const STAGED: &str = "next-ca.key";
 
+/// What to do about a file of `DATA/tls` that cannot be used.
+const NODE_REMEDY: &str = "restore it from a copy, or start the node without it: the node makes it \
+                           anew, or says what else to do";
+/// And about one of an administrator's.
+const ADMIN_REMEDY: &str = "delete its folder; a node makes a new one at its next start, and \
+                            `warren admin add` one for a person";
+/// And about a copy of the authority's certificate.
+const COPY_REMEDY: &str = "`warren cluster authority` prints what belongs into it";
+
 /// What makes a node a member of its cluster.
 #[derive(Debug)]
 pub struct NodeKeys {
@@ -109,11 +118,11 @@ impl Files {
     /// When a file is missing beside the others, or is not what it should be.
     pub fn node(&self) -> Result<Option<NodeKeys>, Error> {
         let path = self.tls.join("node.pem");
-        let Some(certificate) = read_certificate(&path)? else {
+        let Some(certificate) = read_certificate(&path, NODE_REMEDY)? else {
             return Ok(None);
         };
-        let authority = needed(read_certificate, &self.tls.join("ca.pem"))?;
-        let key = needed(read_key, &self.tls.join("node.key"))?;
+        let authority = needed(read_certificate, &self.tls.join("ca.pem"), NODE_REMEDY)?;
+        let key = needed(read_key, &self.tls.join("node.key"), NODE_REMEDY)?;
         let keys =
             NodeKeys::new(authority, certificate, key).map_err(|error| in_file(&path, error));
         keys.map(Some)
@@ -208,10 +217,23 @@ impl Files {
     /// When it cannot be written.
     pub(crate) fn restore_authority(&self, authority: &CertificateDer<'_>) -> Result<(), Error> {
         let path = self.tls.join("ca.pem");
-        if path.exists() {
+        if !is_lost(&path) {
             return Ok(());
         }
         write(&path, &pem(authority))
+    }
+
+    /// The same beside the administrator's certificate, if that is there.
+    ///
+    /// # Errors
+    /// When the node's own copy cannot be read, or this one cannot be written.
+    pub(crate) fn restore_authority_of_admin(&self) -> Result<(), Error> {
+        let path = self.admin.join("ca.pem");
+        if !self.admin.join("cert.pem").exists() || !is_lost(&path) {
+            return Ok(());
+        }
+        let authority = needed(read_certificate, &self.tls.join("ca.pem"), NODE_REMEDY)?;
+        write(&path, &pem(&authority))
     }
 
     /// Whether this folder has asked to be let into a cluster, and has no answer: its certificates
@@ -228,7 +250,7 @@ impl Files {
     /// When it cannot be read or written.
     pub fn node_key(&self) -> Result<Key, Error> {
         let path = self.tls.join("node.key");
-        if let Some(key) = read_key(&path)? {
+        if let Some(key) = read_key(&path, NODE_REMEDY)? {
             return Ok(key);
         }
         let key = Key::generate()?;
@@ -253,10 +275,10 @@ impl Files {
     /// When a file is not what it should be.
     pub fn authority(&self, cluster: ClusterId) -> Result<Option<Authority>, Error> {
         let path = self.tls.join("ca.key");
-        let Some(key) = read_key(&path)? else {
+        let Some(key) = read_key(&path, NODE_REMEDY)? else {
             return Ok(None);
         };
-        let certificate = needed(read_certificate, &self.tls.join("ca.pem"))?;
+        let certificate = needed(read_certificate, &self.tls.join("ca.pem"), NODE_REMEDY)?;
         let authority = Authority::new(cluster, certificate, key);
         authority.map(Some).map_err(|error| in_file(&path, error))
     }
@@ -289,7 +311,7 @@ impl Files {
         cluster: ClusterId,
         certificate: &[u8],
     ) -> Option<Authority> {
-        let key = read_key(&self.tls.join(STAGED)).ok()??;
+        let key = read_key(&self.tls.join(STAGED), NODE_REMEDY).ok()??;
         Authority::new(cluster, certificate.to_vec().into(), key).ok()
     }
 
@@ -391,11 +413,11 @@ impl Files {
     /// When a file is not what it should be.
     pub fn admin(&self) -> Result<Option<AdminKeys>, Error> {
         let path = self.admin.join("cert.pem");
-        let Some(certificate) = read_certificate(&path)? else {
+        let Some(certificate) = read_certificate(&path, ADMIN_REMEDY)? else {
             return Ok(None);
         };
-        let authority = needed(read_certificate, &self.admin.join("ca.pem"))?;
-        let key = needed(read_key, &self.admin.join("key.pem"))?;
+        let authority = needed(read_certificate, &self.admin.join("ca.pem"), ADMIN_REMEDY)?;
+        let key = needed(read_key, &self.admin.join("key.pem"), ADMIN_REMEDY)?;
         let name = name_of(&certificate).map_err(|fault| in_file(&path, fault.into()))?;
         let Name::Admin { cluster } = name else {
             let cause = "it is not an administrator's certificate".to_owned();
@@ -451,7 +473,7 @@ pub(crate) async fn on_disk<T: Send + 'static>(
 /// # Errors
 /// When there is none.
 pub fn read_authority(path: &Path) -> Result<CertificateDer<'static>, Error> {
-    read_certificate(path)?.ok_or_else(|| Error::File {
+    read_certificate(path, COPY_REMEDY)?.ok_or_else(|| Error::File {
         path: path.to_owned(),
         cause: "there is no such file".to_owned(),
     })
@@ -467,31 +489,37 @@ fn in_file(path: &Path, error: Error) -> Error {
     }
 }
 
-fn needed<T>(read: fn(&Path) -> Result<Option<T>, Error>, path: &Path) -> Result<T, Error> {
-    read(path)?.ok_or_else(|| Error::File {
+fn unusable(path: &Path, why: &str, remedy: &str) -> Error {
+    Error::File {
         path: path.to_owned(),
-        cause: "it is missing beside the others".to_owned(),
-    })
+        cause: format!("{why}: {remedy}"),
+    }
 }
 
-fn read_certificate(path: &Path) -> Result<Option<CertificateDer<'static>>, Error> {
-    let Some(text) = read(path)? else {
-        return Ok(None);
-    };
-    let certificate = CertificateDer::from_pem_slice(text.as_bytes());
-    certificate.map(Some).map_err(|error| Error::File {
-        path: path.to_owned(),
-        cause: format!("not a certificate: {error}"),
-    })
+fn needed<T>(
+    read: fn(&Path, &str) -> Result<Option<T>, Error>,
+    path: &Path,
+    remedy: &str,
+) -> Result<T, Error> {
+    read(path, remedy)?.ok_or_else(|| unusable(path, "it is missing beside the others", remedy))
 }
 
-fn read_key(path: &Path) -> Result<Option<Key>, Error> {
-    let Some(text) = read(path)? else {
-        return Ok(None);
-    };
-    Key::from_pem(&text)
-        .map(Some)
-        .map_err(|error| in_file(path, error))
+fn read_certificate(path: &Path, remedy: &str) -> Result<Option<CertificateDer<'static>>, Error> {
+    let parsed = read(path)?.map(|text| CertificateDer::from_pem_slice(text.as_bytes()));
+    let why = "it has no whole certificate in PEM form";
+    parsed.transpose().map_err(|_| unusable(path, why, remedy))
+}
+
+fn read_key(path: &Path, remedy: &str) -> Result<Option<Key>, Error> {
+    let parsed = read(path)?.map(|text| Key::from_pem(&text));
+    let why = "it has no whole private key in PEM form";
+    parsed.transpose().map_err(|_| unusable(path, why, remedy))
+}
+
+/// Whether a certificate is missing or damaged. One that the disk does not give is neither.
+fn is_lost(path: &Path) -> bool {
+    let read = read_certificate(path, NODE_REMEDY);
+    matches!(read, Ok(None) | Err(Error::File { .. }))
 }
 
 fn read(path: &Path) -> Result<Option<String>, Error> {

@@ -466,6 +466,40 @@ fn an_administrator_that_could_not_be_written_is_made_later() {
     assert!(!made().expect("stays empty"));
 }
 
+#[test]
+fn a_file_that_is_cut_short_is_restored_or_named_with_a_remedy() {
+    let folder = Folder::new("tls-cut-short");
+    let files = Files::new(folder.path());
+    let keys = files.found(wall_clock()).expect("founds");
+    let read = || {
+        files.restore_authority(&keys.authority)?;
+        files.restore_authority_of_admin()?;
+        files.node()?;
+        files.authority(keys.cluster)?;
+        files.admin().map(drop)
+    };
+    for (name, remedy) in [
+        ("tls/ca.pem", None),
+        ("admin/ca.pem", None),
+        ("tls/node.pem", Some("start the node without it")),
+        ("tls/node.key", Some("start the node without it")),
+        ("tls/ca.key", Some("start the node without it")),
+        ("admin/cert.pem", Some("delete its folder")),
+        ("admin/key.pem", Some("delete its folder")),
+    ] {
+        let path = folder.path().join(name);
+        let whole = std::fs::read(&path).expect("reads");
+        std::fs::write(&path, &whole[..whole.len() / 2]).expect("writes");
+        if let Some(remedy) = remedy {
+            let text = read().expect_err("refused").to_string();
+            assert!(text.contains(name) && text.contains(remedy), "{text}");
+            std::fs::write(&path, &whole).expect("writes");
+        }
+        read().expect("all is there");
+        assert_eq!(std::fs::read(&path).expect("reads"), whole, "{name}");
+    }
+}
+
 /// Rows that name these nodes, and the state of each.
 fn rows(version: u32, nodes: &[(&NodeKeys, NodeState)]) -> Directory {
     let versioned = |value| Versioned {

@@ -55,6 +55,29 @@ async fn a_certificate_that_was_lost_is_signed_anew_and_a_key_among_others_is_no
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_have_all_lost_the_authoritys_key_say_so_until_a_rotation() {
+    let folders = [1, 2].map(|at| Folder::new(&format!("lost-all-{at}")));
+    let one = start(&folders[0], None).await;
+    let token = one.cluster.create_join_token(1, DAY).await;
+    let two = start(&folders[1], Some(&token.expect("a token"))).await;
+    settled(&[&one, &two], 1, 1).await;
+    assert_eq!(one.cluster.authority_warning(), None);
+    let places = [&one, &two].map(|node| node.cluster.address());
+    drop((one, two));
+    let mut nodes = Vec::new();
+    for (folder, place) in folders.iter().zip(places) {
+        lose(folder, "ca.key");
+        nodes.push(open(folder, listener_again(place).await).await);
+    }
+    for node in &nodes {
+        node.cluster.ready(PATIENCE).await.expect("is ready");
+        assert!(node.cluster.authority_warning().is_some());
+    }
+    nodes[0].cluster.rotate_authority().await.expect("rotates");
+    assert_eq!(nodes[0].cluster.authority_warning(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_alone_makes_itself_what_it_has_lost() {
     let folders = [1, 2].map(|at| Folder::new(&format!("lost-alone-{at}")));
     let one = start(&folders[0], None).await;

@@ -5,6 +5,7 @@ mod administrators;
 mod event_log;
 mod keys;
 mod lost;
+mod questions;
 mod renewal;
 mod returns;
 mod rotation;

@@ -5,7 +5,7 @@ import time
 import pika
 from pika import exceptions
 
-from harness import Context, Skipped, check, equal
+from harness import Context, Skipped, check, drain, equal
 
 
 def plugin_exchange(c: Context, channel, kind, arguments):
@@ -115,3 +115,19 @@ def event_exchange(c: Context):
 
     c.wait("both events", lambda: len(told()) == 2)
     equal(told(), ["queue.created", "queue.deleted"], "the events")
+
+
+@check
+def local_random_exchange(c: Context):
+    c.since(4, 0, "there is x-local-random")
+    ch = c.channel()
+    exchange = c.exchange(ch, "x-local-random")
+    queues = [c.queue(ch) for _ in range(2)]
+    for queue in queues:
+        ch.queue_bind(queue, exchange, "")
+    bodies = [b"%02d" % number for number in range(40)]
+    for body in bodies:
+        publish(ch, exchange, "", body)
+    shares = [drain(ch, queue) for queue in queues]
+    equal(sorted(shares[0] + shares[1]), bodies, "each message in one queue")
+    equal(all(shares), True, "each queue has some")

@@ -42,6 +42,14 @@ impl Checker {
         self.leaves(key);
     }
 
+    /// What a full queue did not let in is not confirmed, whichever is heard of first.
+    pub(super) fn compare_with_refusal(&mut self, key: MessageKey) {
+        let fate = self.fates.get(&key);
+        if fate.is_some_and(|fate| fate.confirmed && fate.is_turned_away) {
+            self.violate("once-in", format!("{key:?} was confirmed and turned away"));
+        }
+    }
+
     pub(super) fn is_acknowledged(&self, key: &MessageKey) -> bool {
         self.fates.get(key).is_some_and(|fate| fate.acknowledged)
     }
@@ -61,7 +69,7 @@ impl Checker {
         };
         let letter = Fate {
             fragile: source.fragile,
-            refused: source.refused,
+            refused: source.refused && !source.is_turned_away,
             ..Fate::default()
         };
         self.fates.entry(key).or_insert(letter);

@@ -65,6 +65,10 @@ impl Checker {
 
     /// A dead letter of the queue says why its message died.
     pub fn died(&mut self, queue: QueueSpec, key: MessageKey, death: Death) {
+        if let Some(fate) = self.fates.get_mut(&key) {
+            fate.is_turned_away |= death == Death::TooMany && queue.turns_away();
+        }
+        self.compare_with_refusal(key);
         let Some(fate) = self.fates.get(&key) else {
             return;
         };
@@ -77,7 +81,7 @@ impl Checker {
                 expires || had(|it| it.has_ttl)
             }
             Death::Rejected => fate.was_rejected,
-            Death::TooMany => queue.drops_head() || had(|it| it.has_length),
+            Death::TooMany => queue.drops_head() || fate.is_turned_away || had(|it| it.has_length),
             Death::FailedTooOften => {
                 queue.is_quorum() && limit.is_ok_and(|limit| self.failures(key, fate) > limit)
             }
@@ -119,6 +123,7 @@ mod tests {
             durable: true,
             delivery_limit: 1,
             consumer_timeout: 0,
+            refuses: false,
         };
         let mut checker = Checker::default();
         checker.consumer_failed(0);

@@ -20,6 +20,9 @@ pub(crate) const VALUES_MAX: u32 = 100;
 /// An exchange that has messages wait.
 pub(super) const LATER: &str = "later";
 
+/// The exchange for dead letters that are kept until it has a binding for them.
+const DIRECT: &str = "amq.direct";
+
 /// A queue of the simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueSpec {
@@ -29,6 +32,8 @@ pub struct QueueSpec {
     pub delivery_limit: i32,
     /// Milliseconds that its consumers may hold a message; 0 is as long as it takes.
     pub consumer_timeout: u32,
+    /// Where it has dead letters by an argument: it refuses what is too much, in its kind's way.
+    pub refuses: bool,
 }
 
 /// The highest priority of a queue that has some.
@@ -68,6 +73,7 @@ impl QueueSpec {
             durable,
             delivery_limit: any(rng, &[-1, 0, 1, 3]),
             consumer_timeout: any(rng, &[0, 0, 100, 1000]),
+            refuses: rng.permille(400),
         }
     }
 
@@ -83,7 +89,18 @@ impl QueueSpec {
 
     /// Whether it lets go of what is too much.
     pub(crate) fn drops_head(self) -> bool {
-        self.number % 4 == 1
+        self.number % 4 == 1 && !self.refuses
+    }
+
+    /// Whether what is too much is refused, and becomes a dead letter.
+    pub(crate) fn turns_away(self) -> bool {
+        self.number % 4 == 1 && self.refuses
+    }
+
+    /// Whether it keeps dead letters that nobody takes. There is no way for them until a consumer
+    /// has made one.
+    pub(super) fn keeps_letters(self) -> bool {
+        self.is_quorum() && self.refuses
     }
 
     pub(crate) fn name(self) -> String {
@@ -134,9 +151,18 @@ impl QueueSpec {
         if !has_letters_by_argument(self.number) {
             return arguments;
         }
-        arguments
-            .with("x-dead-letter-exchange", "")
-            .with("x-dead-letter-routing-key", self.for_letters())
+        let arguments = arguments.with("x-dead-letter-routing-key", self.for_letters());
+        if self.keeps_letters() {
+            return arguments
+                .with("x-dead-letter-exchange", DIRECT)
+                .with("x-dead-letter-strategy", "at-least-once")
+                .with("x-overflow", "reject-publish");
+        }
+        let arguments = arguments.with("x-dead-letter-exchange", "");
+        match self.turns_away() {
+            true => arguments.with("x-overflow", "reject-publish-dlx"),
+            false => arguments,
+        }
     }
 
     /// A queue whose messages all die at once, or soon, and come to this one.
@@ -186,16 +212,24 @@ pub(super) fn declare_later(queues: &[QueueSpec], out: &mut BytesMut) {
     }
     .encode_frame(CHANNEL, out);
     for queue in queues.iter().filter(|queue| queue.durable) {
-        let name = queue.name();
-        QueueBind {
-            queue: ShortStr::truncated(&name),
-            exchange: ShortStr::truncated(LATER),
-            routing_key: ShortStr::truncated(&name),
-            nowait: true,
-            arguments: Table::EMPTY,
-        }
-        .encode_frame(CHANNEL, out);
+        bind_by_name(&queue.name(), LATER, out);
     }
+}
+
+/// Makes a way for the dead letters that the queue keeps.
+pub(super) fn bind_for_letters(queue: QueueSpec, out: &mut BytesMut) {
+    bind_by_name(&queue.for_letters(), DIRECT, out);
+}
+
+fn bind_by_name(queue: &str, exchange: &str, out: &mut BytesMut) {
+    QueueBind {
+        queue: ShortStr::truncated(queue),
+        exchange: ShortStr::truncated(exchange),
+        routing_key: ShortStr::truncated(queue),
+        nowait: true,
+        arguments: Table::EMPTY,
+    }
+    .encode_frame(CHANNEL, out);
 }
 
 /// Before the queue itself, so that nothing dies in vain.

@@ -11,8 +11,8 @@ use super::{Action, Planner, UnitPlan};
 use crate::auth::identity::ADMINISTRATOR;
 use crate::auth::password;
 use crate::definitions::{
-    ParameterKey, ParameterRow, Pattern, PermissionKey, PermissionRow, Store, TopicPermissionKey,
-    UserKey, UserLimits, UserRow, VhostKey, VhostLimits, VhostRow,
+    CLUSTER_NAME, ParameterKey, ParameterRow, Pattern, PermissionKey, PermissionRow, Store,
+    TopicPermissionKey, UserKey, UserLimits, UserRow, VhostKey, VhostLimits, VhostRow,
 };
 use crate::interchange::{Notes, ObjectKind, Secret, Section, UserDefinition, diff};
 use crate::names::Name;
@@ -29,12 +29,13 @@ pub(super) struct Leaving {
 }
 
 impl Planner<'_> {
-    /// Users and vhosts that the file lacks.
+    /// Users, and vhosts that are not protected, that the file lacks.
     pub(super) fn leaving(&self) -> Leaving {
         let mut leaving = Leaving::default();
         let file = self.definitions;
         if self.prunes(Section::Vhosts) {
-            let vhosts = self.topology.vhosts().map(|vhost| vhost.name());
+            let vhosts = self.topology.vhosts().filter(|vhost| !vhost.is_protected());
+            let vhosts = vhosts.map(|vhost| vhost.name());
             let lacking = vhosts.filter(|name| {
                 let name: &str = name;
                 !file.vhosts.contains_key(name) && !file.contents.contains_key(name)
@@ -88,6 +89,7 @@ impl Planner<'_> {
         self.unsupported(unit);
         self.users(leaving, unit);
         self.vhost_rows(unit);
+        self.protections(unit);
         self.permissions(leaving, unit);
         self.topic_permissions(leaving, unit);
         if self.definitions.vhost.is_none() {
@@ -147,6 +149,8 @@ impl Planner<'_> {
         for (name, _) in self.topology.global_parameters().filter(|_| prunes) {
             if let Some((version, _)) = self.topology.global_parameter(name)
                 && !self.definitions.global_parameters.contains_key(&**name)
+                // No file is read for it.
+                && **name != *CLUSTER_NAME
             {
                 let row = ParameterKey::global(name).encode();
                 delete(unit, kind, &**name, row, version);
@@ -271,6 +275,18 @@ impl Planner<'_> {
                 &changes,
                 (key, version, value),
             );
+        }
+    }
+
+    fn protections(&self, unit: &mut UnitPlan) {
+        for name in &self.definitions.protected {
+            let present = self.topology.vhost(name);
+            if present.is_none_or(|vhost| !vhost.is_protected()) {
+                let key = ParameterKey::protection(name);
+                let row = (key.encode(), None, ParameterRow::new(true).encode());
+                let name = format!("{}/{name}", key.component);
+                put(unit, ObjectKind::Parameter, &name, &[], row);
+            }
         }
     }
 

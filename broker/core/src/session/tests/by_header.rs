@@ -8,6 +8,7 @@ use warren_protocol::{FieldTable, FieldValue, Properties, Table};
 
 use super::coming_back::give_back;
 use super::dead_letters::get;
+use super::exchange_types::assert_closed_to_users;
 use super::world::{World, publish_frames, short};
 use crate::definitions::{
     ApplyTo, HOLDING_QUEUE, OPTIONS_SINCE, PolicyKey, PolicyKind, PolicyRow, changes,
@@ -50,6 +51,16 @@ fn publish(world: &mut World, client: usize, to: (&str, &str), headers: &FieldTa
 fn from_now(world: &World, millis: i64) -> FieldValue {
     let now = i64::try_from(world.now.0 / 1000).expect("early");
     FieldValue::Double((now + millis) as f64 / 1000.0)
+}
+
+#[test]
+fn users_do_not_get_at_what_is_held() {
+    let (mut world, client) = world("^q1$", FieldTable::new().with("hold-until-header", "eta"));
+    let due = FieldTable::new().with("eta", from_now(&world, 50));
+    publish(&mut world, client, ("", "q1"), &due);
+    assert_closed_to_users(&mut world, "amq.held");
+    world.wait_ms(60);
+    assert!(get(&mut world, client, "q1").is_some());
 }
 
 #[test]

@@ -2,10 +2,10 @@
 
 use bytes::BytesMut;
 use warren_protocol::methods::{
-    BasicAck, BasicReject, ExchangeBind, ExchangeDeclare, ExchangeDelete, QueueBind, QueueDelete,
-    QueuePurge,
+    BasicAck, BasicConsume, BasicGet, BasicPublish, ExchangeBind, ExchangeDeclare, ExchangeDelete,
+    QueueBind, QueueDelete, QueuePurge,
 };
-use warren_protocol::{FieldTable, FieldValue, Properties, Table};
+use warren_protocol::{FieldTable, FieldValue, Method, Properties, Table, content};
 
 use super::dead_letters::{get, reject, world};
 use super::turns::quorum;
@@ -164,56 +164,63 @@ fn a_delayed_exchange_goes_with_what_waits() {
 }
 
 #[test]
-fn what_is_delayed_can_be_taken_before_its_time() {
+fn users_neither_empty_nor_fill_the_queue_of_an_exchange() {
     let (mut world, client) = world(&[("late", FieldTable::new())]);
     let kind = "x-delayed-message";
     exchange(&mut world, client, kind, &by_topic(), &[("late", "#")]);
-    for number in 1..=2 {
-        let headers = FieldTable::new().with("x-delay", 20).with("n", number);
-        publish(&mut world, client, "a", &headers, None);
-    }
-    for delivery_tag in 1..=2 {
-        let (headers, _) = get(&mut world, client, "amq.delayed.x").expect("it waits there");
-        let number = headers.get("n").and_then(FieldValue::as_i64);
-        assert_eq!(number, Some(delivery_tag), "as published");
-    }
-    let multiple = false;
-    let delivery_tag = 1;
-    let ack = BasicAck {
-        delivery_tag,
-        multiple,
-    };
-    world.send(client, 1, ack);
-    let (delivery_tag, requeue) = (2, true);
-    let reject = BasicReject {
-        delivery_tag,
-        requeue,
-    };
-    world.send(client, 1, reject);
-    assert_eq!(numbers(&mut world, client, "late"), [0; 0]);
+    let delayed = FieldTable::new().with("x-delay", 20).with("n", 1);
+    publish(&mut world, client, "a", &delayed, None);
+    assert_closed_to_users(&mut world, "amq.delayed.x");
     world.wait_ms(20);
-    assert_eq!(numbers(&mut world, client, "late"), [2], "who looked only");
+    assert_eq!(numbers(&mut world, client, "late"), [1]);
 }
 
-#[test]
-fn what_is_delayed_can_be_purged() {
-    let (mut world, client) = world(&[("late", FieldTable::new())]);
-    let kind = "x-delayed-message";
-    exchange(&mut world, client, kind, &by_topic(), &[("late", "#")]);
-    let delayed = |number| FieldTable::new().with("x-delay", 20).with("n", number);
-    for number in 1..=3 {
-        publish(&mut world, client, "a", &delayed(number), None);
-    }
-    let purge = QueuePurge {
-        queue: short("amq.delayed.x"),
-        nowait: false,
+/// One who has all permissions tries all that takes messages from a queue or brings some to it.
+pub(super) fn assert_closed_to_users(world: &mut World, name: &str) {
+    let (queue, nowait, arguments) = (short(name), false, Table::EMPTY);
+    let no_ack = true;
+    let consume = BasicConsume {
+        queue,
+        consumer_tag: short("c"),
+        no_local: false,
+        no_ack,
+        exclusive: false,
+        nowait,
+        arguments,
     };
-    world.send(client, 1, purge);
-    let said = world.said(client);
-    assert_eq!(said, ["1 queue.purge-ok(message_count=3)"]);
-    publish(&mut world, client, "a", &delayed(4), None);
-    world.wait_ms(20);
-    assert_eq!(numbers(&mut world, client, "late"), [4]);
+    let bind = QueueBind {
+        queue,
+        exchange: short("amq.fanout"),
+        routing_key: short(""),
+        nowait,
+        arguments,
+    };
+    let methods: [Method<'_>; 4] = [
+        BasicGet { queue, no_ack }.into(),
+        consume.into(),
+        QueuePurge { queue, nowait }.into(),
+        bind.into(),
+    ];
+    let text = format!("ACCESS_REFUSED - access to system queue '{name}' in vhost '/' not allowed");
+    for method in methods {
+        let client = world.connect();
+        world.send(client, 1, method);
+        let said = world.said(client).concat();
+        assert!(said.contains(&text), "{said}");
+    }
+    let client = world.connect();
+    let mandatory = BasicPublish {
+        exchange: short(""),
+        routing_key: queue,
+        mandatory: true,
+        immediate: false,
+    };
+    let mut bytes = BytesMut::new();
+    mandatory.encode_frame(1, &mut bytes);
+    content::encode(&mut bytes, 1, Properties::EMPTY, b"x", 4096);
+    world.bytes(client, &bytes);
+    let said = world.said(client).concat();
+    assert!(said.contains("NO_ROUTE"), "{said}");
 }
 
 #[test]

@@ -82,6 +82,26 @@ fn nobody_gets_in_beyond_a_limit_of_connections() {
 }
 
 #[test]
+fn a_connection_that_counts_is_open_once_all_nodes_know_or_after_a_time() {
+    let limits = UserLimits {
+        connections_max: Some(5),
+        channels_max: None,
+    };
+    let mut world = world(VhostLimits::default(), limits);
+    world.hold = true;
+    let (first, said) = open(&mut world);
+    assert_eq!(said, "");
+    world.release();
+    assert_eq!(world.said(first), ["0 connection.open-ok()"]);
+    world.hold = true;
+    let (second, _) = open(&mut world);
+    world.wait_ms(2000);
+    assert_eq!(world.said(second), ["0 connection.open-ok()"]);
+    world.release();
+    assert_eq!(world.said(second), [""; 0]);
+}
+
+#[test]
 fn a_user_has_so_many_channels_in_all_connections() {
     let limits = UserLimits {
         connections_max: None,

@@ -18,6 +18,7 @@ mod lane;
 mod limits;
 mod policies;
 mod publishing;
+mod tally;
 mod trace;
 mod turns;
 mod unfinished;

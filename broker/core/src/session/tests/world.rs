@@ -503,6 +503,7 @@ impl World {
         }
         match node::hand_over(id, item) {
             Destination::Lane(input) => self.step(input),
+            Destination::Audit(_) => {}
             Destination::Session(DirectReply { address, message }) => {
                 let client = address.session.0 as usize - 1;
                 self.event(client, Event::DirectReply { address, message });

@@ -8,6 +8,7 @@ use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::Bodies;
 
 use crate::definitions::Overflow;
+use crate::shard::census::ShardTally;
 use crate::shard::queue::blocks::NEVER;
 use crate::shard::queue::dead::DeathReason;
 use crate::shard::queue::reference::MessageRef;
@@ -105,7 +106,8 @@ impl Delivery {
                     continue;
                 };
                 let rank = by_rank.then(|| rank_of(message.band, is_quorum));
-                match self.place_of(id, message, rank) {
+                let place = self.place_of(id, message, rank);
+                match place.or_else(|| self.rests(id).then_some(Ready::Returned)) {
                     None => {}
                     Some(_) if expiry.0 > now => due = due.min(expiry.0),
                     Some(Ready::New) if self.is_spared(id, expiry) => self.spared = true,
@@ -116,6 +118,9 @@ impl Delivery {
             next = next.min(due);
         }
         for run in expired {
+            if self.next_rest().is_some() {
+                (run.0..=run.1).for_each(|id| self.rouse(id));
+            }
             self.let_go(queue, run, Some(DeathReason::Expired), serve, bodies);
         }
         (next != NEVER).then_some(Time(next))
@@ -196,6 +201,9 @@ impl Delivery {
         serve: ServeContext,
         bodies: &mut dyn Bodies,
     ) {
+        if let Some(reason) = reason {
+            self.have_died(reason, last - first + 1);
+        }
         let death = reason.filter(|_| queue.has_letters());
         let waits = serve.logged || death.is_some();
         let head = queue.messages.first_from(self.cursor);
@@ -237,6 +245,21 @@ impl Delivery {
             add_run(&mut self.settles, (first, last));
         } else {
             queue.remove(first..=last, bodies, |_| {});
+        }
+    }
+
+    pub(super) fn have_died(&mut self, reason: DeathReason, messages: u64) {
+        match self.uncounted.iter_mut().find(|(of, _)| *of == reason) {
+            Some((_, sum)) => *sum += messages,
+            None => self.uncounted.push((reason, messages)),
+        }
+    }
+
+    /// Hands on how many have died since the last call.
+    #[inline]
+    pub(in crate::shard) fn count_deaths(&mut self, queue: &Queue, tally: &mut ShardTally) {
+        while let Some((reason, messages)) = self.uncounted.pop() {
+            tally.count_deaths(queue, reason, messages);
         }
     }
 

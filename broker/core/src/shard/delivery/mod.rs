@@ -142,6 +142,8 @@ pub(crate) struct Delivery {
     returns: Vec<(u64, u64, u16)>,
     /// Ids that are to become dead letters, as runs, until that is applied.
     deaths: Deaths,
+    /// Messages that have died, with letters or without, until the shard has counted them.
+    uncounted: Vec<(DeathReason, u64)>,
 }
 
 /// A `basic.get` that waits for its message.

@@ -36,6 +36,9 @@ impl Delivery {
             Verdict::Ack | Verdict::Reject => self.remove(queue, slot, ids, bodies),
             Verdict::Requeue { failed } => self.give_back(queue, slot, ids, failed, serve, bodies),
         };
+        if matches!(settle.verdict, Verdict::Reject) {
+            self.have_died(DeathReason::Rejected, u64::from(count));
+        }
         self.held -= u64::from(count);
         self.holders.freed(slot, count);
         self.leave(slot, queue.id, sessions);

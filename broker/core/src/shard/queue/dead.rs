@@ -20,7 +20,7 @@ pub enum DeathReason {
 }
 
 impl DeathReason {
-    pub(crate) const ALL: [Self; 4] = [
+    pub const ALL: [Self; 4] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLength,

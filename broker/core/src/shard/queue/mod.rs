@@ -42,6 +42,8 @@ const QUORUM_PRIORITY: u8 = 4;
 pub(crate) struct Queue {
     pub(crate) id: QueueId,
     pub(crate) messages: Blocks<MessageRef>,
+    /// Of their bodies.
+    pub(crate) bytes: u64,
     /// The id that the next message takes; the first has 1.
     pub(crate) next: u64,
     /// Messages below this id may have been delivered.
@@ -57,8 +59,6 @@ pub(crate) struct Queue {
     pub(crate) has_levels: bool,
     /// Gives and takes nothing any more; waits to be dropped.
     pub(crate) closed: bool,
-    /// Its definition is gone: it goes when its last dead message does.
-    pub(crate) dropped: bool,
     /// The checkpoint in which its header is written, or which it came too late for.
     pub(crate) epoch: u32,
 }
@@ -136,6 +136,7 @@ struct More {
     counted_from: u64,
     dead: Dead,
     seen: Seen,
+    dropped: bool,
 }
 
 impl Queue {
@@ -143,6 +144,7 @@ impl Queue {
         Self {
             id,
             messages: Blocks::default(),
+            bytes: 0,
             next: 1,
             reserved: 0,
             options: None,
@@ -151,7 +153,6 @@ impl Queue {
             expires: false,
             has_levels: false,
             closed: false,
-            dropped: false,
             epoch,
         }
     }
@@ -177,6 +178,9 @@ impl Queue {
             message.band = band;
             message.set_head(head);
             self.has_levels |= band != 0;
+            self.bytes += message.body_len();
+        } else {
+            self.bytes += u64::from(len);
         }
         self.messages.push(id, message, epoch);
         if let Some(expiry) = expiry {
@@ -267,7 +271,7 @@ impl Queue {
         let is_empty = more.unseen.is_none() && more.active.is_none() && more.counted_from == 0;
         let has_dead = more.dead.messages.len() > 0 || !more.dead.former.is_empty();
         let is_empty = is_empty && !has_dead && more.handed_out.is_empty();
-        if is_empty && more.seen.is_empty() {
+        if is_empty && more.seen.is_empty() && !more.dropped {
             self.more = None;
         }
         result
@@ -420,6 +424,7 @@ impl Queue {
     ) {
         let mut died = Vec::new();
         self.messages.remove_range(ids, |id, message| {
+            self.bytes -= message.body_len();
             died.push((id, *message));
             gone(id);
             true
@@ -537,11 +542,13 @@ impl Queue {
     ) {
         if ids.start() == ids.end() {
             if let Some(message) = self.messages.remove(*ids.start()) {
+                self.bytes -= message.body_len();
                 bodies.release(message.place, message.len);
                 gone(*ids.start());
             }
         } else {
             self.messages.remove_range(ids, |id, message| {
+                self.bytes -= message.body_len();
                 bodies.release(message.place, message.len);
                 gone(id);
                 true
@@ -563,13 +570,26 @@ impl Queue {
             bodies.release(message.place, message.len);
         }
         self.messages = Blocks::default();
+        self.bytes = 0;
+    }
+
+    /// Whether its definition is gone: it goes when its last dead message does.
+    pub(crate) fn is_dropped(&self) -> bool {
+        self.more.as_ref().is_some_and(|more| more.dropped)
+    }
+
+    pub(crate) fn set_dropped(&mut self) {
+        self.change_more(|more| more.dropped = true);
     }
 
     /// Read from a checkpoint.
     pub(crate) fn restored(&mut self) {
         self.expires = self.look_again(0..=u64::MAX).is_some();
-        let mut all = self.messages.range(0..=u64::MAX);
-        self.has_levels = all.any(|(_, message)| message.band != 0);
+        (self.has_levels, self.bytes) = (false, 0);
+        for (_, message) in self.messages.range(0..=u64::MAX) {
+            self.has_levels |= message.band != 0;
+            self.bytes += message.body_len();
+        }
     }
 
     /// The messages in `ids` may expire where they are: says when the first one does.

@@ -80,6 +80,7 @@ impl MessageRef {
         self.flags = self.flags & !HEAD_IN_FLAGS | ((len >> 11) as u8) << 4;
     }
 
+    #[inline]
     fn head(&self) -> u16 {
         let high = u16::from(self.flags >> 4) << 11;
         high | self.expiry_high >> 10 << 5 | (self.offset & HEAD_IN_OFFSET) >> 10
@@ -87,6 +88,7 @@ impl MessageRef {
 
     /// Bytes of the message's body. Messages that came before their queue had any options count as
     /// a whole.
+    #[inline]
     pub(crate) fn body_len(&self) -> u64 {
         u64::from(self.len.saturating_sub(u32::from(self.head())))
     }

@@ -4,7 +4,7 @@
 use super::queue_of;
 use crate::definitions::{DelayedRetry, QueueOptions};
 use crate::ids::{Holder, MessageId, SessionId, Token};
-use crate::shard::effect::Effect;
+use crate::shard::effect::{Effect, Reply};
 use crate::shard::input::{Attach, Input, Settle, Verdict, Window};
 use crate::shard::rig::Rig;
 
@@ -90,6 +90,47 @@ fn what_failed_rests_longer_each_time_whatever_the_clock_on_the_wall_says() {
         rig.commit();
         assert_eq!(delivered(&mut rig), [1]);
     }
+}
+
+#[test]
+fn what_rests_expires_on_time() {
+    let mut rig = rig(&QueueOptions {
+        quorum: true,
+        delivery_limit: Some(u32::MAX),
+        delayed_retry: Some(DelayedRetry {
+            failed: true,
+            returned: false,
+            min: 60_000,
+            max: 60_000,
+        }),
+        ..QueueOptions::default()
+    });
+    rig.publish(&[queue_of(0)], Some(500), b"three");
+    rig.commit();
+    assert_eq!(delivered(&mut rig), [1, 2, 3]);
+    give_back(&mut rig, 2);
+    give_back(&mut rig, 3);
+    for (millis, waiting) in [(499, 2), (1, 1)] {
+        rig.pass(millis);
+        rig.commit();
+        rig.input(Input::Count {
+            queue: queue_of(0),
+            asker: SessionId(9),
+            token: Token(1),
+        });
+        rig.commit();
+        let counted = rig.effects.drain(..).find_map(|effect| match effect {
+            Effect::Reply {
+                reply: Reply::Counts { ready, .. },
+                ..
+            } => Some(ready),
+            _ => None,
+        });
+        assert_eq!(counted, Some(waiting));
+    }
+    rig.pass(60_000);
+    rig.commit();
+    assert_eq!(delivered(&mut rig), [2]);
 }
 
 #[test]

@@ -82,9 +82,7 @@ impl RouteCache {
         // Most messages have no headers: nothing but the key decides.
         let by_key = !properties.has(Property::Headers);
         if by_key && exchange.is_empty() {
-            let queue = vhost.queue(routing_key);
-            out.destinations
-                .extend(queue.map(|queue| queue.destination()));
+            out.destinations.extend(vhost.queue_by_name(routing_key));
             return Ok(());
         }
         if by_key && exchange.len() <= usize::from(u8::MAX) {

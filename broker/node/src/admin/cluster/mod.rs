@@ -26,6 +26,7 @@ use warren_cluster_core::placement;
 
 use super::access::who;
 use super::definitions::Answers;
+use crate::audit::{Event, describe, pass_over};
 use crate::broker::{Broker, events};
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::cluster_server::Cluster;
@@ -60,8 +61,9 @@ impl Service {
     }
 }
 
-fn authority(spread: &Spread) -> proto::Authority {
+fn authority(spread: &Spread, warning: Option<&str>) -> proto::Authority {
     proto::Authority {
+        warning: warning.unwrap_or_default().to_owned(),
         certificate: pem(&spread.certificate),
         fingerprint: Fingerprint::of(&spread.certificate).to_string(),
         pending_nodes: spread.pending.iter().map(|node| node.0).collect(),
@@ -77,7 +79,9 @@ impl Cluster for Service {
         who(&request)?;
         let node = self.node()?;
         let overview = node.overview().await;
-        Ok(Response::new(status::of_cluster(&node, &overview)))
+        let mut status = status::of_cluster(&node, &overview);
+        status.name = self.broker.given_name().unwrap_or(status.name);
+        Ok(Response::new(status))
     }
 
     type WatchEventsStream = Answers<proto::Event>;
@@ -115,6 +119,10 @@ impl Cluster for Service {
         } else {
             ttl_seconds
         };
+        let event = Event::new("join-token", "create")
+            .with("uses", uses)
+            .with("seconds", seconds);
+        describe(event.clone());
         if uses > TOKEN_USES_MAX || seconds > TOKEN_SECONDS_MAX {
             let text = format!(
                 "a token is for {TOKEN_USES_MAX} nodes and {TOKEN_SECONDS_MAX} seconds at most"
@@ -124,10 +132,16 @@ impl Cluster for Service {
         let life = Duration::from_secs(seconds);
         let token = self.node()?.create_join_token(uses, life).await;
         let token = token.map_err(|error| token_refused(&error))?;
+        describe(event.name(token.id));
         tracing::info!(%who, token = %token.id, uses, seconds, "a join token was made");
         Ok(Response::new(proto::CreateJoinTokenResponse {
             token: token.to_string(),
             id: token.id.to_string(),
+            warning: self
+                .node()?
+                .authority_warning()
+                .unwrap_or_default()
+                .to_owned(),
         }))
     }
 
@@ -156,6 +170,7 @@ impl Cluster for Service {
         let token = TokenId::parse(&id);
         let token = token
             .ok_or_else(|| Status::invalid_argument("a token's id has 16 hexadecimal digits"))?;
+        describe(Event::new("join-token", "revoke").name(token));
         let revoked = self.node()?.revoke_join_token(token).await;
         revoked.map_err(|why| refused(&why))?;
         tracing::info!(%who, %token, "a join token was withdrawn");
@@ -170,6 +185,7 @@ impl Cluster for Service {
         let spread = self.node()?.authority().await;
         Ok(Response::new(authority(
             &spread.map_err(|why| refused(&why))?,
+            self.node()?.authority_warning(),
         )))
     }
 
@@ -180,9 +196,11 @@ impl Cluster for Service {
         let who = who(&request)?;
         // Ahead of it: the caller may leave while nodes are waited for.
         tracing::warn!(%who, "the cluster's authority is to be rotated");
+        describe(Event::new("authority", "rotate"));
         let spread = self.node()?.rotate_authority().await;
         Ok(Response::new(authority(
             &spread.map_err(|why| refused(&why))?,
+            self.node()?.authority_warning(),
         )))
     }
 
@@ -195,6 +213,7 @@ impl Cluster for Service {
             address,
             fingerprint,
         } = request.into_inner();
+        describe(Event::new("node", "add").with("address", &*address));
         let pairing = Pairing::parse(&fingerprint);
         let pairing = pairing.map_err(|fault| Status::invalid_argument(fault.to_string()))?;
         let node = self.node()?;
@@ -220,6 +239,7 @@ impl Cluster for Service {
         let who = who(&request)?;
         let id = NodeId(request.into_inner().node);
         let node = self.node()?;
+        describe(Event::new("node", "drain").name(id));
         set_state(&node, id, NodeState::Draining).await?;
         tracing::info!(%who, node = %id, "a node drains");
         Ok(Response::new(work::watch(who, node, Work::Drain(id))))
@@ -231,6 +251,7 @@ impl Cluster for Service {
     ) -> Result<Response<proto::ResumeNodeResponse>, Status> {
         let who = who(&request)?;
         let id = NodeId(request.into_inner().node);
+        describe(Event::new("node", "resume").name(id));
         set_state(&*self.node()?, id, NodeState::Active).await?;
         tracing::info!(%who, node = %id, "a node is active again");
         Ok(Response::new(proto::ResumeNodeResponse {}))
@@ -245,6 +266,7 @@ impl Cluster for Service {
         let who = who(&request)?;
         let proto::RemoveNodeRequest { node: id, force } = request.into_inner();
         let (id, node) = (NodeId(id), self.node()?);
+        describe(Event::new("node", "remove").name(id).with("force", force));
         self.remove(&node, id, force).await?;
         tracing::info!(%who, node = %id, force, "a node is to leave");
         Ok(Response::new(work::watch(who, node, Work::Remove(id))))
@@ -259,6 +281,7 @@ impl Cluster for Service {
         let who = who(&request)?;
         let proto::ReplaceNodeRequest { node: id, by } = request.into_inner();
         let (id, by, node) = (NodeId(id), NodeId(by), self.node()?);
+        describe(Event::new("node", "replace").name(id).with("by", by.0));
         if self.may_leave(&node, id, false).await? {
             let replaced = node.replace(id, by).await;
             replaced.map_err(|why| refused(&why))?;
@@ -286,6 +309,12 @@ impl Cluster for Service {
     ) -> Result<Response<Self::MoveReplicaStream>, Status> {
         let who = who(&request)?;
         let proto::MoveReplicaRequest { shard, from, to } = request.into_inner();
+        describe(
+            Event::new("shard", "move")
+                .name(shard)
+                .with("from", from)
+                .with("to", to),
+        );
         let (shard, from, to) = (ShardId(shard), NodeId(from), NodeId(to));
         let node = self.node()?;
         let moved = node.move_replica(shard, from, to).await;
@@ -303,6 +332,7 @@ impl Cluster for Service {
     ) -> Result<Response<Self::TransferLeaderStream>, Status> {
         let who = who(&request)?;
         let proto::TransferLeaderRequest { shard, to } = request.into_inner();
+        describe(Event::new("shard", "transfer").name(shard).with("to", to));
         let (shard, to) = (ShardId(shard), NodeId(to));
         let node = self.node()?;
         let asked = node.prefer_leader(shard, to).await;
@@ -321,7 +351,10 @@ impl Cluster for Service {
         let node = self.node()?;
         let overview = node.overview().await;
         let layout = node.layout(&node.placed(&overview));
-        if !dry_run {
+        if dry_run {
+            pass_over();
+        } else {
+            describe(Event::new("cluster", "rebalance"));
             let asked = node.lay_out_now().await;
             asked.map_err(|why| refused(&why))?;
         }
@@ -335,6 +368,12 @@ impl Cluster for Service {
         let who = who(&request)?;
         let request = request.into_inner();
         let node = self.node()?;
+        let event = Event::new("shard", "recover").name(request.shard);
+        describe(
+            event
+                .with("node", request.node)
+                .with("confirm", request.confirm),
+        );
         let answer = recovery::recover(&node, &request).await?;
         if answer.recovered {
             let (shard, by) = (request.shard, request.node);

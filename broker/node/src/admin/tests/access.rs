@@ -316,13 +316,16 @@ async fn administrators_see_health_and_services() {
     let wanted = [
         "grpc.health.v1.Health",
         "warren.admin.v1.Administrators",
+        "warren.admin.v1.Audit",
         "warren.admin.v1.Backup",
         "warren.admin.v1.Cluster",
         "warren.admin.v1.Definitions",
         "warren.admin.v1.Diagnostics",
+        "warren.admin.v1.Messages",
         "warren.admin.v1.Parameters",
         "warren.admin.v1.Policies",
         "warren.admin.v1.Queues",
+        "warren.admin.v1.Statistics",
         "warren.admin.v1.Users",
         "warren.admin.v1.Vhosts",
     ];

@@ -127,7 +127,7 @@ async fn what_is_wrong_with_a_backup_is_said() {
 #[tokio::test(flavor = "multi_thread")]
 async fn old_backups_go_after_a_newer_one_is_verified() {
     // Two stay, however old they are by the clock of the day.
-    let node = Node::start(|config| config.backup_keep_days = 2).await;
+    let node = Node::start(|config| config.backup.keep_days = 2).await;
     let folder = node.data().join("backups");
     let made = create(&node).await.name;
     let other = Node::start(|_| {}).await;
@@ -171,7 +171,7 @@ async fn a_backup_that_cannot_be_made_leaves_nothing() {
     let mut place = PathBuf::new();
     let node = Node::start(|config| {
         place = config.data_dir.with_extension("backups");
-        config.backup_folder = Some(place.clone());
+        config.backup.folder = Some(place.clone());
     })
     .await;
     fs::write(&place, b"a file where the folder should be").expect("writes");

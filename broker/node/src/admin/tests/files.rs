@@ -10,7 +10,7 @@ use warren_broker_core::interchange::plan::{PlanOptions, plan};
 use warren_broker_core::session::event::Event;
 
 use super::*;
-use crate::admin::import::{self, ImportOptions};
+use crate::import::{self, ImportOptions};
 use crate::proto::admin_v1::diff_request;
 
 const PLAIN: proto::ImportOptions = proto::ImportOptions {

@@ -3,6 +3,7 @@
 mod access;
 mod admins;
 mod astray;
+mod audit;
 mod backups;
 mod cluster;
 mod events;
@@ -13,6 +14,7 @@ mod messages;
 mod nodes;
 mod policies;
 mod revoked;
+mod transfers;
 mod users;
 mod vhosts;
 
@@ -71,9 +73,9 @@ impl Node {
             cluster: any,
             shards: 4,
             segment_bytes: 4 << 20,
-            backup_time: None,
             ..Config::default()
         };
+        config.backup.time = None;
         change(&mut config);
         let listener = crate::node::cluster::prepare(&config, now(), 64).await;
         let listener = listener.expect("a port, and a place in the cluster");
@@ -128,6 +130,7 @@ impl Node {
         let stopped = tokio::task::spawn_blocking(move || lane.stop(WITHIN));
         assert!(stopped.await.expect("does not panic"));
         self.cluster.stop().await;
+        self.broker.audit().close().await;
         std::fs::remove_dir_all(&self.folder).expect("removes");
     }
 

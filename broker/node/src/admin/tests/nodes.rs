@@ -21,7 +21,7 @@ async fn client(node: &Node) -> Client {
 
 /// So many nodes of one cluster, once every shard has the replicas that it is to have. The first
 /// one has queues.
-async fn nodes(count: u32) -> Vec<Node> {
+pub(super) async fn nodes(count: u32) -> Vec<Node> {
     let first = Node::start(|config| config.shards = 2).await;
     let imported = first.import(FIXTURE, proto::ImportOptions::default());
     imported.await.expect("imports");

@@ -278,7 +278,7 @@ fn show(facts: &Value, call: &Call) -> Result<()> {
             .as_array()
             .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
         for item in items {
-            writeln!(io::stdout(), "{name}: {}", super::output::text(item))?;
+            writeln!(io::stdout(), "{name}: {}", output::cell(item))?;
         }
     }
     Ok(())

@@ -4,19 +4,31 @@ use anyhow::Result;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::output::{Column, chosen};
+use super::output::{Column, chosen, named};
 use super::{Call, vhosts};
+use crate::command::statistics::{Statistics, queue_json};
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::queues_client::QueuesClient;
 
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Verb {
-    ListQueues { columns: Vec<String> },
+    ListQueues(Listing),
     ListExchanges { columns: Vec<String> },
     ListBindings { columns: Vec<String> },
     PurgeQueue { name: String },
     DeleteQueue(Deletion),
+}
+
+#[derive(clap::Args)]
+pub(super) struct Listing {
+    columns: Vec<String>,
+    /// Those whose leader answers.
+    #[arg(long)]
+    online: bool,
+    /// Those whose leader does not.
+    #[arg(long, conflicts_with = "online")]
+    offline: bool,
 }
 
 #[derive(clap::Args)]
@@ -28,25 +40,9 @@ pub(super) struct Deletion {
     if_unused: bool,
 }
 
-const QUEUES: [Column<proto::Queue>; 13] = [
-    ("name", |it| name(&it.name)),
-    ("messages", |it| {
-        json!(it.counts.map(|it| it.ready + it.unacked))
-    }),
-    ("messages_ready", |it| json!(it.counts.map(|it| it.ready))),
-    ("messages_unacknowledged", |it| {
-        json!(it.counts.map(|it| it.unacked))
-    }),
-    ("consumers", |it| json!(it.counts.map(|it| it.consumers))),
-    ("state", |it| json!(it.counts.map_or("down", |_| "running"))),
-    ("type", |it| json!(it.kind)),
-    ("durable", |it| json!(it.durable)),
-    ("auto_delete", |it| json!(it.auto_delete)),
-    ("exclusive", |it| json!(it.exclusive)),
-    ("arguments", |it| arguments(&it.arguments)),
-    ("policy", |it| json!(it.policy)),
-    ("operator_policy", |it| json!(it.operator_policy)),
-];
+/// Columns of queues that statistics alone have. Without them each leader is asked, and the figures
+/// are those of this moment.
+const OF_STATISTICS: [&str; 5] = ["message_bytes", "leader", "members", "online", "rates"];
 
 const EXCHANGES: [Column<proto::Exchange>; 6] = [
     ("name", |it| name(&it.name)),
@@ -78,20 +74,58 @@ fn arguments(text: &str) -> Value {
     some.unwrap_or_else(|| json!([]))
 }
 
+fn queue_row(status: &proto::QueueStatus) -> Value {
+    let mut row = queue_json(status);
+    row["arguments"] = arguments(&row["arguments"].to_string());
+    row
+}
+
+async fn list_queues(listing: Listing, call: &Call) -> Result<()> {
+    let (out, vhost) = (&call.output, call.vhost());
+    let columns = named(
+        &listing.columns,
+        &queue_row(&Default::default()),
+        &["name", "messages"],
+    )?;
+    // Scripts count on two lines here.
+    out.banner(format!("Timeout: {}.0 seconds", call.timeout));
+    out.banner(format!("Listing queues for vhost {vhost}"));
+    let mut all = if columns.iter().any(|it| OF_STATISTICS.contains(it)) {
+        let request = proto::ListQueueStatusRequest {
+            vhost: Some(vhost),
+            ..Default::default()
+        };
+        Statistics::new(call.connect().await?)
+            .queues(request)
+            .await?
+    } else {
+        let request = proto::ListContentsRequest {
+            vhost: vhost.clone(),
+        };
+        let all = vhosts::connect(call).await?.list_queues(request).await?;
+        let status = |queue| proto::QueueStatus {
+            vhost: vhost.clone(),
+            queue: Some(queue),
+            ..Default::default()
+        };
+        all.into_inner().queues.into_iter().map(status).collect()
+    };
+    all.retain(
+        |it| match it.queue.as_ref().and_then(|queue| queue.counts) {
+            Some(_) => !listing.offline,
+            None => !listing.online,
+        },
+    );
+    out.fields(all.iter().map(queue_row), &columns)
+}
+
 pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
     let (out, vhost) = (&call.output, call.vhost());
     let request = proto::ListContentsRequest {
         vhost: call.vhost(),
     };
     match verb {
-        Verb::ListQueues { columns } => {
-            let columns = chosen(&columns, &QUEUES, 2)?;
-            // Scripts count on two lines here.
-            out.banner(format!("Timeout: {}.0 seconds", call.timeout));
-            out.banner(format!("Listing queues for vhost {vhost}"));
-            let all = vhosts::connect(call).await?.list_queues(request).await?;
-            out.table(&all.get_ref().queues, &columns)
-        }
+        Verb::ListQueues(listing) => list_queues(listing, call).await,
         Verb::ListExchanges { columns } => {
             out.banner(format!("Listing exchanges for vhost {vhost}"));
             let all = vhosts::connect(call).await?.list_exchanges(request).await?;

@@ -3,6 +3,7 @@
 //! They are one command here: each of the names takes the verbs of all.
 
 mod checks;
+mod clients;
 mod contents;
 mod output;
 mod plugins;
@@ -76,6 +77,8 @@ enum Verb {
     Policies(policies::Verb),
     #[command(flatten)]
     Contents(contents::Verb),
+    #[command(flatten)]
+    Clients(clients::Verb),
     #[command(flatten)]
     Plugins(plugins::Verb),
     #[command(external_subcommand)]
@@ -156,7 +159,11 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
         ),
     };
     // The exit code says it, too.
-    let _ = writeln!(std::io::stderr(), "Error:\n{error:#}");
+    let _ = writeln!(
+        std::io::stderr(),
+        "Error:\n{}",
+        super::output::error(&error)
+    );
     Ok(code)
 }
 
@@ -177,6 +184,7 @@ async fn dispatch(verb: Verb, call: &Call) -> Result<()> {
         Verb::Vhosts(verb) => vhosts::run(verb, call).await,
         Verb::Policies(verb) => policies::run(verb, call).await,
         Verb::Contents(verb) => contents::run(verb, call).await,
+        Verb::Clients(verb) => clients::run(verb, call).await,
         Verb::Plugins(verb) => plugins::run(verb, call),
         Verb::Other(words) => foreign(words.first().map_or("", String::as_str)),
     }

@@ -7,6 +7,7 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::{Failure, USAGE};
+use crate::command::output::{cell, printable_json};
 
 #[derive(Clone, clap::Args)]
 pub(super) struct Output {
@@ -64,42 +65,41 @@ impl Output {
     }
 
     pub(super) fn table<T>(&self, rows: &[T], columns: &[Column<T>]) -> Result<()> {
-        let mut out = BufWriter::new(io::stdout().lock());
         let heads: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
-        let cells = |row| {
-            columns
-                .iter()
-                .map(|(_, of)| text(&of(row)))
-                .collect::<Vec<_>>()
-        };
+        let object = |row| columns.iter().map(|(name, of)| (*name, of(row))).collect();
+        self.fields(rows.iter().map(object), &heads)
+    }
+
+    /// A table of objects, with these of their fields as columns.
+    pub(super) fn fields(
+        &self,
+        rows: impl ExactSizeIterator<Item = Value>,
+        heads: &[&str],
+    ) -> Result<()> {
+        let mut out = BufWriter::new(io::stdout().lock());
+        let cells = |row: Value| Vec::from_iter(heads.iter().map(|name| cell(&row[name])));
         match self.formatter {
             Formatter::Json => {
-                let object = |row| {
-                    columns
-                        .iter()
-                        .map(|(name, of)| (*name, of(row)))
-                        .collect::<Value>()
-                };
-                let objects: Vec<String> = rows
-                    .iter()
-                    .map(|row| format!("{}\n", object(row)))
-                    .collect();
-                writeln!(out, "[\n{}]", objects.join(","))?;
+                let object =
+                    |row: Value| Value::from_iter(heads.iter().map(|it| (*it, row[it].clone())));
+                let objects: Vec<String> = rows.map(|row| format!("{}\n", object(row))).collect();
+                writeln!(out, "[\n{}]", printable_json(objects.join(",")))?;
             }
-            _ if rows.is_empty() => {}
+            _ if rows.len() == 0 => {}
             Formatter::PrettyTable => {
                 let mut table = comfy_table::Table::new();
                 table
                     .load_preset(comfy_table::presets::UTF8_FULL)
                     .set_header(heads);
-                writeln!(out, "{}", table.add_rows(rows.iter().map(cells)))?;
+                writeln!(out, "{}", table.add_rows(rows.map(cells)))?;
             }
             Formatter::Table => {
                 if !(self.silent || self.no_table_headers) {
                     writeln!(out, "{}", heads.join("\t"))?;
                 }
-                rows.iter()
-                    .try_for_each(|row| writeln!(out, "{}", cells(row).join("\t")))?;
+                for row in rows {
+                    writeln!(out, "{}", cells(row).join("\t"))?;
+                }
             }
         }
         Ok(out.flush()?)
@@ -112,44 +112,40 @@ pub(super) fn chosen<T>(
     all: &[Column<T>],
     usual: usize,
 ) -> Result<Vec<Column<T>>, Failure> {
-    if asked.is_empty() {
-        return Ok(all[..usual].to_vec());
-    }
-    let names = asked
-        .iter()
-        .flat_map(|it| it.split(','))
-        .filter(|it| !it.is_empty());
-    let columns = names.map(|name| {
-        all.iter()
-            .find(|(known, _)| *known == name)
-            .copied()
-            .ok_or_else(|| {
-                let known: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
-                Failure(
-                    USAGE,
-                    format!("there is no column '{name}', but: {}", known.join(", ")),
-                )
-            })
-    });
-    columns.collect()
+    let known: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
+    let names = among(asked, &known, &known[..usual])?;
+    let column = |name| all.iter().find(|(known, _)| *known == name).copied();
+    Ok(names.into_iter().filter_map(column).collect())
 }
 
-/// A cell. A name with a tab or a line break in it stays one cell.
-pub(super) fn text(value: &Value) -> String {
-    let shown = |c: char| {
-        if c.is_control() {
-            c.escape_default().to_string()
-        } else {
-            c.to_string()
-        }
-    };
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.chars().map(shown).collect(),
-        Value::Array(items) => format!(
-            "[{}]",
-            items.iter().map(text).collect::<Vec<_>>().join(", ")
-        ),
-        other => other.to_string(),
+/// The same of rows that have the fields of this one.
+pub(super) fn named<'a>(
+    asked: &'a [String],
+    row: &Value,
+    usual: &[&'a str],
+) -> Result<Vec<&'a str>, Failure> {
+    let fields = row.as_object().into_iter().flatten();
+    among(
+        asked,
+        &Vec::from_iter(fields.map(|(name, _)| name.as_str())),
+        usual,
+    )
+}
+
+fn among<'a>(
+    asked: &'a [String],
+    known: &[&str],
+    usual: &[&'a str],
+) -> Result<Vec<&'a str>, Failure> {
+    let names = asked.iter().flat_map(|it| it.split(','));
+    let names: Vec<&str> = names.filter(|it| !it.is_empty()).collect();
+    if let Some(name) = names.iter().find(|name| !known.contains(name)) {
+        let text = format!("there is no column '{name}', but: {}", known.join(", "));
+        return Err(Failure(USAGE, text));
     }
+    Ok(if names.is_empty() {
+        usual.to_vec()
+    } else {
+        names
+    })
 }

@@ -117,7 +117,7 @@ pub(super) fn judge(key: &str, value: &str) -> Option<Verdict> {
 }
 
 /// Gives keys of older versions their present names.
-pub(super) fn rename(settings: &mut [Setting]) {
+pub(super) fn rename(settings: &mut Vec<Setting>) {
     let ssl = settings
         .iter()
         .rfind(|it| it.key == "management.listener.ssl");
@@ -126,7 +126,7 @@ pub(super) fn rename(settings: &mut [Setting]) {
     } else {
         "tcp"
     };
-    for Setting { key, value, .. } in settings {
+    for Setting { key, value, .. } in settings.iter_mut() {
         *key = match (key.as_str(), key.strip_prefix("management.listener.")) {
             (_, Some(rest @ ("port" | "ip"))) => format!("management.{kind}.{rest}"),
             ("disk_free_limit", _) => format!("{key}.absolute"),
@@ -139,4 +139,25 @@ pub(super) fn rename(settings: &mut [Setting]) {
             _ => {}
         }
     }
+    if kind == "ssl" {
+        share_certificate(settings);
+    }
+}
+
+/// A management listener of the older form has AMQP's certificate where it has none of its own.
+fn share_certificate(settings: &mut Vec<Setting>) {
+    if settings
+        .iter()
+        .any(|it| it.key == "management.ssl.certfile")
+    {
+        return;
+    }
+    let shared = settings.iter().filter_map(|it| {
+        let name = it.key.strip_prefix("ssl_options.")?;
+        let key = format!("management.ssl.{name}");
+        ["certfile", "keyfile", "password"]
+            .contains(&name)
+            .then(|| Setting { key, ..it.clone() })
+    });
+    settings.extend(Vec::from_iter(shared));
 }

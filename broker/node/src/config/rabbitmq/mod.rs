@@ -21,7 +21,8 @@ use super::{Config, Error, keys, text};
 pub(crate) type Environment = BTreeMap<String, String>;
 
 /// Keys that have numbered or named ones below them, by their ends.
-const FAMILIES: [&str; 6] = [
+const FAMILIES: [&str; 7] = [
+    "management.cors.allow_origins",
     "listeners.tcp",
     "listeners.ssl",
     "loopback_users",

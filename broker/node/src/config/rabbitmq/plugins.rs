@@ -25,7 +25,9 @@ pub(crate) fn is_partly_there(name: &str) -> bool {
 /// What somebody has to know who enables it.
 pub(crate) fn note(name: &str) -> Option<String> {
     if name == "rabbitmq_management" {
-        return Some(format!("of {name} Warren has the health checks alone"));
+        return Some(format!(
+            "of {name} Warren has the HTTP API, and no web page"
+        ));
     }
     let is_there = BUILT_IN.contains(&name) || is_partly_there(name);
     (!is_there).then(|| format!("Warren has nothing like {name}"))

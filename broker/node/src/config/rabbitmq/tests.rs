@@ -102,3 +102,13 @@ fn the_manuals_page_lists_what_is_passed_over_or_refused() {
     );
     crate::manual::compare(PAGE, BEGIN, &table);
 }
+
+#[test]
+fn an_older_management_listener_without_a_certificate_has_that_of_amqp() {
+    let text = "ssl_options.certfile = c.pem\nssl_options.keyfile = k.pem\n\
+                management.listener.port = 15671\nmanagement.listener.ssl = true\n";
+    let certificate = |text: &str| of_conf(text).expect("fits").http_tls.certfile;
+    assert_eq!(certificate(text), Some("c.pem".into()));
+    let own = format!("{text}management.listener.ssl_opts.certfile = own.pem");
+    assert_eq!(certificate(&own), Some("own.pem".into()));
+}

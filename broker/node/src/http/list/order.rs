@@ -43,11 +43,11 @@ impl<'a> From<&'a str> for Key<'a> {
 impl From<&Value> for Key<'_> {
     fn from(value: &Value) -> Self {
         match value {
-            Value::Null => Self::Number(0.0),
+            // Lists and objects have no order, and their texts no bound.
+            Value::Null | Value::Array(_) | Value::Object(_) => Self::Number(0.0),
             Value::Bool(value) => u64::from(*value).into(),
             Value::Number(number) => Self::Number(number.as_f64().unwrap_or_default()),
             Value::String(text) => Self::Text(text.clone().into_bytes().into()),
-            other => Self::Text(other.to_string().into_bytes().into()),
         }
     }
 }

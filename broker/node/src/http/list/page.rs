@@ -8,6 +8,7 @@ use warren_broker_core::definitions::Pattern;
 
 use super::Row;
 use crate::http::call::Call;
+use crate::http::call::short;
 use crate::http::error::Error;
 
 /// Rows of a page.
@@ -86,6 +87,8 @@ impl Page {
             rows.retain(|row| row.name().windows(part.len()).any(is_part));
             return Ok(());
         }
+        // The time that it takes to compile an expression grows with its length.
+        short("name", self.name.as_bytes())?;
         let pattern = Pattern::new(&format!("(?i){}", self.name));
         let (began, mut seen, mut is_late) = (Instant::now(), 0, false);
         rows.retain(|row| {

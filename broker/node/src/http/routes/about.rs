@@ -9,7 +9,6 @@ use warren_broker_core::auth::identity::Identity;
 use crate::definitions::RABBITMQ_VERSION;
 use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::Call;
-use crate::http::list::list;
 use crate::http::route::Needs::{Management, Nothing};
 use crate::http::route::Schema::{Boolean, List, Map, Object, Text};
 use crate::http::route::{Route, Schema};
@@ -38,7 +37,6 @@ pub(super) fn routes() -> Vec<Route> {
             .gives(&SESSION).body_limit(|_| FORM_BYTES_LIMIT),
         Route::delete("/api/login", Nothing, "Logs out; the node keeps no session", logout)
             .body_limit(|_| FORM_BYTES_LIMIT),
-        Route::get("/api/extensions", Management, "Scripts of plugins: none", none).lists(&Map),
     ]
 }
 
@@ -78,12 +76,6 @@ async fn login(call: Call) -> Answer {
 
 async fn logout(_: Call) -> Answer {
     answer::done()
-}
-
-/// A list of things that Warren does not have; 404 in a vhost that there is not.
-pub(super) async fn none(call: Call) -> Answer {
-    call.vhosts()?;
-    list(&call, Vec::<Value>::new).await
 }
 
 fn shown(identity: &Identity) -> Value {

@@ -1,11 +1,17 @@
 //! `/api/health/checks/...`: 200 and `ok`, or 503 and what is wrong.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
+use warren_broker_core::topology::Queue;
 use warren_cluster_core::placement;
 
+use crate::broker::Broker;
+use crate::broker::alarms::Alarms;
+use crate::broker::statistics::Parts;
 use crate::http::answer::Answer;
 use crate::http::call::Call;
 use crate::http::route::Needs::{Management, Nothing};
@@ -23,9 +29,9 @@ const HEALTH: Schema = Schema::Object("Health", &[("status", Schema::Text)]);
 pub(super) fn routes() -> Vec<Route> {
     checks([
         Route::get("/api/health/checks/alarms", Management,
-            "Fails while a resource alarm is raised", alarms),
+            "Fails while any node has a resource alarm", alarms),
         Route::get("/api/health/checks/local-alarms", Management,
-            "Fails while this node has a resource alarm", alarms),
+            "Fails while this node has a resource alarm", local_alarms),
         Route::get("/api/health/checks/node-is-quorum-critical", Management,
             "Fails if shards would lose their majority with this node", node_is_quorum_critical),
         Route::get("/api/health/checks/ready-to-serve-clients", Nothing,
@@ -39,21 +45,37 @@ pub(super) fn checks(routes: impl IntoIterator<Item = Route>) -> Vec<Route> {
     routes.into_iter().map(check).collect()
 }
 
-/// Whether any resource alarm is raised at this node.
+/// This node's alarms as they are now, and the others' as they have reported them.
 async fn alarms(Call { broker, .. }: Call) -> Answer {
-    let alarms = broker.alarms();
-    if alarms.reason().is_none() {
+    let view = broker.view(Parts::SUMMARIES).await;
+    let mut raised = own_alarms(&broker);
+    for (node, summary) in view
+        .summaries()
+        .filter(|(it, _)| it.id != broker.home().node)
+    {
+        let (memory, disk) = (summary.process.memory_alarm, summary.process.disk_alarm);
+        let resources = Alarms { memory, disk }.resources();
+        raised.extend(resources.map(|it| json!({ "node": node.name, "resource": it })));
+    }
+    unless_raised(&raised)
+}
+
+async fn local_alarms(Call { broker, .. }: Call) -> Answer {
+    unless_raised(&own_alarms(&broker))
+}
+
+fn own_alarms(broker: &Broker) -> Vec<Value> {
+    let (node, resources) = (&broker.config().node_name, broker.alarms().resources());
+    resources
+        .map(|it| json!({ "node": node, "resource": it }))
+        .collect()
+}
+
+fn unless_raised(alarms: &[Value]) -> Answer {
+    if alarms.is_empty() {
         return ok();
     }
-    let node = &broker.config().node_name;
-    let raised: Vec<_> = alarms
-        .resources()
-        .map(|resource| json!({ "node": node, "resource": resource }))
-        .collect();
-    failed(json!({
-        "reason": "resource alarm(s) in effect",
-        "alarms": raised,
-    }))
+    failed(json!({ "reason": "resource alarm(s) in effect", "alarms": alarms }))
 }
 
 /// Whether shards would lose their majority if this node went: an orchestrator must not stop it
@@ -73,18 +95,7 @@ async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
         .queues()
         .filter(|it| critical.contains(&it.row.shard))
         .filter(|it| caller.may_see(&topology, &it.vhost));
-    let queues: Vec<_> = queues
-        .take(QUEUES_MAX)
-        .map(|queue| {
-            let name = String::from_utf8_lossy(&queue.name);
-            json!({
-                "readable_name": format!("queue '{name}' in vhost '{}'", queue.vhost),
-                "name": name,
-                "virtual_host": &*queue.vhost,
-                "type": "quorum",
-            })
-        })
-        .collect();
+    let queues = named_queues(queues);
     let shards: Vec<u32> = critical.iter().map(|shard| shard.0).collect();
     failed(json!({
         "reason": CRITICAL,
@@ -108,6 +119,20 @@ async fn ready_to_serve_clients(Call { broker, .. }: Call) -> Answer {
         "the node is starting, stopping or in maintenance mode"
     };
     failed(json!({ "reason": reason }))
+}
+
+/// The first of the queues that a check has failed for.
+pub(super) fn named_queues<'a>(queues: impl Iterator<Item = &'a Arc<Queue>>) -> Vec<Value> {
+    let named = queues.take(QUEUES_MAX).map(|queue| {
+        let name = String::from_utf8_lossy(&queue.name);
+        json!({
+            "readable_name": format!("queue '{name}' in vhost '{}'", queue.vhost),
+            "name": name,
+            "virtual_host": &*queue.vhost,
+            "type": "quorum",
+        })
+    });
+    named.collect()
 }
 
 pub(super) fn ok() -> Answer {

@@ -23,7 +23,6 @@ pub(crate) struct Client {
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
-    pub(crate) head: String,
     pub(crate) body: String,
 }
 
@@ -80,7 +79,6 @@ impl Reply {
         let status = head.split(' ').nth(1).and_then(|it| it.parse().ok());
         Self {
             status: status.expect("has a status"),
-            head: head.to_owned(),
             body: body.to_owned(),
         }
     }
@@ -88,10 +86,5 @@ impl Reply {
     /// The body; `null` where it is no JSON.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_default()
-    }
-
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
-        headers.find(|(key, _)| *key == name).map(|(_, it)| it)
     }
 }

@@ -25,11 +25,14 @@ const OPERATIONS: &[(&str, &[&str])] = &[
     ("queue.declare, another's exclusive queue", &[]),
     ("queue.delete", &["C"]),
     ("queue.delete, another's exclusive queue", &[]),
+    ("queue.delete, the server's own queue", &[]),
     ("queue.purge", &["R"]),
     ("queue.purge, another's exclusive queue", &[]),
+    ("queue.purge, the server's own queue", &[]),
     ("queue.bind", &["WR"]),
     ("queue.bind, forbidden topic", &[]),
     ("queue.bind, another's exclusive queue", &[]),
+    ("queue.bind, the server's own queue", &[]),
     ("queue.unbind", &["WR"]),
     ("queue.unbind, forbidden topic", &[]),
     ("exchange.declare", &["C"]),
@@ -42,8 +45,10 @@ const OPERATIONS: &[(&str, &[&str])] = &[
     ("exchange.unbind, forbidden topic", &[]),
     ("basic.get", &["R"]),
     ("basic.get, another's exclusive queue", &[]),
+    ("basic.get, the server's own queue", &[]),
     ("basic.consume", &["R"]),
     ("basic.consume, another's exclusive queue", &[]),
+    ("basic.consume, the server's own queue", &[]),
     ("basic.consume, direct reply", &[""]),
     ("basic.publish", &["W"]),
     ("basic.publish, forbidden topic", &[]),
@@ -118,6 +123,9 @@ fn definitions() -> serde_json::Value {
         "users": USERS.map(|name| json!({ "name": name, "password": PASSWORD, "tags": [] })),
         "permissions": permissions,
         "topic_permissions": topics,
+        "exchanges": [{
+            "name": "kept", "vhost": "/", "type": "x-recent-history", "durable": true,
+        }],
         "queues": [{ "name": "q", "vhost": "/", "durable": true }],
     })
 }
@@ -177,6 +185,7 @@ async fn declare(channel: &Channel, method: &str, case: &str) -> lapin::Result<(
 async fn call(c: &Channel, method: &str, case: &str) -> lapin::Result<()> {
     let [queue, from, key] = match case {
         "another's exclusive queue" => ["owned", "amq.topic", "open"],
+        "the server's own queue" => ["amq.history.kept", "amq.topic", "open"],
         "forbidden topic" => ["q", "amq.topic", "closed"],
         "direct reply" => [REPLY_TO, "", "amq.rabbitmq.reply-to.nobody"],
         _ if method == "queue.delete" => ["new", "", ""],

@@ -19,7 +19,9 @@ fn callers() -> impl Iterator<Item = &'static str> {
 }
 
 pub(super) async fn table(node: &Node) -> Table {
-    let permission = |user| json!({ "user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" });
+    let all = ".*";
+    let permission =
+        |user| json!({ "user": user, "vhost": "/", "configure": all, "write": all, "read": all });
     let outsider = json!({ "name": OUTSIDER, "password": PASSWORD, "tags": ["policymaker"] });
     let permissions = TAGS.map(permission);
     define(

@@ -15,12 +15,13 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
-use warren_broker_core::interchange::Definitions;
 use warren_broker_core::interchange::plan::{
     Action, Blocked, Entry, Plan, PlanOptions, Planned, Unit, plan,
 };
+use warren_broker_core::interchange::{Definitions, FILE_BYTES_MAX};
 use warren_cluster_core::rows::{Committed, Write};
 
+use crate::audit::Event;
 use crate::broker::{Broker, random};
 
 /// How often a lost race is planned again.
@@ -30,11 +31,13 @@ const WINDOW: usize = 4;
 /// Entries that are told of at a time.
 const ENTRIES_AT_A_TIME: usize = 500;
 
+/// Of so many parts of memory a file may have one: what is made of it takes many times as much.
+const FILE_PARTS: u64 = 16;
 /// How long somebody may take to listen: nobody else can import meanwhile.
 const LISTEN_WAIT: Duration = Duration::from_secs(60);
 
 /// What an import is to do.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct ImportOptions {
     pub(crate) dry_run: bool,
     pub(crate) prune: bool,
@@ -81,9 +84,38 @@ pub(crate) enum ImportError {
 /// Whoever listens to an import.
 pub(crate) type Listener = mpsc::Sender<Step>;
 
+/// The longest file that is taken: as long as what a node with this memory can have written.
+pub(crate) fn bytes_limit(broker: &Broker) -> usize {
+    broker.memory_share(FILE_PARTS, FILE_BYTES_MAX)
+}
+
 /// Imports a file. `permit` says, just before anything changes, whether whoever asked for it may
 /// still do that.
 pub(crate) async fn import(
+    permit: impl Future<Output = Result<(), Status>>,
+    broker: &Arc<Broker>,
+    definitions: Arc<Definitions>,
+    options: ImportOptions,
+    listener: &Listener,
+) -> Result<Outcome, ImportError> {
+    let outcome = plan_and_commit(permit, broker, definitions, options, listener).await;
+    let event = Event::new("definitions", "import").with("prune", options.prune);
+    let event = match &outcome {
+        Ok(outcome) => event
+            .with("created", outcome.created)
+            .with("changed", outcome.changed)
+            .with("deleted", outcome.deleted)
+            .with("blocked", outcome.blocked.len()),
+        Err(error) => event.failed(error),
+    };
+    if !options.dry_run {
+        crate::audit::pass_over();
+        broker.audit().record(event);
+    }
+    outcome
+}
+
+async fn plan_and_commit(
     permit: impl Future<Output = Result<(), Status>>,
     broker: &Arc<Broker>,
     definitions: Arc<Definitions>,
@@ -191,7 +223,7 @@ struct Flight<'a> {
 }
 
 /// Commits what was planned; false when a race was lost, and the rest is not done.
-pub(super) async fn commit(
+pub(crate) async fn commit(
     broker: &Arc<Broker>,
     transactions: Vec<Planned>,
     listener: &Listener,

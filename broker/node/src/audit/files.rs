@@ -1,0 +1,176 @@
+//! The files of a trail: a folder of `<number>.jsonl`, of which the last one grows.
+//!
+//! Always holds:
+//! - numbers only grow, whatever the clock does; a file has records of one day at most;
+//! - nothing is kept open or remembered: whatever happens to the folder, the next write begins with
+//!   what it finds;
+//! - a line that a crash has torn costs no other.
+
+use std::fs::{self, File, Metadata, OpenOptions};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use warren_cluster::files::{make_folder, sync_folder};
+
+pub(super) const DAY_MILLIS: u64 = 86_400_000;
+/// A full trail has so many files: the oldest records go in such parts.
+const FILES: u64 = 16;
+/// What a file takes of a disk at least.
+const BLOCK_BYTES: u64 = 4096;
+const EXTENSION: &str = ".jsonl";
+
+/// A trail's folder.
+pub(super) struct Folder(pub(super) PathBuf);
+
+/// How much a trail may have.
+#[derive(Clone, Copy)]
+pub(super) struct Limit {
+    pub(super) bytes: u64,
+    /// Whether it may take more of the disk than it has.
+    pub(super) may_grow: bool,
+}
+
+impl Limit {
+    pub(super) fn file_bytes(self) -> u64 {
+        self.bytes / FILES
+    }
+}
+
+impl Folder {
+    pub(super) fn path(&self, number: u64) -> PathBuf {
+        self.0.join(format!("{number:013}{EXTENSION}"))
+    }
+
+    /// Its files, the oldest first.
+    pub(super) fn numbers(&self) -> io::Result<Vec<u64>> {
+        let entries = match fs::read_dir(&self.0) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let number = |entry: fs::DirEntry| {
+            let name = entry.file_name();
+            let number = name.to_str()?.strip_suffix(EXTENSION)?.parse().ok()?;
+            (self.path(number).file_name()? == name).then_some(number)
+        };
+        let mut numbers: Vec<u64> = entries.flatten().filter_map(number).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    /// The newest file.
+    pub(super) fn last(&self) -> io::Result<Option<(u64, Metadata)>> {
+        let found = |number| Ok((number, fs::metadata(self.path(number))?));
+        self.numbers()?.pop().map(found).transpose()
+    }
+
+    /// Opens a file to add to it.
+    pub(super) fn open(&self, number: u64) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        options.read(true).append(true).mode(0o600);
+        match options.open(self.path(number)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                if !self.0.is_dir() {
+                    make_folder(&self.0)?;
+                }
+                options.create(true).open(self.path(number))
+            }
+            opened => opened,
+        }
+    }
+
+    /// Adds whole lines, all or none; they are on the disk then where `syncs`.
+    pub(super) fn append(
+        &self,
+        lines: &[u8],
+        now: u64,
+        limit: Limit,
+        syncs: bool,
+    ) -> io::Result<()> {
+        let (number, is_new) = match self.last()? {
+            Some((number, file))
+                if file.len() + lines.len() as u64 <= limit.file_bytes()
+                    && modified(&file) / DAY_MILLIS == now / DAY_MILLIS =>
+            {
+                (number, false)
+            }
+            last => {
+                self.trim(limit)?;
+                let next = last.map_or(0, |(number, _)| number.saturating_add(1));
+                (next.max(now), true)
+            }
+        };
+        let mut file = self.open(number)?;
+        let length = file.metadata()?.len();
+        let mut end = [b'\n'];
+        if length > 0 {
+            file.read_exact_at(&mut end, length - 1)?;
+        }
+        let mend: &[u8] = if end == [b'\n'] { b"" } else { b"\n" };
+        if let Err(error) = file.write_all(mend).and_then(|()| file.write_all(lines)) {
+            // What is left of it otherwise is a torn line, which the next write ends.
+            let _ = file.set_len(length);
+            return Err(error);
+        }
+        if syncs {
+            file.sync_all()?;
+        }
+        if syncs && is_new {
+            sync_folder(&self.0)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the oldest files until there is room for one more. The newest stays.
+    pub(super) fn trim(&self, limit: Limit) -> io::Result<()> {
+        let size = |number| {
+            let length = fs::metadata(self.path(number)).map_or(0, |file| file.len());
+            (number, length.max(BLOCK_BYTES))
+        };
+        let mut files: Vec<(u64, u64)> = self.numbers()?.into_iter().map(size).collect();
+        let mut total: u64 = files.iter().map(|(_, bytes)| bytes).sum();
+        let allowed = match limit.may_grow {
+            true => limit.bytes,
+            false => limit.bytes.min(total.max(2 * limit.file_bytes())),
+        };
+        files.pop();
+        for (number, bytes) in files {
+            if total + limit.file_bytes() <= allowed {
+                break;
+            }
+            remove(&self.path(number))?;
+            total -= bytes;
+        }
+        Ok(())
+    }
+
+    /// Its files, and when each was last written to.
+    pub(super) fn ages(&self) -> Vec<(PathBuf, u64)> {
+        let paths = self.numbers().unwrap_or_default().into_iter();
+        let dated = |path| Some((modified(&fs::metadata(&path).ok()?), path));
+        let found = paths.filter_map(|number| dated(self.path(number)));
+        found.map(|(modified, path)| (path, modified)).collect()
+    }
+}
+
+/// The folders of all trails and copies.
+pub(super) fn folders(root: &Path) -> Vec<Folder> {
+    let entries = fs::read_dir(root).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    paths.filter(|path| path.is_dir()).map(Folder).collect()
+}
+
+/// Milliseconds since 1970.
+pub(super) fn modified(file: &Metadata) -> u64 {
+    let since = file.modified().ok();
+    let since = since.and_then(|it| it.duration_since(UNIX_EPOCH).ok());
+    since.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX))
+}
+
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

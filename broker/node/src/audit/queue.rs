@@ -1,0 +1,182 @@
+//! Records on their way to the thread that writes them.
+//!
+//! Always holds: the lock is never held over I/O; entries are in the order of their times, as long
+//! as the clock is; a trail that is beyond its limit loses its own records alone.
+
+use std::mem;
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use metrics::{Counter, counter, describe_counter};
+use tokio::sync::watch;
+
+use super::record::Trail;
+use super::rows::RowChange;
+use super::{Event, Who};
+use crate::lock::lock;
+
+const DROPPED: &str = "warren_audit_records_dropped_total";
+/// Bytes that may wait, for a trail of administrators (an import comes at once) and for another.
+const ADMINISTRATORS_BYTES_LIMIT: usize = 64 << 20;
+const OTHERS_BYTES_LIMIT: usize = 8 << 20;
+/// What an entry takes beside its texts and rows.
+const ENTRY_BYTES: usize = 512;
+/// How long a record waits for others, so that a busy node wakes the thread seldom.
+const GATHER: Duration = Duration::from_millis(50);
+/// How long a search or a stop waits for records that are on their way to the disk.
+const FLUSH_WAIT: Duration = Duration::from_secs(2);
+
+pub(super) type PerTrail<T> = [T; Trail::ALL.len()];
+
+pub(super) struct Queue {
+    state: Mutex<State>,
+    wake: Condvar,
+    /// The number of the last batch that is in the files.
+    written: watch::Sender<u64>,
+    dropped: PerTrail<Counter>,
+}
+
+#[derive(Default)]
+struct State {
+    entries: Vec<Entry>,
+    bytes: PerTrail<usize>,
+    dropped: PerTrail<u64>,
+    /// Batches that were taken.
+    taken: u64,
+    /// What is there is not to wait for more.
+    is_urgent: bool,
+    is_closed: bool,
+}
+
+pub(super) struct Entry {
+    /// Milliseconds since 1970.
+    pub(super) time: u64,
+    pub(super) trail: Trail,
+    pub(super) who: Who,
+    pub(super) content: Content,
+}
+
+pub(super) enum Content {
+    Event(Box<Event>),
+    /// A record each, in its own trail.
+    Rows(Vec<RowChange>),
+}
+
+/// All that has waited.
+pub(super) struct Batch {
+    pub(super) number: u64,
+    pub(super) time: u64,
+    pub(super) entries: Vec<Entry>,
+    /// Records for which there was no room behind these.
+    pub(super) dropped: PerTrail<u64>,
+}
+
+impl Queue {
+    pub(super) fn new() -> Self {
+        describe_counter!(DROPPED, "Audit records that could not be written.");
+        let dropped = Trail::ALL.map(|trail| counter!(DROPPED, "trail" => trail.name()));
+        dropped.iter().for_each(|counter| counter.increment(0));
+        Self {
+            state: Mutex::default(),
+            wake: Condvar::new(),
+            written: watch::Sender::new(0),
+            dropped,
+        }
+    }
+
+    pub(super) fn push(&self, trail: Trail, who: Who, content: Content) {
+        let (records, bytes) = match &content {
+            Content::Event(event) => (1, event.weight()),
+            Content::Rows(rows) => (rows.len(), rows.iter().map(RowChange::weight).sum()),
+        };
+        let limit = if trail.is_administrators() {
+            ADMINISTRATORS_BYTES_LIMIT
+        } else {
+            OTHERS_BYTES_LIMIT
+        };
+        let mut state = lock(&self.state);
+        if state.bytes[trail as usize] >= limit {
+            state.dropped[trail as usize] += records as u64;
+            self.count_dropped(trail, records as u64);
+            return;
+        }
+        state.bytes[trail as usize] += ENTRY_BYTES + bytes;
+        state.entries.push(Entry {
+            time: now_millis(),
+            trail,
+            who,
+            content,
+        });
+        let hurries = trail.is_administrators() && !mem::replace(&mut state.is_urgent, true);
+        let wakes = hurries || state.entries.len() == 1;
+        drop(state);
+        if wakes {
+            self.wake.notify_one();
+        }
+    }
+
+    pub(super) fn count_dropped(&self, trail: Trail, records: u64) {
+        self.dropped[trail as usize].increment(records);
+    }
+
+    /// Waits for records, but no longer than `idle`; `None` once it is closed.
+    pub(super) fn take(&self, idle: Duration) -> Option<Batch> {
+        let is_calm = |state: &mut State| !state.is_urgent && !state.is_closed;
+        let is_idle = |state: &mut State| is_calm(state) && state.entries.is_empty();
+        let waited = self
+            .wake
+            .wait_timeout_while(lock(&self.state), idle, is_idle);
+        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let waited = self.wake.wait_timeout_while(state, GATHER, is_calm);
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if state.is_closed {
+            return None;
+        }
+        state.taken += 1;
+        state.is_urgent = false;
+        state.bytes = PerTrail::default();
+        Some(Batch {
+            number: state.taken,
+            time: now_millis(),
+            entries: mem::take(&mut state.entries),
+            dropped: mem::take(&mut state.dropped),
+        })
+    }
+
+    /// The writer is done with the batch of this number.
+    pub(super) fn done(&self, number: u64) {
+        self.written.send_replace(number);
+    }
+
+    /// [`Self::written`], but not for a disk that hangs.
+    pub(super) async fn flush(&self) {
+        let _ = tokio::time::timeout(FLUSH_WAIT, self.written()).await;
+    }
+
+    /// Waits until the writer is done with all that there is now.
+    pub(super) async fn written(&self) {
+        let next = {
+            let mut state = lock(&self.state);
+            state.is_urgent = true;
+            state.taken + 1
+        };
+        self.wake.notify_one();
+        let mut written = self.written.subscribe();
+        // The sender is this queue's own.
+        let _ = written.wait_for(|number| *number >= next).await;
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        lock(&self.state).is_closed
+    }
+
+    pub(super) fn close(&self) {
+        lock(&self.state).is_closed = true;
+        self.wake.notify_one();
+    }
+}
+
+pub(super) fn now_millis() -> u64 {
+    let since = UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,170 @@
+//! The thread that writes records, and removes those that are too old.
+//!
+//! Always holds: no fault of the disk ends it. What it could not write is counted, and an
+//! `audit.gap` follows in that trail as soon as one can be written.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::ecs::Origin;
+use super::files::{self, DAY_MILLIS, Folder, Limit};
+use super::queue::{Batch, Content, PerTrail, Queue, now_millis};
+use super::record::Trail;
+use super::{Event, Storage, Who};
+
+/// Bytes that are written at a time, unless files are smaller.
+const PIECE_BYTES: u64 = 1 << 20;
+/// How often a gap is tried again that could not be written.
+const RETRY: Duration = Duration::from_secs(5);
+/// How often old files are looked for.
+const EXPIRY_PERIOD: Duration = Duration::from_secs(3600);
+/// The time that ages are judged by moves so far at most with each look: a clock that is years
+/// ahead takes weeks to cost all records, and days without a process are made up for.
+const EXPIRY_STEP_MILLIS: u64 = 4 * 3_600_000;
+/// Has that time, in milliseconds since 1970.
+pub(super) const EXPIRY_CLOCK: &str = "expiry-clock";
+
+struct Writer {
+    queue: Arc<Queue>,
+    storage: Arc<Storage>,
+    origin: Origin,
+    trails: PerTrail<Unwritten>,
+}
+
+/// What a trail is yet to be given.
+#[derive(Default)]
+struct Unwritten {
+    lines: Vec<u8>,
+    /// Of the lines, without gaps.
+    records: u64,
+    /// Records that were lost, and that no gap in the files tells of.
+    lost: u64,
+    /// The log has said that the trail cannot be written.
+    is_failing: bool,
+}
+
+pub(super) fn spawn(queue: Arc<Queue>, storage: Arc<Storage>, origin: Origin) -> io::Result<()> {
+    let writer = Writer {
+        queue,
+        storage,
+        origin,
+        trails: PerTrail::default(),
+    };
+    let thread = std::thread::Builder::new().name("audit".to_owned());
+    thread.spawn(move || writer.run()).map(drop)
+}
+
+impl Writer {
+    fn run(mut self) {
+        expire(&self.storage, now_millis());
+        let mut expired = Instant::now();
+        loop {
+            let has_gaps = self.trails.iter().any(|trail| trail.lost > 0);
+            let idle = EXPIRY_PERIOD.saturating_sub(expired.elapsed());
+            let Some(batch) = self.queue.take(if has_gaps { RETRY } else { idle }) else {
+                return;
+            };
+            self.write(batch);
+            if expired.elapsed() >= EXPIRY_PERIOD {
+                expire(&self.storage, now_millis());
+                expired = Instant::now();
+            }
+        }
+    }
+
+    fn write(&mut self, batch: Batch) {
+        for entry in batch.entries {
+            match entry.content {
+                Content::Event(event) => self.add((entry.time, entry.trail), &entry.who, *event),
+                Content::Rows(rows) => {
+                    for row in rows {
+                        self.add((entry.time, row.trail), &entry.who, row.event());
+                    }
+                }
+            }
+        }
+        for trail in Trail::ALL {
+            self.store(trail);
+            let unwritten = &mut self.trails[trail as usize];
+            unwritten.lost += batch.dropped[trail as usize];
+            if unwritten.lost > 0 {
+                let gap = Event::new("audit", "gap").with("dropped", unwritten.lost);
+                let at = (batch.time, trail);
+                self.origin
+                    .write(&mut unwritten.lines, at, &Who::SYSTEM, gap);
+                if self.store(trail) {
+                    self.trails[trail as usize].lost = 0;
+                }
+            }
+        }
+        self.queue.done(batch.number);
+    }
+
+    fn add(&mut self, at: (u64, Trail), who: &Who, event: Event) {
+        let piece = PIECE_BYTES.min(self.limit(at.1).file_bytes() / 2);
+        let unwritten = &mut self.trails[at.1 as usize];
+        self.origin.write(&mut unwritten.lines, at, who, event);
+        unwritten.records += 1;
+        if unwritten.lines.len() as u64 >= piece {
+            self.store(at.1);
+        }
+    }
+
+    /// Where the disk runs short, nobody but administrators makes the log take more of it.
+    fn limit(&self, trail: Trail) -> Limit {
+        Limit {
+            bytes: self.storage.part_bytes(),
+            may_grow: trail.is_administrators() || self.storage.room() >= self.storage.max_bytes,
+        }
+    }
+
+    /// Writes a trail's lines; whether they are in its files.
+    fn store(&mut self, trail: Trail) -> bool {
+        let limit = self.limit(trail);
+        let unwritten = &mut self.trails[trail as usize];
+        let lines = std::mem::take(&mut unwritten.lines);
+        if lines.is_empty() {
+            return true;
+        }
+        let folder = Folder(self.storage.folder.join(trail.name()));
+        let stored = if self.storage.room() == 0 && trail != Trail::Administration {
+            Err(io::Error::other("the disk alarm is raised"))
+        } else {
+            folder.append(&lines, now_millis(), limit, trail.is_administrators())
+        };
+        let records = std::mem::take(&mut unwritten.records);
+        if let Err(error) = &stored {
+            unwritten.lost += records;
+            self.queue.count_dropped(trail, records);
+            if !unwritten.is_failing {
+                tracing::warn!(trail = trail.name(), %error, "audit records are dropped");
+            }
+        }
+        unwritten.is_failing = stored.is_err();
+        stored.is_ok()
+    }
+}
+
+/// Removes the files whose newest record is too old.
+pub(super) fn expire(storage: &Storage, now: u64) {
+    let folders = files::folders(&storage.folder);
+    let ages: Vec<_> = folders.iter().flat_map(Folder::ages).collect();
+    let Some(oldest) = ages.iter().map(|(_, modified)| *modified).min() else {
+        return;
+    };
+    let clock = storage.folder.join(EXPIRY_CLOCK);
+    let kept = std::fs::read_to_string(&clock).ok();
+    let kept: Option<u64> = kept.and_then(|text| text.trim().parse().ok());
+    // A clock that was behind does not hold the time back beyond the files that it has dated.
+    let last = kept.unwrap_or(0).max(oldest);
+    let trusted = now.min(last.saturating_add(EXPIRY_STEP_MILLIS));
+    let limit = trusted.saturating_sub(u64::from(storage.keep_days) * DAY_MILLIS);
+    let mut old = ages.iter().filter(|(_, modified)| *modified < limit);
+    let text = format!("{}\n", trusted.max(kept.unwrap_or(0)));
+    let removed = old.try_for_each(|(path, _)| files::remove(path));
+    if let Err(error) = removed.and_then(|()| warren_cluster::files::write(&clock, text.as_bytes()))
+    {
+        tracing::warn!(%error, "old audit records cannot be removed");
+    }
+}

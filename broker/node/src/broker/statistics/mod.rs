@@ -1,0 +1,137 @@
+//! Statistics: what queues have, who is connected, and how fast things go, of the whole cluster.
+//!
+//! Sessions count for themselves, and a shard's leader knows its queues. A *survey* puts both into
+//! a [`Snapshot`] of this node: at the end of each period, and when somebody wants a newer one.
+//! A [`View`] is the snapshots of all nodes, fetched while somebody watches.
+//!
+//! Always holds: the message path neither waits for statistics nor is asked about a single queue.
+
+mod cache;
+pub(crate) mod history;
+mod inbox;
+mod ledger;
+pub(crate) mod logins;
+mod peers;
+mod process;
+pub(crate) mod report;
+mod survey;
+mod view;
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Mutex;
+use warren_broker_core::session::Session;
+use warren_cluster::cluster::Cluster;
+use warren_cluster_core::ids::Time;
+
+use self::cache::Cache;
+use self::history::PERIOD_MILLIS;
+use self::inbox::Inbox;
+pub(crate) use self::ledger::{Endpoint, SessionReport};
+use self::logins::LoginCounts;
+use self::peers::Fetched;
+pub(crate) use self::peers::{Reset, Subject};
+use self::report::{Connections, Queues, Summary};
+pub(crate) use self::survey::Snapshot;
+use self::survey::Surveyor;
+pub(crate) use self::view::{ConsumerView, NodeView, Parts, View};
+use super::{Broker, events};
+
+#[derive(Default)]
+pub(crate) struct Statistics {
+    inbox: Arc<Inbox>,
+    pub(super) logins: Arc<LoginCounts>,
+    surveyor: Arc<Mutex<Surveyor>>,
+    local: Cache<Snapshot>,
+    summaries: Fetched<Summary>,
+    queues: Fetched<Queues>,
+    connections: Fetched<Connections>,
+}
+
+impl SessionReport {
+    /// Takes what the session has counted.
+    pub(crate) fn of(session: &mut Session) -> Self {
+        Self {
+            id: session.id(),
+            info: session.info(),
+            tally: session.take_tally(),
+            socket: None,
+            endpoint: None,
+        }
+    }
+}
+
+impl Broker {
+    pub(crate) fn login_counts(&self) -> &LoginCounts {
+        &self.statistics.logins
+    }
+
+    /// A session's answer to a survey.
+    pub(crate) fn report(&self, report: SessionReport) {
+        self.statistics.inbox.answer(report);
+    }
+
+    /// What a session has counted until its end. `is_listed`: it has reported its endpoint.
+    pub(crate) fn report_last(&self, report: SessionReport, is_listed: bool) {
+        self.statistics.inbox.last(report, is_listed);
+    }
+
+    /// This node as it was a moment ago.
+    pub(crate) async fn snapshot(self: &Arc<Self>) -> Arc<Snapshot> {
+        let survey = || {
+            let broker = Arc::clone(self);
+            async move {
+                let survey = broker.with_surveyor(|it, broker| it.survey(broker, false));
+                survey.await.map(Arc::new)
+            }
+        };
+        self.statistics.local.get(survey).await.unwrap_or_default()
+    }
+
+    /// `None` when the node stops.
+    async fn with_surveyor<R: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut Surveyor, &Self) -> R + Send + 'static,
+    ) -> Option<R> {
+        let mut surveyor = Arc::clone(&self.statistics.surveyor).lock_owned().await;
+        let broker = Arc::clone(self);
+        let working = tokio::task::spawn_blocking(move || work(&mut surveyor, &broker));
+        working.await.ok()
+    }
+
+    async fn end_period(self: &Arc<Self>, cluster: &Arc<Cluster>) {
+        let survey = self.with_surveyor(|surveyor, broker| {
+            let began = Instant::now();
+            let snapshot = Arc::new(surveyor.survey(broker, true));
+            broker.statistics.local.put(snapshot, began.elapsed());
+        });
+        survey.await;
+        self.statistics.summaries.follow(cluster);
+        self.statistics.queues.follow(cluster);
+        self.statistics.connections.follow(cluster);
+    }
+}
+
+/// Answers other nodes and ends periods, for as long as there is the node.
+pub(crate) fn start(broker: &Arc<Broker>, cluster: &Arc<Cluster>) {
+    peers::answer(broker, cluster);
+    let inbox = Arc::clone(&broker.statistics.inbox);
+    tokio::spawn(keep(Arc::downgrade(broker), inbox));
+}
+
+async fn keep(broker: Weak<Broker>, inbox: Arc<Inbox>) -> Option<()> {
+    let mut end = tokio::time::Instant::now();
+    loop {
+        let is_over = tokio::time::timeout_at(end, inbox.filled.notified()).await;
+        let broker = broker.upgrade()?;
+        if is_over.is_ok() && tokio::time::Instant::now() < end {
+            broker.with_surveyor(Surveyor::drain).await;
+            continue;
+        }
+        broker.end_period(&broker.cluster()?).await;
+        let now = Time(events::now_millis());
+        let left = now.millis_to_multiple(PERIOD_MILLIS, PERIOD_MILLIS / 2);
+        end = tokio::time::Instant::now() + Duration::from_millis(left);
+    }
+}

@@ -1,0 +1,39 @@
+//! `warren completions` and `warren man`: the command line's own description, for shells and `man`.
+
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use clap::Command;
+
+/// Prints a script for a shell to read at its start, e.g. `source <(warren completions bash)`.
+#[derive(clap::Args)]
+pub(crate) struct Completions {
+    shell: clap_complete::Shell,
+}
+
+/// Writes a page for each command, such as `warren-queue-list.1`.
+#[derive(clap::Args)]
+pub(crate) struct Man {
+    /// The folder for them, e.g. /usr/local/share/man/man1.
+    folder: PathBuf,
+}
+
+pub(super) fn completions(arguments: &Completions, mut command: Command) -> Result<i32> {
+    // The generator panics where it cannot write.
+    let mut script = Vec::new();
+    clap_complete::generate(arguments.shell, &mut command, "warren", &mut script);
+    io::stdout().write_all(&script)?;
+    Ok(0)
+}
+
+pub(super) fn man(arguments: &Man, command: Command) -> Result<i32> {
+    // These pages are for everybody, unlike all else that this program writes.
+    // SAFETY: the call only sets a number of the process, and cannot fail.
+    unsafe { libc::umask(0o022) };
+    let folder = &arguments.folder;
+    std::fs::create_dir_all(folder)
+        .and_then(|()| clap_mangen::generate_to(command, folder))
+        .with_context(|| format!("cannot write to {}", folder.display()))?;
+    Ok(0)
+}

@@ -1,0 +1,59 @@
+//! Keys that belong together, with their defaults.
+
+use std::path::PathBuf;
+
+use super::TimeOfDay;
+
+/// `management.cors.*`.
+#[derive(Clone, Debug)]
+pub(crate) struct Cors {
+    /// Sites whose pages may call the HTTP API.
+    pub(crate) origins: Vec<String>,
+    pub(crate) max_age: u64,
+}
+
+impl Default for Cors {
+    fn default() -> Self {
+        Self {
+            origins: Vec::new(),
+            max_age: 1800,
+        }
+    }
+}
+
+/// `warren.backup.*`.
+#[derive(Clone, Debug)]
+pub(crate) struct Backup {
+    /// Where backups go; `None`: `backups` in the data folder.
+    pub(crate) folder: Option<PathBuf>,
+    /// When backups are made every day; `None`: only when they are asked for.
+    pub(crate) time: Option<TimeOfDay>,
+    pub(crate) keep_days: u32,
+}
+
+impl Default for Backup {
+    fn default() -> Self {
+        Self {
+            folder: None,
+            time: Some(TimeOfDay { minutes: 2 * 60 }),
+            keep_days: 30,
+        }
+    }
+}
+
+/// `warren.audit.*`.
+#[derive(Clone, Debug)]
+pub(crate) struct Audit {
+    /// Bytes of disk that the audit log takes at most.
+    pub(crate) max_bytes: u64,
+    pub(crate) keep_days: u32,
+}
+
+impl Default for Audit {
+    fn default() -> Self {
+        Self {
+            max_bytes: 512 << 20,
+            keep_days: 90,
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! Queues with their figures: lists of them, and one.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use serde::ser::SerializeMap;
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+use warren_broker_core::definitions::{PolicyKind, QueueKind};
+use warren_broker_core::interchange::table_to_json;
+use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::topology::{Queue, Vhost};
+
+use super::channels::{CONSUMER, ConsumerRow};
+use super::connections::ends;
+use super::health::failed;
+use crate::broker::statistics::history::{self, Series};
+use crate::broker::statistics::{ConsumerView, NodeView, Parts, Subject};
+use crate::http::answer::{self, Answer, blocking};
+use crate::http::call::Call;
+use crate::http::error::Error;
+use crate::http::figures::{
+    DELIVERIES, ENQUEUES, Figures, GarbageCollection, LENGTHS, MessageStats, OPTIONS, entries,
+};
+use crate::http::list::{Key, Row, list};
+use crate::http::route::Needs::Management;
+use crate::http::route::Schema::{Boolean, Integer, List, Map, Object, Optional, Text};
+use crate::http::route::{Route, Schema};
+
+const QUEUE: Schema = Object(
+    "Queue",
+    &[
+        ("name", Text),
+        ("vhost", Text),
+        ("type", Text),
+        ("durable", Boolean),
+        ("auto_delete", Boolean),
+        ("exclusive", Boolean),
+        ("arguments", Map),
+        ("node", Text),
+        ("state", Text),
+        ("policy", Optional(&Text)),
+        ("operator_policy", Optional(&Text)),
+        ("effective_policy_definition", Map),
+        ("messages", Optional(&Integer)),
+        ("messages_ready", Optional(&Integer)),
+        ("messages_unacknowledged", Optional(&Integer)),
+        ("message_bytes", Optional(&Integer)),
+        ("consumers", Optional(&Integer)),
+        ("message_stats", Optional(&Map)),
+        ("leader", Optional(&Text)),
+        ("members", Optional(&List(&Text))),
+        ("online", Optional(&List(&Text))),
+        ("consumer_details", Optional(&List(&CONSUMER))),
+    ],
+);
+const REPLICA: Schema = Object("Replica", &[("Node Name", Text), ("Raft State", Text)]);
+
+#[rustfmt::skip]
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::get("/api/queues", Management, "All queues", all).pages(&QUEUE),
+        Route::get("/api/queues/detailed", Management, "The same", all).pages(&QUEUE),
+        Route::get("/api/queues/{vhost}", Management, "The queues of a vhost", all).pages(&QUEUE),
+        Route::get("/api/queues/{vhost}/{name}", Management, "One queue with its consumers", one)
+            .gives(&QUEUE),
+    ];
+    let mut routes = Vec::from(routes.map(|it| it.query(&OPTIONS).without_leader()));
+    routes.extend([
+        Route::get("/api/queues/quorum/{vhost}/{name}/status", Management,
+            "The replicas of a queue's shard", status).lists(&REPLICA).without_leader(),
+        Route::get("/api/users/{user}/queues", Management,
+            "Refused: who declared a queue is in the audit log alone", of_user),
+    ]);
+    routes
+}
+
+async fn all(call: Call) -> Answer {
+    let vhosts = call.vhosts()?;
+    let figures = Figures::of(&call, Parts::QUEUES, Subject::Queues, None).await?;
+    list(&call, move || {
+        let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.queues().len()).sum());
+        for vhost in vhosts {
+            let context = Arc::new((Arc::clone(&figures), Arc::clone(&vhost)));
+            rows.extend(vhost.queues().map(|queue| QueueRow {
+                context: Arc::clone(&context),
+                queue: Arc::clone(queue),
+                is_detailed: false,
+            }));
+        }
+        rows
+    })
+    .await
+}
+
+fn find(call: &Call) -> Result<(Arc<Vhost>, Arc<Queue>), Error> {
+    let vhost = call.vhost()?;
+    let queue = vhost.queue(call.bytes("name")).cloned();
+    Ok((vhost, queue.ok_or_else(Error::not_found)?))
+}
+
+async fn one(call: Call) -> Answer {
+    let (vhost, queue) = find(&call)?;
+    // Connections are fetched from all nodes, so only where some will be shown.
+    let levels = call.broker.view(Parts::QUEUES).await.levels(&queue);
+    let has_clients = queue.row.owner.is_some() || levels.is_some_and(|it| it.consumers > 0);
+    let parts = Parts {
+        queues: true,
+        connections: has_clients && !call.flag("disable_stats"),
+    };
+    let key = Series::Queue(queue.id()).key();
+    let figures = Figures::of(&call, parts, Subject::Queues, Some(key)).await?;
+    let row = QueueRow {
+        context: Arc::new((figures, vhost)),
+        queue,
+        is_detailed: true,
+    };
+    blocking(move || answer::object(&call, &row)).await?
+}
+
+async fn status(call: Call) -> Answer {
+    let (_, queue) = find(&call)?;
+    if queue.row.kind != QueueKind::Quorum {
+        return failed(json!({ "reason": "classic_queue_not_supported" }));
+    }
+    let (view, shard) = (call.broker.view(Parts::SUMMARIES).await, queue.row.shard);
+    let rows = view.members(shard).map(|node| {
+        let mut replicas = node.summary.iter().flat_map(|it| &it.replicas);
+        let replica = replicas.find(|it| it.shard == shard.0);
+        let state = replica.map(|it| if it.leads { "leader" } else { "follower" });
+        let index = |index: Option<u64>| index.map_or_else(|| json!(""), |it| json!(it));
+        let checkpoint = replica.and_then(|it| it.checkpoint);
+        json!({
+            "Node Name": node.name,
+            "Raft State": state.unwrap_or("noproc"),
+            "Membership": "voter",
+            "Last Log Index": index(replica.map(|it| it.last)),
+            "Last Written": index(replica.map(|it| it.last)),
+            "Last Applied": index(replica.map(|it| it.applied)),
+            "Commit Index": index(replica.map(|it| it.committed)),
+            "Snapshot Index": checkpoint.map_or(-1, u64::cast_signed),
+            "Term": index(replica.map(|it| it.term)),
+            "Machine Version": view.topology.cluster_version(),
+        })
+    });
+    let rows: Vec<Value> = rows.collect();
+    list(&call, || rows).await
+}
+
+async fn of_user(_: Call) -> Answer {
+    let reason = "a queue does not know who declared it: see `warren audit`";
+    Err(Error::new(
+        StatusCode::NOT_IMPLEMENTED,
+        "not_implemented",
+        reason,
+    ))
+}
+
+struct QueueRow {
+    context: Arc<(Arc<Figures>, Arc<Vhost>)>,
+    queue: Arc<Queue>,
+    is_detailed: bool,
+}
+
+impl QueueRow {
+    fn figures(&self) -> &Figures {
+        &self.context.0
+    }
+
+    fn series(&self) -> [history::Key; 1] {
+        [Series::Queue(self.queue.id()).key()]
+    }
+
+    /// The one that leads it, or is to.
+    fn node(&self) -> &str {
+        let (view, shard) = (&self.figures().view, self.queue.row.shard);
+        let node = view.leader(shard).or_else(|| view.members(shard).next());
+        node.map_or("", |it| &it.name)
+    }
+
+    fn state(&self) -> &'static str {
+        let (view, shard) = (&self.figures().view, self.queue.row.shard);
+        // A node of an older version says nothing, and may well lead.
+        let is_silent = |node: &NodeView| node.is_running && node.summary.is_none();
+        if view.leader(shard).is_some() || view.members(shard).any(is_silent) {
+            "running"
+        } else if shard.is_unlogged() {
+            "stopped"
+        } else {
+            "down"
+        }
+    }
+
+    fn message_stats<'a>(&'a self, series: &'a [history::Key]) -> MessageStats<'a> {
+        let traffic = self.figures().view.queue_traffic(&self.queue);
+        self.figures()
+            .message_stats(series, traffic, &[ENQUEUES, DELIVERIES])
+    }
+
+    fn write_definition<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+        let (queue, row) = (&self.queue, &self.queue.row);
+        let mut arguments = table_to_json(&row.arguments);
+        arguments["x-queue-type"] = row.kind.name().into();
+        entries!(map,
+            "name" => String::from_utf8_lossy(&queue.name),
+            "vhost" => *queue.vhost,
+            "type" => row.kind.name(),
+            "durable" => row.durable,
+            "auto_delete" => row.auto_delete,
+            "exclusive" => row.owner.is_some(),
+            "internal" => queue.is_own(),
+            "internal_owner" => false,
+            "arguments" => arguments,
+            "node" => self.node(),
+            "state" => self.state(),
+        );
+        if row.kind == QueueKind::Quorum {
+            let members = || self.figures().view.members(row.shard);
+            let online = members().filter(|it| it.is_running);
+            entries!(map,
+                "leader" => self.node(),
+                "members" => Vec::from_iter(members().map(|it| &it.name)),
+                "online" => Vec::from_iter(online.map(|it| &it.name)),
+            );
+        }
+        self.write_policies(map)
+    }
+
+    /// Of two numbers the smaller one holds, of all else the operator's.
+    fn write_policies<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+        let vhost = &self.context.1;
+        let names = vhost.policy_names(&self.queue);
+        let mut effective = serde_json::Map::new();
+        for (kind, name) in [PolicyKind::User, PolicyKind::Operator]
+            .into_iter()
+            .zip(names)
+        {
+            let policy = name.and_then(|name| vhost.policies().get(kind, name));
+            let Some(Value::Object(settings)) = policy.map(|it| table_to_json(&it.row.definition))
+            else {
+                continue;
+            };
+            for (setting, value) in settings {
+                let known = effective.get(&setting).and_then(Value::as_i64);
+                if known
+                    .zip(value.as_i64())
+                    .is_none_or(|(known, new)| new < known)
+                {
+                    effective.insert(setting, value);
+                }
+            }
+        }
+        entries!(map,
+            "policy" => names[0],
+            "operator_policy" => names[1],
+            "effective_policy_definition" => effective,
+        );
+        Ok(())
+    }
+
+    fn write_figures<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        levels: &QueueLevels,
+    ) -> Result<(), M::Error> {
+        let (figures, series) = (self.figures(), self.series());
+        figures.write_lengths(map, &series, (levels.ready, levels.unacked))?;
+        for (name, read) in LEVELS {
+            map.serialize_entry(name, &read(levels))?;
+        }
+        let capacity = f64::from(u8::from(levels.has_capacity));
+        entries!(map, "consumer_capacity" => capacity, "consumer_utilisation" => capacity);
+        figures.write_reductions(map)?;
+        if self.queue.row.kind == QueueKind::Quorum {
+            let limit = figures.view.topology.options(&self.queue).delivery_limit;
+            let limit = limit.map_or_else(|| json!("unlimited"), |it| json!(it));
+            entries!(map, "delivery_limit" => limit);
+        }
+        self.message_stats(&series).write(map)
+    }
+
+    fn write_details<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+        let view = &self.figures().view;
+        let consumers = view
+            .consumers()
+            .filter(|it| it.queue.id() == self.queue.id());
+        let consumers: Vec<ConsumerView<'_>> = consumers.collect();
+        let tag = |it: &ConsumerView<'_>| String::from_utf8_lossy(&it.consumer.tag).into_owned();
+        let exclusive = consumers.iter().find(|it| it.consumer.exclusive);
+        let is_single = self.queue.row.is_single_active();
+        let active = consumers.iter().find(|it| is_single && view.is_active(it));
+        let rows = consumers
+            .iter()
+            .map(|consumer| ConsumerRow::of(view, consumer));
+        entries!(map,
+            "consumer_details" => Vec::from_iter(rows),
+            "exclusive_consumer_tag" => exclusive.map(tag),
+            "single_active_consumer_tag" => active.map(tag),
+            "head_message_timestamp" => (),
+            "garbage_collection" => GarbageCollection::default(),
+            "incoming" => [(); 0],
+            "deliveries" => [(); 0],
+        );
+        let owner = self.queue.row.owner.as_ref().map(|it| it.session);
+        if let Some((_, owner)) = view.connections().find(|(_, it)| Some(it.id()) == owner) {
+            entries!(map, "owner_pid_details" => ends(owner));
+        }
+        Ok(())
+    }
+}
+
+type Read = fn(&QueueLevels) -> u64;
+
+/// Figures without details.
+const LEVELS: [(&str, Read); 13] = [
+    ("consumers", |it| it.consumers.into()),
+    ("memory", QueueLevels::memory),
+    ("message_bytes", |it| it.bytes),
+    ("message_bytes_ready", |it| it.bytes - it.unacked_bytes()),
+    ("message_bytes_unacknowledged", QueueLevels::unacked_bytes),
+    ("message_bytes_persistent", |it| it.on_disk(it.bytes)),
+    ("message_bytes_ram", |it| it.in_memory(it.bytes)),
+    ("messages_persistent", |it| it.on_disk(it.messages())),
+    ("messages_ram", |it| it.in_memory(it.messages())),
+    ("messages_ready_ram", |it| it.in_memory(it.ready)),
+    ("messages_unacknowledged_ram", |it| it.in_memory(it.unacked)),
+    ("messages_delayed", |it| it.resting),
+    ("messages_dlx", |it| it.dead),
+];
+
+impl Serialize for QueueRow {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (mut map, figures) = (serializer.serialize_map(None)?, self.figures());
+        self.write_definition(&mut map)?;
+        match figures.view.levels(&self.queue) {
+            Some(levels) if figures.are_wanted => self.write_figures(&mut map, &levels)?,
+            Some(levels) if figures.has_totals => {
+                entries!(map,
+                    "messages" => levels.messages(),
+                    "messages_ready" => levels.ready,
+                    "messages_unacknowledged" => levels.unacked,
+                );
+            }
+            _ => {}
+        }
+        if self.is_detailed && figures.are_wanted {
+            self.write_details(&mut map)?;
+        }
+        map.end()
+    }
+}
+
+impl Row for QueueRow {
+    fn name(&self) -> &[u8] {
+        &self.queue.name
+    }
+
+    fn vhost(&self) -> &str {
+        self.context.1.name()
+    }
+
+    fn key(&self, field: &str) -> Option<Key<'_>> {
+        let levels = || self.figures().view.levels(&self.queue).unwrap_or_default();
+        Some(match field {
+            "messages" => levels().messages().into(),
+            "messages_ready" => levels().ready.into(),
+            "messages_unacknowledged" => levels().unacked.into(),
+            "type" => self.queue.row.kind.name().into(),
+            "durable" => u64::from(self.queue.row.durable).into(),
+            "node" => self.node().into(),
+            "state" => self.state().into(),
+            "policy" => {
+                self.context.1.policy_names(&self.queue)[0].map_or(Key::Number(0.0), Key::from)
+            }
+            _ => {
+                if let Some(field) = field.strip_prefix("message_stats.") {
+                    return Some(Key::Number(self.message_stats(&self.series()).key(field)));
+                }
+                if let Some(details) = field.strip_suffix(".rate") {
+                    let (_, figures) = LENGTHS.iter().find(|(names, _)| names.1 == details)?;
+                    return Some(Key::Number(self.figures().rate(&self.series(), figures)));
+                }
+                let (_, read) = LEVELS.iter().find(|(name, _)| *name == field)?;
+                read(&levels()).into()
+            }
+        })
+    }
+}

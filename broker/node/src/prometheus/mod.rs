@@ -1,0 +1,209 @@
+//! Metrics for Prometheus, under RabbitMQ's paths, names and labels, of this node alone.
+//!
+//! Always holds:
+//! - a scrape reads a snapshot, and is written in pieces on a thread that serves nobody;
+//! - `/metrics` has as many series with a million queues as with none.
+
+mod clients;
+mod node;
+mod own;
+mod queues;
+mod text;
+mod totals;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Instant, timeout_at};
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+use warren_broker_core::topology::Topology;
+
+use self::text::Text;
+use crate::broker::Broker;
+use crate::broker::statistics::Snapshot;
+
+/// Scrapes with a series for each object that are written at once, and how long another one waits.
+static LARGE_SCRAPES: Semaphore = Semaphore::const_new(4);
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+const PIECES_WAITING: usize = 4;
+/// How long a reader may take: it keeps a turn meanwhile.
+const READ_TIME_MAX: Duration = Duration::from_secs(60);
+/// Parameters of a query: each object is held against all of them.
+const PARAMETERS_MAX: usize = 256;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Endpoint {
+    Aggregated,
+    PerObject,
+    Detailed,
+    MemoryBreakdown,
+}
+
+/// What a scrape is written from.
+struct Scrape {
+    endpoint: Endpoint,
+    broker: Arc<Broker>,
+    topology: Arc<Topology>,
+    snapshot: Arc<Snapshot>,
+    /// Of `/metrics/detailed`.
+    query: Vec<(String, String)>,
+}
+
+type Family = fn(&Scrape, &mut Text<'_>);
+
+/// RabbitMQ's groups of metrics that have a meaning here.
+const FAMILIES: [(&str, Family); 18] = [
+    ("connection_churn_metrics", node::churn),
+    ("node_coarse_metrics", node::usage),
+    ("node_metrics", node::limits),
+    ("node_persister_metrics", node::disk),
+    ("auth_attempt_metrics", node::logins),
+    ("ra_metrics", node::raft),
+    ("queue_coarse_metrics", queues::lengths),
+    ("queue_consumer_count", queues::consumers),
+    ("queue_metrics", queues::others),
+    ("queue_delivery_metrics", queues::deliveries),
+    ("channel_queue_exchange_metrics", queues::published),
+    ("exchange_metrics", clients::exchanges),
+    ("connection_coarse_metrics", clients::bytes),
+    ("connection_metrics", clients::connections),
+    ("channel_metrics", clients::channels),
+    ("channel_exchange_metrics", clients::channel_publishes),
+    ("channel_queue_metrics", clients::channel_deliveries),
+    ("queue_info", queues::info),
+];
+
+/// Those that are the same at all nodes, and only there when they are asked for.
+const CLUSTER_FAMILIES: [(&str, Family); 3] = [
+    ("vhost_status", totals::vhost_status),
+    ("exchange_names", totals::exchange_names),
+    ("exchange_bindings", totals::exchange_bindings),
+];
+
+pub(crate) fn router() -> Router<Arc<Broker>> {
+    let at = |endpoint| get(move |broker, query| scrape(endpoint, broker, query));
+    Router::new()
+        .route("/metrics", at(Endpoint::Aggregated))
+        .route("/metrics/", at(Endpoint::Aggregated))
+        .route("/metrics/per-object", at(Endpoint::PerObject))
+        .route("/metrics/detailed", at(Endpoint::Detailed))
+        .route("/metrics/memory-breakdown", at(Endpoint::MemoryBreakdown))
+        .fallback(|| async { (StatusCode::NOT_FOUND, "Unknown Registry") })
+}
+
+async fn scrape(
+    endpoint: Endpoint,
+    State(broker): State<Arc<Broker>>,
+    Query(query): Query<Vec<(String, String)>>,
+) -> Response {
+    if query.len() > PARAMETERS_MAX {
+        let text = format!("the query has more than {PARAMETERS_MAX} parameters");
+        return (StatusCode::BAD_REQUEST, text).into_response();
+    }
+    let endpoint = match endpoint {
+        Endpoint::Aggregated if broker.config().per_object_metrics => Endpoint::PerObject,
+        other => other,
+    };
+    let is_large = matches!(endpoint, Endpoint::PerObject | Endpoint::Detailed);
+    let turn = LARGE_SCRAPES.acquire_many(u32::from(is_large));
+    let Ok(turn) = tokio::time::timeout(TURN_TIMEOUT, turn).await else {
+        let text = "too many scrapes with a series for each object are under way";
+        return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
+    };
+    let scrape = Scrape {
+        endpoint,
+        snapshot: broker.snapshot().await,
+        topology: Arc::clone(&broker.topology()),
+        broker,
+        query: if endpoint == Endpoint::Detailed {
+            query
+        } else {
+            Vec::new()
+        },
+    };
+    let (sender, pieces) = mpsc::channel::<io::Result<Bytes>>(PIECES_WAITING);
+    let (runtime, end) = (Handle::current(), Instant::now() + READ_TIME_MAX);
+    tokio::task::spawn_blocking(move || {
+        let mut send = |piece| {
+            let sent = runtime.block_on(timeout_at(end, sender.send(Ok(piece))));
+            matches!(sent, Ok(Ok(())))
+        };
+        {
+            let mut text = Text::new(&mut send);
+            scrape.write(&mut text);
+            text.flush();
+        }
+        drop((turn, scrape));
+        if Instant::now() >= end {
+            // A part must not look like the whole.
+            runtime.spawn(async move { sender.send(Err(io::ErrorKind::TimedOut.into())).await });
+        }
+    });
+    let content_type = "text/plain; version=0.0.4; charset=utf-8";
+    let body = Body::from_stream(ReceiverStream::new(pieces));
+    ([(header::CONTENT_TYPE, content_type)], body).into_response()
+}
+
+impl Scrape {
+    fn write(&self, text: &mut Text<'_>) {
+        node::identity(self, text);
+        match self.endpoint {
+            Endpoint::MemoryBreakdown => node::memory(self, text),
+            Endpoint::Detailed => {
+                for (prefix, families) in [
+                    ("rabbitmq_detailed_", &FAMILIES[..]),
+                    ("rabbitmq_cluster_", &CLUSTER_FAMILIES),
+                ] {
+                    text.prefix = prefix;
+                    let wanted = families.iter().filter(|(name, _)| self.wants(name));
+                    wanted.for_each(|(_, family)| family(self, text));
+                }
+            }
+            Endpoint::Aggregated | Endpoint::PerObject => {
+                FAMILIES.iter().for_each(|(_, family)| family(self, text));
+                totals::write(self, text);
+                own::write(self, text);
+            }
+        }
+    }
+
+    fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let named = self.query.iter().filter(move |(key, _)| key == name);
+        named.map(|(_, value)| value.as_str())
+    }
+
+    /// Some families bring others along, as in RabbitMQ.
+    fn wants(&self, family: &str) -> bool {
+        let with: &[&str] = match family {
+            "queue_consumer_count" => &["queue_metrics"],
+            "queue_info" => &[
+                "queue_coarse_metrics",
+                "queue_consumer_count",
+                "queue_metrics",
+            ],
+            _ => &[],
+        };
+        let mut asked = self.values("family");
+        asked.any(|it| it == family || with.contains(&it))
+    }
+
+    /// Whether the query's parameter `name` has this value, or is not there.
+    fn allows(&self, name: &str, value: &[u8]) -> bool {
+        let mut values = self.values(name).peekable();
+        values.peek().is_none() || values.any(|it| it.as_bytes() == value)
+    }
+
+    fn is_aggregated(&self) -> bool {
+        self.endpoint == Endpoint::Aggregated
+    }
+}

@@ -1,0 +1,139 @@
+//! Metrics of what RabbitMQ does not have: the log, shards, links between nodes.
+
+use warren_cluster::link::LinkStatus;
+use warren_cluster_core::latencies::BOUNDS_MICROS;
+
+use super::Scrape;
+use super::text::{Kind, Metric, Text, counter, gauge};
+
+pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
+    text.prefix = "warren_";
+    log(scrape, text);
+    shards(scrape, text);
+    links(scrape, text);
+    text.verbatim(&scrape.broker.registry().render());
+}
+
+fn log(scrape: &Scrape, text: &mut Text<'_>) {
+    let status = scrape.broker.lane().status();
+    let dead_bytes = status.log_bytes - status.live_bytes;
+    for (name, help, value) in [
+        ("log_bytes", "The log on disk.", status.log_bytes),
+        (
+            "log_live_bytes",
+            "Of that, messages that queues have.",
+            status.live_bytes,
+        ),
+        ("log_dead_bytes", "Of that, all else.", dead_bytes),
+        ("log_segments", "Files of the log.", status.segments.into()),
+        (
+            "bodies_recent_bytes",
+            "Recent messages in memory.",
+            status.recent_bytes,
+        ),
+        (
+            "bodies_young_bytes",
+            "The same by its earlier name.",
+            status.recent_bytes,
+        ),
+        (
+            "bodies_unlogged_bytes",
+            "Messages of transient queues.",
+            status.memory_bytes,
+        ),
+    ] {
+        text.one(gauge(name, help), value);
+    }
+    text.one(
+        counter("log_syncs_total", "Syncs of the log."),
+        status.syncs,
+    );
+    let turn = gauge(
+        "turn_longest_seconds",
+        "The message path's longest turn of late.",
+    );
+    text.one(turn, status.turn_micros as f64 / 1e6);
+    for (name, help, latencies) in [
+        (
+            "commit_latency_seconds",
+            "From an entry's append to its commit, where this node leads.",
+            status.commit_latencies,
+        ),
+        (
+            "sync_latency_seconds",
+            "A write of the log with its sync.",
+            status.sync_latencies,
+        ),
+    ] {
+        text.begin(Metric(name, Kind::Histogram, help));
+        let bounds = BOUNDS_MICROS
+            .iter()
+            .map(|it| (*it as f64 / 1e6).to_string());
+        text.histogram(
+            &[],
+            bounds,
+            &latencies.counts,
+            latencies.total_micros as f64 / 1e6,
+        );
+    }
+}
+
+fn shards(scrape: &Scrape, text: &mut Text<'_>) {
+    let lane = scrape.broker.lane();
+    let leads = lane.leads();
+    for (name, help, value) in [
+        ("shards", "Shards of the cluster.", lane.shards() + 1),
+        ("shards_led", "Those that this node leads.", leads.shards),
+        ("shards_led_replicas", "Their replicas.", leads.replicas),
+        (
+            "shards_led_unsettled",
+            "Those that lack replicas or have too many.",
+            leads.unsettled,
+        ),
+        (
+            "definitions_stale",
+            "1 while it is cut off from them.",
+            lane.is_behind().into(),
+        ),
+    ] {
+        text.one(gauge(name, help), value);
+    }
+    let clock = gauge(
+        "clock_off_milliseconds",
+        "Its clock, if that is too far off to lead.",
+    );
+    text.one(clock, lane.clock_off_millis().unwrap_or(0));
+}
+
+fn links(scrape: &Scrape, text: &mut Text<'_>) {
+    let Some(cluster) = scrape.broker.cluster() else {
+        return;
+    };
+    let (directory, links) = (cluster.directory(), cluster.links());
+    let mut write = |metric, read: &dyn Fn(&LinkStatus) -> u64| {
+        text.begin(metric);
+        for link in &links {
+            let row = directory.nodes.get(&link.peer);
+            let (id, name) = (link.peer.to_string(), row.map_or("", |it| &it.value.name));
+            let labels = [("peer", name.as_bytes()), ("peer_id", id.as_bytes())];
+            text.sample(&labels, read(link));
+        }
+    };
+    write(gauge("link_up", "1 while the link holds."), &|it| {
+        it.connected.is_some().into()
+    });
+    let waiting = gauge("link_waiting_bytes", "What waits to be sent to the peer.");
+    write(waiting, &|it| it.waiting_bytes.iter().sum::<usize>() as u64);
+    let lag = gauge(
+        "link_lag_entries",
+        "What the peer lacks of the shards that this node leads.",
+    );
+    write(lag, &|it| {
+        scrape.snapshot.lags.get(&it.peer).copied().unwrap_or(0)
+    });
+    let dropped = counter(
+        "link_dropped_total",
+        "Messages that could not be sent to the peer.",
+    );
+    write(dropped, &|it| it.dropped.iter().sum());
+}

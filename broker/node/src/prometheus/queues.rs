@@ -1,0 +1,214 @@
+//! RabbitMQ's metrics of queues: those that this node leads, and what its clients got from any.
+
+use std::collections::BTreeSet;
+
+use warren_broker_core::definitions::QueueKind;
+use warren_broker_core::session::tally::{Count, Traffic};
+use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::topology::Queue;
+
+use super::Scrape;
+use super::text::{Metric, Text, counter, gauge};
+
+/// Metrics of deliveries: their names for queues and for channels, their help and their count.
+pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
+    (
+        ["queue_get_ack_total", "channel_get_ack_total"],
+        "Messages got, to be acknowledged.",
+        Count::Get,
+    ),
+    (
+        ["queue_get_total", "channel_get_total"],
+        "Messages got with auto-ack.",
+        Count::GetNoAck,
+    ),
+    (
+        ["queue_get_empty_total", "channel_get_empty_total"],
+        "Gets that found nothing.",
+        Count::GetEmpty,
+    ),
+    (
+        [
+            "queue_messages_delivered_ack_total",
+            "channel_messages_delivered_ack_total",
+        ],
+        "Messages delivered, to be acknowledged.",
+        Count::Deliver,
+    ),
+    (
+        [
+            "queue_messages_delivered_total",
+            "channel_messages_delivered_total",
+        ],
+        "Messages delivered with auto-ack.",
+        Count::DeliverNoAck,
+    ),
+    (
+        [
+            "queue_messages_redelivered_total",
+            "channel_messages_redelivered_total",
+        ],
+        "Messages that went out marked as redelivered.",
+        Count::Redeliver,
+    ),
+    (
+        ["queue_messages_acked_total", "channel_messages_acked_total"],
+        "Messages acknowledged.",
+        Count::Ack,
+    ),
+];
+
+pub(super) fn type_label(kind: QueueKind) -> (&'static str, &'static [u8]) {
+    match kind {
+        QueueKind::Classic => ("queue_type", b"rabbit_classic_queue"),
+        QueueKind::Quorum => ("queue_type", b"rabbit_quorum_queue"),
+    }
+}
+
+fn labels(queue: &Queue) -> [(&'static str, &[u8]); 2] {
+    [("vhost", queue.vhost.as_bytes()), ("queue", &queue.name)]
+}
+
+impl Scrape {
+    pub(super) fn shows(&self, queue: &Queue) -> bool {
+        self.allows("vhost", queue.vhost.as_bytes()) && self.allows("queue", &queue.name)
+    }
+
+    /// The queues that this node leads.
+    fn led(&self) -> impl Iterator<Item = (&Queue, QueueLevels)> {
+        let queues = &self.snapshot.queues;
+        let led: BTreeSet<u32> = queues.led.iter().copied().collect();
+        let all = self.topology.queues();
+        let shown = all.filter(move |it| led.contains(&it.row.shard.0) && self.shows(it));
+        shown.map(|it| {
+            (
+                &**it,
+                queues.levels.get(&it.id()).copied().unwrap_or_default(),
+            )
+        })
+    }
+
+    fn levels(&self, text: &mut Text<'_>, metric: Metric, read: fn(&QueueLevels) -> u64) {
+        text.begin(metric);
+        if self.is_aggregated() {
+            let levels = self.snapshot.queues.levels.values();
+            return text.sample(&[], levels.map(read).sum::<u64>());
+        }
+        for (queue, levels) in self.led() {
+            text.sample(&labels(queue), read(&levels));
+        }
+    }
+
+    /// What the node's clients have got from all queues that there ever were.
+    pub(super) fn delivered(&self) -> Traffic {
+        let [mut classic, quorum] = self.snapshot.totals.delivered;
+        classic += &quorum;
+        classic
+    }
+}
+
+pub(super) fn lengths(scrape: &Scrape, text: &mut Text<'_>) {
+    let ready = gauge("queue_messages_ready", "Messages that wait for a consumer.");
+    scrape.levels(text, ready, |it| it.ready);
+    let unacked = gauge("queue_messages_unacked", "Messages that consumers hold.");
+    scrape.levels(text, unacked, |it| it.unacked);
+    let all = gauge("queue_messages", "Messages that wait or are held.");
+    scrape.levels(text, all, QueueLevels::messages);
+}
+
+pub(super) fn consumers(scrape: &Scrape, text: &mut Text<'_>) {
+    let consumers = gauge("queue_consumers", "Consumers of the queue.");
+    scrape.levels(text, consumers, |it| it.consumers.into());
+}
+
+pub(super) fn others(scrape: &Scrape, text: &mut Text<'_>) {
+    for name in ["queue_consumer_capacity", "queue_consumer_utilisation"] {
+        let capacity = gauge(name, "1 while a consumer could take a message.");
+        scrape.levels(text, capacity, |it| it.has_capacity.into());
+    }
+    let bytes = gauge("queue_messages_bytes", "Bytes of the messages.");
+    scrape.levels(text, bytes, |it| it.bytes);
+    let ready = gauge("queue_messages_ready_bytes", "Bytes of those that wait.");
+    scrape.levels(text, ready, |it| it.bytes - it.unacked_bytes());
+    let unacked = gauge(
+        "queue_messages_unacked_bytes",
+        "Bytes of those that are held.",
+    );
+    scrape.levels(text, unacked, QueueLevels::unacked_bytes);
+    let persistent = gauge("queue_messages_persistent", "Messages on disk.");
+    scrape.levels(text, persistent, |it| it.on_disk(it.messages()));
+    let persistent = gauge("queue_messages_persistent_bytes", "Bytes of those on disk.");
+    scrape.levels(text, persistent, |it| it.on_disk(it.bytes));
+    let ram = gauge("queue_messages_ram", "Messages that are in memory alone.");
+    scrape.levels(text, ram, |it| it.in_memory(it.messages()));
+    let ram = gauge("queue_messages_ready_ram", "Those of them that wait.");
+    scrape.levels(text, ram, |it| it.in_memory(it.ready));
+    let ram = gauge("queue_messages_unacked_ram", "Those of them that are held.");
+    scrape.levels(text, ram, |it| it.in_memory(it.unacked));
+    let ram = gauge(
+        "queue_messages_ram_bytes",
+        "Bytes of those in memory alone.",
+    );
+    scrape.levels(text, ram, |it| it.in_memory(it.bytes));
+    let memory = gauge(
+        "queue_process_memory_bytes",
+        "Memory that the messages take.",
+    );
+    scrape.levels(text, memory, QueueLevels::memory);
+}
+
+pub(super) fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {
+    for ([name, _], help, count) in DELIVERIES {
+        text.begin(counter(name, help));
+        if scrape.is_aggregated() {
+            text.sample(&[], scrape.delivered()[count]);
+            continue;
+        }
+        for (id, traffic) in scrape.snapshot.queues.traffic.iter() {
+            if let Some(queue) = scrape.topology.queue(*id).filter(|it| scrape.shows(it)) {
+                text.sample(&labels(queue), traffic[count]);
+            }
+        }
+    }
+}
+
+/// By which channel and exchange a message came into a queue is not counted.
+pub(super) fn published(scrape: &Scrape, text: &mut Text<'_>) {
+    text.begin(counter(
+        "queue_messages_published_total",
+        "Messages put into the queue.",
+    ));
+    if scrape.is_aggregated() {
+        return text.sample(&[], scrape.snapshot.totals.published[Count::Routed]);
+    }
+    for (queue, levels) in scrape.led() {
+        let labels = [
+            ("queue_vhost", queue.vhost.as_bytes()),
+            ("queue", &queue.name),
+        ];
+        text.sample(&labels, levels.published);
+    }
+}
+
+pub(super) fn info(scrape: &Scrape, text: &mut Text<'_>) {
+    if scrape.is_aggregated() {
+        return;
+    }
+    text.begin(gauge(
+        "queue_info",
+        "The queues that this node has a replica of.",
+    ));
+    let led: BTreeSet<u32> = scrape.snapshot.queues.led.iter().copied().collect();
+    let replicas = scrape.snapshot.summary.replicas.iter();
+    let hosted: BTreeSet<u32> = replicas.map(|it| it.shard).collect();
+    for queue in scrape.topology.queues().filter(|it| scrape.shows(it)) {
+        let membership = match queue.row.shard.0 {
+            shard if led.contains(&shard) => "leader",
+            shard if hosted.contains(&shard) => "follower",
+            _ => continue,
+        };
+        let [vhost, name] = labels(queue);
+        let membership = ("membership", membership.as_bytes());
+        text.sample(&[vhost, name, type_label(queue.row.kind), membership], 1);
+    }
+}

@@ -1,0 +1,19 @@
+//! Questions between nodes.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_come_whole_and_what_nobody_answers_is_an_error() {
+    let (_folders, [one, two, three]) = three("questions").await;
+    let long = |question: Bytes| async move { Ok(Bytes::from(question.repeat(2 << 20))) };
+    two.cluster.answer("long", long);
+    let question = Bytes::from_static(b"abc");
+    for asker in [&one, &two] {
+        let answer = asker.cluster.ask(NodeId(2), "long", question.clone()).await;
+        assert!(answer.expect("answers") == question.repeat(2 << 20));
+    }
+    let unknown = one.cluster.ask(NodeId(3), "long", question.clone()).await;
+    assert_eq!(unknown, Err("the node does not answer `long`".to_owned()));
+    drop(three);
+    assert!(one.cluster.ask(NodeId(3), "long", question).await.is_err());
+}

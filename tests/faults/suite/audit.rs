@@ -1,0 +1,81 @@
+//! The audit log of a real process, through `warren audit`.
+
+use std::fs;
+use std::io::Write as _;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use crate::admin::{done, metric, said, verb};
+use crate::broker::Node;
+use crate::client::Client;
+use crate::{Context, modes};
+
+/// `action name provider` of each line.
+fn told(lines: &str) -> Result<Vec<String>> {
+    let told = |line| {
+        let record: Value = serde_json::from_str(line)?;
+        let fields = ["/event/action", "/warren/name", "/event/provider"];
+        let text = |path| record.pointer(path).and_then(Value::as_str).unwrap_or("-");
+        Ok(fields.map(text).join(" "))
+    };
+    lines.lines().map(told).collect()
+}
+
+pub(crate) fn audit_records_outlive_a_kill_and_a_torn_line(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let mut node = Node::new(context, "audit")?;
+    let file = node.folder().join("definitions.json");
+    fs::write(&file, r#"{"vhosts": [{"name": "loaded"}]}"#)?;
+    node.set("WARREN_LOAD_DEFINITIONS", file.to_string_lossy());
+    let running = node.start()?;
+    done(&node, &["vhost", "add", "first"])?;
+    let stranger = format!("amqp://%1B%5B2J:wrong@{}/%2f", node.address("amqp"));
+    ensure!(runtime.block_on(Client::connect(&stranger)).is_err());
+    let table = done(&node, &["audit", "--outcome", "failure", "--since", "1h"])?;
+    ensure!(table.contains(r"\u{1b}[2J"), "{table}");
+    ensure!(table.lines().count() == 2, "{table}");
+    let dropped = r#"warren_audit_records_dropped_total{trail="refusals"}"#;
+    ensure!(metric(&node, dropped)? == 0.0);
+    running.kill()?;
+
+    let files = modes::all(&node.data().join("audit/administration"))?;
+    let last = files.iter().max().context("there is no file")?;
+    let mut last = fs::OpenOptions::new().append(true).open(last)?;
+    last.write_all(br#"{"@timestamp":"20"#)?;
+    let running = node.start()?;
+    done(&node, &["vhost", "delete", "first"])?;
+    running.stop()?;
+
+    let running = node.start()?;
+    let exported = node.folder().join("exported.jsonl");
+    let export = [
+        "audit",
+        "--action",
+        "vhost",
+        "-o",
+        &exported.to_string_lossy(),
+    ];
+    let output = verb(&node, &export).output()?;
+    ensure!(output.status.success(), "{}", said(&output));
+    ensure!(said(&output).contains("damaged lines"), "{}", said(&output));
+    let vhosts = told(&fs::read_to_string(&exported)?)?;
+    let wanted = [
+        "vhost.create loaded configuration",
+        "vhost.create first grpc",
+        "vhost.delete first grpc",
+    ];
+    ensure!(vhosts == wanted, "{vhosts:?}");
+    let lives = told(&done(
+        &node,
+        &["audit", "--action", "node", "--last", "3", "--json"],
+    )?)?;
+    let wanted = ["node.start 1 node", "node.stop 1 node", "node.start 1 node"];
+    ensure!(lives == wanted, "{lives:?}");
+    ensure!(done(&node, &["audit", "--until", "2020-01-01", "--json"])?.is_empty());
+    modes::only_the_owners(&node.data().join("audit"))?;
+    running.stop()
+}

@@ -1,0 +1,15 @@
+//! The management HTTP API of a real process: beside what a RabbitMQ has answered, and with bad
+//! input.
+
+mod bad_input;
+mod http;
+mod replay;
+mod shapes;
+
+pub(crate) use self::bad_input::{
+    management_refuses_bad_input_and_changes_nothing,
+    management_serves_below_a_prefix_and_the_pages_of_allowed_sites,
+    management_streams_long_lists_and_files,
+    management_takes_back_what_is_revoked_and_keeps_what_is_protected,
+};
+pub(crate) use self::replay::management_answers_as_a_rabbitmq_did;

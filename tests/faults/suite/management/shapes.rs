@@ -1,0 +1,92 @@
+//! Whether an answer has the form that RabbitMQ's had, and the one that the node's own OpenAPI
+//! description gives it.
+
+use serde_json::Value;
+
+fn kind(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(_) => "array",
+        Value::Object(_) => "object",
+    }
+}
+
+/// Notes where `values`, which stand in the same place of an answer's rows, differ from a shape. A
+/// key must be in one of them, as some depend on what a queue or a channel has done.
+pub(super) fn compare(shape: &Value, values: &[&Value], place: &str, found: &mut Vec<String>) {
+    let wanted = shape.as_str().unwrap_or_else(|| kind(shape));
+    // Erlang has no way to tell an empty object from an empty list.
+    let is_open = wanted == "any" || shape.as_array().is_some_and(Vec::is_empty);
+    let fits =
+        |it: &&&Value| kind(it) == wanted || (is_open && (wanted == "any" || it.is_object()));
+    if let Some(other) = values.iter().find(|it| !fits(it)) {
+        return found.push(format!("{place} is {}, not {wanted}", kind(other)));
+    }
+    for (key, inner) in shape.as_object().into_iter().flatten() {
+        let place = format!("{place}.{key}");
+        let fields: Vec<_> = values.iter().filter_map(|it| it.get(key)).collect();
+        match fields.is_empty() {
+            true => found.push(format!("lacks {place}")),
+            false => compare(inner, &fields, &place, found),
+        }
+    }
+    if let Some(inner) = shape.get(0) {
+        let place = format!("{place}[]");
+        let lists = values.iter().filter_map(|it| it.as_array());
+        let items: Vec<_> = lists.flatten().collect();
+        match items.is_empty() {
+            true => found.push(format!("lacks {place}")),
+            false => compare(inner, &items, &place, found),
+        }
+    }
+}
+
+/// The node's OpenAPI description.
+pub(super) struct Description(pub(super) Value);
+
+impl Description {
+    /// Whether the 200 to a request is as described.
+    pub(super) fn allows(&self, request: &str, answer: &Value) -> bool {
+        let (method, path) = request.split_once(' ').unwrap_or_default();
+        let path = path.split('?').next().unwrap_or_default();
+        let given: Vec<_> = path.trim_end_matches('/').split('/').collect();
+        let paths = self.0["paths"].as_object().into_iter().flatten();
+        // In the order of their texts, words come ahead of `{names}`.
+        let mut fitting = paths.filter(|(known, _)| {
+            let same = |(known, given): (&str, &&str)| known.starts_with('{') || known == *given;
+            known.split('/').count() == given.len() && known.split('/').zip(&given).all(same)
+        });
+        let operation = fitting.find_map(|(_, methods)| methods.get(method.to_lowercase()));
+        let schema = "/responses/200/content/application~1json/schema";
+        let schema = operation.and_then(|it| it.pointer(schema));
+        schema.is_some_and(|schema| self.fits(schema, answer))
+    }
+
+    fn fits(&self, schema: &Value, value: &Value) -> bool {
+        if let Some(name) = schema["$ref"].as_str() {
+            let named = self.0.pointer(&name[1..]);
+            return named.is_some_and(|named| self.fits(named, value));
+        }
+        if let Some(forms) = schema["oneOf"].as_array() {
+            return forms.iter().any(|form| self.fits(form, value));
+        }
+        let is = |name: &Value| {
+            name == kind(value) || (name == "integer" && !value.is_f64() && value.is_number())
+        };
+        let is_typed = match &schema["type"] {
+            Value::Null => true,
+            Value::Array(names) => names.iter().any(is),
+            name => is(name),
+        };
+        let mut required = schema["required"].as_array().into_iter().flatten();
+        let mut fields = schema["properties"].as_object().into_iter().flatten();
+        let mut items = value.as_array().into_iter().flatten();
+        is_typed
+            && required.all(|key| value.get(key.as_str().unwrap_or_default()).is_some())
+            && fields.all(|(key, field)| value.get(key).is_none_or(|it| self.fits(field, it)))
+            && items.all(|item| self.fits(&schema["items"], item))
+    }
+}

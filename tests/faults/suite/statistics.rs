@@ -1,0 +1,211 @@
+//! What any node of three says of the queues and clients of all, and Prometheus of each.
+
+use std::fs;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures_lite::StreamExt as _;
+use lapin::options::BasicAckOptions;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use crate::admin::metric;
+use crate::broker::{Node, Process};
+use crate::client::{Client, Kind, answer};
+use crate::homes::Trio;
+use crate::http::{self, api, encoded};
+use crate::perf::Perf;
+use crate::{Context, Ignored, system};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const DASHBOARDS: &str = include_str!("../testdata/dashboards.txt");
+const JOIN: &str = "* on(instance, job) group_left(rabbitmq_cluster, rabbitmq_node) \
+    rabbitmq_identity_info{rabbitmq_cluster=\"$rabbitmq_cluster\", namespace=\"$namespace\", \
+    rabbitmq_endpoint=\"$endpoint\"}";
+
+/// Waits until the answer has these values at these pointers; gives it.
+fn shows(node: &Node, path: &str, expected: &Value) -> Result<Value> {
+    let mut last = Value::Null;
+    let waited = system::until(path, LIMIT, || {
+        last = api(node, path)?;
+        let mut expected = expected.as_object().into_iter().flatten();
+        Ok(expected.all(|(pointer, value)| last.pointer(pointer).unwrap_or_default() == value))
+    });
+    waited.with_context(|| format!("{expected} in {last}"))?;
+    Ok(last)
+}
+
+/// Node 0 has a publisher, node 1 a consumer that holds two of three messages.
+async fn work(trio: &Trio) -> Result<(Client, Client, lapin::Consumer)> {
+    let (publisher, consumer) = (trio.client(0).await?, trio.client(1).await?);
+    publisher.declare("work", Kind::Durable).await?;
+    publisher.declare("own", Kind::Exclusive).await?;
+    for queue in ["work", "work", "work", "own"] {
+        publisher.publish(queue, b"message").await?;
+    }
+    let mut deliveries = consumer.consume("work").await?;
+    let first = answer("a delivery", async { deliveries.next().await.transpose() }).await?;
+    let first = first.context("the consumer has ended")?;
+    answer("basic.ack", first.ack(BasicAckOptions::default())).await?;
+    Ok((publisher, consumer, deliveries))
+}
+
+pub(crate) fn any_node_shows_the_queues_and_clients_of_all(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let mut trio = Trio::start(context, "statistics")?;
+    let (publisher, consumer, _deliveries) = runtime.block_on(work(&trio))?;
+    let other = trio.node(2);
+    let expected = json!({
+        "/messages_ready": 0, "/messages_unacknowledged": 2, "/consumers": 1,
+        "/message_stats/publish": 3, "/message_stats/deliver": 3, "/message_stats/ack": 1,
+        "/consumer_details/0/queue/name": "work",
+    });
+    let work = shows(other, "/api/queues/%2F/work", &expected)?;
+    let expected = json!({
+        "/object_totals/connections": 2, "/object_totals/consumers": 1,
+        "/queue_totals/messages": 3, "/message_stats/confirm": 4, "/churn_rates/queue_created": 2,
+    });
+    shows(other, "/api/overview", &expected)?;
+    let expected = json!({ "/items/0/name": "work", "/items/1/messages_ready": 1 });
+    shows(
+        other,
+        "/api/queues?page=1&sort=messages&sort_reverse=true",
+        &expected,
+    )?;
+    let expected = json!({
+        "/message_stats/publish_details/samples/0/sample": 4,
+        "/message_stats/publish_details/samples/60/sample": 0,
+    });
+    shows(
+        other,
+        "/api/overview?msg_rates_age=300&msg_rates_incr=5",
+        &expected,
+    )?;
+
+    let name = work.pointer("/consumer_details/0/channel_details/connection_name");
+    let name = name
+        .and_then(Value::as_str)
+        .context("a connection's name")?;
+    let path = format!("/api/connections/{}", encoded(name));
+    let (status, _) = http::send(&other.address("http"), "DELETE", &path)?;
+    ensure!(status == 204, "{path}: {status}");
+    system::until("the close", LIMIT, || {
+        Ok(!consumer.connection.status().connected())
+    })?;
+    // What a closed connection has counted stays.
+    let expected = json!({ "/messages_ready": 2, "/consumers": 0, "/message_stats/deliver": 3 });
+    shows(other, "/api/queues/%2F/work", &expected)?;
+    let delivered = metric(trio.node(1), "rabbitmq_queue_messages_delivered_ack_total")?;
+    ensure!(delivered == 3.0, "{delivered} were delivered");
+
+    runtime.block_on(publisher.close())?;
+    trio.kill(1)?;
+    let running = json!({ "/0/running": false, "/1/running": true });
+    shows(trio.node(2), "/api/nodes?sort=running", &running)?;
+    trio.start_again(1)?;
+    let expected = json!({ "/messages_ready": 2, "/message_stats/publish": 3 });
+    shows(trio.node(1), "/api/queues/%2F/work", &expected)?;
+    trio.stop()
+}
+
+pub(crate) fn prometheus_has_data_for_every_query_of_the_dashboards(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    if !system::runs("prometheus", &["--version"]) {
+        ensure!(std::env::var_os("CI").is_none(), "prometheus is missing");
+        return Err(Ignored("prometheus is not installed".to_owned()).into());
+    }
+    let trio = Trio::start(context, "prometheus")?;
+    let first = trio.node(0);
+    let uris = [0, 1, 2].map(|node| trio.node(node).uri());
+    let flags = "--rate 200 --time 120 --queues 6 --producers 6 --consumers 6 --durable \
+                 --persistent --confirm 10 --ack each";
+    let load = Perf::start_at(first, &uris, "throughput", flags)?;
+    let (_prometheus, address) = start_prometheus(&trio)?;
+    let cluster = api(first, "/api/overview")?["cluster_name"].clone();
+    let query = |query: &str| -> Result<Vec<Value>> {
+        let variables = [
+            ("JOIN", JOIN),
+            ("$rabbitmq_cluster", cluster.as_str().unwrap_or_default()),
+            ("$namespace", "test"),
+            ("$endpoint", "aggregated"),
+            ("$__rate_interval", "1m"),
+            ("$__range", "1m"),
+        ];
+        let replace = |query: String, (name, value)| query.replace(name, value);
+        let query = variables.into_iter().fold(query.to_owned(), replace);
+        let path = format!("/api/v1/query?query={}", encoded(&query));
+        let answer: Value = serde_json::from_str(&http::get(&address, &path)?)?;
+        Ok(answer["data"]["result"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default())
+    };
+    // All four paths of all nodes are read without an error, and two scrapes have seen the load.
+    let scraped = "count(up == 1) == 12 and count(rate(rabbitmq_global_messages_acknowledged_total\
+                   {job=\"aggregated\"}[1m]) > 0) == 3";
+    system::until("scrapes", LIMIT, || {
+        Ok(query(scraped).is_ok_and(|it| !it.is_empty()))
+    })?;
+    let own = [
+        "rabbitmq_detailed_queue_messages{vhost=\"/\"}",
+        "rabbitmq_channel_messages_published_total{job=\"per-object\",exchange=\"\"} > 0",
+        "rabbitmq_memory_other_system_bytes > 0",
+        "warren_commit_latency_seconds_count > 0",
+        "warren_sync_latency_seconds_count > 0",
+        "warren_link_lag_entries and warren_link_up == 1",
+        "warren_log_dead_bytes > 0",
+    ];
+    let queries = DASHBOARDS.lines().filter(|it| !it.starts_with('#'));
+    for text in queries.chain(own) {
+        let series = query(text).with_context(|| text.to_owned())?;
+        let is_number = |series: &Value| series["value"][1] != "NaN";
+        ensure!(
+            !series.is_empty() && series.iter().all(is_number),
+            "{text}: {series:?}"
+        );
+    }
+    drop(load);
+    trio.stop()
+}
+
+/// With a job for each path of the metrics' port.
+fn start_prometheus(trio: &Trio) -> Result<(Process, String)> {
+    let targets = [0, 1, 2].map(|node| trio.node(node).address("metrics"));
+    let job = |name: &str, path: &str| {
+        json!({
+            "job_name": name,
+            "metrics_path": path,
+            "params": { "family": ["queue_coarse_metrics", "queue_metrics", "exchange_names"] },
+            "static_configs": [{ "targets": targets, "labels": { "namespace": "test" } }],
+        })
+    };
+    let config = json!({
+        "global": { "scrape_interval": "2s" },
+        "scrape_configs": [
+            job("aggregated", "/metrics"),
+            job("per-object", "/metrics/per-object"),
+            job("detailed", "/metrics/detailed"),
+            job("memory", "/metrics/memory-breakdown"),
+        ],
+    });
+    let folder = trio.node(0).folder();
+    // JSON is YAML.
+    fs::write(folder.join("prometheus.yml"), config.to_string())?;
+    let address = format!("127.0.0.1:{}", system::free_port()?);
+    let child = Command::new("prometheus")
+        .args([
+            "--config.file=prometheus.yml",
+            "--storage.tsdb.path=prometheus",
+        ])
+        .arg(format!("--web.listen-address={address}"))
+        .current_dir(folder)
+        .stdin(Stdio::null())
+        .stderr(fs::File::create(folder.join("prometheus.log"))?)
+        .spawn()?;
+    Ok((Process(child), address))
+}

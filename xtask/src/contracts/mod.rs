@@ -1,0 +1,90 @@
+//! Refuses changes of the protobuf contracts and of the OpenAPI description that break programs
+//! which were written against the released version, or against what has been published since.
+//!
+//! A contract is a set of lines. A plain line is a promise, and has to stay. `SUBJECT ! TERM` is
+//! something that callers have to put up with: none may be added to a subject that was there.
+
+mod openapi;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::codegen::{GRPC, compiler};
+use crate::released;
+use crate::run::Call;
+use crate::workspace::Workspace;
+
+const OPENAPI: &str = "docs/openapi.json";
+/// The lines that have been published.
+const BASELINE: &str = "xtask/published.txt";
+const HEADER: &str = "# What the APIs have promised; `cargo xtask contracts --publish` adds to it.";
+
+type Lines = BTreeSet<String>;
+
+/// Between a subject and a term.
+const TERM: &str = " ! ";
+/// The term that no other one of its subject adds to.
+const ANYTHING: &str = "may be anything";
+
+/// Compares; with `publish`, what there is now is the baseline from then on.
+///
+/// # Errors
+/// When a contract is broken, or cannot be read.
+pub(crate) fn run(publish: bool) -> Result<()> {
+    let workspace = Workspace::load()?;
+    let compiler = compiler(&workspace)?;
+    let now = lines(&compiler, &workspace.root)?;
+    let released = lines(&compiler, &released::source(&workspace)?)?;
+    let path = workspace.root.join(BASELINE);
+    let text = std::fs::read_to_string(&path).context(BASELINE)?;
+    let published: Lines = text.lines().skip(1).map(str::to_owned).collect();
+    let mut broken = breaks(&released, &now);
+    broken.extend(breaks(&published, &now));
+    ensure!(
+        broken.is_empty(),
+        "programs that use the APIs would break:\n{}",
+        Vec::from_iter(broken).join("\n")
+    );
+    if publish {
+        let text = now
+            .iter()
+            .fold(format!("{HEADER}\n"), |text, line| text + line + "\n");
+        return std::fs::write(&path, text).context(BASELINE);
+    }
+    let new = now.difference(&published).count();
+    println!("contracts: nothing breaks; {new} lines are not in {BASELINE} yet");
+    Ok(())
+}
+
+/// Of all contracts that this tree has.
+fn lines(compiler: &Path, root: &Path) -> Result<Lines> {
+    let mut lines = Lines::new();
+    for (folder, file, ..) in GRPC {
+        let folder = root.join(folder);
+        if folder.join(file).exists() {
+            let call = Call::new(compiler).args([&*folder.to_string_lossy(), file, "--outline"]);
+            lines.extend(call.quiet().output()?.lines().map(str::to_owned));
+        }
+    }
+    if root.join(OPENAPI).exists() {
+        let text = std::fs::read_to_string(root.join(OPENAPI)).context(OPENAPI)?;
+        let description = serde_json::from_str(&text).context(OPENAPI)?;
+        lines.extend(openapi::outline(&description).context(OPENAPI)?);
+    }
+    Ok(lines)
+}
+
+fn breaks(before: &Lines, now: &Lines) -> Lines {
+    let gone = before.difference(now).filter(|line| !line.contains(TERM));
+    let is_news = |line: &&String| {
+        line.split_once(TERM).is_some_and(|(subject, _)| {
+            before.contains(subject) && !before.contains(&format!("{subject}{TERM}{ANYTHING}"))
+        })
+    };
+    let new = now.difference(before).filter(is_news);
+    let gone = gone.map(|line| format!("  gone or changed: {line}"));
+    let new = new.map(|line| format!("  new: {}", line.replacen(TERM, " ", 1)));
+    gone.chain(new).collect()
+}

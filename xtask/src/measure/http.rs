@@ -1,0 +1,27 @@
+//! HTTP requests to a node that is measured.
+
+use std::io::{self, BufRead as _, BufReader, Write};
+use std::net::TcpStream;
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::brokers::Broker;
+
+/// `guest:guest`.
+const GUEST: &str = "Z3Vlc3Q6Z3Vlc3Q=";
+
+/// Asks the first node at its port `http` or `metrics`; copies the rest of the answer behind the
+/// status line, and gives its bytes.
+///
+/// # Errors
+/// When the answer is not 200.
+pub(super) fn get(broker: &Broker, port: &str, path: &str, into: &mut impl Write) -> Result<u64> {
+    let address = broker.address(port).context("the node has no such port")?;
+    let mut socket = TcpStream::connect(&address)?;
+    let request = format!("GET {path} HTTP/1.0\r\nauthorization: Basic {GUEST}\r\n\r\n");
+    socket.write_all(request.as_bytes())?;
+    let (mut answer, mut status) = (BufReader::with_capacity(256 << 10, socket), String::new());
+    answer.read_line(&mut status)?;
+    ensure!(status.contains(" 200 "), "{path}: {status}");
+    Ok(io::copy(&mut answer, into)?)
+}

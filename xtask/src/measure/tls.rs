@@ -1,0 +1,143 @@
+//! `measure tls`: what TLS costs a node, in throughput at 1 KiB and in memory for an idle
+//! connection.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+
+use super::brokers::{self, Broker};
+use super::table::{Series, field, markdown};
+use crate::arguments::Arguments;
+use crate::run::Call;
+
+/// Of the rate without TLS, so many percent are to be left.
+const RATE_PERCENT_MIN: f64 = 60.0;
+const IDLE_BYTES_MAX: f64 = 20.0 * 1024.0;
+
+/// Names, and flags of `warren perf throughput`.
+const LOADS: [(&str, &str); 2] = [
+    ("transient, auto-ack, messages/s", "--size 1024"),
+    (
+        "durable, confirms, messages/s",
+        "--size 1024 --durable --persistent --confirm 1000 --ack multiple:100 --prefetch 1000",
+    ),
+];
+
+/// An authority and its certificate for the loopback address, with the key that most servers have.
+const CERTIFICATES: &str = "\
+openssl req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -subj /CN=ca -days 90
+openssl req -newkey rsa:2048 -nodes -keyout server.key -out request -subj /CN=server
+echo subjectAltName=IP:127.0.0.1 > extensions
+openssl x509 -req -in request -CA ca.pem -CAkey ca.key -CAcreateserial -days 90 \
+    -extfile extensions -out server.pem";
+
+/// Measures without and with TLS, in turns.
+///
+/// # Errors
+/// When `openssl` is missing, or a load fails.
+pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+    let rounds = arguments.rounds(5)?;
+    let seconds: u64 = arguments.value("--seconds")?.unwrap_or(10);
+    let connections: u64 = arguments.value("--connections")?.unwrap_or(10_000);
+    arguments.finish()?;
+    let binary = brokers::build_warren()?;
+    let files = Files::make()?;
+    let idle = format!("connections --connections {connections} --channels 1 --time {seconds}");
+    let loads = LOADS.map(|(_, flags)| format!("throughput {flags} --warmup 2 --time {seconds}"));
+    let mut rates: [[Series; 2]; LOADS.len()] = Default::default();
+    let mut bytes: [Series; 2] = Default::default();
+    for round in 1..=rounds {
+        println!("\n# round {round} of {rounds}");
+        for (at, is_secured) in [false, true].into_iter().enumerate() {
+            for (load, rates) in loads.iter().zip(&mut rates) {
+                let summary = perf(&binary, &files, is_secured, load)?;
+                rates[at].take("messages/s", field(&summary, "/receive_rate")?);
+            }
+            let summary = perf(&binary, &files, is_secured, &idle)?;
+            bytes[at].take("bytes each", field(&summary, "/hold/rss_bytes_each")?);
+        }
+    }
+    let median = |series: &Series| series.median().unwrap_or(f64::NAN);
+    let row = |name: &str, [plain, secured]: &[Series; 2], goal: String, is_met: bool| {
+        let met = if is_met { "met" } else { "missed" };
+        vec![
+            name.to_owned(),
+            plain.shown(),
+            secured.shown(),
+            format!("{goal}: {met}"),
+        ]
+    };
+    let mut rows = Vec::new();
+    for ((name, _), both) in LOADS.iter().zip(&rates) {
+        let percent = 100.0 * median(&both[1]) / median(&both[0]);
+        let goal = format!("{percent:.0} % of at least {RATE_PERCENT_MIN} %");
+        rows.push(row(name, both, goal, percent >= RATE_PERCENT_MIN));
+    }
+    let name = format!("one of {connections} idle connections with a channel, bytes");
+    let goal = format!("at most {IDLE_BYTES_MAX}");
+    rows.push(row(
+        &name,
+        &bytes,
+        goal,
+        median(&bytes[1]) <= IDLE_BYTES_MAX,
+    ));
+    let table = markdown(&["1 KiB, one node", "plain", "TLS", "goal"], &rows);
+    println!("\nMedians of {rounds} rounds (least..most).\n\n{table}");
+    Ok(())
+}
+
+/// Runs a load against a new node; gives its summary.
+fn perf(binary: &Path, files: &Files, is_secured: bool, load: &str) -> Result<Value> {
+    let config = files.0.join("warren.toml");
+    let broker = Broker::warren(binary, &["--config", &config.to_string_lossy()])?;
+    let uri = if is_secured {
+        let ports: Value = serde_json::from_slice(&fs::read(broker.data.join("node.json"))?)?;
+        let address = ports["amqps"].as_str().context("no port has TLS")?;
+        let authority = files.0.join("ca.pem");
+        format!("amqps://{address}?cacertfile={}", authority.display())
+    } else {
+        broker.uri.clone()
+    };
+    let call = Call::new(binary).arg("perf").args(load.split(' '));
+    let call = call.args([
+        "--json",
+        "--uri",
+        &uri,
+        "--pid",
+        &broker.pids[0].to_string(),
+    ]);
+    let summary: Value = serde_json::from_str(&call.output()?).context("the summary")?;
+    ensure!(summary["ok"] != false, "the load has failed: {summary}");
+    Ok(summary)
+}
+
+/// A folder with the certificates, and a configuration that names them.
+struct Files(PathBuf);
+
+impl Files {
+    fn make() -> Result<Self> {
+        let files = Self(brokers::folder("tls")?);
+        let folder = files.0.to_string_lossy();
+        let script = format!("cd \"$0\"\n{CERTIFICATES}");
+        Call::new("sh")
+            .args(["-ec", &script, &folder])
+            .quiet()
+            .run()?;
+        let config = format!(
+            "listeners.ssl.default = '127.0.0.1:0'\n\
+             ssl_options.certfile = '{folder}/server.pem'\n\
+             ssl_options.keyfile = '{folder}/server.key'\n"
+        );
+        fs::write(files.0.join("warren.toml"), config)?;
+        Ok(files)
+    }
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        // Left behind, it is a few files in the system's temporary folder.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
