@@ -167,3 +167,9 @@ fn a_leader_that_has_just_started_does_not_know_who_left() {
 fn only_one_link_is_broken_at_a_time() {
     check(100_667);
 }
+
+/// A client's cancel crossed the broker's: the simulated client began anew for both, with one tag.
+#[test]
+fn cancels_that_cross_end_a_consumer_once() {
+    check(271);
+}

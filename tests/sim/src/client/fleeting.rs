@@ -92,7 +92,12 @@ impl Client {
                 }
             }
             // The same, as that node hears it once it has caught up with the others.
-            Method::BasicCancel(_) if checker.was_doubtful() => self.declare_fleeting(id),
+            Method::BasicCancel(_) if checker.was_doubtful() => {
+                // A cancel of its own may have crossed this one: the answer to that comes yet.
+                if self.stage != Stage::Preparing {
+                    self.declare_fleeting(id);
+                }
+            }
             _ => return false,
         }
         true
