@@ -15,8 +15,8 @@ use crate::ids::QueueId;
 use crate::topology::Topology;
 
 /// Queues that a shard is told of in one step, and those that a step looks at to find them.
-const STEP_QUEUES: usize = 64;
-const SEARCHED_QUEUES: usize = 256;
+const STEP_QUEUES: usize = 24;
+const SEARCHED_QUEUES: usize = 96;
 
 /// Whose queues are to be told.
 #[derive(Debug, Default)]

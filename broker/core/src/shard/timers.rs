@@ -28,7 +28,7 @@ const ROOM_OF_QUESTION: u64 = 8192;
 /// Messages of a queue whose removal is on its way, at most: the log may take them all at once.
 const REMOVALS_MAX: u64 = 8192;
 /// The same while clients wait behind it.
-const REMOVALS_GENTLY: u64 = 2048;
+const REMOVALS_GENTLY: u64 = 512;
 
 /// Queues without a user that one turn looks at.
 const CLOSED_AT_ONCE: usize = 1024;
