@@ -102,10 +102,12 @@ impl Broker {
     }
 
     /// Whether what the check needs of an operator is set: the suite does that where it starts the
-    /// broker.
+    /// broker, and of another one `AMQP_OPERATED` names the checks.
     pub(crate) fn is_operated_for(&self, check: &str) -> bool {
         let needs_operator = list::OPERATED.iter().any(|(needing, _)| *needing == check);
-        !needs_operator || matches!(self.source, Source::Binary { .. })
+        let named = std::env::var("AMQP_OPERATED").unwrap_or_default();
+        let is_named = named.split(',').any(|it| it == check);
+        !needs_operator || is_named || matches!(self.source, Source::Binary { .. })
     }
 
     fn start(&self, binary: &Path, nodes: usize) -> Result<Vec<String>, String> {
