@@ -42,7 +42,6 @@ COPY --from=rabbitmq-files --chown=999:999 /out/var/lib/rabbitmq /var/lib/rabbit
 USER 999:999
 WORKDIR /var/lib/rabbitmq
 VOLUME /var/lib/rabbitmq
-ENV WARREN_DATA_DIR=/var/lib/rabbitmq/mnesia/warren
 EXPOSE 5671 5672 15671 15672 15691 15692 25672
 CMD ["rabbitmq-server"]
 

@@ -5,7 +5,7 @@
 //! - several are under way only where none needs that another one was applied: inside one vhost,
 //!   and none that deletes;
 //! - whoever asked for it may administrate when the first is handed over;
-//! - from then on an import goes on to its end, whoever listens.
+//! - from then on an import goes on to its end, whoever listens, as long as there is a majority.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -21,7 +21,8 @@ use warren_broker_core::interchange::plan::{
 use warren_broker_core::interchange::{Definitions, FILE_BYTES_MAX};
 use warren_cluster_core::rows::{Committed, Write};
 
-use crate::audit::Event;
+use crate::audit::{self, Event};
+use crate::broker::operations::{Undecided, decided};
 use crate::broker::{Broker, random};
 
 /// How often a lost race is planned again.
@@ -79,6 +80,8 @@ pub(crate) enum ImportError {
     NotAllowed(Status),
     #[error("others changed the same definitions {TRIES} times in a row; run the import again")]
     Contended,
+    #[error(transparent)]
+    Undecided(#[from] Undecided),
 }
 
 /// Whoever listens to an import.
@@ -106,10 +109,11 @@ pub(crate) async fn import(
             .with("changed", outcome.changed)
             .with("deleted", outcome.deleted)
             .with("blocked", outcome.blocked.len()),
+        Err(ImportError::Undecided(why)) => event.ended(audit::Outcome::Unknown, why),
         Err(error) => event.failed(error),
     };
     if !options.dry_run {
-        crate::audit::pass_over();
+        audit::pass_over();
         broker.audit().record(event);
     }
     outcome
@@ -271,7 +275,7 @@ impl Flight<'_> {
             let Some(answer) = self.answers.pop_front() else {
                 break;
             };
-            match answer.await {
+            match decided(answer).await? {
                 Some(Committed::Yes { .. }) => self.done += 1,
                 Some(Committed::Conflict { .. }) => is_lost = true,
                 None => return Err(ImportError::Refused),

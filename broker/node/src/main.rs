@@ -6,6 +6,7 @@ mod admin;
 #[cfg(target_env = "gnu")]
 mod allocator;
 mod audit;
+mod background;
 mod backup;
 mod broker;
 mod causes;

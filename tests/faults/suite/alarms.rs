@@ -1,10 +1,8 @@
 //! Memory and disk alarms: publishers wait, consumers do not, and all goes on afterwards.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use lapin::Event;
 use tokio::runtime::Runtime;
 
@@ -12,12 +10,10 @@ use crate::Context;
 use crate::broker::Node;
 use crate::client::{Client, Kind, event};
 use crate::flood::Flood;
-use crate::system;
+use crate::{http, system};
 
 /// For the alarm to be noticed or cleared.
 const ALARM_LIMIT: Duration = Duration::from_secs(20);
-/// `guest:guest`.
-const LOGIN: &str = "Z3Vlc3Q6Z3Vlc3Q=";
 
 /// The status and body of `GET /api/health/checks/alarms`.
 pub(crate) fn health(node: &Node) -> Result<(u16, String)> {
@@ -26,21 +22,7 @@ pub(crate) fn health(node: &Node) -> Result<(u16, String)> {
 
 /// The status and body of a `GET`.
 pub(crate) fn get(address: &str, path: &str) -> Result<(u16, String)> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(ALARM_LIMIT))?;
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nHost: {address}\r\n\
-         Authorization: Basic {LOGIN}\r\nConnection: close\r\n\r\n"
-    )?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    let status = text.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let body = text.split_once("\r\n\r\n").map(|(_, body)| body.to_owned());
-    Ok((
-        status.context("no HTTP status")?,
-        body.context("no HTTP body")?,
-    ))
+    http::send(address, "GET", path)
 }
 
 /// Waits until the health check answers with this status, and gives its body.

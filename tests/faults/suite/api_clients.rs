@@ -1,10 +1,8 @@
 //! Published clients of the management HTTP API, unchanged: both `rabbitmqadmin`s with the commands
-//! in `clients/`, and Celery Flower.
+//! in `clients/`, the crate `rabbitmq_http_client`, and Celery Flower.
 
-use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::runtime::Runtime;
@@ -13,7 +11,7 @@ use crate::admin::{json, said};
 use crate::broker::{Node, Process};
 use crate::client::{Client, Kind};
 use crate::homes::eventually;
-use crate::{Context, Ignored, recovery};
+use crate::{Context, Ignored, http, recovery};
 
 /// The program that a variable names.
 fn program(variable: &str) -> Result<String, Ignored> {
@@ -109,6 +107,12 @@ pub(crate) fn api_client_rabbitmqadmin_in_python(
     )
 }
 
+pub(crate) fn api_client_in_rust(context: &Context, runtime: &Runtime) -> Result<()> {
+    let program = program("WARREN_HTTP_CLIENT")?;
+    let command = "$NODE => all answers were read";
+    play(context, runtime, "http-client", &[&program], command)
+}
+
 pub(crate) fn api_client_flower(context: &Context, runtime: &Runtime) -> Result<()> {
     let celery = recovery::python_program("celery");
     if !celery.exists() && std::env::var_os("CI").is_none() {
@@ -143,12 +147,8 @@ pub(crate) fn api_client_flower(context: &Context, runtime: &Runtime) -> Result<
         .current_dir(node.folder());
     let flower = Process(flower.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
     runtime.block_on(eventually("Flower shows the queue's length", || async {
-        let (mut stream, mut answer) = (TcpStream::connect(address)?, String::new());
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        stream.write_all(b"GET /api/queues/length HTTP/1.0\r\n\r\n")?;
-        stream.read_to_string(&mut answer)?;
-        let (_, body) = answer.split_once("\r\n\r\n").context("no body")?;
-        let queue = &serde_json::from_str::<serde_json::Value>(body)?["active_queues"][0];
+        let answer = http::get(&address.to_string(), "/api/queues/length")?;
+        let queue = &serde_json::from_str::<serde_json::Value>(&answer)?["active_queues"][0];
         ensure!(
             queue["name"] == "celery" && queue["messages"] == 2,
             "{answer}"

@@ -14,7 +14,8 @@ use crate::client::{Client, Kind};
 use crate::homes::{eventually, must_fail};
 use crate::{Context, folder};
 
-const NAMES: [&str; 5] = [
+const NAMES: [&str; 6] = [
+    "warren",
     "rabbitmq-server",
     "rabbitmqctl",
     "rabbitmq-diagnostics",
@@ -140,6 +141,9 @@ pub(crate) fn drop_in_starts_by_the_images_variables_and_passes_its_health_check
     HEALTH_CHECKS
         .lines()
         .try_for_each(|it| service.run(it, 0).map(drop))?;
+    // A variable of the image that named the data folder would go ahead of `MNESIA_BASE`.
+    ensure!(!include_str!("../../../docker/Dockerfile").contains("WARREN_DATA_DIR"));
+    ensure!(service.run("warren user list", 0)?.contains("ann"));
     let log = fs::read_to_string(service.0.log_path())?;
     ensure!(
         log.contains("rabbitmq_mqtt") && log.contains("ERLANG_COOKIE") && !log.contains("crumbs"),

@@ -74,7 +74,7 @@ impl Trio {
         self.running[node].take().context("it runs")?.kill()
     }
 
-    fn signal(&self, node: usize, signal: libc::c_int) -> Result<()> {
+    pub(crate) fn signal(&self, node: usize, signal: libc::c_int) -> Result<()> {
         self.running[node]
             .as_ref()
             .context("it runs")?

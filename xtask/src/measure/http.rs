@@ -10,8 +10,8 @@ use super::brokers::Broker;
 /// `guest:guest`.
 const GUEST: &str = "Z3Vlc3Q6Z3Vlc3Q=";
 
-/// Asks the first node at its port `http` or `metrics`; copies the rest of the answer behind the
-/// status line, and gives its bytes.
+/// Asks the first node at its port `http` or `metrics`; copies the body of the answer, and gives
+/// its bytes.
 ///
 /// # Errors
 /// When the answer is not 200.
@@ -23,5 +23,9 @@ pub(super) fn get(broker: &Broker, port: &str, path: &str, into: &mut impl Write
     let (mut answer, mut status) = (BufReader::with_capacity(256 << 10, socket), String::new());
     answer.read_line(&mut status)?;
     ensure!(status.contains(" 200 "), "{path}: {status}");
-    Ok(io::copy(&mut answer, into)?)
+    let mut line = String::new();
+    while answer.read_line(&mut line)? > "\r\n".len() {}
+    let bytes = io::copy(&mut answer, into)?;
+    ensure!(bytes > 0, "{path}: the answer is empty");
+    Ok(bytes)
 }

@@ -21,7 +21,8 @@ const QUEUES: u64 = 100_000;
 const CONNECTIONS_EACH: u64 = 6000;
 const FILL: &str = "perf throughput --producers 1 --consumers 0 --predeclared --keep --durable \
                     --random --confirm 1000 --size 16 --messages 400000 --prefix many --json";
-const TRAFFIC: &str = "perf latency --rate 1000 --producers 6 --consumers 6 --queues 6 --durable \
+/// It leaves two cores idle half of the time: else the percentile is that of the machine.
+const TRAFFIC: &str = "perf latency --rate 500 --producers 3 --consumers 3 --queues 3 --durable \
                        --persistent --confirm 100 --ack multiple:10 --prefetch 1000 --warmup 1 \
                        --time 10 --json";
 const IMPORT_LIMIT: Duration = Duration::from_secs(120);
@@ -78,6 +79,11 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     let cluster = Broker::warren_cluster(&binary, 3)?;
     let _clients = fill(&binary, &cluster)?;
     let mut figures = Figures::default();
+    // Between rounds nodes go on fetching each other's statistics; now they do not.
+    for _ in 0..rounds {
+        let unasked = beside(&binary, &cluster, &[])?;
+        figures.add("p99 of publishers before any request, µs", unasked);
+    }
     // The first requests fetch what the other nodes have.
     let first = POLLED.iter().map(|request| time(&cluster, request));
     let first = first.collect::<Result<Vec<_>>>()?;
@@ -133,17 +139,32 @@ fn time(cluster: &Broker, (_, port, path): &Request) -> Result<f64> {
     Ok(began.elapsed().as_secs_f64() * 1e3)
 }
 
+/// Lowers this thread's priority: who reads the answers would be on another machine.
+fn give_way() -> Result<()> {
+    let thread = std::fs::read_link("/proc/thread-self")?;
+    let id = thread.file_name().context("a thread without an id")?;
+    let renice = Call::new("renice").args(["19", "-p", &id.to_string_lossy()]);
+    renice.quiet().output().map(drop)
+}
+
 /// The 99th percentile of the time to a confirm, in microseconds, while these requests are made
 /// every other second.
 fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<f64> {
     let call = Call::new(binary).args(TRAFFIC.split(' '));
     let mut traffic = call.args(["--uri", &cluster.uri]).spawn()?;
-    while traffic.try_wait()?.is_none() {
-        for request in requests {
-            time(cluster, request)?;
-        }
-        thread::sleep(PAUSE);
-    }
+    thread::scope(|scope| {
+        let asking = scope.spawn(|| {
+            give_way()?;
+            while traffic.try_wait()?.is_none() {
+                for request in requests {
+                    time(cluster, request)?;
+                }
+                thread::sleep(PAUSE);
+            }
+            anyhow::Ok(())
+        });
+        asking.join().ok().context("the requests have panicked")?
+    })?;
     let output = traffic.wait_with_output().context("the traffic")?;
     ensure!(output.status.success(), "the traffic failed");
     let summary: Value = serde_json::from_slice(&output.stdout)?;

@@ -83,7 +83,8 @@ pub(crate) fn run() -> Result<()> {
         if path.ends_with(".rs") && !path.starts_with("xtask/") {
             rules::check(path, &text, &rules, &mut findings);
         }
-        if path.ends_with("/Cargo.toml") {
+        // Clients of tests are no members of the workspace.
+        if path.ends_with("/Cargo.toml") && !path.contains("/clients/") {
             manifests::check(path, &text, &mut findings);
         }
         if path.ends_with(".md") {

@@ -6,7 +6,7 @@ use warren_broker_core::interchange::plan::{Action, Blocked, Entry};
 use warren_broker_core::operations::Refusal;
 
 use crate::backup;
-use crate::broker::operations::ChangeError;
+use crate::broker::operations::{ChangeError, Undecided};
 use crate::exclusive_job::Busy;
 use crate::import::{ImportError, Outcome, Step};
 use crate::proto::admin_v1 as proto;
@@ -50,6 +50,7 @@ impl From<ImportError> for Status {
             ImportError::NotAllowed(status) => status,
             ImportError::Unheard => Self::cancelled(error.to_string()),
             ImportError::Refused => Self::unavailable(error.to_string()),
+            ImportError::Undecided(undecided) => undecided.into(),
             ImportError::Contended => Self::aborted(error.to_string()),
         }
     }
@@ -123,7 +124,14 @@ impl From<ChangeError> for Status {
             ChangeError::Refused(refusal) => refused(&refusal),
             ChangeError::Unavailable => Self::unavailable(text),
             ChangeError::Contended => Self::aborted(text),
+            ChangeError::Undecided(undecided) => undecided.into(),
         }
+    }
+}
+
+impl From<Undecided> for Status {
+    fn from(error: Undecided) -> Self {
+        Self::deadline_exceeded(error.to_string())
     }
 }
 

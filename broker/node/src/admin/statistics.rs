@@ -56,7 +56,7 @@ impl Service {
         let place = Arc::clone(&self.lists).try_acquire_owned();
         let place = place.map_err(|_| Status::resource_exhausted("many lists are being read"))?;
         let view = view.await;
-        let chosen = tokio::task::spawn_blocking(move || {
+        let chosen = crate::background::spawn(move || {
             let mut rows = choose(&view).into_iter();
             std::iter::from_fn(move || {
                 let _held = &place;

@@ -25,6 +25,8 @@ struct Told {
     event: Option<Event>,
     /// Its success has records of its own, or needs none.
     is_covered: bool,
+    /// What it has asked for may be done, though it fails.
+    is_undecided: bool,
 }
 
 impl Scope {
@@ -51,6 +53,11 @@ pub(crate) fn describe(event: Event) {
 /// Says that the present call needs no record if it succeeds.
 pub(crate) fn pass_over() {
     let _ = CURRENT.try_with(|scope| lock(&scope.told).is_covered = true);
+}
+
+/// Says that the present call has stopped waiting for what may still be done.
+pub(crate) fn undecided() {
+    let _ = CURRENT.try_with(|scope| lock(&scope.told).is_undecided = true);
 }
 
 /// Work for another task, which does it for whom this one works.
@@ -121,6 +128,9 @@ impl Drop for Call<'_> {
         let is_covered = told.is_covered && self.outcome == Outcome::Success;
         if told.event.is_none() && (self.only_reads || is_covered) {
             return;
+        }
+        if told.is_undecided && self.outcome == Outcome::Failure {
+            self.outcome = Outcome::Unknown;
         }
         let event = Event {
             outcome: self.outcome,

@@ -88,9 +88,14 @@ impl Folder {
         limit: Limit,
         syncs: bool,
     ) -> io::Result<()> {
-        let (number, is_new) = match self.last()? {
+        let last = self.last()?;
+        // One that was emptied is longer in the others' copies, which would miss what follows.
+        let emptied = last.as_ref().filter(|(_, file)| file.len() == 0);
+        let emptied = emptied.map(|(number, _)| self.path(*number));
+        let (number, is_new) = match last {
             Some((number, file))
-                if file.len() + lines.len() as u64 <= limit.file_bytes()
+                if emptied.is_none()
+                    && file.len() + lines.len() as u64 <= limit.file_bytes()
                     && modified(&file) / DAY_MILLIS == now / DAY_MILLIS =>
             {
                 (number, false)
@@ -102,6 +107,7 @@ impl Folder {
             }
         };
         let mut file = self.open(number)?;
+        emptied.as_deref().map_or(Ok(()), remove)?;
         let length = file.metadata()?.len();
         let mut end = [b'\n'];
         if length > 0 {

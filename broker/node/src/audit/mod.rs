@@ -37,7 +37,7 @@ use tokio::sync::Semaphore;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::NodeId;
 
-pub(crate) use self::call::{Call, describe, inherit, on_behalf_of, pass_over};
+pub(crate) use self::call::{Call, describe, inherit, on_behalf_of, pass_over, undecided};
 use self::commits::Commits;
 use self::queue::{Content, Queue};
 use self::record::Trail;

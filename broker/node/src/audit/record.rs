@@ -138,7 +138,7 @@ pub(crate) enum Outcome {
     #[default]
     Success,
     Failure,
-    /// The caller has left before the answer.
+    /// The caller has left before the answer, or no majority has given one in time.
     Unknown,
 }
 

@@ -78,7 +78,7 @@ fn is_object(row: &RowKey) -> bool {
 
 /// Whether it is a queue that comes and goes with its clients, or a binding to one.
 fn is_transient(topology: &Topology, row: &RowKey, after: Option<&[u8]>) -> bool {
-    let judge = |row: &QueueRow| !row.durable || row.auto_delete;
+    let judge = |row: &QueueRow| !row.durable || row.auto_delete || row.is_exclusive();
     let known = |vhost, name| Some(judge(&topology.vhost(vhost)?.queue(name)?.row));
     let found = || match (row.kind, after) {
         (kind::QUEUE, Some(after)) => Some(judge(&QueueRow::decode(after).ok()?)),

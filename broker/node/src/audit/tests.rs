@@ -144,6 +144,35 @@ async fn a_record_is_one_printable_line_of_ecs_fields() {
 }
 
 #[tokio::test]
+async fn a_file_that_was_emptied_is_followed_by_another() {
+    let log = Log::unopened().open();
+    log.administer(["before"]).await;
+    let emptied = log.last_file(Trail::Administration);
+    fs::write(&emptied, "").expect("writes");
+    log.administer(["after"]).await;
+    assert!(log.last_file(Trail::Administration) > emptied && !emptied.exists());
+    assert_eq!(names(&log.all(Trail::Administration)), ["after"]);
+}
+
+#[tokio::test]
+async fn a_call_that_has_stopped_waiting_has_no_known_outcome() {
+    let log = Log::unopened().open();
+    for has_stopped in [false, true] {
+        let call = Call::new(&log.audit, Who::SYSTEM, None, "/path", false);
+        let handler = async {
+            describe(Event::new("node", "drain"));
+            has_stopped.then(undecided)
+        };
+        call.run(handler).await;
+        call.failed("503");
+    }
+    log.written().await;
+    let records = log.all(Trail::Administration);
+    let outcomes = Vec::from_iter(records.iter().map(|it| &it["event"]["outcome"]));
+    assert_eq!(outcomes, ["failure", "unknown"]);
+}
+
+#[tokio::test]
 async fn states_that_are_too_long_are_left_out() {
     let log = Log::unopened().open();
     let long = Some(json!("x".repeat(ecs::LINE_BYTES_MAX)));

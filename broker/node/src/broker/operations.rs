@@ -34,6 +34,9 @@ const SILENCE: Duration = Duration::from_secs(10);
 const TRIES_MAX: usize = 8;
 /// How long a caller waits for fresh definitions: longer than another leader takes.
 const FRESH_WITHIN: Duration = Duration::from_secs(5);
+/// How long a change is waited for: one that needs a shard without a majority would hold its caller
+/// for ever.
+const DECIDED_WITHIN: Duration = Duration::from_secs(30);
 const FRESH_PERIOD: Duration = Duration::from_millis(20);
 
 /// What the node waits for.
@@ -65,6 +68,22 @@ pub(crate) enum ChangeError {
     Unavailable,
     #[error("others change the same; try again")]
     Contended,
+    #[error(transparent)]
+    Undecided(#[from] Undecided),
+}
+
+/// A change that was handed over, and whose outcome is not known.
+#[derive(Debug, thiserror::Error)]
+#[error("no majority has answered in time; it may still be done")]
+pub(crate) struct Undecided;
+
+/// Waits for the outcome of a change on behalf of a caller of the APIs.
+pub(crate) async fn decided<T>(change: impl Future<Output = T>) -> Result<T, Undecided> {
+    let outcome = tokio::time::timeout(DECIDED_WITHIN, change).await;
+    outcome.map_err(|_| {
+        audit::undecided();
+        Undecided
+    })
 }
 
 impl Operations {
@@ -200,7 +219,7 @@ impl Broker {
     /// Whether all of them were applied; after one that was not, none is tried.
     async fn commit_all(&self, transactions: Vec<Transaction>) -> Result<bool, ChangeError> {
         for transaction in transactions {
-            match self.commit(Store::Replicated, transaction).await {
+            match decided(self.commit(Store::Replicated, transaction)).await? {
                 Some(Committed::Yes { .. }) => {}
                 Some(Committed::Conflict { .. }) => return Ok(false),
                 None => return Err(ChangeError::Unavailable),

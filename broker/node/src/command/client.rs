@@ -16,6 +16,9 @@ use warren_cluster::grpc;
 use warren_cluster::listener::DEFAULT_PORT;
 use warren_cluster::tls::{self, Dial, Files};
 
+use crate::config::environment;
+use crate::config::rabbitmq::image;
+
 /// How long a connection may take.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
 /// Of an answer: a list of all that there is comes as one.
@@ -35,7 +38,7 @@ pub(crate) struct Target {
         long,
         value_name = "DIR",
         env = "WARREN_DATA_DIR",
-        default_value = "./warren-data",
+        default_value_os_t = usual_data_dir(),
         global = true
     )]
     data_dir: PathBuf,
@@ -50,6 +53,14 @@ pub(crate) struct Target {
     /// Print JSON.
     #[arg(long, global = true)]
     pub(crate) json: bool,
+}
+
+/// That of `warren start`, unless the only node here was started as `rabbitmq-server`.
+fn usual_data_dir() -> PathBuf {
+    let own = PathBuf::from("./warren-data");
+    let theirs = (!own.exists()).then(|| image::data_dir(&environment()));
+    let theirs = theirs.filter(|it| it.join(NODE_FILE).exists());
+    theirs.unwrap_or(own)
 }
 
 /// A connection that says who calls.

@@ -162,8 +162,8 @@ const SECTIONS: &[(&str, &[Row])] = &[
             ),
             (
                 "ssl_options.honor_cipher_order",
-                "false",
-                "Their order counts, and not the client's.",
+                "true",
+                "Their order counts, and not the client's. Without a list AES-128 goes first.",
             ),
             (
                 "ssl_handshake_timeout",

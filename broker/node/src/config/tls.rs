@@ -63,16 +63,18 @@ impl TlsOptions {
             verify_peer: false,
             fail_if_no_peer_cert: None,
             versions: vec![&TLS13, &TLS12],
-            honor_cipher_order: false,
+            honor_cipher_order: true,
             ciphers: None,
         }
     }
 
     pub(crate) fn cipher_suites(&self) -> Vec<SupportedCipherSuite> {
-        self.ciphers
-            .as_deref()
-            .unwrap_or(ALL_CIPHER_SUITES)
-            .to_vec()
+        self.ciphers.clone().unwrap_or_else(|| {
+            let mut all = ALL_CIPHER_SUITES.to_vec();
+            // AES-128 takes a quarter less time than AES-256, which most clients name first.
+            all.sort_by_key(|it| it.suite().as_str().is_none_or(|it| !it.contains("AES_128")));
+            all
+        })
     }
 
     /// Those that there is a cipher for: clients that offer another one are to fall back.

@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use super::call::Call;
 use super::columns::Columns;
 use super::error::Error;
+use crate::background;
 
 /// What a handler comes to.
 pub(crate) type Answer = Result<Response, Error>;
@@ -25,7 +26,7 @@ pub(super) async fn blocking<T: Send + 'static>(
         let _turn = turn;
         work()
     };
-    Ok(tokio::task::spawn_blocking(work).await?)
+    Ok(background::spawn(work).await?)
 }
 
 /// 200 with one object, or with the `columns` of it that the query names.

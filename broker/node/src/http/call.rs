@@ -3,11 +3,10 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::http::{HeaderMap, Method};
-use tokio::time::{sleep, timeout};
 use warren_broker_core::auth::identity::{Identity, Right};
+use warren_broker_core::definitions::Pattern;
 use warren_broker_core::interchange::NAME_BYTES_MAX;
 use warren_broker_core::operations::{Actor, Answer, Operation, Refusal};
 use warren_broker_core::topology::{Topology, User, Vhost};
@@ -18,13 +17,10 @@ use super::error::Error;
 use super::fields::Fields;
 use super::route::{Route, parameter};
 use crate::broker::Broker;
+use crate::broker::operations::decided;
 
 /// What paths call the exchange without a name.
 const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
-/// How long a change is waited for: one that needs a shard without a majority would hold its
-/// connection for ever.
-const CHANGE_TIME_MAX: Duration = Duration::from_secs(30);
-const NO_MAJORITY: &str = "no majority has answered in time; it may still be done";
 
 /// Who calls.
 #[derive(Clone, Debug)]
@@ -158,7 +154,7 @@ impl Call {
             vhost: Arc::clone(self.vhost()?.name()),
             session: None,
         };
-        self.changed(self.broker.run(operation, actor)).await
+        self.changed(decided(self.broker.run(operation, actor)).await?)
     }
 
     /// Commits what `plan` makes of the topology.
@@ -166,7 +162,7 @@ impl Call {
         &self,
         plan: impl Fn(&Topology) -> Result<Transaction, Refusal> + Send + Sync,
     ) -> Result<(), Error> {
-        self.changed(self.broker.change(plan)).await
+        self.changed(self.broker.change(plan).await)
     }
 
     /// Deletes until `left` finds nothing that is left to delete, however long that takes.
@@ -174,31 +170,10 @@ impl Call {
         &self,
         left: impl Fn(&Topology) -> Vec<Transaction> + Send + Sync,
     ) -> Result<(), Error> {
-        self.while_led(self.broker.delete(left)).await??;
-        self.log();
-        Ok(())
+        self.changed(self.broker.delete(left).await)
     }
 
-    /// Waits for a change of many commits, for as long as the definitions have a leader.
-    pub(super) async fn while_led<T>(&self, change: impl Future<Output = T>) -> Result<T, Error> {
-        let leaderless = async {
-            sleep(CHANGE_TIME_MAX).await;
-            while self.broker.await_fresh_definitions().await {
-                sleep(CHANGE_TIME_MAX).await;
-            }
-        };
-        tokio::select! {
-            outcome = change => Ok(outcome),
-            () = leaderless => Err(Error::unavailable(NO_MAJORITY)),
-        }
-    }
-
-    async fn changed<T, E: Into<Error>>(
-        &self,
-        change: impl Future<Output = Result<T, E>>,
-    ) -> Result<T, Error> {
-        let late = |_| Error::unavailable(NO_MAJORITY);
-        let outcome = timeout(CHANGE_TIME_MAX, change).await.map_err(late)?;
+    fn changed<T>(&self, outcome: Result<T, impl Into<Error>>) -> Result<T, Error> {
         outcome.inspect(|_| self.log()).map_err(Into::into)
     }
 
@@ -211,11 +186,22 @@ impl Call {
 
 /// A name or key, if AMQP can carry it.
 pub(super) fn short(what: &str, name: &[u8]) -> Result<Vec<u8>, Error> {
+    check_length(what, name).map(|()| name.to_vec())
+}
+
+/// A caller's regular expression behind `flags`. Its length has a bound, as the time that it takes
+/// to compile grows with that.
+pub(super) fn pattern(what: &str, flags: &str, expression: &str) -> Result<Pattern, Error> {
+    check_length(what, expression.as_bytes())?;
+    Ok(Pattern::new(&format!("{flags}{expression}")))
+}
+
+fn check_length(what: &str, name: &[u8]) -> Result<(), Error> {
     if name.len() > NAME_BYTES_MAX {
         let bytes = name.len();
         return Err(Error::bad_request(format!(
             "{what} should be less than {NAME_BYTES_MAX} bytes, actually was {bytes}"
         )));
     }
-    Ok(name.to_vec())
+    Ok(())
 }

@@ -11,7 +11,7 @@ use warren_broker_core::exception::Exception;
 use warren_broker_core::operations::Refusal;
 use warren_protocol::ReplyCode;
 
-use crate::broker::operations::ChangeError;
+use crate::broker::operations::{ChangeError, Undecided};
 
 type Reason = Cow<'static, str>;
 
@@ -114,10 +114,16 @@ impl From<ChangeError> for Error {
     fn from(error: ChangeError) -> Self {
         match error {
             ChangeError::Refused(refusal) => refusal.into(),
-            ChangeError::Unavailable | ChangeError::Contended => {
+            ChangeError::Unavailable | ChangeError::Contended | ChangeError::Undecided(_) => {
                 Self::unavailable(error.to_string())
             }
         }
+    }
+}
+
+impl From<Undecided> for Error {
+    fn from(error: Undecided) -> Self {
+        Self::unavailable(error.to_string())
     }
 }
 

@@ -27,10 +27,12 @@ use super::columns::Columns;
 use super::error::Error;
 use super::route::Gives;
 
-/// Bytes that are written in one turn.
-const PIECE_BYTES: usize = 256 << 10;
+/// Bytes that are written in one turn: a thread that serves clients hands them to the socket.
+const PIECE_BYTES: usize = 64 << 10;
 /// The same for the first turn, which is to hold any usual page.
 const FIRST_PIECE_BYTES: usize = 1 << 20;
+/// A turn ends after this, too: of rows with many samples a few columns make few bytes.
+const PIECE_TIME_MAX: Duration = Duration::from_millis(200);
 /// How long a client may take to read a list.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(300);
 
@@ -39,7 +41,7 @@ static STREAMS: Semaphore = Semaphore::const_new(16);
 
 /// What a list is made of. A row should be a few references: all are made for each request.
 /// Without a `sort`, rows go by vhost, then by name, then as they were given.
-pub(super) trait Row: Serialize + Send + 'static {
+pub(super) trait Row: Serialize {
     /// What the option `name` filters by.
     fn name(&self) -> &[u8];
 
@@ -65,11 +67,56 @@ impl Row for Value {
     }
 }
 
+/// Which rows a query wants.
+pub(super) struct Choice {
+    page: Option<Page>,
+    order: Order,
+}
+
+/// The rows of an answer, and what stands around them.
+pub(super) struct Chosen<R> {
+    head: String,
+    rows: Vec<R>,
+    tail: &'static str,
+}
+
+impl Choice {
+    /// Chooses among rows that may borrow; `keep` makes of each chosen one what is written.
+    pub(super) fn among<R: Row, K>(
+        &self,
+        mut rows: Vec<R>,
+        keep: impl FnMut(R) -> K,
+    ) -> Result<Chosen<K>, Error> {
+        let (head, tail, range) = match &self.page {
+            Some(page) => {
+                let (head, range) = page.cut(&mut rows)?;
+                (head, "]}", range)
+            }
+            None => ("[".to_owned(), "]", 0..rows.len()),
+        };
+        let rows = self
+            .order
+            .select(rows, range)?
+            .into_iter()
+            .map(keep)
+            .collect();
+        Ok(Chosen { head, rows, tail })
+    }
+}
+
 /// Answers with the rows that `gather` gives, as the query wants them. `gather` runs on a blocking
 /// thread.
-pub(super) async fn list<R: Row>(
+pub(super) async fn list<R: Row + Send + 'static>(
     call: &Call,
     gather: impl FnOnce() -> Vec<R> + Send + 'static,
+) -> Answer {
+    list_chosen(call, |choice| choice.among(gather(), |row| row)).await
+}
+
+/// The same for rows that are too many to be made for one page.
+pub(super) async fn list_chosen<R: Serialize + Send + 'static>(
+    call: &Call,
+    choose: impl FnOnce(&Choice) -> Result<Chosen<R>, Error> + Send + 'static,
 ) -> Answer {
     let page = match call.route.gives {
         Gives::Pages(_) => Page::of(call)?,
@@ -77,16 +124,9 @@ pub(super) async fn list<R: Row>(
     };
     let (order, columns) = (Order::of(call), Columns::of(call));
     let begun = blocking(move || {
-        let mut rows = gather();
-        let (head, tail, range) = match page {
-            Some(page) => {
-                let (head, range) = page.cut(&mut rows)?;
-                (head, "]}", range)
-            }
-            None => ("[".to_owned(), "]", 0..rows.len()),
-        };
+        let Chosen { head, rows, tail } = choose(&Choice { page, order })?;
         let writer = Writer {
-            rows: order.select(rows, range)?.into_iter(),
+            rows: rows.into_iter(),
             columns,
             tail,
         };
@@ -110,14 +150,15 @@ struct Writer<R> {
     tail: &'static str,
 }
 
-impl<R: Row> Writer<R> {
+impl<R: Serialize> Writer<R> {
     /// Fills a piece; gives itself back while there are more.
     fn piece(mut self, mut piece: Vec<u8>, bytes: usize) -> Result<(Vec<u8>, Option<Self>), Error> {
+        let began = Instant::now();
         while let Some(row) = self.rows.next() {
             self.columns.write(&row, &mut piece)?;
             if self.rows.len() > 0 {
                 piece.push(b',');
-                if piece.len() >= bytes {
+                if piece.len() >= bytes || began.elapsed() > PIECE_TIME_MAX {
                     return Ok((piece, Some(self)));
                 }
             }
@@ -129,7 +170,11 @@ impl<R: Row> Writer<R> {
 
 /// A body whose pieces are written when the connection has room for them. An error ends the
 /// connection, so that no client takes a part for the whole.
-fn streamed<R: Row>(first: Vec<u8>, writer: Writer<R>, place: SemaphorePermit<'static>) -> Body {
+fn streamed<R: Serialize + Send + 'static>(
+    first: Vec<u8>,
+    writer: Writer<R>,
+    place: SemaphorePermit<'static>,
+) -> Body {
     let deadline = Instant::now() + STREAM_TIME_MAX;
     let rest = stream::try_unfold((Some(writer), place), move |(writer, place)| async move {
         let Some(writer) = writer else {

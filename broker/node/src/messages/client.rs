@@ -18,6 +18,7 @@ use warren_protocol::methods::ChannelOpen;
 use warren_protocol::{ContentHeader, DecodeError, FrameKind, Method, ReplyCode, ShortStr, frame};
 
 use super::{Caller, Error, Got, Message};
+use crate::audit;
 use crate::broker::Broker;
 use crate::broker::sessions::Mailbox;
 use crate::broker::statistics::SessionReport;
@@ -127,7 +128,10 @@ impl Client {
             let is_late = tokio::time::Instant::now() >= deadline;
             match &self.blocked {
                 Some(reason) if is_held || is_late => return Err(Error::Blocked(reason.clone())),
-                None if is_late => return Err(Error::TimedOut),
+                None if is_late => {
+                    audit::undecided();
+                    return Err(Error::TimedOut);
+                }
                 _ => {}
             }
             let due = self.session.timeout();

@@ -100,6 +100,11 @@ impl Getter {
         })
     }
 
+    /// How many it has got.
+    pub(crate) fn got(&self) -> u64 {
+        self.got
+    }
+
     /// How many more it will get at most.
     pub(super) fn left(&self) -> u64 {
         self.left

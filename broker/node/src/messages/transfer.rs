@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_broker_core::exception::Exception;
+use warren_broker_core::topology::{RouteBuffer, RouteCache};
 use warren_protocol::{Properties, Property, ReplyCode};
 
 use super::client::Client;
@@ -35,6 +36,9 @@ pub(crate) enum Target {
 /// A move that is under way. Source and target have a session each: one that is blocked as a
 /// publisher takes no acknowledgements either.
 pub(crate) struct Transfer {
+    broker: Arc<Broker>,
+    vhost: Arc<str>,
+    routes: (RouteCache, RouteBuffer),
     source: Getter,
     publisher: Publisher,
     target: Target,
@@ -54,6 +58,9 @@ impl Transfer {
         let source = Getter::open(broker, caller, queue, count).await?;
         let client = Client::open(broker, caller, matches!(target, Target::Queue(_)))?;
         Ok(Self {
+            broker: Arc::clone(broker),
+            vhost: Arc::clone(&caller.vhost),
+            routes: Default::default(),
             source,
             publisher: Publisher::new(client),
             target,
@@ -81,15 +88,21 @@ impl Transfer {
     /// # Errors
     /// Why a message stays in the source. The move cannot go on.
     pub(crate) async fn step(&mut self) -> Result<(), Error> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let (mut batch, mut bytes, mut stays) = (Vec::new(), 0, None);
         while batch.len() < BATCH_MESSAGES && bytes < BATCH_BYTES {
             let Some(got) = self.source.next().await? else {
                 break;
             };
             bytes += got.message.body.len() + got.message.properties.len();
-            batch.push(self.target.address(got));
+            let message = self.target.address(got);
+            if let Err(why) = self.foresee(&message) {
+                stays = Some(Error::refused(why.code, &why.text));
+                break;
+            }
+            batch.push(message);
         }
-        let outcomes = self.publisher.publish(&batch).await;
+        let mut outcomes = self.publisher.publish(&batch).await;
+        outcomes.extend(stays.map(Err));
         self.moved += outcomes.iter().flatten().count() as u64;
         let modes = outcomes.iter().map(|outcome| match outcome {
             Ok(()) => AckMode::Ack,
@@ -97,6 +110,47 @@ impl Transfer {
         });
         self.source.settle_each(modes).await?;
         outcomes.into_iter().collect()
+    }
+
+    /// Refuses a message whose publish would close the channel, and so hide the confirms of those
+    /// before it; and one whose confirm would not say that it is stored.
+    fn foresee(&mut self, message: &Message) -> Result<(), Exception> {
+        let (size, limit) = (message.body.len(), self.broker.config().max_message_size);
+        if size as u64 > limit {
+            let text = format!("message size {size} is larger than configured max size {limit}");
+            return Err(Exception::precondition(text));
+        }
+        let topology = self.broker.topology();
+        let Some(vhost) = topology.vhost(&self.vhost) else {
+            return Ok(());
+        };
+        let properties = Properties::from_raw(&message.properties);
+        let routed_by = match self.target {
+            Target::Queue(_) => Properties::EMPTY,
+            Target::Exchange { .. } => properties,
+        };
+        let (cache, found) = &mut self.routes;
+        cache.route(
+            vhost,
+            &message.exchange,
+            &message.routing_key,
+            routed_by,
+            found,
+        )?;
+        let Some(headers) = properties.headers() else {
+            return Ok(());
+        };
+        let queues = found.destinations().iter();
+        for queue in queues.filter_map(|it| topology.queue(it.queue)) {
+            if let Some(deduplication) = topology.options(queue).deduplication
+                && matches!(headers.get(&deduplication.header), Ok(Some(_)))
+            {
+                let name = String::from_utf8_lossy(&queue.name);
+                let text = format!("queue '{name}' deduplicates, and might drop a message");
+                return Err(Exception::precondition(text));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -39,6 +39,10 @@ use crate::{admin, backup, definitions, http};
 const ALARM_PERIOD: Duration = Duration::from_millis(250);
 /// How often memory is given back at the most, without an alarm.
 const TRIM_PERIOD: Duration = Duration::from_secs(5);
+/// To look at a large heap locks others out of the allocator for milliseconds: the next look comes
+/// after so many times that, and after this at the latest.
+const TRIM_TIMES: u32 = 2000;
+const TRIM_PERIOD_MAX: Duration = Duration::from_secs(60);
 /// Exit code when a second signal cuts a stop short.
 const EXIT_INTERRUPTED: i32 = 130;
 
@@ -223,7 +227,7 @@ async fn watch_start(broker: Arc<Broker>) {
 /// Measures, and gives back what the allocator keeps after a load: seldom, but at once when the
 /// memory alarm would rise on it.
 async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
-    let mut looked = Instant::now();
+    let mut trim_at = Instant::now() + TRIM_PERIOD;
     let mut self_check = SelfCheck::default();
     loop {
         let plenty = broker.has_plenty();
@@ -232,16 +236,15 @@ async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
         disks.look(&broker).await;
         broker.check_alarms();
         self_check.look(&broker);
-        let due = looked.elapsed() >= TRIM_PERIOD || broker.alarms().memory;
-        if !due {
+        if Instant::now() < trim_at && !broker.alarms().memory {
             continue;
         }
-        looked = Instant::now();
-        if !alarms::is_wasteful(broker.resident()) {
-            continue;
-        }
+        let (began, resident) = (Instant::now(), broker.resident());
+        let trim = move || alarms::is_wasteful(resident).then(alarms::give_back);
         // Whatever came of it: alarms are looked at for as long as the node runs.
-        let _ = tokio::task::spawn_blocking(alarms::give_back).await;
+        let _ = tokio::task::spawn_blocking(trim).await;
+        let pause = began.elapsed() * TRIM_TIMES;
+        trim_at = Instant::now() + pause.clamp(TRIM_PERIOD, TRIM_PERIOD_MAX);
         broker.check_alarms();
     }
 }

@@ -14,7 +14,7 @@ use warren_broker_core::interchange::{Definitions, parse};
 
 use crate::broker::Broker;
 use crate::config::{Config, rabbitmq};
-use crate::import::{ImportOptions, Step, import};
+use crate::import::{ImportError, ImportOptions, Step, import};
 
 const OPTIONS: ImportOptions = ImportOptions {
     dry_run: false,
@@ -73,16 +73,16 @@ impl Preload {
             return Ok(());
         }
         for (path, definitions) in self.files {
-            let (listener, steps) = mpsc::channel(1);
+            let ((listener, steps), definitions) = (mpsc::channel(1), Arc::new(definitions));
+            // A node that starts waits for a majority, however long that takes.
             let importing = async move {
-                import(
-                    ready(Ok(())),
-                    broker,
-                    Arc::new(definitions),
-                    OPTIONS,
-                    &listener,
-                )
-                .await
+                loop {
+                    let file = Arc::clone(&definitions);
+                    match import(ready(Ok(())), broker, file, OPTIONS, &listener).await {
+                        Err(ImportError::Undecided(_)) => {}
+                        outcome => break outcome,
+                    }
+                }
             };
             let (outcome, ()) = tokio::join!(importing, warn_of_omissions(steps));
             let file = path.display();

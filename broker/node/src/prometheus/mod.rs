@@ -29,6 +29,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use warren_broker_core::topology::Topology;
 
 use self::text::Text;
+use crate::background;
 use crate::broker::Broker;
 use crate::broker::statistics::Snapshot;
 
@@ -133,7 +134,7 @@ async fn scrape(
     };
     let (sender, pieces) = mpsc::channel::<io::Result<Bytes>>(PIECES_WAITING);
     let (runtime, end) = (Handle::current(), Instant::now() + READ_TIME_MAX);
-    tokio::task::spawn_blocking(move || {
+    background::spawn(move || {
         let mut send = |piece| {
             let sent = runtime.block_on(timeout_at(end, sender.send(Ok(piece))));
             matches!(sent, Ok(Ok(())))

@@ -6,10 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::http::{Api, Reply};
 use crate::Context;
 use crate::admin::{done, said, verb};
 use crate::broker::Node;
+use crate::http::{Api, Reply};
 
 /// Queues whose bindings are more than one piece of an answer.
 const QUEUES: usize = 3000;

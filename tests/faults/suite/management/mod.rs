@@ -2,9 +2,9 @@
 //! input.
 
 mod bad_input;
-mod http;
 mod replay;
 mod shapes;
+mod unwell;
 
 pub(crate) use self::bad_input::{
     management_refuses_bad_input_and_changes_nothing,
@@ -13,3 +13,4 @@ pub(crate) use self::bad_input::{
     management_takes_back_what_is_revoked_and_keeps_what_is_protected,
 };
 pub(crate) use self::replay::management_answers_as_a_rabbitmq_did;
+pub(crate) use self::unwell::management_ends_every_call_without_a_majority;

@@ -15,11 +15,11 @@ use lapin::options::BasicPublishOptions;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use super::http::{Api, Reply};
 use super::shapes::{self, Description};
 use crate::Context;
 use crate::broker::Node;
 use crate::client::{Client, Kind, answer};
+use crate::http::{Api, Reply};
 use crate::system;
 
 const CAPTURE: &str = include_str!("capture.jsonl");

@@ -5,6 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
+use warren_broker_core::operations::{Actor, Operation};
 use warren_protocol::ReplyCode;
 
 use super::*;
@@ -341,6 +342,71 @@ async fn what_the_target_does_not_take_stays_in_the_source() {
     transfer.step().await.expect("moves");
     assert_eq!((transfer.moved(), transfer.left()), (1, 0));
     drop(transfer);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_ends_ahead_of_a_message_that_would_be_dropped_or_close_its_channel() {
+    let file = json!({
+        "exchanges": [{ "vhost": "/", "name": "later", "type": "x-delayed-message",
+            "durable": true, "arguments": { "x-delayed-type": "fanout" } }],
+        "bindings": [binding("later", "to", "")],
+    });
+    let queues = json!({ "from": {}, "to": {}, "once": { "x-message-deduplication": true } });
+    let node = start(|_| {}, queues, file).await;
+    let later = move_messages_request::Target::ToExchange(proto::TargetExchange {
+        name: "later".into(),
+        routing_key: None,
+    });
+    for (target, queue, header) in [
+        (to_queue("once"), "once", "x-deduplication-header"),
+        (later, "to", "x-delay"),
+    ] {
+        fill(&node, "from", 2).await;
+        let odd = message("", "from", "odd", &json!({ "headers": { header: "a" } }));
+        for _ in 0..2 {
+            assert_eq!(publish(&node, None, odd.clone()).await, Ok(true));
+        }
+        let ended = move_to(&node, "from", target, None).await;
+        assert_eq!(ended, (2, Code::FailedPrecondition), "{header}");
+        assert_eq!(bodies(&node, queue, 2).await, ["0", "1"]);
+        assert_eq!(bodies(&node, "from", 2).await, ["odd", "odd"]);
+        get(&node, "from", 2, AckMode::Ack).await;
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_index_of_queues_follows_its_vhost() {
+    let node = start(|_| {}, json!({}), json!({})).await;
+    for round in 0..4 {
+        let row = |it| json!({ "vhost": "/", "name": format!("{round}-{it}"), "durable": true });
+        let file = json!({ "queues": Vec::from_iter((0..40).map(row)) }).to_string();
+        let imported = node.import(file.as_bytes(), proto::ImportOptions::default());
+        imported.await.expect("imports");
+        let vhost = || Arc::clone(node.broker.topology().vhost("/").expect("is there"));
+        for queue in vhost().queues().step_by(3) {
+            let (name, if_unused, if_empty) = (queue.name.to_vec(), false, false);
+            let delete = Operation::DeleteQueue {
+                name,
+                if_unused,
+                if_empty,
+            };
+            let actor = Actor {
+                user: None,
+                vhost: "/".into(),
+                session: None,
+            };
+            node.broker.run(delete, actor).await.expect("deletes");
+        }
+        let (vhost, mut count) = (vhost(), 0);
+        for it in node.broker.queue_indexes().of(&vhost).queues() {
+            let (queue, known) = (it.queue, (it.name, it.id, it.shard));
+            assert_eq!(known, (&*queue.name, queue.id(), queue.row.shard));
+            count += 1;
+        }
+        assert_eq!(count, vhost.queues().len());
+    }
     node.stop().await;
 }
 

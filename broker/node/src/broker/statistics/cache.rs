@@ -1,7 +1,7 @@
 //! A value that takes time to get: got once for all who want it, and the more seldom the longer
 //! that takes.
 //!
-//! Always holds: however often it is asked for, getting it takes a twentieth of the time at most,
+//! Always holds: however often it is asked for, getting it takes a fiftieth of the time at most,
 //! or is done once in [`AGE_MAX`].
 
 use std::sync::Arc;
@@ -10,12 +10,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A value is good for so many times what it took to get, and for this at most.
-const AGE_TIMES: u32 = 20;
-const AGE_MAX: Duration = Duration::from_secs(5);
+/// A value is good for so many times what it took to get, and for this at most: a period, whose
+/// end brings the next one.
+const AGE_TIMES: u32 = 50;
+const AGE_MAX: Duration = Duration::from_secs(6);
 /// Nobody waits for what took longer than this, while the last value is no older than the next.
 const QUICK: Duration = Duration::from_millis(10);
-const STALE: Duration = Duration::from_secs(6);
+const STALE: Duration = Duration::from_secs(7);
 /// How long after an attempt began it is waited for.
 const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -89,7 +90,7 @@ impl<T: Send + Sync + 'static> Cache<T> {
                     state.getting = None;
                 });
                 // Freeing thousands of rows is no work for a thread that serves clients.
-                tokio::task::spawn_blocking(move || drop(value));
+                crate::background::spawn(move || drop(value));
             });
         }
         began

@@ -13,6 +13,7 @@ mod ledger;
 pub(crate) mod logins;
 mod peers;
 mod process;
+pub(crate) mod queue_index;
 pub(crate) mod report;
 mod survey;
 mod view;
@@ -32,11 +33,13 @@ pub(crate) use self::ledger::{Endpoint, SessionReport};
 use self::logins::LoginCounts;
 use self::peers::Fetched;
 pub(crate) use self::peers::{Reset, Subject};
+use self::queue_index::QueueIndexes;
 use self::report::{Connections, Queues, Summary};
 pub(crate) use self::survey::Snapshot;
 use self::survey::Surveyor;
 pub(crate) use self::view::{ConsumerView, NodeView, Parts, View};
 use super::{Broker, events};
+use crate::background;
 
 #[derive(Default)]
 pub(crate) struct Statistics {
@@ -47,6 +50,9 @@ pub(crate) struct Statistics {
     summaries: Fetched<Summary>,
     queues: Fetched<Queues>,
     connections: Fetched<Connections>,
+    queue_indexes: QueueIndexes,
+    /// The earliest time for it: callers in a loop must not keep all nodes surveying.
+    next_fresh_view: Mutex<Option<tokio::time::Instant>>,
 }
 
 impl SessionReport {
@@ -67,6 +73,10 @@ impl Broker {
         &self.statistics.logins
     }
 
+    pub(crate) fn queue_indexes(&self) -> &QueueIndexes {
+        &self.statistics.queue_indexes
+    }
+
     /// A session's answer to a survey.
     pub(crate) fn report(&self, report: SessionReport) {
         self.statistics.inbox.answer(report);
@@ -81,12 +91,27 @@ impl Broker {
     pub(crate) async fn snapshot(self: &Arc<Self>) -> Arc<Snapshot> {
         let survey = || {
             let broker = Arc::clone(self);
-            async move {
-                let survey = broker.with_surveyor(|it, broker| it.survey(broker, false));
-                survey.await.map(Arc::new)
-            }
+            async move { broker.survey(false).await }
         };
         self.statistics.local.get(survey).await.unwrap_or_default()
+    }
+
+    /// `None` when the node stops.
+    async fn survey(self: &Arc<Self>, ends_period: bool) -> Option<Arc<Snapshot>> {
+        let mut surveyor = Arc::clone(&self.statistics.surveyor).lock_owned().await;
+        let (broker, began) = (Arc::clone(self), Instant::now());
+        let asking = tokio::task::spawn_blocking(move || (surveyor.ask(&broker), surveyor, broker));
+        let (census, mut surveyor, broker) = asking.await.ok()?;
+        let summing = background::spawn(move || {
+            let snapshot = Arc::new(surveyor.sum_up(&broker, census, ends_period));
+            if ends_period {
+                let cache = &broker.statistics.local;
+                cache.put(Arc::clone(&snapshot), began.elapsed());
+                broker.statistics.queue_indexes.forget_unwanted();
+            }
+            snapshot
+        });
+        summing.await.ok()
     }
 
     /// `None` when the node stops.
@@ -101,12 +126,7 @@ impl Broker {
     }
 
     async fn end_period(self: &Arc<Self>, cluster: &Arc<Cluster>) {
-        let survey = self.with_surveyor(|surveyor, broker| {
-            let began = Instant::now();
-            let snapshot = Arc::new(surveyor.survey(broker, true));
-            broker.statistics.local.put(snapshot, began.elapsed());
-        });
-        survey.await;
+        self.survey(true).await;
         self.statistics.summaries.follow(cluster);
         self.statistics.queues.follow(cluster);
         self.statistics.connections.follow(cluster);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::session::event::Event;
 use warren_cluster::cluster::Cluster;
@@ -19,9 +19,9 @@ use super::Snapshot;
 use super::cache::Cache;
 use super::history::{Key, Past};
 use super::report::{Connections, Part, Queues, Summary};
-use crate::audit;
 use crate::broker::{Broker, events};
 use crate::lock::lock;
+use crate::{audit, background};
 
 const PAST: &str = "statistics/past";
 const COMMAND: &str = "statistics/command";
@@ -64,7 +64,7 @@ impl<T: Part> Fetched<T> {
 async fn fetch<T: Part>(cluster: Arc<Cluster>, node: NodeId) -> Option<Arc<T>> {
     let fetching = async {
         let bytes = cluster.ask(node, T::TOPIC, Bytes::new()).await?;
-        let decoded = spawn_blocking(|| T::from_bytes(bytes)).await;
+        let decoded = background::spawn(|| T::from_bytes(bytes)).await;
         let decoded = decoded.map_err(|error| error.to_string())?;
         decoded.map_err(|error| error.to_string())
     };
@@ -129,7 +129,7 @@ pub(super) fn answer(broker: &Arc<Broker>, cluster: &Cluster) {
             let frames = history.extract(since, question.key.map(Key));
             Some(Past { frames }.encode_to_vec().into())
         };
-        spawn_blocking(extract).await.ok()?
+        background::spawn(extract).await.ok()?
     });
     answer_with(broker, cluster, COMMAND, |broker, command| async move {
         broker.obey(Command::decode(command).ok()?).await;
@@ -140,7 +140,7 @@ pub(super) fn answer(broker: &Arc<Broker>, cluster: &Cluster) {
 fn answer_part<T: Part>(broker: &Arc<Broker>, cluster: &Cluster, part: fn(&Snapshot) -> &T) {
     answer_with(broker, cluster, T::TOPIC, move |broker, _| async move {
         let snapshot = broker.snapshot().await;
-        spawn_blocking(move || part(&snapshot).to_bytes())
+        background::spawn(move || part(&snapshot).to_bytes())
             .await
             .ok()
     });
@@ -188,7 +188,7 @@ impl Broker {
             asked.spawn(async move {
                 let answer = cluster.ask(node, PAST, question.encode_to_vec().into());
                 let bytes = answer.await.ok()?;
-                spawn_blocking(|| Past::decode(bytes).ok()).await.ok()?
+                background::spawn(|| Past::decode(bytes).ok()).await.ok()?
             });
         }
         let answers = asked.join_all().await.into_iter().flatten();

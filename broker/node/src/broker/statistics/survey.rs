@@ -2,6 +2,7 @@
 //!
 //! Always holds:
 //! - the lane is looked at in pieces of microseconds, and gets its turn between two of them;
+//! - all else is done behind that, in the background: it has no lock that a message waits for;
 //! - sessions are asked a few at a time, and only those that have done something since their last
 //!   report.
 
@@ -9,10 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use warren_broker_core::ids::QueueId;
 use warren_broker_core::session::tally::Count;
 use warren_broker_core::shard::census::{QueueLevels, ShardTally};
 use warren_broker_core::topology::Topology;
+use warren_cluster::Status;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::members::all_shards;
 
@@ -66,10 +67,11 @@ pub(super) struct Surveyor {
 }
 
 /// What the lane has shown.
-#[derive(Default)]
-struct Census {
+pub(super) struct Census {
+    status: Status,
     led: Vec<u32>,
-    levels: ById<QueueId, QueueLevels>,
+    /// In the pieces that they came in.
+    levels: Vec<Vec<QueueLevels>>,
     queues: u64,
     replicas: Vec<Replica>,
     lags: BTreeMap<NodeId, u64>,
@@ -90,8 +92,8 @@ impl Surveyor {
         self.histories = Arc::default();
     }
 
-    /// `ends_period`: rates are of the time since the last such survey.
-    pub(super) fn survey(&mut self, broker: &Broker, ends_period: bool) -> Snapshot {
+    /// Asks sessions and the lane.
+    pub(super) fn ask(&mut self, broker: &Broker) -> Census {
         for some in broker.sessions().changed().chunks(SESSIONS_AT_ONCE) {
             let ask = || some.iter().for_each(|mailbox| mailbox.ask_for_report());
             let inbox = &broker.statistics.inbox;
@@ -99,16 +101,28 @@ impl Surveyor {
             self.drain(broker);
         }
         self.drain(broker);
-        let census = self.census(broker);
+        self.census(broker)
+    }
+
+    /// `ends_period`: rates are of the time since the last such snapshot.
+    pub(super) fn sum_up(
+        &mut self,
+        broker: &Broker,
+        census: Census,
+        ends_period: bool,
+    ) -> Snapshot {
         let topology = Arc::clone(&broker.topology());
         self.ledger.forget_names(&topology);
         if ends_period && self.periods.is_multiple_of(FORGET_EVERY) {
             self.ledger.forget_queues(&topology);
         }
         let mut summary = self.summary(broker, &topology, &census);
+        let mut levels = ById::default();
+        levels.reserve(census.levels.iter().map(Vec::len).sum());
+        levels.extend(census.levels.into_iter().flatten().map(|it| (it.id, it)));
         let mut queues = Queues {
             led: census.led,
-            levels: census.levels,
+            levels,
             traffic: Arc::clone(&self.ledger.queues),
             changes: Arc::default(),
         };
@@ -136,8 +150,16 @@ impl Surveyor {
 
     fn census(&mut self, broker: &Broker) -> Census {
         let (lane, me) = (broker.lane(), broker.home().node);
-        let mut census = Census::default();
-        let mut piece = Vec::with_capacity(SLOTS_AT_ONCE as usize);
+        let mut census = Census {
+            status: lane.status(),
+            led: Vec::new(),
+            levels: Vec::new(),
+            queues: 0,
+            replicas: Vec::new(),
+            lags: BTreeMap::new(),
+        };
+        // Its pages are there before the lane is held.
+        let mut piece = vec![QueueLevels::default(); SLOTS_AT_ONCE as usize];
         for shard in all_shards(lane.shards()).chain([ShardId::queues_of(me)]) {
             if !shard.is_unlogged() {
                 census.add_replica(broker, shard);
@@ -160,8 +182,9 @@ impl Surveyor {
                 if lane.waiting() > 0 {
                     std::thread::sleep(PAUSE);
                 }
+                piece.clear();
                 next = lane.look(|it| it.machine(shard)?.census(from, SLOTS_AT_ONCE, &mut piece));
-                census.levels.extend(piece.drain(..).map(|it| (it.id, it)));
+                census.levels.push(piece.clone());
             }
         }
         census
@@ -173,7 +196,12 @@ impl Surveyor {
         let mut vhosts: BTreeMap<&str, VhostTotals> =
             known.map(|(name, it)| (&**name, it.clone())).collect();
         let mut messages = 0;
-        for levels in census.levels.values().filter(|it| it.messages() > 0) {
+        for levels in census
+            .levels
+            .iter()
+            .flatten()
+            .filter(|it| it.messages() > 0)
+        {
             messages += levels.messages();
             if let Some(queue) = topology.queue(levels.id) {
                 let totals = vhosts.entry(&queue.vhost).or_default();
@@ -202,7 +230,7 @@ impl Surveyor {
         churn.queues_created = self.shards.queues_created;
         churn.queues_deleted = self.shards.queues_deleted;
         Summary {
-            process: process::describe(broker, &broker.lane().status(), messages),
+            process: process::describe(broker, &census.status, messages),
             churn,
             listeners: process::listeners(broker),
             logins: broker.statistics.logins.report(),

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use warren_broker_core::ids::{Holder, QueueId};
@@ -123,9 +122,7 @@ impl Broker {
 
     /// The cluster as it is now: for those who act on what they see.
     pub(crate) async fn fresh_view(self: &Arc<Self>, parts: Parts) -> Arc<View> {
-        // Callers in a loop must not keep all nodes surveying.
-        static NEXT: Mutex<Option<Instant>> = Mutex::const_new(None);
-        let mut next = NEXT.lock().await;
+        let mut next = self.statistics.next_fresh_view.lock().await;
         if let Some(at) = *next {
             sleep_until(at).await;
         }
@@ -227,6 +224,21 @@ impl View {
     pub(crate) fn levels(&self, queue: &Queue) -> Option<QueueLevels> {
         let queues = self.leader(queue.row.shard)?.queues.as_ref()?;
         Some(queues.levels.get(&queue.id()).copied().unwrap_or_default())
+    }
+
+    /// One figure of all queues for which it is not 0: many times quicker to look up than their
+    /// levels. Wants [`Parts::queues`].
+    pub(crate) fn column(&self, read: fn(&QueueLevels) -> u64) -> ById<QueueId, u64> {
+        let parts = self.nodes.iter().enumerate();
+        let parts = parts.filter_map(|(at, node)| Some((at, &node.queues.as_ref()?.levels)));
+        let mut column = ById::default();
+        column.reserve(parts.clone().map(|(_, all)| all.len()).sum());
+        for (at, all) in parts {
+            let counts = |it: &&QueueLevels| self.leaders.get(&it.shard.0) == Some(&at);
+            let figures = all.values().filter(counts).map(|it| (it.id, read(it)));
+            column.extend(figures.filter(|(_, figure)| *figure > 0));
+        }
+        column
     }
 
     /// Wants [`Parts::queues`].

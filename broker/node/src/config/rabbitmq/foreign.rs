@@ -12,7 +12,7 @@ pub(super) enum Verdict {
 }
 
 /// Beginnings of keys, each with the one value that says what is so anyway.
-const HOLDING: [(&str, &str); 14] = [
+const HOLDING: [(&str, &str); 16] = [
     ("auth_backends", "internal"),
     ("auth_backends", "rabbit_auth_backend_internal"),
     ("cluster_formation.peer_discovery_backend", "classic_config"),
@@ -28,16 +28,22 @@ const HOLDING: [(&str, &str); 14] = [
     ("management.listener.ssl", "false"),
     ("management.disable_basic_auth", "false"),
     ("prometheus.authentication.enabled", "false"),
+    ("management.restrictions", "false"),
+    ("prometheus.tcp.listener", "none"),
     ("prometheus.path", "/metrics"),
     ("ssl_options.crl_check", "false"),
 ];
 
 /// Beginnings of keys, with blanks between them; the first that fits counts.
-pub(super) const TABLE: [(Verdict, &str); 12] = [
+pub(super) const TABLE: [(Verdict, &str); 13] = [
     (
         Verdict::Refused("users are Warren's own, and checked by password or certificate alone"),
         "auth_backends credential_validator default_users management.disable_basic_auth \
          prometheus.authentication ssl_options.crl trust_store",
+    ),
+    (
+        Verdict::Refused("what a user may do over HTTP depends on tags and permissions alone"),
+        "management.restrictions",
     ),
     (
         Verdict::Refused("the nodes would stay apart: they join by warren.join and a token"),

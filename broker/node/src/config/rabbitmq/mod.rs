@@ -137,12 +137,14 @@ fn complete(config: &mut Config, settings: &[Setting]) {
         }
     }
     // It has no port without TLS then. Ours is for health checks on the machine.
-    let has = |begin: String| settings.iter().any(|it| it.key.starts_with(&begin));
+    let value = |key: String| Some(&*settings.iter().rfind(|it| it.key == key)?.value);
     for (section, plain) in [
         ("management", &mut config.http),
         ("prometheus", &mut config.metrics),
     ] {
-        if has(format!("{section}.ssl.port")) && !has(format!("{section}.tcp.")) {
+        let has = |key| value(format!("{section}.{key}")).is_some();
+        let is_off = value(format!("{section}.tcp.listener")) == Some("none");
+        if is_off || (has("ssl.port") && !has("tcp.port") && !has("tcp.ip")) {
             plain.set_ip(Ipv4Addr::LOCALHOST.into());
         }
     }

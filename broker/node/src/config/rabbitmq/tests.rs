@@ -45,6 +45,10 @@ fn what_is_wrong_or_unsafe_to_pass_over_is_refused_by_its_place() {
         ("management.ssl.verfy = verify_peer", "did you mean"),
         ("auth_backends.1 = ldap", "Warren's own"),
         ("ssl_options.crl_check = peer", "Warren's own"),
+        (
+            "management.restrictions.operator_policy_changes.disabled = true",
+            "tags",
+        ),
         ("ssl_options.versions.1 = tlsv1", "none of tlsv1.3"),
         (
             "cluster_formation.classic_config.nodes.1 = rabbit@a",
@@ -111,4 +115,21 @@ fn an_older_management_listener_without_a_certificate_has_that_of_amqp() {
     assert_eq!(certificate(text), Some("c.pem".into()));
     let own = format!("{text}management.listener.ssl_opts.certfile = own.pem");
     assert_eq!(certificate(&own), Some("own.pem".into()));
+}
+
+#[test]
+fn a_port_that_rabbitmq_would_not_open_is_for_this_machine_alone() {
+    for (text, is_local) in [
+        (
+            "prometheus.tcp.ip = 0.0.0.0\nprometheus.ssl.port = 1",
+            false,
+        ),
+        (
+            "prometheus.tcp.ip = 0.0.0.0\nprometheus.tcp.listener = none",
+            true,
+        ),
+    ] {
+        let metrics = of_conf(text).expect("fits").metrics;
+        assert_eq!(metrics.ip().is_loopback(), is_local, "{text}");
+    }
 }

@@ -3,12 +3,17 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::Row;
 use crate::http::call::Call;
 use crate::http::columns::Columns;
+use crate::http::error::Error;
+
+/// How long all rows may be serialised for their keys: other lists wait meanwhile.
+const KEYS_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// What a row is sorted by. Numbers go ahead of text; what is missing counts as 0, as in RabbitMQ.
 #[derive(Clone, PartialEq, Debug)]
@@ -62,8 +67,18 @@ pub(super) struct Order {
 struct Entry<'a> {
     key: Key<'a>,
     vhost: &'a str,
-    name: &'a [u8],
+    /// See [`beginning`].
+    name: [u64; 2],
     index: usize,
+}
+
+/// The first bytes of a name, as numbers in the same order.
+fn beginning(name: &[u8]) -> [u64; 2] {
+    let mut bytes = [0; 16];
+    let count = name.len().min(bytes.len());
+    bytes[..count].copy_from_slice(&name[..count]);
+    let number = u128::from_be_bytes(bytes);
+    [(number >> 64) as u64, number as u64]
 }
 
 impl Order {
@@ -79,12 +94,22 @@ impl Order {
         &self,
         rows: Vec<R>,
         places: Range<usize>,
-    ) -> serde_json::Result<Vec<R>> {
-        let mut entries = self.entries(&rows)?;
+    ) -> Result<Vec<R>, Error> {
+        let mut entries = self.entries(&rows, Instant::now() + KEYS_TIME_MAX)?;
+        let is_by_name = self.field.as_deref() == Some("name");
         let compare = |a: &Entry<'_>, b: &Entry<'_>| {
             let (a, b) = if self.is_reversed { (b, a) } else { (a, b) };
-            let rest = || (a.vhost, a.name, a.index).cmp(&(b.vhost, b.name, b.index));
-            a.key.compare(&b.key).then_with(rest)
+            let vhosts = || match std::ptr::eq(a.vhost, b.vhost) {
+                true => Ordering::Equal,
+                false => a.vhost.cmp(b.vhost),
+            };
+            let whole = || rows[a.index].name().cmp(rows[b.index].name());
+            let names = || a.name.cmp(&b.name).then_with(whole);
+            let order = match is_by_name {
+                true => names().then_with(vhosts),
+                false => a.key.compare(&b.key).then_with(vhosts).then_with(names),
+            };
+            order.then(a.index.cmp(&b.index))
         };
         if places.end < entries.len() {
             entries.select_nth_unstable_by(places.end, compare);
@@ -102,30 +127,32 @@ impl Order {
         Ok(selected.collect())
     }
 
-    fn entries<'a, R: Row>(&self, rows: &'a [R]) -> serde_json::Result<Vec<Entry<'a>>> {
+    fn entries<'a, R: Row>(&self, rows: &'a [R], until: Instant) -> Result<Vec<Entry<'a>>, Error> {
         let field = self.field.as_deref().unwrap_or_default();
         let (column, mut scratch) = (Columns::parse(field), Vec::new());
-        let mut entries = Vec::with_capacity(rows.len());
-        for (index, row) in rows.iter().enumerate() {
-            let (vhost, name) = (row.vhost(), row.name());
-            let key = match field {
-                "" | "vhost" => Some(Key::Number(0.0)),
-                "name" => Some(Key::Text(name.into())),
-                field => row.key(field),
-            };
-            let key = match key {
+        // Two short loops: the processor waits for several rows' memory at once.
+        let entry = |(index, row): (usize, &'a R)| Entry {
+            key: Key::Number(0.0),
+            vhost: row.vhost(),
+            name: beginning(row.name()),
+            index,
+        };
+        let mut entries: Vec<_> = rows.iter().enumerate().map(entry).collect();
+        if ["", "vhost", "name"].contains(&field) {
+            return Ok(entries);
+        }
+        for (entry, row) in entries.iter_mut().zip(rows) {
+            entry.key = match row.key(field) {
                 Some(key) => key,
+                None if Instant::now() >= until => {
+                    let reason = "sort: this field takes too long; ask for fewer rows or samples";
+                    return Err(Error::unavailable(reason));
+                }
                 None => {
                     let picked = column.pick(row, &mut scratch)?;
                     Key::from(field.split('.').fold(&picked, |value, part| &value[part]))
                 }
             };
-            entries.push(Entry {
-                key,
-                vhost,
-                name,
-                index,
-            });
         }
         Ok(entries)
     }
@@ -136,6 +163,33 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_keys_that_need_their_rows_written_have_a_deadline() {
+        let rows = [json!({ "name": "q", "a": 1 })];
+        for (field, is_in_time) in [("name", true), ("a", false)] {
+            let (field, is_reversed) = (Some(field.to_owned()), false);
+            let entries = Order { field, is_reversed }.entries(&rows, Instant::now());
+            assert_eq!(entries.is_ok(), is_in_time);
+        }
+    }
+
+    #[test]
+    fn names_that_begin_alike_go_by_their_ends_and_then_by_vhosts() {
+        let long = "q".repeat(16);
+        let names = [
+            "q".to_owned(),
+            "q\0".to_owned(),
+            long.clone() + "a",
+            long + "b",
+        ];
+        let row = |name, vhost| json!({ "name": name, "vhost": vhost });
+        let sorted = Vec::from_iter(names.iter().flat_map(|it| [row(it, "a"), row(it, "b")]));
+        let (field, is_reversed) = (Some("name".to_owned()), false);
+        let rows = sorted.iter().rev().cloned().collect();
+        let selected = Order { field, is_reversed }.select(rows, 0..8);
+        assert_eq!(selected.expect("is JSON"), sorted);
+    }
 
     #[test]
     fn every_page_is_its_part_of_the_whole_order() {

@@ -4,11 +4,9 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use warren_broker_core::definitions::Pattern;
 
 use super::Row;
-use crate::http::call::Call;
-use crate::http::call::short;
+use crate::http::call::{Call, pattern};
 use crate::http::error::Error;
 
 /// Rows of a page.
@@ -87,9 +85,7 @@ impl Page {
             rows.retain(|row| row.name().windows(part.len()).any(is_part));
             return Ok(());
         }
-        // The time that it takes to compile an expression grows with its length.
-        short("name", self.name.as_bytes())?;
-        let pattern = Pattern::new(&format!("(?i){}", self.name));
+        let pattern = pattern("name", "(?i)", &self.name)?;
         let (began, mut seen, mut is_late) = (Instant::now(), 0, false);
         rows.retain(|row| {
             seen += 1;

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use warren_broker_core::definitions::Pattern;
 use warren_broker_core::topology::Queue;
 
 use super::cluster::members;
 use super::health::{checks, failed, named_queues, ok};
 use crate::http::answer::{Answer, blocking};
-use crate::http::call::{Call, short};
+use crate::http::call::{Call, pattern};
 use crate::http::error::Error;
 use crate::http::route::Needs::{Management, Nothing};
 use crate::http::route::Route;
@@ -114,9 +113,8 @@ async fn leaderless(call: Call) -> Answer {
     }
     // As in RabbitMQ, a vhost that there is not has no such queue.
     let vhosts = call.vhosts().unwrap_or_default();
-    short("pattern", call.bytes("pattern"))?;
-    let pattern = Some(call.text("pattern")?).filter(|it| !it.is_empty());
-    let pattern = Pattern::new(pattern.unwrap_or(".*"));
+    let expression = Some(call.text("pattern")?).filter(|it| !it.is_empty());
+    let pattern = pattern("pattern", "", expression.unwrap_or(".*"))?;
     let queues: Vec<Value> = blocking(move || {
         let is_meant =
             |queue: &&Arc<Queue>| shards.contains(&queue.row.shard) && pattern.matches(&queue.name);

@@ -135,8 +135,7 @@ async fn post(call: Call) -> Answer {
         let (listener, options) = (listener, ImportOptions::default());
         import::import(ready(Ok(())), &call.broker, definitions, options, &listener).await
     };
-    let both = async { tokio::join!(importing, omissions(call.topology(), steps)) };
-    let (outcome, (count, named)) = call.while_led(Box::pin(both)).await?;
+    let (outcome, (count, named)) = tokio::join!(importing, omissions(call.topology(), steps));
     let outcome = outcome.map_err(|error| Error::unavailable(error.to_string()))?;
     if let Some(blocked) = outcome.blocked.iter().find(|it| it.objects.is_none()) {
         return Err(Error::bad_request(format!("{blocked}: {}", blocked.cause)));

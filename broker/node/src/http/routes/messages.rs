@@ -5,6 +5,7 @@
 //! list is ended whatever comes of it: a caller would throw a broken one away, and all copies.
 
 use std::io;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -12,11 +13,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use warren_protocol::ReplyCode;
 
-use crate::audit::{self, Event};
+use crate::audit::{self, Event, Outcome};
 use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::Call;
 use crate::http::error::Error;
@@ -33,6 +34,13 @@ const ENVELOPE_BYTES: usize = 1 << 20;
 const AT_ONCE_BYTES_MAX: usize = 64 << 10;
 /// Bytes of an answer that are handed to the connection at a time, more or less.
 const PIECE_BYTES: usize = 64 << 10;
+/// Longer bodies need one of [`LARGE`], and wait so long for it.
+const SMALL_BYTES_MAX: usize = 1 << 20;
+const LARGE_WAIT: Duration = Duration::from_secs(10);
+
+/// Places for answers with large messages: as JSON a body may have six times its bytes, and a slow
+/// reader holds three.
+static LARGE: Semaphore = Semaphore::const_new(4);
 
 const PUBLISH: Schema = Object(
     "Publish",
@@ -194,6 +202,7 @@ async fn get(call: Call) -> Answer {
         form,
         next: first,
         is_begun: false,
+        place: None,
     };
     let mut piece = list.piece().await?;
     // A handler goes on without its caller; a body that is being sent does not.
@@ -278,7 +287,8 @@ async fn send(
 }
 
 async fn settle(getter: Getter, mode: AckMode, call: &Call) -> Result<(), Error> {
-    let messages = getter.settle(mode).await?;
+    let messages = getter.got();
+    let settled = getter.settle(mode).await;
     if mode != AckMode::Requeue && messages > 0 {
         let (queue, who) = (String::from_utf8_lossy(call.bytes("queue")), &call.caller);
         let vhost = call.text("vhost")?;
@@ -287,9 +297,12 @@ async fn settle(getter: Getter, mode: AckMode, call: &Call) -> Result<(), Error>
         let event = event
             .with("messages", messages)
             .with("ackmode", mode.name());
-        call.broker.audit().record(event);
+        call.broker.audit().record(match &settled {
+            Ok(_) => event,
+            Err(error) => event.ended(Outcome::Unknown, error),
+        });
     }
-    Ok(())
+    Ok(settled.map(drop)?)
 }
 
 /// The answer to a get without its last bracket, piece by piece.
@@ -298,6 +311,7 @@ struct Listing {
     form: Form,
     next: Option<Got>,
     is_begun: bool,
+    place: Option<SemaphorePermit<'static>>,
 }
 
 impl Listing {
@@ -309,6 +323,11 @@ impl Listing {
         while piece.len() < PIECE_BYTES
             && let Some(got) = self.next.take()
         {
+            if got.message.body.len() > SMALL_BYTES_MAX && self.place.is_none() {
+                let free = tokio::time::timeout(LARGE_WAIT, LARGE.acquire()).await;
+                let busy = || Error::unavailable("too many large messages are being read");
+                self.place = Some(free.ok().and_then(Result::ok).ok_or_else(busy)?);
+            }
             let form = self.form;
             let text = match got.message.body.len() > AT_ONCE_BYTES_MAX {
                 true => blocking(move || form.show(&got)).await?,

@@ -7,22 +7,26 @@ use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use warren_broker_core::definitions::{PolicyKind, QueueKind};
+use warren_broker_core::ids::QueueId;
 use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::shard::census::QueueLevels;
 use warren_broker_core::topology::{Queue, Vhost};
+use warren_cluster_core::ids::ShardId;
 
 use super::channels::{CONSUMER, ConsumerRow};
 use super::connections::ends;
 use super::health::failed;
 use crate::broker::statistics::history::{self, Series};
-use crate::broker::statistics::{ConsumerView, NodeView, Parts, Subject};
+use crate::broker::statistics::queue_index::Indexed;
+use crate::broker::statistics::report::ById;
+use crate::broker::statistics::{ConsumerView, NodeView, Parts, Subject, View};
 use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::Call;
 use crate::http::error::Error;
 use crate::http::figures::{
     DELIVERIES, ENQUEUES, Figures, GarbageCollection, LENGTHS, MessageStats, OPTIONS, entries,
 };
-use crate::http::list::{Key, Row, list};
+use crate::http::list::{Key, Row, list, list_chosen};
 use crate::http::route::Needs::Management;
 use crate::http::route::Schema::{Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::http::route::{Route, Schema};
@@ -78,17 +82,28 @@ pub(super) fn routes() -> Vec<Route> {
 async fn all(call: Call) -> Answer {
     let vhosts = call.vhosts()?;
     let figures = Figures::of(&call, Parts::QUEUES, Subject::Queues, None).await?;
-    list(&call, move || {
+    let (broker, sort) = (Arc::clone(&call.broker), call.option("sort"));
+    let read = LENGTH_LEVELS
+        .iter()
+        .chain(&LEVELS)
+        .find(|it| Some(it.0) == sort);
+    let read = read.map(|(_, read)| *read);
+    list_chosen(&call, move |choice| {
+        let column = read.map(|read| figures.view.column(read));
         let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.queues().len()).sum());
-        for vhost in vhosts {
-            let context = Arc::new((Arc::clone(&figures), Arc::clone(&vhost)));
-            rows.extend(vhost.queues().map(|queue| QueueRow {
-                context: Arc::clone(&context),
-                queue: Arc::clone(queue),
-                is_detailed: false,
+        let indexed = |vhost| {
+            let index = broker.queue_indexes().of(&vhost);
+            (Arc::new((Arc::clone(&figures), vhost)), index)
+        };
+        let indexes: Vec<_> = vhosts.into_iter().map(indexed).collect();
+        for (context, index) in &indexes {
+            rows.extend(index.queues().map(|indexed| Candidate {
+                context,
+                indexed,
+                column: column.as_ref(),
             }));
         }
-        rows
+        choice.among(rows, |it| it.row())
     })
     .await
 }
@@ -156,10 +171,48 @@ async fn of_user(_: Call) -> Answer {
     ))
 }
 
+type Context = Arc<(Arc<Figures>, Arc<Vhost>)>;
+
 struct QueueRow {
-    context: Arc<(Arc<Figures>, Arc<Vhost>)>,
+    context: Context,
     queue: Arc<Queue>,
     is_detailed: bool,
+}
+
+/// A queue while a list is filtered and sorted, which visits it for unusual fields alone.
+struct Candidate<'a> {
+    context: &'a Context,
+    indexed: Indexed<'a>,
+    /// The level that the list is sorted by, if it is one.
+    column: Option<&'a ById<QueueId, u64>>,
+}
+
+impl Candidate<'_> {
+    fn row(&self) -> QueueRow {
+        QueueRow {
+            context: Arc::clone(self.context),
+            queue: Arc::clone(self.indexed.queue),
+            is_detailed: false,
+        }
+    }
+}
+
+/// The node that leads the shard's queues, or is to.
+fn node_of(view: &View, shard: ShardId) -> &str {
+    let node = view.leader(shard).or_else(|| view.members(shard).next());
+    node.map_or("", |it| &it.name)
+}
+
+fn state_of(view: &View, shard: ShardId) -> &'static str {
+    // A node of an older version says nothing, and may well lead.
+    let is_silent = |node: &NodeView| node.is_running && node.summary.is_none();
+    if view.leader(shard).is_some() || view.members(shard).any(is_silent) {
+        "running"
+    } else if shard.is_unlogged() {
+        "stopped"
+    } else {
+        "down"
+    }
 }
 
 impl QueueRow {
@@ -171,24 +224,8 @@ impl QueueRow {
         [Series::Queue(self.queue.id()).key()]
     }
 
-    /// The one that leads it, or is to.
     fn node(&self) -> &str {
-        let (view, shard) = (&self.figures().view, self.queue.row.shard);
-        let node = view.leader(shard).or_else(|| view.members(shard).next());
-        node.map_or("", |it| &it.name)
-    }
-
-    fn state(&self) -> &'static str {
-        let (view, shard) = (&self.figures().view, self.queue.row.shard);
-        // A node of an older version says nothing, and may well lead.
-        let is_silent = |node: &NodeView| node.is_running && node.summary.is_none();
-        if view.leader(shard).is_some() || view.members(shard).any(is_silent) {
-            "running"
-        } else if shard.is_unlogged() {
-            "stopped"
-        } else {
-            "down"
-        }
+        node_of(&self.figures().view, self.queue.row.shard)
     }
 
     fn message_stats<'a>(&'a self, series: &'a [history::Key]) -> MessageStats<'a> {
@@ -212,7 +249,7 @@ impl QueueRow {
             "internal_owner" => false,
             "arguments" => arguments,
             "node" => self.node(),
-            "state" => self.state(),
+            "state" => state_of(&self.figures().view, row.shard),
         );
         if row.kind == QueueKind::Quorum {
             let members = || self.figures().view.members(row.shard);
@@ -311,6 +348,13 @@ impl QueueRow {
 
 type Read = fn(&QueueLevels) -> u64;
 
+/// Those of [`LENGTHS`].
+const LENGTH_LEVELS: [(&str, Read); 3] = [
+    ("messages", QueueLevels::messages),
+    ("messages_ready", |it| it.ready),
+    ("messages_unacknowledged", |it| it.unacked),
+];
+
 /// Figures without details.
 const LEVELS: [(&str, Read); 13] = [
     ("consumers", |it| it.consumers.into()),
@@ -335,11 +379,9 @@ impl Serialize for QueueRow {
         match figures.view.levels(&self.queue) {
             Some(levels) if figures.are_wanted => self.write_figures(&mut map, &levels)?,
             Some(levels) if figures.has_totals => {
-                entries!(map,
-                    "messages" => levels.messages(),
-                    "messages_ready" => levels.ready,
-                    "messages_unacknowledged" => levels.unacked,
-                );
+                for (name, read) in LENGTH_LEVELS {
+                    map.serialize_entry(name, &read(&levels))?;
+                }
             }
             _ => {}
         }
@@ -350,9 +392,15 @@ impl Serialize for QueueRow {
     }
 }
 
-impl Row for QueueRow {
+impl Serialize for Candidate<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.row().serialize(serializer)
+    }
+}
+
+impl Row for Candidate<'_> {
     fn name(&self) -> &[u8] {
-        &self.queue.name
+        self.indexed.name
     }
 
     fn vhost(&self) -> &str {
@@ -360,28 +408,34 @@ impl Row for QueueRow {
     }
 
     fn key(&self, field: &str) -> Option<Key<'_>> {
-        let levels = || self.figures().view.levels(&self.queue).unwrap_or_default();
+        let Indexed {
+            queue, id, shard, ..
+        } = self.indexed;
+        if let Some(column) = self.column {
+            return Some(column.get(&id).copied().unwrap_or(0).into());
+        }
+        let (figures, vhost) = &**self.context;
+        let series = [Series::Queue(id).key()];
         Some(match field {
-            "messages" => levels().messages().into(),
-            "messages_ready" => levels().ready.into(),
-            "messages_unacknowledged" => levels().unacked.into(),
-            "type" => self.queue.row.kind.name().into(),
-            "durable" => u64::from(self.queue.row.durable).into(),
-            "node" => self.node().into(),
-            "state" => self.state().into(),
-            "policy" => {
-                self.context.1.policy_names(&self.queue)[0].map_or(Key::Number(0.0), Key::from)
-            }
+            "type" => queue.row.kind.name().into(),
+            "durable" => u64::from(queue.row.durable).into(),
+            "node" => node_of(&figures.view, shard).into(),
+            "state" => state_of(&figures.view, shard).into(),
+            "policy" => vhost.policy_names(queue)[0].map_or(Key::Number(0.0), Key::from),
             _ => {
                 if let Some(field) = field.strip_prefix("message_stats.") {
-                    return Some(Key::Number(self.message_stats(&self.series()).key(field)));
+                    let is_count = !field.ends_with(".rate");
+                    let traffic = is_count.then(|| figures.view.queue_traffic(queue));
+                    let stats = figures.message_stats(
+                        &series,
+                        traffic.unwrap_or_default(),
+                        &[ENQUEUES, DELIVERIES],
+                    );
+                    return Some(Key::Number(stats.key(field)));
                 }
-                if let Some(details) = field.strip_suffix(".rate") {
-                    let (_, figures) = LENGTHS.iter().find(|(names, _)| names.1 == details)?;
-                    return Some(Key::Number(self.figures().rate(&self.series(), figures)));
-                }
-                let (_, read) = LEVELS.iter().find(|(name, _)| *name == field)?;
-                read(&levels()).into()
+                let details = field.strip_suffix(".rate")?;
+                let (_, summed) = LENGTHS.iter().find(|(names, _)| names.1 == details)?;
+                Key::Number(figures.rate(&series, summed))
             }
         })
     }

@@ -1,0 +1,70 @@
+//! Threads for long work that no message waits for: lists, scrapes, statistics of other nodes.
+//!
+//! They give way to the node's other threads, and still get a tenth of a busy processor: operators
+//! look most when a node is overloaded. Work that holds the lane's lock does not belong here.
+
+use std::sync::LazyLock;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::JoinHandle;
+
+/// Only its pool of blocking threads is used.
+static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+    let mut builder = Builder::new_current_thread();
+    builder.thread_name("background").on_thread_start(give_way);
+    builder.build().ok()
+});
+
+/// As `tokio::task::spawn_blocking`: the work has the caller's runtime, with its timers.
+pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    let caller = Handle::current();
+    let pool = POOL.as_ref().map_or(&caller, Runtime::handle).clone();
+    pool.spawn_blocking(move || {
+        let _entered = caller.enter();
+        work()
+    })
+}
+
+/// A long slice lets any thread that wakes take the processor at once (Linux 6.12); earlier kernels
+/// go by the nice value alone. Where neither is allowed the thread stays as it is.
+#[cfg(target_os = "linux")]
+fn give_way() {
+    const NICE: i32 = 10;
+    const SLICE_NANOS: u64 = 100_000_000;
+    let attributes = libc::sched_attr {
+        size: size_of::<libc::sched_attr>() as u32,
+        sched_policy: libc::SCHED_BATCH as u32,
+        sched_flags: 0,
+        sched_nice: NICE,
+        sched_priority: 0,
+        sched_runtime: SLICE_NANOS,
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+    // SAFETY: the call reads `size` bytes of `attributes`, and changes the calling thread alone.
+    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
+}
+
+#[cfg(not(target_os = "linux"))]
+fn give_way() {}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    fn policy() -> i32 {
+        // SAFETY: the call has no pointers.
+        unsafe { libc::sched_getscheduler(0) }
+    }
+
+    #[tokio::test]
+    async fn its_work_has_timers() {
+        let timer = super::spawn(|| drop(tokio::time::timeout(Default::default(), async {})));
+        timer.await.expect("has not panicked");
+    }
+
+    #[tokio::test]
+    async fn its_threads_alone_give_way() {
+        let before = policy();
+        let there = super::spawn(policy).await.expect("runs");
+        assert_eq!((there, policy()), (libc::SCHED_BATCH, before));
+    }
+}
