@@ -199,6 +199,8 @@ pub struct Checker {
     pub calls_certain: u64,
     /// Clients that were told that something cannot be done at the moment.
     pub unavailable: u64,
+    /// Some publishers reach their queues through exchanges that choose among their bindings.
+    pub chooses: bool,
     /// Bits have turned on a disk, where old bodies lie.
     pub rots: bool,
     /// Messages whose bodies no node has any more, as the nodes say: by shard, queue and id.
@@ -211,6 +213,15 @@ const CLOCK_MILLIS: u64 = 1_000;
 const STALENESS_MILLIS: u64 = 1_000;
 
 impl Checker {
+    /// For the run of this seed.
+    #[must_use]
+    pub fn of_seed(seed: u64) -> Self {
+        Self {
+            chooses: seed % 4 == 1,
+            ..Self::default()
+        }
+    }
+
     /// A node says what came of bodies that its disk has not as they were written. One that is
     /// `alone` cannot have them from others.
     pub fn heard_of_damage(&mut self, damage: &[Damage], alone: bool) {

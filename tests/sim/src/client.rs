@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::BytesMut;
 use warren_protocol::methods::{
-    ChannelCloseOk, ChannelOpen, ConfirmSelect, ConnectionCloseOk, ConnectionOpen,
-    ConnectionStartOk, ConnectionTuneOk, QueueBind, QueueDeclare,
+    ChannelCloseOk, ChannelOpen, ConnectionCloseOk, ConnectionOpen, ConnectionStartOk,
+    ConnectionTuneOk, QueueBind, QueueDeclare,
 };
 use warren_protocol::{
     ContentHeader, FrameKind, LongStr, Method, ReplyCode, ShortStr, Table, frame, preamble,
@@ -36,9 +36,7 @@ pub(crate) use queue_spec::{
     CHANGING, HOLDING, LETTERS, PRIORITY_MAX, VALUES_MAX, has_dead_letters,
     has_letters_by_argument, has_priorities, priority_of,
 };
-use queue_spec::{
-    LETTERS_TAG, bind_for_letters, consume_both, declare_detour, declare_for_letters, declare_later,
-};
+use queue_spec::{LETTERS_TAG, bind_for_letters, consume_both, declare_for_letters};
 
 const CHANNEL: u16 = 1;
 const FRAME_MAX: u32 = 131_072;
@@ -149,6 +147,8 @@ pub struct Client {
     detours: bool,
     /// What it publishes to one durable queue waits before it comes there.
     delays: bool,
+    /// What else it publishes to one comes there through an exchange that chooses.
+    chooses: bool,
     /// It dies as soon as its bytes have left.
     leaves: bool,
     /// Others have what it held, and it has not heard of that yet.
@@ -191,6 +191,7 @@ impl Client {
             getting: false,
             detours: false,
             delays: false,
+            chooses: false,
             leaves: false,
             is_overdue: false,
             vain_until: 0,
@@ -391,8 +392,10 @@ impl Client {
                 let mut unknown =
                     self.lenient && close.reply_code == ReplyCode::InternalError.code();
                 // Queues have options only once there is a cluster.
-                let wants_options =
-                    self.detours || self.delays || matches!(self.stage, Stage::Declaring(_));
+                let wants_options = self.detours
+                    || self.delays
+                    || self.chooses
+                    || matches!(self.stage, Stage::Declaring(_));
                 unknown |= wants_options && close.reply_code == ReplyCode::NotImplemented.code();
                 checker.unavailable += u64::from(unknown);
                 if !unknown && close.reply_code != ReplyCode::ConnectionForced.code() {
@@ -560,19 +563,7 @@ impl Client {
             | Role::Getter { .. } => {
                 self.stage = Stage::Ready;
             }
-            Role::Publisher { .. } => {
-                self.detours = self.rng.permille(300);
-                let detours = self.queues.iter().filter(|_| self.detours);
-                for queue in detours.copied().collect::<Vec<_>>() {
-                    self.send(|out| declare_detour(queue, out));
-                }
-                self.delays = !self.detours && self.rng.permille(200);
-                if self.delays {
-                    let queues = self.queues.clone();
-                    self.send(|out| declare_later(&queues, out));
-                }
-                self.send(|out| ConfirmSelect { nowait: false }.encode_frame(CHANNEL, out));
-            }
+            Role::Publisher { id } => self.prepare_to_publish(id, checker),
             Role::Consumer {
                 queue,
                 auto_ack,

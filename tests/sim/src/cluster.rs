@@ -38,6 +38,7 @@ mod operator;
 mod placement_driver;
 mod policy;
 mod run_options;
+mod staged;
 mod watch;
 
 use beginner::Beginner;
@@ -103,8 +104,8 @@ struct Cluster {
     asked_to_hold_at: u64,
     /// Faults are over.
     heals: bool,
-    /// Since when nothing is in the way of an answer.
-    calm_since: Option<u64>,
+    /// Since when nothing is in the way of an answer, and how many confirms there were by then.
+    calm_since: Option<(u64, u64)>,
     over: bool,
 }
 
@@ -158,7 +159,7 @@ impl Cluster {
         let run_options = RunOptions::draw(&mut rng.fork());
         trace.say(|| format!("{run_options:?}"));
         let mut cluster = Self {
-            checker: Checker::default(),
+            checker: Checker::of_seed(seed),
             places: clients::places(&run_options, &mut rng),
             operator: Operator::new(run_options.nodes),
             trace,
@@ -255,6 +256,9 @@ impl Cluster {
         }
         if !self.is_over() {
             self.break_links();
+        }
+        if !self.is_over() {
+            self.stage_an_accident();
         }
         if !self.is_over() {
             self.heal();

@@ -185,7 +185,7 @@ impl World {
             disk: SimDisk::new(rng.draw()),
             rng,
             trace,
-            checker: Checker::default(),
+            checker: Checker::of_seed(seed),
             run_options,
             now: Now {
                 mono: Instant(1_000_000),

@@ -173,3 +173,8 @@ fn only_one_link_is_broken_at_a_time() {
 fn cancels_that_cross_end_a_consumer_once() {
     check(271);
 }
+
+#[test]
+fn publishers_that_a_queue_slows_are_not_taken_for_forgotten() {
+    check(173);
+}

@@ -39,6 +39,11 @@ impl Checker {
         self.is_holding && queue.number == HOLDING && queue.durable && !self.clock_was_wrong
     }
 
+    /// Whether the queue may make its publishers wait for its consumers.
+    pub fn may_slow(&self, queue: u32) -> bool {
+        self.had_policy(queue, self.now, |policy| policy.slows)
+    }
+
     /// Whether some policy that the queue may have had since then is such a one.
     pub(super) fn had_policy(
         &self,

@@ -1,10 +1,12 @@
-//! What a publisher sends: to a queue or to all, straight, through a queue where messages die,
-//! after a time, or again what it or another one has sent before.
+//! What a publisher sends: to a queue or to all, straight, through an exchange that chooses or a
+//! queue where messages die, after a time, or again what it or another one has sent before.
 
-use warren_protocol::methods::BasicPublish;
+use warren_protocol::methods::{BasicPublish, ConfirmSelect};
 use warren_protocol::{FieldTable, Properties, ShortStr, content};
 
-use super::queue_spec::{LATER, VALUE, priority_of};
+use super::queue_spec::{
+    LATER, VALUE, declare_chooser, declare_detour, declare_later, priority_of,
+};
 use super::{ALL_QUEUES, CHANNEL, Client, FANOUT, FRAME_MAX, QueueSpec};
 use crate::body;
 use crate::checker::{Checker, MessageKey};
@@ -20,6 +22,28 @@ const DELAYS_MILLIS: [u64; 4] = [1, 100, 1000, 4000];
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
 impl Client {
+    /// Chooses its way to the queues, and declares what that needs.
+    pub(super) fn prepare_to_publish(&mut self, publisher: u32, checker: &Checker) {
+        self.detours = self.rng.permille(300);
+        let queues = self.queues.clone();
+        if self.detours {
+            for queue in &queues {
+                self.send(|out| declare_detour(*queue, out));
+            }
+        }
+        self.delays = !self.detours && self.rng.permille(200);
+        if self.delays {
+            self.send(|out| declare_later(&queues, out));
+        }
+        self.chooses = checker.chooses && !self.detours && publisher.is_multiple_of(2);
+        if self.chooses {
+            for queue in queues.iter().filter(|queue| queue.durable) {
+                self.send(|out| declare_chooser(*queue, out));
+            }
+        }
+        self.send(|out| ConfirmSelect { nowait: false }.encode_frame(CHANNEL, out));
+    }
+
     pub(super) fn publish_some(&mut self, publisher: u32, checker: &mut Checker) {
         for _ in 0..self.rng.between(1, 12) {
             let waits =
@@ -68,7 +92,11 @@ impl Client {
             true => time_in(DROP_AFTER, checker.now.0 + ttl.unwrap_or(0)),
             false => properties(key.publisher, ttl),
         };
-        self.send_message(("", &name), &properties, key);
+        let (exchange, name) = match self.chooses && queue.durable {
+            true => (queue.chooser(), key.seq.to_string()),
+            false => (String::new(), name),
+        };
+        self.send_message((&exchange, &name), &properties, key);
     }
 
     /// To a queue that gets it when the time in its header has come.

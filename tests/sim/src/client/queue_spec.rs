@@ -20,6 +20,9 @@ pub(crate) const VALUES_MAX: u32 = 100;
 /// An exchange that has messages wait.
 pub(super) const LATER: &str = "later";
 
+/// Types of exchanges that give a message to one of their bindings.
+const CHOOSING: [&str; 3] = ["x-consistent-hash", "x-modulus-hash", "x-random"];
+
 /// The exchange for dead letters that are kept until it has a binding for them.
 const DIRECT: &str = "amq.direct";
 
@@ -170,6 +173,11 @@ impl QueueSpec {
         format!("to-{}", self.name())
     }
 
+    /// An exchange that chooses, and has no other queue.
+    pub(super) fn chooser(self) -> String {
+        format!("one-of-{}", self.name())
+    }
+
     /// The queue for this one's dead letters.
     pub(crate) fn for_letters(self) -> String {
         format!("dead-{}", self.name())
@@ -200,9 +208,23 @@ pub(super) fn declare_detour(queue: QueueSpec, out: &mut BytesMut) {
 /// Messages come through it to the durable ones of these queues, after their time.
 pub(super) fn declare_later(queues: &[QueueSpec], out: &mut BytesMut) {
     let arguments = FieldTable::new().with("x-delayed-type", "direct");
+    declare_exchange(LATER, "x-delayed-message", &arguments, out);
+    for queue in queues.iter().filter(|queue| queue.durable) {
+        bind_by_name(&queue.name(), LATER, out);
+    }
+}
+
+/// The binding's key is its weight, where the type has such.
+pub(super) fn declare_chooser(queue: QueueSpec, out: &mut BytesMut) {
+    let kind = CHOOSING[queue.number as usize % CHOOSING.len()];
+    declare_exchange(&queue.chooser(), kind, &FieldTable::new(), out);
+    bind(&queue.name(), &queue.chooser(), "3", out);
+}
+
+fn declare_exchange(name: &str, kind: &str, arguments: &FieldTable, out: &mut BytesMut) {
     ExchangeDeclare {
-        exchange: ShortStr::truncated(LATER),
-        kind: ShortStr::truncated("x-delayed-message"),
+        exchange: ShortStr::truncated(name),
+        kind: ShortStr::truncated(kind),
         passive: false,
         durable: true,
         auto_delete: false,
@@ -211,9 +233,6 @@ pub(super) fn declare_later(queues: &[QueueSpec], out: &mut BytesMut) {
         arguments: Table::from_raw(&arguments.to_bytes()),
     }
     .encode_frame(CHANNEL, out);
-    for queue in queues.iter().filter(|queue| queue.durable) {
-        bind_by_name(&queue.name(), LATER, out);
-    }
 }
 
 /// Makes a way for the dead letters that the queue keeps.
@@ -222,10 +241,14 @@ pub(super) fn bind_for_letters(queue: QueueSpec, out: &mut BytesMut) {
 }
 
 fn bind_by_name(queue: &str, exchange: &str, out: &mut BytesMut) {
+    bind(queue, exchange, queue, out);
+}
+
+fn bind(queue: &str, exchange: &str, key: &str, out: &mut BytesMut) {
     QueueBind {
         queue: ShortStr::truncated(queue),
         exchange: ShortStr::truncated(exchange),
-        routing_key: ShortStr::truncated(queue),
+        routing_key: ShortStr::truncated(key),
         nowait: true,
         arguments: Table::EMPTY,
     }

@@ -4,7 +4,7 @@
 use warren_cluster_core::ids::{NodeId, ShardId};
 
 use super::Cluster;
-use super::net::CLASSES;
+use super::net::{CLASSES, Cue};
 
 const MILLI_MICROS: u64 = 1_000;
 /// How late the answer is: the claim is sent again before it comes, and not made anew.
@@ -19,10 +19,10 @@ const TAKEN_MICROS: u64 = 1_000 * MILLI_MICROS;
 /// How far it has come.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Beginner {
-    /// The lead is on its way to its heir.
+    /// The lead is on its way to its heir, and the node's claim after it.
     Waits { shard: ShardId, until: u64 },
     /// The heir leads, and hears of the node until then.
-    IsHeard { until: u64 },
+    IsHeard { shard: ShardId, until: u64 },
     /// Until all that the node has sent comes at once.
     IsUnheard { until: u64 },
 }
@@ -33,15 +33,15 @@ impl Cluster {
         if self.beginner.is_some() {
             return;
         }
-        // The leader of before hears at once of the new one, whose entries are in time.
-        let Some((shard, node, heir)) = self.leader_and_heir().filter(|it| !it.0.is_rows()) else {
-            return;
-        };
+        if let Some((shard, node, heir)) = self.leader_and_heir().filter(|it| !it.0.is_rows()) {
+            self.answer_late(shard, node, heir);
+        }
+    }
+
+    pub(super) fn answer_late(&mut self, shard: ShardId, node: NodeId, heir: NodeId) {
         self.trace.note("answers late", heir.0, node.0);
         let answer = self.rng.between(ANSWER_MICROS.0, ANSWER_MICROS.1);
-        let mut slow_micros = [0; CLASSES];
-        slow_micros[0] = answer;
-        self.net.slow(heir, node, slow_micros);
+        self.net.cue(heir, node, Cue::LateFromAnswer(shard, answer));
         self.hand_over(shard, heir);
         let until = self.now + TAKEN_MICROS;
         self.beginner = Some((heir, node, Beginner::Waits { shard, until }));
@@ -53,17 +53,19 @@ impl Cluster {
         };
         let next = match stage {
             Beginner::Waits { shard, until } => {
-                if self.leads(heir, shard) {
-                    let until = self.now + self.rng.between(HEARD_MICROS.0, HEARD_MICROS.1);
-                    Some(Beginner::IsHeard { until })
-                } else {
+                if self.net.waits_for_cue(heir, node) {
                     (self.now < until).then_some(stage)
+                } else {
+                    let until = self.now + self.rng.between(HEARD_MICROS.0, HEARD_MICROS.1);
+                    Some(Beginner::IsHeard { shard, until })
                 }
             }
-            Beginner::IsHeard { until } if until <= self.now => {
+            Beginner::IsHeard { shard, until } if until <= self.now => {
                 self.trace.note("is not heard", node.0, heir.0);
                 let micros = self.rng.between(UNHEARD_MICROS.0, UNHEARD_MICROS.1);
                 self.net.slow(node, heir, [2 * micros; CLASSES]);
+                // An input ahead of the claim would make the leader ask for a new one.
+                self.net.cue(node, heir, Cue::LostUntilClaim(shard));
                 let until = self.now + micros;
                 Some(Beginner::IsUnheard { until })
             }
@@ -75,11 +77,5 @@ impl Cluster {
             self.net.hurry(node, heir);
         }
         self.beginner = next.map(|next| (heir, node, next));
-    }
-
-    fn leads(&self, node: NodeId, shard: ShardId) -> bool {
-        let host = self.hosts.iter().find(|host| host.id == node);
-        let node = host.and_then(|host| host.node.as_ref());
-        node.is_some_and(|node| node.leads().iter().any(|it| it.shard == shard))
     }
 }

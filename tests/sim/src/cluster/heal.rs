@@ -10,7 +10,7 @@ use super::clients::Place;
 use super::host::Host;
 use super::net::Weather;
 use super::{Cluster, Running};
-use crate::client::Client;
+use crate::client::{CHANGING, Client};
 use crate::node::{Node, Phase};
 use crate::places::Kind;
 
@@ -135,7 +135,10 @@ impl Cluster {
         }
         // Nobody is told of a message that found no room: the timer is for that.
         let again_at = self.net.lost_at + 1_000 * self.run_options.lane.resend_after_millis;
-        let since = *self.calm_since.get_or_insert(self.now);
+        // A queue that slows its publishers is in the way for as long as they get on.
+        let (slows, confirmed) = (self.checker.may_slow(CHANGING), self.checker.confirmed);
+        self.calm_since.take_if(|it| slows && it.1 < confirmed);
+        let (since, _) = *self.calm_since.get_or_insert((self.now, confirmed));
         if self.now < since.max(again_at) + ANSWERED_MICROS_MAX {
             return;
         }

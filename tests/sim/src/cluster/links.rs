@@ -21,17 +21,8 @@ const HANDED_OVER_MICROS: u64 = 500_000;
 impl Cluster {
     /// Perhaps breaks a link when the run's other faults are over.
     pub(super) fn break_links(&mut self) {
-        if !self.rng.permille(250) {
+        if !self.rng.permille(250) || !self.calm_down() {
             return;
-        }
-        self.end_all_faults();
-        let end = self.now + CALM_MICROS_MAX;
-        while !(self.operator.is_idle() && self.is_settled() && self.is_connected()) {
-            self.start_all();
-            self.go_round();
-            if self.is_over() || self.now > end {
-                return;
-            }
         }
         self.break_a_link();
         self.net.heal();
@@ -41,6 +32,20 @@ impl Cluster {
         }
     }
 
+    /// Ends all faults; whether all is well soon after.
+    pub(super) fn calm_down(&mut self) -> bool {
+        self.end_all_faults();
+        let end = self.now + CALM_MICROS_MAX;
+        while !(self.operator.is_idle() && self.is_settled() && self.is_connected()) {
+            self.start_all();
+            self.go_round();
+            if self.is_over() || self.now > end {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Whether there is a way between any two nodes, both ways.
     fn is_connected(&self) -> bool {
         let running = Running(&self.hosts);
@@ -48,7 +53,7 @@ impl Cluster {
         hosts.all(|host| self.net.reaches_all(host.id, &running))
     }
 
-    fn go_round(&mut self) {
+    pub(super) fn go_round(&mut self) {
         self.watch_calm();
         self.watch_doubt();
         self.watch_backlog();

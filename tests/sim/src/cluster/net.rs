@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use warren_cluster_core::ids::NodeId;
-use warren_cluster_core::peer_message::{Class, Envelope};
+use warren_cluster_core::ids::{NodeId, Seq, ShardId};
+use warren_cluster_core::peer_message::{self, Class, ClientMessage, Envelope, PeerMessage};
 
 use crate::rng::Rng;
 
@@ -46,6 +46,33 @@ pub(crate) enum Event {
     Lost(NodeId),
 }
 
+/// A message about a shard that a way waits for, for accidents that depend on the very moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Cue {
+    /// From the first word of what has come, messages of its class take so much longer.
+    LateFromAnswer(ShardId, u64),
+    /// No message finds room before a claim.
+    LostUntilClaim(ShardId),
+}
+
+impl Cue {
+    fn is_in(self, envelope: &Bytes) -> bool {
+        let mut messages = peer_message::open(envelope).into_iter().flatten();
+        messages.any(|(about, message)| {
+            let PeerMessage::Client { message, .. } = message else {
+                return false;
+            };
+            match (self, message) {
+                (Self::LateFromAnswer(shard, _), ClientMessage::Got { .. })
+                | (Self::LostUntilClaim(shard), ClientMessage::Input { seq: Seq(1), .. }) => {
+                    shard == about
+                }
+                _ => false,
+            }
+        })
+    }
+}
+
 /// How the network is at the moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Weather {
@@ -71,6 +98,7 @@ struct Way {
     blocked: bool,
     /// Every message takes so much longer, by class.
     slow_micros: [u64; CLASSES],
+    cue: Option<Cue>,
     queues: [VecDeque<(u64, Bytes)>; CLASSES],
     /// When its node notices that it is broken.
     notice_at: Option<u64>,
@@ -80,6 +108,7 @@ struct Way {
 impl Way {
     fn hurry(&mut self) {
         self.slow_micros = [0; CLASSES];
+        self.cue = None;
         // Else what is sent from now on would wait behind what is late.
         for (at, _) in self.queues.iter_mut().flatten() {
             *at = 0;
@@ -134,6 +163,17 @@ impl Net {
         if let Some(way) = self.ways.get_mut(&(from, to)) {
             way.slow_micros = micros;
         }
+    }
+
+    pub(crate) fn cue(&mut self, from: NodeId, to: NodeId, cue: Cue) {
+        if let Some(way) = self.ways.get_mut(&(from, to)) {
+            way.cue = Some(cue);
+        }
+    }
+
+    pub(crate) fn waits_for_cue(&self, from: NodeId, to: NodeId) -> bool {
+        let way = self.ways.get(&(from, to));
+        way.is_some_and(|way| way.cue.is_some())
     }
 
     /// All is well.
@@ -191,18 +231,22 @@ impl Net {
         if way.up.is_none() {
             return;
         }
-        if rng.permille(weather.lost) {
-            self.lost_at = now;
-            return;
-        }
         let class = match mail.class {
             Class::Control => 0,
             Class::Data => 1,
             Class::Effects => 2,
         };
+        let envelope = Bytes::from(mail.parts.concat());
+        if let Some(Cue::LateFromAnswer(_, micros)) = way.cue.take_if(|cue| cue.is_in(&envelope)) {
+            way.slow_micros[class] = micros;
+        }
+        if rng.permille(weather.lost) || matches!(way.cue, Some(Cue::LostUntilClaim(_))) {
+            self.lost_at = now;
+            return;
+        }
         let delay = rng.below(DELAY_MICROS * 4) + rng.below(weather.delay_micros + 1);
         let at = now + DELAY_MICROS + delay + way.slow_micros[class];
-        way.queues[class].push_back((at, Bytes::from(mail.parts.concat())));
+        way.queues[class].push_back((at, envelope));
     }
 
     /// What happened by now, in the order of the nodes that hear of it.

@@ -63,12 +63,19 @@ impl Node {
         let rows = self.lane.rows(ShardId::DEFINITIONS);
         let row = rows.and_then(|rows| rows.row(&row_key()));
         let is_known = row.is_some_and(|row| row.value == policy.row(queue).encode());
-        let vhost = self.topology.vhost("/");
-        let Some(queue) = vhost.and_then(|vhost| vhost.queue(queue.name().as_bytes())) else {
-            return false;
-        };
-        let machine = self.lane.machine(queue.row.shard);
-        let options = machine.and_then(|machine| machine.options_of(queue.id()));
-        is_known && options.is_none_or(|options| policy.is_obeyed_in(&options))
+        let is_there = self.shard_of(queue).is_some();
+        is_known && is_there && self.replica_obeys(queue, policy) != Some(false)
+    }
+
+    /// Whether the queue obeys the policy, if this node has it.
+    pub(crate) fn replica_obeys(&self, queue: QueueSpec, policy: Policy) -> Option<bool> {
+        let queue = self.topology.vhost("/")?.queue(queue.name().as_bytes())?;
+        let options = self.lane.machine(queue.row.shard)?.options_of(queue.id())?;
+        Some(policy.is_obeyed_in(&options))
+    }
+
+    pub(crate) fn shard_of(&self, queue: QueueSpec) -> Option<ShardId> {
+        let queue = self.topology.vhost("/")?.queue(queue.name().as_bytes())?;
+        Some(queue.row.shard)
     }
 }
