@@ -17,12 +17,7 @@ const ALARM_LIMIT: Duration = Duration::from_secs(20);
 
 /// The status and body of `GET /api/health/checks/alarms`.
 pub(crate) fn health(node: &Node) -> Result<(u16, String)> {
-    get(&node.address("http"), "/api/health/checks/alarms")
-}
-
-/// The status and body of a `GET`.
-pub(crate) fn get(address: &str, path: &str) -> Result<(u16, String)> {
-    http::send(address, "GET", path)
+    http::send(&node.address("http"), "GET", "/api/health/checks/alarms")
 }
 
 /// Waits until the health check answers with this status, and gives its body.

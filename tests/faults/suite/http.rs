@@ -61,10 +61,15 @@ impl Api {
         Ok(stream)
     }
 
-    pub(crate) fn send(&self, request: &str, body: &str) -> Result<Reply> {
+    /// Sends a whole request; its answer is the caller's to read.
+    pub(crate) fn ask(&self, request: &str, body: &str) -> Result<TcpStream> {
         let mut stream = self.begin(request, body.len())?;
         stream.write_all(body.as_bytes())?;
-        Reply::read(stream).with_context(|| request.to_owned())
+        Ok(stream)
+    }
+
+    pub(crate) fn send(&self, request: &str, body: &str) -> Result<Reply> {
+        Reply::read(self.ask(request, body)?).with_context(|| request.to_owned())
     }
 
     /// Sends a request that must come to this status.

@@ -141,6 +141,7 @@ const TESTS: &[(&str, Test)] = tests![
     management::management_refuses_bad_input_and_changes_nothing,
     management::management_takes_back_what_is_revoked_and_keeps_what_is_protected,
     management::management_streams_long_lists_and_files,
+    management::management_bounds_unread_gets_and_loses_nothing_to_them,
     management::management_serves_below_a_prefix_and_the_pages_of_allowed_sites,
     management::management_ends_every_call_without_a_majority,
     modes::nobody_else_reads_what_is_written,

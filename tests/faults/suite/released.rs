@@ -11,13 +11,12 @@ use lapin::types::{AMQPValue, FieldTable};
 use tokio::runtime::Runtime;
 
 use crate::admin::done;
-use crate::alarms::get;
 use crate::broker::Node;
 use crate::client::{Client, Kind};
 use crate::cluster::{CRITICAL, FAILOVER_LIMIT, Load};
 use crate::homes::{Trio, eventually, must_fail};
 use crate::secrets::{authority_key, files_with, keeps_apart};
-use crate::{Context, Ignored, modes, system};
+use crate::{Context, Ignored, http, modes, system};
 
 /// Written by the build of commit ace249d: three queues bound to a fanout exchange with 2,000
 /// messages each, of 6 bytes and more, and one of 5 MB; of the first 500 in the queue `quorum` a
@@ -110,7 +109,7 @@ pub(crate) fn nodes_of_the_first_release_are_upgraded_one_by_one(
         })?;
         let http = trio.node(node).address("http");
         system::until("a node that may be stopped", FIT_LIMIT, || {
-            Ok(get(&http, CRITICAL)?.0 == 200)
+            Ok(http::send(&http, "GET", CRITICAL)?.0 == 200)
         })?;
         trio.replace(node, &context.binary)?;
         let tally = runtime.block_on(async {

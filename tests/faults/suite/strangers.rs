@@ -7,10 +7,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 
 use crate::admin::done;
-use crate::alarms::get;
 use crate::broker::Node;
 use crate::client::{Client, Kind, answer};
-use crate::{Context, system};
+use crate::{Context, http, system};
 
 const EACH: usize = 1000;
 const QUEUE: &str = "beside";
@@ -66,7 +65,8 @@ pub(crate) fn idle_strangers_at_each_port_keep_nobody_out(
             ("http", "/api/health/checks/alarms"),
             ("metrics", "/metrics"),
         ] {
-            ensure!(get(&node.address(port), path)?.0 == 200, "{path}");
+            let (status, _) = http::send(&node.address(port), "GET", path)?;
+            ensure!(status == 200, "{path}");
         }
         let mut joining = Node::new(context, "strangers-joining")?;
         joining.set("WARREN_JOIN_TOKEN", done(&node, &["cluster", "token"])?);

@@ -11,9 +11,8 @@ use memchr::memmem;
 use tokio::runtime::Runtime;
 
 use crate::admin::{done, json, said, verb, with_password};
-use crate::alarms::get;
 use crate::broker::{Node, Process};
-use crate::{Context, Ignored, system};
+use crate::{Context, Ignored, http, system};
 
 const RELOAD_LIMIT: Duration = Duration::from_secs(30);
 const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
@@ -174,8 +173,9 @@ pub(crate) fn tls_carries_messages_and_is_reloaded_beside_open_connections(
         );
     }
     let check = || {
-        get(
+        http::send(
             &node.address("http"),
+            "GET",
             "/api/health/checks/certificate-expiration/1/weeks",
         )
     };

@@ -17,9 +17,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::Context;
 use crate::admin;
-use crate::alarms::get;
 use crate::broker::{Node, Running};
-use crate::system;
+use crate::{http, system};
 
 pub(crate) use disks::*;
 pub(crate) use links::*;
@@ -138,7 +137,7 @@ impl Cluster {
 
     /// What a node leads; nothing when it does not answer.
     fn leads(&self, at: usize) -> Option<Leads> {
-        let (_, text) = get(&self.nodes[at].address("metrics"), "/metrics").ok()?;
+        let text = http::get(&self.nodes[at].address("metrics"), "/metrics").ok()?;
         let value = |name: &str| {
             let mut lines = text.lines();
             let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;

@@ -12,11 +12,10 @@ use super::load::Load;
 use super::operator::{Events, Operator, Shards};
 use super::{FAILOVER_LIMIT, SETTLE_LIMIT, SHARDS};
 use crate::Context;
-use crate::alarms::get;
 use crate::broker::{Node, Running};
 use crate::client::Client;
 use crate::lifecycle::must_be_forced;
-use crate::{refusals, system};
+use crate::{http, refusals, system};
 
 /// Nodes from the beginning; the load's clients are on the first two of them.
 const FIRST: usize = 3;
@@ -249,7 +248,7 @@ impl Site {
 
     /// The status of a health check of a node; nothing where it does not answer.
     fn health(&self, at: usize, check: &str) -> Option<u16> {
-        let answer = get(&self.members[at].node.address("http"), check);
+        let answer = http::send(&self.members[at].node.address("http"), "GET", check);
         answer.ok().map(|(status, _)| status)
     }
 

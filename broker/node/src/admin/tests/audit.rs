@@ -211,9 +211,9 @@ async fn use_queues(uri: &str) -> lapin::Result<()> {
         .await?;
     channel.queue_purge("a1".into(), usual()).await?;
     channel.queue_delete("a1".into(), usual()).await?;
-    channel
-        .queue_declare("a2".into(), QueueDeclareOptions::exclusive(), usual())
-        .await?;
+    let mut owned = QueueDeclareOptions::exclusive();
+    owned.durable = true;
+    channel.queue_declare("a2".into(), owned, usual()).await?;
     let mut expires = FieldTable::default();
     expires.insert("x-expires".into(), AMQPValue::LongInt(1));
     channel
