@@ -177,7 +177,8 @@ async fn get(
         }
     };
     who.confirm().await?;
-    let messages = getter.settle(mode).await?;
+    let messages = getter.got();
+    getter.settle(mode).await?;
     let (queue, vhost) = (String::from_utf8_lossy(&options.queue), &options.vhost);
     if mode != AckMode::Requeue && messages > 0 {
         tracing::info!(%queue, vhost, messages, ?mode, %who, "messages got");

@@ -11,7 +11,6 @@ use warren_protocol::ReplyCode;
 
 use super::access::who;
 use crate::broker::Broker;
-use crate::broker::operations::decided;
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::queues_server::Queues;
 
@@ -30,7 +29,7 @@ impl Service {
             vhost: vhost.into(),
             session: None,
         };
-        let answer = decided(self.broker.run(operation, actor)).await?;
+        let answer = self.broker.run(operation, actor).await?;
         answer.map_err(|exception| refused(&exception))
     }
 

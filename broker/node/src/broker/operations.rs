@@ -234,11 +234,13 @@ impl Broker {
         self: &Arc<Self>,
         operation: Operation,
         actor: Actor,
-    ) -> Result<Answer, Exception> {
+    ) -> Result<Result<Answer, Exception>, Undecided> {
         let broker = Arc::clone(self);
         let running = async move { broker.run_here(operation, &actor).await };
         let running = tokio::spawn(audit::inherit(running));
-        running.await.unwrap_or_else(|_| Err(unavailable()))
+        Ok(decided(running)
+            .await?
+            .unwrap_or_else(|_| Err(unavailable())))
     }
 
     async fn run_here(&self, operation: Operation, actor: &Actor) -> Result<Answer, Exception> {

@@ -33,15 +33,9 @@ pub(crate) struct Target {
     /// 127.0.0.1:25672).
     #[arg(long, value_name = "HOST[:PORT]", env = "WARREN_SERVER", global = true)]
     server: Option<String>,
-    /// Data folder of a node, with the administrator's certificate.
-    #[arg(
-        long,
-        value_name = "DIR",
-        env = "WARREN_DATA_DIR",
-        default_value_os_t = usual_data_dir(),
-        global = true
-    )]
-    data_dir: PathBuf,
+    /// Data folder of a node, with the administrator's certificate (default: ./warren-data).
+    #[arg(long, value_name = "DIR", env = "WARREN_DATA_DIR", global = true)]
+    data_dir: Option<PathBuf>,
     /// Log in as this user, with the password in WARREN_PASSWORD or one that is asked for.
     #[arg(long, value_name = "NAME", global = true)]
     user: Option<String>,
@@ -53,14 +47,6 @@ pub(crate) struct Target {
     /// Print JSON.
     #[arg(long, global = true)]
     pub(crate) json: bool,
-}
-
-/// That of `warren start`, unless the only node here was started as `rabbitmq-server`.
-fn usual_data_dir() -> PathBuf {
-    let own = PathBuf::from("./warren-data");
-    let theirs = (!own.exists()).then(|| image::data_dir(&environment()));
-    let theirs = theirs.filter(|it| it.join(NODE_FILE).exists());
-    theirs.unwrap_or(own)
 }
 
 /// A connection that says who calls.
@@ -99,7 +85,7 @@ impl Target {
     pub(super) fn of_folder(data_dir: PathBuf, server: Option<String>) -> Self {
         Self {
             server,
-            data_dir,
+            data_dir: Some(data_dir),
             user: None,
             password: None,
             ca: None,
@@ -115,6 +101,17 @@ impl Target {
         }
     }
 
+    /// Unless one is named: that of `warren start`, or of a node here that was started as
+    /// `rabbitmq-server`, if that is the only one.
+    fn data_dir(&self) -> PathBuf {
+        self.data_dir.clone().unwrap_or_else(|| {
+            let own = PathBuf::from("./warren-data");
+            let theirs = (!own.exists()).then(|| image::data_dir(&environment()));
+            let theirs = theirs.filter(|it| it.join(NODE_FILE).exists());
+            theirs.unwrap_or(own)
+        })
+    }
+
     /// Connects to the node.
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
         let (dial, login) = self.credentials()?;
@@ -125,16 +122,16 @@ impl Target {
 
     fn credentials(&self) -> anyhow::Result<(Dial, Login)> {
         let Some(user) = &self.user else {
-            let keys = Files::new(&self.data_dir).admin()?.with_context(|| {
+            let keys = Files::new(&self.data_dir()).admin()?.with_context(|| {
                 format!(
                     "there is no administrator's certificate in {} (choose the data folder of a \
                      node with --data-dir, or log in with --user)",
-                    self.data_dir.join("admin").display()
+                    self.data_dir().join("admin").display()
                 )
             })?;
             return Ok((tls::admin_client(&keys)?, Login(None)));
         };
-        let default = || self.data_dir.join("admin").join("ca.pem");
+        let default = || self.data_dir().join("admin").join("ca.pem");
         let path = self.ca.clone().unwrap_or_else(default);
         let authority = tls::read_authority(&path)
             .context("cannot know the node (name the cluster's authority with --ca)")?;
@@ -159,7 +156,7 @@ impl Target {
         if let Some(server) = &self.server {
             return Ok(with_port(server));
         }
-        let path = self.data_dir.join(NODE_FILE);
+        let path = self.data_dir().join(NODE_FILE);
         match std::fs::read_to_string(&path) {
             Ok(text) => of_node(&text).with_context(|| path.display().to_string()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -17,7 +17,6 @@ use super::error::Error;
 use super::fields::Fields;
 use super::route::{Route, parameter};
 use crate::broker::Broker;
-use crate::broker::operations::decided;
 
 /// What paths call the exchange without a name.
 const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
@@ -154,7 +153,7 @@ impl Call {
             vhost: Arc::clone(self.vhost()?.name()),
             session: None,
         };
-        self.changed(decided(self.broker.run(operation, actor)).await?)
+        self.changed(self.broker.run(operation, actor).await?)
     }
 
     /// Commits what `plan` makes of the topology.

@@ -142,10 +142,9 @@ impl Getter {
         Ok(Some(got))
     }
 
-    /// Settles all that was got; gives how many.
-    pub(crate) async fn settle(mut self, mode: AckMode) -> Result<u64, Error> {
-        self.settle_each(std::iter::repeat(mode)).await?;
-        Ok(self.got)
+    /// Settles all that was got.
+    pub(crate) async fn settle(mut self, mode: AckMode) -> Result<(), Error> {
+        self.settle_each(std::iter::repeat(mode)).await
     }
 
     /// Settles what is not yet, in the order in which it was got.

@@ -25,7 +25,8 @@ async fn run(node: &Node, operation: Operation) {
         vhost: "/".into(),
         session: None,
     };
-    node.broker.run(operation, actor).await.expect("is done");
+    let answer = node.broker.run(operation, actor).await;
+    answer.expect("is decided").expect("is done");
 }
 
 /// Declares an exchange that delays messages, and publishes so many to it.

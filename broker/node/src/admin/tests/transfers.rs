@@ -397,7 +397,8 @@ async fn the_index_of_queues_follows_its_vhost() {
                 vhost: "/".into(),
                 session: None,
             };
-            node.broker.run(delete, actor).await.expect("deletes");
+            let answer = node.broker.run(delete, actor).await;
+            answer.expect("is decided").expect("deletes");
         }
         let (vhost, mut count) = (vhost(), 0);
         for it in node.broker.queue_indexes().of(&vhost).queues() {

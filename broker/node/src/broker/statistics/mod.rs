@@ -41,6 +41,9 @@ pub(crate) use self::view::{ConsumerView, NodeView, Parts, View};
 use super::{Broker, events};
 use crate::background;
 
+/// What is kept for lists goes when nobody has asked for one for so long.
+const UNWANTED_MAX: Duration = Duration::from_secs(60);
+
 #[derive(Default)]
 pub(crate) struct Statistics {
     inbox: Arc<Inbox>,

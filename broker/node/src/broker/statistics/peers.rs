@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -14,18 +13,16 @@ use warren_broker_core::session::event::Event;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::NodeId;
 
-use super::Parts;
-use super::Snapshot;
 use super::cache::Cache;
 use super::history::{Key, Past};
 use super::report::{Connections, Part, Queues, Summary};
+use super::{Parts, Snapshot, UNWANTED_MAX};
 use crate::broker::{Broker, events};
 use crate::lock::lock;
 use crate::{audit, background};
 
 const PAST: &str = "statistics/past";
 const COMMAND: &str = "statistics/command";
-const UNWANTED_MAX: Duration = Duration::from_secs(60);
 /// So many fit a question.
 const SESSIONS_AT_ONCE: usize = 1000;
 /// What AMQP's reply text has room for.

@@ -1,7 +1,7 @@
 //! What lists filter and sort queues by, side by side in memory.
 //!
-//! Each queue of a topology is an allocation of its own, and its name another: to visit 100,000
-//! takes 30 ms on a virtual machine, to read this takes one.
+//! Each queue of a topology is an allocation of its own, and its name another: a visit to all of
+//! them is two misses of the processor's cache for each.
 //!
 //! Always holds: an index is of exactly one state of its vhost; it is made of the one before by
 //! visiting only the queues that are new; and it goes when nobody has wanted it for a minute.
@@ -9,16 +9,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::{Queue, Vhost};
 use warren_cluster_core::ids::ShardId;
 
+use super::UNWANTED_MAX;
 use super::report::ById;
 use crate::lock::lock;
-
-const UNWANTED_MAX: Duration = Duration::from_secs(60);
 
 /// A queue, and what can be known of it without a visit.
 #[derive(Clone, Copy)]

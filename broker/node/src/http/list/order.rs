@@ -130,7 +130,6 @@ impl Order {
     fn entries<'a, R: Row>(&self, rows: &'a [R], until: Instant) -> Result<Vec<Entry<'a>>, Error> {
         let field = self.field.as_deref().unwrap_or_default();
         let (column, mut scratch) = (Columns::parse(field), Vec::new());
-        // Two short loops: the processor waits for several rows' memory at once.
         let entry = |(index, row): (usize, &'a R)| Entry {
             key: Key::Number(0.0),
             vhost: row.vhost(),

@@ -298,11 +298,11 @@ async fn settle(getter: Getter, mode: AckMode, call: &Call) -> Result<(), Error>
             .with("messages", messages)
             .with("ackmode", mode.name());
         call.broker.audit().record(match &settled {
-            Ok(_) => event,
+            Ok(()) => event,
             Err(error) => event.ended(Outcome::Unknown, error),
         });
     }
-    Ok(settled.map(drop)?)
+    Ok(settled?)
 }
 
 /// The answer to a get without its last bracket, piece by piece.
