@@ -178,3 +178,10 @@ fn cancels_that_cross_end_a_consumer_once() {
 fn publishers_that_a_queue_slows_are_not_taken_for_forgotten() {
     check(173);
 }
+
+/// A new leader proposed what it had made of old definitions after it had the new ones, which
+/// seemed to change nothing: the queue kept the old policy.
+#[test]
+fn a_policy_on_its_way_does_not_outlast_a_newer_one() {
+    check(562);
+}

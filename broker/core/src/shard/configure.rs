@@ -1,4 +1,7 @@
 //! Queues get other options: policies have changed, or the whole cluster can do more.
+//!
+//! Always holds: a queue ends with the options of the newest definitions that its leader was told
+//! of, whatever was on its way at that moment.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +20,13 @@ use super::input::QueueConfig;
 /// Queues that one command names.
 const QUEUES_MAX: usize = 128;
 
-/// Options that are to be proposed, and the queues that are to have them.
 #[derive(Debug, Default)]
-pub(super) struct Reconfiguring(BTreeMap<(Version, Bytes), Vec<QueueId>>);
+pub(super) struct Reconfiguring {
+    /// Options that are to be proposed, and the queues that are to have them.
+    asked: BTreeMap<(Version, Bytes), Vec<QueueId>>,
+    /// Queues whose options are about to change, and by which definitions at last.
+    changing: BTreeMap<QueueId, Version>,
+}
 
 impl Shard {
     /// A queue that there is may be to have other options.
@@ -28,17 +35,27 @@ impl Shard {
         let Some(slot) = slot.filter(|_| config.version >= self.configured) else {
             return;
         };
+        let Reconfiguring { asked, changing } = &mut self.leader.reconfiguring;
         let options = slot.queue.options.as_ref();
-        if options.map_or(&[][..], |options| options.bytes()) != config.options {
+        let is_due = match changing.get(&queue) {
+            // What it has now says nothing: these may be the options that it is about to lose.
+            Some(version) => config.version >= *version,
+            None => options.map_or(&[][..], |options| options.bytes()) != config.options,
+        };
+        if is_due {
+            changing.insert(queue, config.version);
             let key = (config.version, config.options.clone());
-            let queues = self.leader.reconfiguring.0.entry(key).or_default();
-            queues.push(queue);
+            asked.entry(key).or_default().push(queue);
         }
     }
 
     pub(super) fn propose_options(&mut self, context: &mut Context<'_, Effect>) {
-        let reconfiguring = std::mem::take(&mut self.leader.reconfiguring.0);
-        for ((version, options), queues) in reconfiguring {
+        let Reconfiguring { asked, changing } = &mut self.leader.reconfiguring;
+        if asked.is_empty() {
+            return;
+        }
+        for ((version, options), mut queues) in std::mem::take(asked) {
+            queues.retain(|queue| changing.get(queue).is_none_or(|last| *last <= version));
             for queues in queues.chunks(QUEUES_MAX) {
                 let write = |out: &mut _| command::encode_configure(out, version, &options, queues);
                 context.proposals.push(write);
@@ -53,6 +70,12 @@ impl Shard {
         queues: Queues<'_>,
         context: &mut Context<'_, Effect>,
     ) {
+        let changing = &mut self.leader.reconfiguring.changing;
+        for id in queues.iter() {
+            if changing.get(&id).is_some_and(|last| *last <= version) {
+                changing.remove(&id);
+            }
+        }
         if version < self.configured {
             return;
         }

@@ -469,7 +469,10 @@ impl Shard {
             self.ask_configure(queue, config);
             return;
         }
-        if self.leader.creating.contains_key(&queue) {
+        if let Some(parked) = self.leader.creating.get_mut(&queue) {
+            // These may be newer options than it is being made with.
+            let config = config.clone();
+            parked.push(Input::Create { queue, config });
             return;
         }
         self.leader.creating.insert(queue, Vec::new());

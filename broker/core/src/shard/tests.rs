@@ -11,6 +11,7 @@ use super::rig::Rig;
 use super::{Shard, ShardOptions};
 
 mod census;
+mod configure;
 mod expiry;
 mod handover;
 mod letters;

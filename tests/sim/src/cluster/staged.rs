@@ -6,6 +6,7 @@ use warren_cluster_core::ids::{NodeId, ShardId};
 use super::Cluster;
 use crate::client::{CHANGING, QueueSpec, Role};
 use crate::node::Node;
+use crate::policies::Policy;
 
 /// How late a node hears of definitions, and for how long it leads without them.
 const LAG_MICROS: u64 = 2_000_000;
@@ -70,7 +71,9 @@ impl Cluster {
         let heir = voters
             .into_iter()
             .find(|it| ![first, leader].contains(it))?;
-        (leader != first).then_some((queue, shard, first, heir))
+        // One that is made meanwhile may have either policy until the change is answered.
+        let is_made = self.node(heir)?.replica_obeys(queue, Policy::default());
+        (leader != first && is_made.is_some()).then_some((queue, shard, first, heir))
     }
 
     /// See [`super::beginner`]: with a consumer at the node that is ruled out.
