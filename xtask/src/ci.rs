@@ -1,10 +1,13 @@
-//! `check` and `ci`: lists of steps, run in order, that stop at the first failure.
+//! `check` and `ci`: lists of steps, run in order, that stop at the first failure. Tests with real
+//! processes mostly wait, so `ci` runs what only computes beside them, at the lowest priority.
 //!
 //! A step whose package, target or script the workspace does not have is not in the list. All
 //! steps build with one profile and the features of the whole workspace, so that dependencies
 //! are built once for clippy and once for everything else.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
@@ -38,6 +41,20 @@ struct Step {
     call: Call,
 }
 
+impl Step {
+    fn new(name: &'static str, call: Call) -> Self {
+        Self { name, call }
+    }
+}
+
+/// Steps in order; then two lists side by side, each in its order.
+#[derive(Default)]
+struct Plan {
+    first: Vec<Step>,
+    waiting: Vec<Step>,
+    computing: Vec<Step>,
+}
+
 /// Before every commit.
 ///
 /// # Errors
@@ -45,7 +62,7 @@ struct Step {
 pub(crate) fn check() -> Result<()> {
     let workspace = Workspace::load()?;
     let seed = random_seed();
-    let mut steps = lints();
+    let mut steps = vec![fmt(), Step::new("clippy", clippy()), tidy()];
     steps.push(Step {
         name: "unit tests",
         call: test(seed.as_deref()).args(["--lib", "--bins"]),
@@ -71,7 +88,10 @@ pub(crate) fn check() -> Result<()> {
             call: sim::cluster_seeds(&workspace, PROFILE, CHECK_SEEDS),
         });
     }
-    run(&steps)
+    run(&Plan {
+        first: steps,
+        ..Plan::default()
+    })
 }
 
 /// Everything.
@@ -80,85 +100,68 @@ pub(crate) fn check() -> Result<()> {
 /// When a step fails.
 pub(crate) fn ci() -> Result<()> {
     let workspace = Workspace::load()?;
-    let mut steps = lints();
-    let own_steps: [(_, &[_]); 3] = [
-        ("dependencies", &["deny"]),
-        ("codegen", &["codegen", "--check"]),
-        ("contracts", &["contracts"]),
-    ];
-    steps.extend(own_steps.map(|(name, task)| Step {
-        name,
-        call: own(task),
-    }));
-    steps.push(Step {
-        name: "build",
-        call: cargo("build").args(["--workspace", "--bins", "--tests"]),
-    });
-    if workspace.package(FAULTS).is_some() {
-        steps.push(Step {
-            name: "build the released version",
-            call: own(&["released"]),
-        });
-    }
-    steps.extend(tests(&workspace, random_seed().as_deref()));
+    let (fuzz, mut waiting): (Vec<_>, Vec<_>) = tests(&workspace, random_seed().as_deref())
+        .into_iter()
+        .partition(|step| step.name == "fuzz");
     let warren = workspace.binary(PROFILE, "warren");
-    steps.push(Step {
-        name: "docker",
-        call: own(&["docker"]).env("WARREN_BIN", warren.to_string_lossy()),
-    });
+    let docker = own(&["docker"]).env("WARREN_BIN", warren.to_string_lossy());
+    waiting.push(Step::new("docker", docker));
+    // A target folder of their own: cargo would keep the tests out of theirs.
+    let apart = workspace.target.join("lints");
+    let apart = |call: Call| call.env("CARGO_TARGET_DIR", apart.to_string_lossy());
+    let doc = cargo("doc").args(["--workspace", "--no-deps", "--document-private-items"]);
+    let mut computing = vec![
+        Step::new("clippy", apart(clippy())),
+        Step::new("docs", apart(doc).env("RUSTDOCFLAGS", "-D warnings")),
+    ];
     if sim::exists(&workspace) {
-        steps.push(Step {
-            name: "simulator",
-            call: sim::seeds(&workspace, PROFILE, CI_SEEDS),
-        });
-        steps.push(Step {
-            name: "simulator of clusters",
-            call: sim::cluster_seeds(&workspace, PROFILE, CI_SEEDS),
-        });
+        let seeds = sim::seeds(&workspace, PROFILE, CI_SEEDS);
+        let clusters = sim::cluster_seeds(&workspace, PROFILE, CI_SEEDS);
+        computing.push(Step::new("simulator", seeds));
+        computing.push(Step::new("simulator of clusters", clusters));
     }
-    let doc = Call::cargo("doc").args(["--profile", PROFILE, "--workspace", "--no-deps"]);
-    let doc = doc
-        .arg("--document-private-items")
-        .env("RUSTDOCFLAGS", "-D warnings");
-    steps.push(Step {
-        name: "docs",
-        call: doc,
-    });
-    if bench::exists(&workspace) {
-        // Only that they build: with the profile at hand, not the one that measures.
-        let call = cargo("bench").args(["--workspace", "--bench", "*", "--no-run"]);
-        steps.push(Step {
-            name: "benches build",
-            call,
-        });
-        if counts::can_count() {
-            steps.push(Step {
-                name: "instructions of hot paths",
-                call: own(&["bench", "--check"]),
-            });
-        } else {
-            println!("instructions of hot paths: ignored, valgrind is not installed");
-        }
-    }
-    run(&steps)
+    computing.extend(fuzz);
+    run(&Plan {
+        first: builds(&workspace),
+        waiting,
+        computing,
+    })
 }
 
-fn lints() -> Vec<Step> {
-    let clippy = cargo("clippy").args(["--workspace", "--all-targets", "--", "-D", "warnings"]);
-    vec![
-        Step {
-            name: "fmt",
-            call: Call::cargo("fmt").args(["--all", "--check"]),
-        },
-        Step {
-            name: "clippy",
-            call: clippy,
-        },
-        Step {
-            name: "tidy",
-            call: own(&["tidy"]),
-        },
-    ]
+/// What is quick, and all that builds in the target folder.
+fn builds(workspace: &Workspace) -> Vec<Step> {
+    // Benchmarks only have to build: with the profile at hand, not the one that measures.
+    let build = cargo("build").args(["--workspace", "--all-targets"]);
+    let mut steps = vec![
+        fmt(),
+        tidy(),
+        Step::new("dependencies", own(&["deny"])),
+        Step::new("build", build),
+        Step::new("codegen", own(&["codegen", "--check"])),
+        Step::new("contracts", own(&["contracts"])),
+    ];
+    if workspace.package(FAULTS).is_some() {
+        steps.push(Step::new("build the released version", own(&["released"])));
+    }
+    if bench::exists(workspace) && counts::can_count() {
+        let count = own(&["bench", "--check"]);
+        steps.push(Step::new("instructions of hot paths", count));
+    } else if bench::exists(workspace) {
+        println!("instructions of hot paths: ignored, valgrind is not installed");
+    }
+    steps
+}
+
+fn fmt() -> Step {
+    Step::new("fmt", Call::cargo("fmt").args(["--all", "--check"]))
+}
+
+fn tidy() -> Step {
+    Step::new("tidy", own(&["tidy"]))
+}
+
+fn clippy() -> Call {
+    cargo("clippy").args(["--workspace", "--all-targets", "--", "-D", "warnings"])
 }
 
 /// All tests: those without a special need at once, then package by package.
@@ -218,6 +221,12 @@ fn tests(workspace: &Workspace, seed: Option<&str>) -> Vec<Step> {
     steps
 }
 
+/// Builds a program. A small test beside it gives libraries the features that they have in tests,
+/// so that none is built twice.
+pub(crate) fn build_with_tests_features(program: &str) -> Call {
+    cargo("build").args(["--workspace", "--bin", program, "--test", "malformed"])
+}
+
 fn cargo(subcommand: &str) -> Call {
     Call::cargo(subcommand).args(["--profile", PROFILE])
 }
@@ -261,27 +270,22 @@ fn own(task: &[&str]) -> Call {
     Call::new(program).args(task.iter().copied())
 }
 
-fn run(steps: &[Step]) -> Result<()> {
-    let mut results = Results::default();
-    let began = Instant::now();
-    for (at, step) in steps.iter().enumerate() {
-        println!("\n== {}/{} {}", at + 1, steps.len(), step.name);
-        let step_began = Instant::now();
-        let outcome = step.call.run_watched(|line| results.take(line));
-        results.times.push((step.name, step_began.elapsed()));
-        println!("== {}: {}", step.name, seconds(step_began.elapsed()));
-        if let Err(error) = outcome {
-            results.print();
-            println!("\nrepeat with: {}", step.call);
-            bail!("step `{}`: {error:#}", step.name);
-        }
-    }
+fn run(plan: &Plan) -> Result<()> {
+    let (began, has_failed) = (Instant::now(), AtomicBool::new(false));
+    let (mut results, mut beside) = (Results::default(), Results::default());
+    results.run(&plan.first, false, &has_failed);
+    thread::scope(|scope| {
+        scope.spawn(|| beside.run(&plan.computing, true, &has_failed));
+        results.run(&plan.waiting, false, &has_failed);
+    });
+    results.lines.extend(beside.lines);
+    results.times.extend(beside.times);
     results.print();
-    println!(
-        "\nall {} steps passed in {}",
-        steps.len(),
-        seconds(began.elapsed())
-    );
+    if let Some(failure) = results.failure.or(beside.failure) {
+        bail!(failure);
+    }
+    let count = results.times.len();
+    println!("\nall {count} steps passed in {}", seconds(began.elapsed()));
     Ok(())
 }
 
@@ -295,9 +299,38 @@ struct Results {
     running: String,
     lines: Vec<String>,
     times: Vec<(&'static str, Duration)>,
+    failure: Option<String>,
 }
 
 impl Results {
+    /// Runs steps until one fails, here or elsewhere. What one says `beside` others is printed at
+    /// its end.
+    fn run(&mut self, steps: &[Step], beside: bool, has_failed: &AtomicBool) {
+        for Step { name, call } in steps {
+            if has_failed.load(Ordering::Relaxed) {
+                return;
+            }
+            let (began, mut kept) = (Instant::now(), String::new());
+            let outcome = if beside {
+                let outcome = call.clone().niced().quiet().run_watched(|line| {
+                    self.take(line);
+                    kept.extend([line, "\n"]);
+                });
+                print!("\n== {name}\n+ {call}\n{kept}");
+                outcome
+            } else {
+                println!("\n== {name}");
+                call.run_watched(|line| self.take(line))
+            };
+            self.times.push((name, began.elapsed()));
+            println!("== {name}: {}", seconds(began.elapsed()));
+            if let Err(error) = outcome {
+                has_failed.store(true, Ordering::Relaxed);
+                self.failure = Some(format!("step `{name}`: {error:#}\nrepeat with: {call}"));
+            }
+        }
+    }
+
     fn take(&mut self, line: &str) {
         let line = without_colours(line);
         let line = line.trim();
@@ -435,8 +468,18 @@ mod tests {
             name,
             call: Call::new("sh").args(["-c", code]).quiet(),
         };
-        run(&[step("one", "true")]).unwrap();
-        let error = run(&[step("one", "false"), step("two", "exit 7")]).unwrap_err();
-        assert!(error.to_string().starts_with("step `one`"), "{error}");
+        let plan = |first, computing| Plan {
+            first: vec![step("one", first)],
+            waiting: vec![step("two", "true")],
+            computing: vec![step("three", computing), step("four", "true")],
+        };
+        run(&plan("true", "true")).unwrap();
+        for (plan, name) in [
+            (plan("false", "exit 7"), "one"),
+            (plan("true", "false"), "three"),
+        ] {
+            let error = run(&plan).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("step `{name}`")), "{error}");
+        }
     }
 }

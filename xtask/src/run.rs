@@ -61,6 +61,14 @@ impl Call {
         self
     }
 
+    /// With the processors that nobody else wants.
+    pub(crate) fn niced(mut self) -> Self {
+        let program = std::mem::replace(&mut self.program, "nice".into());
+        let front = ["-n", "19", &program.to_string_lossy()].map(str::to_owned);
+        self.args.splice(..0, front);
+        self
+    }
+
     fn command(&self) -> Command {
         if !self.quiet {
             println!("+ {self}");
@@ -139,7 +147,6 @@ impl Call {
         drop(command);
         let mut reader = BufReader::new(reader);
         let mut bytes = Vec::new();
-        let mut stdout = std::io::stdout().lock();
         while reader
             .read_until(b'\n', &mut bytes)
             .context("cannot read output")?
@@ -147,7 +154,7 @@ impl Call {
         {
             if !self.quiet {
                 // A closed stdout must not keep the command from its end.
-                let _ = stdout.write_all(&bytes);
+                let _ = std::io::stdout().write_all(&bytes);
             }
             line(String::from_utf8_lossy(&bytes).trim_end());
             bytes.clear();
