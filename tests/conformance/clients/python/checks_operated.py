@@ -3,7 +3,7 @@
 import time
 
 import pika
-from harness import Context, check, depth, drain, equal, publish
+from harness import Context, check, depth, drain, equal, publish, version_of
 
 
 @check
@@ -30,9 +30,11 @@ def topic_permissions(c: Context):
     publish(ch, exchange, "orders.new", b"allowed")
     equal(drain(ch, queue), [b"allowed"], "with a key that is allowed")
     place = f"in exchange '{exchange}' in vhost '/' refused for user 'guest'"
-    text = f"ACCESS_REFUSED - write access to topic 'users.new' {place}"
+    # RabbitMQ 3.10 does not say which access it refuses.
+    write, read = ("", "") if version_of(c.server_properties()) < (3, 11) else ("write ", "read ")
+    text = f"ACCESS_REFUSED - {write}access to topic 'users.new' {place}"
     c.refused(403, text, lambda: publish(ch, exchange, "users.new"))
-    text = f"ACCESS_REFUSED - read access to topic 'users.#' {place}"
+    text = f"ACCESS_REFUSED - {read}access to topic 'users.#' {place}"
     c.refused(403, text, lambda: c.channel().queue_bind(queue, exchange, "users.#"))
 
 
