@@ -152,8 +152,6 @@ impl Nodes for Running<'_> {
 /// these of which nothing comes, but for pieces of a checkpoint. Segments that have had little in
 /// them for long enough take two each, and several may be due one after the other.
 const IDLE_TURNS_MAX: u32 = 20;
-/// More is the sign of nodes that answer each message with many: memory would end before the run.
-const TURN_MAIL_BYTES_MAX: usize = 16 << 20;
 
 impl Cluster {
     fn new(seed: u64, trace: Trace) -> Self {
@@ -370,10 +368,8 @@ impl Cluster {
             let text = format!("node {id} cannot read what node {from} sent: {malformed}");
             self.checker.violate("wire", text);
         }
-        let parts = mail.iter().flat_map(|envelope| &envelope.parts);
-        let bytes: usize = parts.map(|part| part.len()).sum();
-        if bytes > TURN_MAIL_BYTES_MAX {
-            let text = format!("node {id} sends {bytes} bytes in a turn: {}", node.state());
+        if mail.iter().any(net::is_flood) {
+            let text = format!("node {id} floods another one: {}", node.state());
             return self.checker.violate("rests", text);
         }
         for envelope in mail {

@@ -277,6 +277,15 @@ impl Net {
     }
 }
 
+/// Whether it has more messages than a whole run has cause for: nodes answer each one with many,
+/// and memory would end before the run does.
+pub(super) fn is_flood(mail: &Envelope) -> bool {
+    const MESSAGES_MAX: usize = 50_000;
+    let bytes: usize = mail.parts.iter().map(Bytes::len).sum();
+    let open = || peer_message::open(&mail.parts.concat().into());
+    bytes > MESSAGES_MAX && open().is_ok_and(|messages| messages.len() > MESSAGES_MAX)
+}
+
 /// Looks whether the way from a node that runs holds.
 fn turn_way(
     way: &mut Way,
