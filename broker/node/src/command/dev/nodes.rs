@@ -158,6 +158,7 @@ impl Nodes {
         let count = self.children.len() as u16;
         let at = |number| At {
             address: self.addresses(number)[3].1.to_string(),
+            amqp: self.addresses(number)[0].1,
             data: self.folder.join(data_name(1)),
         };
         (1..=count).map(at).collect()

@@ -1,8 +1,10 @@
-//! Whether all shards have their replicas, as the cluster itself says.
+//! Whether all shards have their replicas, as the cluster itself says, and clients can come.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use warren_cluster::grpc;
 use warren_cluster::tls::{self, Files};
@@ -17,22 +19,35 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// Where a node is, and the data folder that has the administrator's certificate.
 pub(super) struct At {
     pub(super) address: String,
+    pub(super) amqp: SocketAddr,
     pub(super) data: PathBuf,
 }
 
 /// Waits until some node says that all of the cluster's nodes are there, as many as these, and
-/// every shard has its replicas.
+/// every shard has its replicas; and until all take clients.
 pub(super) async fn wait(nodes: Vec<At>) {
     let mut period = tokio::time::interval(PERIOD);
     loop {
         for node in &nodes {
             period.tick().await;
             let status = timeout(LIMIT, ask(node)).await.ok().flatten();
-            if status.is_some_and(|status| is_settled(&status, nodes.len())) {
+            let is_settled = status.is_some_and(|status| is_settled(&status, nodes.len()));
+            if is_settled && take_clients(&nodes).await {
                 return;
             }
         }
     }
+}
+
+/// A node answers administrators before it opens its port for clients.
+async fn take_clients(nodes: &[At]) -> bool {
+    for node in nodes {
+        let connected = timeout(LIMIT, TcpStream::connect(node.amqp)).await;
+        if !matches!(connected, Ok(Ok(_))) {
+            return false;
+        }
+    }
+    true
 }
 
 fn is_settled(status: &proto::ClusterStatusResponse, nodes: usize) -> bool {
