@@ -61,6 +61,11 @@ fn ask(address: SocketAddr, timeout: Duration) -> io::Result<u16> {
     status.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the answer is not HTTP"))
 }
 
+/// Whether something takes connections there.
+pub(super) async fn is_open(address: SocketAddr) -> bool {
+    tokio::net::TcpStream::connect(address).await.is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

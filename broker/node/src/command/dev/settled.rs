@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use warren_cluster::grpc;
 use warren_cluster::tls::{self, Files};
 
+use crate::command::health::is_open;
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::cluster_client::ClusterClient;
 
@@ -42,8 +42,7 @@ pub(super) async fn wait(nodes: Vec<At>) {
 /// A node answers administrators before it opens its port for clients.
 async fn take_clients(nodes: &[At]) -> bool {
     for node in nodes {
-        let connected = timeout(LIMIT, TcpStream::connect(node.amqp)).await;
-        if !matches!(connected, Ok(Ok(_))) {
+        if timeout(LIMIT, is_open(node.amqp)).await != Ok(true) {
             return false;
         }
     }
