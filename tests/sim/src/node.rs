@@ -315,6 +315,7 @@ impl Node {
                 NodeTask::Cleanup(cleanup) => self.cleanups.add(cleanup, now),
                 NodeTask::Renew => self.renew(),
                 NodeTask::Configure(vhost) => self.sweep.add(vhost),
+                NodeTask::ConfigureAgain(version) => self.sweep.repeat_from(version),
                 NodeTask::SendAway(deletion) => deletions.push(deletion),
                 NodeTask::LookAtRights { user, vhost } => {
                     rights.insert((user, vhost));
@@ -328,7 +329,8 @@ impl Node {
             self.tell_all(&Event::OtherRights(Arc::new(rights)));
         }
         let mut work = Work::default();
-        let any = self.cleanups.work(now, &self.topology, &mut work) | self.sweep.is_busy();
+        let any = self.cleanups.work(now, &self.topology, &mut work);
+        let any = any || self.sweep.is_busy() || self.sweep.waits();
         if now < self.lane.definitions_valid_until() {
             self.sweep.step(&self.topology, &mut work);
         }

@@ -60,15 +60,19 @@ pub fn reconcile(
     Ok(inputs)
 }
 
-/// Asks for a queue as it is to be.
-pub(super) fn create(topology: &Topology, queue: &Queue) -> Input {
+/// A queue as it is to be.
+pub(super) fn config(topology: &Topology, queue: &Queue) -> QueueConfig {
+    QueueConfig {
+        auto_delete: queue.row.auto_delete,
+        options: topology.options(queue).encode(),
+        version: topology.version(Store::Replicated),
+    }
+}
+
+fn create(topology: &Topology, queue: &Queue) -> Input {
     Input::Create {
         queue: queue.id(),
-        config: QueueConfig {
-            auto_delete: queue.row.auto_delete,
-            options: topology.options(queue).encode(),
-            version: topology.version(Store::Replicated),
-        },
+        config: config(topology, queue),
     }
 }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use warren_cluster_core::ids::{NodeId, ShardId, Term};
 use warren_cluster_core::inbox::{Damage, Input, Outputs};
-use warren_cluster_core::rows::Change;
+use warren_cluster_core::rows::{Change, Version};
 
 use crate::definitions::NodeIncarnation;
 use crate::dispatch::work::{DirectReply, Ended, Item, Ticket};
@@ -88,6 +88,8 @@ pub enum NodeTask {
     Renew,
     /// Policies have changed what queues are to do: those of a vhost, or all.
     Configure(Option<Arc<str>>),
+    /// A shard wants its queues' options from definitions of this version, or newer ones.
+    ConfigureAgain(Version),
     /// Sessions in a vhost that is gone, or of a user that is gone, are to close.
     SendAway(Deletion),
     /// The permissions of a user in a vhost have changed: consumers may have to end.

@@ -13,6 +13,7 @@ use crate::dispatch::work::DirectReply;
 use crate::ids::{SessionId, Token};
 use crate::operations::cleanups::Cleanup;
 use crate::session::event::Event;
+use crate::shard::effect::Effect;
 
 /// Takes what concerns the broker out of a step's outputs. The lane is to have `follow_ups` ahead
 /// of all inputs that it has not taken yet.
@@ -106,7 +107,9 @@ fn tell_sessions(
             Some(session) => run.push(session, Event::Shard(effect)),
             None => {
                 let effect = letters.take(run.driver, effect);
-                if let Some(cleanup) = effect.as_ref().and_then(Cleanup::of) {
+                if let Some(Effect::Outdated { version }) = effect {
+                    run.driver.note(NodeTask::ConfigureAgain(version));
+                } else if let Some(cleanup) = effect.as_ref().and_then(Cleanup::of) {
                     run.driver.note(NodeTask::Cleanup(cleanup));
                 }
             }
@@ -134,11 +137,6 @@ fn take_roles(
     let shards = led.keys().copied().collect();
     let topology = driver.topology();
     let inputs = reconcile::lead(&topology, &shards).into_iter();
-    // What this node knows may be older than what the shard has its options from.
-    let mut vhosts = topology.vhosts();
-    if vhosts.any(|vhost| vhost.policies().iter().next().is_some()) {
-        driver.note(NodeTask::Configure(None));
-    }
     follow_ups.extend(inputs.map(|(shard, input)| Input::Machine { shard, input }));
     let reconciled = led.into_iter();
     follow_ups.extend(reconciled.map(|(shard, term)| Input::Reconciled { shard, term }));

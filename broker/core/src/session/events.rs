@@ -153,6 +153,7 @@ impl Session {
             }
             Effect::Closed { .. }
             | Effect::Dropped { .. }
+            | Effect::Outdated { .. }
             | Effect::Died(_)
             | Effect::Letters { .. }
             | Effect::Copies { .. } => {}

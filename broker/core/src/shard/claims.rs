@@ -2,7 +2,7 @@
 //!
 //! Always holds:
 //! - before the barrier is passed nothing is handed out, answered or decided (but that queues are
-//!   made);
+//!   made and given their options);
 //! - a message that a claim names is out with whom it says, and nobody else gets it;
 //! - one that lies below such a message and that nobody claims was out and is back.
 

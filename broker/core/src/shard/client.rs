@@ -300,6 +300,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         !matches!(
             input,
             Input::Create { .. }
+                | Input::Configure { .. }
                 | Input::Drop { .. }
                 | Input::Post { .. }
                 | Input::PutOff { .. }
@@ -310,6 +311,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
     fn send(&mut self, seq: Seq, input: Input) -> Input {
         match &input {
             Input::Create { .. }
+            | Input::Configure { .. }
             | Input::Drop { .. }
             | Input::Post { .. }
             | Input::PutOff { .. }
@@ -417,6 +419,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             }
             Effect::Closed { .. }
             | Effect::Dropped { .. }
+            | Effect::Outdated { .. }
             | Effect::Died(_)
             | Effect::Letters { .. }
             | Effect::Copies { .. } => true,
@@ -543,6 +546,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 reply: Reply::NoQueue,
             }),
             Input::Create { .. }
+            | Input::Configure { .. }
             | Input::Drop { .. }
             | Input::Post { .. }
             | Input::PutOff { .. }

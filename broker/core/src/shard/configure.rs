@@ -1,7 +1,7 @@
 //! Queues get other options: policies have changed, or the whole cluster can do more.
 //!
 //! Always holds: a queue ends with the options of the newest definitions that its leader was told
-//! of, whatever was on its way at that moment.
+//! of, whatever was on its way at that moment; options that come too late are asked for again.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::ids::QueueId;
 use super::Shard;
 use super::command::{self, Queues};
 use super::effect::Effect;
-use super::input::QueueConfig;
+use super::input::{Input, QueueConfig};
 
 /// Queues that one command names.
 const QUEUES_MAX: usize = 128;
@@ -26,35 +26,54 @@ pub(super) struct Reconfiguring {
     asked: BTreeMap<(Version, Bytes), Vec<QueueId>>,
     /// Queues whose options are about to change, and by which definitions at last.
     changing: BTreeMap<QueueId, Version>,
+    /// The newest definitions that this leader was told of, whether they changed anything or not.
+    newest: Version,
+    /// The version that the node was last asked to tell again by, in this step.
+    asked_again: Option<Version>,
 }
 
 impl Shard {
-    /// A queue that there is may be to have other options.
-    pub(super) fn ask_configure(&mut self, queue: QueueId, config: &QueueConfig) {
-        let slot = self.slots.get(queue).filter(|slot| !slot.queue.closed);
-        let Some(slot) = slot.filter(|_| config.version >= self.configured) else {
+    /// A queue that there is, or is about to be, may be to have other options.
+    pub(super) fn ask_configure(
+        &mut self,
+        queue: QueueId,
+        config: QueueConfig,
+        context: &mut Context<'_, Effect>,
+    ) {
+        if let Some(parked) = self.leader.creating.get_mut(&queue) {
+            parked.push(Input::Configure { queue, config });
+            return;
+        }
+        let Some(slot) = self.slots.get(queue).filter(|slot| !slot.queue.closed) else {
             return;
         };
-        let Reconfiguring { asked, changing } = &mut self.leader.reconfiguring;
+        let state = &mut self.leader.reconfiguring;
+        state.newest = state.newest.max(self.configured).max(config.version);
         let options = slot.queue.options.as_ref();
-        let is_due = match changing.get(&queue) {
-            // What it has now says nothing: these may be the options that it is about to lose.
-            Some(version) => config.version >= *version,
-            None => options.map_or(&[][..], |options| options.bytes()) != config.options,
-        };
-        if is_due {
-            changing.insert(queue, config.version);
-            let key = (config.version, config.options.clone());
-            asked.entry(key).or_default().push(queue);
+        let is_other = options.map_or(&[][..], |options| options.bytes()) != config.options;
+        // What one that is changing has now says nothing: it may be about to lose these options.
+        if !is_other && !state.changing.contains_key(&queue) {
+            return;
+        }
+        let version = state.newest;
+        if config.version == version {
+            state.changing.insert(queue, version);
+            let queues = state.asked.entry((version, config.options));
+            queues.or_default().push(queue);
+        } else if state.asked_again.replace(version) != Some(version) {
+            // They may be right all the same: any row makes a version.
+            context.effects.push(Effect::Outdated { version });
         }
     }
 
     pub(super) fn propose_options(&mut self, context: &mut Context<'_, Effect>) {
-        let Reconfiguring { asked, changing } = &mut self.leader.reconfiguring;
-        if asked.is_empty() {
+        let state = &mut self.leader.reconfiguring;
+        state.asked_again = None;
+        if state.asked.is_empty() {
             return;
         }
-        for ((version, options), mut queues) in std::mem::take(asked) {
+        let changing = &state.changing;
+        for ((version, options), mut queues) in std::mem::take(&mut state.asked) {
             queues.retain(|queue| changing.get(queue).is_none_or(|last| *last <= version));
             for queues in queues.chunks(QUEUES_MAX) {
                 let write = |out: &mut _| command::encode_configure(out, version, &options, queues);

@@ -1,8 +1,9 @@
-//! What a shard's leader wants carried out. All but the last five go to one session each, in
+//! What a shard's leader wants carried out. All but the last six go to one session each, in
 //! order; those are for the leader's node.
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{ShardId, Time};
+use warren_cluster_core::rows::Version;
 
 use crate::definitions::DeadLetterTarget;
 use crate::ids::{MessageId, QueueId, SessionId, Token};
@@ -165,6 +166,11 @@ pub enum Effect {
     Dropped {
         queue: QueueId,
     },
+    /// A queue was not given options, as the shard knows of newer definitions than they were made
+    /// of: queues are to be told again by a node that has this version.
+    Outdated {
+        version: Version,
+    },
     /// Answered by [`super::input::Input::Post`] or `PutOff`.
     Died(DeadMessage),
     /// Letters for another shard, in order. Answered by [`super::input::Input::Forwarded`].
@@ -203,6 +209,7 @@ impl Effect {
             | Self::Reply { asker: session, .. } => Some(*session),
             Self::Closed { .. }
             | Self::Dropped { .. }
+            | Self::Outdated { .. }
             | Self::Died(_)
             | Self::Letters { .. }
             | Self::Copies { .. } => None,

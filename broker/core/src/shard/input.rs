@@ -94,6 +94,11 @@ pub enum Input {
         queue: QueueId,
         config: QueueConfig,
     },
+    /// As `Create`, but makes no queue: it may have been dropped since its row was read.
+    Configure {
+        queue: QueueId,
+        config: QueueConfig,
+    },
     /// Drops the queue whose definition is gone: its row has a tombstone. Consumers are cancelled.
     Drop {
         queue: QueueId,
@@ -224,4 +229,68 @@ pub struct ClaimedHolder {
     pub consumer: Option<Attach>,
     /// What it holds: runs of ids, both ends included, ascending.
     pub held: Vec<(u64, u64)>,
+}
+
+impl Input {
+    /// The queue that it is about.
+    pub(super) fn queue(&self) -> Option<QueueId> {
+        match self {
+            Self::Create { queue, .. }
+            | Self::Configure { queue, .. }
+            | Self::Drop { queue }
+            | Self::Close { queue, .. }
+            | Self::Detach { queue, .. }
+            | Self::Gone { queue, .. }
+            | Self::Credit { queue, .. }
+            | Self::Get { queue, .. }
+            | Self::Purge { queue, .. }
+            | Self::List { queue, .. }
+            | Self::Discard { queue, .. }
+            | Self::Count { queue, .. }
+            | Self::Recall { queue, .. } => Some(*queue),
+            Self::Attach(attach) => Some(attach.queue),
+            Self::Settle(settle) => Some(settle.queue),
+            Self::SettleBarrier { .. }
+            | Self::SessionGone { .. }
+            | Self::Post { .. }
+            | Self::PutOff { .. }
+            | Self::Forwarded { .. }
+            | Self::Claim(_) => None,
+        }
+    }
+
+    /// The session that it comes from.
+    pub(super) fn session(&self) -> Option<SessionId> {
+        match self {
+            Self::Create { .. }
+            | Self::Configure { .. }
+            | Self::Drop { .. }
+            | Self::Post { .. }
+            | Self::PutOff { .. }
+            | Self::Forwarded { .. }
+            | Self::Claim(_) => None,
+            Self::Attach(attach) => Some(attach.holder.session),
+            Self::Settle(settle) => Some(settle.holder.session),
+            Self::Detach { holder, .. }
+            | Self::Gone { holder, .. }
+            | Self::Credit { holder, .. }
+            | Self::Get { holder, .. } => Some(holder.session),
+            Self::Close { asker, .. }
+            | Self::Purge { asker, .. }
+            | Self::List { asker, .. }
+            | Self::Discard { asker, .. }
+            | Self::Count { asker, .. }
+            | Self::Recall { asker, .. } => Some(*asker),
+            Self::SettleBarrier { session, .. } | Self::SessionGone { session } => Some(*session),
+        }
+    }
+
+    /// Whether it makes its session a holder.
+    pub(super) fn is_of(&self, gone: SessionId) -> bool {
+        match self {
+            Self::Attach(attach) => attach.holder.session == gone,
+            Self::Get { holder, .. } => holder.session == gone,
+            _ => false,
+        }
+    }
 }

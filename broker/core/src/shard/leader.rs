@@ -43,7 +43,7 @@ pub(super) struct Leader {
     active: Vec<u32>,
     barriers: Vec<(SessionId, Token)>,
     /// Queues whose create is proposed, and what waits for it.
-    creating: BTreeMap<QueueId, Vec<Input>>,
+    pub(super) creating: BTreeMap<QueueId, Vec<Input>>,
     #[cfg(warren_breaks)]
     pub(super) wanted: std::collections::BTreeSet<QueueId>,
     /// Inputs whose queue is there now, or that have their turn in the next step.
@@ -147,68 +147,6 @@ impl Leader {
     }
 }
 
-impl Input {
-    /// The queue that it is about.
-    fn queue(&self) -> Option<QueueId> {
-        match self {
-            Self::Create { queue, .. }
-            | Self::Drop { queue }
-            | Self::Close { queue, .. }
-            | Self::Detach { queue, .. }
-            | Self::Gone { queue, .. }
-            | Self::Credit { queue, .. }
-            | Self::Get { queue, .. }
-            | Self::Purge { queue, .. }
-            | Self::List { queue, .. }
-            | Self::Discard { queue, .. }
-            | Self::Count { queue, .. }
-            | Self::Recall { queue, .. } => Some(*queue),
-            Self::Attach(attach) => Some(attach.queue),
-            Self::Settle(settle) => Some(settle.queue),
-            Self::SettleBarrier { .. }
-            | Self::SessionGone { .. }
-            | Self::Post { .. }
-            | Self::PutOff { .. }
-            | Self::Forwarded { .. }
-            | Self::Claim(_) => None,
-        }
-    }
-
-    /// The session that it comes from.
-    fn session(&self) -> Option<SessionId> {
-        match self {
-            Self::Create { .. }
-            | Self::Drop { .. }
-            | Self::Post { .. }
-            | Self::PutOff { .. }
-            | Self::Forwarded { .. }
-            | Self::Claim(_) => None,
-            Self::Attach(attach) => Some(attach.holder.session),
-            Self::Settle(settle) => Some(settle.holder.session),
-            Self::Detach { holder, .. }
-            | Self::Gone { holder, .. }
-            | Self::Credit { holder, .. }
-            | Self::Get { holder, .. } => Some(holder.session),
-            Self::Close { asker, .. }
-            | Self::Purge { asker, .. }
-            | Self::List { asker, .. }
-            | Self::Discard { asker, .. }
-            | Self::Count { asker, .. }
-            | Self::Recall { asker, .. } => Some(*asker),
-            Self::SettleBarrier { session, .. } | Self::SessionGone { session } => Some(*session),
-        }
-    }
-
-    /// Whether it makes its session a holder.
-    fn is_of(&self, gone: SessionId) -> bool {
-        match self {
-            Self::Attach(attach) => attach.holder.session == gone,
-            Self::Get { holder, .. } => holder.session == gone,
-            _ => false,
-        }
-    }
-}
-
 impl Shard {
     /// `before`: the term of the leader before this one.
     pub(super) fn begin_to_lead(
@@ -279,13 +217,14 @@ impl Shard {
             return;
         }
         if !self.leader.leads {
-            if let Input::Create { queue, config } = &input
-                && self.leader.barrier.is_some()
-            {
+            let is_definition = matches!(input, Input::Create { .. } | Input::Configure { .. });
+            if is_definition && self.leader.barrier.is_some() {
                 // Publishes do not wait for the barrier: none may come before its queue.
                 #[cfg(warren_breaks)]
-                self.leader.wanted.insert(*queue);
-                self.ask_create(*queue, config, context);
+                if let Input::Create { queue, .. } = input {
+                    self.leader.wanted.insert(queue);
+                }
+                self.handle(input, context);
                 return;
             }
             let concerns_leader = |input: &Input| {
@@ -312,11 +251,14 @@ impl Shard {
     pub(super) fn hand_out(&mut self, context: &mut Context<'_, Effect>) {
         if !self.leader.leads || context.leads.is_none() {
             self.leader.wake = None;
+            if self.leader.barrier.is_some() {
+                // Publishes do not wait for it, and would get the times of a policy that is gone.
+                self.unpark(context);
+                self.propose_options(context);
+            }
             return;
         }
-        for input in std::mem::take(&mut self.leader.unparked) {
-            self.take_input(input, context);
-        }
+        self.unpark(context);
         self.serve_active(context);
         self.propose_options(context);
         self.propose_turned_away(context);
@@ -333,6 +275,12 @@ impl Shard {
             let write = |out: &mut _| command::encode_barrier(out, session, token);
             context.proposals.push(write);
             context.urgent = true;
+        }
+    }
+
+    fn unpark(&mut self, context: &mut Context<'_, Effect>) {
+        for input in std::mem::take(&mut self.leader.unparked) {
+            self.take_input(input, context);
         }
     }
 
@@ -373,7 +321,8 @@ impl Shard {
 
     fn handle(&mut self, input: Input, context: &mut Context<'_, Effect>) {
         match input {
-            Input::Create { queue, config } => self.ask_create(queue, &config, context),
+            Input::Create { queue, config } => self.ask_create(queue, config, context),
+            Input::Configure { queue, config } => self.ask_configure(queue, config, context),
             Input::Drop { queue } => self.ask_drop(queue, context),
             Input::Close {
                 queue,
@@ -462,17 +411,11 @@ impl Shard {
     fn ask_create(
         &mut self,
         queue: QueueId,
-        config: &QueueConfig,
+        config: QueueConfig,
         context: &mut Context<'_, Effect>,
     ) {
-        if self.slots.find(queue).is_some() {
-            self.ask_configure(queue, config);
-            return;
-        }
-        if let Some(parked) = self.leader.creating.get_mut(&queue) {
-            // These may be newer options than it is being made with.
-            let config = config.clone();
-            parked.push(Input::Create { queue, config });
+        if self.slots.find(queue).is_some() || self.leader.creating.contains_key(&queue) {
+            self.ask_configure(queue, config, context);
             return;
         }
         self.leader.creating.insert(queue, Vec::new());

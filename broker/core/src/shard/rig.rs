@@ -8,6 +8,7 @@ use warren_cluster_core::ids::{
     Index, Instant, NodeId, Now, OriginId, Place, SegmentId, Seq, ShardId, Term, Time,
 };
 use warren_cluster_core::machine::{ApplyMeta, Bodies, CheckpointWriter, Context, Machine};
+use warren_cluster_core::rows::Version;
 
 use crate::definitions::QueueOptions;
 use crate::ids::QueueId;
@@ -142,12 +143,18 @@ impl Rig {
 
     /// Makes a queue with these options, or gives one other options.
     pub(crate) fn create(&mut self, queue: QueueId, options: &QueueOptions) {
+        self.ask_create(queue, 0, options);
+        self.commit();
+    }
+
+    /// Only asks for that, by this version of the definitions.
+    pub(crate) fn ask_create(&mut self, queue: QueueId, version: u64, options: &QueueOptions) {
         let config = QueueConfig {
             options: options.encode(),
+            version: Version(version),
             ..QueueConfig::default()
         };
         self.input(Input::Create { queue, config });
-        self.commit();
     }
 
     pub(crate) fn input(&mut self, input: Input) {

@@ -63,6 +63,7 @@ pub fn encode_input(input: &Input, out: &mut Parts) {
     let out = out.open();
     match input {
         Input::Create { .. }
+        | Input::Configure { .. }
         | Input::Drop { .. }
         | Input::Post { .. }
         | Input::PutOff { .. }
@@ -519,6 +520,7 @@ pub fn encode_effect(effect: &Effect, out: &mut Parts) {
         }
         Effect::Closed { .. }
         | Effect::Dropped { .. }
+        | Effect::Outdated { .. }
         | Effect::Died(_)
         | Effect::Letters { .. }
         | Effect::Copies { .. } => {

@@ -13,6 +13,9 @@ use warren_broker_core::session::event::Event;
 use super::incarnations;
 use crate::broker::Broker;
 
+/// Between two looks whether the definitions have come that a sweep waits for.
+const SWEEP_WAIT_MILLIS: u64 = 50;
+
 /// Deletes the rows of queues that are closed, and tombstones that did their work.
 pub(crate) async fn serve(broker: Arc<Broker>) {
     let mut cleanups = Cleanups::default();
@@ -23,7 +26,9 @@ pub(crate) async fn serve(broker: Arc<Broker>) {
             // Others have their turn in between.
             Some(broker.now().plus_millis(1))
         } else {
-            cleanups.deadline()
+            let again = broker.now().plus_millis(SWEEP_WAIT_MILLIS);
+            let again = sweep.waits().then_some(again);
+            cleanups.deadline().into_iter().chain(again).min()
         };
         match due {
             // The moment came first: what is due is done.
@@ -40,6 +45,7 @@ pub(crate) async fn serve(broker: Arc<Broker>) {
                 NodeTask::Renew => incarnations::renew(&broker).await,
                 NodeTask::Cleanup(cleanup) => cleanups.add(cleanup, now),
                 NodeTask::Configure(vhost) => sweep.add(vhost),
+                NodeTask::ConfigureAgain(version) => sweep.repeat_from(version),
                 NodeTask::SendAway(deletion) => deletions.push(deletion),
                 NodeTask::LookAtRights { user, vhost } => {
                     rights.insert((user, vhost));

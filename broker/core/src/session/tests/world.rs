@@ -646,6 +646,7 @@ impl Driver for World {
     fn note(&mut self, task: NodeTask) {
         match task {
             NodeTask::Configure(vhost) => self.sweep.add(vhost),
+            NodeTask::ConfigureAgain(version) => self.sweep.repeat_from(version),
             NodeTask::LookAtRights { user, vhost } => {
                 self.tell_all(&Event::OtherRights(Arc::new([(user, vhost)].into())));
             }

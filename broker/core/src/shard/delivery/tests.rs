@@ -297,6 +297,7 @@ fn show(effect: &Effect) -> String {
             format!("{why} q{}", queue.0)
         }
         Effect::Dropped { queue } => format!("dropped q{}", queue.0),
+        Effect::Outdated { version } => format!("outdated by {}", version.0),
         Effect::Died(dead) => format!("died q{} {}", dead.queue.0, dead.id.0),
         Effect::Letters { to, letters, .. } => format!("{} letters to {to}", letters.len()),
     }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use warren_cluster_core::ids::{Index, NodeId};
 use warren_cluster_core::machine::Machine;
-use warren_cluster_core::rows::Version;
 
 use super::queue_of;
 use crate::definitions::{DeadLetterTarget, Overflow, QueueOptions};
@@ -13,9 +12,7 @@ use crate::ids::{Holder, MessageId, SessionId, Token};
 use crate::message::{self, Parts};
 use crate::shard::command;
 use crate::shard::effect::{Effect, Reply};
-use crate::shard::input::{
-    Attach, Claim, ClaimedHolder, Input, QueueConfig, Settle, Verdict, Window,
-};
+use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict, Window};
 use crate::shard::rig::Rig;
 
 #[derive(Clone, Copy, Debug)]
@@ -62,13 +59,7 @@ fn options((messages, bytes): Limits) -> QueueOptions {
 }
 
 fn create(rig: &mut Rig, version: u64, options: &QueueOptions) {
-    let config = QueueConfig {
-        options: options.encode(),
-        version: Version(version),
-        ..QueueConfig::default()
-    };
-    let queue = queue_of(0);
-    rig.input(Input::Create { queue, config });
+    rig.ask_create(queue_of(0), version, options);
     rig.commit();
 }
 

@@ -1,13 +1,12 @@
 //! A queue that takes nothing twice remembers what it has taken through restarts.
 
-use warren_cluster_core::rows::Version;
 use warren_protocol::{FieldTable, FieldValue, Properties};
 
 use super::queue_of;
 use crate::definitions::{Deduplication, QueueOptions};
 use crate::ids::{SessionId, Token};
 use crate::message::{DEATHS, Parts};
-use crate::shard::input::{Input, QueueConfig};
+use crate::shard::input::Input;
 use crate::shard::rig::Rig;
 
 fn publish(rig: &mut Rig, id: i32) {
@@ -37,14 +36,7 @@ fn options(header: &str, size: u32) -> QueueOptions {
 }
 
 fn create(rig: &mut Rig, version: u64, options: &QueueOptions) {
-    rig.input(Input::Create {
-        queue: queue_of(0),
-        config: QueueConfig {
-            options: options.encode(),
-            version: Version(version),
-            ..QueueConfig::default()
-        },
-    });
+    rig.ask_create(queue_of(0), version, options);
     rig.commit();
 }
 
