@@ -28,6 +28,10 @@ const TRAFFIC: &str = "perf latency --rate 500 --producers 3 --consumers 3 --que
 const IMPORT_LIMIT: Duration = Duration::from_secs(120);
 /// Between two rounds of requests: snapshots are made anew meanwhile.
 const PAUSE: Duration = Duration::from_secs(2);
+/// After this without a request nodes do not exchange statistics any more.
+const FORGOTTEN: Duration = Duration::from_secs(66);
+/// Of each figure in a round.
+const SAMPLES: usize = 3;
 
 /// The name of a figure, the port and the path.
 type Request = (&'static str, &'static str, &'static str);
@@ -73,39 +77,48 @@ const WHOLE: [Request; 3] = [
 /// # Errors
 /// When something of it fails.
 pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
-    let rounds = arguments.rounds(5)?;
+    let rounds = arguments.rounds(4)?;
     arguments.finish()?;
     let binary = brokers::build_warren()?;
     let cluster = Broker::warren_cluster(&binary, 3)?;
     let _clients = fill(&binary, &cluster)?;
     let mut figures = Figures::default();
-    // Between rounds nodes go on fetching each other's statistics; now they do not.
-    for _ in 0..rounds {
-        let unasked = beside(&binary, &cluster, &[])?;
-        figures.add("p99 of publishers before any request, µs", unasked);
-    }
-    // The first requests fetch what the other nodes have.
-    let first = POLLED.iter().map(|request| time(&cluster, request));
-    let first = first.collect::<Result<Vec<_>>>()?;
-    figures.add(
-        "the first page after a minute without requests, ms",
-        first[0],
-    );
+    let mut sets = [const { Vec::new() }; 3];
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");
-        thread::sleep(PAUSE);
-        for request in POLLED.iter().chain(&WHOLE) {
-            figures.add(request.0, time(&cluster, request)?);
+        if round > 1 {
+            thread::sleep(FORGOTTEN);
         }
-        let alone = beside(&binary, &cluster, &[])?;
-        figures.add("p99 of publishers alone, µs", alone);
-        let polled = beside(&binary, &cluster, &POLLED)?;
+        let mut take = |set: usize, requests| -> Result<()> {
+            for _ in 0..SAMPLES {
+                sets[set].push(beside(&binary, &cluster, requests)?);
+            }
+            Ok(())
+        };
+        take(0, &[])?;
+        // The first requests fetch what the other nodes have.
+        let first = POLLED.iter().map(|request| time(&cluster, request));
+        let first = first.collect::<Result<Vec<_>>>()?;
         figures.add(
-            "p99 beside the pages and `/metrics`, as a ratio",
-            polled / alone,
+            "the first page after a minute without requests, ms",
+            first[0],
         );
-        let listed = beside(&binary, &cluster, &WHOLE[..1])?;
-        figures.add("p99 beside lists of all queues, as a ratio", listed / alone);
+        take(1, &POLLED)?;
+        take(2, &WHOLE[..1])?;
+        for _ in 0..SAMPLES {
+            thread::sleep(PAUSE);
+            for request in POLLED.iter().chain(&WHOLE) {
+                figures.add(request.0, time(&cluster, request)?);
+            }
+        }
+    }
+    let names = [
+        "p99 of publishers while nobody asks, µs",
+        "the same beside the pages and `/metrics`, µs",
+        "the same beside lists of all queues, µs",
+    ];
+    for (name, set) in names.into_iter().zip(sets) {
+        set.into_iter().for_each(|p99| figures.add(name, p99));
     }
     println!(
         "\nMedians of {rounds} rounds (least..most).\n\n{}\n- publishers: `warren {TRAFFIC}`",

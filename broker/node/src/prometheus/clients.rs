@@ -38,7 +38,7 @@ const PUBLISHES: [([&str; 2], &str, Count); 3] = [
 
 impl Scrape {
     fn connections(&self) -> impl Iterator<Item = &Connection> {
-        let open = self.snapshot.connections.open.iter().map(|it| &**it);
+        let open = self.snapshot.connections.open.values().map(|it| &**it);
         open.filter(|it| self.allows("vhost", it.vhost.as_bytes()))
     }
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A value is good for so many times what it took to get, and for this at most: a period, whose
-/// end brings the next one.
+/// A value is good for so many times what it took to get: more where that was not [`QUICK`], as
+/// publishers notice it then. And for this at most: a period, whose end brings the next one.
 const AGE_TIMES: u32 = 50;
+const AGE_TIMES_SLOW: u32 = 300;
 const AGE_MAX: Duration = Duration::from_secs(6);
 /// Nobody waits for what took longer than this, while the last value is no older than the next.
 const QUICK: Duration = Duration::from_millis(10);
@@ -56,7 +57,14 @@ impl<T: Send + Sync + 'static> Cache<T> {
             (state.wanted, got) = (now, state.got);
             false
         });
-        let is_good = got.is_some_and(|(at, took)| now < at + (took * AGE_TIMES).min(AGE_MAX));
+        let is_good = got.is_some_and(|(at, took)| {
+            let times = if took > QUICK {
+                AGE_TIMES_SLOW
+            } else {
+                AGE_TIMES
+            };
+            now < at + (took * times).min(AGE_MAX)
+        });
         if !is_good {
             let began = self.refresh(getter);
             if !got.is_some_and(|(at, took)| took > QUICK && now < at + STALE) {
@@ -66,6 +74,11 @@ impl<T: Send + Sync + 'static> Cache<T> {
                 let _ = tokio::time::timeout_at(began + PATIENCE, over).await;
             }
         }
+        self.last()
+    }
+
+    /// The value, however old.
+    pub(super) fn last(&self) -> Option<Arc<T>> {
         self.0.borrow().value.clone()
     }
 

@@ -7,6 +7,7 @@
 //! Always holds: the message path neither waits for statistics nor is asked about a single queue.
 
 mod cache;
+mod editions;
 pub(crate) mod history;
 mod inbox;
 mod ledger;
@@ -31,7 +32,7 @@ use self::history::PERIOD_MILLIS;
 use self::inbox::Inbox;
 pub(crate) use self::ledger::{Endpoint, SessionReport};
 use self::logins::LoginCounts;
-use self::peers::Fetched;
+use self::peers::Exchanged;
 pub(crate) use self::peers::{Reset, Subject};
 use self::queue_index::QueueIndexes;
 use self::report::{Connections, Queues, Summary};
@@ -44,15 +45,18 @@ use crate::background;
 /// What is kept for lists goes when nobody has asked for one for so long.
 const UNWANTED_MAX: Duration = Duration::from_secs(60);
 
+/// From the end of a period until other nodes are asked for the snapshots that they make of it.
+const FOLLOW_DELAY: Duration = Duration::from_millis(500);
+
 #[derive(Default)]
 pub(crate) struct Statistics {
     inbox: Arc<Inbox>,
     pub(super) logins: Arc<LoginCounts>,
     surveyor: Arc<Mutex<Surveyor>>,
     local: Cache<Snapshot>,
-    summaries: Fetched<Summary>,
-    queues: Fetched<Queues>,
-    connections: Fetched<Connections>,
+    summaries: Exchanged<Summary>,
+    queues: Exchanged<Queues>,
+    connections: Exchanged<Connections>,
     queue_indexes: QueueIndexes,
     /// The earliest time for it: callers in a loop must not keep all nodes surveying.
     next_fresh_view: Mutex<Option<tokio::time::Instant>>,
@@ -127,13 +131,19 @@ impl Broker {
         let working = tokio::task::spawn_blocking(move || work(&mut surveyor, &broker));
         working.await.ok()
     }
+}
 
-    async fn end_period(self: &Arc<Self>, cluster: &Arc<Cluster>) {
-        self.survey(true).await;
-        self.statistics.summaries.follow(cluster);
-        self.statistics.queues.follow(cluster);
-        self.statistics.connections.follow(cluster);
-    }
+/// Fetches the parts that somebody watches.
+async fn follow(broker: Weak<Broker>) -> Option<()> {
+    tokio::time::sleep(FOLLOW_DELAY).await;
+    let broker = broker.upgrade()?;
+    let cluster = broker.cluster()?;
+    let following = background::spawn(move || {
+        broker.statistics.summaries.follow(&cluster);
+        broker.statistics.queues.follow(&cluster);
+        broker.statistics.connections.follow(&cluster);
+    });
+    following.await.ok()
 }
 
 /// Answers other nodes and ends periods, for as long as there is the node.
@@ -152,7 +162,8 @@ async fn keep(broker: Weak<Broker>, inbox: Arc<Inbox>) -> Option<()> {
             broker.with_surveyor(Surveyor::drain).await;
             continue;
         }
-        broker.end_period(&broker.cluster()?).await;
+        broker.survey(true).await;
+        tokio::spawn(follow(Arc::downgrade(&broker)));
         let now = Time(events::now_millis());
         let left = now.millis_to_multiple(PERIOD_MILLIS, PERIOD_MILLIS / 2);
         end = tokio::time::Instant::now() + Duration::from_millis(left);

@@ -14,9 +14,10 @@ use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::NodeId;
 
 use super::cache::Cache;
+use super::editions::{Edition, Given};
 use super::history::{Key, Past};
 use super::report::{Connections, Part, Queues, Summary};
-use super::{Parts, Snapshot, UNWANTED_MAX};
+use super::{Parts, Snapshot, Statistics, UNWANTED_MAX};
 use crate::broker::{Broker, events};
 use crate::lock::lock;
 use crate::{audit, background};
@@ -28,42 +29,52 @@ const SESSIONS_AT_ONCE: usize = 1000;
 /// What AMQP's reply text has room for.
 const REASON_BYTES_MAX: usize = 220;
 
-/// One part of the other nodes' reports.
-pub(super) struct Fetched<T>(Mutex<BTreeMap<NodeId, Arc<Cache<T>>>>);
-
-impl<T> Default for Fetched<T> {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
+/// One part of the reports: what the other nodes have given, and what they were given.
+#[derive(Default)]
+pub(super) struct Exchanged<T> {
+    fetched: Mutex<BTreeMap<NodeId, Arc<Cache<Edition<T>>>>>,
+    given: Given<T>,
 }
 
-impl<T: Part> Fetched<T> {
+impl<T: Part> Exchanged<T> {
     pub(super) async fn get(&self, cluster: &Arc<Cluster>, node: NodeId) -> Option<Arc<T>> {
-        let cache = Arc::clone(lock(&self.0).entry(node).or_default());
-        cache.get(|| fetch(Arc::clone(cluster), node)).await
+        let cache = Arc::clone(lock(&self.fetched).entry(node).or_default());
+        let edition = cache.get(|| fetch(Arc::clone(cluster), node, cache.last()));
+        Some(Arc::clone(&edition.await?.part))
     }
 
-    /// Keeps fresh what somebody watches, and forgets the rest.
+    /// Keeps fresh what somebody watches, and forgets the rest. Long work where parts are large.
     pub(super) fn follow(&self, cluster: &Arc<Cluster>) {
+        self.given.forget_unwanted();
         let reachable = cluster.reachable().borrow().clone();
-        let mut caches = lock(&self.0);
-        caches.retain(|node, it| it.unwanted_for() < UNWANTED_MAX && reachable.contains(node));
-        for (node, cache) in caches.iter() {
-            cache.refresh(|| fetch(Arc::clone(cluster), *node));
+        let mut caches = lock(&self.fetched);
+        let unwanted = caches.extract_if(.., |node, it| {
+            it.unwanted_for() >= UNWANTED_MAX || !reachable.contains(node)
+        });
+        let _unwanted: Vec<_> = unwanted.collect();
+        let wanted = caches.clone();
+        drop(caches);
+        for (node, cache) in wanted {
+            cache.refresh(|| fetch(Arc::clone(cluster), node, cache.last()));
         }
     }
 
     fn expire(&self, node: NodeId) {
-        lock(&self.0).get(&node).inspect(|cache| cache.expire());
+        let caches = lock(&self.fetched);
+        caches.get(&node).inspect(|cache| cache.expire());
     }
 }
 
-async fn fetch<T: Part>(cluster: Arc<Cluster>, node: NodeId) -> Option<Arc<T>> {
+async fn fetch<T: Part>(
+    cluster: Arc<Cluster>,
+    node: NodeId,
+    known: Option<Arc<Edition<T>>>,
+) -> Option<Arc<Edition<T>>> {
+    let known = known.unwrap_or_default();
     let fetching = async {
-        let bytes = cluster.ask(node, T::TOPIC, Bytes::new()).await?;
-        let decoded = background::spawn(|| T::from_bytes(bytes)).await;
-        let decoded = decoded.map_err(|error| error.to_string())?;
-        decoded.map_err(|error| error.to_string())
+        let answer = cluster.ask(node, T::TOPIC, known.question()).await?;
+        let next = background::spawn(move || known.next(answer)).await;
+        next.map_err(|error| error.to_string())?
     };
     let fetched = fetching.await;
     let fetched = fetched.inspect_err(|why| tracing::debug!(%node, why, "no statistics"));
@@ -114,9 +125,9 @@ pub(crate) enum Reset {
 
 /// Answers other nodes, and this one, from here on.
 pub(super) fn answer(broker: &Arc<Broker>, cluster: &Cluster) {
-    answer_part::<Summary>(broker, cluster, |it| &it.summary);
-    answer_part::<Queues>(broker, cluster, |it| &it.queues);
-    answer_part::<Connections>(broker, cluster, |it| &it.connections);
+    answer_part::<Summary>(broker, cluster, |it| &it.summary, |it| &it.summaries);
+    answer_part::<Queues>(broker, cluster, |it| &it.queues, |it| &it.queues);
+    answer_part::<Connections>(broker, cluster, |it| &it.connections, |it| &it.connections);
     answer_with(broker, cluster, PAST, |broker, question| async move {
         let question = PastQuestion::decode(question).ok()?;
         let snapshot = broker.snapshot().await;
@@ -134,13 +145,21 @@ pub(super) fn answer(broker: &Arc<Broker>, cluster: &Cluster) {
     });
 }
 
-fn answer_part<T: Part>(broker: &Arc<Broker>, cluster: &Cluster, part: fn(&Snapshot) -> &T) {
-    answer_with(broker, cluster, T::TOPIC, move |broker, _| async move {
+fn answer_part<T: Part>(
+    broker: &Arc<Broker>,
+    cluster: &Cluster,
+    part: fn(&Snapshot) -> &Arc<T>,
+    exchanged: fn(&Statistics) -> &Exchanged<T>,
+) {
+    let answerer = move |broker: Arc<Broker>, question| async move {
         let snapshot = broker.snapshot().await;
-        background::spawn(move || part(&snapshot).to_bytes())
-            .await
-            .ok()
-    });
+        let answer = move || {
+            let given = &exchanged(&broker.statistics).given;
+            given.answer(part(&snapshot), question)
+        };
+        background::spawn(answer).await.ok()?
+    };
+    answer_with(broker, cluster, T::TOPIC, answerer);
 }
 
 fn answer_with<F>(

@@ -21,12 +21,13 @@ use super::history::Frame;
 pub(crate) type ById<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
 /// One of the three things that a node can be asked for.
-pub(super) trait Part: Send + Sync + Sized + 'static {
+pub(super) trait Part: Send + Sync + Default + 'static {
     const TOPIC: &'static str;
 
-    fn to_bytes(&self) -> Bytes;
+    /// What a node needs that has `known`; one that has nothing has the default.
+    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>);
 
-    fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError>;
+    fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, DecodeError>;
 }
 
 /// [`Traffic`] as a message: the tag of a count is its position, from 1.
@@ -97,12 +98,12 @@ pub(crate) struct Summary {
 impl Part for Summary {
     const TOPIC: &'static str = "statistics/summary";
 
-    fn to_bytes(&self) -> Bytes {
-        self.encode_to_vec().into()
+    fn encode_beyond(&self, _: &Self, out: &mut Vec<u8>) {
+        push(out, self);
     }
 
-    fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
-        Self::decode(bytes)
+    fn decode_beyond(_: &Self, bytes: Bytes) -> Result<Self, DecodeError> {
+        Self::decode_length_delimited(bytes)
     }
 }
 
@@ -269,13 +270,20 @@ pub(crate) struct Queues {
     pub(crate) changes: Arc<Frame>,
 }
 
-/// What stands ahead of the rows of [`Queues`] and [`Connections`], which follow one by one.
+/// What stands ahead of the rows of [`Queues`] and [`Connections`], which follow one by one: those
+/// that are new, or other than they were.
 #[derive(Message)]
 struct Head {
     #[prost(message, required, tag = "1")]
     changes: Frame,
     #[prost(uint32, repeated, tag = "2")]
     led: Vec<u32>,
+    /// Queues that have no levels any more, or sessions that are closed.
+    #[prost(uint64, repeated, tag = "3")]
+    gone: Vec<u64>,
+    /// Queues that have no traffic any more.
+    #[prost(uint64, repeated, tag = "4")]
+    gone_traffic: Vec<u64>,
 }
 
 #[derive(Clone, Copy, Message)]
@@ -309,19 +317,35 @@ struct QueueRow {
     dead: u64,
 }
 
-fn push(out: &mut Vec<u8>, message: &impl Message) {
+pub(super) fn push(out: &mut Vec<u8>, message: &impl Message) {
     let written = message.encode_length_delimited(out);
     written.expect("a vector has room");
+}
+
+/// The entries of `now` that `known` lacks or has otherwise, and the ids of those that are gone.
+fn differences<'a, V: PartialEq>(
+    now: &'a ById<QueueId, V>,
+    known: &ById<QueueId, V>,
+) -> (Vec<(&'a QueueId, &'a V)>, Vec<u64>) {
+    let other = now.iter().filter(|(id, it)| known.get(*id) != Some(*it));
+    let gone = known.keys().filter(|id| !now.contains_key(*id));
+    (other.collect(), gone.map(|id| id.0).collect())
 }
 
 impl Part for Queues {
     const TOPIC: &'static str = "statistics/queues";
 
-    fn to_bytes(&self) -> Bytes {
-        let mut out = Vec::new();
-        let (changes, led) = (Frame::clone(&self.changes), self.led.clone());
-        push(&mut out, &Head { changes, led });
-        for levels in self.levels.values() {
+    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
+        let (levels, gone) = differences(&self.levels, &known.levels);
+        let (traffic, gone_traffic) = differences(&self.traffic, &known.traffic);
+        let head = Head {
+            changes: Frame::clone(&self.changes),
+            led: self.led.clone(),
+            gone,
+            gone_traffic,
+        };
+        push(out, &head);
+        for (_, levels) in levels {
             let row = QueueRow {
                 id: levels.id.0,
                 shard: levels.shard.0,
@@ -337,27 +361,32 @@ impl Part for Queues {
                 active_session: levels.active.map(|it| it.session.0),
                 active_number: levels.active.map_or(0, |it| it.number),
             };
-            push(&mut out, &row);
+            push(out, &row);
         }
-        for (id, traffic) in self.traffic.iter() {
+        for (id, traffic) in traffic {
             let row = QueueRow {
                 id: id.0,
                 traffic: Some(Counters(*traffic)),
                 ..QueueRow::default()
             };
-            push(&mut out, &row);
+            push(out, &row);
         }
-        out.into()
     }
 
-    fn from_bytes(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let Head { changes, led } = Head::decode_length_delimited(&mut bytes)?;
-        let (mut levels, mut traffic) = (ById::default(), ById::default());
+    fn decode_beyond(known: &Self, mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let head = Head::decode_length_delimited(&mut bytes)?;
+        let (mut levels, mut traffic) = (known.levels.clone(), Arc::clone(&known.traffic));
+        for id in head.gone {
+            levels.remove(&QueueId(id));
+        }
+        for id in head.gone_traffic {
+            Arc::make_mut(&mut traffic).remove(&QueueId(id));
+        }
         while !bytes.is_empty() {
             let row = QueueRow::decode_length_delimited(&mut bytes)?;
             let id = QueueId(row.id);
             if let Some(counters) = row.traffic {
-                traffic.insert(id, counters.0);
+                Arc::make_mut(&mut traffic).insert(id, counters.0);
                 continue;
             }
             let active = row.active_session.map(|session| Holder {
@@ -379,11 +408,15 @@ impl Part for Queues {
             };
             levels.insert(id, read);
         }
+        levels.shrink_to(2 * levels.len());
+        if let Some(traffic) = Arc::get_mut(&mut traffic) {
+            traffic.shrink_to(2 * traffic.len());
+        }
         Ok(Self {
-            led,
+            led: head.led,
             levels,
-            traffic: Arc::new(traffic),
-            changes: Arc::new(changes),
+            traffic,
+            changes: Arc::new(head.changes),
         })
     }
 }
@@ -391,27 +424,42 @@ impl Part for Queues {
 /// A node's clients that have logged in.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct Connections {
-    pub(crate) open: Vec<Arc<Connection>>,
+    pub(crate) open: ById<SessionId, Arc<Connection>>,
     pub(crate) changes: Arc<Frame>,
 }
 
 impl Part for Connections {
     const TOPIC: &'static str = "statistics/connections";
 
-    fn to_bytes(&self) -> Bytes {
-        let mut out = Vec::new();
-        let (changes, led) = (Frame::clone(&self.changes), Vec::new());
-        push(&mut out, &Head { changes, led });
-        self.open.iter().for_each(|it| push(&mut out, &**it));
-        out.into()
+    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
+        let open = self.open.iter();
+        // The ledger leaves one where it is until it changes.
+        let is_known = |id, it| known.open.get(id).is_some_and(|was| Arc::ptr_eq(was, it));
+        let other = open.filter(|(id, it)| !is_known(*id, *it));
+        let gone = known.open.keys().filter(|id| !self.open.contains_key(*id));
+        let head = Head {
+            changes: Frame::clone(&self.changes),
+            gone: gone.map(|id| id.0).collect(),
+            ..Head::default()
+        };
+        push(out, &head);
+        other.for_each(|(_, it)| push(out, &**it));
     }
 
-    fn from_bytes(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let changes = Arc::new(Head::decode_length_delimited(&mut bytes)?.changes);
-        let mut open = Vec::new();
-        while !bytes.is_empty() {
-            open.push(Arc::new(Connection::decode_length_delimited(&mut bytes)?));
+    fn decode_beyond(known: &Self, mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let head = Head::decode_length_delimited(&mut bytes)?;
+        let mut open = known.open.clone();
+        for session in head.gone {
+            open.remove(&SessionId(session));
         }
+        // From a slice, so that it is copied: one connection is not to keep a whole answer.
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let connection = Connection::decode_length_delimited(&mut rest)?;
+            open.insert(connection.id(), Arc::new(connection));
+        }
+        open.shrink_to(2 * open.len());
+        let changes = Arc::new(head.changes);
         Ok(Self { open, changes })
     }
 }
@@ -600,6 +648,57 @@ mod tests {
 
     use super::*;
 
+    fn beyond<T: Part>(now: &T, known: &T) -> Bytes {
+        let mut out = Vec::new();
+        now.encode_beyond(known, &mut out);
+        out.into()
+    }
+
+    #[test]
+    fn of_queues_only_the_differences_are_sent() {
+        let queues = |ids: std::ops::Range<u64>, busy| {
+            let ready = |id| 1 + u64::from(id == busy);
+            let levels = ids.clone().map(|id| QueueLevels {
+                id: QueueId(id),
+                ready: ready(id),
+                ..QueueLevels::default()
+            });
+            let traffic = ids.map(|id| (QueueId(id), Traffic::of(Count::Ack, ready(id))));
+            Queues {
+                levels: levels.map(|it| (it.id, it)).collect(),
+                traffic: Arc::new(traffic.collect()),
+                ..Queues::default()
+            }
+        };
+        let (known, now) = (queues(0..1000, 5), queues(2..1001, 6));
+        let bytes = beyond(&now, &known);
+        assert!(bytes.len() < 64, "{} bytes", bytes.len());
+        assert_eq!(Queues::decode_beyond(&known, bytes), Ok(now));
+    }
+
+    #[test]
+    fn of_connections_only_the_differences_are_sent() {
+        let connection = |session, state: &str| {
+            let connection = Connection {
+                session,
+                state: state.to_owned(),
+                ..Connection::default()
+            };
+            (connection.id(), Arc::new(connection))
+        };
+        let known = Connections {
+            open: (0..1000).map(|id| connection(id, "running")).collect(),
+            changes: Arc::default(),
+        };
+        let mut now = known.clone();
+        now.open.remove(&SessionId(3));
+        now.open
+            .extend([connection(4, "blocked"), connection(1000, "running")]);
+        let bytes = beyond(&now, &known);
+        assert!(bytes.len() < 64, "{} bytes", bytes.len());
+        assert_eq!(Connections::decode_beyond(&known, bytes), Ok(now));
+    }
+
     #[test]
     fn queues_come_back_from_their_bytes_and_cut_ones_are_refused() {
         let levels = QueueLevels {
@@ -619,13 +718,14 @@ mod tests {
             traffic: Arc::new(traffic.into_iter().collect()),
             changes: Arc::default(),
         };
-        let bytes = queues.to_bytes();
+        let nothing = Queues::default();
+        let bytes = beyond(&queues, &nothing);
         // Other versions read this.
         let known = b"\x05\x0a\x00\x12\x01\x01\x0a\x08\x07\x18\x03\x28\x1e\x48\x09\x50\x02\
                       \x06\x08\x07\x12\x02\x68\x05";
         assert_eq!(bytes, &known[..]);
-        assert_eq!(Queues::from_bytes(bytes.clone()), Ok(queues));
-        assert!(Queues::from_bytes(bytes.slice(..bytes.len() - 1)).is_err());
+        assert_eq!(Queues::decode_beyond(&nothing, bytes.clone()), Ok(queues));
+        assert!(Queues::decode_beyond(&nothing, bytes.slice(..bytes.len() - 1)).is_err());
     }
 
     #[test]

@@ -135,7 +135,7 @@ impl Surveyor {
         if ends_period {
             self.before = Some((Instant::now(), Arc::clone(&summary), Arc::clone(&queues)));
         }
-        let open = self.ledger.connections.values().cloned().collect();
+        let open = self.ledger.connections.clone();
         Snapshot {
             summary,
             queues,

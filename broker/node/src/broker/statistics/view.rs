@@ -292,7 +292,7 @@ impl View {
     /// Wants [`Parts::connections`].
     pub(crate) fn connections(&self) -> impl Iterator<Item = (&NodeView, &Arc<Connection>)> {
         self.nodes.iter().flat_map(|node| {
-            let open = node.connections.iter().flat_map(|it| &it.open);
+            let open = node.connections.iter().flat_map(|it| it.open.values());
             open.map(move |connection| (node, connection))
         })
     }
