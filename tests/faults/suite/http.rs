@@ -34,7 +34,7 @@ impl Api {
         Self::at(&node.address("http"))
     }
 
-    fn at(address: &str) -> Self {
+    pub(crate) fn at(address: &str) -> Self {
         let (address, headers) = (address.to_owned(), String::new());
         Self { address, headers }
     }

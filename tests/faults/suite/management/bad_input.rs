@@ -1,6 +1,6 @@
 //! What the capture has not: hostile input, slow readers and writers, and rights that go meanwhile.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -190,7 +190,23 @@ pub(crate) fn management_streams_long_lists_and_files(
     }
     let page = api.get("/api/exchanges?page=2&page_size=1&name=RABBITMQ.(t|e)&use_regex=true")?;
     ensure!(page["items"][0]["name"] == "amq.rabbitmq.trace", "{page}");
+    unread_scrapes_hold_up_their_like_alone(&Api::at(&node.address("metrics")))?;
     running.stop()
+}
+
+fn unread_scrapes_hold_up_their_like_alone(metrics: &Api) -> Result<()> {
+    let mut unread = Vec::new();
+    for _ in 0..4 {
+        let mut stream = metrics.begin("GET /metrics/per-object", 0)?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status)?;
+        ensure!(status.ends_with(b"200"), "{}", status.escape_ascii());
+        unread.push(stream);
+    }
+    metrics.must(200, "GET /metrics", "")?;
+    metrics.must(503, "GET /metrics/detailed", "")?;
+    drop(unread);
+    metrics.must(200, "GET /metrics/detailed", "").map(drop)
 }
 
 pub(crate) fn management_serves_below_a_prefix_and_the_pages_of_allowed_sites(
