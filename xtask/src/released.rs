@@ -74,7 +74,6 @@ pub(crate) fn source(workspace: &Workspace) -> Result<PathBuf> {
 /// are those of a whole workspace with a test in it, and its profile today's. Its own packages are
 /// built as quickly as it goes.
 fn build(workspace: &Workspace, source: &str) -> Call {
-    let debug = format!(r#"profile.{PROFILE}.package."*".debug="line-tables-only""#);
     let quick = PACKAGES.iter().flat_map(|package| {
         let profile = format!("profile.{PROFILE}.package.{package}");
         [
@@ -82,10 +81,9 @@ fn build(workspace: &Workspace, source: &str) -> Call {
             format!("{profile}.debug=false"),
         ]
     });
-    let settings = std::iter::once(debug).chain(quick);
     Call::cargo("build")
         .args(["--profile", PROFILE])
-        .args(settings.flat_map(|setting| ["--config".to_owned(), setting]))
+        .args(quick.flat_map(|setting| ["--config".to_owned(), setting]))
         .args(["--manifest-path", &format!("{source}/Cargo.toml")])
         .args(["--workspace", "--bin", "warren", "--test", "malformed"])
         .env("CARGO_INCREMENTAL", "0")
