@@ -42,7 +42,6 @@ pub(super) fn apply<D: Driver>(
         }
         if let Some(version) = changes.iter().rev().find_map(D::cluster_version) {
             next.set_cluster_version(version);
-            driver.note(NodeTask::Configure(None));
         }
         let before = (!is_first && event_exchange::is_heard(&next)).then(|| next.clone());
         if let Err(error) = next.apply(store, changes) {
@@ -115,8 +114,15 @@ fn announce<D: Driver>(
     }));
 }
 
-/// Queues of vhosts whose policies have changed are to be looked at.
-fn note_other_policies<'a>(driver: &mut impl Driver, changes: impl Iterator<Item = &'a Change>) {
+/// Queues of vhosts whose policies have changed are to be looked at, and all where the cluster can
+/// do more. The task reads the topology, so that is in place first.
+fn note_other_policies<'a, D: Driver>(
+    driver: &mut D,
+    changes: impl Iterator<Item = &'a Change> + Clone,
+) {
+    if changes.clone().any(|it| D::cluster_version(it).is_some()) {
+        driver.note(NodeTask::Configure(None));
+    }
     let rows = changes.map(|change| &change.row);
     let policies = rows.filter(|row| row.kind == kind::POLICY);
     let keys = policies.filter_map(|row| PolicyKey::decode(&row.key).ok());

@@ -29,7 +29,7 @@ pub(super) struct Reconfiguring {
     /// The newest definitions that this leader was told of, whether they changed anything or not.
     newest: Version,
     /// The version that the node was last asked to tell again by, in this step.
-    asked_again: Option<Version>,
+    pub(super) asked_again: Option<Version>,
 }
 
 impl Shard {
@@ -66,11 +66,11 @@ impl Shard {
         }
     }
 
-    pub(super) fn propose_options(&mut self, context: &mut Context<'_, Effect>) {
+    /// Whether there were any.
+    pub(super) fn propose_options(&mut self, context: &mut Context<'_, Effect>) -> bool {
         let state = &mut self.leader.reconfiguring;
-        state.asked_again = None;
         if state.asked.is_empty() {
-            return;
+            return false;
         }
         let changing = &state.changing;
         for ((version, options), mut queues) in std::mem::take(&mut state.asked) {
@@ -80,6 +80,7 @@ impl Shard {
                 context.proposals.push(write);
             }
         }
+        true
     }
 
     pub(super) fn configure(

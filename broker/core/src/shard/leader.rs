@@ -219,12 +219,14 @@ impl Shard {
         if !self.leader.leads {
             let is_definition = matches!(input, Input::Create { .. } | Input::Configure { .. });
             if is_definition && self.leader.barrier.is_some() {
-                // Publishes do not wait for the barrier: none may come before its queue.
+                // Publishes do not wait for the barrier: none may come before its queue, or get the
+                // time to live of a policy that is gone.
                 #[cfg(warren_breaks)]
                 if let Input::Create { queue, .. } = input {
                     self.leader.wanted.insert(queue);
                 }
                 self.handle(input, context);
+                context.urgent |= self.propose_options(context);
                 return;
             }
             let concerns_leader = |input: &Input| {
@@ -249,12 +251,11 @@ impl Shard {
 
     /// The end of a step: serves the queues that something happened to, and proposes.
     pub(super) fn hand_out(&mut self, context: &mut Context<'_, Effect>) {
+        self.leader.reconfiguring.asked_again = None;
         if !self.leader.leads || context.leads.is_none() {
             self.leader.wake = None;
             if self.leader.barrier.is_some() {
-                // Publishes do not wait for it, and would get the times of a policy that is gone.
                 self.unpark(context);
-                self.propose_options(context);
             }
             return;
         }

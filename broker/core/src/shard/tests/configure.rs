@@ -106,7 +106,9 @@ fn a_policy_ends_while_a_new_leader_waits_for_claims() {
     rig.commit();
     raise_barrier(&mut rig);
     ask(&mut rig, 2, 100);
-    rig.commit();
+    // Without the end of a step: publishes that have waited are logged ahead of that.
+    rig.gather();
+    while rig.apply_next() {}
     assert_eq!(max_length(&rig), Some(100));
 }
 
