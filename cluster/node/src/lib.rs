@@ -48,7 +48,7 @@ pub mod watch;
 pub use astray::{Sought, YOUNG};
 pub use clock::until_next_look;
 pub use error::Error;
-pub use handle::{Handle, Status, open, start};
+pub use handle::{Handle, Leads, Status, open, start};
 pub use local::{Membership, adopt, membership};
 pub use node_rpc::Overview;
 pub use options::{Options, UNPAID_BYTES_LIMIT};

@@ -27,6 +27,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use warren_broker_core::topology::Topology;
+use warren_cluster::link::LinkStatus;
+use warren_cluster::{Leads, Status};
 
 use self::text::Text;
 use crate::background;
@@ -56,8 +58,17 @@ struct Scrape {
     broker: Arc<Broker>,
     topology: Arc<Topology>,
     snapshot: Arc<Snapshot>,
+    live: Live,
     /// Of `/metrics/detailed`.
     query: Vec<(String, String)>,
+}
+
+/// What stands behind locks of the message path, which no thread may hold that gives way.
+struct Live {
+    status: Status,
+    leads: Leads,
+    links: Vec<LinkStatus>,
+    connections: usize,
 }
 
 type Family = fn(&Scrape, &mut Text<'_>);
@@ -121,8 +132,13 @@ async fn scrape(
         let text = "too many scrapes with a series for each object are under way";
         return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
     };
+    let watched = Arc::clone(&broker);
+    let Ok(live) = tokio::task::spawn_blocking(move || Live::of(&watched)).await else {
+        return (StatusCode::SERVICE_UNAVAILABLE, "the node stops").into_response();
+    };
     let scrape = Scrape {
         endpoint,
+        live,
         snapshot: broker.snapshot().await,
         topology: Arc::clone(&broker.topology()),
         broker,
@@ -153,6 +169,17 @@ async fn scrape(
     let content_type = "text/plain; version=0.0.4; charset=utf-8";
     let body = Body::from_stream(ReceiverStream::new(pieces));
     ([(header::CONTENT_TYPE, content_type)], body).into_response()
+}
+
+impl Live {
+    fn of(broker: &Broker) -> Self {
+        Self {
+            status: broker.lane().status(),
+            leads: broker.lane().leads(),
+            links: broker.cluster().map(|it| it.links()).unwrap_or_default(),
+            connections: broker.sessions().count(),
+        }
+    }
 }
 
 impl Scrape {

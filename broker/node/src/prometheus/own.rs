@@ -15,7 +15,7 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
 }
 
 fn log(scrape: &Scrape, text: &mut Text<'_>) {
-    let status = scrape.broker.lane().status();
+    let status = &scrape.live.status;
     let dead_bytes = status.log_bytes - status.live_bytes;
     for (name, help, value) in [
         ("log_bytes", "The log on disk.", status.log_bytes),
@@ -57,12 +57,12 @@ fn log(scrape: &Scrape, text: &mut Text<'_>) {
         (
             "commit_latency_seconds",
             "From an entry's append to its commit, where this node leads.",
-            status.commit_latencies,
+            &status.commit_latencies,
         ),
         (
             "sync_latency_seconds",
             "A write of the log with its sync.",
-            status.sync_latencies,
+            &status.sync_latencies,
         ),
     ] {
         text.begin(Metric(name, Kind::Histogram, help));
@@ -80,7 +80,7 @@ fn log(scrape: &Scrape, text: &mut Text<'_>) {
 
 fn shards(scrape: &Scrape, text: &mut Text<'_>) {
     let lane = scrape.broker.lane();
-    let leads = lane.leads();
+    let leads = &scrape.live.leads;
     for (name, help, value) in [
         ("shards", "Shards of the cluster.", lane.shards() + 1),
         ("shards_led", "Those that this node leads.", leads.shards),
@@ -109,10 +109,10 @@ fn links(scrape: &Scrape, text: &mut Text<'_>) {
     let Some(cluster) = scrape.broker.cluster() else {
         return;
     };
-    let (directory, links) = (cluster.directory(), cluster.links());
+    let directory = cluster.directory();
     let mut write = |metric, read: &dyn Fn(&LinkStatus) -> u64| {
         text.begin(metric);
-        for link in &links {
+        for link in &scrape.live.links {
             let row = directory.nodes.get(&link.peer);
             let (id, name) = (link.peer.to_string(), row.map_or("", |it| &it.value.name));
             let labels = [("peer", name.as_bytes()), ("peer_id", id.as_bytes())];

@@ -64,7 +64,7 @@ fn objects(scrape: &Scrape, text: &mut Text<'_>) {
         consumers += channel.consumers.len();
         publishers += usize::from(channel.traffic()[Count::Publish] > 0);
     }
-    let connections = scrape.broker.sessions().count();
+    let connections = scrape.live.connections;
     text.one(gauge("connections", "Open connections."), connections);
     text.one(gauge("channels", "Open channels."), channels);
     text.one(gauge("consumers", "Consumers."), consumers);

@@ -48,8 +48,6 @@ struct Replay {
     shapes: Vec<Value>,
     /// What stands in paths, and what for.
     names: Vec<(String, String)>,
-    /// Until then a GET that differs is sent again.
-    patience: Instant,
     /// Lines of [`DIFFERENCES`] that nothing has needed yet.
     unused: BTreeSet<&'static str>,
     unlisted: Vec<String>,
@@ -70,7 +68,6 @@ pub(crate) fn management_answers_as_a_rabbitmq_did(
         api,
         shapes: shapes.collect::<Result<_, _>>()?,
         names: vec![("{port}".to_owned(), port.to_owned())],
-        patience: Instant::now(),
         unused: patterns().collect(),
         unlisted: Vec::new(),
     };
@@ -133,7 +130,6 @@ async fn connect(address: &str) -> Result<(Vec<Client>, Vec<lapin::Consumer>)> {
 impl Replay {
     fn find_connections(&mut self) -> Result<()> {
         let (api, mut listed) = (self.api.login("guest", PASSWORD), Vec::new());
-        self.patience = Instant::now() + STATISTICS_LIMIT;
         system::until("all connections are listed", STATISTICS_LIMIT, || {
             listed = serde_json::from_value::<Vec<Value>>(api.get("/api/connections")?)?;
             Ok(listed.len() > CLIENTS.len())
@@ -163,7 +159,8 @@ impl Replay {
         let is_listed = |found: &str| patterns().any(|pattern| matches(pattern, found));
         let mut found = Vec::new();
         let limit = STATISTICS_LIMIT * 2;
-        let patience = self.patience;
+        // Once the test has failed, the other differences are not waited away.
+        let patience = Instant::now() + STATISTICS_LIMIT * u32::from(self.unlisted.is_empty());
         system::until(&label, limit, || {
             found = self.differences(step, request, &self.send(step, request, &body)?);
             found

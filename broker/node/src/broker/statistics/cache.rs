@@ -30,8 +30,27 @@ struct State<T> {
     got: Option<(Instant, Duration)>,
     /// When the attempt began that is under way.
     getting: Option<Instant>,
+    /// When it was expired, until an attempt has ended that began after that.
+    expired: Option<Instant>,
     /// When somebody last wanted it.
     wanted: Instant,
+}
+
+impl<T> State<T> {
+    /// Gives the value before: freeing thousands of rows is no work for who holds the lock.
+    fn take(&mut self, value: Option<Arc<T>>, began: Instant) -> Option<Arc<T>> {
+        self.got = Some((Instant::now(), began.elapsed()));
+        self.expired.take_if(|expired| *expired <= began);
+        std::mem::replace(&mut self.value, value)
+    }
+
+    fn is_good(&self, now: Instant) -> bool {
+        self.got.is_some_and(|(at, took)| {
+            let is_slow = took > QUICK && self.value.is_some();
+            let times = if is_slow { AGE_TIMES_SLOW } else { AGE_TIMES };
+            now < at + (took * times).min(AGE_MAX)
+        })
+    }
 }
 
 impl<T> Default for Cache<T> {
@@ -40,6 +59,7 @@ impl<T> Default for Cache<T> {
             value: None,
             got: None,
             getting: None,
+            expired: None,
             wanted: Instant::now(),
         }))
     }
@@ -47,34 +67,35 @@ impl<T> Default for Cache<T> {
 
 impl<T: Send + Sync + 'static> Cache<T> {
     /// The value, by `getter` where the last one is too old.
-    pub(super) async fn get<F>(&self, getter: impl FnOnce() -> F) -> Option<Arc<T>>
+    pub(super) async fn get<F>(&self, getter: impl Fn() -> F) -> Option<Arc<T>>
     where
         F: Future<Output = Option<Arc<T>>> + Send + 'static,
     {
         let now = Instant::now();
-        let mut got = None;
+        let (mut got, mut expired, mut is_good) = (None, None, false);
         self.0.send_if_modified(|state| {
-            (state.wanted, got) = (now, state.got);
+            state.wanted = now;
+            (got, expired, is_good) = (state.got, state.expired, state.is_good(now));
             false
         });
-        let is_good = got.is_some_and(|(at, took)| {
-            let times = if took > QUICK {
-                AGE_TIMES_SLOW
-            } else {
-                AGE_TIMES
-            };
-            now < at + (took * times).min(AGE_MAX)
-        });
-        if !is_good {
+        if let Some(expired) = expired {
+            // An attempt that is under way may have begun before.
+            while self.end_of(self.refresh(&getter)).await < expired {}
+        } else if !is_good {
             let began = self.refresh(getter);
             if !got.is_some_and(|(at, took)| took > QUICK && now < at + STALE) {
-                let mut state = self.0.subscribe();
-                let over = state.wait_for(|state| state.getting != Some(began));
                 // What there is has to do.
-                let _ = tokio::time::timeout_at(began + PATIENCE, over).await;
+                let _ = tokio::time::timeout_at(began + PATIENCE, self.end_of(began)).await;
             }
         }
         self.last()
+    }
+
+    /// Waits for the attempt that began then, and gives that time.
+    async fn end_of(&self, began: Instant) -> Instant {
+        let mut state = self.0.subscribe();
+        let _ = state.wait_for(|it| it.getting != Some(began)).await;
+        began
     }
 
     /// The value, however old.
@@ -98,11 +119,10 @@ impl<T: Send + Sync + 'static> Cache<T> {
             tokio::spawn(async move {
                 let mut value = getting.await.ok().flatten();
                 state.send_modify(|state| {
-                    std::mem::swap(&mut state.value, &mut value);
-                    state.got = Some((Instant::now(), began.elapsed()));
+                    value = state.take(value.take(), began);
                     state.getting = None;
                 });
-                // Freeing thousands of rows is no work for a thread that serves clients.
+                // Thousands of rows are not freed by a thread that serves clients.
                 crate::background::spawn(move || drop(value));
             });
         }
@@ -110,16 +130,16 @@ impl<T: Send + Sync + 'static> Cache<T> {
     }
 
     /// A value that was got for another reason.
-    pub(super) fn put(&self, value: Arc<T>, took: Duration) {
-        self.0.send_modify(|state| {
-            state.value = Some(value);
-            state.got = Some((Instant::now(), took));
-        });
+    pub(super) fn put(&self, value: Arc<T>, began: Instant) {
+        let mut value = Some(value);
+        self.0
+            .send_modify(|state| value = state.take(value.take(), began));
     }
 
-    /// Whoever asks next waits for a new value.
+    /// Whoever asks next waits for a value whose attempt began after this.
     pub(super) fn expire(&self) {
-        self.0.send_modify(|state| state.got = None);
+        self.0
+            .send_modify(|state| state.expired = Some(Instant::now()));
     }
 
     pub(super) fn unwanted_for(&self) -> Duration {
@@ -142,12 +162,25 @@ mod tests {
     async fn what_took_long_is_good_for_long_unless_it_expires() {
         let cache = Cache::default();
         assert_eq!(get(&cache, 1).await, Some(1));
-        cache.put(Arc::new(2), Duration::ZERO);
-        assert_eq!(get(&cache, 3).await, Some(3));
-        cache.put(Arc::new(4), Duration::from_secs(1));
+        cache.put(Arc::new(2), Instant::now());
+        let is_good = |after| cache.0.borrow().is_good(Instant::now() + after);
+        assert!(!is_good(AGE_MAX));
+        cache.put(Arc::new(4), Instant::now() - Duration::from_secs(1));
         assert_eq!(get(&cache, 5).await, Some(4));
         cache.expire();
         assert_eq!(get(&cache, 6).await, Some(6));
+    }
+
+    #[tokio::test]
+    async fn what_began_before_it_expired_is_not_taken() {
+        let cache = Cache::default();
+        let (give, given) = oneshot::channel();
+        let began = cache.refresh(|| async { given.await.ok() });
+        while Instant::now() == began {}
+        cache.expire();
+        cache.put(Arc::new(1), began);
+        let giving = async { give.send(Arc::new(2)).expect("is waited for") };
+        assert_eq!(tokio::join!(get(&cache, 3), giving).0, Some(3));
     }
 
     #[tokio::test]

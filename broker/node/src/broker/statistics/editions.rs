@@ -5,18 +5,18 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::UNWANTED_MAX;
 use super::report::{Part, push};
 use crate::broker::random;
 use crate::lock::lock;
 
-/// Those that are kept: all who follow ask once in each period, and a period makes one.
-const KEPT_MAX: usize = 2;
+/// An edition is kept for longer than a period, in which all who follow ask once; and so many are.
+const KEPT_FOR: Duration = Duration::from_secs(7);
+const KEPT_MAX: usize = 4;
 
 /// A part as it was at one moment. The default, with number 0, is the empty one.
 #[derive(Debug, Default)]
@@ -102,7 +102,7 @@ impl<T: Part> Given<T> {
 
     /// Long work too.
     pub(super) fn forget_unwanted(&self) {
-        lock(&self.0).retain(|(at, _)| at.elapsed() < UNWANTED_MAX);
+        lock(&self.0).retain(|(at, _)| at.elapsed() < KEPT_FOR);
     }
 }
 
@@ -140,7 +140,7 @@ mod tests {
         let first = queues(1000);
         assert!(follow(&mut follower, &given, &first) > 1000);
         assert!(follow(&mut idler, &given, &first) > 1000);
-        for count in [1001, 999, 1002] {
+        for count in [1001, 999, 1002, 1003] {
             let part = queues(count);
             assert!(follow(&mut follower, &given, &part) < 64);
             let before = Arc::clone(&follower.part);

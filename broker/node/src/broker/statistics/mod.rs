@@ -20,9 +20,10 @@ mod survey;
 mod view;
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use warren_broker_core::session::Session;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::Time;
@@ -59,7 +60,7 @@ pub(crate) struct Statistics {
     connections: Exchanged<Connections>,
     queue_indexes: QueueIndexes,
     /// The earliest time for it: callers in a loop must not keep all nodes surveying.
-    next_fresh_view: Mutex<Option<tokio::time::Instant>>,
+    next_fresh_view: Mutex<Option<Instant>>,
 }
 
 impl SessionReport {
@@ -113,7 +114,7 @@ impl Broker {
             let snapshot = Arc::new(surveyor.sum_up(&broker, census, ends_period));
             if ends_period {
                 let cache = &broker.statistics.local;
-                cache.put(Arc::clone(&snapshot), began.elapsed());
+                cache.put(Arc::clone(&snapshot), began);
                 broker.statistics.queue_indexes.forget_unwanted();
             }
             snapshot
@@ -154,11 +155,11 @@ pub(crate) fn start(broker: &Arc<Broker>, cluster: &Arc<Cluster>) {
 }
 
 async fn keep(broker: Weak<Broker>, inbox: Arc<Inbox>) -> Option<()> {
-    let mut end = tokio::time::Instant::now();
+    let mut end = Instant::now();
     loop {
         let is_over = tokio::time::timeout_at(end, inbox.filled.notified()).await;
         let broker = broker.upgrade()?;
-        if is_over.is_ok() && tokio::time::Instant::now() < end {
+        if is_over.is_ok() && Instant::now() < end {
             broker.with_surveyor(Surveyor::drain).await;
             continue;
         }
@@ -166,6 +167,6 @@ async fn keep(broker: Weak<Broker>, inbox: Arc<Inbox>) -> Option<()> {
         tokio::spawn(follow(Arc::downgrade(&broker)));
         let now = Time(events::now_millis());
         let left = now.millis_to_multiple(PERIOD_MILLIS, PERIOD_MILLIS / 2);
-        end = tokio::time::Instant::now() + Duration::from_millis(left);
+        end = Instant::now() + Duration::from_millis(left);
     }
 }

@@ -227,9 +227,9 @@ impl Broker {
         }
         audit::pass_over();
         let view = self.view(Parts::CONNECTIONS).await;
-        let known: BTreeMap<u64, _> = view.connections().map(|(_, it)| (it.id().0, it)).collect();
         let mut outcome = Ok(());
         for (node, sessions) in by_node {
+            let known = view.node(node).and_then(|it| it.connections.as_ref());
             for some in sessions.chunks(SESSIONS_AT_ONCE) {
                 let command = Command {
                     close: some.to_vec(),
@@ -242,7 +242,7 @@ impl Broker {
                 }
                 for session in some {
                     let mut event = audit::Event::new("connection", "close").with("reason", reason);
-                    if let Some(it) = known.get(session) {
+                    if let Some(it) = known.and_then(|it| it.open.get(&SessionId(*session))) {
                         event = event
                             .name(&it.name)
                             .vhost(&it.vhost)
