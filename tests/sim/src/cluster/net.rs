@@ -103,6 +103,8 @@ struct Way {
     /// When its node notices that it is broken.
     notice_at: Option<u64>,
     dial_at: u64,
+    /// It is about to be reset, and to be dialed again after so long.
+    reset_for: Option<u64>,
 }
 
 impl Way {
@@ -162,6 +164,14 @@ impl Net {
     pub(crate) fn slow(&mut self, from: NodeId, to: NodeId, micros: [u64; CLASSES]) {
         if let Some(way) = self.ways.get_mut(&(from, to)) {
             way.slow_micros = micros;
+        }
+    }
+
+    /// The way is lost at once and for so long, while the other way holds.
+    pub(crate) fn reset(&mut self, from: NodeId, to: NodeId, micros: u64) {
+        let way = self.ways.get_mut(&(from, to));
+        if let Some(way) = way.filter(|way| way.up.is_some()) {
+            way.reset_for = Some(micros);
         }
     }
 
@@ -311,6 +321,12 @@ fn turn_way(
         events.push((from, Event::Connected(to)));
         return;
     };
+    if let Some(micros) = way.reset_for.take() {
+        way.close(false, now, rng);
+        way.dial_at = now + micros;
+        events.push((from, Event::Lost(to)));
+        return;
+    }
     let gone = incarnation != Some(of);
     if knows && !gone && !silent {
         way.notice_at = None;

@@ -13,6 +13,10 @@ const LAG_MICROS: u64 = 2_000_000;
 const LED_MICROS: u64 = 600_000;
 /// A policy is obeyed within this, or the accident is left out.
 const OBEYED_MICROS: u64 = 1_000_000;
+/// Somebody publishes within this, or the accident is left out.
+const PUBLISHED_MICROS: u64 = 1_000_000;
+/// Shorter than any lease or election: nothing else makes the node ask again.
+const UNANSWERED_MICROS: u64 = 400_000;
 
 impl Cluster {
     /// Perhaps one of them.
@@ -20,7 +24,25 @@ impl Cluster {
         match self.rng.below(6) {
             0 if self.calm_down() => self.lead_by_an_old_policy(),
             1 if self.calm_down() => self.rule_out_a_beginner(),
+            2 if self.calm_down() => self.lose_answers(),
             _ => {}
+        }
+    }
+
+    /// Leaders have no way to a publisher's node, which has its ways to them and notices nothing.
+    /// The run heals meanwhile, so that no later publish brings the answers.
+    fn lose_answers(&mut self) {
+        let waiting = |cluster: &Self| {
+            let mut links = cluster.places.iter().filter_map(|it| it.link.as_ref());
+            Some(links.find(|it| it.client.unconfirmed() > 0)?.session.node())
+        };
+        self.go_round_until(PUBLISHED_MICROS, |cluster| waiting(cluster).is_some());
+        let Some(node) = waiting(self) else {
+            return;
+        };
+        self.trace.note("answers are lost", node.0, 0);
+        for host in &self.hosts {
+            self.net.reset(host.id, node, UNANSWERED_MICROS);
         }
     }
 
