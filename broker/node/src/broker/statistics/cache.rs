@@ -162,9 +162,9 @@ mod tests {
     async fn what_took_long_is_good_for_long_unless_it_expires() {
         let cache = Cache::default();
         assert_eq!(get(&cache, 1).await, Some(1));
-        cache.put(Arc::new(2), Instant::now());
-        let is_good = |after| cache.0.borrow().is_good(Instant::now() + after);
-        assert!(!is_good(AGE_MAX));
+        // It has taken no time at all.
+        cache.put(Arc::new(2), Instant::now() + Duration::from_secs(3600));
+        assert_eq!(get(&cache, 3).await, Some(3));
         cache.put(Arc::new(4), Instant::now() - Duration::from_secs(1));
         assert_eq!(get(&cache, 5).await, Some(4));
         cache.expire();
