@@ -15,7 +15,7 @@ use crate::log::Damaged;
 use crate::log::disk::{Completion, FileName};
 use crate::machine::Malformed;
 use crate::peer_message::Envelope;
-use crate::rows::{Change, Committed, Transaction, WaitFor};
+use crate::rows::{Change, Committed, Transaction, Version, WaitFor};
 
 /// Something that happens to a lane.
 #[derive(Debug)]
@@ -131,6 +131,9 @@ pub struct Outputs<E, T> {
     /// Rows written, per shard in the order of their versions. After a start the first ones are
     /// all rows that exist.
     pub changes: Vec<(ShardId, Vec<Change>)>,
+    /// The version of the definitions, where `changes` tells of them by what exists, after a start
+    /// or an install: a delete leaves no row that has its version.
+    pub restored: Option<Version>,
     /// What came of transactions. `None`: the lane refused it (stopping, no room in the log).
     pub committed: Vec<(T, Option<Committed>)>,
     /// Whether the unlogged rows that were asked for are in `changes`, of this step or one before:
@@ -161,6 +164,7 @@ impl<E, T> Default for Outputs<E, T> {
     fn default() -> Self {
         Self {
             changes: Vec::new(),
+            restored: None,
             committed: Vec::new(),
             caught_up: Vec::new(),
             done: Vec::new(),
@@ -181,6 +185,7 @@ impl<E, T> Outputs<E, T> {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
+            && self.restored.is_none()
             && self.committed.is_empty()
             && self.caught_up.is_empty()
             && self.done.is_empty()
@@ -197,6 +202,7 @@ impl<E, T> Outputs<E, T> {
     /// Forgets everything, keeps the room.
     pub fn clear(&mut self) {
         self.changes.clear();
+        self.restored = None;
         self.committed.clear();
         self.caught_up.clear();
         self.done.clear();

@@ -406,8 +406,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     fn tell_rows(&mut self, outputs: &mut Outputs<M::Effect, T>) {
         if !self.told_rows {
             self.told_rows = true;
-            let all = self.rows[0].machine().all();
-            outputs.changes.push((ShardId::DEFINITIONS, all));
+            let rows = self.rows[0].machine();
+            outputs.changes.push((ShardId::DEFINITIONS, rows.all()));
+            outputs.restored = Some(rows.version());
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use warren_cluster_core::ids::{Incarnation, ShardId};
 use warren_cluster_core::inbox::Input;
-use warren_cluster_core::rows::{Change, WaitFor};
+use warren_cluster_core::rows::{Change, Version, WaitFor};
 
 use super::{Driver, LaneInput, NodeTask, Notice, letters};
 use crate::definitions::{PermissionKey, PolicyKey, Store, kind};
@@ -24,6 +24,7 @@ const RULED_OUT_TEXT: &str = "broker forced connection closure with reason 'node
 pub(super) fn apply<D: Driver>(
     driver: &mut D,
     changes: &[(ShardId, Vec<Change>)],
+    restored: Option<Version>,
     follow_ups: &mut VecDeque<LaneInput>,
 ) {
     let stores = || {
@@ -58,29 +59,24 @@ pub(super) fn apply<D: Driver>(
             Err(error) => driver.notice(Notice::UnreadableRow(error.to_string())),
         }
     }
+    if let Some(version) = restored {
+        next.reach(version);
+    }
     let orphans = definitions().filter_map(|(_, it)| incarnations::orphans(&next, it));
     follow_ups.extend(orphans.map(|transaction| Input::Transact {
         shard: ShardId::LOCAL_DEFINITIONS,
         transaction,
         wait: WaitFor::Nothing,
     }));
-    let home = driver.home();
     // The node may not have taken its next incarnation yet.
-    let is_ended = next.has_ended(home);
+    let is_ended = next.has_ended(driver.home());
     driver.set_topology(next);
     if !is_first {
         note_other_policies(driver, definitions().flat_map(|(_, changes)| changes));
         note_other_rights(driver, definitions().flat_map(|(_, changes)| changes));
     }
     for (store, changes) in stores() {
-        // Of connections that went while they declared these queues, or whose node was ruled out
-        // meanwhile: such a connection has lost them and is closed.
-        let is_open = |session| !is_ended && driver.is_open(session);
-        let left = leftovers::ownerless(store, changes, home, is_open);
-        for (cleanup, session) in left {
-            driver.note(NodeTask::Cleanup(cleanup));
-            close(driver, session);
-        }
+        clean_up_ownerless(driver, store, changes, is_ended);
     }
     for deletion in definitions().flat_map(|(_, changes)| changes.iter().filter_map(Deletion::of)) {
         driver.note(NodeTask::SendAway(deletion));
@@ -88,6 +84,16 @@ pub(super) fn apply<D: Driver>(
     // The task reads the topology, so that is in place first.
     if is_ruled_out {
         driver.note(NodeTask::Renew);
+    }
+}
+
+/// Queues of connections that went while they declared them, or whose node was ruled out meanwhile
+/// (`is_ended`): such a connection has lost them and is closed.
+fn clean_up_ownerless(driver: &mut impl Driver, store: Store, changes: &[Change], is_ended: bool) {
+    let is_open = |session| !is_ended && driver.is_open(session);
+    for (cleanup, session) in leftovers::ownerless(store, changes, driver.home(), is_open) {
+        driver.note(NodeTask::Cleanup(cleanup));
+        close(driver, session);
     }
 }
 

@@ -23,7 +23,8 @@ pub fn take(
     follow_ups: &mut VecDeque<LaneInput>,
 ) {
     if !outputs.changes.is_empty() {
-        changes::apply(driver, &outputs.changes, follow_ups);
+        let restored = outputs.restored.take();
+        changes::apply(driver, &outputs.changes, restored, follow_ups);
         outputs.changes.clear();
     }
     if mem::take(&mut outputs.taken_back) {

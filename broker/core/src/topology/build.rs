@@ -75,6 +75,11 @@ impl Topology {
         result
     }
 
+    /// It has all replicated rows as they are after this write, which may have left none.
+    pub fn reach(&mut self, version: Version) {
+        self.replicated = version.max(self.replicated);
+    }
+
     fn apply_row(&mut self, step: &Step<'_>) -> Result<(), RowError> {
         let kind = step.change.row.kind;
         let of_node = [

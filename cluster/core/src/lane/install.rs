@@ -586,8 +586,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     // What came of them in detail is known to those alone who applied them.
                     let told = settled.into_iter().filter_map(|(wait, _)| wait.ticket());
                     outputs.committed.extend(told.map(|ticket| (ticket, None)));
-                    let changes = changes(&before, self.rows[at].machine());
-                    outputs.changes.push((it.shard, changes));
+                    let rows = self.rows[at].machine();
+                    outputs.changes.push((it.shard, changes(&before, rows)));
+                    if it.shard == ShardId::DEFINITIONS {
+                        outputs.restored = Some(rows.version());
+                    }
                 }
             }
             None => {}

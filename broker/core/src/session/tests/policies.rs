@@ -1,12 +1,13 @@
 //! Policies: what they change of queues and exchanges that there are, as clients see it.
 
-use warren_cluster_core::rows::Write;
+use warren_cluster_core::rows::{Version, Write};
 use warren_protocol::methods::{QueueDeclare, QueuePurge};
 use warren_protocol::{FieldTable, FieldValue, Properties, Table};
 
 use super::dead_letters::world;
 use super::world::{World, publish_frames, short};
-use crate::definitions::{ApplyTo, ExchangeKind, PolicyKey, PolicyKind, PolicyRow};
+use crate::definitions::{ApplyTo, ExchangeKind, PolicyKey, PolicyKind, PolicyRow, Store};
+use crate::shard::input::{Input, QueueConfig};
 
 pub(super) fn set(
     world: &mut World,
@@ -107,6 +108,37 @@ fn a_policy_that_goes_leaves_what_the_argument_says() {
     }
     clear(&mut world, "short");
     assert_eq!(fill(&mut world), "5");
+}
+
+/// The leader before had newer definitions, whose last write was a delete.
+#[test]
+fn a_policy_that_was_refused_holds_once_a_snapshot_has_brought_the_version() {
+    let (mut world, client) = world(&[("q", FieldTable::new())]);
+    set(
+        &mut world,
+        PolicyKind::User,
+        "short",
+        "max-length",
+        1.into(),
+    );
+    let version = Version(world.topology.version(Store::Replicated).0 + 2);
+    let vhost = world.topology.vhost("/").expect("is there");
+    let queue = vhost.queue(b"q").expect("is declared");
+    let config = QueueConfig {
+        auto_delete: false,
+        options: world.topology.options(queue).encode(),
+        version,
+    };
+    let (shard, queue) = (queue.row.shard, queue.id());
+    world.ask(shard, Input::Configure { queue, config });
+    clear(&mut world, "short");
+    let fill = |world: &mut World| {
+        (0..3).for_each(|_| world.publish(client, 1, "q", "x"));
+        count(world, client, "q")
+    };
+    assert_eq!(fill(&mut world), "1");
+    world.restore(version);
+    assert_eq!(fill(&mut world), "4");
 }
 
 #[test]

@@ -140,14 +140,31 @@ impl World {
         let shard = ShardId::DEFINITIONS;
         let committed = self.lane.transact(shard, transaction, &mut outputs);
         self.take(outputs);
-        while self.sweep.is_busy() {
-            let mut work = Work::default();
-            self.sweep.step(&self.topology, &mut work);
-            self.hand_over(node::NODE, work);
-        }
+        self.finish_sweep();
         match committed {
             Committed::Yes { first } => first,
             Committed::Conflict { .. } => panic!("the preconditions hold"),
+        }
+    }
+
+    /// A snapshot of the definitions comes, which has the same rows at this version.
+    pub(super) fn restore(&mut self, version: Version) {
+        self.take(LaneOutputs {
+            changes: vec![(ShardId::DEFINITIONS, Vec::new())],
+            restored: Some(version),
+            ..LaneOutputs::default()
+        });
+        self.finish_sweep();
+    }
+
+    fn finish_sweep(&mut self) {
+        loop {
+            let mut work = Work::default();
+            self.sweep.step(&self.topology, &mut work);
+            self.hand_over(node::NODE, work);
+            if !self.sweep.is_busy() {
+                return;
+            }
         }
     }
 

@@ -29,6 +29,11 @@ pub(super) struct Node {
 }
 
 impl Node {
+    /// The version of the definitions that it was last told of as a whole.
+    pub(super) fn restored(&self) -> Option<Version> {
+        self.outputs.restored
+    }
+
     /// Whether it was told of an unlogged row.
     pub(super) fn knows(&self, name: &'static [u8]) -> bool {
         let named = |row: &RowKey| row.key == name;

@@ -8,7 +8,7 @@ use crate::batch::Outcome;
 use crate::consensus::MemberChange;
 use crate::ids::{NodeId, ReplicaId, ShardId};
 use crate::inbox::Input;
-use crate::rows::Write;
+use crate::rows::{Version, Write};
 
 const ROWS: ShardId = ShardId::DEFINITIONS;
 const SHARD: ShardId = ShardId(1);
@@ -90,6 +90,23 @@ fn who_is_left_follows_the_definitions_after_their_recovery() {
         put(&mut net, 2, 4);
         assert_eq!(net.nodes[3].definitions.len(), 3);
     }
+}
+
+#[test]
+fn who_gets_the_definitions_whole_is_told_the_version_of_their_last_delete() {
+    let mut net = cluster(4, ROWS);
+    put(&mut net, 0, 1);
+    put(&mut net, 0, 2);
+    net.transact_in(ROWS, 0, 3, Write::Delete { row: key(2) });
+    net.pass(400);
+    assert_eq!(net.nodes[3].restored(), Some(Version(0)));
+    let (shard, replica) = (ROWS, ReplicaId::new(NodeId(4), 100));
+    net.input(3, Input::AddReplica { shard, replica });
+    change(&mut net, (ROWS, 0), MemberChange::Learner(replica));
+    assert_eq!(net.nodes[3].restored(), Some(Version(3)), "by an install");
+    net.crash(3);
+    net.start(3);
+    assert_eq!(net.nodes[3].restored(), Some(Version(3)), "by a start");
 }
 
 /// Proposes something, and gives what has come of all that a node has proposed.
