@@ -338,12 +338,11 @@ impl Consensus {
     }
 
     /// Decides alone from here on, with what it has: the majority is lost for ever. Nothing where
-    /// it leads.
-    ///
-    /// # Errors
-    /// The consensus library's own.
-    pub fn recover(&mut self) -> Result<(), Error> {
-        self.group_mut().map_or(Ok(()), Group::recover)
+    /// there is a leader. The entry `first` comes before any that is proposed.
+    pub fn recover(&mut self, first: Option<Bytes>) {
+        if let Some(group) = self.group_mut() {
+            group.recover(first);
+        }
     }
 
     /// The way to a peer is lost: it is asked where it stands before it is sent more.

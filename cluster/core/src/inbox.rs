@@ -71,7 +71,11 @@ pub enum Input<I, T> {
     TransferLeadership { shard: ShardId, to: ReplicaId },
     /// The majority of this shard is lost for ever: this node's replica decides alone from here
     /// on, with what it has. An operator says so; nothing happens where it leads or is alone.
-    Recover { shard: ShardId },
+    Recover {
+        shard: ShardId,
+        /// Whether all nodes can read a [`crate::rows::Write::Leap`].
+        may_leap: bool,
+    },
     /// A node's unlogged rows of its incarnations up to this one are gone, and what it still tells
     /// of them does not count.
     Fence {

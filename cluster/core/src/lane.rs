@@ -462,7 +462,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::Disconnected { node } => self.disconnected(node, now.mono),
                 Input::AddReplica { shard, replica } => self.host(shard, replica)?,
                 Input::RemoveReplica { shard, replica } => self.vacate(shard, replica),
-                Input::Recover { shard } => self.recover_shard(shard),
+                Input::Recover { shard, may_leap } => self.recover_shard(shard, may_leap, now),
                 Input::ChangeMembers { shard, changes } => self.change_members(shard, &changes),
                 Input::TransferLeadership { shard, to } => self.transfer(shard, to, now),
                 Input::Reconciled { shard, term } => {
@@ -528,12 +528,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if self.course != Course::Running {
             return false;
         }
-        let mut batch = Batch::new(transaction.encoded_len());
-        batch.push(|out| transaction.encode(out));
         // What nobody waits for is told at the next tick.
         self.quiet &= matches!(wait, WaitFor::Everywhere(_));
         self.touched.insert(shard);
-        self.rows[at].push(batch, wait, now)
+        self.rows[at].push(transaction.batch(), wait, now)
     }
 
     fn ask(

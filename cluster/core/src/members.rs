@@ -32,6 +32,9 @@ pub const ADMINS_SINCE: u32 = 2;
 /// Rows that there may be of administrators whose time is not over.
 pub const ADMINS_MAX: usize = 1000;
 
+/// The version from which on nodes can read [`crate::rows::Write::Leap`].
+pub const LEAPS_SINCE: u32 = 2;
+
 /// The first kind of row that is the cluster's own; all above are too.
 pub const KINDS_FIRST: u8 = 240;
 /// The version of the cluster that this build makes, and the newest that it can serve in.

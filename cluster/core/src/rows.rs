@@ -1,7 +1,7 @@
 //! The definitions machine: versioned rows, changed by transactions with preconditions.
 //!
 //! It knows nothing of what a row means. Invariants:
-//! - every write takes a version of its own, ascending without gaps from 1;
+//! - every write takes a version of its own, ascending from 1, without gaps but by [`Write::Leap`];
 //! - a transaction is applied whole or not at all;
 //! - a row's version is that of the write that made its present value.
 
@@ -13,7 +13,7 @@ mod tests;
 
 use bytes::Bytes;
 
-use crate::ids::{Incarnation, NodeId};
+use crate::ids::{Incarnation, NodeId, Time};
 
 pub use machine::Rows;
 
@@ -35,6 +35,16 @@ impl Version {
         let node = (node.0 & Self::NODE_MASK) << Self::NODE_SHIFT;
         let incarnation = (incarnation.0 & Self::LIFE_MASK) << Self::LIFE_SHIFT;
         Self(Self::LOCAL | node | incarnation)
+    }
+
+    /// One that no lost replica has given, where one that has come this far is to decide alone:
+    /// neither by going on from here, nor after such a leap of its own at an earlier time.
+    #[must_use]
+    pub(crate) fn beyond_lost(self, now: Time) -> Self {
+        const LOST_WRITES_MAX: u64 = 1 << 32;
+        const WRITES_EACH_MILLI: u64 = 1 << 10;
+        let by_time = now.0.saturating_mul(WRITES_EACH_MILLI).min(Self::LOCAL / 2);
+        Self(by_time.max(self.0 + LOST_WRITES_MAX))
     }
 
     /// The node whose unlogged rows have such a version.
@@ -72,6 +82,8 @@ pub enum Write {
     Delete {
         row: RowKey,
     },
+    /// No change, but the next write has a version after this one.
+    Leap(Version),
 }
 
 /// Preconditions and writes, applied whole or not at all.

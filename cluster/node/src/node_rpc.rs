@@ -21,7 +21,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use warren_cluster_core::consensus::Members;
 use warren_cluster_core::ids::{Index, NodeId, ReplicaId, ShardId, Term};
 use warren_cluster_core::lane::ShardStatus;
-use warren_cluster_core::members::{CLUSTER_VERSION, Directory, KEYS_SINCE};
+use warren_cluster_core::members::{CLUSTER_VERSION, Directory, KEYS_SINCE, LEAPS_SINCE};
 use warren_cluster_core::placement::driver::{self, Report, Reports};
 
 use crate::admission::{Registrar, with_announced};
@@ -536,7 +536,10 @@ pub(crate) fn recover_here(
         rpc.recovers.store(true, Ordering::Release);
         tokio::spawn(record(Arc::clone(rpc), ReplicaId(request.replica)));
     }
-    registrar.lane.recover(status.shard);
+    let directory = registrar.directory();
+    let cluster = directory.cluster.as_ref();
+    let may_leap = cluster.is_some_and(|it| it.value.version >= LEAPS_SINCE);
+    registrar.lane.recover(status.shard, may_leap);
     Ok(())
 }
 

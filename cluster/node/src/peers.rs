@@ -315,7 +315,7 @@ pub(crate) trait Lane: Send + Sync + 'static {
     fn act(&self, steps: Vec<(ShardId, Step)>);
 
     /// Makes this node's replica of a shard decide alone.
-    fn recover(&self, shard: ShardId);
+    fn recover(&self, shard: ShardId, may_leap: bool);
 
     /// Takes the next step towards a log without these files.
     fn erase(&self, files: Vec<FileName>);
@@ -395,8 +395,8 @@ where
         }));
     }
 
-    fn recover(&self, shard: ShardId) {
-        self.submit([Input::Recover { shard }]);
+    fn recover(&self, shard: ShardId, may_leap: bool) {
+        self.submit([Input::Recover { shard, may_leap }]);
     }
 
     fn erase(&self, files: Vec<FileName>) {

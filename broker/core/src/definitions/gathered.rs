@@ -74,8 +74,9 @@ impl Gathered {
             self.open.preconditions.push(precondition);
         }
         for write in piece.writes {
-            let (Write::Put { row, .. } | Write::Delete { row }) = &write;
-            self.written.insert(row.clone());
+            if let Write::Put { row, .. } | Write::Delete { row } = &write {
+                self.written.insert(row.clone());
+            }
             self.open.writes.push(write);
         }
     }

@@ -109,7 +109,7 @@ fn tombstone() -> (RowKey, bytes::Bytes) {
     };
     match tombstone.put() {
         warren_cluster_core::rows::Write::Put { row, value } => (row, value),
-        warren_cluster_core::rows::Write::Delete { .. } => panic!("a tombstone is put"),
+        _ => panic!("a tombstone is put"),
     }
 }
 
@@ -120,7 +120,7 @@ fn incarnation() -> (RowKey, bytes::Bytes) {
     };
     match incarnation.put(HOME.node) {
         warren_cluster_core::rows::Write::Put { row, value } => (row, value),
-        warren_cluster_core::rows::Write::Delete { .. } => panic!("a life is put"),
+        _ => panic!("a life is put"),
     }
 }
 

@@ -245,7 +245,7 @@ fn gather(removal: &mut Removal<'_>, gathered: &mut Gathered) {
                 let tombstone = queue.and_then(|queue| Tombstone::decode(queue, value));
                 tombstone.is_ok_and(|it| !it.shard.is_unlogged())
             }
-            Write::Put { .. } => true,
+            Write::Put { .. } | Write::Leap(_) => true,
             Write::Delete { row } => row.kind != kind::TOMBSTONE,
         });
         gathered.add(piece);

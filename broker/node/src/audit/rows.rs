@@ -47,6 +47,7 @@ pub(super) fn changes(who: &Who, topology: &Topology, transaction: &Transaction)
         let (row, after) = match write {
             Write::Put { row, value } => (row, Some(value.clone())),
             Write::Delete { row } => (row, None),
+            Write::Leap(_) => continue,
         };
         // A user whose connections are to end is deleted and written again.
         if let Some(last) = changes.last_mut().filter(|last| last.row == *row) {

@@ -6,6 +6,8 @@
 //! - a replica grants no vote in the first election timeout after its start (rule 8): it may have
 //!   answered a leader's beat before, and a lease counts on that.
 
+mod recovery;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -13,11 +15,11 @@ use raft::prelude::{ConfChange, ConfChangeV2, EntryType, MessageType};
 use raft::{Config, ProgressState, RawNode, SnapshotStatus, StateRole};
 use smallvec::SmallVec;
 
+use self::recovery::Recovering;
 use super::kept::Kept;
-use super::members;
 use super::{
-    Entry, EntryKind, Error, Fitness, Hard, MISSED_TICKS, MemberChange, Members, Message, Ready,
-    SnapshotOf, Start,
+    Entry, EntryKind, Error, Fitness, Hard, MISSED_TICKS, Members, Message, Ready, SnapshotOf,
+    Start,
 };
 use crate::ids::{Index, Instant, ReplicaId, Term};
 use crate::timing::{ELECTION_TICKS, IDLE_BEAT_MILLIS, LEADER_LEASE_MILLIS, TICK_MILLIS};
@@ -37,9 +39,6 @@ const UNFIT_TICKS: usize = 2 * ELECTION_TICKS as usize;
 const PROMPT_TICKS: usize = 4;
 /// Between the turns of two voters who miss a leader: enough for the first to be elected.
 const TURN_TICKS: u64 = 2;
-/// Terms that those who are lost for ever may have led in without this replica. Other nodes
-/// remember the latest that they were told of, and go by no earlier one.
-const LOST_TERMS_MAX: u64 = 1 << 20;
 
 pub(super) struct Group {
     node: RawNode<Kept>,
@@ -62,8 +61,7 @@ pub(super) struct Group {
     answered_in: u64,
     /// Answers to heartbeats that were sent before this do not count.
     answers_since: Instant,
-    /// Changes of members that were forced, and are not in the log yet.
-    recovering: Vec<MemberChange>,
+    recovering: Option<Recovering>,
     /// The lead is being given away: nothing is done as its holder any more.
     lease_given_up: Option<u64>,
     fitness: Fitness,
@@ -128,7 +126,7 @@ impl Group {
             answered: BTreeMap::new(),
             answered_in: 0,
             answers_since: Instant(0),
-            recovering: Vec::new(),
+            recovering: None,
             lease_given_up: None,
             fitness: Fitness::Fit,
             ends: [0; PROMPT_TICKS + 2],
@@ -474,51 +472,6 @@ impl Group {
         self.node.raft.step(message).map_err(refused)
     }
 
-    /// Becomes the only voter without asking anybody, and leads. What that makes of the members
-    /// goes into the log as soon as it does; before that is on disk it has not happened.
-    pub(super) fn recover(&mut self) -> Result<(), Error> {
-        if self.node.raft.state == StateRole::Leader {
-            return Ok(());
-        }
-        let me = self.id();
-        if !self.members().outgoing.is_empty() {
-            self.force(&ConfChangeV2::default())?;
-        }
-        let members = self.members().clone();
-        let mut changes = Vec::new();
-        if !members.voters.contains(&me) {
-            changes.push(MemberChange::Voter(me));
-        }
-        let others = members.all().filter(|id| *id != me);
-        changes.extend(others.map(MemberChange::Remove));
-        for change in &changes {
-            self.force(&members::change_of(std::slice::from_ref(change)))?;
-        }
-        // An operator who was not answered in time says so again.
-        self.recovering.extend(changes);
-        let raft = &mut self.node.raft;
-        raft.become_follower(raft.term + LOST_TERMS_MAX, raft::INVALID_ID);
-        self.campaign()
-    }
-
-    fn force(&mut self, change: &ConfChangeV2) -> Result<(), Error> {
-        let state = self.node.apply_conf_change(change).map_err(refused)?;
-        self.node.mut_store().set_members(&state);
-        self.members_changed();
-        Ok(())
-    }
-
-    /// The log says what was forced, once this replica leads.
-    fn record_recovery(&mut self) {
-        if self.recovering.is_empty() || self.node.raft.state != StateRole::Leader {
-            return;
-        }
-        let entry = members::entry_of(&self.recovering);
-        if self.propose(EntryType::EntryConfChangeV2, entry).is_ok() {
-            self.recovering.clear();
-        }
-    }
-
     /// Whether a change of members is in the log and not applied, or half way.
     pub(super) fn changes_members(&self) -> bool {
         self.node.raft.has_pending_conf() || !self.members().outgoing.is_empty()
@@ -581,7 +534,10 @@ impl Group {
     }
 
     pub(super) fn ready(&mut self) -> Option<Ready> {
-        self.record_recovery();
+        if self.recovering.is_some() {
+            // What comes of it is seen in the shard's status, and the operator can say it again.
+            let _ = self.go_on_recovering();
+        }
         if !self.node.has_ready() {
             if self.free.is_empty() {
                 return None;
@@ -680,14 +636,13 @@ impl Group {
             }
             EntryKind::MemberChange => {
                 let change = ConfChange::parse_from_bytes(&entry.data).map_err(malformed)?;
-                self.node.apply_conf_change(&change)
+                self.node.apply_conf_change(&change).map_err(refused)?
             }
             EntryKind::MembersChange => {
                 let change = ConfChangeV2::parse_from_bytes(&entry.data).map_err(malformed)?;
-                self.node.apply_conf_change(&change)
+                self.apply_change(&change)?
             }
         };
-        let state = state.map_err(refused)?;
         let raft = &mut self.node.raft;
         if raft.state == StateRole::Leader && raft.prs().get(raft.id).is_none() {
             // Elected after it was to be removed. The library panics over a leader that is no

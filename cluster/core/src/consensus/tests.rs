@@ -550,8 +550,13 @@ fn who_is_to_decide_alone_leads_once_its_log_is_on_disk() {
     let entries = left.ready().expect("an entry");
     left.step(Message::of(&told(MessageType::MsgHeartbeat)), Instant(0))
         .expect("taken");
+    for _ in 0..ELECTION_TICKS {
+        left.recover(None);
+        assert_eq!(left.leader(), Some((Term(4), ReplicaId(1))), "it is led");
+        left.tick(Instant(0));
+    }
     for _ in 0..2 {
-        left.recover().expect("taken for later");
+        left.recover(None);
         assert_eq!(left.leads(), None);
     }
     left.on_persisted(entries.number);

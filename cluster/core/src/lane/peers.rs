@@ -12,6 +12,7 @@ use crate::inbox::Outputs;
 use crate::machine::Machine;
 use crate::peer_message::{self, Beat, ClientMessage, PeerMessage};
 use crate::replica::Replica;
+use crate::rows::{Transaction, Write};
 use crate::timing::{
     BEAT_MILLIS, FOLLOWER_IDLE_MILLIS, IDLE_BEAT_MILLIS, LEADER_IDLE_MILLIS, RULE_OUT_MILLIS,
     TICK_MILLIS, TICK_MILLIS_MIN,
@@ -418,12 +419,18 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// An operator says that the shard's majority is lost for ever.
-    pub(super) fn recover_shard(&mut self, shard: ShardId) {
-        // What comes of it is seen in the shard's status.
-        let _ = with_replica!(self, shard, it => {
-            let led = it.consensus().leader().is_some();
-            if led { Ok(()) } else { it.consensus_mut().recover() }
+    pub(super) fn recover_shard(&mut self, shard: ShardId, may_leap: bool, now: Now) {
+        // Shards keep versions of lost writes: as ids of queues, and to refuse older options.
+        let leap = (may_leap && shard == ShardId::DEFINITIONS).then(|| {
+            let to = self.rows[0].machine().version().beyond_lost(now.wall);
+            let transaction = Transaction {
+                preconditions: Vec::new(),
+                writes: vec![Write::Leap(to)],
+            };
+            transaction.batch()
         });
+        // What comes of it is seen in the shard's status.
+        with_replica!(self, shard, it => it.recover(leap));
         self.touched.insert(shard);
         self.wake_ticks();
     }

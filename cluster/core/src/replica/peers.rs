@@ -18,6 +18,13 @@ const WINDOW_BYTES: usize = 8 << 20;
 const RECORD_BYTES: u64 = 1 << 20;
 
 impl<M: Machine, T: Copy> Replica<M, T> {
+    /// Decides alone from here on, unless it knows a leader; `first` is applied before all that
+    /// waits for one.
+    pub(crate) fn recover(&mut self, first: Option<Batch>) {
+        let first = first.map(|batch| super::sealed(batch, self.state.time()));
+        self.consensus.recover(first);
+    }
+
     /// Whether this node has a replica of the shard.
     pub(crate) fn is_here(&self) -> bool {
         !self.consensus.is_vacant()

@@ -7,6 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::kept::Kept;
 use super::{Change, Precondition, Row, RowKey, Transaction, Version, Write};
+use crate::batch::Batch;
 use crate::machine::Malformed;
 
 /// The version that this build writes.
@@ -17,6 +18,7 @@ const PRESENT: u8 = 2;
 const UNCHANGED: u8 = 3;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
+const LEAP: u8 = 3;
 
 /// Reads from the front of some bytes; what it gives are slices of them.
 pub(super) struct Reader {
@@ -140,8 +142,19 @@ impl Transaction {
                     out.put_u8(DELETE);
                     put_row_key(out, row);
                 }
+                Write::Leap(to) => {
+                    out.put_u8(LEAP);
+                    out.put_u64_le(to.0);
+                }
             }
         }
+    }
+
+    /// It as the one command of a batch.
+    pub(crate) fn batch(&self) -> Batch {
+        let mut batch = Batch::new(self.encoded_len());
+        batch.push(|out| self.encode(out));
+        batch
     }
 
     /// Bytes that [`Self::encode`] will write.
@@ -155,6 +168,7 @@ impl Transaction {
         let writes = self.writes.iter().map(|it| match it {
             Write::Put { row: key, value } => row(key) + 4 + value.len(),
             Write::Delete { row: key } => row(key),
+            Write::Leap(_) => 9,
         });
         9 + preconditions.sum::<usize>() + writes.sum::<usize>()
     }
@@ -178,14 +192,15 @@ impl Transaction {
             });
         }
         for _ in 0..reader.u32()? {
-            let tag = reader.u8()?;
-            let row = reader.row_key()?;
-            transaction.writes.push(match tag {
+            transaction.writes.push(match reader.u8()? {
                 PUT => Write::Put {
-                    row,
+                    row: reader.row_key()?,
                     value: reader.bytes()?,
                 },
-                DELETE => Write::Delete { row },
+                DELETE => Write::Delete {
+                    row: reader.row_key()?,
+                },
+                LEAP => Write::Leap(Version(reader.u64()?)),
                 _ => return Err(reader.malformed("unknown write")),
             });
         }

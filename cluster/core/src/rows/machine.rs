@@ -120,27 +120,31 @@ impl Rows {
         let first = Version(self.last.0 + 1);
         for write in &transaction.writes {
             self.last.0 += 1;
-            changes.push(self.write(write));
+            changes.extend(self.write(write));
         }
         Committed::Yes { first }
     }
 
-    fn write(&mut self, write: &Write) -> Change {
+    fn write(&mut self, write: &Write) -> Option<Change> {
         let version = self.last;
         match write {
             Write::Put { row, value } => {
                 let kept = Kept::new(row, value, version);
                 let change = kept.change();
                 self.rows.insert(kept);
-                change
+                Some(change)
             }
             Write::Delete { row } => {
                 self.rows.remove(row);
-                Change {
+                Some(Change {
                     row: copied_key(row),
                     value: None,
                     version,
-                }
+                })
+            }
+            Write::Leap(to) => {
+                self.last = version.max(*to);
+                None
             }
         }
     }

@@ -93,6 +93,18 @@ fn deleting_what_is_not_there_takes_a_version() {
 }
 
 #[test]
+fn a_later_recovery_leaps_beyond_an_earlier_one_that_it_knows_nothing_of() {
+    let now = Time(1_800_000_000_000);
+    let first = Version(900).beyond_lost(now);
+    let second = Version(800).beyond_lost(Time(now.0 + 60_000));
+    assert!(second.0 > first.0 + 1_000_000);
+    for wrong in [0, u64::MAX] {
+        let third = second.beyond_lost(Time(wrong));
+        assert!(third.0 > second.0 + 1_000_000 && third.node().is_none());
+    }
+}
+
+#[test]
 fn a_checkpoint_is_of_one_version_and_restores() {
     let mut rows = Rows::default();
     let mut changes = Vec::new();
@@ -179,6 +191,7 @@ fn any_transaction() -> impl Strategy<Value = Transaction> {
             value: value.into()
         }),
         row().prop_map(|row| Write::Delete { row }),
+        any::<u64>().prop_map(|to| Write::Leap(Version(to))),
     ];
     (
         proptest::collection::vec(precondition, 0..5),

@@ -168,6 +168,8 @@ async fn a_shard_is_recovered_only_where_no_majority_is_left_and_with_consent() 
         assert!(recovered.text.contains(&leads), "{}", recovered.text);
     }
     assert!(shards(&mut cluster).await.iter().all(|it| it.leader == 1));
+    let leap = nodes[0].version().0 - version.0;
+    assert!(leap > 1 << 32, "beyond what the lost replicas had");
     let text = refusal(recover(&mut cluster, 1, 1, true).await);
     assert!(text.contains("nothing to recover"), "{text}");
     gone(nodes.pop().expect("one")).await;

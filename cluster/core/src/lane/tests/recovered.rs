@@ -23,6 +23,11 @@ fn put(net: &mut Net, at: usize, number: u64) {
     net.pass(400);
 }
 
+fn recover(net: &mut Net, at: usize, shard: ShardId) {
+    let may_leap = true;
+    net.input(at, Input::Recover { shard, may_leap });
+}
+
 /// Changes the members of a shard, as who lays shards out does.
 fn change(net: &mut Net, (shard, at): (ShardId, usize), change: MemberChange) {
     let changes = vec![change];
@@ -66,7 +71,7 @@ fn who_is_left_follows_the_definitions_after_their_recovery() {
         net.crash(0);
         net.crash(1);
         net.pass(2_000);
-        net.input(2, Input::Recover { shard });
+        recover(&mut net, 2, shard);
         if crashes {
             // The replica before is given up, and nothing here says which one follows it.
             net.input(3, Input::RemoveReplica { shard, replica });
@@ -89,6 +94,102 @@ fn who_is_left_follows_the_definitions_after_their_recovery() {
         net.link(2, 3);
         put(&mut net, 2, 4);
         assert_eq!(net.nodes[3].definitions.len(), 3);
+    }
+}
+
+#[test]
+fn a_write_that_waits_for_a_recovery_gets_no_version_of_a_lost_one() {
+    let mut net = cluster(3, ROWS);
+    put(&mut net, 2, 1);
+    assert_eq!(net.answered(2), [Version(1)]);
+    (0..2).for_each(|at| net.unlink(at, 2));
+    put(&mut net, 0, 2);
+    net.crash(0);
+    net.crash(1);
+    put(&mut net, 2, 3);
+    net.pass(2_000);
+    recover(&mut net, 2, ROWS);
+    net.pass(20_000);
+    assert_eq!(net.answered(2), [Version((1 << 32) + 2)]);
+    net.crash(2);
+    net.start(2);
+    assert_eq!(net.nodes[2].restored(), Some(Version((1 << 32) + 2)));
+}
+
+/// Recovers the shard at a node whose peers are all gone: it decides alone, after a restart too.
+fn must_go_on_alone(net: &mut Net, at: usize, shard: ShardId) {
+    let others = (0..net.nodes.len()).filter(|other| *other != at);
+    others.for_each(|other| net.crash(other));
+    net.pass(5_000);
+    recover(net, at, shard);
+    for when in ["recovered", "restarted"] {
+        net.pass(100);
+        let status = net.lane(at).status(shard).expect("hosted");
+        let is_alone = status.replica.is_some_and(|id| status.members.is_only(id));
+        let leads = status.leader.is_some_and(|(_, node)| node == net.id(at));
+        assert!(is_alone && leads, "{when}: {status:?}");
+        net.crash(at);
+        net.start(at);
+    }
+}
+
+/// A cluster of three voters and a learner, and the replicas of its nodes.
+fn with_learner(shard: ShardId) -> (Net, [ReplicaId; 4]) {
+    let mut net = cluster(4, shard);
+    let replica = ReplicaId::new(NodeId(4), 100);
+    net.input(3, Input::AddReplica { shard, replica });
+    change(&mut net, (shard, 0), MemberChange::Learner(replica));
+    let replica = |at| net.lane(at).status(shard).and_then(|it| it.replica);
+    let replicas = [0, 1, 2, 3].map(|at| replica(at).expect("hosted"));
+    (net, replicas)
+}
+
+#[test]
+fn a_learner_can_be_recovered() {
+    for shard in [ROWS, SHARD] {
+        must_go_on_alone(&mut with_learner(shard).0, 3, shard);
+    }
+}
+
+/// The last leader has entries that no majority ever had.
+#[test]
+fn a_recovery_holds_whatever_was_not_agreed_on() {
+    use MemberChange::{Remove, Voter};
+    for (shard, case) in [ROWS, SHARD]
+        .into_iter()
+        .flat_map(|it| [it; 4].into_iter().zip(0..))
+    {
+        let (mut net, [first, _, third, fourth]) = with_learner(shard);
+        (1..4).for_each(|at| net.mute(0, at));
+        let changes = match case {
+            0 => Vec::new(),
+            1 => vec![Voter(fourth)],
+            2 => vec![Voter(fourth), Remove(third)],
+            _ => vec![Remove(first)],
+        };
+        if !changes.is_empty() {
+            net.input(0, Input::ChangeMembers { shard, changes });
+        }
+        put(&mut net, 0, 1);
+        propose(&mut net, 0, 1);
+        let status = net.lane(0).status(shard).expect("hosted");
+        assert!(status.last.0 > status.applied.0, "{status:?}");
+        must_go_on_alone(&mut net, 0, shard);
+    }
+}
+
+/// The old voters agree to a joint change, and the new one, without whom it cannot end, is gone.
+#[test]
+fn a_recovery_holds_half_way_through_a_change_of_members() {
+    use MemberChange::{Remove, Voter};
+    for shard in [ROWS, SHARD] {
+        let (mut net, [_, second, third, fourth]) = with_learner(shard);
+        net.crash(3);
+        let changes = vec![Voter(fourth), Remove(second), Remove(third)];
+        net.input(0, Input::ChangeMembers { shard, changes });
+        let status = net.lane(0).status(shard).expect("hosted");
+        assert!(!status.members.outgoing.is_empty(), "{status:?}");
+        must_go_on_alone(&mut net, 0, shard);
     }
 }
 
@@ -140,7 +241,7 @@ fn find_recovered(before: bool, meanwhile: bool) -> Vec<(u32, Outcome)> {
     net.crash(1);
     net.start(2);
     net.link(2, 3);
-    net.input(2, Input::Recover { shard });
+    recover(&mut net, 2, shard);
     net.pass(2_000);
     let mut done = propose(&mut net, 3, 2);
     done.extend(propose(&mut net, 3, 3));
@@ -175,7 +276,7 @@ fn a_replica_that_is_to_decide_alone_goes_on_with_its_own_stream() {
         net.crash(1);
         net.lose_held();
         net.pass(2_000);
-        net.input(2, Input::Recover { shard });
+        recover(&mut net, 2, shard);
         net.pass(1_000);
         let mut done = propose(&mut net, 2, 2);
         done.extend(propose(&mut net, 2, 3));

@@ -1,0 +1,87 @@
+//! A replica that decides alone because its shard's majority is lost for ever.
+//!
+//! Always holds: members are forced only once the whole log is applied, and the entry that records
+//! it says what they are, whatever they were. So a start that reads the log comes to the same.
+
+use bytes::Bytes;
+use protobuf::Message as _;
+use raft::StateRole;
+use raft::prelude::{ConfChangeV2, ConfState, EntryType};
+
+use super::{Group, refused};
+use crate::consensus::{Error, MemberChange, members};
+use crate::ids::ReplicaId;
+
+/// Terms that those who are lost for ever may have led in without this replica. Other nodes
+/// remember the latest that they were told of, and go by no earlier one.
+const LOST_TERMS_MAX: u64 = 1 << 20;
+/// The context of a change after which the first replica that it names is the only member.
+const ALONE: &[u8] = b"alone";
+
+/// A recovery that waits until the log is applied.
+pub(super) struct Recovering {
+    /// The entry that is to come before all that waits for a leader.
+    first: Option<Bytes>,
+}
+
+impl Group {
+    /// Takes its whole log for agreed on, then becomes the only voter without asking anybody, and
+    /// leads. Before the log says so on disk it has not happened. Nothing while there is a leader.
+    pub(in crate::consensus) fn recover(&mut self, first: Option<Bytes>) {
+        let raft = &mut self.node.raft;
+        // A learner never forgets its leader.
+        let has_heard = raft.election_elapsed < raft.election_timeout();
+        if raft.state == StateRole::Leader || (has_heard && raft.leader_id != raft::INVALID_ID) {
+            return;
+        }
+        raft.become_follower(raft.term + LOST_TERMS_MAX, raft::INVALID_ID);
+        let last = raft.raft_log.last_index();
+        raft.raft_log.commit_to(last);
+        self.recovering = Some(Recovering { first });
+    }
+
+    /// Forces the members, leads, and proposes its first entries, in one step once it can.
+    pub(super) fn go_on_recovering(&mut self) -> Result<(), Error> {
+        let log = &self.node.raft.raft_log;
+        if log.applied.min(log.persisted) < log.last_index() || self.restoring.is_some() {
+            return Ok(());
+        }
+        let Some(Recovering { first }) = self.recovering.take() else {
+            return Ok(());
+        };
+        let me = self.id();
+        let state = self.leave_alone(me)?;
+        self.node.mut_store().set_members(&state);
+        self.members_changed();
+        self.campaign()?;
+        if let Some(first) = first {
+            self.propose(EntryType::EntryNormal, first)?;
+        }
+        let mut record = members::change_of(&[MemberChange::Voter(me)]);
+        record.context = Bytes::from_static(ALONE);
+        let record = record.write_to_bytes();
+        let record = record.expect("a message of our own has all its fields");
+        self.propose(EntryType::EntryConfChangeV2, record.into())
+    }
+
+    /// Applies a change of the log, which may be the record of a recovery.
+    pub(super) fn apply_change(&mut self, change: &ConfChangeV2) -> Result<ConfState, Error> {
+        match change.changes.first().filter(|_| change.context == ALONE) {
+            Some(only) => self.leave_alone(ReplicaId(only.node_id)),
+            None => self.node.apply_conf_change(change).map_err(refused),
+        }
+    }
+
+    /// Makes a replica the only member, by changes that need nobody's consent.
+    fn leave_alone(&mut self, only: ReplicaId) -> Result<ConfState, Error> {
+        let members = self.members().clone();
+        if !members.outgoing.is_empty() {
+            self.apply_change(&ConfChangeV2::default())?;
+        }
+        let mut state = self.apply_change(&members::change_of(&[MemberChange::Voter(only)]))?;
+        for other in members.all().filter(|id| *id != only) {
+            state = self.apply_change(&members::change_of(&[MemberChange::Remove(other)]))?;
+        }
+        Ok(state)
+    }
+}
