@@ -15,7 +15,7 @@ use crate::log::Damaged;
 use crate::log::disk::{Completion, FileName};
 use crate::machine::Malformed;
 use crate::peer_message::Envelope;
-use crate::rows::{Change, Committed, Transaction, Version, WaitFor};
+use crate::rows::{Change, Committed, Transaction, Version, WaitFor, Write};
 
 /// Something that happens to a lane.
 #[derive(Debug)]
@@ -71,11 +71,7 @@ pub enum Input<I, T> {
     TransferLeadership { shard: ShardId, to: ReplicaId },
     /// The majority of this shard is lost for ever: this node's replica decides alone from here
     /// on, with what it has. An operator says so; nothing happens where it leads or is alone.
-    Recover {
-        shard: ShardId,
-        /// Whether all nodes can read a [`crate::rows::Write::Leap`].
-        may_leap: bool,
-    },
+    Recover(Recovery),
     /// A node's unlogged rows of its incarnations up to this one are gone, and what it still tells
     /// of them does not count.
     Fence {
@@ -124,6 +120,16 @@ pub struct Damage {
     /// The node that had it. None: no node that can be asked has it, and nobody is given the
     /// message.
     pub helper: Option<NodeId>,
+}
+
+/// A shard that is to go on without its majority.
+#[derive(Debug)]
+pub struct Recovery {
+    pub shard: ShardId,
+    /// Whether all nodes can read a [`Write::Leap`], with which recovered definitions begin.
+    pub may_leap: bool,
+    /// Rows that recovered definitions have before all that waits for them.
+    pub writes: Vec<Write>,
 }
 
 /// What one step of a lane wants done and has to tell.

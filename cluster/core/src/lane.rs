@@ -462,7 +462,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::Disconnected { node } => self.disconnected(node, now.mono),
                 Input::AddReplica { shard, replica } => self.host(shard, replica)?,
                 Input::RemoveReplica { shard, replica } => self.vacate(shard, replica),
-                Input::Recover { shard, may_leap } => self.recover_shard(shard, may_leap, now),
+                Input::Recover(recovery) => self.recover_shard(recovery, now),
                 Input::ChangeMembers { shard, changes } => self.change_members(shard, &changes),
                 Input::TransferLeadership { shard, to } => self.transfer(shard, to, now),
                 Input::Reconciled { shard, term } => {

@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 use warren_cluster_core::consensus::Members;
 use warren_cluster_core::ids::{Index, NodeId, ReplicaId, ShardId, Term};
+use warren_cluster_core::inbox::Recovery;
 use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::members::{CLUSTER_VERSION, Directory, KEYS_SINCE, LEAPS_SINCE};
 use warren_cluster_core::placement::driver::{self, Report, Reports};
@@ -532,19 +533,26 @@ pub(crate) fn recover_here(
     if status.last != (Index(request.last), Term(request.last_term)) {
         return Err("the replica's log has moved on: look again".to_owned());
     }
+    let (directory, replica) = (registrar.directory(), ReplicaId(request.replica));
+    let mut writes = Vec::new();
     if status.shard == ShardId::DEFINITIONS {
+        // Whatever the row has become in entries that are not applied yet.
+        let recovered = directory.recovered(status.shard, replica);
+        writes = recovered.unwrap_or_default().writes;
         rpc.recovers.store(true, Ordering::Release);
-        tokio::spawn(record(Arc::clone(rpc), ReplicaId(request.replica)));
+        tokio::spawn(await_row(Arc::clone(rpc), replica));
     }
-    let directory = registrar.directory();
     let cluster = directory.cluster.as_ref();
-    let may_leap = cluster.is_some_and(|it| it.value.version >= LEAPS_SINCE);
-    registrar.lane.recover(status.shard, may_leap);
+    registrar.lane.recover(Recovery {
+        shard: status.shard,
+        may_leap: cluster.is_some_and(|it| it.value.version >= LEAPS_SINCE),
+        writes,
+    });
     Ok(())
 }
 
-/// Writes into the row of the definitions that `replica` alone has them, once it leads them.
-async fn record(rpc: Arc<NodeRpc>, replica: ReplicaId) {
+/// Holds placement back until the row of the definitions says that `replica` alone has them.
+async fn await_row(rpc: Arc<NodeRpc>, replica: ReplicaId) {
     let registrar = &rpc.registrar;
     let until = tokio::time::Instant::now() + RECORD_TIMEOUT;
     while tokio::time::Instant::now() < until {
@@ -552,12 +560,6 @@ async fn record(rpc: Arc<NodeRpc>, replica: ReplicaId) {
         let row = directory.replicas.get(&ShardId::DEFINITIONS);
         if row.is_some_and(|row| row.value.all().eq([replica])) {
             break;
-        }
-        let leads = registrar.lane.led();
-        if leads.iter().any(|it| it.shard == ShardId::DEFINITIONS)
-            && let Some(transaction) = directory.recovered(ShardId::DEFINITIONS, replica)
-        {
-            registrar.lane.transact(transaction);
         }
         tokio::time::sleep(RECORD_PERIOD).await;
     }

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError, Wea
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use warren_cluster_core::ids::{NodeId, ShardId};
-use warren_cluster_core::inbox::{Input, Outputs};
+use warren_cluster_core::inbox::{Input, Outputs, Recovery};
 use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::log::disk::FileName;
 use warren_cluster_core::machine::Machine;
@@ -315,7 +315,7 @@ pub(crate) trait Lane: Send + Sync + 'static {
     fn act(&self, steps: Vec<(ShardId, Step)>);
 
     /// Makes this node's replica of a shard decide alone.
-    fn recover(&self, shard: ShardId, may_leap: bool);
+    fn recover(&self, recovery: Recovery);
 
     /// Takes the next step towards a log without these files.
     fn erase(&self, files: Vec<FileName>);
@@ -395,8 +395,8 @@ where
         }));
     }
 
-    fn recover(&self, shard: ShardId, may_leap: bool) {
-        self.submit([Input::Recover { shard, may_leap }]);
+    fn recover(&self, recovery: Recovery) {
+        self.submit([Input::Recover(recovery)]);
     }
 
     fn erase(&self, files: Vec<FileName>) {

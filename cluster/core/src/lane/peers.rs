@@ -8,7 +8,7 @@ use super::{Error, Lane, NEVER, committed_of, queue_at, rows_at};
 use crate::batch::HEADER_BYTES;
 use crate::consensus::{Fitness, MemberChange, Members};
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ReplicaId, ShardId, Term};
-use crate::inbox::Outputs;
+use crate::inbox::{Outputs, Recovery};
 use crate::machine::Machine;
 use crate::peer_message::{self, Beat, ClientMessage, PeerMessage};
 use crate::replica::Replica;
@@ -419,18 +419,24 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// An operator says that the shard's majority is lost for ever.
-    pub(super) fn recover_shard(&mut self, shard: ShardId, may_leap: bool, now: Now) {
-        // Shards keep versions of lost writes: as ids of queues, and to refuse older options.
-        let leap = (may_leap && shard == ShardId::DEFINITIONS).then(|| {
+    pub(super) fn recover_shard(&mut self, recovery: Recovery, now: Now) {
+        let (shard, mut writes) = (recovery.shard, recovery.writes);
+        if self.installing_shard() == Some(shard) {
+            return;
+        }
+        if recovery.may_leap {
+            // Shards keep versions of lost writes: as ids of queues, and to refuse older options.
             let to = self.rows[0].machine().version().beyond_lost(now.wall);
-            let transaction = Transaction {
-                preconditions: Vec::new(),
-                writes: vec![Write::Leap(to)],
-            };
-            transaction.batch()
+            writes.insert(0, Write::Leap(to));
+        }
+        let first = (shard == ShardId::DEFINITIONS).then(|| Transaction {
+            preconditions: Vec::new(),
+            writes,
         });
         // What comes of it is seen in the shard's status.
-        with_replica!(self, shard, it => it.recover(leap));
+        with_replica!(self, shard, it => it.recover(first.as_ref().map(Transaction::batch)));
+        // Version 1 takes the record of a recovery for no change: a checkpoint has the members.
+        self.store.log.request_checkpoint(shard);
         self.touched.insert(shard);
         self.wake_ticks();
     }

@@ -19,8 +19,11 @@ const RECORD_BYTES: u64 = 1 << 20;
 
 impl<M: Machine, T: Copy> Replica<M, T> {
     /// Decides alone from here on, unless it knows a leader; `first` is applied before all that
-    /// waits for one.
+    /// waits for one. Not while it is being built: its log says nothing of its state then.
     pub(crate) fn recover(&mut self, first: Option<Batch>) {
+        if self.installed.is_some() || self.members().voters.is_empty() {
+            return;
+        }
         let first = first.map(|batch| super::sealed(batch, self.state.time()));
         self.consensus.recover(first);
     }

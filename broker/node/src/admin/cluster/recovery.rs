@@ -20,6 +20,9 @@ const LOOK_PERIOD: Duration = Duration::from_millis(200);
 const LOSS: &str = "What only replicas that do not answer have is lost: messages that were \
                     confirmed, and acknowledgements.";
 
+const RESTART: &str =
+    "a replica that has just got its state can be recovered after its node's restart";
+
 pub(super) async fn recover(
     node: &Node,
     request: &proto::RecoverShardRequest,
@@ -57,6 +60,13 @@ pub(super) async fn recover(
         );
         return Err(Status::failed_precondition(text));
     };
+    if chosen.members.voters.is_empty() {
+        let text = format!(
+            "the replica on node {} is being built; {RESTART}",
+            request.node
+        );
+        return Err(Status::failed_precondition(text));
+    }
     let loss = loss(chosen, best);
     if !request.confirm {
         let text = format!("{} {loss} Nothing was done.", told(chosen));
@@ -76,7 +86,8 @@ pub(super) async fn recover(
             return Ok(answer(replicas, text, true));
         }
         if Instant::now() > until {
-            let text = format!("node {id} was told, and does not lead shard {shard} yet");
+            let text =
+                format!("node {id} was told, and does not lead shard {shard} yet; {RESTART}");
             return Err(Status::deadline_exceeded(text));
         }
     }

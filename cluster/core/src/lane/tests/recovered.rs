@@ -7,7 +7,7 @@ use super::hosts::{Net, key};
 use crate::batch::Outcome;
 use crate::consensus::MemberChange;
 use crate::ids::{NodeId, ReplicaId, ShardId};
-use crate::inbox::Input;
+use crate::inbox::{Input, Recovery};
 use crate::rows::{Version, Write};
 
 const ROWS: ShardId = ShardId::DEFINITIONS;
@@ -24,8 +24,12 @@ fn put(net: &mut Net, at: usize, number: u64) {
 }
 
 fn recover(net: &mut Net, at: usize, shard: ShardId) {
-    let may_leap = true;
-    net.input(at, Input::Recover { shard, may_leap });
+    let recovery = Recovery {
+        shard,
+        may_leap: true,
+        writes: Vec::new(),
+    };
+    net.input(at, Input::Recover(recovery));
 }
 
 /// Changes the members of a shard, as who lays shards out does.
@@ -142,6 +146,18 @@ fn with_learner(shard: ShardId) -> (Net, [ReplicaId; 4]) {
     let replica = |at| net.lane(at).status(shard).and_then(|it| it.replica);
     let replicas = [0, 1, 2, 3].map(|at| replica(at).expect("hosted"));
     (net, replicas)
+}
+
+#[test]
+fn a_replica_that_has_nothing_yet_is_not_recovered() {
+    let (shard, mut net) = (SHARD, cluster(4, SHARD));
+    let replica = ReplicaId::new(NodeId(4), 100);
+    net.input(3, Input::AddReplica { shard, replica });
+    (0..3).for_each(|at| net.crash(at));
+    net.pass(5_000);
+    recover(&mut net, 3, shard);
+    let status = net.lane(3).status(shard).expect("hosted");
+    assert!(status.members.voters.is_empty(), "{status:?}");
 }
 
 #[test]
