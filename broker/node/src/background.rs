@@ -3,6 +3,7 @@
 //! They give way to the node's other threads, and still get a tenth of a busy processor: operators
 //! look most when a node is overloaded. Work that holds the lane's lock does not belong here.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::LazyLock;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -23,6 +24,38 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
         let _entered = caller.enter();
         work()
     })
+}
+
+/// A value that is freed in the background, whoever drops it: thousands of rows take milliseconds.
+pub(crate) struct Freed<T: Send + 'static>(Option<T>);
+
+impl<T: Send> Freed<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self(Some(value))
+    }
+}
+
+impl<T: Send> Deref for Freed<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0.as_ref().expect("is there until it is dropped")
+    }
+}
+
+impl<T: Send> DerefMut for Freed<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.0.as_mut().expect("is there until it is dropped")
+    }
+}
+
+impl<T: Send> Drop for Freed<T> {
+    fn drop(&mut self) {
+        let value = self.0.take();
+        if let Some(pool) = &*POOL {
+            pool.spawn_blocking(move || drop(value));
+        }
+    }
 }
 
 /// A long slice lets any thread that wakes take the processor at once (Linux 6.12); earlier kernels
@@ -59,6 +92,19 @@ mod tests {
     async fn its_work_has_timers() {
         let timer = super::spawn(|| drop(tokio::time::timeout(Default::default(), async {})));
         timer.await.expect("has not panicked");
+    }
+
+    #[test]
+    fn what_is_freed_there_is_dropped_by_a_thread_that_gives_way() {
+        struct Rows(std::sync::mpsc::Sender<i32>);
+        impl Drop for Rows {
+            fn drop(&mut self) {
+                self.0.send(policy()).expect("is waited for");
+            }
+        }
+        let (sender, dropped) = std::sync::mpsc::channel();
+        drop(super::Freed::new(Rows(sender)));
+        assert_eq!(dropped.recv(), Ok(libc::SCHED_BATCH));
     }
 
     #[tokio::test]

@@ -1,13 +1,14 @@
 //! The service `Statistics`: the cluster's view, filtered, sorted and sent in pages.
 //!
-//! A list is chosen on a thread that serves nobody; a page is made when the caller can take it.
+//! A list is chosen, and each page made when the caller can take it, on threads that serve nobody.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_lite::stream;
 use tokio::sync::Semaphore;
-use tonic::codegen::tokio_stream;
+use tokio::task::JoinError;
 use tonic::{Request, Response, Status};
 use warren_broker_core::topology::{Queue, Vhost};
 use warren_cluster_core::ids::NodeId;
@@ -15,6 +16,7 @@ use warren_cluster_core::ids::NodeId;
 use super::access::who;
 use super::definitions::Answers;
 use super::figures;
+use crate::background::{self, Freed};
 use crate::broker::Broker;
 use crate::broker::statistics::report::Connection;
 use crate::broker::statistics::{Parts, View};
@@ -56,17 +58,18 @@ impl Service {
         let place = Arc::clone(&self.lists).try_acquire_owned();
         let place = place.map_err(|_| Status::resource_exhausted("many lists are being read"))?;
         let view = view.await;
-        let chosen = crate::background::spawn(move || {
-            let mut rows = choose(&view).into_iter();
-            std::iter::from_fn(move || {
-                let _held = &place;
-                (rows.len() > 0).then(|| Ok::<_, Status>(page(&view, &mut rows)))
-            })
+        // The place goes with the work, which goes on without its caller.
+        let choose = move || (Freed::new((choose(&view).into_iter(), view)), place);
+        let left = background::spawn(choose).await.map_err(stops)?;
+        let pages = stream::try_unfold(left, move |mut left| async move {
+            let next = background::spawn(move || {
+                let (rows, view) = &mut *left.0;
+                let page = (rows.len() > 0).then(|| page(view, rows))?;
+                Some((page, left))
+            });
+            next.await.map_err(stops)
         });
-        let pages = chosen
-            .await
-            .map_err(|_| Status::unavailable("the node stops"))?;
-        Ok(Response::new(Box::pin(tokio_stream::iter(pages))))
+        Ok(Response::new(Box::pin(pages)))
     }
 }
 
@@ -149,17 +152,25 @@ impl Statistics for Service {
         let reason = if reason.is_empty() { REASON } else { &reason };
         let ids = BTreeSet::from_iter(ids);
         let view = self.broker.fresh_view(Parts::CONNECTIONS).await;
-        let known = view
-            .connections()
-            .filter(|(_, it)| ids.contains(&it.session));
-        let sessions: Vec<_> = known.map(|(_, it)| it.id()).collect();
+        let are_all = view.has_all_connections();
+        let finding = background::spawn(move || {
+            let known = view
+                .connections()
+                .filter(|(_, it)| ids.contains(&it.session));
+            Vec::from_iter(known.map(|(_, it)| it.id()))
+        });
+        let sessions = finding.await.map_err(stops)?;
         let closed = sessions.len() as u64;
         let told = self.broker.close_connections(&sessions, reason).await;
         told.map_err(Status::unavailable)?;
         tracing::info!(closed, reason, %who, "connections closed");
-        view.has_all_connections().map_err(Status::unavailable)?;
+        are_all.map_err(Status::unavailable)?;
         Ok(Response::new(proto::CloseConnectionsResponse { closed }))
     }
+}
+
+fn stops(_: JoinError) -> Status {
+    Status::unavailable("the node stops")
 }
 
 fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhost>, Arc<Queue>)> {

@@ -26,6 +26,7 @@ use super::call::Call;
 use super::columns::Columns;
 use super::error::Error;
 use super::route::Gives;
+use crate::background::Freed;
 
 /// Bytes that are written in one turn: a thread that serves clients hands them to the socket.
 const PIECE_BYTES: usize = 64 << 10;
@@ -126,7 +127,7 @@ pub(super) async fn list_chosen<R: Serialize + Send + 'static>(
     let begun = blocking(move || {
         let Chosen { head, rows, tail } = choose(&Choice { page, order })?;
         let writer = Writer {
-            rows: rows.into_iter(),
+            rows: Freed::new(rows.into_iter()),
             columns,
             tail,
         };
@@ -143,14 +144,14 @@ pub(super) async fn list_chosen<R: Serialize + Send + 'static>(
 }
 
 /// The rows that are still to be written.
-struct Writer<R> {
-    rows: std::vec::IntoIter<R>,
+struct Writer<R: Send + 'static> {
+    rows: Freed<std::vec::IntoIter<R>>,
     columns: Columns,
     /// What follows the last one.
     tail: &'static str,
 }
 
-impl<R: Serialize> Writer<R> {
+impl<R: Serialize + Send> Writer<R> {
     /// Fills a piece; gives itself back while there are more.
     fn piece(mut self, mut piece: Vec<u8>, bytes: usize) -> Result<(Vec<u8>, Option<Self>), Error> {
         let began = Instant::now();

@@ -9,7 +9,7 @@ use super::report::{Listener, Process};
 use crate::broker::Broker;
 
 /// `messages`: those in the queues that this node leads.
-pub(super) fn describe(broker: &Broker, status: &Status, messages: u64) -> Process {
+pub(super) fn describe(broker: &Broker, status: &Status, sockets: usize, messages: u64) -> Process {
     let (config, limits, alarms) = (broker.config(), broker.limits(), broker.alarms());
     let processors = std::thread::available_parallelism();
     let mechanisms = config.mechanisms.iter();
@@ -33,7 +33,7 @@ pub(super) fn describe(broker: &Broker, status: &Status, messages: u64) -> Proce
         disk_alarm: alarms.disk,
         descriptors_used: open_descriptors().unwrap_or(0),
         descriptors_max: descriptors_max(),
-        sockets_used: broker.sessions().count() as u64,
+        sockets_used: sockets as u64,
         sockets_max: broker.clients_max() as u64,
         written_bytes: status.written_bytes,
         syncs: status.syncs,

@@ -66,9 +66,10 @@ pub(super) struct Surveyor {
     periods: u64,
 }
 
-/// What the lane has shown.
+/// What stands behind locks of the message path.
 pub(super) struct Census {
     status: Status,
+    sockets: usize,
     led: Vec<u32>,
     /// In the pieces that they came in.
     levels: Vec<Vec<QueueLevels>>,
@@ -152,6 +153,7 @@ impl Surveyor {
         let (lane, me) = (broker.lane(), broker.home().node);
         let mut census = Census {
             status: lane.status(),
+            sockets: broker.sessions().count(),
             led: Vec::new(),
             levels: Vec::new(),
             queues: 0,
@@ -230,7 +232,7 @@ impl Surveyor {
         churn.queues_created = self.shards.queues_created;
         churn.queues_deleted = self.shards.queues_deleted;
         Summary {
-            process: process::describe(broker, &census.status, messages),
+            process: process::describe(broker, &census.status, census.sockets, messages),
             churn,
             listeners: process::listeners(broker),
             logins: broker.statistics.logins.report(),

@@ -106,7 +106,15 @@ async fn all(call: Call) -> Answer {
 
 async fn of_connection(call: Call) -> Answer {
     let figures = figures(&call).await?;
-    let connection = find(&call, &figures.view, call.bytes("name"), Right::Monitoring)?;
+    let view = Arc::clone(&figures.view);
+    let finding = move || {
+        (
+            find(&call, &view, call.bytes("name"), Right::Monitoring),
+            call,
+        )
+    };
+    let (connection, call) = blocking(finding).await?;
+    let connection = connection?;
     list(&call, move || rows(&figures, &connection).collect()).await
 }
 

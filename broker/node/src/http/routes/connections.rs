@@ -154,22 +154,29 @@ async fn of_user(call: Call) -> Answer {
 
 async fn close_one(call: Call) -> Answer {
     let view = call.broker.fresh_view(Parts::CONNECTIONS).await;
-    let found = find(&call, &view, call.bytes("name"), Right::Administration);
-    if found.is_err() {
-        view.has_all_connections().map_err(Error::unavailable)?;
-    }
-    close(&call, &[found?]).await
+    let finding = blocking(move || {
+        let found = find(&call, &view, call.bytes("name"), Right::Administration);
+        if found.is_err() {
+            view.has_all_connections().map_err(Error::unavailable)?;
+        }
+        Ok::<_, Error>((found?, call))
+    });
+    let (found, call) = finding.await??;
+    close(&call, &[found]).await
 }
 
 async fn close_of_user(call: Call) -> Answer {
     let (view, user) = (
         call.broker.fresh_view(Parts::CONNECTIONS).await,
-        call.text("user")?,
+        call.text("user")?.to_owned(),
     );
-    let own = view.connections().filter(|(_, it)| it.user == user);
-    let own: Vec<_> = own.map(|(_, it)| Arc::clone(it)).collect();
-    let answer = close(&call, &own).await?;
-    view.has_all_connections().map_err(Error::unavailable)?;
+    let are_all = view.has_all_connections();
+    let finding = blocking(move || {
+        let own = view.connections().filter(|(_, it)| it.user == user);
+        Vec::from_iter(own.map(|(_, it)| Arc::clone(it)))
+    });
+    let answer = close(&call, &finding.await?).await?;
+    are_all.map_err(Error::unavailable)?;
     Ok(answer)
 }
 
@@ -185,7 +192,7 @@ async fn close(call: &Call, connections: &[Arc<Connection>]) -> Answer {
 
 async fn sessions(call: Call) -> Answer {
     let view = call.broker.view(Parts::CONNECTIONS).await;
-    find(&call, &view, call.bytes("name"), Right::Monitoring)?;
+    blocking(move || find(&call, &view, call.bytes("name"), Right::Monitoring)).await??;
     Err(Error::bad_request("connection does not use AMQP 1.0"))
 }
 
