@@ -68,6 +68,14 @@ impl Api {
         Ok(stream)
     }
 
+    /// Sends a request that must come to 200, and leaves the rest of the answer unread.
+    pub(crate) fn leave_unread(&self, request: &str, body: &str) -> Result<TcpStream> {
+        let (mut stream, mut status) = (self.ask(request, body)?, [0; 12]);
+        stream.read_exact(&mut status)?;
+        ensure!(status.ends_with(b"200"), "{}", status.escape_ascii());
+        Ok(stream)
+    }
+
     pub(crate) fn send(&self, request: &str, body: &str) -> Result<Reply> {
         Reply::read(self.ask(request, body)?).with_context(|| request.to_owned())
     }

@@ -142,6 +142,7 @@ const TESTS: &[(&str, Test)] = tests![
     management::management_takes_back_what_is_revoked_and_keeps_what_is_protected,
     management::management_streams_long_lists_and_files,
     management::management_bounds_unread_gets_and_loses_nothing_to_them,
+    management::management_records_a_get_that_cannot_settle_as_undecided,
     management::management_serves_below_a_prefix_and_the_pages_of_allowed_sites,
     management::management_ends_every_call_without_a_majority,
     modes::nobody_else_reads_what_is_written,

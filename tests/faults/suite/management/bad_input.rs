@@ -1,6 +1,6 @@
 //! What the capture has not: hostile input, slow readers and writers, and rights that go meanwhile.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -197,11 +197,7 @@ pub(crate) fn management_streams_long_lists_and_files(
 fn unread_scrapes_hold_up_their_like_alone(metrics: &Api) -> Result<()> {
     let mut unread = Vec::new();
     for _ in 0..4 {
-        let mut stream = metrics.begin("GET /metrics/per-object", 0)?;
-        let mut status = [0; 12];
-        stream.read_exact(&mut status)?;
-        ensure!(status.ends_with(b"200"), "{}", status.escape_ascii());
-        unread.push(stream);
+        unread.push(metrics.leave_unread("GET /metrics/per-object", "")?);
     }
     metrics.must(200, "GET /metrics", "")?;
     metrics.must(503, "GET /metrics/detailed", "")?;

@@ -1,11 +1,12 @@
 //! Callers who get large messages over HTTP and do not read them.
 
-use std::io::Read as _;
+use std::io;
 
 use anyhow::{Result, ensure};
 use tokio::runtime::Runtime;
 
 use crate::Context;
+use crate::admin::done;
 use crate::broker::Node;
 use crate::client::{Client, Kind};
 use crate::homes::eventually;
@@ -41,11 +42,7 @@ pub(crate) fn management_bounds_unread_gets_and_loses_nothing_to_them(
     let api = Api::of(&node).login("guest", "guest");
     let (large, mut unread) = ("POST /api/queues/%2F/large/get", Vec::new());
     for _ in 0..READERS {
-        let mut stream = api.ask(large, &taking(EACH))?;
-        let mut status = [0; 12];
-        stream.read_exact(&mut status)?;
-        ensure!(status.ends_with(b"200"), "{}", status.escape_ascii());
-        unread.push(stream);
+        unread.push(api.leave_unread(large, &taking(EACH))?);
     }
     let small = api.must(200, "POST /api/queues/%2F/small/get", &taking(1))?;
     ensure!(small.json()[0]["payload"] == "small", "{small:?}");
@@ -59,5 +56,42 @@ pub(crate) fn management_bounds_unread_gets_and_loses_nothing_to_them(
     let got = api.must(200, large, &taking(1))?.json();
     ensure!(got[0]["payload_bytes"] == BODY_BYTES);
     runtime.block_on(client.close())?;
+    running.stop()
+}
+
+/// The caller is deleted while it reads: its message may or may not be gone.
+pub(crate) fn management_records_a_get_that_cannot_settle_as_undecided(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let node = Node::new(context, "unsettled-get")?;
+    let running = node.start()?;
+    let api = Api::of(&node).login("guest", "guest");
+    let user = r#"{"password":"secret","tags":"management"}"#;
+    api.must(201, "PUT /api/users/reader", user)?;
+    let all = r#"{"configure":".*","write":".*","read":".*"}"#;
+    api.must(201, "PUT /api/permissions/%2F/reader", all)?;
+    runtime.block_on(async {
+        let client = Client::connect(&node.uri()).await?;
+        client.declare("large", Kind::Durable).await?;
+        client.publish("large", &vec![b'x'; 7 * BODY_BYTES]).await?;
+        client.close().await
+    })?;
+    let reader = Api::of(&node).login("reader", "secret");
+    let mut unread = reader.leave_unread("POST /api/queues/%2F/large/get", &taking(1))?;
+    // It shows when the node has taken the deletion, which ends the session of the get, too.
+    let uri = format!("amqp://reader:secret@{}/%2f", node.address("amqp"));
+    let later = runtime.block_on(Client::connect(&uri))?;
+    api.must(204, "DELETE /api/users/reader", "")?;
+    runtime.block_on(eventually("the user is sent away", || async {
+        ensure!(later.must_hold("large", 0).await.is_err(), "it is served");
+        Ok(())
+    }))?;
+    io::copy(&mut unread, &mut io::sink())?;
+    runtime.block_on(eventually("the get is recorded", || async {
+        let table = done(&node, &["audit", "--outcome", "unknown"])?;
+        ensure!(table.contains("message.get"), "{table}");
+        Ok(())
+    }))?;
     running.stop()
 }

@@ -13,6 +13,9 @@ pub(crate) use self::bad_input::{
     management_streams_long_lists_and_files,
     management_takes_back_what_is_revoked_and_keeps_what_is_protected,
 };
-pub(crate) use self::large_gets::management_bounds_unread_gets_and_loses_nothing_to_them;
+pub(crate) use self::large_gets::{
+    management_bounds_unread_gets_and_loses_nothing_to_them,
+    management_records_a_get_that_cannot_settle_as_undecided,
+};
 pub(crate) use self::replay::management_answers_as_a_rabbitmq_did;
 pub(crate) use self::unwell::management_ends_every_call_without_a_majority;
