@@ -35,6 +35,9 @@ const CONFORMANCE: &str = "warren-conformance";
 const FAULTS: &str = "warren-faults";
 const FUZZ: &str = "warren-fuzz";
 
+/// A test program that is no member of the workspace.
+const API_CLIENT: &str = "tests/faults/clients/rust/Cargo.toml";
+
 /// What has a name, is run, and can be repeated by hand.
 struct Step {
     name: &'static str,
@@ -114,6 +117,15 @@ pub(crate) fn ci() -> Result<()> {
         Step::new("clippy", apart(clippy())),
         Step::new("docs", apart(doc).env("RUSTDOCFLAGS", "-D warnings")),
     ];
+    let client = workspace.root.join(API_CLIENT);
+    if client.exists() {
+        let manifest = ["--manifest-path", API_CLIENT];
+        let fmt = Call::cargo("fmt").args(manifest).arg("--check");
+        let clippy = Call::cargo("clippy").args(manifest);
+        let clippy = apart(clippy.args(["--locked", "--", "-D", "warnings"]));
+        computing.push(Step::new("fmt of the API client", fmt));
+        computing.push(Step::new("clippy of the API client", clippy));
+    }
     if sim::exists(&workspace) {
         let seeds = sim::seeds(&workspace, PROFILE, CI_SEEDS);
         let clusters = sim::cluster_seeds(&workspace, PROFILE, CI_SEEDS);
