@@ -149,7 +149,7 @@ impl Clients {
     ) -> Result<Self> {
         let source = format!("127.0.0.{}", 10 + at);
         let call = Call::new(binary).args(OPENED.split(' '));
-        let call = call.args(["--connections", &count.to_string(), "--time", "600"]);
+        let call = call.args(["--connections", &count.to_string(), "--time", "7200"]);
         let call = call.args(["--channels", channels]);
         let call = call.args(["--source-addresses", &source, "--uri", uri]);
         Ok(Self(call.spawn()?))

@@ -1,6 +1,7 @@
 //! `measure management`: how long the HTTP API and the metrics take on three nodes with 100,000
 //! queues, nearly all of which have messages, and 18,000 connections; and what publishers notice.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::Path;
 use std::thread;
@@ -12,7 +13,8 @@ use serde_json::{Value, json};
 use super::admin::Admin;
 use super::brokers::{self, Broker};
 use super::connections::Clients;
-use super::table::{Figures, field, markdown};
+use super::process::Usage;
+use super::table::{Figures, Series, field, markdown};
 use super::{contents, http};
 use crate::arguments::Arguments;
 use crate::run::Call;
@@ -23,8 +25,10 @@ const FILL: &str = "perf throughput --producers 1 --consumers 0 --predeclared --
                     --random --confirm 1000 --size 16 --messages 400000 --prefix many --json";
 /// It leaves two cores idle half of the time: else the percentile is that of the machine.
 const TRAFFIC: &str = "perf latency --rate 500 --producers 3 --consumers 3 --queues 3 --durable \
-                       --persistent --confirm 100 --ack multiple:10 --prefetch 1000 --warmup 1 \
-                       --time 10 --json";
+                       --persistent --confirm 100 --ack multiple:10 --prefetch 1000 --warmup 0.2 \
+                       --time 2 --prefix steady --keep --json";
+/// Well after its time has begun to count.
+const WARM: Duration = Duration::from_millis(500);
 const IMPORT_LIMIT: Duration = Duration::from_secs(120);
 /// Between two rounds of requests: snapshots are made anew meanwhile.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -32,6 +36,11 @@ const PAUSE: Duration = Duration::from_secs(2);
 const FORGOTTEN: Duration = Duration::from_secs(66);
 /// Of each figure in a round.
 const SAMPLES: usize = 3;
+/// Runs of the publishers of each kind in a round. A machine's own pauses come and go within
+/// seconds, and are larger than what is looked for: many short runs in turns tell them apart.
+const TURNS: usize = 40;
+/// Twice this is within the time for which nodes exchange statistics.
+const WATCHED: Duration = Duration::from_secs(25);
 
 /// The name of a figure, the port and the path.
 type Request = (&'static str, &'static str, &'static str);
@@ -72,6 +81,13 @@ const WHOLE: [Request; 3] = [
     ),
 ];
 
+/// What goes on while publishers are measured.
+const BESIDE: [(&str, &[Request]); 3] = [
+    ("without a request", &[]),
+    ("beside the pages and `/metrics`", &POLLED),
+    ("beside a list of all queues", &[WHOLE[0]]),
+];
+
 /// Asks for everything in each of `--rounds`.
 ///
 /// # Errors
@@ -82,20 +98,12 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     let binary = brokers::build_warren()?;
     let cluster = Broker::warren_cluster(&binary, 3)?;
     let _clients = fill(&binary, &cluster)?;
+    // Its queues are declared before anything counts.
+    beside(&binary, &cluster, &[])?;
     let mut figures = Figures::default();
-    let mut sets = [const { Vec::new() }; 3];
+    let mut turns = Vec::new();
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");
-        if round > 1 {
-            thread::sleep(FORGOTTEN);
-        }
-        let mut take = |set: usize, requests| -> Result<()> {
-            for _ in 0..SAMPLES {
-                sets[set].push(beside(&binary, &cluster, requests)?);
-            }
-            Ok(())
-        };
-        take(0, &[])?;
         // The first requests fetch what the other nodes have.
         let first = POLLED.iter().map(|request| time(&cluster, request));
         let first = first.collect::<Result<Vec<_>>>()?;
@@ -103,26 +111,33 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
             "the first page after a minute without requests, ms",
             first[0],
         );
-        take(1, &POLLED)?;
-        take(2, &WHOLE[..1])?;
         for _ in 0..SAMPLES {
             thread::sleep(PAUSE);
             for request in POLLED.iter().chain(&WHOLE) {
                 figures.add(request.0, time(&cluster, request)?);
             }
         }
+        for _ in 0..TURNS {
+            turns.push(take_turns(&binary, &cluster)?);
+        }
+        exchange(&binary, &cluster, &mut figures)?;
     }
-    let names = [
-        "p99 of publishers while nobody asks, µs",
-        "the same beside the pages and `/metrics`, µs",
-        "the same beside lists of all queues, µs",
-    ];
-    for (name, set) in names.into_iter().zip(sets) {
-        set.into_iter().for_each(|p99| figures.add(name, p99));
-    }
+    let publishers = BESIDE.iter().enumerate().map(|(at, (name, _))| {
+        let p99s = Series(turns.iter().map(|turn| turn[at]).collect());
+        let (ratio, error) = mean_ratio(turns.iter().map(|turn| turn[at] / turn[0]));
+        vec![
+            (*name).to_owned(),
+            p99s.shown(),
+            format!("{ratio:.2} ± {error:.2}"),
+        ]
+    });
     println!(
-        "\nMedians of {rounds} rounds (least..most).\n\n{}\n- publishers: `warren {TRAFFIC}`",
-        markdown(&["three nodes", ""], &figures.rows())
+        "\nMedians of {rounds} rounds (least..most).\n\n{}\n{}\n- publishers: `warren {TRAFFIC}`",
+        markdown(&["three nodes", ""], &figures.rows()),
+        markdown(
+            &["publishers", "p99, µs", "ratio"],
+            &Vec::from_iter(publishers)
+        )
     );
     Ok(())
 }
@@ -160,21 +175,71 @@ fn give_way() -> Result<()> {
     renice.quiet().output().map(drop)
 }
 
-/// The 99th percentile of the time to a confirm, in microseconds, while these requests are made
-/// every other second.
+/// What it costs that nodes exchange statistics, which they do all through the turns: the minute
+/// after a request beside the next one.
+fn exchange(binary: &Path, cluster: &Broker, figures: &mut Figures) -> Result<()> {
+    let publish = |name, figures: &mut Figures| {
+        let began = Instant::now();
+        while began.elapsed() < WATCHED {
+            figures.add(name, beside(binary, cluster, &[])?);
+        }
+        anyhow::Ok(())
+    };
+    POLLED
+        .iter()
+        .try_for_each(|it| time(cluster, it).map(drop))?;
+    let end = Instant::now() + FORGOTTEN;
+    let name = "processor time while nodes exchange statistics, ms a second";
+    figures.add(name, processor_time(cluster)?);
+    publish("p99 of publishers meanwhile, µs", figures)?;
+    thread::sleep(end.saturating_duration_since(Instant::now()));
+    publish("p99 of publishers while nobody has asked, µs", figures)?;
+    figures.add("processor time then, ms a second", processor_time(cluster)?);
+    Ok(())
+}
+
+/// Milliseconds a second, of all nodes.
+fn processor_time(cluster: &Broker) -> Result<f64> {
+    let before = Usage::total(&cluster.pids)?.cpu_seconds;
+    thread::sleep(WATCHED);
+    let seconds = Usage::total(&cluster.pids)?.cpu_seconds - before;
+    Ok(seconds * 1e3 / WATCHED.as_secs_f64())
+}
+
+/// The geometric mean of ratios, and its standard error.
+fn mean_ratio(ratios: impl Iterator<Item = f64>) -> (f64, f64) {
+    let logs: Vec<f64> = ratios.map(f64::ln).collect();
+    let count = logs.len() as f64;
+    let mean = logs.iter().sum::<f64>() / count;
+    let variance = logs.iter().map(|it| (it - mean).powi(2)).sum::<f64>() / (count - 1.0);
+    (mean.exp(), mean.exp() * (variance / count).sqrt())
+}
+
+/// The publishers' p99 beside each of [`BESIDE`], in an order by chance: else one could keep step
+/// with the nodes' surveys.
+fn take_turns(binary: &Path, cluster: &Broker) -> Result<[f64; BESIDE.len()]> {
+    let (mut p99s, chance) = ([0.0; BESIDE.len()], RandomState::new());
+    let mut order = Vec::from_iter(0..BESIDE.len());
+    order.sort_by_key(|at| chance.hash_one(at));
+    for at in order {
+        p99s[at] = beside(binary, cluster, BESIDE[at].1)?;
+    }
+    println!("# p99 of publishers, µs: {p99s:.0?}");
+    Ok(p99s)
+}
+
+/// The 99th percentile of the time to a confirm, in microseconds, in two seconds that begin with
+/// these requests.
 fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<f64> {
     let call = Call::new(binary).args(TRAFFIC.split(' '));
-    let mut traffic = call.args(["--uri", &cluster.uri]).spawn()?;
+    let traffic = call.args(["--uri", &cluster.uri]).quiet().spawn()?;
     thread::scope(|scope| {
         let asking = scope.spawn(|| {
             give_way()?;
-            while traffic.try_wait()?.is_none() {
-                for request in requests {
-                    time(cluster, request)?;
-                }
-                thread::sleep(PAUSE);
-            }
-            anyhow::Ok(())
+            thread::sleep(WARM);
+            requests
+                .iter()
+                .try_for_each(|it| time(cluster, it).map(drop))
         });
         asking.join().ok().context("the requests have panicked")?
     })?;
@@ -182,4 +247,13 @@ fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<f64> 
     ensure!(output.status.success(), "the traffic failed");
     let summary: Value = serde_json::from_slice(&output.stdout)?;
     field(&summary, "/confirm_latency_us/p99")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn twice_and_half_are_no_change() {
+        let (ratio, error) = super::mean_ratio([2.0, 0.5].into_iter());
+        assert_eq!(format!("{ratio:.2} {error:.2}"), "1.00 0.69");
+    }
 }
