@@ -326,7 +326,8 @@ impl Consensus {
         if group.changes_members() {
             return Err(Error::Refused("a change of members is under way".into()));
         }
-        group.propose(EntryType::EntryConfChangeV2, members::entry_of(changes))
+        let entry = members::entry_of(&members::change_of(changes));
+        group.propose(EntryType::EntryConfChangeV2, entry)
     }
 
     /// Hands the lead over to a voter, and acts no more in this term.

@@ -40,8 +40,8 @@ use crate::tls::{Credentials, Fingerprint};
 /// How long one answer may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a recovered shard 0 may take to say so, and how often that is looked at.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
-const RECORD_PERIOD: Duration = Duration::from_millis(50);
+const ROW_TIMEOUT: Duration = Duration::from_secs(30);
+const ROW_PERIOD: Duration = Duration::from_millis(50);
 const MESSAGE_BYTES_LIMIT: usize = 4 << 20;
 /// Requests are some numbers and names.
 const REQUEST_BYTES_LIMIT: usize = 16 << 10;
@@ -554,14 +554,14 @@ pub(crate) fn recover_here(
 /// Holds placement back until the row of the definitions says that `replica` alone has them.
 async fn await_row(rpc: Arc<NodeRpc>, replica: ReplicaId) {
     let registrar = &rpc.registrar;
-    let until = tokio::time::Instant::now() + RECORD_TIMEOUT;
+    let until = tokio::time::Instant::now() + ROW_TIMEOUT;
     while tokio::time::Instant::now() < until {
         let directory = registrar.directory();
         let row = directory.replicas.get(&ShardId::DEFINITIONS);
         if row.is_some_and(|row| row.value.all().eq([replica])) {
             break;
         }
-        tokio::time::sleep(RECORD_PERIOD).await;
+        tokio::time::sleep(ROW_PERIOD).await;
     }
     rpc.recovers.store(false, Ordering::Release);
 }

@@ -150,9 +150,9 @@ fn ids(rest: &mut impl Buf) -> Result<Vec<ReplicaId>, &'static str> {
 }
 
 /// The changes as the entry that makes them.
-pub(super) fn entry_of(changes: &[MemberChange]) -> Bytes {
+pub(super) fn entry_of(change: &ConfChangeV2) -> Bytes {
     use protobuf::Message as _;
-    let bytes = change_of(changes).write_to_bytes();
+    let bytes = change.write_to_bytes();
     bytes
         .expect("a message of our own has all its fields")
         .into()

@@ -4,7 +4,6 @@
 //! it says what they are, whatever they were. So a start that reads the log comes to the same.
 
 use bytes::Bytes;
-use protobuf::Message as _;
 use raft::StateRole;
 use raft::prelude::{ConfChangeV2, ConfState, EntryType};
 
@@ -59,9 +58,7 @@ impl Group {
         }
         let mut record = members::change_of(&[MemberChange::Voter(me)]);
         record.context = Bytes::from_static(ALONE);
-        let record = record.write_to_bytes();
-        let record = record.expect("a message of our own has all its fields");
-        self.propose(EntryType::EntryConfChangeV2, record.into())
+        self.propose(EntryType::EntryConfChangeV2, members::entry_of(&record))
     }
 
     /// Applies a change of the log, which may be the record of a recovery.
