@@ -3,26 +3,129 @@
 //!
 //! What a mass of messages leaves behind would else go back at once, by `malloc_trim`, which locks
 //! all others out of the allocator: a quarter of a gigabyte takes as long as 40 ms.
+//!
+//! A thread of its own gives them back: the kernel has it wait for every core that the process
+//! runs on, which takes milliseconds where the host of a virtual machine has taken one.
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use crossbeam::queue::ArrayQueue;
 
 /// A piece is large from here on: it holds whole pages, and few of them are taken a second.
 const LARGE_BYTES: usize = 16 * 1024;
 /// So many bytes of large pieces that were freed and not taken again keep their pages.
 const SPARE_BYTES: usize = 16 * 1024 * 1024;
+/// So many bytes wait for the thread at most: beyond that who frees a piece gives its pages back.
+const WAITING_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The thread lets pieces gather for this long, so that it is not woken for each.
+const GATHERING: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(crate) struct Allocator {
     /// Bytes of large pieces that were freed since as many were taken.
     spare: AtomicUsize,
+    /// Of a node alone: a command is over soon.
+    releaser: OnceLock<Releaser>,
+}
+
+/// The thread that gives pages back, and what waits for it. Handing over allocates nothing.
+#[derive(Debug)]
+struct Releaser {
+    thread: Thread,
+    waiting: ArrayQueue<Surplus>,
+    waiting_bytes: AtomicUsize,
+}
+
+/// A piece of the system's allocator that nobody uses any more, and that is not freed yet.
+#[derive(Debug)]
+struct Surplus(*mut u8, Layout);
+
+// SAFETY: nobody else has the piece, and any thread may free it.
+unsafe impl Send for Surplus {}
+
+impl Surplus {
+    /// Gives its whole pages back to the system, and frees it.
+    fn release(self) {
+        let Self(piece, layout) = self;
+        if let Some(page) = page_bytes() {
+            let (first, len) = pages(piece.addr(), layout.size(), page);
+            // SAFETY: the pages lie within the piece; the allocator's own words lie outside of it,
+            // or are written after this. A refusal leaves them as they are.
+            unsafe { libc::madvise(piece.with_addr(first).cast(), len, libc::MADV_DONTNEED) };
+        }
+        // SAFETY: it was taken with this layout, and is ours alone.
+        unsafe { System.dealloc(piece, layout) }
+    }
+}
+
+impl Releaser {
+    fn new(thread: Thread) -> Self {
+        Self {
+            thread,
+            waiting: ArrayQueue::new(WAITING_BYTES_MAX / LARGE_BYTES),
+            waiting_bytes: AtomicUsize::new(0),
+        }
+    }
+
+    /// Refuses a piece that it has no room for.
+    fn take(&self, piece: Surplus) -> Result<(), Surplus> {
+        let bytes = piece.1.size();
+        let taken = match self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) {
+            before if before.saturating_add(bytes) > WAITING_BYTES_MAX => Err(piece),
+            _ => self.waiting.push(piece),
+        };
+        match taken {
+            Ok(()) => self.thread.unpark(),
+            Err(_) => _ = self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed),
+        }
+        taken
+    }
+
+    fn release_all(&self) {
+        while let Some(piece) = self.waiting.pop() {
+            let bytes = piece.1.size();
+            piece.release();
+            self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
 }
 
 impl Allocator {
     pub(crate) const fn new() -> Self {
         Self {
             spare: AtomicUsize::new(0),
+            releaser: OnceLock::new(),
         }
+    }
+
+    /// Starts the thread that gives pages back; once. It is none that gives way: others wait for
+    /// the allocator's lock while it frees.
+    pub(crate) fn start(&'static self) -> std::io::Result<()> {
+        let named = thread::Builder::new().name("warren-pages".to_owned());
+        let started = named.spawn(|| {
+            let releaser = self.releaser.wait();
+            loop {
+                releaser.release_all();
+                thread::park();
+                thread::sleep(GATHERING);
+            }
+        })?;
+        let releaser = Releaser::new(started.thread().clone());
+        self.releaser.get_or_init(|| releaser);
+        Ok(())
+    }
+
+    #[cold]
+    fn release(&self, piece: Surplus) {
+        let taken = match self.releaser.get() {
+            Some(releaser) => releaser.take(piece),
+            None => Err(piece),
+        };
+        taken.unwrap_or_else(Surplus::release);
     }
 
     /// A piece of so many bytes was taken, where there was one of `before`.
@@ -68,23 +171,6 @@ fn page_bytes() -> Option<usize> {
     usize::try_from(bytes).ok().filter(|bytes| *bytes > 0)
 }
 
-/// Gives the whole pages of a piece back to the system.
-///
-/// # Safety
-/// The piece is the caller's, who never reads it again.
-#[cold]
-unsafe fn give_back(piece: *mut u8, bytes: usize) {
-    let Some(page) = page_bytes() else {
-        return;
-    };
-    let (first, len) = pages(piece.addr(), bytes, page);
-    // SAFETY: the pages lie within the piece; the allocator's own words lie outside of it, or are
-    // written after this. A refusal leaves them as they are.
-    unsafe {
-        libc::madvise(piece.with_addr(first).cast(), len, libc::MADV_DONTNEED);
-    }
-}
-
 // SAFETY: all is the system allocator's; pages are given back of what is about to be freed alone.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
@@ -104,8 +190,7 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
         if self.is_surplus(layout.size()) {
-            // SAFETY: the caller gives it away.
-            unsafe { give_back(piece, layout.size()) };
+            return self.release(Surplus(piece, layout));
         }
         // SAFETY: as the caller promises.
         unsafe { System.dealloc(piece, layout) }
@@ -140,5 +225,44 @@ mod tests {
         allocator.taken(LARGE_BYTES - 1, LARGE_BYTES);
         assert!(!allocator.is_surplus(LARGE_BYTES));
         assert!(!allocator.is_surplus(LARGE_BYTES - 1));
+    }
+
+    fn piece(bytes: usize) -> Surplus {
+        let layout = Layout::array::<u8>(bytes).expect("is small");
+        // SAFETY: the size is not 0.
+        let piece = unsafe { System.alloc(layout) };
+        assert!(!piece.is_null());
+        Surplus(piece, layout)
+    }
+
+    #[test]
+    fn no_more_than_a_limit_waits_for_the_thread() {
+        let releaser = Releaser::new(thread::current());
+        let is_taken = |bytes| {
+            let taken = releaser.take(piece(bytes));
+            taken.map_err(Surplus::release).is_ok()
+        };
+        assert!(is_taken(WAITING_BYTES_MAX - LARGE_BYTES));
+        assert!(!is_taken(LARGE_BYTES + 1));
+        assert!(is_taken(LARGE_BYTES));
+        assert!(!is_taken(LARGE_BYTES));
+        releaser.release_all();
+        assert!(is_taken(WAITING_BYTES_MAX));
+        releaser.release_all();
+    }
+
+    #[test]
+    fn the_thread_is_woken_for_what_it_is_given() {
+        static ALLOCATOR: Allocator = Allocator::new();
+        ALLOCATOR.start().expect("starts");
+        let releaser = ALLOCATOR.releaser.get().expect("is started");
+        let until = std::time::Instant::now() + Duration::from_secs(60);
+        for _ in 0..3 {
+            releaser.take(piece(LARGE_BYTES)).expect("has room");
+            while releaser.waiting_bytes.load(Ordering::Relaxed) > 0 {
+                assert!(std::time::Instant::now() < until, "the piece still waits");
+                thread::yield_now();
+            }
+        }
     }
 }

@@ -102,6 +102,8 @@ fn run_with(config: Config, arguments: &Arguments) -> anyhow::Result<i32> {
     for note in &config.notes {
         tracing::warn!("{note}");
     }
+    #[cfg(target_env = "gnu")]
+    crate::ALLOCATOR.start().context("cannot start a thread")?;
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.io_threads(cores))
