@@ -3,6 +3,7 @@
 //! They give way to the node's other threads, and still get a tenth of a busy processor: operators
 //! look most when a node is overloaded. Work that holds the lane's lock does not belong here.
 
+use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
 use std::sync::LazyLock;
 
@@ -12,9 +13,16 @@ use tokio::task::JoinHandle;
 /// Only its pool of blocking threads is used.
 static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_current_thread();
-    builder.thread_name("background").on_thread_start(give_way);
+    builder.thread_name("background").on_thread_start(|| {
+        IS_OF_POOL.set(true);
+        give_way();
+    });
     builder.build().ok()
 });
+
+thread_local! {
+    static IS_OF_POOL: Cell<bool> = const { Cell::new(false) };
+}
 
 /// As `tokio::task::spawn_blocking`: the work has the caller's runtime, with its timers.
 pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
@@ -52,7 +60,7 @@ impl<T: Send> DerefMut for Freed<T> {
 impl<T: Send> Drop for Freed<T> {
     fn drop(&mut self) {
         let value = self.0.take();
-        if let Some(pool) = &*POOL {
+        if let Some(pool) = POOL.as_ref().filter(|_| !IS_OF_POOL.get()) {
             pool.spawn_blocking(move || drop(value));
         }
     }

@@ -4,7 +4,7 @@
 //! - rows are gathered, sorted and written on blocking threads, a piece at a time: a client that
 //!   reads slowly holds its rows, and no thread;
 //! - only rows that go out are serialised, unless the sort is by a field that has no [`Row::key`];
-//! - few long lists are under way at a time, and none for ever.
+//! - few long lists are under way at a time, none for ever, and none faster than [`ROW_TIME_MIN`].
 
 mod order;
 mod page;
@@ -29,11 +29,14 @@ use super::route::Gives;
 use crate::background::Freed;
 
 /// Bytes that are written in one turn: a thread that serves clients hands them to the socket.
-const PIECE_BYTES: usize = 64 << 10;
+const PIECE_BYTES: usize = 128 << 10;
 /// The same for the first turn, which is to hold any usual page.
 const FIRST_PIECE_BYTES: usize = 1 << 20;
 /// A turn ends after this, too: of rows with many samples a few columns make few bytes.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(200);
+/// What a long list takes at least for each row, which is three times the work: at full speed it
+/// takes a whole core from publishers. One that has fallen behind catches up.
+const ROW_TIME_MIN: Duration = Duration::from_micros(12);
 /// How long a client may take to read a list.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(300);
 
@@ -43,6 +46,9 @@ static STREAMS: Semaphore = Semaphore::const_new(16);
 /// What a list is made of. A row should be a few references: all are made for each request.
 /// Without a `sort`, rows go by vhost, then by name, then as they were given.
 pub(super) trait Row: Serialize {
+    /// The rows of a list are given in that order.
+    const COME_IN_ORDER: bool = false;
+
     /// What the option `name` filters by.
     fn name(&self) -> &[u8];
 
@@ -176,18 +182,44 @@ fn streamed<R: Serialize + Send + 'static>(
     writer: Writer<R>,
     place: SemaphorePermit<'static>,
 ) -> Body {
-    let deadline = Instant::now() + STREAM_TIME_MAX;
+    let (began, rows) = (Instant::now(), writer.rows.len());
     let rest = stream::try_unfold((Some(writer), place), move |(writer, place)| async move {
         let Some(writer) = writer else {
             return Ok(None);
         };
-        if Instant::now() > deadline {
+        let sent = u32::try_from(rows - writer.rows.len()).unwrap_or(u32::MAX);
+        if let Some(pause) = (ROW_TIME_MIN * sent).checked_sub(began.elapsed()) {
+            tokio::time::sleep(pause).await;
+        } else if began.elapsed() > STREAM_TIME_MAX {
             return Err(io::Error::from(io::ErrorKind::TimedOut));
         }
-        let written = blocking(|| writer.piece(Vec::new(), PIECE_BYTES)).await;
+        // Room for the row that fills it: else each piece is copied as it grows.
+        let piece = || Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 8);
+        let written = blocking(move || writer.piece(piece(), PIECE_BYTES)).await;
         let cut_short = |_| io::Error::other("a list was cut short");
         let (piece, writer) = written.and_then(|it| it).map_err(cut_short)?;
         Ok(Some((piece, (writer, place))))
     });
     Body::from_stream(stream::once(Ok(first)).chain(rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_long_list_comes_whole_and_keeps_its_pace() {
+        const ROWS: u32 = 50_000;
+        let writer = Writer {
+            rows: Freed::new(Vec::from_iter(u64::MAX - u64::from(ROWS - 1)..=u64::MAX).into_iter()),
+            columns: Columns::All,
+            tail: "]",
+        };
+        let (place, began) = (STREAMS.acquire().await.expect("is open"), Instant::now());
+        let text = axum::body::to_bytes(streamed(b"[".to_vec(), writer, place), usize::MAX).await;
+        // The last piece, an eighth of all at most, is not waited for.
+        assert!(began.elapsed() >= ROW_TIME_MIN * ROWS * 3 / 4);
+        let rows: Vec<u64> = serde_json::from_slice(&text.expect("is whole")).expect("is JSON");
+        assert_eq!((rows.len(), rows.is_sorted()), (ROWS as usize, true));
+    }
 }

@@ -400,13 +400,15 @@ async fn the_index_of_queues_follows_its_vhost() {
             let answer = node.broker.run(delete, actor).await;
             answer.expect("is decided").expect("deletes");
         }
-        let (vhost, mut count) = (vhost(), 0);
-        for it in node.broker.queue_indexes().of(&vhost).queues() {
-            let (queue, known) = (it.queue, (it.name, it.id, it.shard));
-            assert_eq!(known, (&*queue.name, queue.id(), queue.row.shard));
-            count += 1;
-        }
-        assert_eq!(count, vhost.queues().len());
+        let vhost = vhost();
+        let index = node.broker.queue_indexes().of(&vhost);
+        let known = index.queues().iter();
+        let known = known.map(|it| (index.name(it), it.id, it.shard, Arc::as_ptr(&it.queue)));
+        let all = vhost.queues();
+        let all = all.map(|it| (&*it.name, it.id(), it.row.shard, Arc::as_ptr(it)));
+        let mut all = Vec::from_iter(all);
+        all.sort_unstable();
+        assert_eq!(Vec::from_iter(known), all);
     }
     node.stop().await;
 }

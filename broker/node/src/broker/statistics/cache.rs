@@ -10,6 +10,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::background::Freed;
+
 /// A value is good for so many times what it took to get: more where that was not [`QUICK`], as
 /// publishers notice it then. And for this at most: a period, whose end brings the next one.
 const AGE_TIMES: u32 = 50;
@@ -122,8 +124,7 @@ impl<T: Send + Sync + 'static> Cache<T> {
                     value = state.take(value.take(), began);
                     state.getting = None;
                 });
-                // Thousands of rows are not freed by a thread that serves clients.
-                crate::background::spawn(move || drop(value));
+                drop(value.map(Freed::new));
             });
         }
         began

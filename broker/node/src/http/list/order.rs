@@ -92,9 +92,15 @@ impl Order {
     /// The rows that have these places when all are in order.
     pub(super) fn select<R: Row>(
         &self,
-        rows: Vec<R>,
+        mut rows: Vec<R>,
         places: Range<usize>,
     ) -> Result<Vec<R>, Error> {
+        if self.is_that_of(&rows) {
+            if self.is_reversed {
+                rows.reverse();
+            }
+            return Ok(rows.drain(places).collect());
+        }
         let mut entries = self.entries(&rows, Instant::now() + KEYS_TIME_MAX)?;
         let is_by_name = self.field.as_deref() == Some("name");
         let compare = |a: &Entry<'_>, b: &Entry<'_>| {
@@ -125,6 +131,16 @@ impl Order {
         let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();
         let selected = indexes.into_iter().filter_map(|index| rows[index].take());
         Ok(selected.collect())
+    }
+
+    /// Whether the rows have it as they come, or its reverse.
+    fn is_that_of<R: Row>(&self, rows: &[R]) -> bool {
+        R::COME_IN_ORDER
+            && match self.field.as_deref().unwrap_or_default() {
+                "" | "vhost" => true,
+                "name" => rows.first().map(R::vhost) == rows.last().map(R::vhost),
+                _ => false,
+            }
     }
 
     fn entries<'a, R: Row>(&self, rows: &'a [R], until: Instant) -> Result<Vec<Entry<'a>>, Error> {
@@ -188,6 +204,39 @@ mod tests {
         let rows = sorted.iter().rev().cloned().collect();
         let selected = Order { field, is_reversed }.select(rows, 0..8);
         assert_eq!(selected.expect("is JSON"), sorted);
+    }
+
+    #[test]
+    fn rows_that_come_in_order_are_selected_as_others_are() {
+        #[derive(Clone, serde::Serialize)]
+        struct InOrder(Value);
+        impl Row for InOrder {
+            const COME_IN_ORDER: bool = true;
+
+            fn name(&self) -> &[u8] {
+                self.0.name()
+            }
+
+            fn vhost(&self) -> &str {
+                self.0.vhost()
+            }
+        }
+        let row = |n: usize, each: usize| {
+            let (vhost, name) = (format!("v{}", n / each), format!("q{}", n % each));
+            json!({ "vhost": vhost, "name": name, "a": n % 2 })
+        };
+        let fields = [None, Some("vhost"), Some("name"), Some("a")];
+        for (each, is_reversed) in [(9, false), (9, true), (3, false), (3, true)] {
+            for (field, places) in fields.iter().flat_map(|it| [(it, 0..9), (it, 2..6)]) {
+                let field = field.map(str::to_owned);
+                let order = Order { field, is_reversed };
+                let rows = || (0..9).map(|n| row(n, each));
+                let sorted = order.select(rows().collect(), places.clone());
+                let taken = order.select(rows().map(InOrder).collect(), places);
+                let [sorted, taken] = [json!(sorted.ok()), json!(taken.ok())];
+                assert_eq!((taken.is_array(), taken), (true, sorted));
+            }
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use warren_broker_core::auth::identity::Right;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::Queue;
 
-use super::connections::{ends, figures, find, visible};
+use super::connections::{ends, figures, find, named, visible};
 use crate::broker::statistics::history::{self, Series};
 use crate::broker::statistics::report::{Channel, Connection};
 use crate::broker::statistics::{ConsumerView, Parts, Subject, View};
@@ -106,15 +106,7 @@ async fn all(call: Call) -> Answer {
 
 async fn of_connection(call: Call) -> Answer {
     let figures = figures(&call).await?;
-    let view = Arc::clone(&figures.view);
-    let finding = move || {
-        (
-            find(&call, &view, call.bytes("name"), Right::Monitoring),
-            call,
-        )
-    };
-    let (connection, call) = blocking(finding).await?;
-    let connection = connection?;
+    let connection = named(&call, &figures.view, Right::Monitoring).await?;
     list(&call, move || rows(&figures, &connection).collect()).await
 }
 
@@ -123,7 +115,12 @@ async fn one(call: Call) -> Answer {
     blocking(move || {
         let name = String::from_utf8_lossy(call.bytes("name"));
         let (of, _) = name.rsplit_once(" (").ok_or_else(Error::not_found)?;
-        let connection = find(&call, &figures.view, of.as_bytes(), Right::Monitoring)?;
+        let connection = find(
+            &call.caller,
+            &figures.view,
+            of.as_bytes(),
+            Right::Monitoring,
+        )?;
         let row = rows(&figures, &connection).find(|it| it.name == name);
         let mut row = row.ok_or_else(Error::not_found)?;
         row.is_detailed = true;

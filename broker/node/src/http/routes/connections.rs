@@ -8,11 +8,12 @@ use serde_json::{Value, json};
 use warren_broker_core::auth::identity::Right;
 use warren_broker_core::interchange::table_to_json;
 
+use crate::background::Freed;
 use crate::broker::statistics::history::{Figure, Series};
 use crate::broker::statistics::report::{Connection, Tls};
 use crate::broker::statistics::{Parts, Subject, View};
 use crate::http::answer::{self, Answer, blocking};
-use crate::http::call::Call;
+use crate::http::call::{Call, Caller};
 use crate::http::error::Error;
 use crate::http::figures::{Figures, GarbageCollection, OPTIONS, entries};
 use crate::http::list::{Key, Row, list};
@@ -88,7 +89,7 @@ pub(super) fn visible(call: &Call) -> Result<impl Fn(&Connection) -> bool + use<
 
 /// The connection of this name, which is the caller's unless the caller has the right.
 pub(super) fn find(
-    call: &Call,
+    caller: &Caller,
     view: &View,
     name: &[u8],
     right: Right,
@@ -97,12 +98,23 @@ pub(super) fn find(
         .connections()
         .find(|(_, it)| it.name.as_bytes() == name);
     let (_, connection) = found.ok_or_else(Error::not_found)?;
-    if connection.user != call.caller.name() && !call.caller.may(right) {
+    if connection.user != caller.name() && !caller.may(right) {
         return Err(Error::not_authorised(
             "User not authorised to access object",
         ));
     }
     Ok(Arc::clone(connection))
+}
+
+/// The same for the path's name, in the background: there may be thousands to look at.
+pub(super) async fn named(
+    call: &Call,
+    view: &Arc<View>,
+    right: Right,
+) -> Result<Arc<Connection>, Error> {
+    let (caller, name) = (call.caller.clone(), call.bytes("name").to_vec());
+    let view = Arc::clone(view);
+    blocking(move || find(&caller, &view, &name, right)).await?
 }
 
 pub(super) async fn figures(call: &Call) -> Result<Arc<Figures>, Error> {
@@ -124,17 +136,12 @@ async fn all(call: Call) -> Answer {
 
 async fn one(call: Call) -> Answer {
     let figures = figures(&call).await?;
-    blocking(move || {
-        let connection = find(&call, &figures.view, call.bytes("name"), Right::Monitoring)?;
-        answer::object(
-            &call,
-            &ConnectionRow {
-                figures,
-                connection,
-            },
-        )
-    })
-    .await?
+    let connection = named(&call, &figures.view, Right::Monitoring).await?;
+    let row = ConnectionRow {
+        figures,
+        connection,
+    };
+    blocking(move || answer::object(&call, &row)).await?
 }
 
 async fn of_user(call: Call) -> Answer {
@@ -153,16 +160,12 @@ async fn of_user(call: Call) -> Answer {
 }
 
 async fn close_one(call: Call) -> Answer {
-    let view = call.broker.fresh_view(Parts::CONNECTIONS).await;
-    let finding = blocking(move || {
-        let found = find(&call, &view, call.bytes("name"), Right::Administration);
-        if found.is_err() {
-            view.has_all_connections().map_err(Error::unavailable)?;
-        }
-        Ok::<_, Error>((found?, call))
-    });
-    let (found, call) = finding.await??;
-    close(&call, &[found]).await
+    let view = Freed::new(call.broker.fresh_view(Parts::CONNECTIONS).await);
+    let found = named(&call, &view, Right::Administration).await;
+    if found.is_err() {
+        view.has_all_connections().map_err(Error::unavailable)?;
+    }
+    close(&call, &[found?]).await
 }
 
 async fn close_of_user(call: Call) -> Answer {
@@ -192,7 +195,7 @@ async fn close(call: &Call, connections: &[Arc<Connection>]) -> Answer {
 
 async fn sessions(call: Call) -> Answer {
     let view = call.broker.view(Parts::CONNECTIONS).await;
-    blocking(move || find(&call, &view, call.bytes("name"), Right::Monitoring)).await??;
+    named(&call, &view, Right::Monitoring).await?;
     Err(Error::bad_request("connection does not use AMQP 1.0"))
 }
 

@@ -17,7 +17,7 @@ use super::channels::{CONSUMER, ConsumerRow};
 use super::connections::ends;
 use super::health::failed;
 use crate::broker::statistics::history::{self, Series};
-use crate::broker::statistics::queue_index::Indexed;
+use crate::broker::statistics::queue_index::{Indexed, QueueIndex};
 use crate::broker::statistics::report::ById;
 use crate::broker::statistics::{ConsumerView, NodeView, Parts, Subject, View};
 use crate::http::answer::{self, Answer, blocking};
@@ -80,7 +80,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn all(call: Call) -> Answer {
-    let vhosts = call.vhosts()?;
+    let mut vhosts = call.vhosts()?;
     let figures = Figures::of(&call, Parts::QUEUES, Subject::Queues, None).await?;
     let (broker, sort) = (Arc::clone(&call.broker), call.option("sort"));
     let read = LENGTH_LEVELS
@@ -91,17 +91,16 @@ async fn all(call: Call) -> Answer {
     list_chosen(&call, move |choice| {
         let column = read.map(|read| figures.view.column(read));
         let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.queues().len()).sum());
-        let indexed = |vhost| {
-            let index = broker.queue_indexes().of(&vhost);
-            (Arc::new((Arc::clone(&figures), vhost)), index)
+        vhosts.sort_unstable_by(|a, b| a.name().cmp(b.name()));
+        let listed = |vhost| Listed {
+            index: broker.queue_indexes().of(&vhost),
+            context: Arc::new((Arc::clone(&figures), vhost)),
+            column: column.as_ref(),
         };
-        let indexes: Vec<_> = vhosts.into_iter().map(indexed).collect();
-        for (context, index) in &indexes {
-            rows.extend(index.queues().map(|indexed| Candidate {
-                context,
-                indexed,
-                column: column.as_ref(),
-            }));
+        let vhosts: Vec<_> = vhosts.into_iter().map(listed).collect();
+        for listed in &vhosts {
+            let queues = listed.index.queues().iter();
+            rows.extend(queues.map(|indexed| Candidate { listed, indexed }));
         }
         choice.among(rows, |it| it.row())
     })
@@ -179,19 +178,25 @@ struct QueueRow {
     is_detailed: bool,
 }
 
-/// A queue while a list is filtered and sorted, which visits it for unusual fields alone.
-struct Candidate<'a> {
-    context: &'a Context,
-    indexed: Indexed<'a>,
+/// What the queues of a vhost share while a list is filtered and sorted.
+struct Listed<'a> {
+    context: Context,
+    index: Arc<QueueIndex>,
     /// The level that the list is sorted by, if it is one.
     column: Option<&'a ById<QueueId, u64>>,
+}
+
+/// A queue meanwhile, which is visited for unusual fields alone.
+struct Candidate<'a> {
+    listed: &'a Listed<'a>,
+    indexed: &'a Indexed,
 }
 
 impl Candidate<'_> {
     fn row(&self) -> QueueRow {
         QueueRow {
-            context: Arc::clone(self.context),
-            queue: Arc::clone(self.indexed.queue),
+            context: Arc::clone(&self.listed.context),
+            queue: Arc::clone(&self.indexed.queue),
             is_detailed: false,
         }
     }
@@ -399,22 +404,22 @@ impl Serialize for Candidate<'_> {
 }
 
 impl Row for Candidate<'_> {
+    const COME_IN_ORDER: bool = true;
+
     fn name(&self) -> &[u8] {
-        self.indexed.name
+        self.listed.index.name(self.indexed)
     }
 
     fn vhost(&self) -> &str {
-        self.context.1.name()
+        self.listed.context.1.name()
     }
 
     fn key(&self, field: &str) -> Option<Key<'_>> {
-        let Indexed {
-            queue, id, shard, ..
-        } = self.indexed;
-        if let Some(column) = self.column {
+        let (queue, id, shard) = (&self.indexed.queue, self.indexed.id, self.indexed.shard);
+        if let Some(column) = self.listed.column {
             return Some(column.get(&id).copied().unwrap_or(0).into());
         }
-        let (figures, vhost) = &**self.context;
+        let (figures, vhost) = &*self.listed.context;
         let series = [Series::Queue(id).key()];
         Some(match field {
             "type" => queue.row.kind.name().into(),
