@@ -652,6 +652,13 @@ impl Cluster {
         })
     }
 
+    /// This node, and those that it hears. Others may be [reachable](Self::reachable), and hang.
+    #[must_use]
+    pub fn running(&self) -> std::collections::BTreeSet<NodeId> {
+        let heard = self.links().into_iter().filter(|it| it.is_heard);
+        heard.map(|it| it.peer).chain([self.node]).collect()
+    }
+
     /// How the links to other nodes are.
     #[must_use]
     pub fn links(&self) -> Vec<LinkStatus> {

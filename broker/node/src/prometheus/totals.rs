@@ -99,13 +99,14 @@ fn health(scrape: &Scrape, text: &mut Text<'_>) {
         text.one(alarm, u8::from(is_on));
     }
     let unreachable = scrape.broker.cluster().map_or(0, |cluster| {
-        let (directory, reachable) = (cluster.directory(), cluster.reachable());
-        let others = directory.members().filter(|(id, _)| *id != cluster.node());
-        others
-            .filter(|(id, _)| !reachable.borrow().contains(id))
-            .count()
+        let (directory, running) = (cluster.directory(), cluster.running());
+        let members = directory.members();
+        members.filter(|(id, _)| !running.contains(id)).count()
     });
-    let peers = gauge("unreachable_cluster_peers_count", "Members without a link.");
+    let peers = gauge(
+        "unreachable_cluster_peers_count",
+        "Members that are not heard.",
+    );
     text.one(peers, unreachable);
 }
 

@@ -206,7 +206,7 @@ async fn serve(
             .map_err(Fault::Io)?;
         stream.flush().await.map_err(Fault::Io)?;
         let mut stream = BufReader::with_capacity(READ_BYTES, stream);
-        read(&shared, peer.node, class, &mut stream).await
+        read(&shared, &peer, class, &mut stream).await
     };
     let fault = tokio::select! {
         // First: nothing is read of a peer that is none any more.
@@ -228,12 +228,12 @@ async fn serve(
 
 async fn read(
     shared: &Shared,
-    from: NodeId,
+    peer: &Peer,
     class: Class,
     stream: &mut BufReader<TlsStream<TcpStream>>,
 ) -> Result<std::convert::Infallible, Fault> {
     let limit = shared.options.message_bytes_limit(class);
-    let mut bytes = 0;
+    let (from, mut bytes) = (peer.node, 0);
     loop {
         if let Some(room) = shared.events.room(from, class) {
             room.await;
@@ -243,6 +243,7 @@ async fn read(
             let (found, wanted) = (kind, "a message");
             return Err(Fault::Unexpected { found, wanted });
         }
+        peer.hear();
         bytes += payload.len();
         shared.events.message(from, class, payload);
         if class == Class::Data && bytes >= TURN_BYTES {

@@ -151,6 +151,7 @@ async fn link(
     Class::ALL
         .iter()
         .for_each(|&class| peer.outlet(class).queue.open());
+    peer.hear();
     peer.set(State::Linked { incarnation });
     tracing::info!(peer = %peer.node, %address, incarnation, "link: connected");
     shared.events.connected(peer.node, incarnation);

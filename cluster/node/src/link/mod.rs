@@ -166,6 +166,9 @@ pub struct LinkStatus {
     pub peer: NodeId,
     /// The peer's incarnation while the link holds.
     pub connected: Option<u64>,
+    /// The link holds, and the peer has said something within [`LinkOptions::silence_limit`]. The
+    /// link to a process that hangs holds until its kernel has no more room.
+    pub is_heard: bool,
     /// Bytes that wait, by class: control, data, effects.
     pub waiting_bytes: [usize; CLASSES],
     /// Messages dropped since the peer was named, by class.

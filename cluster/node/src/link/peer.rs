@@ -1,6 +1,7 @@
 //! One peer as all tasks see it: where it is, what waits for it, whether it is to go.
 
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
@@ -10,6 +11,7 @@ use warren_cluster_core::ids::NodeId;
 use super::outlet::Outlet;
 use super::queue::Queue;
 use super::{CLASSES, Class, LinkOptions, LinkStatus};
+use crate::peers::lock;
 
 /// What a peer's dialing task is to do.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,6 +58,9 @@ pub(super) struct Peer {
     newest: Mutex<u64>,
     /// It has connected to this node.
     back: Notify,
+    /// When its last message came, or it was linked.
+    heard: Mutex<Instant>,
+    silence_limit: Duration,
 }
 
 impl Peer {
@@ -75,6 +80,8 @@ impl Peer {
             readers: Default::default(),
             newest: Mutex::new(0),
             back: Notify::new(),
+            heard: Mutex::new(Instant::now()),
+            silence_limit: options.silence_limit,
         }
     }
 
@@ -123,6 +130,10 @@ impl Peer {
 
     pub(super) fn set(&self, state: State) {
         self.state.send_replace(state);
+    }
+
+    pub(super) fn hear(&self) {
+        *lock(&self.heard) = Instant::now();
     }
 
     /// Waits until its turn has come.
@@ -186,6 +197,7 @@ impl Peer {
         LinkStatus {
             peer: self.node,
             connected,
+            is_heard: connected.is_some() && lock(&self.heard).elapsed() < self.silence_limit,
             waiting_bytes: Class::ALL.map(|class| self.outlet(class).queue.bytes()),
             dropped: Class::ALL.map(|class| self.outlet(class).queue.dropped()),
             fault,

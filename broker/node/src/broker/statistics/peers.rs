@@ -2,7 +2,7 @@
 //!
 //! Always holds: no node is asked for a part that nobody here has wanted in the last minute.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -180,13 +180,6 @@ fn answer_with<F>(
     });
 }
 
-/// This node, and those that it has links to.
-fn running(cluster: &Cluster) -> BTreeSet<NodeId> {
-    let mut nodes = cluster.reachable().borrow().clone();
-    nodes.insert(cluster.node());
-    nodes
-}
-
 impl Broker {
     /// What has changed at all nodes in this time, of one series or of all.
     pub(crate) async fn past(&self, subject: Subject, age_millis: u64, key: Option<Key>) -> Past {
@@ -199,7 +192,7 @@ impl Broker {
             key: key.map(|it| it.0),
         };
         let mut asked = JoinSet::new();
-        for node in running(&cluster) {
+        for node in cluster.running() {
             let cluster = Arc::clone(&cluster);
             asked.spawn(async move {
                 let answer = cluster.ask(node, PAST, question.encode_to_vec().into());
@@ -272,7 +265,7 @@ impl Broker {
         let nodes = self
             .cluster()
             .iter()
-            .flat_map(|it| running(it))
+            .flat_map(|it| it.running())
             .collect::<Vec<_>>();
         let told = nodes.into_iter().map(|node| {
             let broker = Arc::clone(self);

@@ -54,6 +54,8 @@ pub(crate) struct NodeView {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     /// It is this node, or this node has a link to it.
+    is_linked: bool,
+    /// The same, unless it hangs.
     pub(crate) is_running: bool,
     pub(crate) is_drained: bool,
     pub(crate) summary: Option<Arc<Summary>>,
@@ -86,6 +88,7 @@ impl Broker {
         let me = NodeView {
             id: self.home().node,
             name: self.config().node_name.clone(),
+            is_linked: true,
             is_running: true,
             is_drained: false,
             summary: None,
@@ -95,11 +98,13 @@ impl Broker {
         let (mut nodes, mut members) = (vec![me.clone()], ById::default());
         if let Some(cluster) = self.cluster() {
             let (directory, reachable) = (cluster.directory(), cluster.reachable());
+            let running = cluster.running();
             nodes.retain(|_| directory.members().all(|(id, _)| id != me.id));
             nodes.extend(directory.members().map(|(id, row)| NodeView {
                 id,
                 name: row.name.clone(),
-                is_running: id == me.id || reachable.borrow().contains(&id),
+                is_linked: id == me.id || reachable.borrow().contains(&id),
+                is_running: running.contains(&id),
                 is_drained: row.state != NodeState::Active,
                 ..me.clone()
             }));
@@ -184,9 +189,9 @@ fn leaders(nodes: &[NodeView]) -> ById<u32, usize> {
 }
 
 impl View {
-    /// Fails where a running node's connections are missing, so that some may have been overlooked.
+    /// Fails where a linked node's connections are missing, so that some may have been overlooked.
     pub(crate) fn has_all_connections(&self) -> Result<(), String> {
-        let is_silent = |node: &&NodeView| node.is_running && node.connections.is_none();
+        let is_silent = |node: &&NodeView| node.is_linked && node.connections.is_none();
         self.nodes.iter().find(is_silent).map_or(Ok(()), |node| {
             let name = &node.name;
             Err(format!(

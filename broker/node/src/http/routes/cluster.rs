@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use warren_broker_core::session::ReplyDirectory as _;
 
 use super::queue_changes;
 use crate::broker::Broker;
@@ -42,9 +41,9 @@ pub(super) fn members(broker: &Broker) -> BTreeMap<String, bool> {
     let Some(cluster) = broker.cluster() else {
         return [(broker.config().node_name.clone(), true)].into();
     };
-    let directory = cluster.directory();
+    let (directory, running) = (cluster.directory(), cluster.running());
     let members = directory.nodes.iter().filter(|it| it.1.value.is_member());
-    let members = members.map(|(id, row)| (row.value.name.clone(), broker.reaches(*id)));
+    let members = members.map(|(id, row)| (row.value.name.clone(), running.contains(id)));
     members.collect()
 }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use warren_cluster_core::ids::NodeId;
 
-use super::{Class, LinkEvents, LinkOptions, Links, Refusal};
+use super::{Class, LinkEvents, LinkOptions, LinkStatus, Links, Refusal};
 use crate::grpc::Routes;
 use crate::listener::{Listener, Port};
 use crate::testing::{Cluster, wall_clock};

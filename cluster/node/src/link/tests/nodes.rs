@@ -284,3 +284,34 @@ async fn a_renewed_certificate_is_shown_by_later_links() {
         .await
         .expect("connects");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_says_nothing_is_linked_and_not_heard() {
+    let (cluster, any) = (Cluster::new(1), "127.0.0.1:0".parse().expect("an address"));
+    let options = LinkOptions {
+        silence_limit: Duration::from_secs(1),
+        ..options(1)
+    };
+    let mut nodes = [
+        Node::start_at(any, &keys(&cluster, 1), options).await,
+        Node::start(&cluster, 2).await,
+    ];
+    join(&mut nodes).await;
+    for is_heard in [false, true, false] {
+        let seen = async {
+            let status = || nodes[0].links.status();
+            let is_so = |it: &LinkStatus| it.connected.is_some() && it.is_heard == is_heard;
+            while !status().iter().any(is_so) {
+                if is_heard {
+                    nodes[1].links.send(NodeId(1), Class::Control, numbered(0));
+                }
+                // tidy: allow sleep: the status is a snapshot, there is no event to wait for
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(DEADLINE, seen).await.expect("in time");
+    }
+    for node in nodes {
+        node.stop().await;
+    }
+}
