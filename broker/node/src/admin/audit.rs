@@ -87,6 +87,9 @@ fn checked(mut filter: proto::AuditFilter) -> Result<proto::AuditFilter, Status>
         let text = "an outcome is success, failure or unknown";
         return Err(Status::invalid_argument(text));
     }
+    if !filter.action.is_empty() {
+        crate::audit::actions::check(&filter.action).map_err(Status::invalid_argument)?;
+    }
     if !filter.address.is_empty() {
         let address = filter.address.parse::<IpAddr>();
         let address = address.map_err(|_| Status::invalid_argument("that is no IP address"))?;

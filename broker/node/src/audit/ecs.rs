@@ -163,6 +163,7 @@ impl Origin {
     fn line(&self, out: &mut Vec<u8>, trail: Trail, who: &Who, event: &Event) {
         let (kind, verb) = event.action;
         let dot = if verb.is_empty() { "" } else { "." };
+        debug_assert_eq!(super::actions::check(&format!("{kind}{dot}{verb}")), Ok(()));
         let (category, types) = categorized(event);
         let method = event.method.as_deref();
         let line = Line {

@@ -11,9 +11,11 @@
 //! - what is dropped is counted, and its trail says so;
 //! - no password, hash, token or key is in a record.
 
+pub(crate) mod actions;
 mod call;
 mod commits;
 mod copies;
+mod dropped;
 mod ecs;
 mod files;
 mod queue;

@@ -240,6 +240,42 @@ async fn a_disk_that_fails_leaves_a_gap_once_it_works_again() {
 }
 
 #[tokio::test]
+async fn what_was_dropped_before_a_restart_is_a_gap_after_it_once() {
+    let mut log = Log::unopened().open();
+    log.audit.set_room(0);
+    log.guess(5);
+    log.written().await;
+    for _ in 0..2 {
+        log.audit = Audit::new(&Config {
+            data_dir: log.data.clone(),
+            ..Config::default()
+        });
+        log = log.open();
+        log.written().await;
+        let records = log.all(Trail::Refusals);
+        let gaps = records.iter().map(|it| &it["warren"]["details"]["dropped"]);
+        assert_eq!(Vec::from_iter(gaps), [5]);
+    }
+}
+
+#[test]
+fn every_action_of_the_manual_can_be_searched_for_and_no_near_miss() {
+    let manual = include_str!("../../../../docs/audit.md");
+    let table = manual.lines().skip_while(|it| !it.starts_with("| action"));
+    let rows = table.skip(2).take_while(|it| it.starts_with('|'));
+    let cells = rows.filter_map(|row| row.split('|').nth(1));
+    let words = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
+    let named = Vec::from_iter(words.filter(|it| !it.starts_with('.')));
+    assert!(named.len() > 40, "{named:?}");
+    for action in named.into_iter().chain(["queue.delete", "node"]) {
+        assert_eq!(actions::check(action), Ok(()));
+    }
+    for action in ["queue.deleted", "logins", "login.", "node.create"] {
+        assert!(actions::check(action).is_err(), "{action}");
+    }
+}
+
+#[tokio::test]
 async fn a_disk_that_runs_short_is_not_filled_by_strangers() {
     let log = Log::unopened().open();
     log.audit.set_room(MAX_BYTES - 1);

@@ -1,12 +1,13 @@
 //! The thread that writes records, and removes those that are too old.
 //!
 //! Always holds: no fault of the disk ends it. What it could not write is counted, and an
-//! `audit.gap` follows in that trail as soon as one can be written.
+//! `audit.gap` follows in that trail as soon as one can be written, be it after a restart.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::dropped::Dropped;
 use super::ecs::Origin;
 use super::files::{self, DAY_MILLIS, Folder, Limit};
 use super::queue::{Batch, Content, PerTrail, Queue, now_millis};
@@ -59,13 +60,20 @@ impl Writer {
     fn run(mut self) {
         expire(&self.storage, now_millis());
         let mut expired = Instant::now();
+        let (mut dropped, earlier) = Dropped::open(&self.storage.folder);
+        for (trail, lost) in self.trails.iter_mut().zip(earlier) {
+            trail.lost = lost;
+        }
         loop {
             let has_gaps = self.trails.iter().any(|trail| trail.lost > 0);
             let idle = EXPIRY_PERIOD.saturating_sub(expired.elapsed());
             let Some(batch) = self.queue.take(if has_gaps { RETRY } else { idle }) else {
                 return;
             };
+            let number = batch.number;
             self.write(batch);
+            dropped.keep(self.trails.each_ref().map(|trail| trail.lost));
+            self.queue.done(number);
             if expired.elapsed() >= EXPIRY_PERIOD {
                 expire(&self.storage, now_millis());
                 expired = Instant::now();
@@ -98,7 +106,6 @@ impl Writer {
                 }
             }
         }
-        self.queue.done(batch.number);
     }
 
     fn add(&mut self, at: (u64, Trail), who: &Who, event: Event) {

@@ -1,0 +1,60 @@
+//! How many records each trail has lost that no gap tells of yet: for the node's next start.
+//!
+//! The file keeps its size and is written in place, which a full disk allows unless its file
+//! system copies on write. It is not synced.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use super::queue::PerTrail;
+
+const NAME: &str = "dropped";
+
+pub(super) struct Dropped {
+    path: PathBuf,
+    /// What the file has; `None` while it could not be written.
+    kept: Option<PerTrail<u64>>,
+}
+
+impl Dropped {
+    /// Gives what an earlier run has left, too. What cannot be read of it counts as 0.
+    pub(super) fn open(folder: &Path) -> (Self, PerTrail<u64>) {
+        let (path, mut counts) = (folder.join(NAME), PerTrail::<u64>::default());
+        let mut text = line(&counts).into_bytes();
+        let read = File::open(&path).and_then(|file| file.read_exact_at(&mut text, 0));
+        if read.is_ok() {
+            let text = String::from_utf8_lossy(&text);
+            for (count, number) in counts.iter_mut().zip(text.split_whitespace()) {
+                *count = number.parse::<u32>().map_or(0, u64::from);
+            }
+        }
+        let mut dropped = Self { path, kept: None };
+        dropped.keep(counts);
+        (dropped, counts)
+    }
+
+    /// A failure is tried again with the next counts.
+    pub(super) fn keep(&mut self, counts: PerTrail<u64>) {
+        if self.kept != Some(counts) {
+            self.kept = self.write(&counts).ok().map(|()| counts);
+        }
+    }
+
+    fn write(&self, counts: &PerTrail<u64>) -> io::Result<()> {
+        if let Some(folder) = self.path.parent().filter(|it| !it.is_dir()) {
+            warren_cluster::files::make_folder(folder)?;
+        }
+        let mut options = OpenOptions::new();
+        let options = options.write(true).create(true).truncate(false);
+        let file = options.open(&self.path)?;
+        file.write_all_at(line(counts).as_bytes(), 0)
+    }
+}
+
+/// A number for each trail, all of one width.
+fn line(counts: &PerTrail<u64>) -> String {
+    let numbers = counts.map(|count| format!("{:10}", count.min(u32::MAX.into())));
+    numbers.join(" ") + "\n"
+}
