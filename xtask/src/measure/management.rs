@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::admin::Admin;
+use super::awake::thread_id;
 use super::brokers::{self, Broker};
 use super::connections::Clients;
 use super::process::Usage;
@@ -169,9 +170,7 @@ fn time(cluster: &Broker, (_, port, path): &Request) -> Result<f64> {
 
 /// Lowers this thread's priority: who reads the answers would be on another machine.
 fn give_way() -> Result<()> {
-    let thread = std::fs::read_link("/proc/thread-self")?;
-    let id = thread.file_name().context("a thread without an id")?;
-    let renice = Call::new("renice").args(["19", "-p", &id.to_string_lossy()]);
+    let renice = Call::new("renice").args(["19", "-p", &thread_id()?]);
     renice.quiet().output().map(drop)
 }
 

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::admin::Admin;
+use super::awake::Awake;
 use super::brokers::{self, Broker};
 use super::table::{Figures, field, markdown};
 use super::{contents, http};
@@ -66,6 +67,7 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     let rounds = arguments.rounds(3)?;
     arguments.finish()?;
     let binary = brokers::build_warren()?;
+    let _awake = Awake::keep()?;
     let mut figures = Figures::default();
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");

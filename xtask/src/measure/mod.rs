@@ -4,6 +4,7 @@
 //! Brokers take turns within a round, so that what the machine does meanwhile meets all of them.
 
 mod admin;
+mod awake;
 mod brokers;
 mod connections;
 mod contents;

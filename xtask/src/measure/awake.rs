@@ -1,0 +1,78 @@
+//! Keeps all cores from sleeping, as the kernel's `idle=poll` does.
+//!
+//! A busy host takes milliseconds to wake a virtual machine's core (`st` in `vmstat`). That is
+//! several times the latencies that are measured, and would hide what a node adds to them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
+use std::thread;
+
+use anyhow::{Context as _, Result};
+
+use crate::run::Call;
+
+/// Threads that run when nothing else does, until it is dropped.
+pub(super) struct Awake(Arc<AtomicBool>);
+
+impl Awake {
+    /// # Errors
+    /// When `chrt` or `taskset` fails.
+    pub(super) fn keep() -> Result<Self> {
+        let awake = Self(Arc::new(AtomicBool::new(true)));
+        let status = std::fs::read_to_string("/proc/self/status")?;
+        let mut lines = status.lines();
+        let allowed = lines.find_map(|it| it.strip_prefix("Cpus_allowed_list:"));
+        for core in cores(allowed.context("no list of cores")?)? {
+            let (goes_on, (tell, told)) = (Arc::clone(&awake.0), mpsc::channel());
+            thread::spawn(move || {
+                let _ = tell.send(become_idle_on(core));
+                while goes_on.load(Ordering::Relaxed) {
+                    // Else it would keep the core until the next tick, once it is its turn.
+                    thread::yield_now();
+                }
+            });
+            told.recv()??;
+        }
+        Ok(awake)
+    }
+}
+
+impl Drop for Awake {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+/// Of a list such as `0-3,8`.
+fn cores(list: &str) -> Result<Vec<u32>> {
+    let mut cores = Vec::new();
+    for range in list.trim().split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        cores.extend(first.parse::<u32>()?..=last.parse()?);
+    }
+    Ok(cores)
+}
+
+fn become_idle_on(core: u32) -> Result<()> {
+    let id = thread_id()?;
+    let pin = Call::new("taskset").args(["-pc", &core.to_string(), &id]);
+    pin.quiet().output()?;
+    let idle = Call::new("chrt").args(["--idle", "--pid", "0", &id]);
+    idle.quiet().output().map(drop)
+}
+
+/// This thread, as the kernel's tools take it.
+pub(super) fn thread_id() -> Result<String> {
+    let thread = std::fs::read_link("/proc/thread-self")?;
+    let id = thread.file_name().context("a thread without an id")?;
+    Ok(id.to_string_lossy().into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_list_of_cores_has_ranges_and_single_ones() {
+        assert_eq!(super::cores("\t0-2,8").ok(), Some(vec![0, 1, 2, 8]));
+    }
+}
