@@ -286,6 +286,58 @@ pub(crate) fn drop_in_does_what_scripts_ask_of_rabbitmqctl(
     Ok(())
 }
 
+pub(crate) fn drop_in_answers_what_provisioning_tools_ask(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    const SETUP: &str = r#"hash=$(rabbitmqctl -s hash_password pw)
+        rabbitmqctl add_user ann --pre-hashed-password "$hash"
+        rabbitmqctl authenticate_user ann pw
+        rabbitmqctl set_user_limits ann '{"max-channels":3}'
+        rabbitmqctl add_vhost free; rabbitmqctl set_vhost_limits '{"max-queues":7}'"#;
+    let mounted = [("enabled_plugins", "[rabbitmq_management].")];
+    let service = Service::new(context, "drop-in-tools", &mounted)?;
+    let _server = service.start(&[])?;
+    service.run(SETUP, 0)?;
+    runtime.block_on(async {
+        let client = service.client("guest:guest", "%2f").await?;
+        client.declare("orders", Kind::Durable).await?;
+        client.close().await
+    })?;
+    for (words, expected) in [
+        ("list -E -m", "rabbitmq_management\n"),
+        ("list -e 'prom.*us$'", "[e*] rabbitmq_prometheus\n"),
+        ("list_user_limits --global", "ann\t{\"max-channels\":3}\n"),
+        ("list_vhost_limits --global", "/\t{\"max-queues\":7}\n"),
+        (
+            "list_parameters",
+            "vhost-limits\tlimits\t{\"max-queues\":7}\n",
+        ),
+        ("list_parameters -p free", ""),
+        ("list_vhosts default_queue_type", "classic\nclassic\n"),
+    ] {
+        service.prints(&format!("rabbitmqctl -s {words}"), expected)?;
+    }
+    let flags = service.run("rabbitmqctl -s list_feature_flags", 0)?;
+    ensure!(flags.contains("\nquorum_queue\tenabled\n"), "{flags}");
+    let host = service
+        .0
+        .address("amqp")
+        .parse::<std::net::SocketAddr>()?
+        .ip();
+    for (words, code) in [
+        ("delete_queue missing", 64),
+        ("delete_queue 'orders\r'", 0),
+        ("hash_password ''", 65),
+        ("add_user bob --pre-hashed-password pw", 70),
+        ("is_enabled rabbitmq_mqtt", 69),
+        (&format!("check_port_connectivity --address {host}"), 0),
+    ] {
+        service.run(&format!("rabbitmqctl {words}"), code)?;
+    }
+    Ok(())
+}
+
 pub(crate) fn drop_in_lists_and_closes_connections(
     context: &Context,
     runtime: &Runtime,

@@ -151,6 +151,7 @@ const TESTS: &[(&str, Test)] = tests![
     drop_in::drop_in_starts_by_the_images_variables_and_passes_its_health_checks,
     drop_in::drop_in_loads_definitions_ahead_of_its_first_client,
     drop_in::drop_in_does_what_scripts_ask_of_rabbitmqctl,
+    drop_in::drop_in_answers_what_provisioning_tools_ask,
     drop_in::drop_in_lists_and_closes_connections,
     drop_in::drop_in_opens_nothing_that_rabbitmq_would_not,
     tls::tls_carries_messages_and_is_reloaded_beside_open_connections,

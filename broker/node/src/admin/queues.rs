@@ -5,8 +5,10 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::MessageId;
+use warren_broker_core::names::strip_line_breaks;
 use warren_broker_core::operations::{Actor, Answer, Operation};
 use warren_broker_core::shard::effect::WaitingMessage;
+use warren_broker_core::topology::Vhost;
 use warren_protocol::ReplyCode;
 
 use super::access::who;
@@ -70,6 +72,8 @@ impl Queues for Service {
             if_unused,
         } = request.into_inner();
         let queue = String::from_utf8_lossy(&name).into_owned();
+        let has_it = |it: &Arc<Vhost>| it.queue(&strip_line_breaks(&name)).is_some();
+        let was_missing = !self.broker.topology().vhost(&vhost).is_some_and(has_it);
         let delete = Operation::DeleteQueue {
             name: name.to_vec(),
             if_unused,
@@ -77,7 +81,10 @@ impl Queues for Service {
         };
         let messages = self.delete(&vhost, delete).await?;
         tracing::info!(queue, vhost, messages, %who, "queue deleted");
-        Ok(Response::new(proto::DeleteQueueResponse { messages }))
+        Ok(Response::new(proto::DeleteQueueResponse {
+            messages,
+            was_missing,
+        }))
     }
 
     async fn list_messages(

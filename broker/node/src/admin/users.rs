@@ -30,8 +30,12 @@ impl Users for Service {
             password,
             tags,
             without_password,
+            password_hash,
         } = request.into_inner();
-        let secret = if without_password {
+        let secret = if !password_hash.is_empty() {
+            let hashed = Secret::hashed(&self.broker.topology(), None, &password_hash);
+            hashed.map_err(|why| Status::invalid_argument(why.to_string()))?
+        } else if without_password {
             Secret::none()
         } else {
             self.broker.hash_password(password).await?

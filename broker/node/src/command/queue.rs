@@ -196,6 +196,9 @@ fn contents(verb: Contents, target: &Target) -> anyhow::Result<i32> {
                     if_unused,
                 };
                 let answer = queues.delete_queue(request).await.map_err(refused)?;
+                if answer.get_ref().was_missing {
+                    eprintln!("warren: warning: there was no such queue");
+                }
                 answer.into_inner().messages
             }
             Contents::Discard { name, ids, vhost } => {

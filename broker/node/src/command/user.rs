@@ -130,6 +130,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                     name,
                     password,
                     tags,
+                    password_hash: String::new(),
                 };
                 let mut users = connect(&target).await?;
                 users.add_user(request).await.map_err(refused)?;

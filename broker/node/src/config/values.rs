@@ -106,6 +106,9 @@ pub(super) fn size(value: &toml::Value) -> Result<u64, String> {
         "gi" | "gib" => 1 << 30,
         "ti" | "tib" => 1 << 40,
         "pi" | "pib" => 1 << 50,
+        fraction if fraction.starts_with(['.', ',']) => {
+            return Err(format!("'{text}' is no whole number: take a smaller unit"));
+        }
         other => {
             return Err(format!(
                 "'{other}' is not a unit (try kB, MB, GB, KiB, MiB, GiB)"

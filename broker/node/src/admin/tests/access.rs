@@ -30,6 +30,7 @@ const LIST: proto::ListUsersRequest = proto::ListUsersRequest {};
 
 async fn add(node: &Node, name: &str, tags: &[&str]) {
     let request = proto::AddUserRequest {
+        password_hash: String::new(),
         without_password: false,
         name: name.to_owned(),
         password: format!("{name}'s"),

@@ -79,6 +79,7 @@ async fn a_file_that_comes_after_the_revocation_changes_nothing() {
         name: "bob".to_owned(),
         password: "bob's".to_owned(),
         tags: vec!["administrator".to_owned()],
+        password_hash: String::new(),
     };
     users.add_user(bob).await.expect("adds");
     let keys = node.files().node().expect("reads").expect("is there");
@@ -129,6 +130,7 @@ async fn a_request_that_comes_after_the_revocation_is_refused() {
         name: "eve".to_owned(),
         password: "eve's".to_owned(),
         tags: vec!["administrator".to_owned()],
+        password_hash: String::new(),
     };
     send.send(eve).expect("is open");
     let refused = calling.await.expect("ends").map(drop).expect_err("refused");

@@ -18,6 +18,7 @@ fn add(name: &str, password: &str, tags: &[&str]) -> proto::AddUserRequest {
         name: name.to_owned(),
         password: password.to_owned(),
         tags: tags.iter().map(ToString::to_string).collect(),
+        password_hash: String::new(),
     }
 }
 

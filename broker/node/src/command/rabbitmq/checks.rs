@@ -1,6 +1,7 @@
 //! Health checks, and what a node and its cluster say of themselves.
 
 use std::io::{self, Write as _};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -55,7 +56,11 @@ pub(super) enum Check {
     #[command(name = "check_local_alarms")]
     LocalAlarms,
     #[command(name = "check_port_connectivity")]
-    PortConnectivity,
+    PortConnectivity {
+        /// Where the ports are tried (default: where each listens).
+        #[arg(long)]
+        address: Option<IpAddr>,
+    },
     #[command(name = "check_port_listener")]
     PortListener {
         port: u16,
@@ -205,11 +210,13 @@ fn check(verb: Check, node: &proto::NodeDescription, call: &Call) -> Result<()> 
             no_alarms(node)?;
             format!("Node {name} reported no local alarms")
         }
-        Check::PortConnectivity => {
+        Check::PortConnectivity { address } => {
             ensure!(node.serving, "node {name} is in maintenance");
             // The cluster's port has just answered.
             for listener in listeners.filter(|it| it.protocol != "clustering") {
-                health::knock(client::reached_at(listener.address.parse()?))?;
+                let mut at = client::reached_at(listener.address.parse()?);
+                at.set_ip(address.unwrap_or_else(|| at.ip()));
+                health::knock(at)?;
             }
             format!("Successfully connected to all ports on node {name}")
         }

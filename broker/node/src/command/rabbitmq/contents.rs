@@ -1,11 +1,11 @@
 //! Queues, exchanges and bindings.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::output::{Column, chosen, named};
-use super::{Call, vhosts};
+use super::{Call, Failure, USAGE, vhosts};
 use crate::command::statistics::{Statistics, queue_json};
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::queues_client::QueuesClient;
@@ -158,6 +158,8 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
             let deleted = QueuesClient::new(call.connect().await?)
                 .delete_queue(request)
                 .await?;
+            let missing = Failure(USAGE, "No such queue was found".to_owned());
+            ensure!(!deleted.get_ref().was_missing, missing);
             out.passed(format!(
                 "Queue was successfully deleted with {} ready messages",
                 deleted.get_ref().messages

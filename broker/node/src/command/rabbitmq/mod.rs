@@ -81,6 +81,9 @@ enum Verb {
     Clients(clients::Verb),
     #[command(flatten)]
     Plugins(plugins::Verb),
+    /// A salted hash, for a definitions file or `add_user --pre-hashed-password`.
+    #[command(name = "hash_password")]
+    HashPassword { password: Option<String> },
     #[command(external_subcommand)]
     Other(Vec<String>),
 }
@@ -186,6 +189,7 @@ async fn dispatch(verb: Verb, call: &Call) -> Result<()> {
         Verb::Contents(verb) => contents::run(verb, call).await,
         Verb::Clients(verb) => clients::run(verb, call).await,
         Verb::Plugins(verb) => plugins::run(verb, call),
+        Verb::HashPassword { password } => users::hash_password(password, call),
         Verb::Other(words) => foreign(words.first().map_or("", String::as_str)),
     }
 }

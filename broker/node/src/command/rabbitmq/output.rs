@@ -34,6 +34,15 @@ enum Formatter {
 /// A column's name, and what a row has there.
 pub(super) type Column<T> = (&'static str, fn(&T) -> Value);
 
+/// Of a user or a vhost, by name.
+pub(super) type Limits = [(&'static str, Option<u64>); 2];
+
+/// As JSON; `None` where there is none.
+pub(super) fn limits_text(limits: Limits) -> Option<String> {
+    let limits = crate::command::output::limits(limits);
+    (!limits.is_empty()).then(|| serde_json::json!(limits).to_string())
+}
+
 impl Output {
     pub(super) fn is_json(&self) -> bool {
         self.formatter == Formatter::Json
@@ -58,10 +67,25 @@ impl Output {
     }
 
     /// As JSON whatever the formatter, which is what tools read.
-    pub(super) fn limits(&self, limits: [(&'static str, Option<u64>); 2]) -> Result<()> {
+    pub(super) fn limits(&self, limits: Limits) -> Result<()> {
         self.banner("Listing limits");
         let limits = serde_json::json!(crate::command::output::limits(limits));
         Ok(writeln!(io::stdout(), "{limits}")?)
+    }
+
+    /// A row for each user or vhost that has limits.
+    pub(super) fn all_limits(
+        &self,
+        of: &str,
+        all: impl Iterator<Item = (String, Limits)>,
+    ) -> Result<()> {
+        self.banner(format!("Listing limits for all {of}s"));
+        let row = |(name, limits)| {
+            let limits = limits_text(limits)?;
+            Some(serde_json::json!({ of: name, "limits": limits }))
+        };
+        let rows = Vec::from_iter(all.filter_map(row));
+        self.fields(rows.into_iter(), &[of, "limits"])
     }
 
     pub(super) fn table<T>(&self, rows: &[T], columns: &[Column<T>]) -> Result<()> {

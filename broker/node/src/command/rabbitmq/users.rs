@@ -1,12 +1,17 @@
 //! Users and their permissions.
 
-use anyhow::{Context as _, Result};
+use std::io::{self, Write as _};
+
+use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;
 use serde_json::json;
 use tonic::{Code, Status};
+use warren_broker_core::auth::password;
+use warren_broker_core::definitions::HashingAlgorithm;
 
-use super::output::Column;
+use super::output::{Column, Limits};
 use super::{Call, DATA_ERROR, Failure, NO_USER, or_already, set_limits};
+use crate::broker::random_salt;
 use crate::command::client::{ANSWER_BYTES_MAX, Connection, new_password};
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::users_client::UsersClient;
@@ -21,7 +26,13 @@ pub(super) struct Login {
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Verb {
-    AddUser(Login),
+    AddUser {
+        #[command(flatten)]
+        login: Login,
+        /// The password is what `hash_password` has made of one.
+        #[arg(long)]
+        pre_hashed_password: bool,
+    },
     AuthenticateUser(Login),
     ChangePassword(Login),
     ClearPassword {
@@ -44,8 +55,11 @@ pub(super) enum Verb {
     },
     ListUsers,
     ListUserLimits {
-        #[arg(long)]
+        #[arg(long, default_value = "guest")]
         user: String,
+        /// Of all users.
+        #[arg(long, conflicts_with = "user")]
+        global: bool,
     },
 }
 
@@ -103,7 +117,10 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
     let (mut users, out) = (connect(call).await?, &call.output);
     let mut change = proto::ChangePasswordRequest::default();
     match verb {
-        Verb::AddUser(login) => add(&mut users, login, call).await?,
+        Verb::AddUser {
+            login,
+            pre_hashed_password,
+        } => add(&mut users, login, pre_hashed_password, call).await?,
         Verb::AuthenticateUser(login) => authenticate(login, call).await?,
         Verb::ChangePassword(login) => {
             (change.name, change.password) = login.read()?;
@@ -136,12 +153,13 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
             };
             limit(&mut users, name, &none.to_string()).await?;
         }
-        Verb::ListUserLimits { user } => {
-            let it = limits_of(&mut users, &user).await?;
-            out.limits([
-                ("max-connections", it.max_connections),
-                ("max-channels", it.max_channels),
-            ])?;
+        Verb::ListUserLimits { global: true, .. } => {
+            let all = users.list_users(proto::ListUsersRequest {}).await?;
+            let all = all.into_inner().users.into_iter();
+            out.all_limits("user", all.map(|it| (it.name, limits(it.limits))))?;
+        }
+        Verb::ListUserLimits { user, .. } => {
+            out.limits(limits(Some(limits_of(&mut users, &user).await?)))?;
         }
         Verb::ListUsers => {
             out.banner("Listing users");
@@ -155,14 +173,41 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
     Ok(())
 }
 
-async fn add(users: &mut Client, login: Login, call: &Call) -> Result<()> {
-    let (name, password) = login.read()?;
+fn limits(limits: Option<proto::UserLimits>) -> Limits {
+    let it = limits.unwrap_or_default();
+    [
+        ("max-connections", it.max_connections),
+        ("max-channels", it.max_channels),
+    ]
+}
+
+/// By the algorithm that RabbitMQ takes where a definitions file names none. It asks no node.
+pub(super) fn hash_password(password: Option<String>, call: &Call) -> Result<()> {
+    let password = password.map_or_else(new_password, Ok)?;
+    let empty = Failure(DATA_ERROR, "the password is empty".to_owned());
+    ensure!(!password.is_empty(), empty);
+    let hash = password::hash_new(
+        HashingAlgorithm::default(),
+        random_salt(),
+        password.as_bytes(),
+    );
+    call.output.banner("Hashing the password");
+    Ok(writeln!(io::stdout(), "{}", password::to_base64(&hash))?)
+}
+
+async fn add(users: &mut Client, login: Login, is_hashed: bool, call: &Call) -> Result<()> {
+    let (name, secret) = login.read()?;
+    let (password, password_hash) = match is_hashed {
+        true => (String::new(), secret),
+        false => (secret, String::new()),
+    };
     call.output.banner(format!("Adding user {name:?}"));
     let exists = Status::already_exists(format!("User {name:?} already exists"));
     let request = proto::AddUserRequest {
         name,
         without_password: password.is_empty(),
         password,
+        password_hash,
         tags: Vec::new(),
     };
     let added = users.add_user(request).await;

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde_json::json;
 use tonic::Code;
 
-use super::output::{Column, chosen};
+use super::output::{Column, Limits, chosen, limits_text};
 use super::{Call, DATA_ERROR, Failure, or_already, set_limits};
 use crate::command::client::{ANSWER_BYTES_MAX, Connection};
 use crate::command::definitions;
@@ -40,7 +40,13 @@ pub(super) enum Verb {
         definition: String,
     },
     ClearVhostLimits,
-    ListVhostLimits,
+    ListVhostLimits {
+        /// Of all vhosts.
+        #[arg(long)]
+        global: bool,
+    },
+    /// The limits of the vhost: there is no other kind.
+    ListParameters,
     TraceOn,
     TraceOff,
     ExportDefinitions {
@@ -56,7 +62,12 @@ const COLUMNS: [Column<proto::Vhost>; 5] = [
     ("name", |it| json!(it.name)),
     ("description", |it| json!(it.description)),
     ("tags", |it| json!(it.tags)),
-    ("default_queue_type", |it| json!(it.default_queue_type)),
+    ("default_queue_type", |it| {
+        match it.default_queue_type.as_str() {
+            "" => json!("classic"),
+            kind => json!(kind),
+        }
+    }),
     ("tracing", |it| json!(it.tracing)),
 ];
 
@@ -111,7 +122,12 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
         }
         Verb::SetVhostLimits { definition } => limit(&definition, call).await?,
         Verb::ClearVhostLimits => limit("{}", call).await?,
-        Verb::ListVhostLimits => list_limits(call).await?,
+        Verb::ListVhostLimits { global: true } => {
+            let all = all(call).await?.into_iter();
+            out.all_limits("vhost", all.map(|it| (it.name, limits(it.limits))))?;
+        }
+        Verb::ListVhostLimits { .. } => out.limits(own_limits(call).await?)?,
+        Verb::ListParameters => list_parameters(call).await?,
         Verb::TraceOn | Verb::TraceOff => {
             let (name, tracing) = (call.vhost(), matches!(verb, Verb::TraceOn));
             let request = proto::SetVhostTracingRequest { name, tracing };
@@ -133,15 +149,27 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
     Ok(())
 }
 
-async fn list_limits(call: &Call) -> Result<()> {
+fn limits(limits: Option<proto::VhostLimits>) -> Limits {
+    let it = limits.unwrap_or_default();
+    [
+        ("max-connections", it.max_connections),
+        ("max-queues", it.max_queues),
+    ]
+}
+
+async fn own_limits(call: &Call) -> Result<Limits> {
     let name = call.vhost();
     let vhost = all(call).await?.into_iter().find(|it| it.name == name);
     let vhost = vhost.ok_or_else(|| Failure(DATA_ERROR, format!("no vhost '{name}'")))?;
-    let it = vhost.limits.unwrap_or_default();
-    call.output.limits([
-        ("max-connections", it.max_connections),
-        ("max-queues", it.max_queues),
-    ])
+    Ok(limits(vhost.limits))
+}
+
+async fn list_parameters(call: &Call) -> Result<()> {
+    let (out, vhost) = (&call.output, call.vhost());
+    out.banner(format!("Listing runtime parameters for vhost {vhost:?}"));
+    let row = |value| json!({ "component": "vhost-limits", "name": "limits", "value": value });
+    let row = limits_text(own_limits(call).await?).map(row);
+    out.fields(row.into_iter(), &["component", "name", "value"])
 }
 
 async fn limit(definition: &str, call: &Call) -> Result<()> {

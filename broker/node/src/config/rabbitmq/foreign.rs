@@ -59,7 +59,7 @@ pub(super) const TABLE: [(Verdict, &str); 13] = [
     ),
     (
         Verdict::PassedOver(
-            "durable queues are replicated anyway; a vhost can have a default type",
+            "a queue without a type is classic, and replicated; a vhost can have another default",
         ),
         "default_queue_type",
     ),

@@ -166,6 +166,13 @@ fn exists(path: &Path) -> bool {
     path.try_exists().unwrap_or(true)
 }
 
+/// The plugins that a node is asked for, for the commands beside it.
+pub(crate) fn enabled_plugins(environment: &Environment) -> Result<Vec<String>, Error> {
+    let mut variables = Variables::new(environment);
+    variables.add_file()?;
+    variables.plugins()
+}
+
 /// Where the node has its data, for the commands beside it.
 pub(crate) fn data_dir(environment: &Environment) -> PathBuf {
     let own = environment

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use warren_broker_core::topology::{Queue, Vhost};
 
+use crate::config::rabbitmq::plugins::FEATURE_FLAGS;
 use crate::http::answer::{self, Answer};
 use crate::http::call::Call;
 use crate::http::error::Error;
@@ -12,19 +13,6 @@ use crate::http::list::list;
 use crate::http::route::Needs::{Administrator, Management};
 use crate::http::route::Schema::{Object, Text};
 use crate::http::route::{Route, Schema};
-
-/// All are always on.
-const FLAGS: [(&str, &str); 9] = [
-    ("detailed_queues_endpoint", "Queues with all their fields"),
-    ("drop_unroutable_metric", "Unroutable messages are counted"),
-    ("empty_basic_get_metric", "Gets of nothing are counted"),
-    ("implicit_default_bindings", "Queues are bound by name"),
-    ("khepri_db", "Definitions are replicated by Raft"),
-    ("maintenance_mode_status", "Nodes can be drained"),
-    ("quorum_queue", "Queues of the type quorum"),
-    ("user_limits", "Limits of a user's connections and channels"),
-    ("virtual_host_metadata", "Descriptions and tags of vhosts"),
-];
 
 /// A name, what it is, and whether it is permitted.
 type Deprecated = (&'static str, &'static str, bool);
@@ -81,12 +69,12 @@ async fn flags(call: Call) -> Answer {
             "provided_by": "warren",
         })
     };
-    list(&call, move || FLAGS.map(shown).into()).await
+    list(&call, move || FEATURE_FLAGS.map(shown).into()).await
 }
 
 async fn enable(call: Call) -> Answer {
     let name = call.text("name")?;
-    match FLAGS.iter().any(|(known, _)| *known == name) {
+    match FEATURE_FLAGS.iter().any(|(known, _)| *known == name) {
         true => answer::done(),
         false => Err(Error::bad_request("unsupported")),
     }
