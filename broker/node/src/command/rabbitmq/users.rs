@@ -30,7 +30,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         login: Login,
         /// The password is what `hash_password` has made of one.
-        #[arg(long)]
+        #[arg(long = "pre-hashed-password")]
         pre_hashed_password: bool,
     },
     AuthenticateUser(Login),
