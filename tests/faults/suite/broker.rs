@@ -273,8 +273,13 @@ impl Running {
         Ok(())
     }
 
+    /// A SIGSTOP is waited for: on a busy machine threads go on for milliseconds after it.
     pub(crate) fn signal(&self, signal: libc::c_int) -> Result<()> {
-        Ok(system::signal(self.pid, signal)?)
+        system::signal(self.pid, signal)?;
+        system::until("the process to stand still", STOP_LIMIT, || {
+            // A thread may end while they are listed.
+            Ok(signal != libc::SIGSTOP || system::stands_still(self.pid).unwrap_or(false))
+        })
     }
 
     /// Waits for the end of the process.

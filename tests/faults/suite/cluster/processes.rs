@@ -8,7 +8,6 @@ use tokio::runtime::Runtime;
 use super::{Cluster, survive};
 use crate::Context;
 use crate::perf::Perf;
-use crate::system;
 
 /// Clients of all nodes, also of the one that dies: they connect again and send again.
 const PERF: &str = "--durable --persistent --confirm 100 --check --reconnect --producers 3 \
@@ -17,8 +16,6 @@ const PERF: &str = "--durable --persistent --confirm 100 --check --reconnect --p
 /// Seconds of that for each kill.
 const PERF_SECONDS_A_KILL: u64 = 6;
 const PERF_LIMIT: Duration = Duration::from_secs(180);
-/// For all threads of a process to stand still.
-const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 pub(crate) fn cluster_kill_9(context: &Context, runtime: &Runtime) -> Result<()> {
     let mut seed = context.seed("cluster_kill_9");
@@ -65,12 +62,7 @@ pub(crate) fn cluster_stopped_process(context: &Context, runtime: &Runtime) -> R
             "stop",
             victim,
             async |cluster| {
-                let running = cluster.running(victim)?;
-                running.signal(libc::SIGSTOP)?;
-                let pid = running.pid;
-                system::until("the process to stand still", STOP_LIMIT, || {
-                    system::stands_still(pid)
-                })?;
+                cluster.running(victim)?.signal(libc::SIGSTOP)?;
                 Ok(Instant::now())
             },
             |cluster| cluster.running(victim)?.signal(libc::SIGCONT),
