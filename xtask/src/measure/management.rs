@@ -33,6 +33,7 @@ const WARM: Duration = Duration::from_millis(500);
 const IMPORT_LIMIT: Duration = Duration::from_secs(120);
 /// Between two rounds of requests: snapshots are made anew meanwhile.
 const PAUSE: Duration = Duration::from_secs(2);
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(7);
 /// After this without a request nodes do not exchange statistics any more.
 const FORGOTTEN: Duration = Duration::from_secs(66);
 /// Of each figure in a round.
@@ -101,6 +102,8 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     let _clients = fill(&binary, &cluster)?;
     // Its queues are declared before anything counts.
     beside(&binary, &cluster, &[])?;
+    // A snapshot from before the connections has no page 90 of them.
+    thread::sleep(SNAPSHOT_AGE_MAX);
     let mut figures = Figures::default();
     let mut turns = Vec::new();
     for round in 1..=rounds {
