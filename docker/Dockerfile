@@ -16,10 +16,28 @@ RUN cargo build --release --locked --package warren \
     && install -d -m 0750 -o 10001 -g 10001 /out/var/lib/warren /out/run/warren
 
 FROM build AS rabbitmq-files
-RUN install -d -m 0750 /out/var/lib/rabbitmq \
-    && install -d /more/usr/local/bin /more/etc/rabbitmq/conf.d \
+# Tools for the commands and health checks of compose files; they need no library but glibc.
+# BusyBox's `nc` lacks `-z`, and the shell of busybox-static would prefer it to any other.
+# Versions are left open, because Debian's mirrors drop one when its fix comes out.
+# hadolint ignore=DL3008
+RUN apt-get update \
+    && apt-get install -y --no-install-recommends bash-static busybox gosu netcat-traditional \
+    && rm -rf /var/lib/apt/lists/* \
+    && install -D /bin/busybox /more/bin/busybox \
+    && install -D /bin/bash-static /more/bin/bash \
+    && install -D /bin/nc.traditional /more/usr/bin/nc \
+    && install -D /usr/sbin/gosu /more/usr/local/bin/gosu \
+    && for path in $(busybox --list-full); do \
+        case "$path" in usr/bin/nc) ;; bin/* | usr/bin/*) ln -s /bin/busybox "/more/$path" ;; esac; done \
+    && for name in bash-static busybox gosu netcat-traditional; do \
+        install -D -m 0644 "/usr/share/doc/$name/copyright" "/more/usr/share/doc/$name/copyright"; done
+# The entry point has the name of RabbitMQ's, by which commands of compose files call it.
+# IPv4 goes first, because the node listens there and `wget` tries one address of `localhost` only.
+RUN install -m 0755 docker/rabbitmq-entrypoint.sh /more/usr/local/bin/docker-entrypoint.sh \
     && for name in ctl -server -diagnostics -plugins -queues; do ln -s warren "/more/usr/local/bin/rabbitmq$name"; done \
-    && echo 'loopback_users.guest = false' > /more/etc/rabbitmq/conf.d/10-defaults.conf
+    && install -d /more/etc/rabbitmq/conf.d \
+    && echo 'loopback_users.guest = false' > /more/etc/rabbitmq/conf.d/10-defaults.conf \
+    && echo 'precedence ::ffff:0:0/96 100' > /more/etc/gai.conf
 
 # glibc, for name look-ups, and libgcc; no shell, no package manager.
 FROM gcr.io/distroless/cc-debian12:nonroot@sha256:9dac0a79194e45a7da0158a9c6da57b217585af0786db3845d1f0ec1a0dd182f AS base
@@ -33,16 +51,21 @@ COPY --from=build /out/usr/local/bin/warren /usr/local/bin/warren
 
 FROM base AS rabbitmq
 COPY --from=rabbitmq-files /more/ /
-# Health checks of compose files are lines for a shell.
-COPY --from=build /usr/bin/dash /bin/sh
-# What their commands begin with; these need no library but glibc.
-COPY --from=build /usr/bin/cat /usr/bin/chmod /usr/bin/sleep /usr/bin/
-# The numbers of RabbitMQ's user, who owns the volumes that there are.
-COPY --from=rabbitmq-files --chown=999:999 /out/var/lib/rabbitmq /var/lib/rabbitmq
-USER 999:999
+# Root is for the entry point, which gives the data folder to the node's user and becomes that user.
+# hadolint ignore=DL3002
+USER 0:0
+# The numbers of RabbitMQ's user, who owns the volumes that there are. Its folders are open to all,
+# as in RabbitMQ's image, so that a new volume serves any `user:`.
+RUN echo 'rabbitmq:x:999:999::/var/lib/rabbitmq:/bin/sh' >> /etc/passwd \
+    && echo 'rabbitmq:x:999:' >> /etc/group \
+    && mkdir -p /var/lib/rabbitmq /var/log/rabbitmq \
+    && chown -R rabbitmq:rabbitmq /var/lib/rabbitmq /var/log/rabbitmq /etc/rabbitmq \
+    && chmod 1777 /var/lib/rabbitmq /var/log/rabbitmq
+ENV HOME=/var/lib/rabbitmq
 WORKDIR /var/lib/rabbitmq
 VOLUME /var/lib/rabbitmq
 EXPOSE 5671 5672 15671 15672 15691 15692 25672
+ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]
 
 FROM base

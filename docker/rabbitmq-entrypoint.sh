@@ -1,0 +1,59 @@
+#!/bin/sh
+# The entry point of the image that takes the place of RabbitMQ's. As there, a container starts as
+# root, because Docker makes a missing folder for a mount as root, and commands that begin with
+# `rabbitmq` run as that user. Other commands, and all under `user:`, run as they are.
+set -eu
+
+# The value of RABBITMQ_$1 where the node looks for it: the environment, then rabbitmq-env.conf.
+variable() {
+    file=${RABBITMQ_CONF_ENV_FILE:-/etc/rabbitmq/rabbitmq-env.conf}
+    env | sed -n "s/^RABBITMQ_$1=//p" | grep . && return
+    [ -f "$file" ] || return 0
+    sed -nE "s/^\s*(export )?(RABBITMQ_)?$1\s*=\s*[\"']?([^\"'#]*[^\"'#[:space:]]).*/\3/p" "$file" |
+        head -n 1
+}
+
+# A link on the way to a folder, which could lead root out of the volume.
+has_link() {
+    case $1 in
+        /*) path=$1 ;;
+        *) path=$PWD/$1 ;;
+    esac
+    while [ -n "$path" ]; do
+        [ ! -L "$path" ] || return 0
+        path=${path%/*}
+    done
+    return 1
+}
+
+# Warren's folder alone changes hands: a RabbitMQ's data beside it stays fit for going back.
+hand_over() {
+    base=$(variable MNESIA_DIR)
+    base=${base:-$(variable MNESIA_BASE)}
+    base=${base:-/var/lib/rabbitmq/mnesia}
+    data=${WARREN_DATA_DIR:-$base/warren}
+    if has_link "$data"; then
+        echo "$0: owners are left as they are: there is a symbolic link in $data" >&2
+        return
+    fi
+    [ -d "$data" ] || { mkdir -p "$data" && chmod 0700 "$data"; } || return
+    find "$data" ! -user rabbitmq -exec chown -h rabbitmq:rabbitmq {} +
+    # The folders above it, without their contents, and only where they bar the way.
+    for above in /var/lib/rabbitmq "$base"; do
+        if [ -d "$above" ] && ! has_link "$above" && ! gosu rabbitmq test -x "$above"; then
+            chown -h rabbitmq "$above"
+        fi
+    done
+}
+
+if [ "$(id -u)" = 0 ]; then
+    case ${1-} in
+        rabbitmq-server)
+            # A failure is the node's to report: it knows whether it can do without.
+            hand_over || true
+            exec gosu rabbitmq "$@"
+            ;;
+        rabbitmq*) exec gosu rabbitmq "$@" ;;
+    esac
+fi
+exec "$@"
