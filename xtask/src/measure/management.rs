@@ -44,6 +44,20 @@ const TURNS: usize = 40;
 /// Twice this is within the time for which nodes exchange statistics.
 const WATCHED: Duration = Duration::from_secs(25);
 
+/// Hundredths of a second for which the host may take cores away in a run that counts as quiet.
+const STOLEN_QUIET: u64 = 2;
+
+/// Two seconds of the publishers.
+#[derive(Clone, Copy, Default, Debug)]
+struct Run {
+    /// Of the time to a confirm, in microseconds.
+    p99: f64,
+    /// See [`stolen`].
+    stolen: u64,
+}
+
+type Turn = [Run; BESIDE.len()];
+
 /// The name of a figure, the port and the path.
 type Request = (&'static str, &'static str, &'static str);
 
@@ -126,20 +140,18 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
         }
         exchange(&binary, &cluster, &mut figures)?;
     }
-    let publishers = BESIDE.iter().enumerate().map(|(at, (name, _))| {
-        let p99s = Series(turns.iter().map(|turn| turn[at]).collect());
-        let (ratio, error) = mean_ratio(turns.iter().map(|turn| turn[at] / turn[0]));
-        vec![
-            (*name).to_owned(),
-            p99s.shown(),
-            format!("{ratio:.2} ± {error:.2}"),
-        ]
-    });
+    let publishers = (0..BESIDE.len()).map(|at| compare(&turns, at));
     println!(
         "\nMedians of {rounds} rounds (least..most).\n\n{}\n{}\n- publishers: `warren {TRAFFIC}`",
         markdown(&["three nodes", ""], &figures.rows()),
         markdown(
-            &["publishers", "p99, µs", "ratio"],
+            &[
+                "publishers",
+                "p99, µs",
+                "ratio",
+                "quiet runs",
+                "their ratio"
+            ],
             &Vec::from_iter(publishers)
         )
     );
@@ -183,7 +195,7 @@ fn exchange(binary: &Path, cluster: &Broker, figures: &mut Figures) -> Result<()
     let publish = |name, figures: &mut Figures| {
         let began = Instant::now();
         while began.elapsed() < WATCHED {
-            figures.add(name, beside(binary, cluster, &[])?);
+            figures.add(name, beside(binary, cluster, &[])?.p99);
         }
         anyhow::Ok(())
     };
@@ -208,31 +220,58 @@ fn processor_time(cluster: &Broker) -> Result<f64> {
     Ok(seconds * 1e3 / WATCHED.as_secs_f64())
 }
 
-/// The geometric mean of ratios, and its standard error.
-fn mean_ratio(ratios: impl Iterator<Item = f64>) -> (f64, f64) {
-    let logs: Vec<f64> = ratios.map(f64::ln).collect();
+/// A row of the table: these runs beside those without a request. Quiet ones seldom come in pairs.
+fn compare(turns: &[Turn], at: usize) -> Vec<String> {
+    let p99s = Series(turns.iter().map(|turn| turn[at].p99).collect());
+    let (ratio, error) = geometric_mean(turns.iter().map(|turn| turn[at].p99 / turn[0].p99));
+    let quiet = |at: usize| {
+        let runs = turns.iter().map(move |turn| turn[at]);
+        runs.filter(|it| it.stolen <= STOLEN_QUIET).map(|it| it.p99)
+    };
+    let [own, base] = [at, 0].map(|at| geometric_mean(quiet(at)));
+    let quiet_ratio = own.0 / base.0;
+    let quiet_error = quiet_ratio * (own.1 / own.0).hypot(base.1 / base.0);
+    vec![
+        BESIDE[at].0.to_owned(),
+        p99s.shown(),
+        format!("{ratio:.2} ± {error:.2}"),
+        quiet(at).count().to_string(),
+        format!("{quiet_ratio:.2} ± {quiet_error:.2}"),
+    ]
+}
+
+/// With its standard error.
+fn geometric_mean(values: impl Iterator<Item = f64>) -> (f64, f64) {
+    let logs: Vec<f64> = values.map(f64::ln).collect();
     let count = logs.len() as f64;
     let mean = logs.iter().sum::<f64>() / count;
     let variance = logs.iter().map(|it| (it - mean).powi(2)).sum::<f64>() / (count - 1.0);
     (mean.exp(), mean.exp() * (variance / count).sqrt())
 }
 
+/// Hundredths of a second for which the host of a virtual machine has kept its cores waiting.
+fn stolen() -> Result<u64> {
+    let times = std::fs::read_to_string("/proc/stat")?;
+    let stolen = times.split_whitespace().nth(8);
+    Ok(stolen.context("/proc/stat has no stolen time")?.parse()?)
+}
+
 /// The publishers' p99 beside each of [`BESIDE`], in an order by chance: else one could keep step
 /// with the nodes' surveys.
-fn take_turns(binary: &Path, cluster: &Broker) -> Result<[f64; BESIDE.len()]> {
-    let (mut p99s, chance) = ([0.0; BESIDE.len()], RandomState::new());
+fn take_turns(binary: &Path, cluster: &Broker) -> Result<Turn> {
+    let (mut turn, chance) = (Turn::default(), RandomState::new());
     let mut order = Vec::from_iter(0..BESIDE.len());
     order.sort_by_key(|at| chance.hash_one(at));
     for at in order {
-        p99s[at] = beside(binary, cluster, BESIDE[at].1)?;
+        turn[at] = beside(binary, cluster, BESIDE[at].1)?;
     }
-    println!("# p99 of publishers, µs: {p99s:.0?}");
-    Ok(p99s)
+    println!("# {turn:.0?}");
+    Ok(turn)
 }
 
-/// The 99th percentile of the time to a confirm, in microseconds, in two seconds that begin with
-/// these requests.
-fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<f64> {
+/// A run that begins with these requests.
+fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<Run> {
+    let before = stolen()?;
     let call = Call::new(binary).args(TRAFFIC.split(' '));
     let traffic = call.args(["--uri", &cluster.uri]).quiet().spawn()?;
     thread::scope(|scope| {
@@ -248,14 +287,17 @@ fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<f64> 
     let output = traffic.wait_with_output().context("the traffic")?;
     ensure!(output.status.success(), "the traffic failed");
     let summary: Value = serde_json::from_slice(&output.stdout)?;
-    field(&summary, "/confirm_latency_us/p99")
+    Ok(Run {
+        p99: field(&summary, "/confirm_latency_us/p99")?,
+        stolen: stolen()? - before,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn twice_and_half_are_no_change() {
-        let (ratio, error) = super::mean_ratio([2.0, 0.5].into_iter());
+        let (ratio, error) = super::geometric_mean([2.0, 0.5].into_iter());
         assert_eq!(format!("{ratio:.2} {error:.2}"), "1.00 0.69");
     }
 }
