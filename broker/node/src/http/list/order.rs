@@ -64,11 +64,10 @@ pub(super) struct Order {
 }
 
 /// A row while it is sorted: side by side, these spare most visits to the rows themselves.
-struct Entry<'a> {
+struct Entry<'a, T> {
     key: Key<'a>,
-    vhost: &'a str,
-    /// See [`beginning`].
-    name: [u64; 2],
+    /// What decides among equal keys, unless the index does.
+    tie: T,
     index: usize,
 }
 
@@ -101,21 +100,45 @@ impl Order {
             }
             return Ok(rows.drain(places).collect());
         }
-        let mut entries = self.entries(&rows, Instant::now() + KEYS_TIME_MAX)?;
+        let indexes = self.indexes(&rows, places)?;
+        let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();
+        let selected = indexes.into_iter().filter_map(|index| rows[index].take());
+        Ok(selected.collect())
+    }
+
+    /// Where the rows of these places stand.
+    fn indexes<R: Row>(&self, rows: &[R], places: Range<usize>) -> Result<Vec<usize>, Error> {
+        let until = Instant::now() + KEYS_TIME_MAX;
         let is_by_name = self.field.as_deref() == Some("name");
-        let compare = |a: &Entry<'_>, b: &Entry<'_>| {
-            let (a, b) = if self.is_reversed { (b, a) } else { (a, b) };
-            let vhosts = || match std::ptr::eq(a.vhost, b.vhost) {
+        if R::COME_IN_ORDER && !is_by_name {
+            let entries = self.entries(rows, until, |_| ())?;
+            return Ok(self.cut(entries, places, |a, b| a.key.compare(&b.key)));
+        }
+        let entries = self.entries(rows, until, |row| (row.vhost(), beginning(row.name())))?;
+        Ok(self.cut(entries, places, |a, b| {
+            let vhosts = || match std::ptr::eq(a.tie.0, b.tie.0) {
                 true => Ordering::Equal,
-                false => a.vhost.cmp(b.vhost),
+                false => a.tie.0.cmp(b.tie.0),
             };
             let whole = || rows[a.index].name().cmp(rows[b.index].name());
-            let names = || a.name.cmp(&b.name).then_with(whole);
-            let order = match is_by_name {
+            let names = || a.tie.1.cmp(&b.tie.1).then_with(whole);
+            match is_by_name {
                 true => names().then_with(vhosts),
                 false => a.key.compare(&b.key).then_with(vhosts).then_with(names),
-            };
-            order.then(a.index.cmp(&b.index))
+            }
+        }))
+    }
+
+    /// The indexes of the entries that have these places, by `order` and then by themselves.
+    fn cut<'a, T>(
+        &self,
+        mut entries: Vec<Entry<'a, T>>,
+        places: Range<usize>,
+        order: impl Fn(&Entry<'a, T>, &Entry<'a, T>) -> Ordering,
+    ) -> Vec<usize> {
+        let compare = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
+            let (a, b) = if self.is_reversed { (b, a) } else { (a, b) };
+            order(a, b).then(a.index.cmp(&b.index))
         };
         if places.end < entries.len() {
             entries.select_nth_unstable_by(places.end, compare);
@@ -126,11 +149,7 @@ impl Order {
         }
         let wanted = &mut entries[places];
         wanted.sort_unstable_by(compare);
-        let indexes: Vec<usize> = wanted.iter().map(|entry| entry.index).collect();
-        drop(entries);
-        let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();
-        let selected = indexes.into_iter().filter_map(|index| rows[index].take());
-        Ok(selected.collect())
+        wanted.iter().map(|entry| entry.index).collect()
     }
 
     /// Whether the rows have it as they come, or its reverse.
@@ -143,13 +162,17 @@ impl Order {
             }
     }
 
-    fn entries<'a, R: Row>(&self, rows: &'a [R], until: Instant) -> Result<Vec<Entry<'a>>, Error> {
+    fn entries<'a, R: Row, T>(
+        &self,
+        rows: &'a [R],
+        until: Instant,
+        tie: impl Fn(&'a R) -> T,
+    ) -> Result<Vec<Entry<'a, T>>, Error> {
         let field = self.field.as_deref().unwrap_or_default();
         let (column, mut scratch) = (Columns::parse(field), Vec::new());
         let entry = |(index, row): (usize, &'a R)| Entry {
             key: Key::Number(0.0),
-            vhost: row.vhost(),
-            name: beginning(row.name()),
+            tie: tie(row),
             index,
         };
         let mut entries: Vec<_> = rows.iter().enumerate().map(entry).collect();
@@ -184,7 +207,7 @@ mod tests {
         let rows = [json!({ "name": "q", "a": 1 })];
         for (field, is_in_time) in [("name", true), ("a", false)] {
             let (field, is_reversed) = (Some(field.to_owned()), false);
-            let entries = Order { field, is_reversed }.entries(&rows, Instant::now());
+            let entries = Order { field, is_reversed }.entries(&rows, Instant::now(), |_| ());
             assert_eq!(entries.is_ok(), is_in_time);
         }
     }
