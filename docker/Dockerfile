@@ -2,6 +2,8 @@
 #
 #   docker build -f docker/Dockerfile -t warren .
 #
+# Its verbs take the data folder: `docker exec NAME warren user list --data-dir /var/lib/warren`.
+#
 # With `--target rabbitmq`: one that takes the place of RabbitMQ's (docs/from-rabbitmq.md).
 #
 # The builder has the toolchain of rust-toolchain.toml already; RUSTUP_TOOLCHAIN keeps rustup from
@@ -32,7 +34,7 @@ RUN apt-get update \
     && for name in bash-static busybox gosu netcat-traditional; do \
         install -D -m 0644 "/usr/share/doc/$name/copyright" "/more/usr/share/doc/$name/copyright"; done
 # The entry point has the name of RabbitMQ's, by which commands of compose files call it.
-# IPv4 goes first, because the node listens there and `wget` tries one address of `localhost` only.
+# IPv4 goes first, because HTTP listens there and `wget` tries one address of `localhost` only.
 RUN install -m 0755 docker/rabbitmq-entrypoint.sh /more/usr/local/bin/docker-entrypoint.sh \
     && for name in ctl -server -diagnostics -plugins -queues; do ln -s warren "/more/usr/local/bin/rabbitmq$name"; done \
     && install -d /more/etc/rabbitmq/conf.d \

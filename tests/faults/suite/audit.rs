@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -78,4 +79,28 @@ pub(crate) fn audit_records_outlive_a_kill_and_a_torn_line(
     ensure!(done(&node, &["audit", "--until", "2020-01-01", "--json"])?.is_empty());
     modes::only_the_owners(&node.data().join("audit"))?;
     running.stop()
+}
+
+pub(crate) fn audit_records_go_after_the_days_that_are_configured(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let mut node = Node::new(context, "audit-days")?;
+    let running = node.start()?;
+    done(&node, &["vhost", "add", "old"])?;
+    running.stop()?;
+    // A node trusts its clock by steps of hours: the first start notes what time it is.
+    for (age, days, records) in [(0, "2", 1), (3, "4", 1), (3, "2", 0)] {
+        for path in modes::all(&node.data().join("audit/administration"))? {
+            let written = SystemTime::now() - Duration::from_hours(age * 24);
+            fs::File::open(path)?.set_modified(written)?;
+        }
+        node.set("WARREN_AUDIT_KEEP_DAYS", days);
+        let running = node.start()?;
+        let found = told(&done(&node, &["audit", "--action", "vhost", "--json"])?)?;
+        let old = found.iter().filter(|it| it.contains(" old "));
+        ensure!(old.count() == records, "{days} days: {found:?}");
+        running.stop()?;
+    }
+    Ok(())
 }

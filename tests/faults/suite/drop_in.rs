@@ -12,6 +12,7 @@ use crate::admin::said;
 use crate::broker::{Node, Process};
 use crate::client::{Client, Kind};
 use crate::homes::{eventually, must_fail};
+use crate::http::Api;
 use crate::{Context, folder};
 
 const NAMES: [&str; 6] = [
@@ -37,6 +38,7 @@ const HEALTH_CHECKS: &str = "rabbitmq-diagnostics -q ping
     rabbitmq-diagnostics -q check_running && rabbitmq-diagnostics -q check_local_alarms
     rabbitmq-diagnostics check_protocol_listener amqp091
     rabbitmq-diagnostics check_alarms
+    rabbitmq-diagnostics check_virtual_hosts
     rabbitmqctl node_health_check
     rabbitmqctl -n rabbit cluster_status
     rabbitmq-queues check_if_node_is_quorum_critical";
@@ -150,6 +152,8 @@ pub(crate) fn drop_in_starts_by_the_images_variables_and_passes_its_health_check
         "{log}"
     );
     drop(server);
+    let refused = service.run("RABBITMQ_SSL_KEYFILE=key rabbitmq-server --check", 1)?;
+    ensure!(refused.contains("ssl_options"), "{refused}");
     HEALTH_CHECKS
         .lines()
         .try_for_each(|it| service.run(it, 69).map(drop))?;
@@ -331,9 +335,129 @@ pub(crate) fn drop_in_answers_what_provisioning_tools_ask(
         ("hash_password ''", 65),
         ("add_user bob --pre-hashed-password pw", 70),
         ("is_enabled rabbitmq_mqtt", 69),
+        ("list '('", 64),
+        ("set_parameter shovel far '{}'", 70),
         (&format!("check_port_connectivity --address {host}"), 0),
     ] {
         service.run(&format!("rabbitmqctl {words}"), code)?;
+    }
+    Ok(())
+}
+
+/// A verb that changes something, one that lists it, and what that prints then.
+const CHANGES: &str = r#"set_permissions_globally guest a b c | list_permissions | guest a b c
+    clear_permissions guest | list_permissions |
+    set_topic_permissions guest amq.topic w r | list_topic_permissions | guest amq.topic w r
+    clear_topic_permissions guest | list_user_topic_permissions guest |
+    set_operator_policy p . '{"max-length":8}' | list_queues operator_policy | p
+    set_policy p . '{"max-length":9}' | list_queues policy operator_policy | p p
+    clear_operator_policy p | list_operator_policies |
+    clear_policy p | list_policies |
+    update_vhost_metadata / --description d --tags a,b | list_vhosts description tags | d [a, b]
+    trace_on | list_vhosts tracing | true
+    trace_off | list_vhosts tracing | false
+    set_parameter vhost-limits limits '{"max-queues":7}' | list_vhost_limits | {"max-queues":7}
+    clear_parameter vhost-limits limits | list_parameters |
+    set_user_limits guest '{"max-channels":3}' | list_user_limits | {"max-channels":3}
+    clear_user_limits guest all | list_user_limits --global |
+    await_online_nodes 1 | list_queues messages | 1
+    purge_queue q | list_queues messages | 0
+    wait pid | list_bindings destination_name destination_kind routing_key | q queue q
+    delete_queue q | list_bindings |"#;
+
+pub(crate) fn drop_in_lists_what_each_verb_has_changed(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let service = Service::new(context, "drop-in-verbs", &[])?;
+    let _server = service.start(&[])?;
+    runtime.block_on(async {
+        let client = service.client("guest:guest", "%2f").await?;
+        client.declare("q", Kind::Durable).await?;
+        client.publish("q", b"purged").await?;
+        client.close().await
+    })?;
+    for line in CHANGES.lines() {
+        let parts: Vec<&str> = line.split('|').map(str::trim).collect();
+        service.run(&format!("rabbitmqctl {}", parts[0]), 0)?;
+        let listed = service.run(&format!("rabbitmqctl -s {}", parts[1]), 0)?;
+        let listed = listed.trim().replace('\t', " ");
+        ensure!(listed == parts[2], "{line}: {listed:?}");
+    }
+    let exchanges = service.run("rabbitmqctl list_exchanges --formatter pretty_table", 0)?;
+    let is_topic = |it: &str| it.contains("amq.topic") && it.contains(" topic ");
+    ensure!(exchanges.lines().any(is_topic), "{exchanges}");
+    let amqp: std::net::SocketAddr = service.0.address("amqp").parse()?;
+    for (port, code) in [(amqp.port(), 0), (1, 69)] {
+        service.run(&format!("rabbitmqctl check_port_listener {port}"), code)?;
+    }
+    for (change, list, is_there) in [
+        (
+            "rabbitmqctl set_global_parameter note 7",
+            "warren parameter list",
+            true,
+        ),
+        (
+            "warren parameter clear note",
+            "rabbitmqctl list_global_parameters",
+            false,
+        ),
+        (
+            "warren parameter set note 7",
+            "rabbitmqctl list_global_parameters",
+            true,
+        ),
+        (
+            "rabbitmqctl clear_global_parameter note",
+            "warren parameter list",
+            false,
+        ),
+    ] {
+        service.run(change, 0)?;
+        let listed = service.run(list, 0)?;
+        let is_note = |it: &str| it.split_whitespace().eq(["note", "7"]);
+        ensure!(
+            listed.lines().any(is_note) == is_there,
+            "{change}: {listed}"
+        );
+    }
+    Ok(())
+}
+
+pub(crate) fn drop_in_gives_queues_the_default_type_of_their_node(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let definitions = r#"{"vhosts":[{"name":"/"},{"name":"own","default_queue_type":"classic"}],
+        "queues":[{"name":"loaded","vhost":"/","durable":true},
+            {"name":"typed","vhost":"/","durable":true,"type":"classic"},
+            {"name":"loaded","vhost":"own","durable":true}]}"#;
+    let mounted = [
+        ("rabbitmq.conf", "default_queue_type = quorum"),
+        ("d.json", definitions),
+    ];
+    let service = Service::new(context, "drop-in-type", &mounted)?;
+    let _server = service.start(&[])?;
+    service.run("rabbitmqctl import_definitions d.json", 0)?;
+    runtime.block_on(async {
+        let client = service.client("guest:guest", "%2f").await?;
+        client.declare("declared", Kind::Durable).await?;
+        client.declare("passing", Kind::Transient).await?;
+        client.close().await
+    })?;
+    for (words, expected) in [
+        (
+            "list_queues name type",
+            "declared\tquorum\nloaded\tquorum\npassing\tclassic\ntyped\tclassic\n",
+        ),
+        ("list_queues -p own type", "classic\n"),
+        ("list_vhosts default_queue_type", "quorum\nclassic\n"),
+    ] {
+        service.prints(&format!("rabbitmqctl -s {words}"), expected)?;
+    }
+    let api = Api::of(&service.0).login("guest", "guest");
+    for path in ["/api/overview", "/api/vhosts/%2F"] {
+        ensure!(api.get(path)?["default_queue_type"] == "quorum", "{path}");
     }
     Ok(())
 }

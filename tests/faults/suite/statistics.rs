@@ -10,7 +10,7 @@ use lapin::options::BasicAckOptions;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::admin::metric;
+use crate::admin::{metric, said};
 use crate::broker::{Node, Process};
 use crate::client::{Client, Kind, answer};
 use crate::homes::Trio;
@@ -109,6 +109,41 @@ pub(crate) fn any_node_shows_the_queues_and_clients_of_all(
     let expected = json!({ "/messages_ready": 2, "/message_stats/publish": 3 });
     shows(trio.node(1), "/api/queues/%2F/work", &expected)?;
     trio.stop()
+}
+
+pub(crate) fn top_draws_each_picture_over_the_last_within_its_terminal(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    const ROWS: usize = 16;
+    if !system::runs("script", &["--version"]) {
+        ensure!(std::env::var_os("CI").is_none(), "script is missing");
+        return Err(Ignored("util-linux's script is not installed".to_owned()).into());
+    }
+    let node = Node::new(context, "top")?;
+    let running = node.start()?;
+    runtime.block_on(async {
+        let client = Client::connect(&node.uri()).await?;
+        for number in 0..2 * ROWS {
+            client
+                .declare(&format!("q-{number}"), Kind::Durable)
+                .await?;
+        }
+        client.close().await
+    })?;
+    let line = format!("stty rows {ROWS} cols 200; \"$WARREN\" top --count 2 --interval 1");
+    let output = Command::new("script")
+        .args(["--quiet", "--return", "--command", &line, "/dev/null"])
+        .envs([("WARREN", node.binary()), ("WARREN_DATA_DIR", node.data())])
+        .env("TERM", "xterm")
+        .stdin(Stdio::null())
+        .output()?;
+    let text = said(&output);
+    let pictures = Vec::from_iter(text.split("\x1b[H").skip(1));
+    let fits = |it: &&str| it.matches('\n').count() < ROWS && it.contains("q-");
+    ensure!(output.status.success(), "{text}");
+    ensure!(pictures.len() == 2 && pictures.iter().all(fits), "{text:?}");
+    running.stop()
 }
 
 pub(crate) fn prometheus_has_data_for_every_query_of_the_dashboards(

@@ -2,16 +2,18 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use memchr::memmem;
 use tokio::runtime::Runtime;
 
-use crate::admin::{done, json, said, verb, with_password};
+use crate::admin::{done, json, metric, said, verb, with_password};
 use crate::broker::{Node, Process};
+use crate::cluster::Operator;
 use crate::{Context, Ignored, http, system};
 
 const RELOAD_LIMIT: Duration = Duration::from_secs(30);
@@ -82,9 +84,13 @@ struct Secured(Process);
 
 impl Secured {
     fn open(node: &Node, port: &str, flags: &str) -> Result<Self> {
+        Self::at(node, &address(node, port)?, flags)
+    }
+
+    fn at(node: &Node, address: &str, flags: &str) -> Result<Self> {
         let child = Command::new("openssl")
             .args("s_client -quiet -verify_return_error -CAfile ca.pem -connect".split(' '))
-            .arg(address(node, port)?)
+            .arg(address)
             .args(flags.split_whitespace())
             .current_dir(node.folder())
             .stdin(Stdio::piped())
@@ -201,6 +207,77 @@ pub(crate) fn tls_carries_messages_and_is_reloaded_beside_open_connections(
         "it was closed"
     );
     drop(open);
+    running.stop()
+}
+
+pub(crate) fn tls_certificates_that_end_soon_show_in_metric_event_and_check(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    const EXPIRY: &str = "warren_tls_certificate_expiry_timestamp_seconds{protocol=\"amqp/ssl\"}";
+    let node = node_with_certificates(context, "expiry")?;
+    let file = |name: &str| node.folder().join(name);
+    fs::copy(file("server.pem"), file("ending.pem"))?;
+    fs::copy(file("server.key"), file("ending.key"))?;
+    let running = node.start()?;
+    let events = Operator::new(&node, &node).watches()?;
+    for (name, days, code) in [("next", 90.0, 0), ("ending", 5.0, 69)] {
+        fs::rename(file(&format!("{name}.pem")), file("server.pem"))?;
+        fs::rename(file(&format!("{name}.key")), file("sealed.key"))?;
+        system::until("the metric", RELOAD_LIMIT, || {
+            let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
+            let left = metric(&node, EXPIRY).map(|at| ((at - now) / 86_400.0).round());
+            Ok(left.is_ok_and(|left| left == days))
+        })?;
+        let mut check = Command::new(node.binary());
+        check.args(["rabbitmq-diagnostics", "check_certificate_expiration"]);
+        let checked = check.env("WARREN_DATA_DIR", node.data()).output()?;
+        ensure!(checked.status.code() == Some(code), "{}", said(&checked));
+    }
+    events.must_tell(0, "certificate", "amqp/ssl were reloaded")?;
+    events.must_tell(0, "certificate", "amqp/ssl expires")?;
+    running.stop()
+}
+
+/// Takes one client to the node, as a balancer does that says it came from 192.0.2.1.
+fn balance(listener: &TcpListener, node: &str) -> std::io::Result<()> {
+    let (client, node) = (listener.accept()?.0, TcpStream::connect(node)?);
+    (&node).write_all(b"PROXY TCP4 192.0.2.1 192.0.2.2 7 8\r\n")?;
+    let (mut from, mut to) = (node.try_clone()?, client.try_clone()?);
+    thread::spawn(move || std::io::copy(&mut from, &mut to));
+    std::io::copy(&mut &client, &mut &node).map(drop)
+}
+
+pub(crate) fn tls_connections_are_listed_with_their_certificate_behind_a_balancer(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    const OPEN: &[u8] = b"\x01\0\0\0\0\0\x0c\0\x0a\0\x1f\0\x01\0\x02\0\0\0\0\xCE\
+        \x01\0\0\0\0\0\x08\0\x0a\0\x28\x01/\0\0\xCE";
+    const OPEN_OK: &[u8] = b"\0\x0a\0\x29";
+    let mut node = node_with_certificates(context, "balanced")?;
+    node.set("WARREN_SSL_OPTIONS_VERIFY", "verify_peer");
+    node.set("WARREN_PROXY_PROTOCOL", "true");
+    node.set("WARREN_LOOPBACK_USERS", "none");
+    let running = node.start()?;
+    let (balancer, port) = (TcpListener::bind("127.0.0.1:0")?, address(&node, "amqps")?);
+    let front = balancer.local_addr()?.to_string();
+    thread::spawn(move || balance(&balancer, &port));
+    let mut client = Secured::at(&node, &front, "-cert ann.pem -key ann.key")?;
+    let login = [HEADER, &start_ok("PLAIN", "\0guest\0guest")].concat();
+    ensure!(client.answers(&login, TUNE)? && client.answers(OPEN, OPEN_OK)?);
+    let path = "/api/connections?columns=peer_host,ssl_protocol,peer_cert_subject,peer_cert_issuer";
+    let wanted = serde_json::json!([{
+        "peer_host": "192.0.2.1", "ssl_protocol": "tlsv1.3",
+        "peer_cert_subject": "CN=ann,O=shop", "peer_cert_issuer": "CN=ca",
+    }]);
+    let mut listed = serde_json::Value::Null;
+    let waited = system::until("the connection", RELOAD_LIMIT, || {
+        listed = http::api(&node, path)?;
+        Ok(listed == wanted)
+    });
+    waited.with_context(|| listed.to_string())?;
+    drop(client);
     running.stop()
 }
 

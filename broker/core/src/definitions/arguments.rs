@@ -9,8 +9,7 @@ use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::{
-    ExchangeKind, OPTIONS_SINCE, OwnQueue, QueueKind, VhostRow, deduplication, delayed_type,
-    exchange,
+    ExchangeKind, OPTIONS_SINCE, OwnQueue, QueueKind, deduplication, delayed_type, exchange,
 };
 use crate::definitions::DeclareQueue;
 use crate::exception::{Exception, resource};
@@ -156,7 +155,7 @@ impl Rule {
 /// node of the cluster, which is of this version.
 pub fn check_queue(
     vhost: &str,
-    vhost_row: &VhostRow,
+    default: QueueKind,
     wanted: &DeclareQueue,
     cluster_version: u32,
 ) -> Result<QueueKind, Exception> {
@@ -176,7 +175,7 @@ pub fn check_queue(
     given()
         .filter(|(rule, _)| rule.key == QUEUE_TYPE)
         .try_for_each(check)?;
-    let kind = queue_kind(vhost_row, wanted)?;
+    let kind = queue_kind(default, wanted)?;
     given()
         .filter(|(rule, _)| rule.is_known_to(kind))
         .try_for_each(check)?;
@@ -231,7 +230,7 @@ fn check_lacking(arguments: &[String]) -> Result<(), Exception> {
 ///
 /// # Errors
 /// 540 for streams.
-pub fn queue_kind(vhost: &VhostRow, wanted: &DeclareQueue) -> Result<QueueKind, Exception> {
+pub fn queue_kind(default: QueueKind, wanted: &DeclareQueue) -> Result<QueueKind, Exception> {
     match wanted
         .arguments
         .get(QUEUE_TYPE)
@@ -243,13 +242,8 @@ pub fn queue_kind(vhost: &VhostRow, wanted: &DeclareQueue) -> Result<QueueKind, 
             "queue type 'stream' is not supported yet",
         )),
         Some(_) => Ok(QueueKind::Classic),
-        None => {
-            let can_be_quorum = wanted.durable && !wanted.exclusive && !wanted.auto_delete;
-            if vhost.default_queue_type == "quorum" && can_be_quorum {
-                return Ok(QueueKind::Quorum);
-            }
-            Ok(QueueKind::Classic)
-        }
+        None if wanted.durable && !wanted.exclusive && !wanted.auto_delete => Ok(default),
+        None => Ok(QueueKind::Classic),
     }
 }
 
@@ -257,8 +251,8 @@ pub fn queue_kind(vhost: &VhostRow, wanted: &DeclareQueue) -> Result<QueueKind, 
 ///
 /// # Errors
 /// 406 for a quorum queue, 540 for a stream.
-pub fn check_server_named(vhost: &VhostRow, wanted: &DeclareQueue) -> Result<(), Exception> {
-    match queue_kind(vhost, wanted)? {
+pub fn check_server_named(default: QueueKind, wanted: &DeclareQueue) -> Result<(), Exception> {
+    match queue_kind(default, wanted)? {
         QueueKind::Classic => Ok(()),
         QueueKind::Quorum => Err(Exception::precondition(
             "Cannot declare a server-named queue for type rabbit_quorum_queue",

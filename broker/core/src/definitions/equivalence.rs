@@ -7,7 +7,7 @@ use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::arguments::{RULES, erlang_value, queue_kind};
-use super::{ExchangeRow, QueueRow, VhostRow};
+use super::{ExchangeRow, QueueKind, QueueRow};
 use crate::definitions::{DeclareExchange, DeclareQueue};
 use crate::exception::{Exception, resource};
 use crate::ids::SessionId;
@@ -22,7 +22,7 @@ const QUEUE_TYPE: &str = "x-queue-type";
 /// the other does not; 406 naming the first field or argument that differs.
 pub fn check_queue(
     vhost: &str,
-    vhost_row: &VhostRow,
+    default: QueueKind,
     present: &QueueRow,
     wanted: &DeclareQueue,
     session: Option<SessionId>,
@@ -47,7 +47,7 @@ pub fn check_queue(
     )?;
     for rule in RULES {
         if rule.key == QUEUE_TYPE {
-            let wanted = queue_kind(vhost_row, wanted)?;
+            let wanted = queue_kind(default, wanted)?;
             field(&name, rule.key, present.kind.name(), wanted.name())?;
         } else if rule.is_known_to(present.kind) {
             argument(&name, rule.key, &present.arguments, &wanted.arguments)?;

@@ -33,7 +33,8 @@ impl Step<'_, '_> {
         let prefix = arguments::take_name_prefix(&self.actor.vhost, &mut wanted.arguments)?;
         let is_nameless = name.is_empty();
         wanted.name = if is_nameless {
-            arguments::check_server_named(self.vhost()?.row(), &wanted)?;
+            let default = self.scene.topology.default_queue_kind(self.vhost()?.row());
+            arguments::check_server_named(default, &wanted)?;
             let prefix = prefix.as_deref().unwrap_or(b"amq.gen");
             server_names::draw(prefix, self.scene.home.node, self.scene.random)
         } else {
@@ -41,17 +42,18 @@ impl Step<'_, '_> {
         };
         self.require(Access::Configure, Resource::Queue(&wanted.name))?;
         let vhost = self.vhost()?;
+        let default = self.scene.topology.default_queue_kind(vhost.row());
         if let Some(queue) = vhost.queue(&wanted.name).cloned() {
             let Actor {
                 vhost: name,
                 session,
                 ..
             } = self.actor;
-            equivalence::check_queue(name, vhost.row(), &queue.row, &wanted, *session)?;
+            equivalence::check_queue(name, default, &queue.row, &wanted, *session)?;
             return Ok(self.count(&queue));
         }
         let version = self.scene.topology.cluster_version();
-        let kind = arguments::check_queue(&self.actor.vhost, vhost.row(), &wanted, version)?;
+        let kind = arguments::check_queue(&self.actor.vhost, default, &wanted, version)?;
         if let Some(limit) = vhost.limits().queues_max
             && vhost.queues().len() as u64 >= limit
             && vhost.queues().filter(|queue| !queue.is_own()).count() as u64 >= limit
@@ -177,7 +179,7 @@ impl Step<'_, '_> {
         let name = strip_line_breaks(name);
         self.require(Access::Configure, Resource::Queue(&name))?;
         let Some(queue) = self.vhost()?.queue(&name).cloned() else {
-            return Ok(Next::Done(Answer::QueueDeleted { messages: 0 }));
+            return Ok(Next::Done(Answer::QueueMissing));
         };
         self.check_owner(&queue)?;
         if queue.is_own() {

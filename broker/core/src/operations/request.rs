@@ -92,6 +92,8 @@ pub enum Answer {
     QueueDeleted {
         messages: u64,
     },
+    /// There was none to delete, which is no error in AMQP.
+    QueueMissing,
     QueuePurged {
         messages: u64,
     },

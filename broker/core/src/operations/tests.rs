@@ -425,10 +425,7 @@ fn deleting_takes_bindings_and_auto_delete_exchanges_along() {
         world.run(1, delete(false)),
         Ok(Answer::QueueDeleted { messages: 3 })
     );
-    assert_eq!(
-        world.run(1, delete(false)),
-        Ok(Answer::QueueDeleted { messages: 0 })
-    );
+    assert_eq!(world.run(1, delete(false)), Ok(Answer::QueueMissing));
     assert!(!world.has_exchange("e2") && !world.has_exchange("e1"));
     assert_eq!(world.vhost().bindings().count(), 0);
 }

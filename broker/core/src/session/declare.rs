@@ -169,6 +169,7 @@ impl Channel {
                 let message_count = count(*messages);
                 QueueDeleteOk { message_count }.encode_frame(channel, out);
             }
+            Answer::QueueMissing => QueueDeleteOk { message_count: 0 }.encode_frame(channel, out),
             Answer::QueuePurged { messages } => {
                 let message_count = count(*messages);
                 QueuePurgeOk { message_count }.encode_frame(channel, out);

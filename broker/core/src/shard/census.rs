@@ -86,6 +86,8 @@ pub struct ShardTally {
     pub queues_deleted: u64,
     /// Of classic and of quorum queues, by [`Strategy`] and [`DeathReason`].
     pub deaths: [[[u64; DeathReason::ALL.len()]; 3]; 2],
+    /// Dead messages of queues with [`Strategy::AtLeastOnce`] whose letters have all arrived.
+    pub deaths_confirmed: u64,
 }
 
 impl ShardTally {
@@ -94,6 +96,7 @@ impl ShardTally {
         let growth = |before: u64, now: u64| now.checked_sub(before).unwrap_or(now);
         self.queues_created += growth(before.queues_created, now.queues_created);
         self.queues_deleted += growth(before.queues_deleted, now.queues_deleted);
+        self.deaths_confirmed += growth(before.deaths_confirmed, now.deaths_confirmed);
         let [before, now] = [before, now].map(|it| it.deaths.as_flattened().as_flattened());
         let sums = self.deaths.as_flattened_mut().as_flattened_mut();
         for (sum, (before, now)) in sums.iter_mut().zip(before.iter().zip(now)) {
@@ -102,16 +105,28 @@ impl ShardTally {
     }
 
     pub(super) fn count_deaths(&mut self, queue: &Queue, reason: DeathReason, messages: u64) {
-        // What leaves a queue of the server's own goes on its way, and has not died.
-        if queue.passes_on() || queue.options.as_ref().is_some_and(|it| it.remembers) {
-            return;
+        if let Some(strategy) = Strategy::of(queue) {
+            let of_kind = &mut self.deaths[usize::from(queue.is_quorum())];
+            of_kind[strategy as usize][reason as usize] += messages;
         }
-        let strategy = match (queue.has_letters(), queue.keeps_dead()) {
-            (false, _) => Strategy::Disabled,
-            (true, false) => Strategy::AtMostOnce,
-            (true, true) => Strategy::AtLeastOnce,
-        };
-        self.deaths[usize::from(queue.is_quorum())][strategy as usize][reason as usize] += messages;
+    }
+
+    pub(super) fn count_arrival(&mut self, queue: &Queue) {
+        self.deaths_confirmed += u64::from(Strategy::of(queue) == Some(Strategy::AtLeastOnce));
+    }
+}
+
+impl Strategy {
+    /// `None` for a queue of the server's own: what leaves it goes on its way, and has not died.
+    fn of(queue: &Queue) -> Option<Self> {
+        if queue.passes_on() || queue.options.as_ref().is_some_and(|it| it.remembers) {
+            return None;
+        }
+        Some(match (queue.has_letters(), queue.keeps_dead()) {
+            (false, _) => Self::Disabled,
+            (true, false) => Self::AtMostOnce,
+            (true, true) => Self::AtLeastOnce,
+        })
     }
 }
 

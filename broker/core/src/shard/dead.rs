@@ -173,6 +173,9 @@ impl Shard {
             let id = message.0;
             self.saving.before(&mut slot.queue, id..=id, context);
             slot.queue.bury(id, context.bodies);
+            if self.leader.is_here() {
+                self.tally.count_arrival(&slot.queue);
+            }
             self.forget_dropped(queue, context);
         }
     }

@@ -30,7 +30,8 @@ use warren_protocol::table::FieldTable;
 use crate::definitions::{
     ARGON_SINCE, DestinationKind, ExchangeKey, ExchangeRow, HOLDING_QUEUE, HashingAlgorithm,
     IncarnationRow, NodeIncarnation, OwnQueue, ParameterRow, Pattern, PermissionRow, QueueKey,
-    QueueRow, Store, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow, changes,
+    QueueKind, QueueRow, Store, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow,
+    changes,
 };
 use crate::ids::{QueueId, SessionId};
 use crate::names::Name;
@@ -78,6 +79,8 @@ pub struct Topology {
     consumer_timeout: u64,
     /// See [`Topology::set_password_hashing`].
     password_hashing: HashingAlgorithm,
+    /// See [`Topology::set_default_queue_kind`].
+    default_queue_kind: QueueKind,
     cluster_version: u32,
     replicated: Version,
     local: Version,
@@ -266,6 +269,7 @@ impl Topology {
             home: NodeId(0),
             consumer_timeout: CONSUMER_TIMEOUT,
             password_hashing: HashingAlgorithm::default(),
+            default_queue_kind: QueueKind::Classic,
             cluster_version: 0,
             replicated: Version(0),
             local: Version(0),
@@ -310,6 +314,21 @@ impl Topology {
     /// node that leads them, so that its value counts.
     pub fn set_consumer_timeout(&mut self, millis: u64) {
         self.consumer_timeout = millis;
+    }
+
+    /// The type of queues that are declared at this node without one, where their vhost has none.
+    pub fn set_default_queue_kind(&mut self, kind: QueueKind) {
+        self.default_queue_kind = kind;
+    }
+
+    /// The type of a vhost's queues that are declared without one, if they can have it.
+    #[must_use]
+    pub fn default_queue_kind(&self, vhost: &VhostRow) -> QueueKind {
+        match vhost.default_queue_type.as_str() {
+            "" => self.default_queue_kind,
+            "quorum" => QueueKind::Quorum,
+            _ => QueueKind::Classic,
+        }
     }
 
     /// How this node hashes new passwords, once all nodes know the algorithm.

@@ -5,10 +5,8 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::MessageId;
-use warren_broker_core::names::strip_line_breaks;
 use warren_broker_core::operations::{Actor, Answer, Operation};
 use warren_broker_core::shard::effect::WaitingMessage;
-use warren_broker_core::topology::Vhost;
 use warren_protocol::ReplyCode;
 
 use super::access::who;
@@ -35,11 +33,12 @@ impl Service {
         answer.map_err(|exception| refused(&exception))
     }
 
-    /// The same where messages are deleted: gives how many.
-    async fn delete(&self, vhost: &str, operation: Operation) -> Result<u64, Status> {
+    /// The same where messages are deleted: gives how many, or `None` for a queue that is missing.
+    async fn delete(&self, vhost: &str, operation: Operation) -> Result<Option<u64>, Status> {
         Ok(match self.run(vhost, operation).await? {
-            Answer::QueuePurged { messages } | Answer::QueueDeleted { messages } => messages,
-            Answer::QueueDeclared { .. } | Answer::Messages(_) | Answer::Done => 0,
+            Answer::QueuePurged { messages } | Answer::QueueDeleted { messages } => Some(messages),
+            Answer::QueueMissing => None,
+            Answer::QueueDeclared { .. } | Answer::Messages(_) | Answer::Done => Some(0),
         })
     }
 }
@@ -55,7 +54,7 @@ impl Queues for Service {
         let queue = String::from_utf8_lossy(&name).into_owned();
         let name = name.to_vec();
         let purge = Operation::PurgeQueue { name };
-        let messages = self.delete(&vhost, purge).await?;
+        let messages = self.delete(&vhost, purge).await?.unwrap_or(0);
         tracing::info!(queue, vhost, messages, %who, "queue purged");
         Ok(Response::new(proto::PurgeQueueResponse { messages }))
     }
@@ -72,14 +71,13 @@ impl Queues for Service {
             if_unused,
         } = request.into_inner();
         let queue = String::from_utf8_lossy(&name).into_owned();
-        let has_it = |it: &Arc<Vhost>| it.queue(&strip_line_breaks(&name)).is_some();
-        let was_missing = !self.broker.topology().vhost(&vhost).is_some_and(has_it);
         let delete = Operation::DeleteQueue {
             name: name.to_vec(),
             if_unused,
             if_empty,
         };
-        let messages = self.delete(&vhost, delete).await?;
+        let deleted = self.delete(&vhost, delete).await?;
+        let (messages, was_missing) = (deleted.unwrap_or(0), deleted.is_none());
         tracing::info!(queue, vhost, messages, %who, "queue deleted");
         Ok(Response::new(proto::DeleteQueueResponse {
             messages,
@@ -128,7 +126,7 @@ impl Queues for Service {
             name: name.to_vec(),
             messages: ids.into_iter().map(MessageId).collect(),
         };
-        let messages = self.delete(&vhost, discard).await?;
+        let messages = self.delete(&vhost, discard).await?.unwrap_or(0);
         tracing::info!(queue, vhost, messages, %who, "messages discarded");
         Ok(Response::new(proto::DiscardMessagesResponse { messages }))
     }

@@ -139,7 +139,10 @@ impl Vhosts for Service {
         };
         let mut vhosts: Vec<proto::Vhost> = topology.vhosts().map(vhost).collect();
         vhosts.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Ok(Response::new(proto::ListVhostsResponse { vhosts }))
+        Ok(Response::new(proto::ListVhostsResponse {
+            vhosts,
+            default_queue_type: self.broker.config().default_queue_kind.name().to_owned(),
+        }))
     }
 
     async fn set_vhost_limits(

@@ -61,13 +61,7 @@ pub(super) fn keep(audit: &Audit, cluster: &Arc<Cluster>) {
             .await
             .is_ok()
         {
-            let others: Vec<NodeId> = reachable
-                .borrow()
-                .iter()
-                .copied()
-                .filter(is_other)
-                .collect();
-            for node in others {
+            for node in cluster.running().into_iter().filter(is_other) {
                 if queue.is_closed() {
                     return;
                 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use prost::Message as _;
 use serde_json::json;
@@ -23,6 +23,9 @@ use crate::proto::admin_v1::Event;
 
 /// Bytes of a text; what is longer is cut off.
 const TEXT_BYTES_MAX: usize = 1024;
+
+/// Between two looks for nodes that hang: their links hold, so nothing tells of them.
+const HEARING_PERIOD: Duration = Duration::from_secs(1);
 
 /// Kinds of events that had another name: the first and the present one. Nodes of earlier versions
 /// tell the first, and programs written for those hear it.
@@ -129,22 +132,27 @@ pub(crate) async fn follow(broker: Arc<Broker>, cluster: Arc<Cluster>) {
     let mut directory = cluster.watch();
     let mut reachable = cluster.reachable();
     let mut before = directory.borrow_and_update().clone();
-    let mut there = reachable.borrow_and_update().clone();
+    let mut there = cluster.running();
     loop {
+        let is_other = |node: &NodeId| *node != cluster.node();
+        let has_others = there.iter().chain(&*reachable.borrow()).any(is_other);
         let changed = tokio::select! {
             changed = directory.changed() => changed,
             changed = reachable.changed() => changed,
+            () = tokio::time::sleep(HEARING_PERIOD), if has_others => Ok(()),
         };
         if changed.is_err() {
             return;
         }
         let now = directory.borrow_and_update().clone();
-        tell_rows(broker.events(), &before, &now);
-        if cluster.leads_definitions() {
-            record_nodes(broker.audit(), &before, &now);
+        if !Arc::ptr_eq(&before, &now) {
+            tell_rows(broker.events(), &before, &now);
+            if cluster.leads_definitions() {
+                record_nodes(broker.audit(), &before, &now);
+            }
+            before = now;
         }
-        before = now;
-        let now = reachable.borrow_and_update().clone();
+        let now = cluster.running();
         for node in now.difference(&there) {
             let text = format!("node {node} is reached");
             broker.events().tell("node-up", Some(*node), None, text);

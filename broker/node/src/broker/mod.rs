@@ -124,6 +124,7 @@ impl Broker {
         let mut topology = Topology::new(random());
         topology.set_consumer_timeout(config.consumer_timeout);
         topology.set_password_hashing(config.password_hashing);
+        topology.set_default_queue_kind(config.default_queue_kind);
         let audit = Arc::new(Audit::new(&config));
         Self {
             ports,

@@ -2,7 +2,7 @@
 
 use super::values::{
     LogFormat, MemoryLimit, address, boolean, fraction, hashing, integer, list, listeners,
-    log_level, name, path_prefix, size, text, time_of_day,
+    log_level, name, path_prefix, queue_kind, size, text, time_of_day,
 };
 use super::{Config, tls};
 
@@ -78,19 +78,19 @@ const KEYS: &[Key] = &[
     },
     Key {
         name: "listeners.tcp.default",
-        set: |c, v| put(listeners(v, c.interface), &mut c.amqp),
+        set: |c, v| put(listeners(v, c.amqp_interface()), &mut c.amqp),
     },
     Key {
         name: "listeners.tcp",
-        set: |c, v| put(listeners(v, c.interface), &mut c.amqp),
+        set: |c, v| put(listeners(v, c.amqp_interface()), &mut c.amqp),
     },
     Key {
         name: "listeners.ssl.default",
-        set: |c, v| put(listeners(v, c.interface), &mut c.amqps),
+        set: |c, v| put(listeners(v, c.amqp_interface()), &mut c.amqps),
     },
     Key {
         name: "listeners.ssl",
-        set: |c, v| put(listeners(v, c.interface), &mut c.amqps),
+        set: |c, v| put(listeners(v, c.amqp_interface()), &mut c.amqps),
     },
     Key {
         name: "management.ssl.port",
@@ -219,11 +219,11 @@ const KEYS: &[Key] = &[
     },
     Key {
         name: "load_definitions",
-        set: |c, v| put(text(v).map(|it| Some(it.into())), &mut c.load_definitions),
+        set: |c, v| put(text(v).map(|it| Some(it.into())), &mut c.definitions.path),
     },
     Key {
         name: "definitions.skip_if_unchanged",
-        set: |c, v| put(boolean(v), &mut c.skip_unchanged_definitions),
+        set: |c, v| put(boolean(v), &mut c.definitions.skip_if_unchanged),
     },
     Key {
         name: "default_user",
@@ -291,6 +291,10 @@ const KEYS: &[Key] = &[
     Key {
         name: "password_hashing_module",
         set: |c, v| put(hashing(v), &mut c.password_hashing),
+    },
+    Key {
+        name: "default_queue_type",
+        set: |c, v| put(queue_kind(v), &mut c.default_queue_kind),
     },
     Key {
         name: "heartbeat",

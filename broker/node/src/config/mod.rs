@@ -18,10 +18,10 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use values::{LogFormat, MemoryLimit, TimeOfDay, log_level};
 use warren_broker_core::auth::sasl::Mechanism;
-use warren_broker_core::definitions::HashingAlgorithm;
+use warren_broker_core::definitions::{HashingAlgorithm, QueueKind};
 
 use self::rabbitmq::Environment;
-use self::sections::{Audit, Backup, Cors};
+use self::sections::{Audit, Backup, Cors, Definitions};
 use self::tls::{CertificateLogin, TlsOptions};
 
 /// A listener that there is once it has a port.
@@ -83,9 +83,7 @@ pub(crate) struct Config {
     pub(crate) mechanisms: Vec<Mechanism>,
     pub(crate) certificate_login: CertificateLogin,
 
-    /// A definitions file, or a folder of them, that each start imports.
-    pub(crate) load_definitions: Option<PathBuf>,
-    pub(crate) skip_unchanged_definitions: bool,
+    pub(crate) definitions: Definitions,
     pub(crate) default_user: Option<String>,
     pub(crate) default_pass: Option<String>,
     pub(crate) default_vhost: String,
@@ -95,6 +93,7 @@ pub(crate) struct Config {
     pub(crate) loopback_users: Vec<String>,
     /// Of new passwords.
     pub(crate) password_hashing: HashingAlgorithm,
+    pub(crate) default_queue_kind: QueueKind,
 
     pub(crate) heartbeat_secs: u16,
     pub(crate) frame_max: u32,
@@ -175,8 +174,7 @@ impl Default for Config {
             proxy_protocol: false,
             mechanisms: Mechanism::USUAL.into(),
             certificate_login: CertificateLogin::default(),
-            load_definitions: None,
-            skip_unchanged_definitions: false,
+            definitions: Definitions::default(),
             default_user: None,
             default_pass: None,
             default_vhost: "/".into(),
@@ -184,6 +182,7 @@ impl Default for Config {
             default_permissions: [".*".into(), ".*".into(), ".*".into()],
             loopback_users: vec!["guest".into()],
             password_hashing: HashingAlgorithm::Argon2id,
+            default_queue_kind: QueueKind::Classic,
             heartbeat_secs: 60,
             frame_max: warren_protocol::limits::FRAME_MAX_BYTES_DEFAULT,
             channel_max: 2047,

@@ -364,6 +364,12 @@ const SECTIONS: &[(&str, &[Row])] = &[
                  leads the queue counts: give all nodes the same.",
             ),
             (
+                "default_queue_type",
+                "classic",
+                "`classic` or `quorum`: the type of a durable queue that is declared without one, \
+                 unless its vhost has a default. Both are replicated. Give all nodes the same.",
+            ),
+            (
                 "handshake_timeout",
                 "10000",
                 "Milliseconds that a client has to log in.",

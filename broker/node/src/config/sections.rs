@@ -21,6 +21,14 @@ impl Default for Cors {
     }
 }
 
+/// `load_definitions` and `definitions.*`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Definitions {
+    /// A definitions file, or a folder of them, that each start imports.
+    pub(crate) path: Option<PathBuf>,
+    pub(crate) skip_if_unchanged: bool,
+}
+
 /// `warren.backup.*`.
 #[derive(Clone, Debug)]
 pub(crate) struct Backup {

@@ -91,14 +91,21 @@ macro_rules! section {
     ($section:literal, $of:ident) => {
         section!($section, $of: cacertfile, cacertfile, path; certfile, certfile, path;
             keyfile, keyfile, path; password, password, secret; verify, verify_peer, verify;
-            fail_if_no_peer_cert, fail_if_no_peer_cert, flag; versions, versions, versions;
-            ciphers, ciphers, ciphers; honor_cipher_order, honor_cipher_order, boolean)
+            fail_if_no_peer_cert, fail_if_no_peer_cert, flag;
+            honor_cipher_order, honor_cipher_order, boolean => versions, ciphers)
     };
-    ($section:literal, $of:ident: $($key:ident, $field:ident, $read:ident);*) => {
+    ($section:literal, $of:ident: $($key:ident, $field:ident, $read:ident);*
+        => $($list:ident),*) => {
         &[$(Key {
             name: concat!($section, ".", stringify!($key)),
             set: |c, v| put($read(v), &mut c.$of.$field),
-        }),*]
+        },)* $(Key {
+            name: concat!($section, ".", stringify!($list)),
+            set: |c, v| {
+                let key = concat!($section, ".", stringify!($list));
+                put($list(v, (key, &mut c.notes)), &mut c.$of.$list)
+            },
+        },)*]
     };
 }
 
@@ -115,7 +122,11 @@ pub(super) const LOGIN_KEYS: &[Key] = &[
         set: |c, v| {
             let all = [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External];
             put(
-                those_of(v, &all.map(|it| (it.name(), it))),
+                those_of(
+                    v,
+                    &all.map(|it| (it.name(), it)),
+                    ("auth_mechanisms", &mut c.notes),
+                ),
                 &mut c.mechanisms,
             )
         },
@@ -174,12 +185,18 @@ fn verify(value: &toml::Value) -> Result<bool, String> {
     one_of(value, &[("verify_peer", true), ("verify_none", false)])
 }
 
-fn versions(value: &toml::Value) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
-    those_of(value, &[("tlsv1.3", &TLS13), ("tlsv1.2", &TLS12)])
+fn versions(
+    value: &toml::Value,
+    notes: Notes<'_>,
+) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
+    those_of(value, &[("tlsv1.3", &TLS13), ("tlsv1.2", &TLS12)], notes)
 }
 
 /// By OpenSSL's names.
-fn ciphers(value: &toml::Value) -> Result<Option<Vec<SupportedCipherSuite>>, String> {
+fn ciphers(
+    value: &toml::Value,
+    notes: Notes<'_>,
+) -> Result<Option<Vec<SupportedCipherSuite>>, String> {
     let all = [
         ("TLS_AES_256_GCM_SHA384", suite::TLS13_AES_256_GCM_SHA384),
         ("TLS_AES_128_GCM_SHA256", suite::TLS13_AES_128_GCM_SHA256),
@@ -212,17 +229,37 @@ fn ciphers(value: &toml::Value) -> Result<Option<Vec<SupportedCipherSuite>>, Str
             suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
         ),
     ];
-    those_of(value, &all).map(Some)
+    those_of(value, &all, notes).map(Some)
 }
 
+/// A key, and where to say what is passed over of it.
+type Notes<'a> = (&'a str, &'a mut Vec<String>);
+
 /// Of a list of what is allowed, those that there are, in its order: fewer are always safe.
-fn those_of<T: Copy>(value: &toml::Value, all: &[(&str, T)]) -> Result<Vec<T>, String> {
-    let listed = list(value)?.into_iter().map(toml::Value::String);
-    let (known, others): (Vec<_>, Vec<_>) =
-        listed.map(|it| one_of(&it, all)).partition(Result::is_ok);
-    match (known.is_empty(), others.is_empty()) {
-        (false, _) => known.into_iter().collect(),
-        (true, false) => others.into_iter().collect(),
-        (true, true) => Err("the list is empty".to_owned()),
+fn those_of<T: Copy>(
+    value: &toml::Value,
+    all: &[(&str, T)],
+    (key, notes): Notes<'_>,
+) -> Result<Vec<T>, String> {
+    let (mut known, mut others) = (Vec::new(), Vec::new());
+    let mut refusal = "the list is empty".to_owned();
+    for name in list(value)? {
+        match one_of(&name.as_str().into(), all) {
+            Ok(it) => known.push(it),
+            Err(why) => {
+                others.push(name);
+                refusal = why;
+            }
+        }
     }
+    if known.is_empty() {
+        return Err(refusal);
+    }
+    if !others.is_empty() {
+        let others = others.join(", ");
+        notes.push(format!(
+            "{key}: Warren has none of these, and passes them over: {others}"
+        ));
+    }
+    Ok(known)
 }

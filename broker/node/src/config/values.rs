@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
-use warren_broker_core::definitions::HashingAlgorithm;
+use warren_broker_core::definitions::{HashingAlgorithm, QueueKind};
 
 /// How log lines look.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -187,6 +187,11 @@ pub(super) fn hashing(value: &toml::Value) -> Result<HashingAlgorithm, String> {
     // It is there for old files alone.
     let algorithm = algorithm.filter(|algorithm| *algorithm != HashingAlgorithm::Md5);
     algorithm.ok_or_else(|| format!("'{text}' is no way to hash new passwords"))
+}
+
+pub(super) fn queue_kind(value: &toml::Value) -> Result<QueueKind, String> {
+    let kinds = [QueueKind::Classic, QueueKind::Quorum];
+    one_of(value, &kinds.map(|kind| (kind.name(), kind)))
 }
 
 /// The choice with this name.

@@ -80,7 +80,8 @@ pub(crate) async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Opti
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, peer)) => {
+            Ok((stream, mut peer)) => {
+                peer.set_ip(peer.ip().to_canonical());
                 let limit = broker.clients_max();
                 let free = broker.free_places();
                 if free == 0 {

@@ -34,7 +34,7 @@ pub(crate) struct Preload {
 
 impl Preload {
     pub(crate) fn read(config: &Config) -> anyhow::Result<Self> {
-        let Some(path) = &config.load_definitions else {
+        let Some(path) = &config.definitions.path else {
             return Ok(Self::default());
         };
         let paths = rabbitmq::files(path, "json")?;
@@ -61,12 +61,12 @@ impl Preload {
     /// one that is asked for only where they have no users.
     pub(super) fn leaves_defaults(&self, config: &Config) -> bool {
         let has_users = self.files.iter().any(|(_, it)| !it.users.is_empty());
-        config.load_definitions.is_none() || (config.default_user.is_some() && !has_users)
+        config.definitions.path.is_none() || (config.default_user.is_some() && !has_users)
     }
 
     pub(super) async fn import(self, broker: &Arc<Broker>) -> anyhow::Result<()> {
         let (skips, mark) = (
-            broker.config().skip_unchanged_definitions,
+            broker.config().definitions.skip_if_unchanged,
             broker.config().data_dir.join(IMPORTED),
         );
         if skips && std::fs::read_to_string(&mark).is_ok_and(|it| it == self.digest) {

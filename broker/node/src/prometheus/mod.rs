@@ -74,7 +74,7 @@ struct Live {
 type Family = fn(&Scrape, &mut Text<'_>);
 
 /// RabbitMQ's groups of metrics that have a meaning here.
-const FAMILIES: [(&str, Family); 18] = [
+const FAMILIES: [(&str, Family); 19] = [
     ("connection_churn_metrics", node::churn),
     ("node_coarse_metrics", node::usage),
     ("node_metrics", node::limits),
@@ -86,6 +86,10 @@ const FAMILIES: [(&str, Family); 18] = [
     ("queue_metrics", queues::others),
     ("queue_delivery_metrics", queues::deliveries),
     ("channel_queue_exchange_metrics", queues::published),
+    (
+        "queue_exchange_metrics",
+        queues::published_through_exchanges,
+    ),
     ("exchange_metrics", clients::exchanges),
     ("connection_coarse_metrics", clients::bytes),
     ("connection_metrics", clients::connections),

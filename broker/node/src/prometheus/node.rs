@@ -166,12 +166,8 @@ pub(super) fn logins(scrape: &Scrape, text: &mut Text<'_>) {
     let logins = scrape.broker.login_counts().report();
     for (name, help, read) in METRICS {
         text.begin(counter(name, help));
-        if scrape.endpoint == Endpoint::PerObject {
-            for of in &logins {
-                text.sample(&[("protocol", of.protocol.as_bytes())], read(of));
-            }
-        } else {
-            text.sample(&[], logins.iter().map(read).sum::<u64>());
+        for of in &logins {
+            text.sample(&[("protocol", of.protocol.as_bytes())], read(of));
         }
     }
 }

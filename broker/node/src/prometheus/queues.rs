@@ -172,20 +172,32 @@ pub(super) fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {
     }
 }
 
-/// By which channel and exchange a message came into a queue is not counted.
 pub(super) fn published(scrape: &Scrape, text: &mut Text<'_>) {
-    text.begin(counter(
+    enqueued(
+        scrape,
+        text,
         "queue_messages_published_total",
-        "Messages put into the queue.",
-    ));
+        "queue_vhost",
+    );
+}
+
+pub(super) fn published_through_exchanges(scrape: &Scrape, text: &mut Text<'_>) {
+    enqueued(
+        scrape,
+        text,
+        "queue_exchange_messages_published_total",
+        "vhost",
+    );
+}
+
+/// By which channel and exchange a message came into a queue is not counted. `vhost` is a label.
+fn enqueued(scrape: &Scrape, text: &mut Text<'_>, name: &'static str, vhost: &'static str) {
+    text.begin(counter(name, "Messages put into the queue."));
     if scrape.is_aggregated() {
         return text.sample(&[], scrape.snapshot.totals.published[Count::Routed]);
     }
     for (queue, levels) in scrape.led() {
-        let labels = [
-            ("queue_vhost", queue.vhost.as_bytes()),
-            ("queue", &queue.name),
-        ];
+        let labels = [(vhost, queue.vhost.as_bytes()), ("queue", &queue.name)];
         text.sample(&labels, levels.published);
     }
 }

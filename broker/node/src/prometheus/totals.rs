@@ -208,6 +208,13 @@ fn deaths(scrape: &Scrape, text: &mut Text<'_>) {
             }
         }
     }
+    text.begin(counter(
+        "global_messages_dead_lettered_confirmed_total",
+        "Those of them that were kept until their letters had arrived.",
+    ));
+    let strategy = ("dead_letter_strategy", STRATEGIES[2].as_bytes());
+    let confirmed = scrape.snapshot.shards.deaths_confirmed;
+    text.sample(&[type_label(QueueKind::Quorum), strategy], confirmed);
 }
 
 impl Scrape {

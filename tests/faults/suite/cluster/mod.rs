@@ -25,6 +25,7 @@ pub(crate) use links::*;
 pub(crate) use load::Load;
 pub(crate) use net::{enter, has_own as has_entered};
 pub(crate) use operated::*;
+pub(crate) use operator::Operator;
 pub(crate) use processes::*;
 
 use load::Tally;

@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod large_gets;
+mod metrics;
 mod replay;
 mod shapes;
 mod unwell;
@@ -17,5 +18,8 @@ pub(crate) use self::large_gets::{
     management_bounds_unread_gets_and_loses_nothing_to_them,
     management_records_a_get_that_cannot_settle_as_undecided,
 };
+pub(crate) use self::metrics::management_has_the_metrics_of_a_rabbitmq;
 pub(crate) use self::replay::management_answers_as_a_rabbitmq_did;
-pub(crate) use self::unwell::management_ends_every_call_without_a_majority;
+pub(crate) use self::unwell::{
+    management_counts_a_node_that_hangs_as_down, management_ends_every_call_without_a_majority,
+};

@@ -68,7 +68,7 @@ pub(crate) fn management_answers_as_a_rabbitmq_did(
         api,
         shapes: shapes.collect::<Result<_, _>>()?,
         names: vec![("{port}".to_owned(), port.to_owned())],
-        unused: patterns().collect(),
+        unused: lines(DIFFERENCES).collect(),
         unlisted: Vec::new(),
     };
     let mut clients = None;
@@ -156,7 +156,7 @@ impl Replay {
         let user = step["as"].as_str().map(|it| format!(" as '{it}'"));
         let label = format!("{request} {body}");
         let label = format!("{}{}", label.trim_end(), user.unwrap_or_default());
-        let is_listed = |found: &str| patterns().any(|pattern| matches(pattern, found));
+        let is_listed = |found: &str| lines(DIFFERENCES).any(|pattern| matches(pattern, found));
         let mut found = Vec::new();
         let limit = STATISTICS_LIMIT * 2;
         // Once the test has failed, the other differences are not waited away.
@@ -228,13 +228,14 @@ impl Replay {
     }
 }
 
-fn patterns() -> impl Iterator<Item = &'static str> {
-    let lines = DIFFERENCES.lines();
+/// Those that are neither empty nor comments.
+pub(super) fn lines(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.lines();
     lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
 /// Whether a text is as a pattern in which `*` stands for anything.
-fn matches(pattern: &str, text: &str) -> bool {
+pub(super) fn matches(pattern: &str, text: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else {
         return pattern == text;
     };

@@ -1,13 +1,14 @@
-//! A cluster that has lost its majority: every call ends, and none claims more than it knows.
+//! A cluster in which nodes hang: every call ends, and none claims more than it knows.
 
 use std::thread;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::Context;
 use crate::admin::{done, said, verb};
+use crate::cluster::Operator;
 use crate::homes::{Trio, eventually};
 use crate::http::{Api, Reply};
 
@@ -70,6 +71,34 @@ pub(crate) fn management_ends_every_call_without_a_majority(
             (outcome["outcome"] == "unknown") == is_undecided,
             "{request}: {reply:?}, {outcome}"
         );
+    }
+    trio.stop()
+}
+
+pub(crate) fn management_counts_a_node_that_hangs_as_down(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let trio = Trio::start(context, "hanging")?;
+    let events = Operator::new(trio.node(0), trio.node(0)).watches()?;
+    let api = Api::of(trio.node(0)).login("guest", "guest");
+    let shows = |runs: bool| {
+        let wanted = json!([{ "running": runs }, { "running": true }, { "running": true }]);
+        runtime.block_on(eventually("the list of nodes", || async {
+            let nodes = api.get("/api/nodes?sort=running&columns=running")?;
+            ensure!(nodes == wanted, "{nodes}");
+            Ok(())
+        }))
+    };
+    shows(true)?;
+    for (signal, kind, runs) in [
+        (libc::SIGSTOP, "node-down", false),
+        (libc::SIGCONT, "node-up", true),
+    ] {
+        let mark = events.mark();
+        trio.signal(2, signal)?;
+        events.must_tell(mark, kind, "reached")?;
+        shows(runs)?;
     }
     trio.stop()
 }

@@ -7,7 +7,7 @@ use warren_protocol::ShortString;
 use warren_protocol::table::FieldTable;
 
 use super::*;
-use crate::definitions::{ExchangeKind, OPTIONS_SINCE, Owner, QueueKind, arguments};
+use crate::definitions::{ExchangeKind, OPTIONS_SINCE, Owner, arguments};
 
 fn wanted(flags: &str, arguments: FieldTable) -> DeclareQueue {
     DeclareQueue {
@@ -49,7 +49,7 @@ fn text_of(result: Result<(), Exception>) -> String {
 /// Declares a queue again; `expected` is `ok`, or the key that differs and the end of the text.
 fn check_again(present: &QueueRow, wanted: &DeclareQueue, expected: &str) {
     let session = Some(SessionId(7));
-    let found = check_queue("/", &VhostRow::default(), present, wanted, session);
+    let found = check_queue("/", QueueKind::Classic, present, wanted, session);
     let expected = match expected.split_once(": ") {
         Some((key, rest)) => {
             format!("inequivalent arg '{key}' for queue 'Q' in vhost '/': received {rest}")
@@ -122,7 +122,7 @@ fn exclusive_queues_are_their_connections_alone() {
         let present = row(present, QueueKind::Classic, none());
         let wanted = wanted(again, none());
         let session = session.map(SessionId);
-        let result = check_queue("/", &VhostRow::default(), &present, &wanted, session);
+        let result = check_queue("/", QueueKind::Classic, &present, &wanted, session);
         let locked = result.is_err_and(|error| error.code == ReplyCode::ResourceLocked);
         assert_eq!(!locked, good, "{present:?} {wanted:?}");
     }
@@ -198,7 +198,7 @@ fn exchanges_declared_again() {
 fn check_new(flags: &str, arguments: FieldTable) -> Result<QueueKind, (ReplyCode, String)> {
     let result = arguments::check_queue(
         "/",
-        &VhostRow::default(),
+        QueueKind::Classic,
         &wanted(flags, arguments),
         OPTIONS_SINCE,
     );
@@ -287,9 +287,8 @@ fn arguments_are_refused_or_accepted_but_never_ignored() {
     ] {
         let arguments = || none().with(key, 10);
         assert_eq!(check_new("d", arguments()), Ok(QueueKind::Classic));
-        let vhost = VhostRow::default();
         let wanted = wanted("d", arguments());
-        let refused = arguments::check_queue("/", &vhost, &wanted, OPTIONS_SINCE - 1);
+        let refused = arguments::check_queue("/", QueueKind::Classic, &wanted, OPTIONS_SINCE - 1);
         let text = "argument 'KEY' is not supported until all nodes of the cluster have been \
                     upgraded";
         let text = text.replace("KEY", key);
@@ -302,7 +301,7 @@ fn arguments_are_refused_or_accepted_but_never_ignored() {
     for value in [true, false] {
         assert_eq!(check_new("d", active(value)), Ok(QueueKind::Classic));
         let wanted = wanted("d", active(value));
-        let old = arguments::check_queue("/", &VhostRow::default(), &wanted, OPTIONS_SINCE - 1);
+        let old = arguments::check_queue("/", QueueKind::Classic, &wanted, OPTIONS_SINCE - 1);
         assert_eq!(old.is_ok(), !value, "older nodes obey what is off");
     }
     let unknown = none().with("x-mine", 1).with("foo", "bar");
@@ -339,17 +338,13 @@ fn quorum_queues_and_streams() {
     assert_eq!(check("d", stream), Err(text.to_owned()));
 
     let named = "Cannot declare a server-named queue for type rabbit_quorum_queue";
-    let server_named = arguments::check_server_named(&VhostRow::default(), &wanted("d", quorum()));
+    let server_named = arguments::check_server_named(QueueKind::Classic, &wanted("d", quorum()));
     assert_eq!(
         server_named.map_err(|error| error.text),
         Err(named.to_owned())
     );
 
-    let vhost = VhostRow {
-        default_queue_type: "quorum".to_owned(),
-        ..VhostRow::default()
-    };
-    let kind = |flags| queue_kind(&vhost, &wanted(flags, none()));
+    let kind = |flags| queue_kind(QueueKind::Quorum, &wanted(flags, none()));
     assert_eq!(kind("d"), Ok(QueueKind::Quorum));
     assert_eq!(kind("dx"), Ok(QueueKind::Classic));
 }

@@ -11,8 +11,8 @@ use super::{Action, Planner, UnitPlan};
 use crate::definitions::changes::{self, End};
 use crate::definitions::{
     BindingKey, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, IncarnationRow,
-    NodeIncarnation, PolicyKind, Predeclared, QueueKind, QueueRow, Store, VhostRow, arguments,
-    delayed_type, equivalence,
+    NodeIncarnation, PolicyKind, Predeclared, QueueKind, QueueRow, Store, arguments, delayed_type,
+    equivalence,
 };
 use crate::exception::Exception;
 use crate::interchange::{
@@ -26,7 +26,7 @@ use crate::topology::{Binding, Vhost, chooser, headers};
 pub(super) struct Room<'a> {
     pub(super) name: &'a str,
     /// As it will be.
-    pub(super) row: VhostRow,
+    default_kind: QueueKind,
     /// `None` when the import makes it.
     pub(super) present: Option<&'a Vhost>,
     pub(super) wanted: &'a Contents,
@@ -78,7 +78,7 @@ impl Planner<'_> {
         let none = Contents::default();
         let room = Room {
             name,
-            row: row.unwrap_or_default(),
+            default_kind: self.topology.default_queue_kind(&row.unwrap_or_default()),
             present,
             wanted: self.definitions.contents.get(name).unwrap_or(&none),
             is_own: self.definitions.is_own,
@@ -221,19 +221,23 @@ impl Room<'_> {
         let present = self.present.and_then(|vhost| vhost.queue(name.as_bytes()));
         if let Some(present) = present {
             let row = &present.row;
-            let same = equivalence::check_queue(self.name, &self.row, row, &declare, None);
+            let same = equivalence::check_queue(self.name, self.default_kind, row, &declare, None);
             agree(unit, kind, name, same);
             return true;
         }
         let checked = of_newest_version(&declare);
-        let queue_kind =
-            match arguments::check_queue(self.name, &self.row, &checked, self.cluster_version) {
-                Ok(queue_kind) => queue_kind,
-                Err(exception) => {
-                    refuse(unit, kind, name, &exception);
-                    return false;
-                }
-            };
+        let queue_kind = match arguments::check_queue(
+            self.name,
+            self.default_kind,
+            &checked,
+            self.cluster_version,
+        ) {
+            Ok(queue_kind) => queue_kind,
+            Err(exception) => {
+                refuse(unit, kind, name, &exception);
+                return false;
+            }
+        };
         let shard = if wanted.durable {
             changes::queue_shard(draw, shards)
         } else {
@@ -273,7 +277,7 @@ impl Room<'_> {
             return declare;
         };
         let says_it = declare.arguments.get("x-queue-type").is_some();
-        let by_default = arguments::queue_kind(&self.row, &declare);
+        let by_default = arguments::queue_kind(self.default_kind, &declare);
         let needs_to = by_default.map_or(true, |default| default.name() != kind);
         if !says_it
             && needs_to
@@ -445,7 +449,7 @@ impl Room<'_> {
         let present = self.present.and_then(|vhost| vhost.queue(name.as_bytes()));
         present.map(|queue| queue.row.kind).or_else(|| {
             let wanted = self.typed(name, self.wanted.queues.get(name)?);
-            arguments::queue_kind(&self.row, &wanted).ok()
+            arguments::queue_kind(self.default_kind, &wanted).ok()
         })
     }
 }

@@ -46,10 +46,10 @@ impl<T: Part> Exchanged<T> {
     /// Keeps fresh what somebody watches, and forgets the rest. Long work where parts are large.
     pub(super) fn follow(&self, cluster: &Arc<Cluster>) {
         self.given.forget_unwanted();
-        let reachable = cluster.reachable().borrow().clone();
+        let running = cluster.running();
         let mut caches = lock(&self.fetched);
         let unwanted = caches.extract_if(.., |node, it| {
-            it.unwanted_for() >= UNWANTED_MAX || !reachable.contains(node)
+            it.unwanted_for() >= UNWANTED_MAX || !running.contains(node)
         });
         let _unwanted: Vec<_> = unwanted.collect();
         let wanted = caches.clone();

@@ -209,7 +209,6 @@ fn foreign(verb: &str) -> Result<()> {
         "grow" | "shrink" | "add_member" | "delete_member" | "quorum_status" => {
             "replicas are placed by themselves, see `warren shard`"
         }
-        "set_parameter" | "clear_parameter" => "there is no federation and no shovel",
         _ => "`rabbitmqctl help` lists what there is",
     };
     Err(Failure(USAGE, format!("Warren has no command '{verb}': {instead}")).into())

@@ -2,13 +2,13 @@
 
 use std::io::{self, Write as _};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
 use serde_json::json;
 use warren_broker_core::definitions::Pattern;
 
 use super::output::named;
-use super::{Call, Failure, SOFTWARE, UNAVAILABLE};
+use super::{Call, Failure, SOFTWARE, UNAVAILABLE, USAGE};
 use crate::config::rabbitmq::image;
 use crate::config::rabbitmq::plugins::{BUILT_IN, FEATURE_FLAGS, note};
 
@@ -104,6 +104,8 @@ fn require(names: &[String], code: i32) -> Result<()> {
 /// Tools disable what is explicitly enabled and was not asked for: the others count as implicit.
 fn list(listing: &Listing, call: &Call) -> Result<()> {
     let explicit = image::enabled_plugins(&crate::config::environment())?;
+    let invalid = format!("'{}' is no regular expression", listing.pattern);
+    ensure!(Pattern::is_valid(&listing.pattern), Failure(USAGE, invalid));
     let pattern = Pattern::new(&listing.pattern);
     let names = BUILT_IN.iter().filter(|it| pattern.matches(it.as_bytes()));
     let marked = names.map(|name| (name, explicit.iter().any(|it| it == name)));

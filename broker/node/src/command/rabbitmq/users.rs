@@ -205,7 +205,8 @@ async fn add(users: &mut Client, login: Login, is_hashed: bool, call: &Call) -> 
     let exists = Status::already_exists(format!("User {name:?} already exists"));
     let request = proto::AddUserRequest {
         name,
-        without_password: password.is_empty(),
+        // A node that knows no hashes refuses the empty password.
+        without_password: password.is_empty() && password_hash.is_empty(),
         password,
         password_hash,
         tags: Vec::new(),

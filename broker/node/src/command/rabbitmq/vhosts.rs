@@ -6,9 +6,10 @@ use anyhow::{Result, ensure};
 use clap::Subcommand;
 use serde_json::json;
 use tonic::Code;
+use warren_broker_core::definitions::QueueKind;
 
 use super::output::{Column, Limits, chosen, limits_text};
-use super::{Call, DATA_ERROR, Failure, or_already, set_limits};
+use super::{Call, DATA_ERROR, Failure, SOFTWARE, or_already, set_limits};
 use crate::command::client::{ANSWER_BYTES_MAX, Connection};
 use crate::command::definitions;
 use crate::proto::admin_v1 as proto;
@@ -23,6 +24,12 @@ pub(super) struct Metadata {
     tags: Option<Vec<String>>,
     #[arg(long)]
     default_queue_type: Option<String>,
+}
+
+#[derive(clap::Args)]
+pub(super) struct Parameter {
+    component: String,
+    name: String,
 }
 
 #[derive(Subcommand)]
@@ -47,6 +54,12 @@ pub(super) enum Verb {
     },
     /// The limits of the vhost: there is no other kind.
     ListParameters,
+    SetParameter {
+        #[command(flatten)]
+        parameter: Parameter,
+        value: String,
+    },
+    ClearParameter(Parameter),
     TraceOn,
     TraceOff,
     ExportDefinitions {
@@ -62,12 +75,7 @@ const COLUMNS: [Column<proto::Vhost>; 5] = [
     ("name", |it| json!(it.name)),
     ("description", |it| json!(it.description)),
     ("tags", |it| json!(it.tags)),
-    ("default_queue_type", |it| {
-        match it.default_queue_type.as_str() {
-            "" => json!("classic"),
-            kind => json!(kind),
-        }
-    }),
+    ("default_queue_type", |it| json!(it.default_queue_type)),
     ("tracing", |it| json!(it.tracing)),
 ];
 
@@ -75,12 +83,23 @@ pub(super) async fn connect(call: &Call) -> Result<VhostsClient<Connection>> {
     Ok(VhostsClient::new(call.connect().await?).max_decoding_message_size(ANSWER_BYTES_MAX))
 }
 
+/// Each with the default queue type that holds in it.
 pub(super) async fn all(call: &Call) -> Result<Vec<proto::Vhost>> {
     let answer = connect(call)
         .await?
         .list_vhosts(proto::ListVhostsRequest {})
         .await?;
-    Ok(answer.into_inner().vhosts)
+    let mut answer = answer.into_inner();
+    let default = match answer.default_queue_type.as_str() {
+        "" => QueueKind::Classic.name(),
+        kind => kind,
+    };
+    for vhost in &mut answer.vhosts {
+        if vhost.default_queue_type.is_empty() {
+            default.clone_into(&mut vhost.default_queue_type);
+        }
+    }
+    Ok(answer.vhosts)
 }
 
 pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
@@ -128,6 +147,8 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
         }
         Verb::ListVhostLimits { .. } => out.limits(own_limits(call).await?)?,
         Verb::ListParameters => list_parameters(call).await?,
+        Verb::SetParameter { parameter, value } => parameter.set(&value, call).await?,
+        Verb::ClearParameter(parameter) => parameter.set("{}", call).await?,
         Verb::TraceOn | Verb::TraceOff => {
             let (name, tracing) = (call.vhost(), matches!(verb, Verb::TraceOn));
             let request = proto::SetVhostTracingRequest { name, tracing };
@@ -170,6 +191,19 @@ async fn list_parameters(call: &Call) -> Result<()> {
     let row = |value| json!({ "component": "vhost-limits", "name": "limits", "value": value });
     let row = limits_text(own_limits(call).await?).map(row);
     out.fields(row.into_iter(), &["component", "name", "value"])
+}
+
+impl Parameter {
+    async fn set(self, value: &str, call: &Call) -> Result<()> {
+        let Self { component, name } = self;
+        let refusal = format!(
+            "parameter '{name}' of '{component}' is not supported: Warren has 'limits' of \
+             'vhost-limits' alone"
+        );
+        let is_known = (&*component, &*name) == ("vhost-limits", "limits");
+        ensure!(is_known, Failure(SOFTWARE, refusal));
+        limit(value, call).await
+    }
 }
 
 async fn limit(definition: &str, call: &Call) -> Result<()> {

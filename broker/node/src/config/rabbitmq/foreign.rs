@@ -12,7 +12,7 @@ pub(super) enum Verdict {
 }
 
 /// Beginnings of keys, each with the one value that says what is so anyway.
-const HOLDING: [(&str, &str); 16] = [
+const HOLDING: [(&str, &str); 15] = [
     ("auth_backends", "internal"),
     ("auth_backends", "rabbit_auth_backend_internal"),
     ("cluster_formation.peer_discovery_backend", "classic_config"),
@@ -20,7 +20,6 @@ const HOLDING: [(&str, &str); 16] = [
         "cluster_formation.peer_discovery_backend",
         "rabbit_peer_discovery_classic_config",
     ),
-    ("default_queue_type", "classic"),
     ("definitions.import_backend", "local_filesystem"),
     ("log.console", "true"),
     ("log.file", "false"),
@@ -35,7 +34,7 @@ const HOLDING: [(&str, &str); 16] = [
 ];
 
 /// Beginnings of keys, with blanks between them; the first that fits counts.
-pub(super) const TABLE: [(Verdict, &str); 13] = [
+pub(super) const TABLE: [(Verdict, &str); 12] = [
     (
         Verdict::Refused("users are Warren's own, and checked by password or certificate alone"),
         "auth_backends credential_validator default_users management.disable_basic_auth \
@@ -56,12 +55,6 @@ pub(super) const TABLE: [(Verdict, &str); 13] = [
     (
         Verdict::Refused("definitions are loaded from local files alone"),
         "definitions.import_backend definitions.https definitions.tls",
-    ),
-    (
-        Verdict::PassedOver(
-            "a queue without a type is classic, and replicated; a vhost can have another default",
-        ),
-        "default_queue_type",
     ),
     (
         Verdict::PassedOver("Warren has no such limit"),

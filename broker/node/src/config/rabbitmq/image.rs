@@ -1,7 +1,9 @@
 //! A node that is started as `rabbitmq-server`: RabbitMQ's places, variables and defaults.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+
+use socket2::{Domain, Socket, Type};
 
 use super::{Config, Environment, Error, Setting, apply, conf, erlang, plugins, read, settings_in};
 use crate::config::hostname;
@@ -131,11 +133,9 @@ impl Variables {
         }
         let (ip, port) = (self.0.remove("NODE_IP_ADDRESS"), self.0.remove("NODE_PORT"));
         if !has_listeners && (ip.is_some() || port.is_some()) {
-            let (ip, port) = (
-                ip.as_deref().unwrap_or("0.0.0.0"),
-                port.as_deref().unwrap_or("5672"),
-            );
-            set("NODE_PORT", "listeners.tcp", format!("{ip}:{port}"));
+            let ip = ip.map_or_else(String::new, |ip| ip + ":");
+            let port = port.as_deref().unwrap_or("5672");
+            set("NODE_PORT", "listeners.tcp", ip + port);
         }
         if let Some(name) = self
             .0
@@ -159,6 +159,25 @@ impl Variables {
             None => Ok(Vec::new()),
         }
     }
+}
+
+impl Config {
+    /// Where AMQP listens when a port alone is given. RabbitMQ has IPv6 there, too, and many
+    /// clients take `localhost` for `::1`.
+    pub(in crate::config) fn amqp_interface(&self) -> IpAddr {
+        match self.is_drop_in && has_dual_stack() {
+            true => Ipv6Addr::UNSPECIFIED.into(),
+            false => self.interface,
+        }
+    }
+}
+
+/// Whether IPv6 is on, which it is not in most containers, and its sockets take IPv4, too.
+fn has_dual_stack() -> bool {
+    let loopback = SocketAddr::from((Ipv6Addr::LOCALHOST, 0)).into();
+    Socket::new(Domain::IPV6, Type::STREAM, None).is_ok_and(|socket| {
+        socket.only_v6().is_ok_and(|only| !only) && socket.bind(&loopback).is_ok()
+    })
 }
 
 /// Also what cannot be looked at: a node must not start without it, and its reader says why.
@@ -209,12 +228,10 @@ pub(crate) fn config(environment: &Environment) -> Result<Config, Error> {
         is_drop_in: true,
         ..Config::default()
     };
-    let others = [&mut config.http, &mut config.metrics, &mut config.cluster];
-    config
-        .amqp
-        .iter_mut()
-        .chain(others)
-        .for_each(|it| it.set_ip(interface));
+    for address in [&mut config.http, &mut config.metrics, &mut config.cluster] {
+        address.set_ip(interface);
+    }
+    config.amqp = vec![(config.amqp_interface(), config.amqp[0].port()).into()];
     let mut settings = Vec::new();
     for path in variables.files()? {
         settings.extend(settings_in(&path, environment)?);
@@ -229,7 +246,11 @@ pub(crate) fn config(environment: &Environment) -> Result<Config, Error> {
     );
     config.notes.extend(left_behind(&config.data_dir));
     let unused = variables.0.keys().map(|it| {
-        format!("environment variable RABBITMQ_{it} is passed over, unless a file names it")
+        let hint = match it.as_str() {
+            "LOAD_DEFINITIONS" => ": the key load_definitions loads a file",
+            _ => "",
+        };
+        format!("environment variable RABBITMQ_{it} is passed over, unless a file names it{hint}")
     });
     config.notes.extend(unused);
     Ok(config)

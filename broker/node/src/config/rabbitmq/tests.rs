@@ -32,7 +32,11 @@ fn lines_are_read_as_rabbitmq_reads_them() {
         (config.loopback_users.len(), config.amqp_tls.versions.len()),
         (0, 1)
     );
-    assert!(matches!(&config.notes[..], [one] if one.starts_with("it, line 11: 'hipe_compile'")));
+    let [version, key] = &config.notes[..] else {
+        panic!("{:?}", config.notes);
+    };
+    assert!(version.starts_with("ssl_options.versions: ") && version.ends_with("over: tlsv1.1"));
+    assert!(key.starts_with("it, line 11: 'hipe_compile'"));
 }
 
 #[test]
@@ -132,4 +136,23 @@ fn a_port_that_rabbitmq_would_not_open_is_for_this_machine_alone() {
         let metrics = of_conf(text).expect("fits").metrics;
         assert_eq!(metrics.ip().is_loopback(), is_local, "{text}");
     }
+}
+
+#[test]
+fn amqp_alone_takes_ipv6_too_unless_it_is_given_an_address() {
+    let with = |name: &str, value: &str| {
+        let places = ["CONF_ENV_FILE", "CONFIG_FILES", "ADVANCED_CONFIG_FILE"];
+        let all = places.map(|it| (it, "/dev/null")).into_iter();
+        let all = all.chain([("CONFIG_FILE", "/dev/null"), (name, value)]);
+        let all = all.map(|(name, value)| (format!("RABBITMQ_{name}"), value.to_owned()));
+        let config = image::config(&all.collect()).expect("fits");
+        format!("{:?} {}", config.amqp, config.http)
+    };
+    let is_separate = std::fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|it| it == b"1\n");
+    let has_both = std::net::TcpListener::bind("[::1]:0").is_ok() && !is_separate;
+    let any = if has_both { "[::]" } else { "0.0.0.0" };
+    assert_eq!(with("NODENAME", "a"), format!("[{any}:5672] 0.0.0.0:15672"));
+    assert_eq!(with("NODE_PORT", "7"), format!("[{any}:7] 0.0.0.0:15672"));
+    let given = with("NODE_IP_ADDRESS", "0.0.0.0");
+    assert_eq!(given, "[0.0.0.0:5672] 0.0.0.0:15672");
 }

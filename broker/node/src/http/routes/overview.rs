@@ -70,7 +70,7 @@ fn describe(call: &Call, figures: &Figures) -> Result<Value, Error> {
             "detailed": retention[..1],
         },
         "exchange_types": exchange_types(),
-        "default_queue_type": "classic",
+        "default_queue_type": call.broker.config().default_queue_kind.name(),
         "disable_stats": !figures.are_wanted,
         "enable_queue_totals": figures.has_totals,
         "is_op_policy_updating_enabled": true,

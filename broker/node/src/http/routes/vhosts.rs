@@ -77,16 +77,12 @@ fn states(call: &Call) -> States {
     members(&call.broker).into_iter().map(state).collect()
 }
 
-fn shown(vhost: &Vhost, states: &States) -> Value {
+fn shown(vhost: &Vhost, states: &States, topology: &Topology) -> Value {
     let row = vhost.row();
-    let kind = match row.default_queue_type.as_str() {
-        "" => "classic",
-        kind => kind,
-    };
     let mut shown = json!({
         "description": row.description,
         "tags": row.tags,
-        "default_queue_type": kind,
+        "default_queue_type": topology.default_queue_kind(row).name(),
     });
     shown["metadata"] = shown.clone();
     if vhost.is_protected() {
@@ -108,7 +104,7 @@ struct Listed {
 impl Serialize for Listed {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (figures, mut map) = (&self.figures, serializer.serialize_map(None)?);
-        let shown = shown(&self.vhost, &self.states);
+        let shown = shown(&self.vhost, &self.states, &figures.view.topology);
         for (key, value) in shown.as_object().into_iter().flatten() {
             map.serialize_entry(key, value)?;
         }
