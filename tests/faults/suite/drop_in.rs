@@ -430,6 +430,7 @@ pub(crate) fn drop_in_gives_queues_the_default_type_of_their_node(
 ) -> Result<()> {
     let definitions = r#"{"vhosts":[{"name":"/"},{"name":"own","default_queue_type":"classic"}],
         "queues":[{"name":"loaded","vhost":"/","durable":true},
+            {"name":"short","vhost":"/","durable":true,"auto_delete":true},
             {"name":"typed","vhost":"/","durable":true,"type":"classic"},
             {"name":"loaded","vhost":"own","durable":true}]}"#;
     let mounted = [
@@ -439,6 +440,7 @@ pub(crate) fn drop_in_gives_queues_the_default_type_of_their_node(
     let service = Service::new(context, "drop-in-type", &mounted)?;
     let _server = service.start(&[])?;
     service.run("rabbitmqctl import_definitions d.json", 0)?;
+    service.run("warren definitions diff d.json", 0)?;
     runtime.block_on(async {
         let client = service.client("guest:guest", "%2f").await?;
         client.declare("declared", Kind::Durable).await?;
@@ -448,7 +450,7 @@ pub(crate) fn drop_in_gives_queues_the_default_type_of_their_node(
     for (words, expected) in [
         (
             "list_queues name type",
-            "declared\tquorum\nloaded\tquorum\npassing\tclassic\ntyped\tclassic\n",
+            "declared\tquorum\nloaded\tquorum\npassing\tclassic\nshort\tclassic\ntyped\tclassic\n",
         ),
         ("list_queues -p own type", "classic\n"),
         ("list_vhosts default_queue_type", "quorum\nclassic\n"),

@@ -8,10 +8,12 @@ use warren_protocol::table::FieldTable;
 use super::{
     Contents, Definitions, ExchangeDefinition, ObjectKind, QueueDefinition, UserDefinition,
 };
+use crate::definitions::arguments::queue_kind;
 use crate::definitions::{
     ParameterRow, PermissionRow, PolicyKind, PolicyRow, TopicPermissionRow, UserLimits,
     VhostLimits, VhostRow,
 };
+use crate::topology::Topology;
 
 /// An object that one side has and the other has not, or has differently.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -70,6 +72,22 @@ pub fn diff(left: &Definitions, right: &Definitions) -> Vec<Difference> {
     }
     found.sort_unstable();
     found
+}
+
+/// Gives the file's queues that say no type the one that an import here would.
+pub fn give_types(file: &mut Definitions, topology: &Topology) {
+    let none = VhostRow::default();
+    for (vhost, contents) in &mut file.contents {
+        let said = file.vhosts.get(vhost);
+        let said = said.filter(|it| ["classic", "quorum"].contains(&&*it.default_queue_type));
+        let row = said.or_else(|| Some(topology.vhost(vhost)?.row()));
+        let default = topology.default_queue_kind(row.unwrap_or(&none));
+        let queues = contents.queues.iter_mut();
+        for (name, queue) in queues.filter(|(_, it)| it.kind.is_none()) {
+            let kind = queue_kind(default, &queue.declare(name));
+            queue.kind = kind.ok().map(|it| it.name().to_owned());
+        }
+    }
 }
 
 /// A permission as people are shown it.

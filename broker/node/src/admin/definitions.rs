@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use warren_broker_core::interchange::diff::{Change, Difference, diff};
+use warren_broker_core::interchange::diff::{Change, Difference, diff, give_types};
 use warren_broker_core::interchange::{Definitions, ObjectKind, Scope, Section, parse};
 use warren_broker_core::topology::{Exchange, Topology};
 
@@ -304,6 +304,7 @@ pub(super) async fn parsed(file: Vec<u8>, vhost: String) -> Result<Definitions, 
 /// How the file differs from what is there. A section that the file lacks says nothing.
 fn compare(broker: &Broker, mut file: Definitions) -> Result<Vec<Difference>, Status> {
     leave_out_unexported(&mut file, &broker.topology());
+    give_types(&mut file, &broker.topology());
     let scope = file.vhost.as_deref().map_or(Scope::Cluster, Scope::Vhost);
     let mut contents = file.contents.values();
     let internal = contents.any(|contents| {

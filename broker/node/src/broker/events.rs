@@ -5,9 +5,9 @@
 //! What stands in the replicated rows every node sees and tells: of that, who watches hears the
 //! node that it asked alone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use prost::Message as _;
 use serde_json::json;
@@ -132,10 +132,14 @@ pub(crate) async fn follow(broker: Arc<Broker>, cluster: Arc<Cluster>) {
     let mut directory = cluster.watch();
     let mut reachable = cluster.reachable();
     let mut before = directory.borrow_and_update().clone();
-    let mut there = cluster.running();
+    let mut hearing = Hearing::new(cluster.running(), Instant::now());
     loop {
         let is_other = |node: &NodeId| *node != cluster.node();
-        let has_others = there.iter().chain(&*reachable.borrow()).any(is_other);
+        let has_others = hearing
+            .there
+            .iter()
+            .chain(&*reachable.borrow())
+            .any(is_other);
         let changed = tokio::select! {
             changed = directory.changed() => changed,
             changed = reachable.changed() => changed,
@@ -152,16 +156,51 @@ pub(crate) async fn follow(broker: Arc<Broker>, cluster: Arc<Cluster>) {
             }
             before = now;
         }
-        let now = cluster.running();
-        for node in now.difference(&there) {
+        let (linked, heard) = (reachable.borrow().clone(), cluster.running());
+        let there = hearing.look(&linked, heard, Instant::now());
+        for node in hearing.there.difference(&there) {
             let text = format!("node {node} is reached");
             broker.events().tell("node-up", Some(*node), None, text);
         }
-        for node in there.difference(&now) {
+        for node in there.difference(&hearing.there) {
             let text = format!("node {node} is not reached any more");
             broker.events().tell("node-down", Some(*node), None, text);
         }
-        there = now;
+    }
+}
+
+/// Which nodes this one says are there.
+struct Hearing {
+    there: BTreeSet<NodeId>,
+    looked: Instant,
+    /// Until then silence is nobody's fault: this node has stood still, and is yet to read.
+    excused: Instant,
+}
+
+impl Hearing {
+    fn new(there: BTreeSet<NodeId>, now: Instant) -> Self {
+        Self {
+            there,
+            looked: now,
+            excused: now,
+        }
+    }
+
+    /// Gives those that were there before.
+    fn look(
+        &mut self,
+        linked: &BTreeSet<NodeId>,
+        mut heard: BTreeSet<NodeId>,
+        now: Instant,
+    ) -> BTreeSet<NodeId> {
+        if now > self.looked + 2 * HEARING_PERIOD {
+            self.excused = now + HEARING_PERIOD;
+        }
+        self.looked = now;
+        if now < self.excused {
+            heard.extend(self.there.intersection(linked));
+        }
+        std::mem::replace(&mut self.there, heard)
     }
 }
 
@@ -236,6 +275,18 @@ mod tests {
             assert_eq!(kind_by(told.to_owned(), false), "clock");
         }
         assert_eq!(kind_by("leader".to_owned(), false), "leader");
+    }
+
+    #[test]
+    fn a_node_that_has_stood_still_blames_nobody_for_the_silence() {
+        let nodes = |ids: &[u64]| BTreeSet::from_iter(ids.iter().copied().map(NodeId));
+        let began = Instant::now();
+        let mut hearing = Hearing::new(nodes(&[1, 2, 3]), began);
+        for (millis, there) in [(5000, &[1, 2][..]), (5001, &[1, 2]), (6001, &[1])] {
+            let now = began + Duration::from_millis(millis);
+            hearing.look(&nodes(&[1, 2]), nodes(&[1]), now);
+            assert_eq!(hearing.there, nodes(there), "{millis}");
+        }
     }
 
     #[test]

@@ -190,8 +190,13 @@ pub(super) fn hashing(value: &toml::Value) -> Result<HashingAlgorithm, String> {
 }
 
 pub(super) fn queue_kind(value: &toml::Value) -> Result<QueueKind, String> {
-    let kinds = [QueueKind::Classic, QueueKind::Quorum];
-    one_of(value, &kinds.map(|kind| (kind.name(), kind)))
+    let all = [
+        ("classic", QueueKind::Classic),
+        ("quorum", QueueKind::Quorum),
+        ("rabbit_classic_queue", QueueKind::Classic),
+        ("rabbit_quorum_queue", QueueKind::Quorum),
+    ];
+    one_of(value, &all)
 }
 
 /// The choice with this name.

@@ -91,13 +91,13 @@ pub(crate) fn management_counts_a_node_that_hangs_as_down(
         }))
     };
     shows(true)?;
-    for (signal, kind, runs) in [
-        (libc::SIGSTOP, "node-down", false),
-        (libc::SIGCONT, "node-up", true),
+    for (signal, kind, text, runs) in [
+        (libc::SIGSTOP, "node-down", "node 3 is not", false),
+        (libc::SIGCONT, "node-up", "node 3 is reached", true),
     ] {
         let mark = events.mark();
         trio.signal(2, signal)?;
-        events.must_tell(mark, kind, "reached")?;
+        events.must_tell(mark, kind, text)?;
         shows(runs)?;
     }
     trio.stop()
