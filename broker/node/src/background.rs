@@ -10,24 +10,51 @@ use std::sync::LazyLock;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
-/// Only its pool of blocking threads is used.
-static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| {
-    let mut builder = Builder::new_current_thread();
-    builder.thread_name("background").on_thread_start(|| {
-        IS_OF_POOL.set(true);
-        give_way();
-    });
-    builder.build().ok()
-});
+/// Only their pools of blocking threads are used.
+static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| pool("background", Class::Batch));
+static IDLE_POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| pool("idle", Class::Idle));
 
 thread_local! {
-    static IS_OF_POOL: Cell<bool> = const { Cell::new(false) };
+    /// `None` for a thread of neither pool.
+    static CLASS: Cell<Option<Class>> = const { Cell::new(None) };
+}
+
+/// Linux's classes of threads.
+#[derive(Clone, Copy)]
+enum Class {
+    Batch,
+    Idle,
+}
+
+fn pool(name: &str, class: Class) -> Option<Runtime> {
+    let mut builder = Builder::new_current_thread();
+    builder.thread_name(name).on_thread_start(move || {
+        CLASS.set(Some(class));
+        give_way(class);
+    });
+    builder.build().ok()
 }
 
 /// As `tokio::task::spawn_blocking`: the work has the caller's runtime, with its timers.
 pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    spawn_on(POOL.as_ref(), work)
+}
+
+/// The same on a core that nobody wants, and that still counts as free for threads that wake.
+/// On a busy machine it takes hundreds of times as long: the work must be short, and hold nothing
+/// that others wait for.
+pub(crate) fn spawn_idle<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    spawn_on(IDLE_POOL.as_ref(), work)
+}
+
+fn spawn_on<T: Send + 'static>(
+    pool: Option<&Runtime>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     let caller = Handle::current();
-    let pool = POOL.as_ref().map_or(&caller, Runtime::handle).clone();
+    let pool = pool.map_or(&caller, Runtime::handle).clone();
     pool.spawn_blocking(move || {
         let _entered = caller.enter();
         work()
@@ -60,8 +87,13 @@ impl<T: Send> DerefMut for Freed<T> {
 impl<T: Send> Drop for Freed<T> {
     fn drop(&mut self) {
         let value = self.0.take();
-        if let Some(pool) = POOL.as_ref().filter(|_| !IS_OF_POOL.get()) {
-            pool.spawn_blocking(move || drop(value));
+        match (CLASS.get(), POOL.as_ref(), Handle::try_current()) {
+            (None, Some(pool), _) => drop(pool.spawn_blocking(move || drop(value))),
+            // Another thread asks the pool: one that this one started would stay idle for good.
+            (Some(Class::Idle), _, Ok(caller)) => {
+                drop(caller.spawn(async { drop(spawn(|| drop(value))) }))
+            }
+            _ => drop(value),
         }
     }
 }
@@ -69,12 +101,15 @@ impl<T: Send> Drop for Freed<T> {
 /// A long slice lets any thread that wakes take the processor at once (Linux 6.12); earlier kernels
 /// go by the nice value alone. Where neither is allowed the thread stays as it is.
 #[cfg(target_os = "linux")]
-fn give_way() {
+fn give_way(class: Class) {
     const NICE: i32 = 10;
     const SLICE_NANOS: u64 = 100_000_000;
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
-        sched_policy: libc::SCHED_BATCH as u32,
+        sched_policy: match class {
+            Class::Batch => libc::SCHED_BATCH as u32,
+            Class::Idle => libc::SCHED_IDLE as u32,
+        },
         sched_flags: 0,
         sched_nice: NICE,
         sched_priority: 0,
@@ -87,7 +122,7 @@ fn give_way() {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn give_way() {}
+fn give_way(_: Class) {}
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
@@ -102,17 +137,21 @@ mod tests {
         timer.await.expect("has not panicked");
     }
 
-    #[test]
-    fn what_is_freed_there_is_dropped_by_a_thread_that_gives_way() {
-        struct Rows(std::sync::mpsc::Sender<i32>);
+    #[tokio::test]
+    async fn what_is_freed_there_is_dropped_by_a_thread_that_gives_way() {
+        struct Rows(tokio::sync::mpsc::UnboundedSender<i32>);
         impl Drop for Rows {
             fn drop(&mut self) {
                 self.0.send(policy()).expect("is waited for");
             }
         }
-        let (sender, dropped) = std::sync::mpsc::channel();
-        drop(super::Freed::new(Rows(sender)));
-        assert_eq!(dropped.recv(), Ok(libc::SCHED_BATCH));
+        let (sender, mut dropped) = tokio::sync::mpsc::unbounded_channel();
+        let [here, there] = [sender.clone(), sender].map(|it| super::Freed::new(Rows(it)));
+        drop(here);
+        super::spawn_idle(|| drop(there)).await.expect("runs");
+        for _ in 0..2 {
+            assert_eq!(dropped.recv().await, Some(libc::SCHED_BATCH));
+        }
     }
 
     #[tokio::test]
@@ -120,5 +159,7 @@ mod tests {
         let before = policy();
         let there = super::spawn(policy).await.expect("runs");
         assert_eq!((there, policy()), (libc::SCHED_BATCH, before));
+        let idle = super::spawn_idle(policy).await.expect("runs");
+        assert_eq!(idle, libc::SCHED_IDLE);
     }
 }

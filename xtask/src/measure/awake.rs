@@ -55,15 +55,19 @@ fn cores(list: &str) -> Result<Vec<u32>> {
 }
 
 fn become_idle_on(core: u32) -> Result<()> {
-    let id = thread_id()?;
-    let pin = Call::new("taskset").args(["-pc", &core.to_string(), &id]);
+    let pin = Call::new("taskset").args(["-pc", &core.to_string(), &thread_id()?]);
     pin.quiet().output()?;
-    let idle = Call::new("chrt").args(["--idle", "--pid", "0", &id]);
+    become_idle()
+}
+
+/// Lets this thread run only when nothing else does.
+pub(super) fn become_idle() -> Result<()> {
+    let idle = Call::new("chrt").args(["--idle", "--pid", "0", &thread_id()?]);
     idle.quiet().output().map(drop)
 }
 
 /// This thread, as the kernel's tools take it.
-pub(super) fn thread_id() -> Result<String> {
+fn thread_id() -> Result<String> {
     let thread = std::fs::read_link("/proc/thread-self")?;
     let id = thread.file_name().context("a thread without an id")?;
     Ok(id.to_string_lossy().into_owned())

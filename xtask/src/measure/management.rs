@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::admin::Admin;
-use super::awake::thread_id;
+use super::awake::become_idle;
 use super::brokers::{self, Broker};
 use super::connections::Clients;
 use super::process::Usage;
@@ -183,12 +183,6 @@ fn time(cluster: &Broker, (_, port, path): &Request) -> Result<f64> {
     Ok(began.elapsed().as_secs_f64() * 1e3)
 }
 
-/// Lowers this thread's priority: who reads the answers would be on another machine.
-fn give_way() -> Result<()> {
-    let renice = Call::new("renice").args(["19", "-p", &thread_id()?]);
-    renice.quiet().output().map(drop)
-}
-
 /// What it costs that nodes exchange statistics, which they do all through the turns: the minute
 /// after a request beside the next one.
 fn exchange(binary: &Path, cluster: &Broker, figures: &mut Figures) -> Result<()> {
@@ -276,7 +270,8 @@ fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<Run> 
     let traffic = call.args(["--uri", &cluster.uri]).quiet().spawn()?;
     thread::scope(|scope| {
         let asking = scope.spawn(|| {
-            give_way()?;
+            // Who reads the answers would be on another machine.
+            become_idle()?;
             thread::sleep(WARM);
             requests
                 .iter()

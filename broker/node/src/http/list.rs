@@ -26,17 +26,20 @@ use super::call::Call;
 use super::columns::Columns;
 use super::error::Error;
 use super::route::Gives;
-use crate::background::Freed;
+use crate::background::{self, Freed};
 
 /// Bytes that are written in one turn: a thread that serves clients hands them to the socket.
 const PIECE_BYTES: usize = 128 << 10;
-/// The same for the first turn, which is to hold any usual page.
-const FIRST_PIECE_BYTES: usize = 1 << 20;
+/// The same for the first turn of so few rows, which is to hold any usual page.
+const PAGE_BYTES: usize = 1 << 20;
+const PAGE_ROWS: usize = 2000;
 /// A turn ends after this, too: of rows with many samples a few columns make few bytes.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(200);
 /// What a long list takes at least for each row, which is three times the work: at full speed it
 /// takes a whole core from publishers. One that has fallen behind catches up.
 const ROW_TIME_MIN: Duration = Duration::from_micros(12);
+/// Until a list is so far behind that pace it is written on idle cores alone.
+const BEHIND_MAX: Duration = Duration::from_millis(300);
 /// How long a client may take to read a list.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(300);
 
@@ -132,12 +135,16 @@ pub(super) async fn list_chosen<R: Serialize + Send + 'static>(
     let (order, columns) = (Order::of(call), Columns::of(call));
     let begun = blocking(move || {
         let Chosen { head, rows, tail } = choose(&Choice { page, order })?;
+        let bytes = match rows.len() {
+            ..=PAGE_ROWS => PAGE_BYTES,
+            _ => PIECE_BYTES,
+        };
         let writer = Writer {
             rows: Freed::new(rows.into_iter()),
             columns,
             tail,
         };
-        writer.piece(head.into_bytes(), FIRST_PIECE_BYTES)
+        writer.piece(head.into_bytes(), bytes)
     });
     match begun.await?? {
         (whole, None) => Ok(answer::json(whole)),
@@ -161,13 +168,16 @@ impl<R: Serialize + Send> Writer<R> {
     /// Fills a piece; gives itself back while there are more.
     fn piece(mut self, mut piece: Vec<u8>, bytes: usize) -> Result<(Vec<u8>, Option<Self>), Error> {
         let began = Instant::now();
-        while let Some(row) = self.rows.next() {
-            self.columns.write(&row, &mut piece)?;
-            if self.rows.len() > 0 {
-                piece.push(b',');
-                if piece.len() >= bytes || began.elapsed() > PIECE_TIME_MAX {
-                    return Ok((piece, Some(self)));
-                }
+        while let [row, rest @ ..] = self.rows.as_slice() {
+            self.columns.write(row, &mut piece)?;
+            // The last row stays to be freed in the background: it may hold a whole view.
+            if rest.is_empty() {
+                break;
+            }
+            self.rows.next();
+            piece.push(b',');
+            if piece.len() >= bytes || began.elapsed() > PIECE_TIME_MAX {
+                return Ok((piece, Some(self)));
             }
         }
         piece.extend_from_slice(self.tail.as_bytes());
@@ -182,30 +192,80 @@ fn streamed<R: Serialize + Send + 'static>(
     writer: Writer<R>,
     place: SemaphorePermit<'static>,
 ) -> Body {
-    let (began, rows) = (Instant::now(), writer.rows.len());
-    let rest = stream::try_unfold((Some(writer), place), move |(writer, place)| async move {
+    let pace = Pace {
+        began: Instant::now(),
+        rows: writer.rows.len(),
+        is_behind: false,
+        _place: place,
+    };
+    let rest = stream::try_unfold((Some(writer), pace), |(writer, mut pace)| async move {
         let Some(writer) = writer else {
-            return Ok(None);
+            return Ok::<_, io::Error>(None);
         };
-        let sent = u32::try_from(rows - writer.rows.len()).unwrap_or(u32::MAX);
-        if let Some(pause) = (ROW_TIME_MIN * sent).checked_sub(began.elapsed()) {
-            tokio::time::sleep(pause).await;
-        } else if began.elapsed() > STREAM_TIME_MAX {
-            return Err(io::Error::from(io::ErrorKind::TimedOut));
-        }
-        // Room for the row that fills it: else each piece is copied as it grows.
-        let piece = || Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 8);
-        let written = blocking(move || writer.piece(piece(), PIECE_BYTES)).await;
+        pace.keep(writer.rows.len()).await?;
+        // Room for the row that fills it: else each piece is copied as it grows. It is taken here,
+        // where it is freed: an idle thread may have the lock of its own heap for long.
+        let piece = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 8);
+        let write = move || writer.piece(piece, PIECE_BYTES);
+        let written = match pace.is_behind {
+            true => blocking(write).await,
+            false => background::spawn_idle(write).await.map_err(Error::from),
+        };
         let cut_short = |_| io::Error::other("a list was cut short");
         let (piece, writer) = written.and_then(|it| it).map_err(cut_short)?;
-        Ok(Some((piece, (writer, place))))
+        Ok(Some((piece, (writer, pace))))
     });
     Body::from_stream(stream::once(Ok(first)).chain(rest))
+}
+
+/// How a long list gets on.
+struct Pace {
+    began: Instant,
+    /// That were left then.
+    rows: usize,
+    /// It has been, by more than [`BEHIND_MAX`]: no core is idle, or its reader is slow.
+    is_behind: bool,
+    _place: SemaphorePermit<'static>,
+}
+
+impl Pace {
+    /// Waits until the next piece is due, where so many rows are left.
+    async fn keep(&mut self, left: usize) -> io::Result<()> {
+        let sent = u32::try_from(self.rows - left).unwrap_or(u32::MAX);
+        let (due, taken) = (ROW_TIME_MIN * sent, self.began.elapsed());
+        self.is_behind |= taken > due + BEHIND_MAX;
+        if let Some(pause) = due.checked_sub(taken) {
+            tokio::time::sleep(pause).await;
+        } else if taken > STREAM_TIME_MAX {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_list_that_was_behind_waits_for_no_idle_core_again() {
+        let mut pace = Pace {
+            began: Instant::now() + STREAM_TIME_MAX,
+            rows: 1,
+            is_behind: false,
+            _place: STREAMS.acquire().await.expect("is open"),
+        };
+        let (early, late) = (pace.began, Instant::now().checked_sub(2 * BEHIND_MAX));
+        for (began, is_behind) in [
+            (early, false),
+            (late.expect("is a time"), true),
+            (early, true),
+        ] {
+            pace.began = began;
+            pace.keep(1).await.expect("is in time");
+            assert_eq!(pace.is_behind, is_behind);
+        }
+    }
 
     #[tokio::test]
     async fn a_long_list_comes_whole_and_keeps_its_pace() {
