@@ -41,8 +41,8 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
 }
 
 /// The same on a core that nobody wants, and that still counts as free for threads that wake.
-/// On a busy machine it takes hundreds of times as long: the work must be short, and hold nothing
-/// that others wait for.
+/// On a busy machine it takes hundreds of times as long: the work must be short, and take no lock
+/// but the allocator's. Who waits for that one leaves its own core to it.
 pub(crate) fn spawn_idle<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
@@ -62,11 +62,18 @@ fn spawn_on<T: Send + 'static>(
 }
 
 /// A value that is freed in the background, whoever drops it: thousands of rows take milliseconds.
-pub(crate) struct Freed<T: Send + 'static>(Option<T>);
+pub(crate) struct Freed<T: Send + 'static> {
+    value: Option<T>,
+    /// Where it was made: the runtime of a pool runs no tasks.
+    runtime: Option<Handle>,
+}
 
 impl<T: Send> Freed<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self(Some(value))
+        Self {
+            value: Some(value),
+            runtime: Handle::try_current().ok(),
+        }
     }
 }
 
@@ -74,23 +81,23 @@ impl<T: Send> Deref for Freed<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().expect("is there until it is dropped")
+        self.value.as_ref().expect("is there until it is dropped")
     }
 }
 
 impl<T: Send> DerefMut for Freed<T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.0.as_mut().expect("is there until it is dropped")
+        self.value.as_mut().expect("is there until it is dropped")
     }
 }
 
 impl<T: Send> Drop for Freed<T> {
     fn drop(&mut self) {
-        let value = self.0.take();
-        match (CLASS.get(), POOL.as_ref(), Handle::try_current()) {
+        let value = self.value.take();
+        match (CLASS.get(), POOL.as_ref(), &self.runtime) {
             (None, Some(pool), _) => drop(pool.spawn_blocking(move || drop(value))),
             // Another thread asks the pool: one that this one started would stay idle for good.
-            (Some(Class::Idle), _, Ok(caller)) => {
+            (Some(Class::Idle), _, Some(caller)) => {
                 drop(caller.spawn(async { drop(spawn(|| drop(value))) }))
             }
             _ => drop(value),
@@ -148,9 +155,13 @@ mod tests {
         let (sender, mut dropped) = tokio::sync::mpsc::unbounded_channel();
         let [here, there] = [sender.clone(), sender].map(|it| super::Freed::new(Rows(it)));
         drop(here);
-        super::spawn_idle(|| drop(there)).await.expect("runs");
+        // Nobody waits for it any more when it ends, as when the reader of a list has left.
+        let (go, gone) = std::sync::mpsc::channel();
+        drop(super::spawn_idle(move || (gone.recv(), there)));
+        go.send(()).expect("is waited for");
         for _ in 0..2 {
-            assert_eq!(dropped.recv().await, Some(libc::SCHED_BATCH));
+            let by = tokio::time::timeout(std::time::Duration::from_secs(60), dropped.recv());
+            assert_eq!(by.await, Ok(Some(libc::SCHED_BATCH)));
         }
     }
 

@@ -50,7 +50,11 @@ impl Pattern {
     #[must_use]
     pub fn matches(&self, name: &[u8]) -> bool {
         self.quick(name).unwrap_or_else(|| {
-            let compiled = self.compiled.get_or_init(|| compile(&self.source));
+            let compiled = self.compiled.get().unwrap_or_else(|| {
+                // Outside of the lock: a publisher must not wait for a thread that gives way.
+                let compiled = compile(&self.source);
+                self.compiled.get_or_init(|| compiled)
+            });
             match compiled {
                 Some(Expression::Plain(regex)) => regex.is_match(name),
                 Some(Expression::Backtracking(regex)) => regex.is_match(name).unwrap_or(false),

@@ -146,13 +146,19 @@ pub(super) async fn list_chosen<R: Serialize + Send + 'static>(
         };
         writer.piece(head.into_bytes(), bytes)
     });
-    match begun.await?? {
+    let (first, writer) = match begun.await?? {
+        (whole, None) => return Ok(answer::json(whole)),
+        (first, Some(writer)) => (first, writer),
+    };
+    if let Ok(place) = STREAMS.try_acquire() {
+        return Ok(answer::json(streamed(first, writer, place)));
+    }
+    // Many short rows need no place where they are no more than a page.
+    match blocking(move || writer.piece(first, PAGE_BYTES)).await?? {
         (whole, None) => Ok(answer::json(whole)),
-        (first, Some(writer)) => {
-            let busy = |_| Error::unavailable("too many long lists are being read; ask for pages");
-            let place = STREAMS.try_acquire().map_err(busy)?;
-            Ok(answer::json(streamed(first, writer, place)))
-        }
+        _ => Err(Error::unavailable(
+            "too many long lists are being read; ask for pages",
+        )),
     }
 }
 
