@@ -98,7 +98,7 @@ impl<T: Send> Drop for Freed<T> {
             (None, Some(pool), _) => drop(pool.spawn_blocking(move || drop(value))),
             // Another thread asks the pool: one that this one started would stay idle for good.
             (Some(Class::Idle), _, Some(caller)) => {
-                drop(caller.spawn(async { drop(spawn(|| drop(value))) }))
+                drop(caller.spawn(async { drop(spawn(|| drop(value))) }));
             }
             _ => drop(value),
         }
