@@ -47,6 +47,9 @@ struct ModelQueue {
     fresh: Option<u64>,
     /// Handed out in this flush.
     out: Vec<u64>,
+    /// How many those were, if the queue has ids that are not reserved: one of these holds up the
+    /// others until the queue has let it go, and what is left goes out at once.
+    held_up: u64,
     /// At least and at most how many each purge on its way removes.
     purged: Vec<(u64, u64)>,
 }
@@ -100,6 +103,7 @@ impl ModelQueue {
     fn shorten_to(&mut self, left: u64) {
         let ready = self.ready.len() as u64;
         let most = self.options.max_length.unwrap_or(u64::MAX);
+        let most = most.saturating_sub(std::mem::take(&mut self.held_up));
         assert!(left >= ready.min(most), "{left} of {ready} are left");
         let rest = self.ready_by_turn().split_off((ready - left) as usize);
         self.ready = rest.into_iter().collect();
@@ -503,6 +507,9 @@ impl Model {
                     || message.is_some_and(|message| waits(slot, id, message))
             };
             let out: BTreeSet<_> = std::mem::take(&mut model.out).into_iter().collect();
+            if self.rig.options.logged && slot.queue.next > slot.queue.reserved {
+                model.held_up = out.len() as u64;
+            }
             let went = |id: &u64| out.contains(id) || !model.has_expired(*id, now) && is_there(*id);
             let first = before.into_iter().filter(went).take(out.len());
             assert_eq!(
@@ -692,6 +699,38 @@ impl ModelQueue {
             _ => unreachable!("{reply:?}"),
         }
     }
+}
+
+#[test]
+fn what_is_left_of_a_full_queue_goes_out_once_an_unreserved_head_has_left() {
+    let options = QueueOptions {
+        max_length: Some(1),
+        max_priority: Some(1),
+        ..QueueOptions::default()
+    };
+    let mut model = Model::new(true, &options);
+    for (queues, messages, priority) in [(3, 731, 0), (3, 1158, 0), (1, 1231, 0), (3, 976, 1)] {
+        model.play(Step::Publish {
+            queues,
+            messages,
+            ttl: None,
+            priority,
+        });
+    }
+    for (holder, auto_ack) in [(1, false), (0, true)] {
+        let terms = Terms {
+            auto_ack,
+            priority: 0,
+            prefetch: 0,
+            window: 3000,
+        };
+        model.play(Step::Attach {
+            holder,
+            queue: 0,
+            terms,
+        });
+    }
+    model.drain();
 }
 
 proptest! {
