@@ -235,7 +235,12 @@ async fn a_node_takes_the_places_of_one_that_leaves() {
 /// Ends a node as a kill does: nothing is handed over, nothing waits for the others.
 async fn gone(node: Node) {
     node.cluster.stop().await;
-    std::fs::remove_dir_all(&node.folder).expect("removes");
+    // A lane that cannot write ends the process, and one without its peers may never stop.
+    let lane = node.broker.lane().clone();
+    let stopped = tokio::task::spawn_blocking(move || lane.stop(Duration::from_secs(1)));
+    if stopped.await.expect("does not panic") {
+        std::fs::remove_dir_all(&node.folder).expect("removes");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
