@@ -232,7 +232,7 @@ async fn a_node_takes_the_places_of_one_that_leaves() {
     }
 }
 
-/// Ends a node as a kill does: nothing is handed over, nothing waits for the others.
+/// Ends a node as a kill does, for the others: nothing is handed over.
 async fn gone(node: Node) {
     node.cluster.stop().await;
     // A lane that cannot write ends the process, and one without its peers may never stop.

@@ -32,20 +32,25 @@ async fn imported_late(
     lose: impl AsyncFnOnce(),
 ) -> Result<Imported, Status> {
     let mut messages = import_messages(FIXTURE, proto::ImportOptions::default()).into_iter();
-    let (sender, receiver) = mpsc::channel(1);
-    let stream = ReceiverStream::new(receiver);
-    let request = match as_user {
-        Some((name, password)) => from_user(stream, name, password),
-        None => Request::new(stream),
-    };
-    let importing = async move {
-        let answer = DefinitionsClient::new(channel).import(request).await?;
-        imported(answer.into_inner()).await
-    };
-    let importing = tokio::spawn(importing);
     let first = messages.next().expect("the options");
-    sender.send(first).await.expect("is open");
+    let open = || {
+        let (sender, receiver) = mpsc::channel(1);
+        sender.try_send(first.clone()).expect("has room");
+        let stream = ReceiverStream::new(receiver);
+        let request = match as_user {
+            Some((name, password)) => from_user(stream, name, password),
+            None => Request::new(stream),
+        };
+        let mut client = DefinitionsClient::new(channel.clone());
+        let importing = async move { imported(client.import(request).await?.into_inner()).await };
+        (sender, tokio::spawn(importing))
+    };
+    let (mut sender, mut importing) = open();
     eventually("the import is open", async || {
+        // The other one, which only looks, may have come first.
+        if importing.is_finished() {
+            (sender, importing) = open();
+        }
         let options = proto::ImportOptions {
             dry_run: true,
             ..Default::default()
