@@ -232,11 +232,11 @@ async fn what_clients_change_is_theirs_and_what_expires_is_the_nodes() {
     let address = serve_clients(&node).await;
     let uri = |password, vhost| format!("amqp://ann:{password}@{address}/{vhost}");
     use_queues(&uri(PASSWORD, "%2f")).await.expect("works");
+    let deleted = async || found(&node, |it| it.action = "queue.delete".to_owned()).await;
+    eventually("all queues are gone", async || deleted().await.len() == 3).await;
     for uri in [uri(PASSWORD, "elsewhere"), uri("wrong", "%2f")] {
         assert!(Connection::connect(&uri, usual()).await.is_err());
     }
-    let deleted = async || found(&node, |it| it.action = "queue.delete".to_owned()).await;
-    eventually("all queues are gone", async || deleted().await.len() == 3).await;
 
     let by_ann = found(&node, |it| it.user = "ann".to_owned()).await;
     let fields = [
