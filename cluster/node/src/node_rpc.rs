@@ -219,19 +219,20 @@ impl NodeRpc {
         told.await.map(drop)
     }
 
-    /// What a node tells, from `at` on or as of `age` ago.
+    /// What a node tells, from `at` on or `since` then.
     pub(crate) async fn events_of(
         &self,
         node: NodeId,
         at: Position,
-        age: Duration,
+        since: std::time::Instant,
     ) -> Result<EventStream, String> {
-        let request = proto::WatchRequest {
-            life: at.incarnation,
-            next: at.next,
-            age_millis: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-        };
         let stream = self.call(node, async |client| {
+            // Once connected: the other node counts the age back from when it is asked.
+            let request = proto::WatchRequest {
+                life: at.incarnation,
+                next: at.next,
+                age_millis: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
+            };
             let mut client = client.max_decoding_message_size(EVENT_MESSAGE_BYTES_LIMIT);
             client.watch(request).await
         });

@@ -108,8 +108,7 @@ impl Watch {
     async fn hear(self, node: NodeId, mut first: Option<mpsc::Sender<()>>) {
         let mut at = Position::default();
         loop {
-            let age = self.begun.elapsed();
-            let stream = self.rpc.events_of(node, at, age).await;
+            let stream = self.rpc.events_of(node, at, self.begun).await;
             drop(first.take());
             match stream {
                 Ok(stream) => {
