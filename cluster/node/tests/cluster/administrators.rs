@@ -38,6 +38,10 @@ async fn half(name: &str) -> ([Folder; 2], Node) {
         !made.expect("it has the definitions"),
         "it was made with the cluster"
     );
+    eventually("each folder's administrator has a row", || {
+        (admins(&one).len() == 2).then_some(())
+    })
+    .await;
     drop(two);
     (folders, one)
 }

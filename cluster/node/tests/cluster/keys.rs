@@ -10,7 +10,11 @@ fn with_keys(folder: &Path) -> Vec<PathBuf> {
         if path.is_dir() {
             found.extend(with_keys(&path));
         } else {
-            let bytes = std::fs::read(&path).expect("a file");
+            let bytes = match std::fs::read(&path) {
+                // A log renames and removes files while it runs.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                read => read.expect("a file"),
+            };
             let word = b"PRIVATE KEY";
             if bytes.windows(word.len()).any(|it| it == word) {
                 found.push(path);
@@ -32,6 +36,11 @@ async fn every_node_lets_others_in_and_no_log_has_the_key_for_it() {
     let fourth = Folder::new("keys-4");
     let four = start(&fourth, Some(&token)).await;
     assert!(!ids.contains(&four.cluster.node()));
+    // Until then an administrator's key is in a folder of another name.
+    for (node, folder) in [(&two, &folders[1]), (&three, &folders[2]), (&four, &fourth)] {
+        let is_made = async || node.cluster.make_admin(&folder.0).await.is_ok();
+        again("its administrator", is_made).await;
+    }
     for folder in folders.iter().chain([&fourth]) {
         let found = with_keys(&folder.0);
         let is_apart = |path: &PathBuf| {

@@ -6,6 +6,7 @@ mod event_log;
 mod keys;
 mod lost;
 mod questions;
+mod refusals;
 mod renewal;
 mod returns;
 mod rotation;
@@ -481,73 +482,6 @@ fn refusal(error: cluster::Error) -> Refusal {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn who_may_not_join_changes_nothing() {
-    let folders = [1, 2, 3, 4].map(|at| Folder::new(&format!("refused-{at}")));
-    let one = start(&folders[0], None).await;
-    let other = start(&folders[1], None).await;
-    let create = |uses, life| one.cluster.create_join_token(uses, life);
-    assert!(create(0, DAY).await.is_err());
-    assert!(create(1, Duration::ZERO).await.is_err());
-    let used = create(1, DAY).await.expect("a token");
-    let expired = create(1, Duration::from_millis(1)).await.expect("a token");
-    let good = create(1, DAY).await.expect("a token");
-    let foreign = other.cluster.create_join_token(1, DAY).await;
-    let foreign = foreign.expect("a token");
-
-    let member = start(&folders[2], Some(&used)).await;
-    settled(&[&one, &member], 1, 1).await;
-    let before = one.cluster.directory();
-    let blank = &folders[3].0;
-    assert_eq!(refusal(refused(blank, &used).await), Refusal::UsedUp);
-    // It is gone since another token was made after it had expired, or it has expired.
-    let late = refusal(refused(blank, &expired).await);
-    assert!(matches!(late, Refusal::Expired | Refusal::UnknownToken));
-    let mut guessed = good.clone();
-    guessed.id = used.id;
-    assert_eq!(
-        refusal(refused(blank, &guessed).await),
-        Refusal::UnknownToken
-    );
-    // A token of another cluster, asked here: this node is not whom it speaks of.
-    let mut led_astray = foreign.clone();
-    led_astray.addresses = good.addresses.clone();
-    let error = refused(blank, &led_astray).await;
-    assert!(matches!(error, cluster::Error::Join(JoinError::Connect(_))));
-    assert!(!blank.join("local").exists() && !blank.join("tls/node.pem").exists());
-
-    // Folders that are not blank: a cluster of its own, a member of another.
-    drop(other);
-    for (folder, token) in [(&folders[1], &good), (&folders[2], &foreign)] {
-        if folder.0 == folders[2].0 {
-            continue;
-        }
-        let error = eventually_refused(&folder.0, token).await;
-        assert!(matches!(error, cluster::Error::NotBlank { .. }), "{error}");
-    }
-    drop(member);
-    let error = eventually_refused(&folders[2].0, &foreign).await;
-    assert!(error.to_string().contains("is of cluster"), "{error}");
-    assert_eq!(one.cluster.directory(), before, "nothing changed");
-
-    // And a member is left as it is, whatever token of its cluster it shows.
-    let member = start(&folders[2], Some(&good)).await;
-    assert_eq!(member.cluster.node(), NodeId(2));
-    let grants = &one.cluster.directory().grants;
-    assert_eq!(grants.len(), before.grants.len());
-}
-
-/// A refusal of a folder that a task of a dropped node may still hold for a moment.
-async fn eventually_refused(folder: &Path, token: &JoinToken) -> cluster::Error {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        match refused(folder, token).await {
-            cluster::Error::Folder(Error::Locked { .. }) if Instant::now() < until => {}
-            error => return error,
-        }
-    }
-}
-
 /// Four nodes, each shard on three of them, nothing on its way.
 async fn four(name: &str) -> (Vec<Folder>, Vec<Node>) {
     let (folders, nodes) = three(name).await;
@@ -579,11 +513,11 @@ async fn a_node_that_was_away_hears_of_a_leader_that_has_joined_meanwhile() {
         voters.iter().any(|it| it.node() == id).then_some(())
     })
     .await;
-    let moved = one.cluster.prefer_leader(shard, id).await;
-    assert_eq!(moved, Ok(()));
-    eventually("it leads", || {
-        let leader = two.status(shard).leader;
-        leader.is_some_and(|(_, leader)| leader == id).then_some(())
+    // The balance of leads may take the wish back.
+    again("it leads", async || {
+        let leads = two.status(shard).leader.is_some_and(|(_, it)| it == id);
+        let _ = one.cluster.prefer_leader(shard, id).await;
+        leads
     })
     .await;
     // At another address than before, too.
@@ -594,6 +528,16 @@ async fn a_node_that_was_away_hears_of_a_leader_that_has_joined_meanwhile() {
     .await;
     five.propose(1).await;
     three.propose(2).await;
+}
+
+/// Tries until it succeeds.
+async fn again(what: &str, mut attempt: impl AsyncFnMut() -> bool) {
+    let until = Instant::now() + PATIENCE;
+    let mut period = tokio::time::interval(Duration::from_millis(50));
+    while !attempt().await {
+        assert!(Instant::now() < until, "not in time: {what}");
+        period.tick().await;
+    }
 }
 
 /// Waits until all is where it belongs.
@@ -653,10 +597,14 @@ async fn a_replica_that_moved_away_is_forgotten_and_comes_back_under_a_new_id() 
     let node = start(&folders[from], None).await;
     assert_eq!(node.status(shard).replica, None, "after a start, too");
     nodes.insert(from, node);
+    eventually("there is a way to it", || {
+        nodes[to].handle.has_way_to(from_id).then_some(())
+    })
+    .await;
     let moved = nodes[to].cluster.move_replica(shard, to_id, from_id).await;
     assert_eq!(moved, Ok(()));
-    rested(&nodes[0]).await;
-    let new = row(&nodes[0], shard).on(from_id).expect("it is back");
+    rested(&nodes[to]).await;
+    let new = row(&nodes[to], shard).on(from_id).expect("it is back");
     assert_ne!(new, old);
     assert_eq!(nodes[from].status(shard).replica, Some(new));
     nodes[0].propose(2).await;
@@ -722,12 +670,13 @@ async fn a_node_that_is_replaced_gives_its_places_to_the_other() {
     nodes[0].propose(1).await;
     let (old, new) = (NodeId(2), NodeId(4));
     let on = |node: NodeId| -> Vec<ShardId> {
-        let directory = nodes[0].cluster.directory();
+        let directory = nodes[2].cluster.directory();
         directory
             .replicas_on(node)
             .map(|(shard, _)| shard)
             .collect()
     };
+    rested(&nodes[2]).await;
     let had = on(old);
     let replaced = nodes[2].cluster.replace(old, old).await;
     assert!(matches!(replaced, Err(Refused::Never(_))));
@@ -738,7 +687,11 @@ async fn a_node_that_is_replaced_gives_its_places_to_the_other() {
     // The row says so at once, whatever is still to be moved.
     let now = on(new);
     assert!(had.iter().all(|shard| now.contains(shard)), "{now:?}");
-    assert_eq!(nodes[0].cluster.lay_out_now().await, Ok(()));
+    // The node that leaves may be handing the lead of the definitions over.
+    again("a look at the layout", async || {
+        nodes[0].cluster.lay_out_now().await.is_ok()
+    })
+    .await;
     tokio::time::timeout(PATIENCE, nodes[1].cluster.dismissed())
         .await
         .expect("it has left");

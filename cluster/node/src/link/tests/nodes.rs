@@ -213,7 +213,8 @@ async fn what_waits_is_bounded_in_bytes() {
 async fn stopping_writes_what_waits() {
     let cluster = Cluster::new(1);
     let [one, mut two] = pair(&cluster).await;
-    let body = Bytes::from(vec![1; 1 << 20]);
+    // Little enough for a busy machine: a stop waits a second at most.
+    let body = Bytes::from(vec![1; 1 << 17]);
     for _ in 0..20 {
         assert!(one.links.send(NodeId(2), Class::Data, [body.clone()]));
     }

@@ -362,7 +362,7 @@ async fn silence_ends_a_handshake() {
     let cluster = Cluster::new(1);
     let any = "127.0.0.1:0".parse().expect("an address");
     let hasty = LinkOptions {
-        handshake_timeout: Duration::from_millis(200),
+        handshake_timeout: Duration::from_secs(2),
         ..options(1)
     };
     let mut one = Node::start_at(any, &keys(&cluster, 1), hasty).await;

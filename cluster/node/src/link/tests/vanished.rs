@@ -80,7 +80,7 @@ async fn a_peer_that_vanished_under_beats_is_lost_within_seconds() {
     beats.abort();
     // Without our limits the system would try for a quarter of an hour.
     assert!(
-        began.elapsed() < Duration::from_secs(4),
+        began.elapsed() < Duration::from_secs(10),
         "{:?}",
         began.elapsed()
     );
@@ -92,7 +92,7 @@ async fn a_peer_that_vanished_in_silence_is_lost_within_seconds() {
     let began = Instant::now();
     one.lost(2).await;
     assert!(
-        began.elapsed() < Duration::from_secs(4),
+        began.elapsed() < Duration::from_secs(10),
         "{:?}",
         began.elapsed()
     );

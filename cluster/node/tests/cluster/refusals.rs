@@ -1,0 +1,74 @@
+//! Nodes that may not join: by their token, or by what their folder has.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_may_not_join_changes_nothing() {
+    let folders = [1, 2, 3, 4].map(|at| Folder::new(&format!("refused-{at}")));
+    let one = start(&folders[0], None).await;
+    let other = start(&folders[1], None).await;
+    let create = |uses, life| one.cluster.create_join_token(uses, life);
+    assert!(create(0, DAY).await.is_err());
+    assert!(create(1, Duration::ZERO).await.is_err());
+    let used = create(1, DAY).await.expect("a token");
+    let expired = create(1, Duration::from_millis(1)).await.expect("a token");
+    let good = create(1, DAY).await.expect("a token");
+    let foreign = other.cluster.create_join_token(1, DAY).await;
+    let foreign = foreign.expect("a token");
+
+    let member = start(&folders[2], Some(&used)).await;
+    settled(&[&one, &member], 1, 1).await;
+    eventually("each folder's administrator has a row", || {
+        (one.cluster.directory().admins.len() == 2).then_some(())
+    })
+    .await;
+    let before = one.cluster.directory();
+    let blank = &folders[3].0;
+    assert_eq!(refusal(refused(blank, &used).await), Refusal::UsedUp);
+    // It is gone since another token was made after it had expired, or it has expired.
+    let late = refusal(refused(blank, &expired).await);
+    assert!(matches!(late, Refusal::Expired | Refusal::UnknownToken));
+    let mut guessed = good.clone();
+    guessed.id = used.id;
+    assert_eq!(
+        refusal(refused(blank, &guessed).await),
+        Refusal::UnknownToken
+    );
+    // A token of another cluster, asked here: this node is not whom it speaks of.
+    let mut led_astray = foreign.clone();
+    led_astray.addresses = good.addresses.clone();
+    let error = refused(blank, &led_astray).await;
+    assert!(matches!(error, cluster::Error::Join(JoinError::Connect(_))));
+    assert!(!blank.join("local").exists() && !blank.join("tls/node.pem").exists());
+
+    // Folders that are not blank: a cluster of its own, a member of another.
+    drop(other);
+    for (folder, token) in [(&folders[1], &good), (&folders[2], &foreign)] {
+        if folder.0 == folders[2].0 {
+            continue;
+        }
+        let error = eventually_refused(&folder.0, token).await;
+        assert!(matches!(error, cluster::Error::NotBlank { .. }), "{error}");
+    }
+    drop(member);
+    let error = eventually_refused(&folders[2].0, &foreign).await;
+    assert!(error.to_string().contains("is of cluster"), "{error}");
+    assert_eq!(one.cluster.directory(), before, "nothing changed");
+
+    // And a member is left as it is, whatever token of its cluster it shows.
+    let member = start(&folders[2], Some(&good)).await;
+    assert_eq!(member.cluster.node(), NodeId(2));
+    let grants = &one.cluster.directory().grants;
+    assert_eq!(grants.len(), before.grants.len());
+}
+
+/// A refusal of a folder that a task of a dropped node may still hold for a moment.
+async fn eventually_refused(folder: &Path, token: &JoinToken) -> cluster::Error {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        match refused(folder, token).await {
+            cluster::Error::Folder(Error::Locked { .. }) if Instant::now() < until => {}
+            error => return error,
+        }
+    }
+}
