@@ -215,6 +215,13 @@ where
         self.shared().wait(|progress| progress.stopped, within)
     }
 
+    /// Ends the lane's threads, whatever waits, as the drop of the last handle does: it touches no
+    /// file of its log afterwards.
+    pub fn end(&self) {
+        self.shared().quit();
+        self.shared().end_disk();
+    }
+
     /// What keeps a lane that is to stop; waits for the turn in progress, if there is one.
     #[must_use]
     pub fn unfinished(&self) -> String {

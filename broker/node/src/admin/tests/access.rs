@@ -142,7 +142,7 @@ async fn guesses_hold_up_nobody_else() {
     let guesses: Vec<_> = (0..30).map(guess).collect();
     for (name, from) in [("ann", here), ("bob", there)] {
         let known = identify(name, format!("{name}'s"), from);
-        let known = tokio::time::timeout(Duration::from_secs(1), known).await;
+        let known = tokio::time::timeout(AT_ONCE, known).await;
         assert!(known.expect("at once").is_ok(), "{name}");
     }
     let mut unchecked = 0;

@@ -21,7 +21,6 @@ mod vhosts;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
@@ -63,9 +62,7 @@ struct Node {
 
 impl Node {
     async fn start(change: impl FnOnce(&mut Config)) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("warren-admin-{}-{number}", std::process::id());
+        let name = format!("warren-admin-{:x}", crate::broker::random());
         let folder = std::env::temp_dir().join(name);
         let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
         let mut config = Config {
@@ -130,8 +127,18 @@ impl Node {
         let stopped = tokio::task::spawn_blocking(move || lane.stop(WITHIN));
         assert!(stopped.await.expect("does not panic"));
         self.cluster.stop().await;
+        self.remove().await;
+    }
+
+    async fn remove(self) {
         self.broker.audit().close().await;
-        std::fs::remove_dir_all(&self.folder).expect("removes");
+        // A lane that has stopped still tidies its log, and ends the process where it cannot.
+        let lane = self.broker.lane().clone();
+        let ended = tokio::task::spawn_blocking(move || lane.end());
+        ended.await.expect("does not panic");
+        // Copies of audit records may still be on their way.
+        let is_gone = async || std::fs::remove_dir_all(&self.folder).is_ok();
+        nodes::eventually("the folder is removed", is_gone).await;
     }
 
     async fn export(&self, vhost: &str) -> Vec<u8> {

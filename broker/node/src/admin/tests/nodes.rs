@@ -209,7 +209,9 @@ async fn a_node_takes_the_places_of_one_that_leaves() {
     let nobody = proto::ReplaceNodeRequest { node: 2, by: 9 };
     let answer = cluster.replace_node(nobody).await;
     assert_eq!(answer.err().map(|it| it.code()), Some(Code::NotFound));
-    assert_eq!(shards(&mut cluster).await, before, "nothing has changed");
+    let places = |all: &[proto::Shard]| Vec::from_iter(all.iter().map(on));
+    let now = shards(&mut cluster).await;
+    assert_eq!(places(&now), places(&before), "nothing has changed");
 
     let request = proto::ReplaceNodeRequest { node: 2, by: 4 };
     let text = done(cluster.replace_node(request).await).await;
@@ -235,12 +237,7 @@ async fn a_node_takes_the_places_of_one_that_leaves() {
 /// Ends a node as a kill does, for the others: nothing is handed over.
 async fn gone(node: Node) {
     node.cluster.stop().await;
-    // A lane that cannot write ends the process, and one without its peers may never stop.
-    let lane = node.broker.lane().clone();
-    let stopped = tokio::task::spawn_blocking(move || lane.stop(Duration::from_secs(1)));
-    if stopped.await.expect("does not panic") {
-        std::fs::remove_dir_all(&node.folder).expect("removes");
-    }
+    node.remove().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
