@@ -231,8 +231,13 @@ pub(crate) fn tls_certificates_that_end_soon_show_in_metric_event_and_check(
         })?;
         let mut check = Command::new(node.binary());
         check.args(["rabbitmq-diagnostics", "check_certificate_expiration"]);
-        let checked = check.env("WARREN_DATA_DIR", node.data()).output()?;
-        ensure!(checked.status.code() == Some(code), "{}", said(&checked));
+        check.env("WARREN_DATA_DIR", node.data());
+        // It looks at all ports, which are reloaded one after the other.
+        system::until(
+            &format!("the check to end with {code}"),
+            RELOAD_LIMIT,
+            || Ok(check.output()?.status.code() == Some(code)),
+        )?;
     }
     events.must_tell(0, "certificate", "amqp/ssl were reloaded")?;
     events.must_tell(0, "certificate", "amqp/ssl expires")?;

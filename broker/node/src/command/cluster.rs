@@ -294,6 +294,8 @@ async fn events(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyho
         })
         .await;
     let mut events = answer.map_err(refused)?.into_inner();
+    // For scripts that wait before they act: earlier events are not told.
+    eprintln!("watching the cluster's events");
     while let Some(event) = events.message().await.map_err(refused)? {
         if is_json {
             let line = json!({

@@ -154,10 +154,14 @@ impl Operator {
         shards.collect()
     }
 
-    /// Watches what happens, by a process that goes on in the background.
+    /// Watches what happens from the return on, by a process that goes on in the background.
     pub(crate) fn watches(&self) -> Result<Events> {
         let mut child = self.verb(&["cluster", "events"]).spawn()?;
         let stdout = child.stdout.take().context("stdout is piped")?;
+        let mut first = String::new();
+        let stderr = child.stderr.as_mut().context("stderr is piped")?;
+        BufReader::new(stderr).read_line(&mut first)?;
+        ensure!(first.starts_with("watching"), "`cluster events`: {first}");
         let lines = Arc::default();
         let shared: Arc<Mutex<Vec<String>>> = Arc::clone(&lines);
         thread::spawn(move || {
