@@ -123,11 +123,11 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Where the first of [`Self::warren_cluster`]'s nodes has its port `http`, or `metrics`.
-    pub(super) fn address(&self, port: &str) -> Option<String> {
+    /// Where one of [`Self::warren_cluster`]'s nodes, from 0, has its port `http`, or `metrics`.
+    pub(super) fn address(&self, node: usize, port: &str) -> Option<String> {
         let said = fs::read_to_string(self.folder.join("stdout")).ok()?;
         let mut words = said.split_whitespace();
-        words.find(|word| *word == port)?;
+        words.by_ref().filter(|word| *word == port).nth(node)?;
         words.next().map(str::to_owned)
     }
 

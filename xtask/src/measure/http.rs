@@ -10,13 +10,19 @@ use super::brokers::Broker;
 /// `guest:guest`.
 const GUEST: &str = "Z3Vlc3Q6Z3Vlc3Q=";
 
-/// Asks the first node at its port `http` or `metrics`; copies the body of the answer, and gives
+/// Asks a node, from 0, at its port `http` or `metrics`; copies the body of the answer, and gives
 /// its bytes.
 ///
 /// # Errors
 /// When the answer is not 200.
-pub(super) fn get(broker: &Broker, port: &str, path: &str, into: &mut impl Write) -> Result<u64> {
-    let address = broker.address(port).context("the node has no such port")?;
+pub(super) fn get(
+    broker: &Broker,
+    (node, port): (usize, &str),
+    path: &str,
+    into: &mut impl Write,
+) -> Result<u64> {
+    let address = broker.address(node, port);
+    let address = address.context("the node has no such port")?;
     let mut socket = TcpStream::connect(&address)?;
     let request = format!("GET {path} HTTP/1.0\r\nauthorization: Basic {GUEST}\r\n\r\n");
     socket.write_all(request.as_bytes())?;

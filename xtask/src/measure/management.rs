@@ -87,6 +87,14 @@ const POLLED: [Request; 7] = [
     ),
     ("`/metrics`, ms", "metrics", "/metrics"),
 ];
+/// First requests, each at a node that has yet to fetch from the others what it needs.
+const FIRST: [(usize, Request); 5] = [
+    (0, POLLED[0]),
+    (1, POLLED[1]),
+    (2, POLLED[2]),
+    (0, POLLED[5]),
+    (0, POLLED[6]),
+];
 const WHOLE: [Request; 3] = [
     ("all queues, ms", "http", "/api/queues"),
     ("all connections, ms", "http", "/api/connections"),
@@ -118,17 +126,14 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     beside(&binary, &cluster, &[])?;
     // A snapshot from before the connections has no page 90 of them.
     thread::sleep(SNAPSHOT_AGE_MAX);
-    let mut figures = Figures::default();
+    let (mut figures, mut first) = (Figures::default(), Figures::default());
     let mut turns = Vec::new();
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");
-        // The first requests fetch what the other nodes have.
-        let first = POLLED.iter().map(|request| time(&cluster, request));
-        let first = first.collect::<Result<Vec<_>>>()?;
-        figures.add(
-            "the first page after a minute without requests, ms",
-            first[0],
-        );
+        for (node, request) in FIRST {
+            first.add(request.0, time_at(&cluster, node, &request)?);
+            thread::sleep(PAUSE);
+        }
         for _ in 0..SAMPLES {
             thread::sleep(PAUSE);
             for request in POLLED.iter().chain(&WHOLE) {
@@ -142,8 +147,10 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     }
     let publishers = (0..BESIDE.len()).map(|at| compare(&turns, at));
     println!(
-        "\nMedians of {rounds} rounds (least..most).\n\n{}\n{}\n- publishers: `warren {TRAFFIC}`",
+        "\nMedians of {rounds} rounds (least..most).\n\n{}\n{}\n{}\n\
+         - publishers: `warren {TRAFFIC}`",
         markdown(&["three nodes", ""], &figures.rows()),
+        markdown(&["after a minute without requests", ""], &first.rows()),
         markdown(
             &[
                 "publishers",
@@ -176,10 +183,14 @@ fn fill(binary: &Path, cluster: &Broker) -> Result<Vec<Clients>> {
     Ok(clients)
 }
 
-/// Milliseconds until the whole answer is there.
-fn time(cluster: &Broker, (_, port, path): &Request) -> Result<f64> {
+/// Milliseconds until the whole answer of the first node is there.
+fn time(cluster: &Broker, request: &Request) -> Result<f64> {
+    time_at(cluster, 0, request)
+}
+
+fn time_at(cluster: &Broker, node: usize, (_, port, path): &Request) -> Result<f64> {
     let began = Instant::now();
-    http::get(cluster, port, path, &mut io::sink())?;
+    http::get(cluster, (node, port), path, &mut io::sink())?;
     Ok(began.elapsed().as_secs_f64() * 1e3)
 }
 

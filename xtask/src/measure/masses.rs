@@ -162,7 +162,7 @@ impl Bench<'_> {
     /// What the node says of its longest turn of late, in seconds.
     fn longest_turn(&self) -> Result<f64> {
         let mut text = Vec::new();
-        http::get(&self.node, "metrics", "/metrics", &mut text)?;
+        http::get(&self.node, (0, "metrics"), "/metrics", &mut text)?;
         let text = String::from_utf8(text)?;
         let mut lines = text.lines();
         let value = lines.find_map(|line| line.strip_prefix("warren_turn_longest_seconds "));
