@@ -8,7 +8,7 @@ use warren_broker_core::shard::census::QueueLevels;
 use warren_broker_core::topology::Queue;
 
 use super::Scrape;
-use super::text::{Metric, Text, counter, gauge};
+use super::text::{Text, counter, gauge};
 
 /// Metrics of deliveries: their names for queues and for channels, their help and their count.
 pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
@@ -80,22 +80,28 @@ impl Scrape {
         let led: BTreeSet<u32> = queues.led.iter().copied().collect();
         let all = self.topology.queues();
         let shown = all.filter(move |it| led.contains(&it.row.shard.0) && self.shows(it));
-        shown.map(|it| {
-            (
-                &**it,
-                queues.levels.get(&it.id()).copied().unwrap_or_default(),
-            )
-        })
+        shown.map(|it| (&**it, queues.levels.get(it.id()).unwrap_or_default()))
     }
 
-    fn levels(&self, text: &mut Text<'_>, metric: Metric, read: fn(&QueueLevels) -> u64) {
-        text.begin(metric);
+    /// Sums are of one pass: each pass unpacks all rows.
+    fn levels(&self, text: &mut Text<'_>, gauges: &[Level]) {
+        let mut sums = vec![0_u64; gauges.len()];
         if self.is_aggregated() {
-            let levels = self.snapshot.queues.levels.values();
-            return text.sample(&[], levels.map(read).sum::<u64>());
+            for (_, levels) in self.snapshot.queues.levels.iter() {
+                for (sum, (_, _, read)) in sums.iter_mut().zip(gauges) {
+                    *sum = sum.saturating_add(read(&levels));
+                }
+            }
         }
-        for (queue, levels) in self.led() {
-            text.sample(&labels(queue), read(&levels));
+        for ((name, help, read), sum) in gauges.iter().zip(sums) {
+            text.begin(gauge(name, help));
+            if self.is_aggregated() {
+                text.sample(&[], sum);
+                continue;
+            }
+            for (queue, levels) in self.led() {
+                text.sample(&labels(queue), read(&levels));
+            }
         }
     }
 
@@ -107,54 +113,45 @@ impl Scrape {
     }
 }
 
+/// A gauge of each queue: its name, its help and its value.
+type Level = (&'static str, &'static str, fn(&QueueLevels) -> u64);
+
+#[rustfmt::skip]
+const LENGTHS: [Level; 3] = [
+    ("queue_messages_ready", "Messages that wait for a consumer.", |it| it.ready),
+    ("queue_messages_unacked", "Messages that consumers hold.", |it| it.unacked),
+    ("queue_messages", "Messages that wait or are held.", QueueLevels::messages),
+];
+const CONSUMERS: Level = ("queue_consumers", "Consumers of the queue.", |it| {
+    it.consumers.into()
+});
+const CAPACITY: &str = "1 while a consumer could take a message.";
+#[rustfmt::skip]
+const OTHERS: [Level; 12] = [
+    ("queue_consumer_capacity", CAPACITY, |it| it.has_capacity.into()),
+    ("queue_consumer_utilisation", CAPACITY, |it| it.has_capacity.into()),
+    ("queue_messages_bytes", "Bytes of the messages.", |it| it.bytes),
+    ("queue_messages_ready_bytes", "Bytes of those that wait.", |it| it.bytes - it.unacked_bytes()),
+    ("queue_messages_unacked_bytes", "Bytes of those that are held.", QueueLevels::unacked_bytes),
+    ("queue_messages_persistent", "Messages on disk.", |it| it.on_disk(it.messages())),
+    ("queue_messages_persistent_bytes", "Bytes of those on disk.", |it| it.on_disk(it.bytes)),
+    ("queue_messages_ram", "Messages that are in memory alone.", |it| it.in_memory(it.messages())),
+    ("queue_messages_ready_ram", "Those of them that wait.", |it| it.in_memory(it.ready)),
+    ("queue_messages_unacked_ram", "Those of them that are held.", |it| it.in_memory(it.unacked)),
+    ("queue_messages_ram_bytes", "Bytes of those in memory alone.", |it| it.in_memory(it.bytes)),
+    ("queue_process_memory_bytes", "Memory that the messages take.", QueueLevels::memory),
+];
+
 pub(super) fn lengths(scrape: &Scrape, text: &mut Text<'_>) {
-    let ready = gauge("queue_messages_ready", "Messages that wait for a consumer.");
-    scrape.levels(text, ready, |it| it.ready);
-    let unacked = gauge("queue_messages_unacked", "Messages that consumers hold.");
-    scrape.levels(text, unacked, |it| it.unacked);
-    let all = gauge("queue_messages", "Messages that wait or are held.");
-    scrape.levels(text, all, QueueLevels::messages);
+    scrape.levels(text, &LENGTHS);
 }
 
 pub(super) fn consumers(scrape: &Scrape, text: &mut Text<'_>) {
-    let consumers = gauge("queue_consumers", "Consumers of the queue.");
-    scrape.levels(text, consumers, |it| it.consumers.into());
+    scrape.levels(text, &[CONSUMERS]);
 }
 
 pub(super) fn others(scrape: &Scrape, text: &mut Text<'_>) {
-    for name in ["queue_consumer_capacity", "queue_consumer_utilisation"] {
-        let capacity = gauge(name, "1 while a consumer could take a message.");
-        scrape.levels(text, capacity, |it| it.has_capacity.into());
-    }
-    let bytes = gauge("queue_messages_bytes", "Bytes of the messages.");
-    scrape.levels(text, bytes, |it| it.bytes);
-    let ready = gauge("queue_messages_ready_bytes", "Bytes of those that wait.");
-    scrape.levels(text, ready, |it| it.bytes - it.unacked_bytes());
-    let unacked = gauge(
-        "queue_messages_unacked_bytes",
-        "Bytes of those that are held.",
-    );
-    scrape.levels(text, unacked, QueueLevels::unacked_bytes);
-    let persistent = gauge("queue_messages_persistent", "Messages on disk.");
-    scrape.levels(text, persistent, |it| it.on_disk(it.messages()));
-    let persistent = gauge("queue_messages_persistent_bytes", "Bytes of those on disk.");
-    scrape.levels(text, persistent, |it| it.on_disk(it.bytes));
-    let ram = gauge("queue_messages_ram", "Messages that are in memory alone.");
-    scrape.levels(text, ram, |it| it.in_memory(it.messages()));
-    let ram = gauge("queue_messages_ready_ram", "Those of them that wait.");
-    scrape.levels(text, ram, |it| it.in_memory(it.ready));
-    let ram = gauge("queue_messages_unacked_ram", "Those of them that are held.");
-    scrape.levels(text, ram, |it| it.in_memory(it.unacked));
-    let ram = gauge(
-        "queue_messages_ram_bytes",
-        "Bytes of those in memory alone.",
-    );
-    scrape.levels(text, ram, |it| it.in_memory(it.bytes));
-    let memory = gauge(
-        "queue_process_memory_bytes",
-        "Memory that the messages take.",
-    );
-    scrape.levels(text, memory, QueueLevels::memory);
+    scrape.levels(text, &OTHERS);
 }
 
 pub(super) fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {
@@ -165,7 +162,7 @@ pub(super) fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {
             continue;
         }
         for (id, traffic) in scrape.snapshot.queues.traffic.iter() {
-            if let Some(queue) = scrape.topology.queue(*id).filter(|it| scrape.shows(it)) {
+            if let Some(queue) = scrape.topology.queue(id).filter(|it| scrape.shows(it)) {
                 text.sample(&labels(queue), traffic[count]);
             }
         }

@@ -380,8 +380,14 @@ async fn a_move_ends_ahead_of_a_message_that_would_be_dropped_or_close_its_chann
 async fn the_index_of_queues_follows_its_vhost() {
     let node = start(|_| {}, json!({}), json!({})).await;
     for round in 0..4 {
-        let row = |it| json!({ "vhost": "/", "name": format!("{round}-{it}"), "durable": true });
-        let file = json!({ "queues": Vec::from_iter((0..40).map(row)) }).to_string();
+        // Many that begin alike, that begin with another one, and that differ by zeros alone.
+        let name = |it: usize| match it % 3 {
+            0 => format!("{}-{round}", it * 7 % 100),
+            1 => format!("{}{it}-{round}", "long".repeat(60)),
+            _ => format!("{round}{}", "\0".repeat(it)),
+        };
+        let row = |it| json!({ "vhost": "/", "name": name(it), "durable": true });
+        let file = json!({ "queues": Vec::from_iter((0..90).map(row)) }).to_string();
         let imported = node.import(file.as_bytes(), proto::ImportOptions::default());
         imported.await.expect("imports");
         let vhost = || Arc::clone(node.broker.topology().vhost("/").expect("is there"));

@@ -112,15 +112,17 @@ mod tests {
     use warren_broker_core::shard::census::QueueLevels;
 
     use super::super::report::Queues;
+    use super::super::table::Table;
     use super::*;
 
     fn queues(count: u64) -> Arc<Queues> {
         let levels = (0..count).map(|id| QueueLevels {
             id: QueueId(id),
+            ready: 1,
             ..QueueLevels::default()
         });
         Arc::new(Queues {
-            levels: levels.map(|it| (it.id, it)).collect(),
+            levels: Table::of(levels.map(|it| (it.id, it))),
             ..Queues::default()
         })
     }

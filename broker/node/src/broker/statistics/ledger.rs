@@ -19,6 +19,7 @@ use super::history::{Figure, Pending, Series};
 use super::report::{
     ById, Channel, Churn, Connection, Consumer, Counters, SocketCounts, Target, Tls, VhostTotals,
 };
+use super::table::Table;
 
 /// Exchanges and queues of which a channel keeps counts of their own.
 const TARGETS_MAX: usize = 32;
@@ -68,7 +69,9 @@ pub(super) struct Changes {
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) connections: ById<SessionId, Arc<Connection>>,
-    pub(super) queues: Arc<ById<QueueId, Traffic>>,
+    queues: ById<QueueId, Traffic>,
+    /// The same for snapshots, until it changes.
+    queue_table: Option<Table<Traffic>>,
     pub(super) exchanges: BTreeMap<(Arc<str>, ShortString), Traffic>,
     /// Their traffic and bytes.
     pub(super) vhosts: BTreeMap<Arc<str>, VhostTotals>,
@@ -178,7 +181,8 @@ impl Ledger {
             }
             let key = Series::Queue(id).key();
             self.changes.queues.add_traffic(key, &traffic);
-            *Arc::make_mut(&mut self.queues).entry(id).or_default() += &traffic;
+            *self.queues.entry(id).or_default() += &traffic;
+            self.queue_table = None;
             if let Some((_, channel)) = &mut channel {
                 add_target(channel, None, id, &traffic);
             }
@@ -196,6 +200,12 @@ impl Ledger {
         }
     }
 
+    /// What the node's clients got from each queue.
+    pub(super) fn queue_table(&mut self) -> Table<Traffic> {
+        let table = || Table::of(self.queues.iter().map(|(id, it)| (*id, *it)));
+        self.queue_table.get_or_insert_with(table).clone()
+    }
+
     /// Forgets vhosts and exchanges that are gone.
     pub(super) fn forget_names(&mut self, topology: &Topology) {
         self.vhosts.retain(|name, _| topology.vhost(name).is_some());
@@ -208,16 +218,16 @@ impl Ledger {
     /// Forgets queues that are gone, and gives spare memory back.
     pub(super) fn forget_queues(&mut self, topology: &Topology) {
         if self.queues.keys().any(|id| topology.queue(*id).is_none()) {
-            let queues = Arc::make_mut(&mut self.queues);
-            queues.retain(|id, _| topology.queue(*id).is_some());
-            queues.shrink_to_fit();
+            self.queues.retain(|id, _| topology.queue(*id).is_some());
+            self.queues.shrink_to_fit();
+            self.queue_table = None;
         }
         self.connections.shrink_to(2 * self.connections.len());
     }
 
     /// Counts of single objects begin at 0 again.
     pub(super) fn reset(&mut self) {
-        self.queues = Arc::default();
+        (self.queues, self.queue_table) = Default::default();
         self.exchanges.clear();
         self.vhosts.clear();
         self.changes = Changes::default();

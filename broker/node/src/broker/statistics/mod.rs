@@ -17,6 +17,7 @@ mod process;
 pub(crate) mod queue_index;
 pub(crate) mod report;
 mod survey;
+mod table;
 mod view;
 
 use std::sync::{Arc, Weak};

@@ -8,7 +8,7 @@
 //! nobody has wanted it for a minute.
 
 use std::collections::{BTreeMap, HashSet};
-use std::ops::Range;
+use std::hint::black_box;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -20,20 +20,27 @@ use warren_cluster_core::ids::ShardId;
 use super::UNWANTED_MAX;
 use crate::lock::lock;
 
+/// Queues that are fetched into the processor's cache together.
+const VISITS_AT_ONCE: usize = 32;
+/// So few names are sorted by comparing them.
+const FEW: usize = 16;
+
 /// A queue, and what can be known of it without a visit.
 #[derive(Clone)]
 pub(crate) struct Indexed {
     pub(crate) queue: Arc<Queue>,
-    /// Among the names of its index.
-    name: Range<usize>,
+    /// Where its name stands among those of its index, behind a byte with the length.
+    name: usize,
     pub(crate) id: QueueId,
     pub(crate) shard: ShardId,
+    /// Four bytes of the name while it is sorted.
+    part: u32,
 }
 
 #[derive(Clone, Default)]
 pub(crate) struct QueueIndex {
     vhost: Option<Arc<Vhost>>,
-    /// Both in the order of names.
+    /// In the order of names.
     queues: Vec<Indexed>,
     names: Vec<u8>,
 }
@@ -52,7 +59,7 @@ impl QueueIndex {
     }
 
     pub(crate) fn name(&self, queue: &Indexed) -> &[u8] {
-        &self.names[queue.name.clone()]
+        name_at(&self.names, queue.name)
     }
 
     /// Becomes the index of another state of its vhost.
@@ -60,33 +67,78 @@ impl QueueIndex {
         // It keeps its queues where they are, so that an address names one.
         let known = self.queues.iter().map(|it| Arc::as_ptr(&it.queue));
         let mut gone: HashSet<_, FixedState> = known.collect();
-        let mut names = std::mem::take(&mut self.names);
-        for queue in vhost.queues().filter(|it| !gone.remove(&Arc::as_ptr(it))) {
-            self.queues.push(Indexed {
+        let (queues, names) = (&mut self.queues, &mut self.names);
+        let known = queues.len();
+        queues.reserve_exact(vhost.queues().len().saturating_sub(known));
+        let mut new = vhost.queues().filter(|it| !gone.remove(&Arc::as_ptr(it)));
+        let mut some = Vec::with_capacity(VISITS_AT_ONCE);
+        loop {
+            some.extend(new.by_ref().take(VISITS_AT_ONCE));
+            if some.is_empty() {
+                break;
+            }
+            prefetch(&some);
+            queues.extend(some.drain(..).map(|queue| Indexed {
                 queue: Arc::clone(queue),
-                name: append(&mut names, &queue.name),
+                name: append(names, &queue.name),
                 id: queue.id(),
                 shard: queue.row.shard,
-            });
+                part: 0,
+            }));
         }
-        let queues = &mut self.queues;
-        queues.retain(|it| !gone.contains(&Arc::as_ptr(&it.queue)));
-        queues.shrink_to(2 * queues.len());
-        // A stable sort merges: those that were there are in order.
-        queues.sort_by_key(|it| &names[it.name.clone()]);
-        let bytes = queues.iter().map(|it| it.name.len()).sum();
-        self.names.reserve_exact(bytes);
-        for queue in queues {
-            queue.name = append(&mut self.names, &names[queue.name.clone()]);
+        drop(new);
+        sort(&mut queues[known..], names, 0);
+        if known > 0 {
+            queues.retain(|it| !gone.contains(&Arc::as_ptr(&it.queue)));
+            queues.shrink_to(2 * queues.len());
+            // A stable sort merges the two that are in order.
+            queues.sort_by_key(|it| name_at(names, it.name));
+            let bytes = queues.iter().map(|it| 1 + name_at(names, it.name).len());
+            let before = std::mem::replace(names, Vec::with_capacity(bytes.sum()));
+            for queue in queues {
+                queue.name = append(names, name_at(&before, queue.name));
+            }
         }
         self.vhost = Some(Arc::clone(vhost));
     }
 }
 
-/// Gives where the name stands.
-fn append(names: &mut Vec<u8>, name: &[u8]) -> Range<usize> {
-    names.extend_from_slice(name);
-    names.len() - name.len()..names.len()
+/// Plain reads wait for memory side by side; the counts of references would one after another.
+fn prefetch(queues: &[&Arc<Queue>]) {
+    for queue in queues {
+        let first = queue.name.first().copied();
+        black_box((Arc::strong_count(queue), queue.id(), queue.row.shard, first));
+    }
+}
+
+/// Gives where the name stands. AMQP has none that is longer than a byte can say.
+fn append(names: &mut Vec<u8>, name: &[u8]) -> usize {
+    let (at, length) = (names.len(), u8::try_from(name.len()).unwrap_or(u8::MAX));
+    names.push(length);
+    names.extend_from_slice(&name[..length.into()]);
+    at
+}
+
+fn name_at(names: &[u8], at: usize) -> &[u8] {
+    &names[at + 1..][..names[at].into()]
+}
+
+/// Sorts names whose first `depth` bytes are the same, by numbers: in a third of the time that
+/// comparing them takes, and in place.
+fn sort(queues: &mut [Indexed], names: &[u8], depth: usize) {
+    // Names that differ only in the zeros that they end with are alike at every depth.
+    if queues.len() <= FEW || depth > u8::MAX.into() {
+        return queues.sort_unstable_by_key(|it| name_at(names, it.name));
+    }
+    for queue in &mut *queues {
+        let name = name_at(names, queue.name);
+        let byte = |at| name.get(depth + at).copied().unwrap_or(0);
+        queue.part = u32::from_be_bytes(std::array::from_fn(byte));
+    }
+    queues.sort_unstable_by_key(|it| it.part);
+    for alike in queues.chunk_by_mut(|a, b| a.part == b.part) {
+        sort(alike, names, depth + size_of::<u32>());
+    }
 }
 
 impl QueueIndexes {

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{self, DecodeContext, WireType};
 use prost::{DecodeError, Message};
-use warren_broker_core::ids::{Holder, QueueId, SessionId};
+use warren_broker_core::ids::SessionId;
 use warren_broker_core::session::tally::Traffic;
 use warren_broker_core::shard::census::QueueLevels;
-use warren_cluster_core::ids::ShardId;
 use warren_protocol::{FieldTable, Table};
 
 use super::history::Frame;
+use super::table;
 
 /// A table by ids that the server has given out.
 pub(crate) type ById<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
@@ -27,7 +27,15 @@ pub(super) trait Part: Send + Sync + Default + 'static {
     /// What a node needs that has `known`; one that has nothing has the default.
     fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>);
 
-    fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, DecodeError>;
+    fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, Unreadable>;
+}
+
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum Unreadable {
+    #[error(transparent)]
+    Message(#[from] DecodeError),
+    #[error("a row of a table is cut short, or there twice")]
+    Table,
 }
 
 /// [`Traffic`] as a message: the tag of a count is its position, from 1.
@@ -102,8 +110,8 @@ impl Part for Summary {
         push(out, self);
     }
 
-    fn decode_beyond(_: &Self, bytes: Bytes) -> Result<Self, DecodeError> {
-        Self::decode_length_delimited(bytes)
+    fn decode_beyond(_: &Self, bytes: Bytes) -> Result<Self, Unreadable> {
+        Ok(Self::decode_length_delimited(bytes)?)
     }
 }
 
@@ -264,57 +272,34 @@ pub(crate) struct Queues {
     /// The shards that it leads.
     pub(crate) led: Vec<u32>,
     /// Of the queues in these.
-    pub(crate) levels: ById<QueueId, QueueLevels>,
+    pub(crate) levels: table::Table<QueueLevels>,
     /// What its clients got from any queue.
-    pub(crate) traffic: Arc<ById<QueueId, Traffic>>,
+    pub(crate) traffic: table::Table<Traffic>,
     pub(crate) changes: Arc<Frame>,
 }
 
-/// What stands ahead of the rows of [`Queues`] and [`Connections`], which follow one by one: those
-/// that are new, or other than they were.
+/// [`Queues`] between nodes, its tables as differences.
 #[derive(Message)]
-struct Head {
+struct QueuesBeyond {
     #[prost(message, required, tag = "1")]
     changes: Frame,
     #[prost(uint32, repeated, tag = "2")]
     led: Vec<u32>,
-    /// Queues that have no levels any more, or sessions that are closed.
-    #[prost(uint64, repeated, tag = "3")]
-    gone: Vec<u64>,
-    /// Queues that have no traffic any more.
-    #[prost(uint64, repeated, tag = "4")]
-    gone_traffic: Vec<u64>,
+    #[prost(bytes = "bytes", tag = "3")]
+    levels: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    traffic: Bytes,
 }
 
-#[derive(Clone, Copy, Message)]
-struct QueueRow {
-    #[prost(uint64, tag = "1")]
-    id: u64,
-    /// A row with this has no levels.
-    #[prost(message, optional, tag = "2")]
-    traffic: Option<Counters>,
-    #[prost(uint64, tag = "3")]
-    ready: u64,
-    #[prost(uint64, tag = "4")]
-    unacked: u64,
-    #[prost(uint64, tag = "5")]
-    bytes: u64,
-    #[prost(uint64, tag = "6")]
-    published: u64,
-    #[prost(uint32, tag = "7")]
-    consumers: u32,
-    #[prost(bool, tag = "8")]
-    has_capacity: bool,
-    #[prost(uint64, optional, tag = "9")]
-    active_session: Option<u64>,
-    #[prost(uint32, tag = "10")]
-    active_number: u32,
-    #[prost(uint32, tag = "11")]
-    shard: u32,
-    #[prost(uint64, tag = "12")]
-    resting: u64,
-    #[prost(uint64, tag = "13")]
-    dead: u64,
+/// What stands ahead of the rows of [`Connections`], which follow one by one: those that are new,
+/// or other than they were.
+#[derive(Message)]
+struct Head {
+    #[prost(message, required, tag = "1")]
+    changes: Frame,
+    /// Sessions that are closed.
+    #[prost(uint64, repeated, tag = "3")]
+    gone: Vec<u64>,
 }
 
 pub(super) fn push(out: &mut Vec<u8>, message: &impl Message) {
@@ -322,101 +307,27 @@ pub(super) fn push(out: &mut Vec<u8>, message: &impl Message) {
     written.expect("a vector has room");
 }
 
-/// The entries of `now` that `known` lacks or has otherwise, and the ids of those that are gone.
-fn differences<'a, V: PartialEq>(
-    now: &'a ById<QueueId, V>,
-    known: &ById<QueueId, V>,
-) -> (Vec<(&'a QueueId, &'a V)>, Vec<u64>) {
-    let other = now.iter().filter(|(id, it)| known.get(*id) != Some(*it));
-    let gone = known.keys().filter(|id| !now.contains_key(*id));
-    (other.collect(), gone.map(|id| id.0).collect())
-}
-
 impl Part for Queues {
-    const TOPIC: &'static str = "statistics/queues";
+    const TOPIC: &'static str = "statistics/queue-tables";
 
     fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
-        let (levels, gone) = differences(&self.levels, &known.levels);
-        let (traffic, gone_traffic) = differences(&self.traffic, &known.traffic);
-        let head = Head {
+        let beyond = QueuesBeyond {
             changes: Frame::clone(&self.changes),
             led: self.led.clone(),
-            gone,
-            gone_traffic,
+            levels: self.levels.beyond(&known.levels),
+            traffic: self.traffic.beyond(&known.traffic),
         };
-        push(out, &head);
-        for (_, levels) in levels {
-            let row = QueueRow {
-                id: levels.id.0,
-                shard: levels.shard.0,
-                traffic: None,
-                ready: levels.ready,
-                unacked: levels.unacked,
-                bytes: levels.bytes,
-                resting: levels.resting,
-                dead: levels.dead,
-                published: levels.published,
-                consumers: levels.consumers,
-                has_capacity: levels.has_capacity,
-                active_session: levels.active.map(|it| it.session.0),
-                active_number: levels.active.map_or(0, |it| it.number),
-            };
-            push(out, &row);
-        }
-        for (id, traffic) in traffic {
-            let row = QueueRow {
-                id: id.0,
-                traffic: Some(Counters(*traffic)),
-                ..QueueRow::default()
-            };
-            push(out, &row);
-        }
+        push(out, &beyond);
     }
 
-    fn decode_beyond(known: &Self, mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let head = Head::decode_length_delimited(&mut bytes)?;
-        let (mut levels, mut traffic) = (known.levels.clone(), Arc::clone(&known.traffic));
-        for id in head.gone {
-            levels.remove(&QueueId(id));
-        }
-        for id in head.gone_traffic {
-            Arc::make_mut(&mut traffic).remove(&QueueId(id));
-        }
-        while !bytes.is_empty() {
-            let row = QueueRow::decode_length_delimited(&mut bytes)?;
-            let id = QueueId(row.id);
-            if let Some(counters) = row.traffic {
-                Arc::make_mut(&mut traffic).insert(id, counters.0);
-                continue;
-            }
-            let active = row.active_session.map(|session| Holder {
-                session: SessionId(session),
-                number: row.active_number,
-            });
-            let read = QueueLevels {
-                id,
-                shard: ShardId(row.shard),
-                ready: row.ready,
-                unacked: row.unacked,
-                bytes: row.bytes,
-                resting: row.resting,
-                dead: row.dead,
-                published: row.published,
-                consumers: row.consumers,
-                has_capacity: row.has_capacity,
-                active,
-            };
-            levels.insert(id, read);
-        }
-        levels.shrink_to(2 * levels.len());
-        if let Some(traffic) = Arc::get_mut(&mut traffic) {
-            traffic.shrink_to(2 * traffic.len());
-        }
+    fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, Unreadable> {
+        let beyond = QueuesBeyond::decode_length_delimited(bytes)?;
+        let (levels, traffic) = (beyond.levels, beyond.traffic);
         Ok(Self {
-            led: head.led,
-            levels,
-            traffic,
-            changes: Arc::new(head.changes),
+            led: beyond.led,
+            levels: known.levels.with(levels).ok_or(Unreadable::Table)?,
+            traffic: known.traffic.with(traffic).ok_or(Unreadable::Table)?,
+            changes: Arc::new(beyond.changes),
         })
     }
 }
@@ -440,13 +351,12 @@ impl Part for Connections {
         let head = Head {
             changes: Frame::clone(&self.changes),
             gone: gone.map(|id| id.0).collect(),
-            ..Head::default()
         };
         push(out, &head);
         other.for_each(|(_, it)| push(out, &**it));
     }
 
-    fn decode_beyond(known: &Self, mut bytes: Bytes) -> Result<Self, DecodeError> {
+    fn decode_beyond(known: &Self, mut bytes: Bytes) -> Result<Self, Unreadable> {
         let head = Head::decode_length_delimited(&mut bytes)?;
         let mut open = known.open.clone();
         for session in head.gone {
@@ -644,6 +554,7 @@ pub(crate) struct Consumer {
 
 #[cfg(test)]
 mod tests {
+    use warren_broker_core::ids::{Holder, QueueId};
     use warren_broker_core::session::tally::Count;
 
     use super::*;
@@ -665,14 +576,14 @@ mod tests {
             });
             let traffic = ids.map(|id| (QueueId(id), Traffic::of(Count::Ack, ready(id))));
             Queues {
-                levels: levels.map(|it| (it.id, it)).collect(),
-                traffic: Arc::new(traffic.collect()),
+                levels: table::Table::of(levels.map(|it| (it.id, it))),
+                traffic: table::Table::of(traffic),
                 ..Queues::default()
             }
         };
         let (known, now) = (queues(0..1000, 5), queues(2..1001, 6));
         let bytes = beyond(&now, &known);
-        assert!(bytes.len() < 64, "{} bytes", bytes.len());
+        assert!(bytes.len() < 100, "{} bytes", bytes.len());
         assert_eq!(Queues::decode_beyond(&known, bytes), Ok(now));
     }
 
@@ -714,15 +625,16 @@ mod tests {
         let traffic = [(QueueId(7), Traffic::of(Count::Ack, 5))];
         let queues = Queues {
             led: vec![1],
-            levels: [(levels.id, levels)].into_iter().collect(),
-            traffic: Arc::new(traffic.into_iter().collect()),
+            levels: table::Table::of([(levels.id, levels)].into_iter()),
+            traffic: table::Table::of(traffic.into_iter()),
             changes: Arc::default(),
         };
         let nothing = Queues::default();
         let bytes = beyond(&queues, &nothing);
         // Other versions read this.
-        let known = b"\x05\x0a\x00\x12\x01\x01\x0a\x08\x07\x18\x03\x28\x1e\x48\x09\x50\x02\
-                      \x06\x08\x07\x12\x02\x68\x05";
+        let known = b"\x26\x0a\x00\x12\x01\x01\
+                      \x1a\x0e\x0d\x07\0\0\x03\x1e\0\0\0\0\0\x01\x09\x02\
+                      \x22\x0f\x0e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x05";
         assert_eq!(bytes, &known[..]);
         assert_eq!(Queues::decode_beyond(&nothing, bytes.clone()), Ok(queues));
         assert!(Queues::decode_beyond(&nothing, bytes.slice(..bytes.len() - 1)).is_err());

@@ -20,9 +20,8 @@ use warren_cluster_core::members::all_shards;
 use super::history::{Figure, Frame, History, PERIOD_MILLIS, Series};
 use super::ledger::{Ledger, Totals};
 use super::process;
-use super::report::{
-    ById, Connections, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals,
-};
+use super::report::{Connections, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals};
+use super::table::Table;
 use crate::broker::{Broker, events};
 
 /// Queues that are looked at between two turns of the lane.
@@ -118,13 +117,11 @@ impl Surveyor {
             self.ledger.forget_queues(&topology);
         }
         let mut summary = self.summary(broker, &topology, &census);
-        let mut levels = ById::default();
-        levels.reserve(census.levels.iter().map(Vec::len).sum());
-        levels.extend(census.levels.into_iter().flatten().map(|it| (it.id, it)));
+        let levels = census.levels.into_iter().flatten();
         let mut queues = Queues {
             led: census.led,
-            levels,
-            traffic: Arc::clone(&self.ledger.queues),
+            levels: Table::of(levels.map(|it| (it.id, it))),
+            traffic: self.ledger.queue_table(),
             changes: Arc::default(),
         };
         if ends_period {
@@ -286,23 +283,17 @@ impl Surveyor {
     /// What a queue had when its lead came here is no change.
     fn compare_queues(&mut self, before: &Queues, now: &Queues) {
         let pending = &mut self.ledger.changes.queues;
-        for levels in now.levels.values() {
-            let unused = QueueLevels::default();
+        for levels in now.levels.unlike(&before.levels) {
             let was_led = before.led.contains(&levels.shard.0);
-            let Some(from) = before
-                .levels
-                .get(&levels.id)
-                .or_else(|| was_led.then_some(&unused))
-            else {
+            let from = before.levels.get(levels.id);
+            let Some(from) = from.or_else(|| was_led.then(QueueLevels::default)) else {
                 continue;
             };
-            if from != levels {
-                let key = Series::Queue(levels.id).key();
-                pending.moved(key, Figure::READY, from.ready, levels.ready);
-                pending.moved(key, Figure::UNACKED, from.unacked, levels.unacked);
-                let published = Figure::of(Count::Publish);
-                pending.moved(key, published, from.published, levels.published);
-            }
+            let key = Series::Queue(levels.id).key();
+            pending.moved(key, Figure::READY, from.ready, levels.ready);
+            pending.moved(key, Figure::UNACKED, from.unacked, levels.unacked);
+            let published = Figure::of(Count::Publish);
+            pending.moved(key, published, from.published, levels.published);
         }
     }
 }

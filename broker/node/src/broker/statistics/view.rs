@@ -227,8 +227,12 @@ impl View {
 
     /// Wants [`Parts::queues`]. `None` where no leader has said anything.
     pub(crate) fn levels(&self, queue: &Queue) -> Option<QueueLevels> {
-        let queues = self.leader(queue.row.shard)?.queues.as_ref()?;
-        Some(queues.levels.get(&queue.id()).copied().unwrap_or_default())
+        self.levels_in(queue.row.shard, queue.id())
+    }
+
+    fn levels_in(&self, shard: ShardId, id: QueueId) -> Option<QueueLevels> {
+        let queues = self.leader(shard)?.queues.as_ref()?;
+        Some(queues.levels.get(id).unwrap_or_default())
     }
 
     /// One figure of all queues for which it is not 0: many times quicker to look up than their
@@ -239,21 +243,24 @@ impl View {
         let mut column = ById::default();
         column.reserve(parts.clone().map(|(_, all)| all.len()).sum());
         for (at, all) in parts {
-            let counts = |it: &&QueueLevels| self.leaders.get(&it.shard.0) == Some(&at);
-            let figures = all.values().filter(counts).map(|it| (it.id, read(it)));
-            column.extend(figures.filter(|(_, figure)| *figure > 0));
+            for (id, levels) in all.iter() {
+                let figure = read(&levels);
+                if figure > 0 && self.leaders.get(&levels.shard.0) == Some(&at) {
+                    column.insert(id, figure);
+                }
+            }
         }
         column
     }
 
     /// Wants [`Parts::queues`].
-    pub(crate) fn queue_traffic(&self, queue: &Queue) -> Traffic {
-        let published = self.levels(queue).map_or(0, |it| it.published);
+    pub(crate) fn queue_traffic(&self, shard: ShardId, id: QueueId) -> Traffic {
+        let published = self.levels_in(shard, id).map_or(0, |it| it.published);
         let mut traffic = Traffic::of(Count::Publish, published);
         let parts = self.nodes.iter().filter_map(|it| it.queues.as_ref());
         parts
-            .filter_map(|it| it.traffic.get(&queue.id()))
-            .for_each(|it| traffic += it);
+            .filter_map(|it| it.traffic.get(id))
+            .for_each(|it| traffic += &it);
         traffic
     }
 

@@ -14,6 +14,8 @@ use crate::http::error::Error;
 
 /// How long all rows may be serialised for their keys: other lists wait meanwhile.
 const KEYS_TIME_MAX: Duration = Duration::from_secs(5);
+/// Entries that are gathered, beyond twice those up to a page's end, before the last ones go.
+const SPARE_ENTRIES: usize = 1024;
 
 /// What a row is sorted by. Numbers go ahead of text; what is missing counts as 0, as in RabbitMQ.
 #[derive(Clone, PartialEq, Debug)]
@@ -111,11 +113,11 @@ impl Order {
         let until = Instant::now() + KEYS_TIME_MAX;
         let is_by_name = self.field.as_deref() == Some("name");
         if R::COME_IN_ORDER && !is_by_name {
-            let entries = self.entries(rows, until, |_| ())?;
-            return Ok(self.cut(entries, places, |a, b| a.key.compare(&b.key)));
+            let entries = self.entries(rows, until, |_| ());
+            return self.cut(entries, places, |a, b| a.key.compare(&b.key));
         }
-        let entries = self.entries(rows, until, |row| (row.vhost(), beginning(row.name())))?;
-        Ok(self.cut(entries, places, |a, b| {
+        let entries = self.entries(rows, until, |row| (row.vhost(), beginning(row.name())));
+        self.cut(entries, places, |a, b| {
             let vhosts = || match std::ptr::eq(a.tie.0, b.tie.0) {
                 true => Ordering::Equal,
                 false => a.tie.0.cmp(b.tie.0),
@@ -126,30 +128,41 @@ impl Order {
                 true => names().then_with(vhosts),
                 false => a.key.compare(&b.key).then_with(vhosts).then_with(names),
             }
-        }))
+        })
     }
 
     /// The indexes of the entries that have these places, by `order` and then by themselves.
     fn cut<'a, T>(
         &self,
-        mut entries: Vec<Entry<'a, T>>,
+        all: impl ExactSizeIterator<Item = Result<Entry<'a, T>, Error>>,
         places: Range<usize>,
         order: impl Fn(&Entry<'a, T>, &Entry<'a, T>) -> Ordering,
-    ) -> Vec<usize> {
+    ) -> Result<Vec<usize>, Error> {
         let compare = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
             let (a, b) = if self.is_reversed { (b, a) } else { (a, b) };
             order(a, b).then(a.index.cmp(&b.index))
         };
-        if places.end < entries.len() {
-            entries.select_nth_unstable_by(places.end, compare);
-            entries.truncate(places.end);
+        let keep_first = |entries: &mut Vec<_>| {
+            if places.end < entries.len() {
+                entries.select_nth_unstable_by(places.end, compare);
+                entries.truncate(places.end);
+            }
+        };
+        let room = 2 * places.end + SPARE_ENTRIES;
+        let mut entries = Vec::with_capacity(room.min(all.len()));
+        for entry in all {
+            if entries.len() == room {
+                keep_first(&mut entries);
+            }
+            entries.push(entry?);
         }
+        keep_first(&mut entries);
         if places.start > 0 {
             entries.select_nth_unstable_by(places.start - 1, compare);
         }
         let wanted = &mut entries[places];
         wanted.sort_unstable_by(compare);
-        wanted.iter().map(|entry| entry.index).collect()
+        Ok(wanted.iter().map(|entry| entry.index).collect())
     }
 
     /// Whether the rows have it as they come, or its reverse.
@@ -167,32 +180,26 @@ impl Order {
         rows: &'a [R],
         until: Instant,
         tie: impl Fn(&'a R) -> T,
-    ) -> Result<Vec<Entry<'a, T>>, Error> {
+    ) -> impl ExactSizeIterator<Item = Result<Entry<'a, T>, Error>> {
         let field = self.field.as_deref().unwrap_or_default();
+        let has_keys = !["", "vhost", "name"].contains(&field);
         let (column, mut scratch) = (Columns::parse(field), Vec::new());
-        let entry = |(index, row): (usize, &'a R)| Entry {
-            key: Key::Number(0.0),
-            tie: tie(row),
-            index,
-        };
-        let mut entries: Vec<_> = rows.iter().enumerate().map(entry).collect();
-        if ["", "vhost", "name"].contains(&field) {
-            return Ok(entries);
-        }
-        for (entry, row) in entries.iter_mut().zip(rows) {
-            entry.key = match row.key(field) {
-                Some(key) => key,
-                None if Instant::now() >= until => {
+        rows.iter().enumerate().map(move |(index, row)| {
+            let key = match has_keys.then(|| row.key(field)) {
+                None => Key::Number(0.0),
+                Some(Some(key)) => key,
+                Some(None) if Instant::now() >= until => {
                     let reason = "sort: this field takes too long; ask for fewer rows or samples";
                     return Err(Error::unavailable(reason));
                 }
-                None => {
+                Some(None) => {
                     let picked = column.pick(row, &mut scratch)?;
                     Key::from(field.split('.').fold(&picked, |value, part| &value[part]))
                 }
             };
-        }
-        Ok(entries)
+            let tie = tie(row);
+            Ok(Entry { key, tie, index })
+        })
     }
 }
 
@@ -207,8 +214,9 @@ mod tests {
         let rows = [json!({ "name": "q", "a": 1 })];
         for (field, is_in_time) in [("name", true), ("a", false)] {
             let (field, is_reversed) = (Some(field.to_owned()), false);
-            let entries = Order { field, is_reversed }.entries(&rows, Instant::now(), |_| ());
-            assert_eq!(entries.is_ok(), is_in_time);
+            let order = Order { field, is_reversed };
+            let mut entries = order.entries(&rows, Instant::now(), |_| ());
+            assert_eq!(entries.all(|it| it.is_ok()), is_in_time);
         }
     }
 
@@ -264,8 +272,9 @@ mod tests {
 
     #[test]
     fn every_page_is_its_part_of_the_whole_order() {
-        let row = |n: usize| json!({ "name": format!("q{:02}", n * 7 % 30), "a": { "b": n % 4 } });
-        let rows: Vec<Value> = (0..30).map(row).collect();
+        const ROWS: usize = 3 * SPARE_ENTRIES;
+        let row = |n: usize| json!({ "name": format!("q{}", n * 7 % ROWS), "a": { "b": n % 4 } });
+        let rows: Vec<Value> = (0..ROWS).map(row).collect();
         for is_reversed in [false, true] {
             let field = Some("a.b".to_owned());
             let order = Order { field, is_reversed };
@@ -274,7 +283,7 @@ mod tests {
             if is_reversed {
                 whole.reverse();
             }
-            for places in [0..0, 0..30, 0..7, 7..14, 28..30] {
+            for places in [0..0, 0..ROWS, 0..7, 7..14, 760..780, ROWS - 2..ROWS] {
                 let page = order.select(rows.clone(), places.clone());
                 assert_eq!(page.expect("is JSON"), whole[places]);
             }

@@ -80,17 +80,26 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn all(call: Call) -> Answer {
-    let mut vhosts = call.vhosts()?;
-    let figures = Figures::of(&call, Parts::QUEUES, Subject::Queues, None).await?;
+    let vhosts = call.vhosts()?;
+    let (broker, wanted) = (Arc::clone(&call.broker), vhosts.clone());
+    // Side by side: after a pause both take long. No index is held while the request waits, or
+    // another one that needs it newer would copy it.
+    let indexing = blocking(move || {
+        for vhost in &wanted {
+            broker.queue_indexes().of(vhost);
+        }
+    });
+    let ((), answer) = tokio::try_join!(indexing, of_vhosts(&call, vhosts))?;
+    Ok(answer)
+}
+
+async fn of_vhosts(call: &Call, mut vhosts: Vec<Arc<Vhost>>) -> Answer {
+    let figures = Figures::of(call, Parts::QUEUES, Subject::Queues, None).await?;
     let (broker, sort) = (Arc::clone(&call.broker), call.option("sort"));
-    let read = LENGTH_LEVELS
-        .iter()
-        .chain(&LEVELS)
-        .find(|it| Some(it.0) == sort);
-    let read = read.map(|(_, read)| *read);
-    list_chosen(&call, move |choice| {
+    let mut levels = LENGTH_LEVELS.iter().chain(&LEVELS);
+    let read = levels.find(|it| Some(it.0) == sort).map(|(_, read)| *read);
+    list_chosen(call, move |choice| {
         let column = read.map(|read| figures.view.column(read));
-        let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.queues().len()).sum());
         vhosts.sort_unstable_by(|a, b| a.name().cmp(b.name()));
         let listed = |vhost| Listed {
             index: broker.queue_indexes().of(&vhost),
@@ -98,6 +107,7 @@ async fn all(call: Call) -> Answer {
             column: column.as_ref(),
         };
         let vhosts: Vec<_> = vhosts.into_iter().map(listed).collect();
+        let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.index.queues().len()).sum());
         for listed in &vhosts {
             let queues = listed.index.queues().iter();
             rows.extend(queues.map(|indexed| Candidate { listed, indexed }));
@@ -234,7 +244,8 @@ impl QueueRow {
     }
 
     fn message_stats<'a>(&'a self, series: &'a [history::Key]) -> MessageStats<'a> {
-        let traffic = self.figures().view.queue_traffic(&self.queue);
+        let (shard, id) = (self.queue.row.shard, self.queue.id());
+        let traffic = self.figures().view.queue_traffic(shard, id);
         self.figures()
             .message_stats(series, traffic, &[ENQUEUES, DELIVERIES])
     }
@@ -430,7 +441,7 @@ impl Row for Candidate<'_> {
             _ => {
                 if let Some(field) = field.strip_prefix("message_stats.") {
                     let is_count = !field.ends_with(".rate");
-                    let traffic = is_count.then(|| figures.view.queue_traffic(queue));
+                    let traffic = is_count.then(|| figures.view.queue_traffic(shard, id));
                     let stats = figures.message_stats(
                         &series,
                         traffic.unwrap_or_default(),
