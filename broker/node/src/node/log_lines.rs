@@ -174,7 +174,8 @@ mod tests {
             read.extend_from_slice(&piece[..len]);
         }
         assert!(LINES.flush(LONG));
-        let missing = missing.recv_timeout(LONG).expect("told");
+        // Once after each write.
+        let missing: u64 = missing.try_iter().sum();
         let lines = read.split_inclusive(|byte| *byte == b'\n').count() as u64;
         assert_eq!(lines + missing, count as u64 + 1);
         assert!(missing > 0);

@@ -2,7 +2,7 @@
 
 use warren_cluster::tls::AdminKeys;
 use warren_cluster_core::members::{AdminKey, Administrator};
-use warren_cluster_core::rows::{Transaction, WaitFor};
+use warren_cluster_core::rows::WaitFor;
 
 use super::*;
 
@@ -18,12 +18,21 @@ fn issued(folder: &Folder, days: u64) -> AdminKeys {
     issued.expect("signs")
 }
 
-fn transact(node: &Node, transaction: Option<Transaction>) {
-    node.handle.submit(&mut vec![Input::Transact {
-        shard: ShardId::DEFINITIONS,
-        transaction: transaction.expect("is one"),
-        wait: WaitFor::Nothing,
-    }]);
+/// More than once where a look at the layout, begun while all nodes answered, raises it again.
+async fn set_version(node: &Node, version: u32) {
+    retried("the cluster's version", async || {
+        let directory = node.cluster.directory();
+        let is_set = directory.cluster.as_ref().map(|it| it.value.version) == Some(version);
+        if !is_set {
+            node.handle.submit(&mut vec![Input::Transact {
+                shard: ShardId::DEFINITIONS,
+                transaction: directory.put_version(version).expect("is one"),
+                wait: WaitFor::Nothing,
+            }]);
+        }
+        is_set
+    })
+    .await;
 }
 
 /// The first of two nodes, which goes on alone: what both have to say waits for the other one.
@@ -42,7 +51,13 @@ async fn half(name: &str) -> ([Folder; 2], Node) {
         (admins(&one).len() == 2).then_some(())
     })
     .await;
+    // While it answers, the cluster's version is raised to what both can do.
+    two.cluster.stop().await;
     drop(two);
+    eventually("it is missed", || {
+        one.cluster.reachable().borrow().is_empty().then_some(())
+    })
+    .await;
     (folders, one)
 }
 
@@ -53,15 +68,7 @@ fn admins(node: &Node) -> Vec<(AdminKey, Administrator)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_of_the_preview_and_copies_of_them_end_some_time_after_the_upgrade() {
     let (folders, one) = half("admins-upgrade").await;
-    let version = |version: u32| one.cluster.directory().put_version(version);
-    let is_of = |version: u32| {
-        let directory = one.cluster.directory();
-        let row = directory.cluster.as_ref();
-        row.is_some_and(|row| row.value.version == version)
-            .then_some(())
-    };
-    transact(&one, version(1));
-    eventually("it is of version 1", || is_of(1)).await;
+    set_version(&one, 1).await;
     // Whoever shows a copy has a row from then on.
     let copy = AdminKey([7; 32]);
     assert!(one.cluster.administrator(copy).is_ok());
@@ -88,16 +95,14 @@ async fn certificates_of_the_preview_and_copies_of_them_end_some_time_after_the_
     assert!(!again.expect("is there"));
     assert_eq!(admins(&one), after, "nothing is left to do");
 
-    transact(&one, version(2));
-    eventually("it is of version 2", || is_of(2)).await;
+    set_version(&one, 2).await;
     assert!(one.cluster.administrator(copy).is_ok());
     let forged = one.cluster.administrator(AdminKey([8; 32]));
     assert!(matches!(forged, Err(Refused::Never(_))), "{forged:?}");
     let id = copy.to_string();
     let revoked = one.cluster.revoke_administrator(&id).await;
     assert_eq!(revoked.map(|it| (it.keys, it.warning)), Ok((1, None)));
-    transact(&one, version(1));
-    eventually("it is of version 1 again", || is_of(1)).await;
+    set_version(&one, 1).await;
     let folder = one.cluster.revoke_administrator("node 1's folder").await;
     let warning = folder.expect("revokes").warning.expect("one is old");
     assert!(warning.contains("upgrade"), "{warning}");

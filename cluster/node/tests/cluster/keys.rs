@@ -39,7 +39,7 @@ async fn every_node_lets_others_in_and_no_log_has_the_key_for_it() {
     // Until then an administrator's key is in a folder of another name.
     for (node, folder) in [(&two, &folders[1]), (&three, &folders[2]), (&four, &fourth)] {
         let is_made = async || node.cluster.make_admin(&folder.0).await.is_ok();
-        again("its administrator", is_made).await;
+        retried("its administrator", is_made).await;
     }
     for folder in folders.iter().chain([&fourth]) {
         let found = with_keys(&folder.0);

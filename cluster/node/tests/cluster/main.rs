@@ -514,7 +514,7 @@ async fn a_node_that_was_away_hears_of_a_leader_that_has_joined_meanwhile() {
     })
     .await;
     // The balance of leads may take the wish back.
-    again("it leads", async || {
+    retried("it leads", async || {
         let leads = two.status(shard).leader.is_some_and(|(_, it)| it == id);
         let _ = one.cluster.prefer_leader(shard, id).await;
         leads
@@ -531,7 +531,7 @@ async fn a_node_that_was_away_hears_of_a_leader_that_has_joined_meanwhile() {
 }
 
 /// Tries until it succeeds.
-async fn again(what: &str, mut attempt: impl AsyncFnMut() -> bool) {
+async fn retried(what: &str, mut attempt: impl AsyncFnMut() -> bool) {
     let until = Instant::now() + PATIENCE;
     let mut period = tokio::time::interval(Duration::from_millis(50));
     while !attempt().await {
@@ -688,7 +688,7 @@ async fn a_node_that_is_replaced_gives_its_places_to_the_other() {
     let now = on(new);
     assert!(had.iter().all(|shard| now.contains(shard)), "{now:?}");
     // The node that leaves may be handing the lead of the definitions over.
-    again("a look at the layout", async || {
+    retried("a look at the layout", async || {
         nodes[0].cluster.lay_out_now().await.is_ok()
     })
     .await;
