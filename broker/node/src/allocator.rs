@@ -156,6 +156,23 @@ impl Allocator {
     }
 }
 
+/// Gives back the pages at the end of the calling thread's heap, before that thread ends.
+///
+/// `malloc_trim` leaves the ends of threads' heaps, and only the next thread of the heap would use
+/// them again. They are reached by taking them, which touches next to nothing.
+pub(crate) fn leave_heap() {
+    /// Of the C library's heaps.
+    const HEAP_BYTES: usize = 64 << 20;
+    const PIECE: Layout = Layout::new::<[u8; 1 << 20]>();
+    // SAFETY: the layout has a size.
+    let taken = std::iter::repeat_with(|| unsafe { System.alloc(PIECE) });
+    let taken = taken.take(HEAP_BYTES / PIECE.size());
+    let pieces = Vec::from_iter(taken.take_while(|it| !it.is_null()));
+    for piece in pieces {
+        Surplus(piece, PIECE).release();
+    }
+}
+
 /// The whole pages (of `page` bytes) within `bytes` from `start` on: where they begin, and their
 /// length.
 fn pages(start: usize, bytes: usize, page: usize) -> (usize, usize) {
@@ -233,6 +250,33 @@ mod tests {
         let piece = unsafe { System.alloc(layout) };
         assert!(!piece.is_null());
         Surplus(piece, layout)
+    }
+
+    #[cfg(target_env = "gnu")]
+    #[test]
+    fn the_end_of_a_threads_heap_goes_back() {
+        const NAME: &str = "allocator::tests::the_end_of_a_threads_heap_goes_back";
+        const BYTES: usize = 8 << 20;
+        // In a process of its own: other tests take memory, too.
+        if std::env::args().skip(1).ne(["--exact", NAME]) {
+            let mut alone = std::process::Command::new(std::env::current_exe().expect("is there"));
+            let said = alone.args(["--exact", NAME]).output().expect("runs").stdout;
+            let said = String::from_utf8_lossy(&said);
+            return assert!(said.contains(" 1 passed"), "{said}");
+        }
+        let resident = || crate::broker::alarms::resident_memory().expect("is known") as usize;
+        let listing = thread::spawn(move || {
+            // The first one has a mapping of its own, and makes the library keep the next.
+            for _ in 0..2 {
+                drop(std::hint::black_box(vec![1_u8; BYTES]));
+            }
+            crate::broker::alarms::give_back();
+            let before = resident();
+            leave_heap();
+            before.saturating_sub(resident())
+        });
+        let gone = listing.join().expect("does not panic");
+        assert!(gone > BYTES / 2, "{gone} bytes");
     }
 
     #[test]

@@ -32,6 +32,10 @@ fn pool(name: &str, class: Class) -> Option<Runtime> {
         CLASS.set(Some(class));
         give_way(class);
     });
+    // Idle threads take little, and are to keep away from locks.
+    if matches!(class, Class::Batch) {
+        builder.on_thread_stop(crate::allocator::leave_heap);
+    }
     builder.build().ok()
 }
 
