@@ -142,6 +142,11 @@ fn sort(queues: &mut [Indexed], names: &[u8], depth: usize) {
 }
 
 impl QueueIndexes {
+    /// Whether there is none of any state of the vhost, and nobody makes one.
+    pub(crate) fn lacks(&self, vhost: &Vhost) -> bool {
+        !lock(&self.0).contains_key(vhost.name())
+    }
+
     /// Long work where the vhost is large.
     pub(crate) fn of(&self, vhost: &Arc<Vhost>) -> Arc<QueueIndex> {
         let mut all = lock(&self.0);

@@ -81,11 +81,16 @@ pub(super) fn routes() -> Vec<Route> {
 
 async fn all(call: Call) -> Answer {
     let vhosts = call.vhosts()?;
-    let (broker, wanted) = (Arc::clone(&call.broker), vhosts.clone());
+    let indexes = call.broker.queue_indexes();
+    let new = Vec::from_iter(vhosts.iter().filter(|it| indexes.lacks(it)).cloned());
+    if new.is_empty() {
+        return of_vhosts(&call, vhosts).await;
+    }
     // Side by side: after a pause both take long. No index is held while the request waits, or
     // another one that needs it newer would copy it.
+    let broker = Arc::clone(&call.broker);
     let indexing = blocking(move || {
-        for vhost in &wanted {
+        for vhost in &new {
             broker.queue_indexes().of(vhost);
         }
     });
