@@ -43,11 +43,12 @@ const WITHOUT_LEADER: [&str; 7] = [
     "/grpc.",
 ];
 /// How the names of calls begin that change nothing.
-const READING: [&str; 10] = [
+const READING: [&str; 11] = [
     "ClusterStatus",
     "Describe",
     "Diff",
     "GetAuthority",
+    "GetOverview",
     "List",
     "Predict",
     "Search",
@@ -213,6 +214,10 @@ async fn administrator(
             let who = Who::caller(Via::Grpc, &Identity::Operator, address);
             let who = who.with_certificate(key, holder(broker, key));
             let name = certified(broker, key).map_err(|status| {
+                // A node that cannot tell yet has refused nobody.
+                if status.code() == Code::Unavailable {
+                    return status;
+                }
                 tracing::warn!(%address, why = status.message(), "admin API: refused");
                 refuse(who.clone(), status)
             })?;

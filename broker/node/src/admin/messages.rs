@@ -39,11 +39,7 @@ impl Messages for Service {
         let proto::PublishRequest { vhost, message } = request.into_inner();
         let message = from_proto(message.unwrap_or_default())?;
         let exchange = String::from_utf8_lossy(&message.exchange).into_owned();
-        audit::describe(
-            Event::new("message", "publish")
-                .vhost(&vhost)
-                .name(&exchange),
-        );
+        audit::describe(message.event(&vhost));
         let routed = messages::publish(&self.broker, &caller(&who, &vhost), message).await?;
         tracing::info!(exchange, vhost, routed, %who, "message published");
         Ok(Response::new(proto::PublishResponse { routed }))

@@ -27,6 +27,7 @@ pub(crate) use self::get::{AckMode, Getter, Got};
 pub(crate) use self::payload::Encoding;
 pub(crate) use self::publish::publish;
 pub(crate) use self::transfer::{Target, Transfer};
+use crate::audit;
 use crate::broker::Broker;
 
 /// How long a call waits for its turn.
@@ -48,6 +49,15 @@ pub(crate) struct Message {
     /// In wire form.
     pub(crate) properties: Bytes,
     pub(crate) body: Bytes,
+}
+
+impl Message {
+    /// Its publishing, for the audit log.
+    pub(crate) fn event(&self, vhost: &str) -> audit::Event {
+        let event = audit::Event::new("message", "publish").vhost(vhost);
+        let event = event.name(String::from_utf8_lossy(&self.exchange));
+        event.with("routing_key", String::from_utf8_lossy(&self.routing_key))
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

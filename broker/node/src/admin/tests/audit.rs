@@ -16,6 +16,7 @@ use crate::ports::Service;
 use crate::proto::admin_v1::AuditFilter;
 use crate::proto::admin_v1::audit_client::AuditClient;
 use crate::proto::admin_v1::cluster_client::ClusterClient;
+use crate::proto::admin_v1::statistics_client::StatisticsClient;
 use crate::proto::admin_v1::users_client::UsersClient;
 
 const PASSWORD: &str = "Pl4nted";
@@ -111,6 +112,9 @@ async fn calls_of_the_admin_api_are_recorded_with_caller_states_and_outcome() {
     changed.await.expect("changes");
     let listed = users.list_users(from_user(usual(), "boss", PASSWORD));
     listed.await.expect("lists");
+    let mut statistics = StatisticsClient::new(anonymous(&node).await);
+    let seen = statistics.get_overview(from_user(usual(), "boss", PASSWORD));
+    seen.await.expect("answers");
     let mut cluster = ClusterClient::new(anonymous(&node).await);
     let token = cluster.create_join_token(from_user(usual(), "boss", PASSWORD));
     let token = token.await.expect("makes one").into_inner();
@@ -297,6 +301,7 @@ async fn changes_over_http_are_recorded_with_user_and_address() {
     let user = r#"{"password": "Pl4nted", "tags": ""}"#;
     let parameter = r#"{"value": {"uri": "amqp://a:Pl4nted@b", "token": "Pl4nted"}}"#;
     let file = r#"{"vhosts": [{"name": "v"}]}"#;
+    let sent = r#"{"routing_key":"k", "properties":{}, "payload":"", "payload_encoding":"string"}"#;
     let requests = [
         ("boss", "PUT users/bob", user, 201),
         ("boss", "PUT users/eve", r#"{"password": Pl4nted}"#, 400),
@@ -309,10 +314,12 @@ async fn changes_over_http_are_recorded_with_user_and_address() {
         ("ann", "DELETE queues/%2F/a1/contents", "", 204),
         ("ann", "GET auth/hash_password/Pl4nted", "", 401),
         ("bob", "GET whoami", "", 401),
+        ("guest", "POST exchanges/%2F/amq.direct/publish", sent, 200),
     ];
     for (user, request, body, status) in requests {
         let (method, path) = request.split_once(' ').expect("has both");
-        let (client, path) = (client.with_login(user, PASSWORD), format!("/api/{path}"));
+        let password = if user == "guest" { user } else { PASSWORD };
+        let (client, path) = (client.with_login(user, password), format!("/api/{path}"));
         let reply = client.send(method, &path, body).await;
         assert_eq!(reply.status, status, "{request}: {reply:?}");
     }
@@ -333,10 +340,13 @@ async fn changes_over_http_are_recorded_with_user_and_address() {
         "ann request failure /api/auth/hash_password/{password} refusals",
         "bob login success - logins",
         "bob request failure /api/whoami refusals",
+        "guest login success - logins",
+        "guest message.publish success /api/exchanges/%2F/amq.direct/publish transient",
     ];
     let fields = ["/user/name", ACTION, OUTCOME, "/url/path", TRAIL];
     assert_eq!(told(&records, &fields), wanted);
     assert_eq!(records[7]["warren"]["details"]["user"], "ann");
+    assert_eq!(records[15]["warren"]["details"]["routing_key"], "k");
     has_none_of(&node, &[PASSWORD]).await;
     node.stop().await;
 }

@@ -117,6 +117,7 @@ async fn publish(call: Call) -> Answer {
         true => blocking(move || message(exchange, &fields)).await??,
         false => message(exchange, &fields)?,
     };
+    audit::describe(message.event(call.text("vhost")?));
     let routed = messages::publish(&call.broker, &caller(&call)?, message).await?;
     answer::object(&call, &json!({ "routed": routed }))
 }
