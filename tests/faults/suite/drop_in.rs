@@ -377,6 +377,13 @@ pub(crate) fn drop_in_lists_what_each_verb_has_changed(
         client.publish("q", b"purged").await?;
         client.close().await
     })?;
+    runtime.block_on(eventually("the columns of statistics", || async {
+        let list = "rabbitmqctl -s list_queues messages_persistent consumer_utilisation memory";
+        let listed = service.run(list, 0)?;
+        let memory = listed.trim().strip_prefix("1\t0.0\t");
+        ensure!(memory.is_some_and(|it| it != "0"), "{listed:?}");
+        Ok(())
+    }))?;
     for line in CHANGES.lines() {
         let parts: Vec<&str> = line.split('|').map(str::trim).collect();
         service.run(&format!("rabbitmqctl {}", parts[0]), 0)?;

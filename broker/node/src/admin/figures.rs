@@ -109,6 +109,9 @@ pub(super) fn queue(view: &View, vhost: &Vhost, queue: &Queue) -> proto::QueueSt
             .map(name)
             .collect(),
         rates: Some(queue_rates(view, queue)),
+        memory: levels.map_or(0, |it| it.memory()),
+        persistent: levels.map_or(0, |it| it.on_disk(it.messages())),
+        has_capacity: levels.is_some_and(|it| it.has_capacity),
     }
 }
 

@@ -42,7 +42,17 @@ pub(super) struct Deletion {
 
 /// Columns of queues that statistics alone have. Without them each leader is asked, and the figures
 /// are those of this moment.
-const OF_STATISTICS: [&str; 5] = ["message_bytes", "leader", "members", "online", "rates"];
+const OF_STATISTICS: [&str; 9] = [
+    "consumer_capacity",
+    "consumer_utilisation",
+    "leader",
+    "members",
+    "memory",
+    "message_bytes",
+    "messages_persistent",
+    "online",
+    "rates",
+];
 
 const EXCHANGES: [Column<proto::Exchange>; 6] = [
     ("name", |it| name(&it.name)),
@@ -77,6 +87,16 @@ fn arguments(text: &str) -> Value {
 fn queue_row(status: &proto::QueueStatus) -> Value {
     let mut row = queue_json(status);
     row["arguments"] = arguments(&row["arguments"].to_string());
+    let counts = status.queue.as_ref().and_then(|it| it.counts);
+    let capacity = json!(f64::from(u8::from(status.has_capacity)));
+    for (column, figure) in [
+        ("memory", json!(status.memory)),
+        ("messages_persistent", json!(status.persistent)),
+        ("consumer_capacity", capacity.clone()),
+        ("consumer_utilisation", capacity),
+    ] {
+        row[column] = counts.map_or(Value::Null, |_| figure);
+    }
     row
 }
 
