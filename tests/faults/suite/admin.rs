@@ -177,7 +177,10 @@ pub(crate) fn strangers_are_told_why_they_are_not_let_in(
     let (running, others) = (node.start()?, other.start()?);
     let words = ["user", "list", "--server", &node.address("cluster")];
     let foreign = ends_with(&other, &words, 1)?;
-    ensure!(foreign.contains("is not whom we want"), "{foreign}");
+    let folder = format!("the cluster of {}", other.data().display());
+    for words in ["is not whom we want", &folder] {
+        ensure!(foreign.contains(words), "{foreign}");
+    }
     others.stop()?;
     let away = ends_with(&other, &["user", "list"], 1)?;
     ensure!(away.contains("cannot connect"), "{away}");

@@ -116,7 +116,13 @@ impl Target {
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
         let (dial, login) = self.credentials()?;
         let address = self.address()?;
-        let channel = grpc::connect(&[address], &dial, CONNECT_WAIT).await?;
+        let channel = match grpc::connect(&[address], &dial, CONNECT_WAIT).await {
+            Err(error @ grpc::ConnectError::Tls { .. }) if self.ca.is_none() => anyhow::bail!(
+                "{error} (we want the cluster of {}: WARREN_DATA_DIR names another data folder)",
+                self.data_dir().display()
+            ),
+            connected => connected?,
+        };
         Ok(InterceptedService::new(channel, login))
     }
 
@@ -124,8 +130,8 @@ impl Target {
         let Some(user) = &self.user else {
             let keys = Files::new(&self.data_dir()).admin()?.with_context(|| {
                 format!(
-                    "there is no administrator's certificate in {} (choose the data folder of a \
-                     node with --data-dir, or log in with --user)",
+                    "there is no administrator's certificate in {} (name the data folder of a \
+                     node in WARREN_DATA_DIR; `warren` also takes --data-dir, or --user)",
                     self.data_dir().join("admin").display()
                 )
             })?;
