@@ -17,6 +17,8 @@ use warren_protocol::{FieldTable, Table};
 use super::history::Frame;
 use super::table;
 
+const CONNECTION_BYTES_USUAL_MAX: usize = 1024;
+
 /// A table by ids that the server has given out.
 pub(crate) type ById<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
@@ -353,6 +355,10 @@ impl Part for Connections {
             gone: gone.map(|id| id.0).collect(),
         };
         push(out, &head);
+        // One is much like another, and megabytes that grow are copied.
+        let bytes_each = self.open.values().next().map_or(0, |it| it.encoded_len());
+        let new = self.open.len().saturating_sub(known.open.len());
+        out.reserve(new * (bytes_each + bytes_each / 8).min(CONNECTION_BYTES_USUAL_MAX));
         other.for_each(|(_, it)| push(out, &**it));
     }
 

@@ -21,6 +21,7 @@ use super::report::{
 use crate::broker::Broker;
 
 const FRESH_PAUSE_MAX: Duration = Duration::from_secs(1);
+const FIGURES_AT_ONCE: usize = 256;
 
 /// What is wanted beside the nodes' summaries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -240,14 +241,21 @@ impl View {
     pub(crate) fn column(&self, read: fn(&QueueLevels) -> u64) -> ById<QueueId, u64> {
         let parts = self.nodes.iter().enumerate();
         let parts = parts.filter_map(|(at, node)| Some((at, &node.queues.as_ref()?.levels)));
-        let mut column = ById::default();
+        let (mut column, mut some) = (ById::default(), Vec::new());
         column.reserve(parts.clone().map(|(_, all)| all.len()).sum());
         for (at, all) in parts {
-            for (id, levels) in all.iter() {
-                let figure = read(&levels);
-                if figure > 0 && self.leaders.get(&levels.shard.0) == Some(&at) {
-                    column.insert(id, figure);
+            let counts = |it: &QueueLevels| self.leaders.get(&it.shard.0) == Some(&at);
+            let figures = all.iter().filter(|(_, it)| counts(it));
+            let mut figures = figures
+                .map(|(id, it)| (id, read(&it)))
+                .filter(|it| it.1 > 0);
+            // Apart from the unpacking, the insertions wait for memory side by side.
+            loop {
+                some.extend(figures.by_ref().take(FIGURES_AT_ONCE));
+                if some.is_empty() {
+                    break;
                 }
+                column.extend(some.drain(..));
             }
         }
         column

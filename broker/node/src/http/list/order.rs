@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -116,7 +117,13 @@ impl Order {
             let entries = self.entries(rows, until, |_| ());
             return self.cut(entries, places, |a, b| a.key.compare(&b.key));
         }
-        let entries = self.entries(rows, until, |row| (row.vhost(), beginning(row.name())));
+        // Where vhosts that are equal are one text, it is not visited.
+        let mut vhosts = BTreeSet::new();
+        let entries = self.entries(rows, until, |row| {
+            vhosts.insert(row.vhost());
+            let vhost = vhosts.get(row.vhost()).copied().unwrap_or_default();
+            (vhost, beginning(row.name()))
+        });
         self.cut(entries, places, |a, b| {
             let vhosts = || match std::ptr::eq(a.tie.0, b.tie.0) {
                 true => Ordering::Equal,
@@ -142,19 +149,26 @@ impl Order {
             let (a, b) = if self.is_reversed { (b, a) } else { (a, b) };
             order(a, b).then(a.index.cmp(&b.index))
         };
+        // Gives the next one: none behind that is wanted.
         let keep_first = |entries: &mut Vec<_>| {
-            if places.end < entries.len() {
+            (places.end < entries.len()).then(|| {
                 entries.select_nth_unstable_by(places.end, compare);
-                entries.truncate(places.end);
-            }
+                entries.truncate(places.end + 1);
+                entries.remove(places.end)
+            })
         };
         let room = 2 * places.end + SPARE_ENTRIES;
         let mut entries = Vec::with_capacity(room.min(all.len()));
+        let mut bound = None;
         for entry in all {
-            if entries.len() == room {
-                keep_first(&mut entries);
+            let entry = entry?;
+            if bound.as_ref().is_some_and(|it| compare(&entry, it).is_gt()) {
+                continue;
             }
-            entries.push(entry?);
+            entries.push(entry);
+            if entries.len() == room {
+                bound = keep_first(&mut entries);
+            }
         }
         keep_first(&mut entries);
         if places.start > 0 {
@@ -179,7 +193,7 @@ impl Order {
         &self,
         rows: &'a [R],
         until: Instant,
-        tie: impl Fn(&'a R) -> T,
+        mut tie: impl FnMut(&'a R) -> T,
     ) -> impl ExactSizeIterator<Item = Result<Entry<'a, T>, Error>> {
         let field = self.field.as_deref().unwrap_or_default();
         let has_keys = !["", "vhost", "name"].contains(&field);

@@ -7,7 +7,6 @@ use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use warren_broker_core::definitions::{PolicyKind, QueueKind};
-use warren_broker_core::ids::QueueId;
 use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::shard::census::QueueLevels;
 use warren_broker_core::topology::{Queue, Vhost};
@@ -18,7 +17,6 @@ use super::connections::ends;
 use super::health::failed;
 use crate::broker::statistics::history::{self, Series};
 use crate::broker::statistics::queue_index::{Indexed, QueueIndex};
-use crate::broker::statistics::report::ById;
 use crate::broker::statistics::{ConsumerView, NodeView, Parts, Subject, View};
 use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::Call;
@@ -106,16 +104,25 @@ async fn of_vhosts(call: &Call, mut vhosts: Vec<Arc<Vhost>>) -> Answer {
     list_chosen(call, move |choice| {
         let column = read.map(|read| figures.view.column(read));
         vhosts.sort_unstable_by(|a, b| a.name().cmp(b.name()));
-        let listed = |vhost| Listed {
-            index: broker.queue_indexes().of(&vhost),
-            context: Arc::new((Arc::clone(&figures), vhost)),
-            column: column.as_ref(),
+        let listed = |vhost| {
+            let index = broker.queue_indexes().of(&vhost);
+            // In a loop of their own, the look-ups wait for memory side by side.
+            let levels = column.as_ref().map(|column| {
+                let ids = index.queues().iter().map(|it| &it.id);
+                ids.map(|id| column.get(id).copied().unwrap_or(0)).collect()
+            });
+            Listed {
+                context: Arc::new((Arc::clone(&figures), vhost)),
+                index,
+                levels,
+            }
         };
         let vhosts: Vec<_> = vhosts.into_iter().map(listed).collect();
+        drop(column);
         let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.index.queues().len()).sum());
         for listed in &vhosts {
-            let queues = listed.index.queues().iter();
-            rows.extend(queues.map(|indexed| Candidate { listed, indexed }));
+            let places = 0..listed.index.queues().len();
+            rows.extend(places.map(|at| Candidate { listed, at }));
         }
         choice.among(rows, |it| it.row())
     })
@@ -194,24 +201,29 @@ struct QueueRow {
 }
 
 /// What the queues of a vhost share while a list is filtered and sorted.
-struct Listed<'a> {
+struct Listed {
     context: Context,
     index: Arc<QueueIndex>,
-    /// The level that the list is sorted by, if it is one.
-    column: Option<&'a ById<QueueId, u64>>,
+    /// The level that the list is sorted by, if it is one, in the order of the index.
+    levels: Option<Vec<u64>>,
 }
 
 /// A queue meanwhile, which is visited for unusual fields alone.
 struct Candidate<'a> {
-    listed: &'a Listed<'a>,
-    indexed: &'a Indexed,
+    listed: &'a Listed,
+    /// In the index.
+    at: usize,
 }
 
 impl Candidate<'_> {
+    fn indexed(&self) -> &Indexed {
+        &self.listed.index.queues()[self.at]
+    }
+
     fn row(&self) -> QueueRow {
         QueueRow {
             context: Arc::clone(&self.listed.context),
-            queue: Arc::clone(&self.indexed.queue),
+            queue: Arc::clone(&self.indexed().queue),
             is_detailed: false,
         }
     }
@@ -423,7 +435,7 @@ impl Row for Candidate<'_> {
     const COME_IN_ORDER: bool = true;
 
     fn name(&self) -> &[u8] {
-        self.listed.index.name(self.indexed)
+        self.listed.index.name(self.indexed())
     }
 
     fn vhost(&self) -> &str {
@@ -431,10 +443,11 @@ impl Row for Candidate<'_> {
     }
 
     fn key(&self, field: &str) -> Option<Key<'_>> {
-        let (queue, id, shard) = (&self.indexed.queue, self.indexed.id, self.indexed.shard);
-        if let Some(column) = self.listed.column {
-            return Some(column.get(&id).copied().unwrap_or(0).into());
+        if let Some(levels) = &self.listed.levels {
+            return Some(levels[self.at].into());
         }
+        let indexed = self.indexed();
+        let (queue, id, shard) = (&indexed.queue, indexed.id, indexed.shard);
         let (figures, vhost) = &*self.listed.context;
         let series = [Series::Queue(id).key()];
         Some(match field {
