@@ -123,8 +123,8 @@ fn name_at(names: &[u8], at: usize) -> &[u8] {
     &names[at + 1..][..names[at].into()]
 }
 
-/// Sorts names whose first `depth` bytes are the same, by numbers: in a third of the time that
-/// comparing them takes, and in place.
+/// Sorts names whose first `depth` bytes are the same, by numbers: most comparisons visit no name,
+/// and nothing is allocated.
 fn sort(queues: &mut [Indexed], names: &[u8], depth: usize) {
     // Names that differ only in the zeros that they end with are alike at every depth.
     if queues.len() <= FEW || depth > u8::MAX.into() {
