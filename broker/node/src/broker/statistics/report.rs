@@ -536,7 +536,7 @@ pub(crate) struct Target {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Consumer {
-    /// Of its [`Holder`].
+    /// Of its holder.
     #[prost(uint32, tag = "1")]
     pub(crate) number: u32,
     #[prost(bytes = "vec", tag = "2")]
