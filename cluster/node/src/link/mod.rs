@@ -98,6 +98,8 @@ pub struct LinkOptions {
     pub handshake_timeout: Duration,
     /// A control connection whose bytes are not acknowledged for so long is given up.
     pub silence_limit: Duration,
+    /// How long a stop waits for messages to be written.
+    pub stop_timeout: Duration,
 }
 
 impl LinkOptions {
@@ -113,6 +115,7 @@ impl LinkOptions {
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(5),
             silence_limit: Duration::from_secs(3),
+            stop_timeout: Duration::from_secs(1),
         }
     }
 
@@ -311,7 +314,7 @@ impl Links {
         self.shared.credentials.cluster()
     }
 
-    /// Writes what waits, for at most a second, and ends every link for good.
+    /// Writes what waits, within [`LinkOptions::stop_timeout`], and ends every link for good.
     ///
     /// # Panics
     /// When a thread panicked in [`Self::set_peers`].
@@ -330,7 +333,7 @@ impl Links {
                 peer.unlinked().await;
             }
         };
-        let in_time = tokio::time::timeout(Duration::from_secs(1), drained).await;
+        let in_time = tokio::time::timeout(self.shared.options.stop_timeout, drained).await;
         self.shared.peers.store(Arc::default());
         peers.values().for_each(|peer| peer.end());
         for peer in peers.values().chain(ending.values()) {

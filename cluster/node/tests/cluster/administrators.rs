@@ -30,7 +30,7 @@ async fn set_version(node: &Node, version: u32) {
                 wait: WaitFor::Nothing,
             }]);
         }
-        is_set
+        is_set.then_some(()).ok_or(directory)
     })
     .await;
 }
@@ -47,10 +47,7 @@ async fn half(name: &str) -> ([Folder; 2], Node) {
         !made.expect("it has the definitions"),
         "it was made with the cluster"
     );
-    eventually("each folder's administrator has a row", || {
-        (admins(&one).len() == 2).then_some(())
-    })
-    .await;
+    admins_entered(&one, 2).await;
     // While it answers, the cluster's version is raised to what both can do.
     two.cluster.stop().await;
     drop(two);

@@ -38,8 +38,8 @@ async fn every_node_lets_others_in_and_no_log_has_the_key_for_it() {
     assert!(!ids.contains(&four.cluster.node()));
     // Until then an administrator's key is in a folder of another name.
     for (node, folder) in [(&two, &folders[1]), (&three, &folders[2]), (&four, &fourth)] {
-        let is_made = async || node.cluster.make_admin(&folder.0).await.is_ok();
-        retried("its administrator", is_made).await;
+        let make = async || node.cluster.make_admin(&folder.0).await;
+        retried("its administrator", make).await;
     }
     for folder in folders.iter().chain([&fourth]) {
         let found = with_keys(&folder.0);

@@ -13,6 +13,7 @@ mod rotation;
 mod strangers;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -516,8 +517,8 @@ async fn a_node_that_was_away_hears_of_a_leader_that_has_joined_meanwhile() {
     // The balance of leads may take the wish back.
     retried("it leads", async || {
         let leads = two.status(shard).leader.is_some_and(|(_, it)| it == id);
-        let _ = one.cluster.prefer_leader(shard, id).await;
-        leads
+        let wished = one.cluster.prefer_leader(shard, id).await;
+        leads.then_some(()).ok_or(wished)
     })
     .await;
     // At another address than before, too.
@@ -530,22 +531,19 @@ async fn a_node_that_was_away_hears_of_a_leader_that_has_joined_meanwhile() {
     three.propose(2).await;
 }
 
-/// Tries until it succeeds.
-async fn retried(what: &str, mut attempt: impl AsyncFnMut() -> bool) {
+/// Tries until it succeeds; else tells the last error.
+async fn retried<T, E: Debug>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T, E>) {
     let until = Instant::now() + PATIENCE;
     let mut period = tokio::time::interval(Duration::from_millis(50));
-    while !attempt().await {
-        assert!(Instant::now() < until, "not in time: {what}");
+    while let Err(error) = attempt().await {
+        assert!(Instant::now() < until, "not in time: {what}: {error:?}");
         period.tick().await;
     }
 }
 
 /// Waits until all is where it belongs.
 async fn rested(node: &Node) {
-    let until = Instant::now() + PATIENCE;
-    let mut period = tokio::time::interval(Duration::from_millis(50));
-    loop {
-        period.tick().await;
+    retried("rest", async || {
         let overview = node.cluster.overview().await;
         let layout = node.cluster.layout(&node.cluster.placed(&overview));
         let directory = &overview.directory;
@@ -555,11 +553,18 @@ async fn rested(node: &Node) {
         let tidy = directory.replicas.values().all(|row| {
             row.value.retired.is_empty() && row.value.gone.is_empty() && row.value.lost.is_empty()
         });
-        if layout.is_empty() && settled && tidy {
-            return;
-        }
-        assert!(Instant::now() < until, "no rest: {layout:?} {directory:?}");
-    }
+        let is_at_rest = layout.is_empty() && settled && tidy;
+        is_at_rest
+            .then_some(())
+            .ok_or_else(|| (layout, directory.clone()))
+    })
+    .await;
+}
+
+/// Waits until the administrators of so many folders have their rows, which come by themselves.
+async fn admins_entered(node: &Node, folders: usize) {
+    let have_rows = || (node.cluster.directory().admins.len() == folders).then_some(());
+    eventually("each folder's administrator has a row", have_rows).await;
 }
 
 fn row(node: &Node, shard: ShardId) -> Replicas {
@@ -688,10 +693,8 @@ async fn a_node_that_is_replaced_gives_its_places_to_the_other() {
     let now = on(new);
     assert!(had.iter().all(|shard| now.contains(shard)), "{now:?}");
     // The node that leaves may be handing the lead of the definitions over.
-    retried("a look at the layout", async || {
-        nodes[0].cluster.lay_out_now().await.is_ok()
-    })
-    .await;
+    let look = async || nodes[0].cluster.lay_out_now().await;
+    retried("a look at the layout", look).await;
     tokio::time::timeout(PATIENCE, nodes[1].cluster.dismissed())
         .await
         .expect("it has left");

@@ -18,10 +18,7 @@ async fn who_may_not_join_changes_nothing() {
 
     let member = start(&folders[2], Some(&used)).await;
     settled(&[&one, &member], 1, 1).await;
-    eventually("each folder's administrator has a row", || {
-        (one.cluster.directory().admins.len() == 2).then_some(())
-    })
-    .await;
+    admins_entered(&one, 2).await;
     let before = one.cluster.directory();
     let blank = &folders[3].0;
     assert_eq!(refusal(refused(blank, &used).await), Refusal::UsedUp);

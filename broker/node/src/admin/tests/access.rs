@@ -142,9 +142,10 @@ async fn guesses_hold_up_nobody_else() {
     let guesses: Vec<_> = (0..30).map(guess).collect();
     for (name, from) in [("ann", here), ("bob", there)] {
         let known = identify(name, format!("{name}'s"), from);
-        let known = tokio::time::timeout(AT_ONCE, known).await;
-        assert!(known.expect("at once").is_ok(), "{name}");
+        assert!(known.await.is_ok(), "{name}");
     }
+    let waiting = guesses.iter().filter(|it| !it.is_finished());
+    assert!(waiting.count() > 1, "they have waited behind the guesses");
     let mut unchecked = 0;
     for guess in guesses {
         let refused = guess.await.expect("ends").expect_err("is wrong");

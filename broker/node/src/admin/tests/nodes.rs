@@ -67,6 +67,18 @@ async fn shards(cluster: &mut Client) -> Vec<proto::Shard> {
     answer.expect("answers").into_inner().shards
 }
 
+/// The shards without the positions of their logs, which go on by themselves.
+async fn layout(cluster: &mut Client) -> Vec<proto::Shard> {
+    let mut all = shards(cluster).await;
+    for shard in &mut all {
+        shard.committed = 0;
+        for replica in &mut shard.replicas {
+            (replica.last, replica.last_term) = (None, None);
+        }
+    }
+    all
+}
+
 fn ids(status: &proto::ClusterStatusResponse) -> Vec<u64> {
     status.nodes.iter().map(|node| node.id).collect()
 }
@@ -137,7 +149,7 @@ async fn a_shard_is_recovered_only_where_no_majority_is_left_and_with_consent() 
     .await;
 
     let version = nodes[0].version();
-    let before = shards(&mut cluster).await;
+    let before = layout(&mut cluster).await;
     for node in [0, 1] {
         let shown = recover(&mut cluster, 1, node, false).await.expect("shows");
         assert!(!shown.recovered);
@@ -158,7 +170,7 @@ async fn a_shard_is_recovered_only_where_no_majority_is_left_and_with_consent() 
     let text = refusal(recover(&mut cluster, 1, 1, true).await);
     assert!(text.contains("recover shard 0 first"), "{text}");
     assert_eq!(nodes[0].version(), version, "nothing has changed");
-    assert_eq!(shards(&mut cluster).await, before, "here neither");
+    assert_eq!(layout(&mut cluster).await, before, "here neither");
 
     for shard in 0..=2 {
         let recovered = recover(&mut cluster, shard, 1, true).await;
@@ -202,16 +214,14 @@ async fn a_node_that_hears_from_no_leader_shows_what_there_is_and_changes_nothin
 async fn a_node_takes_the_places_of_one_that_leaves() {
     let nodes = nodes(4).await;
     let mut cluster = client(&nodes[0]).await;
-    let before = shards(&mut cluster).await;
+    let before = layout(&mut cluster).await;
     let itself = proto::ReplaceNodeRequest { node: 2, by: 2 };
     let text = refusal(cluster.replace_node(itself).await);
     assert!(text.contains("cannot replace itself"), "{text}");
     let nobody = proto::ReplaceNodeRequest { node: 2, by: 9 };
     let answer = cluster.replace_node(nobody).await;
     assert_eq!(answer.err().map(|it| it.code()), Some(Code::NotFound));
-    let places = |all: &[proto::Shard]| Vec::from_iter(all.iter().map(on));
-    let now = shards(&mut cluster).await;
-    assert_eq!(places(&now), places(&before), "nothing has changed");
+    assert_eq!(layout(&mut cluster).await, before, "nothing has changed");
 
     let request = proto::ReplaceNodeRequest { node: 2, by: 4 };
     let text = done(cluster.replace_node(request).await).await;

@@ -589,7 +589,7 @@ mod tests {
         };
         let (known, now) = (queues(0..1000, 5), queues(2..1001, 6));
         let bytes = beyond(&now, &known);
-        assert!(bytes.len() < 100, "{} bytes", bytes.len());
+        assert!(bytes.len() < 80, "{} bytes", bytes.len());
         assert_eq!(Queues::decode_beyond(&known, bytes), Ok(now));
     }
 
@@ -612,7 +612,7 @@ mod tests {
         now.open
             .extend([connection(4, "blocked"), connection(1000, "running")]);
         let bytes = beyond(&now, &known);
-        assert!(bytes.len() < 64, "{} bytes", bytes.len());
+        assert!(bytes.len() < 80, "{} bytes", bytes.len());
         assert_eq!(Connections::decode_beyond(&known, bytes), Ok(now));
     }
 

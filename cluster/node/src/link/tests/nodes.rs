@@ -212,9 +212,17 @@ async fn what_waits_is_bounded_in_bytes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopping_writes_what_waits() {
     let cluster = Cluster::new(1);
-    let [one, mut two] = pair(&cluster).await;
-    // Little enough for a busy machine: a stop waits a second at most.
-    let body = Bytes::from(vec![1; 1 << 17]);
+    let patient = LinkOptions {
+        stop_timeout: DEADLINE,
+        ..options(1)
+    };
+    let any = "127.0.0.1:0".parse().expect("an address");
+    let one = Node::start_at(any, &keys(&cluster, 1), patient).await;
+    let mut nodes = [one, Node::start(&cluster, 2).await];
+    join(&mut nodes).await;
+    let [one, mut two] = nodes;
+    // More than the sockets' buffers hold.
+    let body = Bytes::from(vec![1; 1 << 20]);
     for _ in 0..20 {
         assert!(one.links.send(NodeId(2), Class::Data, [body.clone()]));
     }

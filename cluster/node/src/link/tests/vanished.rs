@@ -4,7 +4,7 @@
 use socket2::{SockFilter, SockRef};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -66,7 +66,6 @@ async fn linked_to_a_ghost() -> (Node, [TlsStream<TcpStream>; 3]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_vanished_under_beats_is_lost_within_seconds() {
     let (mut one, _ghost) = linked_to_a_ghost().await;
-    let began = Instant::now();
     let links = one.links.clone();
     let beats = tokio::spawn(async move {
         let mut ticks = interval(Duration::from_millis(50));
@@ -76,24 +75,33 @@ async fn a_peer_that_vanished_under_beats_is_lost_within_seconds() {
             links.send(NodeId(2), Class::Control, [Bytes::from_static(b"beat")]);
         }
     });
+    // Without our limits the system would try for a quarter of an hour.
     one.lost(2).await;
     beats.abort();
-    // Without our limits the system would try for a quarter of an hour.
-    assert!(
-        began.elapsed() < Duration::from_secs(10),
-        "{:?}",
-        began.elapsed()
-    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_vanished_in_silence_is_lost_within_seconds() {
     let (mut one, _ghost) = linked_to_a_ghost().await;
-    let began = Instant::now();
     one.lost(2).await;
-    assert!(
-        began.elapsed() < Duration::from_secs(10),
-        "{:?}",
-        began.elapsed()
-    );
+}
+
+#[tokio::test]
+async fn the_system_is_told_to_give_up_within_four_seconds() {
+    let socket = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let tcp = TcpStream::connect(socket.local_addr().expect("an address"));
+    let tcp = tcp.await.expect("connects");
+    let silence = LinkOptions::new(1, 1).silence_limit;
+    crate::listener::tune(&tcp, Some(silence)).expect("is allowed");
+    let socket = SockRef::from(&tcp);
+    let limits = || {
+        let probing = socket.tcp_keepalive_interval()? * socket.tcp_keepalive_retries()?;
+        let idle = socket
+            .keepalive()?
+            .then_some(socket.tcp_keepalive_time()? + probing);
+        std::io::Result::Ok([idle, socket.tcp_user_timeout()?])
+    };
+    for limit in limits().expect("are told") {
+        assert!(limit.is_some_and(|it| it.as_secs_f64() <= 4.0), "{limit:?}");
+    }
 }
