@@ -218,8 +218,7 @@ where
     /// Ends the lane's threads, whatever waits, as the drop of the last handle does: it touches no
     /// file of its log afterwards.
     pub fn end(&self) {
-        self.shared().quit();
-        self.shared().end_disk();
+        self.owner.end();
     }
 
     /// What keeps a lane that is to stop; waits for the turn in progress, if there is one.
@@ -410,6 +409,26 @@ where
     }
 }
 
+impl<M, T> Owner<M, T>
+where
+    M: Machine + Send + 'static,
+    M::Input: Send,
+    M::Effect: Send,
+    T: Copy + Send + 'static,
+{
+    fn end(&self) {
+        self.shared.quit();
+        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(thread) = thread.take()
+            && thread.thread().id() != std::thread::current().id()
+        {
+            // When it has panicked, that was reported.
+            let _ = thread.join();
+        }
+        self.shared.end_disk();
+    }
+}
+
 impl<M, T> Drop for Owner<M, T>
 where
     M: Machine + Send + 'static,
@@ -418,18 +437,7 @@ where
     T: Copy + Send + 'static,
 {
     fn drop(&mut self) {
-        self.shared.quit();
-        let thread = self
-            .thread
-            .get_mut()
-            .unwrap_or_else(PoisonError::into_inner);
-        if let Some(thread) = thread.take()
-            && thread.thread().id() != std::thread::current().id()
-        {
-            // When it has panicked, that was reported.
-            let _ = thread.join();
-        }
-        self.shared.end_disk();
+        self.end();
     }
 }
 
