@@ -1,12 +1,13 @@
 //! Figures by queue, in memory as they are on the wire: about 20 bytes a queue.
 //!
-//! A table from another node is ready after one pass over its bytes. As a map of structs it would
-//! be ten times as large, and the first touch of so many pages is most of a first request's time.
+//! A table from another node needs only an index of its rows. As a map of structs it would be ten
+//! times as large, and the first touch of so many pages is most of a first request's time.
 //!
 //! A row is a byte with its length, the queue's id and its figures, all as varints. Zeros at its
 //! end are left out, and figures beyond those known here are passed over. Among differences, a row
 //! without figures says that the queue has none any more.
 
+use std::collections::BTreeMap;
 use std::hash::BuildHasher as _;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -143,7 +144,7 @@ pub(crate) struct Table<T> {
 }
 
 impl<T: Tabled + Clone + Default> Table<T> {
-    /// Queues whose figures are all 0 are left out.
+    /// Queues whose figures are all 0 are left out. Of one that comes twice the last row counts.
     pub(super) fn of(queues: impl Iterator<Item = (QueueId, T)>) -> Self {
         let mut rows = Vec::new();
         for (id, queue) in queues {
@@ -153,7 +154,13 @@ impl<T: Tabled + Clone + Default> Table<T> {
             }
         }
         rows.shrink_to_fit();
-        Self::of_rows(rows.into()).unwrap_or_default()
+        let rows = Bytes::from(rows);
+        let once_each = || {
+            let last = BTreeMap::from_iter(Row::all(&rows).map(|it| (it.id, it.whole)));
+            Self::of_rows(last.into_values().flatten().copied().collect())
+        };
+        let table = Self::of_rows(rows.clone()).or_else(once_each);
+        table.unwrap_or_default()
     }
 
     /// `None` where a row is cut short, two are of one queue, or they are 4 GiB.
@@ -251,8 +258,6 @@ impl<T: Tabled + Clone + Default> PartialEq for Table<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use warren_broker_core::session::tally::Count;
 
     use super::*;
@@ -283,6 +288,13 @@ mod tests {
         let table = Table::of([(levels.id, levels)].into_iter());
         assert_eq!(table.get(levels.id), Some(levels));
         assert_eq!(table.get(QueueId(0)), None);
+    }
+
+    #[test]
+    fn a_queue_that_comes_twice_costs_no_other_its_figures() {
+        let counts = [(1, 10), (2, 20), (1, 30)];
+        let rows = counts.map(|(id, it)| (QueueId(id), Traffic::of(Count::Ack, it)));
+        assert_eq!(Table::of(rows.into_iter()), acks(&BTreeMap::from(counts)));
     }
 
     /// Three queues, each absent, at 0, or with one of two counts.
