@@ -54,10 +54,15 @@ pub(crate) struct Message {
 impl Message {
     /// Its publishing, for the audit log.
     pub(crate) fn event(&self, vhost: &str) -> audit::Event {
-        let event = audit::Event::new("message", "publish").vhost(vhost);
-        let event = event.name(String::from_utf8_lossy(&self.exchange));
-        event.with("routing_key", String::from_utf8_lossy(&self.routing_key))
+        let routing_key = String::from_utf8_lossy(&self.routing_key);
+        publishing(vhost, &self.exchange).with("routing_key", routing_key)
     }
+}
+
+/// The audit log's event of a message that is not read yet.
+pub(crate) fn publishing(vhost: &str, exchange: &[u8]) -> audit::Event {
+    let event = audit::Event::new("message", "publish").vhost(vhost);
+    event.name(String::from_utf8_lossy(exchange))
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

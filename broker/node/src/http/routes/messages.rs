@@ -110,8 +110,8 @@ async fn publish(call: Call) -> Answer {
     if call.vhost()?.exchange(&exchange).is_none() {
         return Err(Error::missing("exchange_not_found"));
     }
-    let event = Event::new("message", "publish").vhost(call.text("vhost")?);
-    audit::describe(event.name(String::from_utf8_lossy(&exchange)));
+    // So that a body which is no message is recorded as a publish, too.
+    audit::describe(messages::publishing(call.text("vhost")?, &exchange));
     let fields = call.fields().await?;
     let message = match call.body.bytes.len() > AT_ONCE_BYTES_MAX {
         true => blocking(move || message(exchange, &fields)).await??,
