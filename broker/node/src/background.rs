@@ -3,12 +3,16 @@
 //! They give way to the node's other threads, and still get a tenth of a busy processor: operators
 //! look most when a node is overloaded. Work that holds the lane's lock does not belong here.
 
+mod migration;
+
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
 use std::sync::LazyLock;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
+
+pub(crate) use self::migration::{continue_on, migrating};
 
 /// Only their pools of blocking threads are used.
 static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| pool("background", Class::Batch));
@@ -20,9 +24,12 @@ thread_local! {
 }
 
 /// Linux's classes of threads.
-#[derive(Clone, Copy)]
-enum Class {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Class {
     Batch,
+    /// A core that nobody wants, and that still counts as free for threads that wake. On a busy
+    /// machine work takes hundreds of times as long: it must be short, and hold locks for moments
+    /// only. Who waits for one leaves its own core to it.
     Idle,
 }
 
@@ -41,22 +48,17 @@ fn pool(name: &str, class: Class) -> Option<Runtime> {
 
 /// As `tokio::task::spawn_blocking`: the work has the caller's runtime, with its timers.
 pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    spawn_on(POOL.as_ref(), work)
-}
-
-/// The same on a core that nobody wants, and that still counts as free for threads that wake.
-/// On a busy machine it takes hundreds of times as long: the work must be short, and take no lock
-/// but the allocator's. Who waits for that one leaves its own core to it.
-pub(crate) fn spawn_idle<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
-    spawn_on(IDLE_POOL.as_ref(), work)
+    spawn_on(Class::Batch, work)
 }
 
 fn spawn_on<T: Send + 'static>(
-    pool: Option<&Runtime>,
+    class: Class,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
+    let pool = match class {
+        Class::Batch => POOL.as_ref(),
+        Class::Idle => IDLE_POOL.as_ref(),
+    };
     let caller = Handle::current();
     let pool = pool.map_or(&caller, Runtime::handle).clone();
     pool.spawn_blocking(move || {
@@ -137,6 +139,8 @@ fn give_way(_: Class) {}
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use super::{Class, spawn_on};
+
     fn policy() -> i32 {
         // SAFETY: the call has no pointers.
         unsafe { libc::sched_getscheduler(0) }
@@ -161,7 +165,7 @@ mod tests {
         drop(here);
         // Nobody waits for it any more when it ends, as when the reader of a list has left.
         let (go, gone) = std::sync::mpsc::channel();
-        drop(super::spawn_idle(move || (gone.recv(), there)));
+        drop(spawn_on(Class::Idle, move || (gone.recv(), there)));
         go.send(()).expect("is waited for");
         for _ in 0..2 {
             let by = tokio::time::timeout(std::time::Duration::from_secs(60), dropped.recv());
@@ -174,7 +178,7 @@ mod tests {
         let before = policy();
         let there = super::spawn(policy).await.expect("runs");
         assert_eq!((there, policy()), (libc::SCHED_BATCH, before));
-        let idle = super::spawn_idle(policy).await.expect("runs");
+        let idle = spawn_on(Class::Idle, policy).await.expect("runs");
         assert_eq!(idle, libc::SCHED_IDLE);
     }
 }

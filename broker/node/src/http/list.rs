@@ -1,8 +1,8 @@
 //! Lists: filtered, sorted, cut into pages, and written as they are sent.
 //!
 //! Invariants:
-//! - rows are gathered, sorted and written on blocking threads, a piece at a time: a client that
-//!   reads slowly holds its rows, and no thread;
+//! - rows are gathered, sorted and written in the background, a piece at a time, and after the
+//!   first piece sent from there: a client that reads slowly holds its rows, and no thread;
 //! - only rows that go out are serialised, unless the sort is by a field that has no [`Row::key`];
 //! - few long lists are under way at a time, none for ever, and none faster than [`ROW_TIME_MIN`].
 
@@ -10,9 +10,11 @@ mod order;
 mod page;
 
 use std::io;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
+use futures_lite::future::yield_now;
 use futures_lite::{StreamExt as _, stream};
 use serde::Serialize;
 use serde_json::Value;
@@ -26,10 +28,10 @@ use super::call::Call;
 use super::columns::Columns;
 use super::error::Error;
 use super::route::Gives;
-use crate::background::{self, Freed};
+use crate::background::{Class, Freed, continue_on};
 
-/// Bytes that are written in one turn: a thread that serves clients hands them to the socket.
-const PIECE_BYTES: usize = 128 << 10;
+/// Bytes that are written and sent in one turn.
+const PIECE_BYTES: usize = 256 << 10;
 /// The same for the first turn of so few rows, which is to hold any usual page.
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_ROWS: usize = 2000;
@@ -206,19 +208,24 @@ fn streamed<R: Serialize + Send + 'static>(
     };
     let rest = stream::try_unfold((Some(writer), pace), |(writer, mut pace)| async move {
         let Some(writer) = writer else {
+            continue_on(None).await;
             return Ok::<_, io::Error>(None);
         };
-        pace.keep(writer.rows.len()).await?;
-        // Room for the row that fills it: else each piece is copied as it grows. It is taken here,
-        // where it is freed: an idle thread may have the lock of its own heap for long.
-        let piece = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 8);
-        let write = move || writer.piece(piece, PIECE_BYTES);
-        let written = match pace.is_behind {
-            true => blocking(write).await,
-            false => background::spawn_idle(write).await.map_err(Error::from),
+        // The connection sends the last piece when it finds no further one.
+        yield_now().await;
+        let (class, turn) = match pace.is_behind {
+            true => (Class::Batch, answer::turn().await),
+            false => (Class::Idle, None),
         };
+        continue_on(Some(class)).await;
+        let left = writer.rows.len();
+        // Room for the row that fills it: else each piece is copied as it grows.
+        let piece = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 8);
         let cut_short = |_| io::Error::other("a list was cut short");
-        let (piece, writer) = written.and_then(|it| it).map_err(cut_short)?;
+        let (piece, writer) = writer.piece(piece, PIECE_BYTES).map_err(cut_short)?;
+        drop(turn);
+        // A timer would wake a thread of the message path, twice.
+        thread::sleep(pace.pause(left)?);
         Ok(Some((piece, (writer, pace))))
     });
     Body::from_stream(stream::once(Ok(first)).chain(rest))
@@ -235,23 +242,22 @@ struct Pace {
 }
 
 impl Pace {
-    /// Waits until the next piece is due, where so many rows are left.
-    async fn keep(&mut self, left: usize) -> io::Result<()> {
+    /// How long it is until a piece is due that begins with so many rows left.
+    fn pause(&mut self, left: usize) -> io::Result<Duration> {
         let sent = u32::try_from(self.rows - left).unwrap_or(u32::MAX);
         let (due, taken) = (ROW_TIME_MIN * sent, self.began.elapsed());
         self.is_behind |= taken > due + BEHIND_MAX;
-        if let Some(pause) = due.checked_sub(taken) {
-            tokio::time::sleep(pause).await;
-        } else if taken > STREAM_TIME_MAX {
+        if taken > due.max(STREAM_TIME_MAX) {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        Ok(())
+        Ok(due.saturating_sub(taken))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::background::migrating;
 
     #[tokio::test]
     async fn a_list_that_was_behind_waits_for_no_idle_core_again() {
@@ -268,21 +274,37 @@ mod tests {
             (early, true),
         ] {
             pace.began = began;
-            pace.keep(1).await.expect("is in time");
+            pace.pause(1).expect("is in time");
             assert_eq!(pace.is_behind, is_behind);
         }
     }
 
+    /// A number that is not written on a thread of the message path; the first one on an idle core.
+    struct Aside(u64);
+
+    const ROWS: u32 = 100_000;
+    const FIRST: u64 = u64::MAX - ROWS as u64;
+
+    impl Serialize for Aside {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            let here = thread::current();
+            let may_be_behind = self.0 > FIRST && here.name() == Some("background");
+            assert!(here.name() == Some("idle") || may_be_behind, "{here:?}");
+            self.0.serialize(serializer)
+        }
+    }
+
     #[tokio::test]
-    async fn a_long_list_comes_whole_and_keeps_its_pace() {
-        const ROWS: u32 = 50_000;
+    async fn a_long_list_comes_whole_from_the_background_and_keeps_its_pace() {
+        let rows = (FIRST..u64::MAX).map(Aside);
         let writer = Writer {
-            rows: Freed::new(Vec::from_iter(u64::MAX - u64::from(ROWS - 1)..=u64::MAX).into_iter()),
+            rows: Freed::new(Vec::from_iter(rows).into_iter()),
             columns: Columns::All,
             tail: "]",
         };
         let (place, began) = (STREAMS.acquire().await.expect("is open"), Instant::now());
-        let text = axum::body::to_bytes(streamed(b"[".to_vec(), writer, place), usize::MAX).await;
+        let reading = axum::body::to_bytes(streamed(b"[".to_vec(), writer, place), usize::MAX);
+        let text = migrating(reading).await.expect("has not panicked");
         // The last piece, an eighth of all at most, is not waited for.
         assert!(began.elapsed() >= ROW_TIME_MIN * ROWS * 3 / 4);
         let rows: Vec<u64> = serde_json::from_slice(&text.expect("is whole")).expect("is JSON");

@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 
+use crate::background::{continue_on, migrating};
 use crate::net::socket::{Socket, note_failure};
 use crate::places::Places;
 use crate::tls::Tls;
@@ -97,24 +98,43 @@ async fn converse(
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(ConnectInfo(peer));
-        router.clone().oneshot(request)
+        let router = router.clone();
+        async move {
+            // The answer before may have taken the connection elsewhere.
+            continue_on(None).await;
+            router.oneshot(request).await
+        }
     });
-    let served = http1::Builder::new()
+    let mut serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(silence)
-        .serve_connection(TokioIo::new(stream), service)
-        .await;
-    if let Err(error) = served {
+        .serve_connection(TokioIo::new(stream), service);
+    let served = migrating(async move { ((&mut serving).await, serving) }).await;
+    if let Ok((Err(error), connection)) = served {
         tracing::debug!(%peer, %error, "HTTP connection ended");
+        // A body has broken off. HTTP/1.0 would take an orderly close for its end.
+        if error.is_user() {
+            let stream = connection.into_parts().io.into_inner();
+            let _ = SockRef::from(stream.tcp()).set_linger(Some(Duration::ZERO));
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use axum::routing::get;
+    use futures_lite::stream;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::background::Class;
+
+    async fn connected(router: Router) -> (TcpStream, tokio::task::JoinHandle<()>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
+        let stream = TcpStream::connect(listener.local_addr().expect("bound")).await;
+        let server = tokio::spawn(serve(listener, None, router, 1));
+        (stream.expect("connects"), server)
+    }
 
     async fn ask(stream: &mut TcpStream) -> String {
         let request = b"GET / HTTP/1.1\r\nhost: here\r\nconnection: close\r\n\r\n";
@@ -122,6 +142,39 @@ mod tests {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.expect("answered");
         answer
+    }
+
+    #[tokio::test]
+    async fn the_request_after_an_answer_from_the_background_is_not_handled_there() {
+        let here = || format!("<{}>", std::thread::current().name().unwrap_or_default());
+        let aside = async move || {
+            Body::from_stream(stream::once_future(async move {
+                continue_on(Some(Class::Batch)).await;
+                std::io::Result::Ok(here())
+            }))
+        };
+        let router = Router::new().route("/", get(async move || here()));
+        let (mut stream, server) = connected(router.route("/aside", get(aside))).await;
+        let first = stream.write_all(b"GET /aside HTTP/1.1\r\nhost: here\r\n\r\n");
+        first.await.expect("sent");
+        let both = tokio::time::timeout(UNREAD_MAX, ask(&mut stream)).await;
+        let both = both.expect("are answered");
+        assert!(both.contains("<background>"), "{both}");
+        assert!(both.ends_with(&here()), "{both}");
+        server.abort();
+    }
+
+    #[tokio::test]
+    async fn a_body_that_breaks_off_resets_its_connection() {
+        let pieces = || [Ok("a part"), Err(std::io::Error::other("cut"))];
+        let broken = async move || Body::from_stream(stream::iter(pieces()));
+        let (mut stream, server) = connected(Router::new().route("/", get(broken))).await;
+        let request = stream.write_all(b"GET / HTTP/1.0\r\n\r\n");
+        request.await.expect("sent");
+        let read = stream.read_to_end(&mut Vec::new()).await;
+        let reset = std::io::ErrorKind::ConnectionReset;
+        assert_eq!(read.map_err(|it| it.kind()), Err(reset));
+        server.abort();
     }
 
     #[tokio::test]

@@ -1,7 +1,8 @@
 //! Metrics for Prometheus, under RabbitMQ's paths, names and labels, of this node alone.
 //!
 //! Always holds:
-//! - a scrape reads a snapshot, and is written in pieces on a thread that serves nobody;
+//! - a scrape reads a snapshot, and is written in pieces on a thread that serves nobody; a large
+//!   one is sent by such a thread, too, while its reader keeps up;
 //! - `/metrics` has as many series with a million queues as with none.
 
 mod clients;
@@ -22,6 +23,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use futures_lite::{StreamExt as _, stream};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
@@ -31,7 +33,7 @@ use warren_cluster::link::LinkStatus;
 use warren_cluster::{Leads, Status};
 
 use self::text::Text;
-use crate::background;
+use crate::background::{self, Class, continue_on};
 use crate::broker::Broker;
 use crate::broker::statistics::Snapshot;
 
@@ -152,27 +154,41 @@ async fn scrape(
             Vec::new()
         },
     };
-    let (sender, pieces) = mpsc::channel::<io::Result<Bytes>>(PIECES_WAITING);
-    let (runtime, end) = (Handle::current(), Instant::now() + READ_TIME_MAX);
-    background::spawn(move || {
-        let mut send = |piece| {
-            let sent = runtime.block_on(timeout_at(end, sender.send(Ok(piece))));
-            matches!(sent, Ok(Ok(())))
-        };
-        {
-            let mut text = Text::new(&mut send);
-            scrape.write(&mut text);
-            text.flush();
-        }
-        drop((turn, scrape));
-        if Instant::now() >= end {
-            // A part must not look like the whole.
-            runtime.spawn(async move { sender.send(Err(io::ErrorKind::TimedOut.into())).await });
-        }
+    let body = streamed(is_large.then_some(Class::Batch), move |text| {
+        let _turn = turn;
+        scrape.write(text);
     });
     let content_type = "text/plain; version=0.0.4; charset=utf-8";
-    let body = Body::from_stream(ReceiverStream::new(pieces));
     ([(header::CONTENT_TYPE, content_type)], body).into_response()
+}
+
+/// What `write` writes in the background; its connection goes to `place` meanwhile. A part ends
+/// with an error: it would look like the whole.
+fn streamed(place: Option<Class>, write: impl FnOnce(&mut Text<'_>) + Send + 'static) -> Body {
+    let (sender, pieces) = mpsc::channel(PIECES_WAITING);
+    let (runtime, end) = (Handle::current(), Instant::now() + READ_TIME_MAX);
+    let is_whole = background::spawn(move || {
+        let mut send = |piece| {
+            let sent = runtime.block_on(timeout_at(end, sender.send(piece)));
+            matches!(sent, Ok(Ok(())))
+        };
+        let mut text = Text::new(&mut send);
+        write(&mut text);
+        text.flush();
+        Instant::now() < end
+    });
+    let pieces = ReceiverStream::new(pieces).then(move |piece| async move {
+        continue_on(place).await;
+        Ok(piece)
+    });
+    let last = stream::once_future(async {
+        continue_on(None).await;
+        match is_whole.await {
+            Ok(true) => Ok(Bytes::new()),
+            _ => Err(io::Error::other("a scrape was cut short")),
+        }
+    });
+    Body::from_stream(pieces.chain(last))
 }
 
 impl Live {
@@ -237,5 +253,17 @@ impl Scrape {
 
     fn is_aggregated(&self) -> bool {
         self.endpoint == Endpoint::Aggregated
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_scrape_whose_writer_fails_does_not_end_well() {
+        let read = |body| axum::body::to_bytes(body, usize::MAX);
+        assert!(read(streamed(None, |_| {})).await.is_ok());
+        assert!(read(streamed(None, |_| panic!("a fault"))).await.is_err());
     }
 }
