@@ -67,6 +67,14 @@ fn spawn_on<T: Send + 'static>(
     })
 }
 
+/// Leaves the core to whoever waits for it. Linux gives even an idle thread its turn now and then,
+/// and then lets it run until the next tick.
+pub(crate) fn yield_if_idle() {
+    if CLASS.get() == Some(Class::Idle) {
+        std::thread::yield_now();
+    }
+}
+
 /// A value that is freed in the background, whoever drops it: thousands of rows take milliseconds.
 pub(crate) struct Freed<T: Send + 'static> {
     value: Option<T>,

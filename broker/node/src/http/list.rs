@@ -28,13 +28,15 @@ use super::call::Call;
 use super::columns::Columns;
 use super::error::Error;
 use super::route::Gives;
-use crate::background::{Class, Freed, continue_on};
+use crate::background::{self, Class, Freed, continue_on};
 
 /// Bytes that are written and sent in one turn.
 const PIECE_BYTES: usize = 256 << 10;
 /// The same for the first turn of so few rows, which is to hold any usual page.
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_ROWS: usize = 2000;
+/// Rows for which an idle thread keeps its core from others at most: about 50 µs.
+const ROWS_AT_ONCE: usize = 16;
 /// A turn ends after this, too: of rows with many samples a few columns make few bytes.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(200);
 /// What a long list takes at least for each row, which is three times the work: at full speed it
@@ -139,7 +141,8 @@ pub(super) async fn list_chosen<R: Serialize + Send + 'static>(
         let Chosen { head, rows, tail } = choose(&Choice { page, order })?;
         let bytes = match rows.len() {
             ..=PAGE_ROWS => PAGE_BYTES,
-            _ => PIECE_BYTES,
+            // A thread of the message path sends the first piece.
+            _ => 0,
         };
         let writer = Writer {
             rows: Freed::new(rows.into_iter()),
@@ -184,6 +187,9 @@ impl<R: Serialize + Send> Writer<R> {
             }
             self.rows.next();
             piece.push(b',');
+            if self.rows.len().is_multiple_of(ROWS_AT_ONCE) {
+                background::yield_if_idle();
+            }
             if piece.len() >= bytes || began.elapsed() > PIECE_TIME_MAX {
                 return Ok((piece, Some(self)));
             }

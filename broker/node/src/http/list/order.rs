@@ -101,7 +101,9 @@ impl Order {
             if self.is_reversed {
                 rows.reverse();
             }
-            return Ok(rows.drain(places).collect());
+            rows.truncate(places.end);
+            rows.drain(..places.start);
+            return Ok(rows);
         }
         let indexes = self.indexes(&rows, places)?;
         let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();

@@ -111,11 +111,11 @@ async fn of_vhosts(call: &Call, mut vhosts: Vec<Arc<Vhost>>) -> Answer {
                 let ids = index.queues().iter().map(|it| &it.id);
                 ids.map(|id| column.get(id).copied().unwrap_or(0)).collect()
             });
-            Listed {
+            Arc::new(Listed {
                 context: Arc::new((Arc::clone(&figures), vhost)),
                 index,
                 levels,
-            }
+            })
         };
         let vhosts: Vec<_> = vhosts.into_iter().map(listed).collect();
         drop(column);
@@ -124,7 +124,9 @@ async fn of_vhosts(call: &Call, mut vhosts: Vec<Arc<Vhost>>) -> Answer {
             let places = 0..listed.index.queues().len();
             rows.extend(places.map(|at| Candidate { listed, at }));
         }
-        choice.among(rows, |it| it.row())
+        choice.among(rows, |Candidate { listed, at }| {
+            Kept(Arc::clone(listed), at)
+        })
     })
     .await
 }
@@ -200,7 +202,7 @@ struct QueueRow {
     is_detailed: bool,
 }
 
-/// What the queues of a vhost share while a list is filtered and sorted.
+/// What the queues of a vhost share in a list.
 struct Listed {
     context: Context,
     index: Arc<QueueIndex>,
@@ -208,12 +210,15 @@ struct Listed {
     levels: Option<Vec<u64>>,
 }
 
-/// A queue meanwhile, which is visited for unusual fields alone.
+/// A queue while the list is filtered and sorted: it is visited for unusual fields alone.
 struct Candidate<'a> {
-    listed: &'a Listed,
+    listed: &'a Arc<Listed>,
     /// In the index.
     at: usize,
 }
+
+/// A candidate that was chosen. It fits in its place: a long list begins without further pages.
+struct Kept(Arc<Listed>, usize);
 
 impl Candidate<'_> {
     fn indexed(&self) -> &Indexed {
@@ -428,6 +433,13 @@ impl Serialize for QueueRow {
 impl Serialize for Candidate<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.row().serialize(serializer)
+    }
+}
+
+impl Serialize for Kept {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (listed, at) = (&self.0, self.1);
+        Candidate { listed, at }.serialize(serializer)
     }
 }
 
