@@ -36,6 +36,12 @@ impl Limit {
     pub(super) fn file_bytes(self) -> u64 {
         self.bytes / FILES
     }
+
+    /// What a trail of so many bytes is held at while it may not grow. Whole files' worth: one that
+    /// loses its oldest file to this still has the same, and so does not dwindle.
+    fn ceiling(self, total: u64) -> u64 {
+        total.div_ceil(self.file_bytes().max(1)).max(2) * self.file_bytes()
+    }
 }
 
 impl Folder {
@@ -106,6 +112,7 @@ impl Folder {
                 (next.max(now), true)
             }
         };
+        let before = (!limit.may_grow).then(|| self.sizes()).transpose()?;
         let mut file = self.open(number)?;
         emptied.as_deref().map_or(Ok(()), remove)?;
         let length = file.metadata()?.len();
@@ -125,30 +132,40 @@ impl Folder {
         if syncs && is_new {
             sync_folder(&self.0)?;
         }
+        // Behind the write, so that one which fails costs no older records.
+        if let Some(before) = before {
+            self.trim_to(limit.ceiling(total(&before)))?;
+        }
         Ok(())
     }
 
-    /// Removes the oldest files until there is room for one more. The newest stays.
+    /// Removes the oldest files until there is room for one more.
     pub(super) fn trim(&self, limit: Limit) -> io::Result<()> {
-        let size = |number| {
-            let length = fs::metadata(self.path(number)).map_or(0, |file| file.len());
-            (number, length.max(BLOCK_BYTES))
-        };
-        let mut files: Vec<(u64, u64)> = self.numbers()?.into_iter().map(size).collect();
-        let mut total: u64 = files.iter().map(|(_, bytes)| bytes).sum();
-        let allowed = match limit.may_grow {
-            true => limit.bytes,
-            false => limit.bytes.min(total.max(2 * limit.file_bytes())),
-        };
+        self.trim_to(limit.bytes - limit.file_bytes())
+    }
+
+    /// The newest file stays.
+    fn trim_to(&self, allowed: u64) -> io::Result<()> {
+        let mut files = self.sizes()?;
+        let mut total = total(&files);
         files.pop();
         for (number, bytes) in files {
-            if total + limit.file_bytes() <= allowed {
+            if total <= allowed {
                 break;
             }
             remove(&self.path(number))?;
             total -= bytes;
         }
         Ok(())
+    }
+
+    /// Its files, the oldest first, and what each takes of the disk.
+    fn sizes(&self) -> io::Result<Vec<(u64, u64)>> {
+        let size = |number| {
+            let length = fs::metadata(self.path(number)).map_or(0, |file| file.len());
+            (number, length.max(BLOCK_BYTES))
+        };
+        Ok(self.numbers()?.into_iter().map(size).collect())
     }
 
     /// Its files, and when each was last written to.
@@ -158,6 +175,10 @@ impl Folder {
         let found = paths.filter_map(|number| dated(self.path(number)));
         found.map(|(modified, path)| (path, modified)).collect()
     }
+}
+
+fn total(sizes: &[(u64, u64)]) -> u64 {
+    sizes.iter().map(|(_, bytes)| bytes).sum()
 }
 
 /// The folders of all trails and copies.

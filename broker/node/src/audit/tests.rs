@@ -290,6 +290,31 @@ async fn a_disk_that_runs_short_is_not_filled_by_strangers() {
     assert_eq!(names(&log.all(Trail::Administration)), ["in an alarm"]);
 }
 
+#[test]
+fn a_trail_that_may_not_grow_keeps_its_size_from_day_to_day() {
+    for day_bytes in [5000, 30_000, 65_000] {
+        let log = Log::unopened();
+        let mut limit = files::Limit {
+            bytes: log.audit.storage.part_bytes(),
+            may_grow: true,
+        };
+        let tomorrow = now_millis() + 2 * DAY_MILLIS;
+        let write_a_day = |limit| {
+            let folder = log.folder(Trail::Logins);
+            let written = folder.append(&vec![b'\n'; day_bytes], tomorrow, limit, false);
+            written.expect("writes");
+            log.bytes(Trail::Logins)
+        };
+        while write_a_day(limit) < limit.bytes / 2 {}
+        let held = log.bytes(Trail::Logins);
+        limit.may_grow = false;
+        for day in 0..50 {
+            let off = write_a_day(limit).abs_diff(held);
+            assert!(off < limit.file_bytes(), "{day_bytes}, day {day}: {off}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn damage_costs_its_own_lines_from_either_end() {
     let log = Log::unopened().open();
