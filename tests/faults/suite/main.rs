@@ -143,6 +143,8 @@ const TESTS: &[(&str, Test)] = tests![
     management::management_streams_long_lists_and_files,
     management::management_bounds_unread_gets_and_loses_nothing_to_them,
     management::management_records_a_get_that_cannot_settle_as_undecided,
+    management::management_ends_a_settled_get_ahead_of_a_stop,
+    management::management_records_the_publishes_of_callers_who_leave,
     management::management_serves_below_a_prefix_and_the_pages_of_allowed_sites,
     management::management_ends_every_call_without_a_majority,
     management::management_counts_a_node_that_hangs_as_down,

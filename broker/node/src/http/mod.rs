@@ -12,6 +12,7 @@ mod cors;
 mod error;
 mod fields;
 mod figures;
+mod flush;
 mod guard;
 mod list;
 mod openapi;

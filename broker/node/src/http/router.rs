@@ -80,18 +80,25 @@ async fn call(
         body: body::Received::default(),
     };
     let admitted = guard::admit(&mut call).await;
-    let broker = Arc::clone(&call.broker);
-    let record = audited::begin(broker.audit(), &call, head.uri.path());
-    let handled = async {
-        admitted?;
-        handle(call, incoming).await
+    let recorded = async move {
+        let broker = Arc::clone(&call.broker);
+        let record = audited::begin(broker.audit(), &call, head.uri.path());
+        let handled = async {
+            admitted?;
+            handle(call, incoming).await
+        };
+        let Some(record) = record else {
+            return handled.await;
+        };
+        let answer = record.run(handled).await;
+        audited::end(record, &answer);
+        answer
     };
-    let Some(record) = record else {
-        return handled.await;
-    };
-    let answer = record.run(handled).await;
-    audited::end(record, &answer);
-    answer
+    match route.method {
+        Method::GET => recorded.await,
+        // A change goes to its end and into the audit log, whatever becomes of the connection.
+        _ => tokio::spawn(recorded).await?,
+    }
 }
 
 async fn handle(mut call: Call, incoming: axum::body::Body) -> Answer {
@@ -100,13 +107,11 @@ async fn handle(mut call: Call, incoming: axum::body::Body) -> Answer {
     if !route.path.starts_with("/api/health/") && !accepts_json(&call.headers) {
         return Err(Error::bare(StatusCode::NOT_ACCEPTABLE));
     }
-    if route.method == Method::GET {
-        return (route.handler)(call).await;
+    if route.method != Method::GET {
+        call.body = body::receive(incoming, (route.body_limit)(&call.broker)).await?;
+        guard::confirm(&call).await?;
     }
-    call.body = body::receive(incoming, (route.body_limit)(&call.broker)).await?;
-    guard::confirm(&call).await?;
-    // A change of several steps goes to its end, whatever becomes of the connection.
-    tokio::spawn(crate::audit::inherit((route.handler)(call))).await?
+    (route.handler)(call).await
 }
 
 /// The decoded segments of a path; `None` where an escape is broken.

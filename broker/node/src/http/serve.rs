@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 
+use super::flush::{Watched, watching};
 use crate::background::{continue_on, migrating};
 use crate::net::socket::{Socket, note_failure};
 use crate::places::Places;
@@ -108,13 +109,13 @@ async fn converse(
     let mut serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(silence)
-        .serve_connection(TokioIo::new(stream), service);
-    let served = migrating(async move { ((&mut serving).await, serving) }).await;
+        .serve_connection(TokioIo::new(Watched(stream)), service);
+    let served = migrating(async move { (watching(&mut serving).await, serving) }).await;
     if let Ok((Err(error), connection)) = served {
         tracing::debug!(%peer, %error, "HTTP connection ended");
         // A body has broken off. HTTP/1.0 would take an orderly close for its end.
         if error.is_user() {
-            let stream = connection.into_parts().io.into_inner();
+            let Watched(stream) = connection.into_parts().io.into_inner();
             let _ = SockRef::from(stream.tcp()).set_linger(Some(Duration::ZERO));
         }
     }

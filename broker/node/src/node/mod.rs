@@ -262,6 +262,7 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
     let mut poll = tokio::time::interval(Duration::from_millis(10));
     // Half of the time is for clients, the rest for the checkpoints.
     let clients_until = tokio::time::Instant::now() + within / 2;
+    http::routes::finish_gets(clients_until).await;
     while broker.sessions().count() > 0 && tokio::time::Instant::now() < clients_until {
         poll.tick().await;
     }

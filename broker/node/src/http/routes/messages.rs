@@ -1,20 +1,18 @@
 //! Publishing a message and getting some, with the caller's permissions.
 //!
-//! Invariant: messages are settled after all of them were handed to the connection and before the
-//! end of the list is. So a caller that goes away before costs none. Once settling has begun the
-//! list is ended whatever comes of it: a caller would throw a broken one away, and all copies.
+//! Invariant: messages are settled after the kernel has all of them and before it has the end of
+//! the list. So a caller that goes away before costs none. Once settling has begun the list is
+//! ended whatever comes of it, ahead of a stop too: a caller would throw a broken one away.
 
-use std::io;
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
 use warren_protocol::ReplyCode;
 
 use crate::audit::{self, Event, Outcome};
@@ -22,6 +20,7 @@ use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::Call;
 use crate::http::error::Error;
 use crate::http::fields::Fields;
+use crate::http::flush::BodyWriter;
 use crate::http::route::Needs::Management;
 use crate::http::route::Route;
 use crate::http::route::Schema::{self, Any, Boolean, Integer, List, Map, Object, Optional, Text};
@@ -41,6 +40,10 @@ const LARGE_WAIT: Duration = Duration::from_secs(10);
 /// Places for answers with large messages: as JSON a body may have six times its bytes, and a slow
 /// reader holds three.
 static LARGE: Semaphore = Semaphore::const_new(4);
+
+/// A permit for each get between its settling and the end of its answer; a stop takes all.
+static SETTLING: Semaphore = Semaphore::const_new(SETTLING_MAX as usize);
+const SETTLING_MAX: u32 = 1 << 20;
 
 const PUBLISH: Schema = Object(
     "Publish",
@@ -212,22 +215,28 @@ async fn get(call: Call) -> Answer {
         piece.push(b']');
         return Ok(answer::json(piece));
     }
-    let (sender, pieces) = mpsc::channel(1);
+    let (writer, body) = BodyWriter::new();
+    // Where the task ends early the body breaks off, and the messages go back.
     tokio::spawn(audit::inherit(async move {
-        let sent = tokio::time::timeout(Getter::HOLD_MAX, send(&mut list, piece, &sender)).await;
-        let last = if sent == Ok(Some(())) {
-            if let Err(error) = settle(list.getter, mode, &call).await {
-                tracing::warn!(?error, "messages that were got over HTTP may come again");
-            }
-            Ok(b"]".to_vec())
-        } else {
-            drop(list);
-            Err(io::Error::other("the messages go back"))
-        };
-        // Who went away wants nothing more.
-        let _ = sender.send(last).await;
+        let sent = tokio::time::timeout(Getter::HOLD_MAX, send(&mut list, piece, &writer));
+        sent.await.ok()??;
+        let _settling = SETTLING.try_acquire().ok()?;
+        if let Err(error) = settle(list.getter, mode, &call).await {
+            tracing::warn!(?error, "messages that were got over HTTP may come again");
+        }
+        writer.write(b"]".to_vec()).await?;
+        writer.end().await
     }));
-    Ok(answer::json(Body::from_stream(ReceiverStream::new(pieces))))
+    Ok(answer::json(body))
+}
+
+/// Waits for the answers of gets that have begun to settle, and lets no other one begin.
+pub(crate) async fn finish_gets(until: Instant) {
+    let all = timeout_at(until, SETTLING.acquire_many(SETTLING_MAX)).await;
+    SETTLING.close();
+    if all.is_err() {
+        tracing::warn!("a get over HTTP is cut off ahead of its closing bracket");
+    }
 }
 
 fn options(fields: &Fields) -> Result<(AckMode, u64, Form), Error> {
@@ -271,20 +280,13 @@ fn options(fields: &Fields) -> Result<(AckMode, u64, Form), Error> {
     ))
 }
 
-/// Hands a list to the connection, and waits until that has taken all.
-async fn send(
-    list: &mut Listing,
-    first: Vec<u8>,
-    sender: &mpsc::Sender<io::Result<Vec<u8>>>,
-) -> Option<()> {
-    sender.send(Ok(first)).await.ok()?;
+/// Writes a list, and waits until the kernel has all of it.
+async fn send(list: &mut Listing, first: Vec<u8>, writer: &BodyWriter) -> Option<()> {
+    writer.write(first).await?;
     while list.next.is_some() {
-        sender.send(Ok(list.piece().await.ok()?)).await.ok()?;
+        writer.write(list.piece().await.ok()?).await?;
     }
-    // The connection asks for another piece when it has written most of the last one.
-    sender.send(Ok(b" ".to_vec())).await.ok()?;
-    drop(sender.reserve().await.ok()?);
-    Some(())
+    writer.flush().await
 }
 
 async fn settle(getter: Getter, mode: AckMode, call: &Call) -> Result<(), Error> {

@@ -27,6 +27,7 @@ mod vhosts;
 
 use std::sync::LazyLock;
 
+pub(crate) use self::messages::finish_gets;
 use super::route::Route;
 
 /// All that the API serves, in the manual's order.

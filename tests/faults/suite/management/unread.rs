@@ -1,8 +1,9 @@
-//! Callers who get large messages over HTTP and do not read them.
+//! Callers who get or publish messages over HTTP, and read the answer late or never.
 
-use std::io;
+use std::io::{self, Read as _, Write as _};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use crate::Context;
@@ -93,5 +94,64 @@ pub(crate) fn management_records_a_get_that_cannot_settle_as_undecided(
         ensure!(table.contains("message.get"), "{table}");
         Ok(())
     }))?;
+    running.stop()
+}
+
+/// The node stops as soon as the message is gone, while its reader is megabytes behind.
+pub(crate) fn management_ends_a_settled_get_ahead_of_a_stop(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    // A socket takes a megabyte at a time: with some sizes little is left for its last turn.
+    for bytes in (0..5).map(|step| 3 * BODY_BYTES + step * 300_000) {
+        let node = Node::new(context, &format!("stopped-get-{bytes}"))?;
+        let running = node.start()?;
+        runtime.block_on(async {
+            let client = Client::connect(&node.uri()).await?;
+            client.declare("large", Kind::Durable).await?;
+            client.publish("large", &vec![b'x'; bytes]).await?;
+            client.close().await
+        })?;
+        let api = Api::of(&node).login("guest", "guest");
+        let mut slow = api.leave_unread("POST /api/queues/%2F/large/get", &taking(1))?;
+        let mut text = String::new();
+        while !std::fs::read_to_string(node.log_path())?.contains("messages got")
+            && (&slow).take(32 << 10).read_to_string(&mut text)? > 0
+        {
+            // The reader's pace.
+            api.get("/api/whoami")?;
+        }
+        running.stop()?;
+        slow.read_to_string(&mut text)?;
+        let (_, body) = text.split_once("\r\n\r\n").context("no body")?;
+        let got: Value = serde_json::from_str(body).context("the message is lost")?;
+        ensure!(got[0]["payload"].as_str().map(str::len) == Some(bytes));
+    }
+    Ok(())
+}
+
+pub(crate) fn management_records_the_publishes_of_callers_who_leave(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let node = Node::new(context, "left-publishes")?;
+    let running = node.start()?;
+    let client = runtime.block_on(Client::connect(&node.uri()))?;
+    runtime.block_on(client.declare("left", Kind::Durable))?;
+    let api = Api::of(&node).login("guest", "guest");
+    let body = r#"{"routing_key":"left","properties":{},"payload":"","payload_encoding":"string"}"#;
+    for _ in 0..20 {
+        let mut leaving = api.begin("POST /api/exchanges/%2F/amq.default/publish", body.len())?;
+        // Time for its login: a caller who leaves during that has asked for nothing.
+        api.get("/api/whoami")?;
+        leaving.write_all(body.as_bytes())?;
+    }
+    runtime.block_on(eventually("each message has its record", || async {
+        let table = done(&node, &["audit", "--outcome", "success"])?;
+        let records = table.matches("message.publish").count();
+        ensure!(records > 0, "{table}");
+        client.must_hold("left", records as u64).await
+    }))?;
+    runtime.block_on(client.close())?;
     running.stop()
 }

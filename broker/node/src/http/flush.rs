@@ -1,0 +1,184 @@
+//! Bodies whose writer learns when the kernel has them. hyper and TLS buffer up to a megabyte,
+//! which ends with the process; what the kernel has is still sent.
+//!
+//! Always holds: hyper flushes its socket in each round in which its own buffer is empty, and in
+//! no other.
+
+use std::cell::RefCell;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use axum::body::Body;
+use futures_lite::stream;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{mpsc, oneshot};
+
+tokio::task_local! {
+    /// The writers that wait for the connection's next flush.
+    static WAITING: RefCell<Vec<oneshot::Sender<()>>>;
+}
+
+/// Runs a connection whose socket is [`Watched`].
+pub(super) fn watching<F: Future>(connection: F) -> impl Future<Output = F::Output> {
+    WAITING.scope(RefCell::default(), connection)
+}
+
+enum Step {
+    Piece(Vec<u8>),
+    Flush(oneshot::Sender<()>),
+    End(oneshot::Sender<()>),
+}
+
+/// The source of a body, which breaks off unless it is ended. `None`: the connection is gone.
+pub(super) struct BodyWriter(mpsc::Sender<Step>);
+
+impl BodyWriter {
+    pub(super) fn new() -> (Self, Body) {
+        let (sender, mut steps) = mpsc::channel(1);
+        let pieces = stream::poll_fn(move |cx| {
+            let (writer, polled) = match ready!(steps.poll_recv(cx)) {
+                Some(Step::Piece(piece)) => return Poll::Ready(Some(Ok(piece))),
+                Some(Step::Flush(writer)) => (writer, Poll::Pending),
+                Some(Step::End(writer)) => (writer, Poll::Ready(None)),
+                None => return Poll::Ready(Some(Err(io::Error::other("a body was cut short")))),
+            };
+            WAITING.with(|it| it.borrow_mut().push(writer));
+            // Another round: hyper may have had this one's flush already.
+            cx.waker().wake_by_ref();
+            polled
+        });
+        (Self(sender), Body::from_stream(pieces))
+    }
+
+    pub(super) async fn write(&self, piece: Vec<u8>) -> Option<()> {
+        self.0.send(Step::Piece(piece)).await.ok()
+    }
+
+    /// Waits until the kernel has all that was written.
+    pub(super) async fn flush(&self) -> Option<()> {
+        self.wait(Step::Flush).await
+    }
+
+    /// The same, with the body's end.
+    pub(super) async fn end(self) -> Option<()> {
+        self.wait(Step::End).await
+    }
+
+    async fn wait(&self, step: fn(oneshot::Sender<()>) -> Step) -> Option<()> {
+        let (sender, flushed) = oneshot::channel();
+        self.0.send(step(sender)).await.ok()?;
+        flushed.await.ok()
+    }
+}
+
+/// A socket that tells of its flushes.
+pub(super) struct Watched<S>(pub(super) S);
+
+impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, into)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.0).poll_flush(cx))?;
+        for writer in WAITING.with(RefCell::take) {
+            // A writer may have run out of time.
+            let _ = writer.send(());
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::time::Duration;
+
+    use hyper::server::conn::http1;
+    use hyper::service::service_fn;
+    use hyper_util::rt::TokioIo;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
+
+    use super::*;
+
+    /// What a client gets of a connection that is dropped as soon as `write` is through. Its
+    /// socket has little room, and a buffer as TLS has.
+    async fn received(write: impl AsyncFnOnce(&mut Option<BodyWriter>) -> Option<()>) -> String {
+        let (mut client, socket) = tokio::io::duplex(64);
+        let request = client.write_all(b"GET / HTTP/1.1\r\nhost: here\r\n\r\n");
+        request.await.expect("sent");
+        let (writer, body) = BodyWriter::new();
+        let (mut writer, body) = (Some(writer), Cell::new(body));
+        let answer = |_| std::future::ready(io::Result::Ok(hyper::Response::new(body.take())));
+        let socket = TokioIo::new(Watched(BufWriter::new(socket)));
+        let connection = http1::Builder::new().serve_connection(socket, service_fn(answer));
+        let serving = async {
+            tokio::select! {
+                written = write(&mut writer) => written.expect("has a connection"),
+                ended = watching(connection) => panic!("{ended:?}"),
+            }
+        };
+        let mut text = String::new();
+        let both = async { tokio::join!(serving, client.read_to_string(&mut text)) };
+        let both = tokio::time::timeout(Duration::from_secs(60), both).await;
+        both.expect("end").1.expect("is text");
+        text
+    }
+
+    #[tokio::test]
+    async fn what_was_flushed_outlives_its_connection() {
+        let text = received(async |writer| {
+            writer.as_ref()?.write(vec![b'#'; 5000]).await?;
+            writer.as_ref()?.flush().await
+        });
+        assert_eq!(text.await.matches('#').count(), 5000);
+    }
+
+    #[tokio::test]
+    async fn a_body_that_was_ended_has_its_last_chunk() {
+        let text = received(async |writer| {
+            writer.as_ref()?.write(vec![b'#'; 5000]).await?;
+            writer.take()?.end().await
+        });
+        assert!(text.await.ends_with("#\r\n0\r\n\r\n"));
+    }
+
+    #[tokio::test]
+    async fn either_side_learns_that_the_other_is_gone() {
+        let (writer, _) = BodyWriter::new();
+        assert_eq!(writer.flush().await, None);
+        let (_, body) = BodyWriter::new();
+        assert!(axum::body::to_bytes(body, 1).await.is_err());
+    }
+}
