@@ -1,9 +1,10 @@
 //! Threads for long work that no message waits for: lists, scrapes, statistics of other nodes.
 //!
-//! They give way to the node's other threads, and still get a tenth of a busy processor: operators
+//! They give way to the node's other threads, and still get a share of a busy processor: operators
 //! look most when a node is overloaded. Work that holds the lane's lock does not belong here.
 
 mod migration;
+mod yielding;
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -13,6 +14,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
 pub(crate) use self::migration::{continue_on, migrating};
+pub(crate) use self::yielding::{yield_point, yielding};
 
 /// Only their pools of blocking threads are used.
 static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| pool("background", Class::Batch));
@@ -67,14 +69,6 @@ fn spawn_on<T: Send + 'static>(
     })
 }
 
-/// Leaves the core to whoever waits for it. Linux gives even an idle thread its turn now and then,
-/// and then lets it run until the next tick.
-pub(crate) fn yield_if_idle() {
-    if CLASS.get() == Some(Class::Idle) {
-        std::thread::yield_now();
-    }
-}
-
 /// A value that is freed in the background, whoever drops it: thousands of rows take milliseconds.
 pub(crate) struct Freed<T: Send + 'static> {
     value: Option<T>,
@@ -119,12 +113,13 @@ impl<T: Send> Drop for Freed<T> {
     }
 }
 
-/// A long slice lets any thread that wakes take the processor at once (Linux 6.12); earlier kernels
-/// go by the nice value alone. Where neither is allowed the thread stays as it is.
+/// A slice that is longer than the usual 3 ms lets a thread that wakes take the processor at once
+/// (Linux 6.12); earlier kernels go by the nice value alone. It is little longer, as a yield may
+/// forfeit all of it. Where neither is allowed the thread stays as it is.
 #[cfg(target_os = "linux")]
 fn give_way(class: Class) {
     const NICE: i32 = 10;
-    const SLICE_NANOS: u64 = 100_000_000;
+    const SLICE_NANOS: u64 = 4_000_000;
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
         sched_policy: match class {

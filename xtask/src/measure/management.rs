@@ -54,6 +54,8 @@ struct Run {
     p99: f64,
     /// See [`stolen`].
     stolen: u64,
+    /// Of the requests beside them, in milliseconds: they give way, and so take longer.
+    slowest: f64,
 }
 
 type Turn = [Run; BESIDE.len()];
@@ -157,7 +159,8 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
                 "p99, µs",
                 "ratio",
                 "quiet runs",
-                "their ratio"
+                "their ratio",
+                "slowest request, ms"
             ],
             &Vec::from_iter(publishers)
         )
@@ -242,6 +245,7 @@ fn compare(turns: &[Turn], at: usize) -> Vec<String> {
         format!("{ratio:.2} ± {error:.2}"),
         quiet(at).count().to_string(),
         format!("{quiet_ratio:.2} ± {quiet_error:.2}"),
+        Series(turns.iter().map(|turn| turn[at].slowest).collect()).shown(),
     ]
 }
 
@@ -279,14 +283,13 @@ fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<Run> 
     let before = stolen()?;
     let call = Call::new(binary).args(TRAFFIC.split(' '));
     let traffic = call.args(["--uri", &cluster.uri]).quiet().spawn()?;
-    thread::scope(|scope| {
+    let slowest = thread::scope(|scope| {
         let asking = scope.spawn(|| {
             // Who reads the answers would be on another machine.
             become_idle()?;
             thread::sleep(WARM);
-            requests
-                .iter()
-                .try_for_each(|it| time(cluster, it).map(drop))
+            let mut times = requests.iter().map(|it| time(cluster, it));
+            times.try_fold(0.0, |slowest, time| anyhow::Ok(time?.max(slowest)))
         });
         asking.join().ok().context("the requests have panicked")?
     })?;
@@ -296,6 +299,7 @@ fn beside(binary: &Path, cluster: &Broker, requests: &[Request]) -> Result<Run> 
     Ok(Run {
         p99: field(&summary, "/confirm_latency_us/p99")?,
         stolen: stolen()? - before,
+        slowest,
     })
 }
 

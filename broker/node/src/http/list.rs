@@ -28,15 +28,13 @@ use super::call::Call;
 use super::columns::Columns;
 use super::error::Error;
 use super::route::Gives;
-use crate::background::{self, Class, Freed, continue_on};
+use crate::background::{Class, Freed, continue_on, yield_point, yielding};
 
 /// Bytes that are written and sent in one turn.
 const PIECE_BYTES: usize = 256 << 10;
 /// The same for the first turn of so few rows, which is to hold any usual page.
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_ROWS: usize = 2000;
-/// Rows for which an idle thread keeps its core from others at most: about 50 µs.
-const ROWS_AT_ONCE: usize = 16;
 /// A turn ends after this, too: of rows with many samples a few columns make few bytes.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(200);
 /// What a long list takes at least for each row, which is three times the work: at full speed it
@@ -108,10 +106,7 @@ impl Choice {
             }
             None => ("[".to_owned(), "]", 0..rows.len()),
         };
-        let rows = self
-            .order
-            .select(rows, range)?
-            .into_iter()
+        let rows = yielding(self.order.select(rows, range)?)
             .map(keep)
             .collect();
         Ok(Chosen { head, rows, tail })
@@ -187,9 +182,7 @@ impl<R: Serialize + Send> Writer<R> {
             }
             self.rows.next();
             piece.push(b',');
-            if self.rows.len().is_multiple_of(ROWS_AT_ONCE) {
-                background::yield_if_idle();
-            }
+            yield_point();
             if piece.len() >= bytes || began.elapsed() > PIECE_TIME_MAX {
                 return Ok((piece, Some(self)));
             }
@@ -220,7 +213,11 @@ fn streamed<R: Serialize + Send + 'static>(
         // The connection sends the last piece when it finds no further one.
         yield_now().await;
         let (class, turn) = match pace.is_behind {
-            true => (Class::Batch, answer::turn().await),
+            true => {
+                // An idle thread that starves would keep its turn from all other requests.
+                continue_on(Some(Class::Batch)).await;
+                (Class::Batch, answer::turn().await)
+            }
             false => (Class::Idle, None),
         };
         continue_on(Some(class)).await;

@@ -6,6 +6,7 @@ use warren_broker_core::session::tally::Count;
 use super::Scrape;
 use super::queues::DELIVERIES;
 use super::text::{Metric, Text, counter, gauge};
+use crate::background::yielding;
 use crate::broker::statistics::report::{Channel, Connection, SocketCounts};
 
 /// Metrics of publishes: their names for exchanges and for channels, their help and their count.
@@ -39,7 +40,7 @@ const PUBLISHES: [([&str; 2], &str, Count); 3] = [
 impl Scrape {
     fn connections(&self) -> impl Iterator<Item = &Connection> {
         let open = self.snapshot.connections.open.values().map(|it| &**it);
-        open.filter(|it| self.allows("vhost", it.vhost.as_bytes()))
+        yielding(open).filter(|it| self.allows("vhost", it.vhost.as_bytes()))
     }
 
     pub(super) fn channels(&self) -> impl Iterator<Item = (&Connection, &Channel)> {

@@ -9,6 +9,7 @@ use warren_broker_core::topology::Queue;
 
 use super::Scrape;
 use super::text::{Text, counter, gauge};
+use crate::background::yielding;
 
 /// Metrics of deliveries: their names for queues and for channels, their help and their count.
 pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
@@ -78,7 +79,7 @@ impl Scrape {
     fn led(&self) -> impl Iterator<Item = (&Queue, QueueLevels)> {
         let queues = &self.snapshot.queues;
         let led: BTreeSet<u32> = queues.led.iter().copied().collect();
-        let all = self.topology.queues();
+        let all = yielding(self.topology.queues());
         let shown = all.filter(move |it| led.contains(&it.row.shard.0) && self.shows(it));
         shown.map(|it| (&**it, queues.levels.get(it.id()).unwrap_or_default()))
     }
@@ -210,7 +211,7 @@ pub(super) fn info(scrape: &Scrape, text: &mut Text<'_>) {
     let led: BTreeSet<u32> = scrape.snapshot.queues.led.iter().copied().collect();
     let replicas = scrape.snapshot.summary.replicas.iter();
     let hosted: BTreeSet<u32> = replicas.map(|it| it.shard).collect();
-    for queue in scrape.topology.queues().filter(|it| scrape.shows(it)) {
+    for queue in yielding(scrape.topology.queues()).filter(|it| scrape.shows(it)) {
         let membership = match queue.row.shard.0 {
             shard if led.contains(&shard) => "leader",
             shard if hosted.contains(&shard) => "follower",

@@ -4,6 +4,8 @@ use std::fmt::{Display, Write as _};
 
 use bytes::Bytes;
 
+use crate::background::yield_point;
+
 /// About so many bytes are handed on at once.
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -107,6 +109,7 @@ impl<'a> Text<'a> {
         if !self.is_read {
             return;
         }
+        yield_point();
         let out = &mut self.piece;
         out.extend([self.prefix, self.name, suffix]);
         for (at, (name, value)) in labels.iter().enumerate() {

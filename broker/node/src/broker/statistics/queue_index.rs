@@ -18,6 +18,7 @@ use warren_broker_core::topology::{Queue, Vhost};
 use warren_cluster_core::ids::ShardId;
 
 use super::UNWANTED_MAX;
+use crate::background::{yield_point, yielding};
 use crate::lock::lock;
 
 /// Queues that are fetched into the processor's cache together.
@@ -65,12 +66,12 @@ impl QueueIndex {
     /// Becomes the index of another state of its vhost.
     fn follow(&mut self, vhost: &Arc<Vhost>) {
         // It keeps its queues where they are, so that an address names one.
-        let known = self.queues.iter().map(|it| Arc::as_ptr(&it.queue));
+        let known = yielding(&self.queues).map(|it| Arc::as_ptr(&it.queue));
         let mut gone: HashSet<_, FixedState> = known.collect();
         let (queues, names) = (&mut self.queues, &mut self.names);
         let known = queues.len();
         queues.reserve_exact(vhost.queues().len().saturating_sub(known));
-        let mut new = vhost.queues().filter(|it| !gone.remove(&Arc::as_ptr(it)));
+        let mut new = yielding(vhost.queues()).filter(|it| !gone.remove(&Arc::as_ptr(it)));
         let mut some = Vec::with_capacity(VISITS_AT_ONCE);
         loop {
             some.extend(new.by_ref().take(VISITS_AT_ONCE));
@@ -92,13 +93,17 @@ impl QueueIndex {
             queues.retain(|it| !gone.contains(&Arc::as_ptr(&it.queue)));
             queues.shrink_to(2 * queues.len());
             // A stable sort merges the two that are in order.
-            queues.sort_by_key(|it| name_at(names, it.name));
-            let bytes = queues.iter().map(|it| 1 + name_at(names, it.name).len());
-            let before = std::mem::replace(names, Vec::with_capacity(bytes.sum()));
-            for queue in queues {
-                queue.name = append(names, name_at(&before, queue.name));
-            }
+            queues.sort_by_key(|it| {
+                yield_point();
+                name_at(names, it.name)
+            });
         }
+        // The names in the same order: a filter then reads them from front to back.
+        let before = std::mem::replace(names, Vec::with_capacity(names.len()));
+        for queue in yielding(queues) {
+            queue.name = append(names, name_at(&before, queue.name));
+        }
+        names.shrink_to_fit();
         self.vhost = Some(Arc::clone(vhost));
     }
 }
@@ -130,7 +135,7 @@ fn sort(queues: &mut [Indexed], names: &[u8], depth: usize) {
     if queues.len() <= FEW || depth > u8::MAX.into() {
         return queues.sort_unstable_by_key(|it| name_at(names, it.name));
     }
-    for queue in &mut *queues {
+    for queue in yielding(&mut *queues) {
         let name = name_at(names, queue.name);
         let byte = |at| name.get(depth + at).copied().unwrap_or(0);
         queue.part = u32::from_be_bytes(std::array::from_fn(byte));

@@ -22,6 +22,7 @@ use super::ledger::{Ledger, Totals};
 use super::process;
 use super::report::{Connections, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals};
 use super::table::Table;
+use crate::background::yield_point;
 use crate::broker::{Broker, events};
 
 /// Queues that are looked at between two turns of the lane.
@@ -201,6 +202,7 @@ impl Surveyor {
             .flatten()
             .filter(|it| it.messages() > 0)
         {
+            yield_point();
             messages += levels.messages();
             if let Some(queue) = topology.queue(levels.id) {
                 let totals = vhosts.entry(&queue.vhost).or_default();
@@ -209,6 +211,7 @@ impl Surveyor {
             }
         }
         for connection in ledger.connections.values() {
+            yield_point();
             let totals = vhosts.entry(&connection.vhost).or_default();
             let consumers = connection.channels.iter().map(|it| it.consumers.len());
             totals.connections += 1;

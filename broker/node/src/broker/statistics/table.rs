@@ -21,6 +21,8 @@ use warren_broker_core::session::tally::Traffic;
 use warren_broker_core::shard::census::QueueLevels;
 use warren_cluster_core::ids::ShardId;
 
+use crate::background::{yield_point, yielding};
+
 type Figures = [u64; Traffic::COUNTS];
 
 // The length of a row is to fit its byte.
@@ -103,6 +105,7 @@ impl<'a> Row<'a> {
     /// As far as they can be read.
     fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
+            yield_point();
             let row = Self::first(bytes)?;
             bytes = &bytes[row.whole.len()..];
             Some(row)
@@ -147,7 +150,7 @@ impl<T: Tabled + Clone + Default> Table<T> {
     /// Queues whose figures are all 0 are left out. Of one that comes twice the last row counts.
     pub(super) fn of(queues: impl Iterator<Item = (QueueId, T)>) -> Self {
         let mut rows = Vec::new();
-        for (id, queue) in queues {
+        for (id, queue) in yielding(queues) {
             let figures = queue.figures();
             if let Some(last) = figures.iter().rposition(|it| *it != 0) {
                 write_row(&mut rows, id.0, &figures[..=last]);

@@ -18,6 +18,7 @@ use super::peers::Subject;
 use super::report::{
     ById, Channel, Connection, Connections, Consumer, Queues, Summary, VhostTotals,
 };
+use crate::background::yielding;
 use crate::broker::Broker;
 
 const FRESH_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -313,7 +314,7 @@ impl View {
     pub(crate) fn connections(&self) -> impl Iterator<Item = (&NodeView, &Arc<Connection>)> {
         self.nodes.iter().flat_map(|node| {
             let open = node.connections.iter().flat_map(|it| it.open.values());
-            open.map(move |connection| (node, connection))
+            yielding(open).map(move |connection| (node, connection))
         })
     }
 

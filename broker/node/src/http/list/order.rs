@@ -3,12 +3,14 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::mem::needs_drop;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::Row;
+use crate::background::{yield_point, yielding};
 use crate::http::call::Call;
 use crate::http::columns::Columns;
 use crate::http::error::Error;
@@ -108,7 +110,11 @@ impl Order {
         let indexes = self.indexes(&rows, places)?;
         let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();
         let selected = indexes.into_iter().filter_map(|index| rows[index].take());
-        Ok(selected.collect())
+        let selected = yielding(selected).collect();
+        if needs_drop::<R>() {
+            yielding(rows).for_each(drop);
+        }
+        Ok(selected)
     }
 
     /// Where the rows of these places stand.
@@ -148,6 +154,7 @@ impl Order {
         order: impl Fn(&Entry<'a, T>, &Entry<'a, T>) -> Ordering,
     ) -> Result<Vec<usize>, Error> {
         let compare = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
+            yield_point();
             let (a, b) = if self.is_reversed { (b, a) } else { (a, b) };
             order(a, b).then(a.index.cmp(&b.index))
         };
@@ -162,7 +169,7 @@ impl Order {
         let room = 2 * places.end + SPARE_ENTRIES;
         let mut entries = Vec::with_capacity(room.min(all.len()));
         let mut bound = None;
-        for entry in all {
+        for entry in yielding(all) {
             let entry = entry?;
             if bound.as_ref().is_some_and(|it| compare(&entry, it).is_gt()) {
                 continue;

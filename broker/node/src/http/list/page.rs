@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 
 use super::Row;
+use crate::background::yield_point;
 use crate::http::call::{Call, pattern};
 use crate::http::error::Error;
 
@@ -82,12 +83,16 @@ impl Page {
         if !self.is_regex {
             let part = self.name.as_bytes();
             let is_part = |window: &[u8]| window.eq_ignore_ascii_case(part);
-            rows.retain(|row| row.name().windows(part.len()).any(is_part));
+            rows.retain(|row| {
+                yield_point();
+                row.name().windows(part.len()).any(is_part)
+            });
             return Ok(());
         }
         let pattern = pattern("name", "(?i)", &self.name)?;
         let (began, mut seen, mut is_late) = (Instant::now(), 0, false);
         rows.retain(|row| {
+            yield_point();
             seen += 1;
             is_late |= seen % NAMES_AT_A_TIME == 0 && began.elapsed() > FILTER_TIME_MAX;
             !is_late && pattern.matches(row.name())

@@ -15,6 +15,7 @@ use warren_broker_core::topology::{Binding, Queue, Vhost};
 use warren_protocol::FieldTable;
 
 use super::queue_changes;
+use crate::background::{yield_point, yielding};
 use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::{Call, short};
 use crate::http::error::Error;
@@ -139,8 +140,11 @@ fn rows<'a>(
 ) -> Vec<BindingRow> {
     let declared = |it| BindingRow::Declared(Arc::clone(vhost.name()), Arc::clone(it));
     let implied = queues.into_iter().cloned().map(BindingRow::Implied);
-    let mut rows: Vec<_> = implied.chain(bindings.map(declared)).collect();
-    rows.sort_by(|a, b| a.parts().cmp(&b.parts()));
+    let mut rows: Vec<_> = yielding(implied.chain(bindings.map(declared))).collect();
+    rows.sort_by(|a, b| {
+        yield_point();
+        a.parts().cmp(&b.parts())
+    });
     rows
 }
 

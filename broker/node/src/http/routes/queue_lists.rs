@@ -15,6 +15,7 @@ use warren_cluster_core::ids::ShardId;
 use super::channels::{CONSUMER, ConsumerRow};
 use super::connections::ends;
 use super::health::failed;
+use crate::background::yielding;
 use crate::broker::statistics::history::{self, Series};
 use crate::broker::statistics::queue_index::{Indexed, QueueIndex};
 use crate::broker::statistics::{ConsumerView, NodeView, Parts, Subject, View};
@@ -108,7 +109,7 @@ async fn of_vhosts(call: &Call, mut vhosts: Vec<Arc<Vhost>>) -> Answer {
             let index = broker.queue_indexes().of(&vhost);
             // In a loop of their own, the look-ups wait for memory side by side.
             let levels = column.as_ref().map(|column| {
-                let ids = index.queues().iter().map(|it| &it.id);
+                let ids = yielding(index.queues()).map(|it| &it.id);
                 ids.map(|id| column.get(id).copied().unwrap_or(0)).collect()
             });
             Arc::new(Listed {
@@ -121,7 +122,7 @@ async fn of_vhosts(call: &Call, mut vhosts: Vec<Arc<Vhost>>) -> Answer {
         drop(column);
         let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.index.queues().len()).sum());
         for listed in &vhosts {
-            let places = 0..listed.index.queues().len();
+            let places = yielding(0..listed.index.queues().len());
             rows.extend(places.map(|at| Candidate { listed, at }));
         }
         choice.among(rows, |Candidate { listed, at }| {
