@@ -10,6 +10,9 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::TcpStream;
 
+/// Bytes encrypted for one write: a whole batch of publishes, as it goes out without TLS.
+const WRITE_BYTES: usize = 256 << 10;
+
 /// Whom to believe, and what to show.
 #[derive(Debug, Clone)]
 pub(super) struct Tls {
@@ -64,7 +67,10 @@ impl Stream {
     /// The handshake goes along with the first reads and writes.
     pub(super) fn new(tcp: TcpStream, tls: Option<&Tls>) -> Result<Self, rustls::Error> {
         let tls = tls.map(|tls| ClientConnection::new(Arc::clone(&tls.config), tls.name.clone()));
-        let tls = tls.transpose()?.map(|tls| Box::new((tls, BytesMut::new())));
+        let tls = tls.transpose()?.map(|mut tls| {
+            tls.set_buffer_limit(Some(WRITE_BYTES));
+            Box::new((tls, BytesMut::new()))
+        });
         Ok(Self { tcp, tls })
     }
 

@@ -50,13 +50,16 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     let mut bytes: [Series; 2] = Default::default();
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");
-        for (at, is_secured) in [false, true].into_iter().enumerate() {
-            for (load, rates) in loads.iter().zip(&mut rates) {
+        // The two runs of a load follow each other: a machine's speed changes within seconds.
+        for (load, rates) in loads.iter().zip(&mut rates) {
+            for (rates, is_secured) in rates.iter_mut().zip([false, true]) {
                 let summary = perf(&binary, &files, is_secured, load)?;
-                rates[at].take("messages/s", field(&summary, "/receive_rate")?);
+                rates.take("messages/s", field(&summary, "/receive_rate")?);
             }
+        }
+        for (bytes, is_secured) in bytes.iter_mut().zip([false, true]) {
             let summary = perf(&binary, &files, is_secured, &idle)?;
-            bytes[at].take("bytes each", field(&summary, "/hold/rss_bytes_each")?);
+            bytes.take("bytes each", field(&summary, "/hold/rss_bytes_each")?);
         }
     }
     let median = |series: &Series| series.median().unwrap_or(f64::NAN);

@@ -25,6 +25,9 @@ use crate::tls::{Tls, x509};
 
 /// Bytes read at once from a socket that has much: rustls asks for 4 KiB at a time.
 const READ_AHEAD_BYTES: usize = 64 << 10;
+/// Bytes encrypted for one write: what a turn delivers. With rustls' own 64 KiB that takes five
+/// calls, each of which wakes the reader.
+const WRITE_BYTES: usize = 512 << 10;
 
 static HANDSHAKES: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
@@ -57,7 +60,8 @@ impl Socket {
         };
         let handshake = TlsAcceptor::from(Arc::clone(&tls.loaded().config)).accept(stream);
         let threads = HANDSHAKES.as_ref().map_err(io::Error::other)?;
-        let stream = threads.spawn(timeout_at(until, handshake)).await???;
+        let mut stream = threads.spawn(timeout_at(until, handshake)).await???;
+        stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));
         Ok(Self::Tls(Box::new(stream)))
     }
 
