@@ -130,8 +130,9 @@ impl Target {
         let Some(user) = &self.user else {
             let keys = Files::new(&self.data_dir()).admin()?.with_context(|| {
                 format!(
-                    "there is no administrator's certificate in {} (name the data folder of a \
-                     node in WARREN_DATA_DIR; `warren` also takes --data-dir, or --user)",
+                    "there is no administrator's certificate in {} (wait until its node has \
+                     started, or name the data folder of a node in WARREN_DATA_DIR; \
+                     `warren` also takes --data-dir, or --user)",
                     self.data_dir().join("admin").display()
                 )
             })?;

@@ -36,7 +36,9 @@ const HOLDING: [(&str, &str); 15] = [
 /// Beginnings of keys, with blanks between them; the first that fits counts.
 pub(super) const TABLE: [(Verdict, &str); 12] = [
     (
-        Verdict::Refused("users are Warren's own, and checked by password or certificate alone"),
+        Verdict::Refused(
+            "not supported: users are Warren's own, checked by password or certificate alone",
+        ),
         "auth_backends credential_validator default_users management.disable_basic_auth \
          prometheus.authentication ssl_options.crl trust_store",
     ),
@@ -45,7 +47,9 @@ pub(super) const TABLE: [(Verdict, &str); 12] = [
         "management.restrictions",
     ),
     (
-        Verdict::Refused("the nodes would stay apart: they join by warren.join and a token"),
+        Verdict::Refused(
+            "Warren has no peer discovery: remove it, and join by warren.join and a token",
+        ),
         "cluster_formation.peer_discovery_backend cluster_formation.classic_config cluster_nodes",
     ),
     (
