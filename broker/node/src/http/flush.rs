@@ -1,5 +1,5 @@
-//! Bodies whose writer learns when the kernel has them. hyper and TLS buffer up to a megabyte,
-//! which ends with the process; what the kernel has is still sent.
+//! Bodies whose writer learns when they have left the node. hyper and TLS buffer up to a megabyte,
+//! which ends with the process, and the kernel several, which end with a reset.
 //!
 //! Always holds: hyper flushes its socket in each round in which its own buffer is empty, and in
 //! no other.
@@ -8,15 +8,21 @@ use std::cell::RefCell;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::body::Body;
 use futures_lite::stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 
+/// Between two looks at a socket with unsent bytes: no event tells when they have gone.
+const UNSENT_PAUSE: Duration = Duration::from_millis(10);
+
+/// A writer that is told at the next flush whether the kernel has unsent bytes.
+type Waiter = oneshot::Sender<bool>;
+
 tokio::task_local! {
-    /// The writers that wait for the connection's next flush.
-    static WAITING: RefCell<Vec<oneshot::Sender<()>>>;
+    static WAITING: RefCell<Vec<Waiter>>;
 }
 
 /// Runs a connection whose socket is [`Watched`].
@@ -26,8 +32,8 @@ pub(super) fn watching<F: Future>(connection: F) -> impl Future<Output = F::Outp
 
 enum Step {
     Piece(Vec<u8>),
-    Flush(oneshot::Sender<()>),
-    End(oneshot::Sender<()>),
+    Flush(Waiter),
+    End(Waiter),
 }
 
 /// The source of a body, which breaks off unless it is ended. `None`: the connection is gone.
@@ -55,17 +61,20 @@ impl BodyWriter {
         self.0.send(Step::Piece(piece)).await.ok()
     }
 
-    /// Waits until the kernel has all that was written.
+    /// Waits until the kernel has sent all that was written.
     pub(super) async fn flush(&self) -> Option<()> {
-        self.wait(Step::Flush).await
+        while self.wait(Step::Flush).await? {
+            tokio::time::sleep(UNSENT_PAUSE).await;
+        }
+        Some(())
     }
 
-    /// The same, with the body's end.
+    /// Ends the body, and waits until the kernel has that.
     pub(super) async fn end(self) -> Option<()> {
-        self.wait(Step::End).await
+        self.wait(Step::End).await.map(drop)
     }
 
-    async fn wait(&self, step: fn(oneshot::Sender<()>) -> Step) -> Option<()> {
+    async fn wait(&self, step: fn(Waiter) -> Step) -> Option<bool> {
         let (sender, flushed) = oneshot::channel();
         self.0.send(step(sender)).await.ok()?;
         flushed.await.ok()
@@ -73,7 +82,10 @@ impl BodyWriter {
 }
 
 /// A socket that tells of its flushes.
-pub(super) struct Watched<S>(pub(super) S);
+pub(super) struct Watched<S> {
+    pub(super) socket: S,
+    pub(super) has_unsent: fn(&S) -> bool,
+}
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     fn poll_read(
@@ -81,7 +93,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, into)
+        Pin::new(&mut self.socket).poll_read(cx, into)
     }
 }
 
@@ -91,7 +103,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -99,31 +111,30 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, slices)
+        Pin::new(&mut self.socket).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.socket.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(Pin::new(&mut self.0).poll_flush(cx))?;
+        ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
         for writer in WAITING.with(RefCell::take) {
             // A writer may have run out of time.
-            let _ = writer.send(());
+            let _ = writer.send((self.has_unsent)(&self.socket));
         }
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
-    use std::time::Duration;
 
     use hyper::server::conn::http1;
     use hyper::service::service_fn;
@@ -141,7 +152,10 @@ mod tests {
         let (writer, body) = BodyWriter::new();
         let (mut writer, body) = (Some(writer), Cell::new(body));
         let answer = |_| std::future::ready(io::Result::Ok(hyper::Response::new(body.take())));
-        let socket = TokioIo::new(Watched(BufWriter::new(socket)));
+        let socket = TokioIo::new(Watched {
+            socket: BufWriter::new(socket),
+            has_unsent: |_| false,
+        });
         let connection = http1::Builder::new().serve_connection(socket, service_fn(answer));
         let serving = async {
             tokio::select! {

@@ -106,16 +106,20 @@ async fn converse(
             router.oneshot(request).await
         }
     });
+    let watched = Watched {
+        socket: stream,
+        has_unsent: Socket::has_unsent,
+    };
     let mut serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(silence)
-        .serve_connection(TokioIo::new(Watched(stream)), service);
+        .serve_connection(TokioIo::new(watched), service);
     let served = migrating(async move { (watching(&mut serving).await, serving) }).await;
     if let Ok((Err(error), connection)) = served {
         tracing::debug!(%peer, %error, "HTTP connection ended");
         // A body has broken off. HTTP/1.0 would take an orderly close for its end.
         if error.is_user() {
-            let Watched(stream) = connection.into_parts().io.into_inner();
+            let stream = connection.into_parts().io.into_inner().socket;
             let _ = SockRef::from(stream.tcp()).set_linger(Some(Duration::ZERO));
         }
     }

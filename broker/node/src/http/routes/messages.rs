@@ -1,6 +1,6 @@
 //! Publishing a message and getting some, with the caller's permissions.
 //!
-//! Invariant: messages are settled after the kernel has all of them and before it has the end of
+//! Invariant: messages are settled after all of them have left the node, and ahead of the end of
 //! the list. So a caller that goes away before costs none. Once settling has begun the list is
 //! ended whatever comes of it, ahead of a stop too: a caller would throw a broken one away.
 
@@ -280,7 +280,7 @@ fn options(fields: &Fields) -> Result<(AckMode, u64, Form), Error> {
     ))
 }
 
-/// Writes a list, and waits until the kernel has all of it.
+/// Writes a list, and waits until all of it has left the node.
 async fn send(list: &mut Listing, first: Vec<u8>, writer: &BodyWriter) -> Option<()> {
     writer.write(first).await?;
     while list.next.is_some() {
