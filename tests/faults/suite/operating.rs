@@ -163,6 +163,7 @@ pub(crate) fn operators_see_queues_and_clients_and_close_connections(
     let first = &json(&node, &words("connection list --of-user guest"))?[0];
     let peer = format!("127.0.0.1:{}", first["peer_port"]);
     lists_have_the_client(&node, &peer)?;
+    bindings_and_consumers_are_shown(&node)?;
     ends_with(&node, &words("connection close"), 2)?;
     let mut events = std::pin::pin!(client.connection.events_listener());
     done(&node, &["connection", "close", &peer, "--reason", "enough"])?;
@@ -223,6 +224,30 @@ fn lists_have_the_client(node: &Node, peer: &str) -> Result<()> {
     ] {
         ends_with(node, &words(line), 1)?;
     }
+    Ok(())
+}
+
+fn bindings_and_consumers_are_shown(node: &Node) -> Result<()> {
+    let consumers = json(node, &words("consumer list"))?;
+    let tag = consumers[0]["consumer_tag"].as_str().context("a tag")?;
+    for (line, field, narrower) in [
+        (vec!["consumer", "show", tag], "queue_name", "--queue"),
+        (
+            vec!["binding", "show", "", NASTY],
+            "routing_key",
+            "--routing-key",
+        ),
+    ] {
+        let found = json(node, &line)?;
+        ensure!(found[0][field] == NASTY && found[1].is_null(), "{found}");
+        let shown = done(node, &line)?;
+        ensure!(
+            shown.contains(field) && !shown.contains('\x1b'),
+            "{shown:?}"
+        );
+        ends_with(node, &[&line[..], &[narrower, "idle"]].concat(), 1)?;
+    }
+    ends_with(node, &words("consumer show no"), 1)?;
     Ok(())
 }
 

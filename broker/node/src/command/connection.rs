@@ -70,13 +70,23 @@ pub(crate) enum Channels {
 #[derive(Subcommand)]
 pub(crate) enum Consumers {
     /// List consumers.
-    List {
+    List(ConsumerFilter),
+    /// Show each consumer that has a tag.
+    Show {
+        /// The consumer tag, which clients on different channels may share.
+        tag: String,
         #[command(flatten)]
-        filter: Filter,
-        /// Those of this queue.
-        #[arg(long, value_name = "NAME")]
-        queue: Option<String>,
+        filter: ConsumerFilter,
     },
+}
+
+#[derive(clap::Args)]
+pub(crate) struct ConsumerFilter {
+    #[command(flatten)]
+    filter: Filter,
+    /// Those of this queue.
+    #[arg(long, value_name = "NAME")]
+    queue: Option<String>,
 }
 
 impl Filter {
@@ -178,15 +188,21 @@ pub(crate) fn run_channels(arguments: Arguments<Channels>) -> Result<i32> {
 /// Does it; gives the exit code.
 pub(crate) fn run_consumers(arguments: Arguments<Consumers>) -> Result<i32> {
     with(arguments, async |verb, mut statistics, is_json| {
-        let Consumers::List { filter, queue } = verb;
+        let (tag, ConsumerFilter { filter, queue }) = match verb {
+            Consumers::List(filter) => (None, filter),
+            Consumers::Show { tag, filter } => (Some(tag), filter),
+        };
         let request = proto::ListConnectionsRequest {
             queue: queue.clone().map(Into::into),
             ..filter.request()
         };
         let found = statistics.connections(request).await.map_err(refused)?;
-        Ok(tables::list(
-            &consumers(&channels(&found), queue.as_deref()),
-            is_json,
-        )?)
+        let mut found = consumers(&channels(&found), queue.as_deref());
+        let Some(tag) = tag else {
+            return Ok(tables::list(&found, is_json)?);
+        };
+        found.retain(|it| it.consumer.tag == tag);
+        ensure!(!found.is_empty(), "no consumer '{tag}'");
+        Ok(tables::show_each(&found, is_json)?)
     })
 }

@@ -1,6 +1,6 @@
 //! `warren exchange` and `warren binding`: how messages are routed in a vhost.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;
 
 use super::client::{self, Connection, Target, refused};
@@ -37,6 +37,16 @@ pub(crate) enum Bindings {
         /// Those to a queue or exchange of this name.
         #[arg(long, value_name = "NAME")]
         destination: Option<String>,
+    },
+    /// Show each binding from an exchange to a queue or exchange.
+    Show {
+        /// The exchange; '' is the default one.
+        source: String,
+        /// The queue or exchange.
+        destination: String,
+        /// Those with this routing key.
+        #[arg(long, value_name = "KEY")]
+        routing_key: Option<String>,
     },
 }
 
@@ -98,19 +108,41 @@ pub(crate) fn run_bindings(arguments: Arguments<Bindings>) -> Result<i32> {
         vhost,
         verb,
     } = arguments;
-    let Bindings::List {
-        source,
-        destination,
-    } = verb;
-    let is_meant = |it: &proto::Binding| {
-        source.as_ref().is_none_or(|name| it.source == *name)
-            && destination
-                .as_ref()
-                .is_none_or(|name| it.destination == *name)
+    let fits = |wanted: &Option<String>, name: &[u8]| {
+        wanted.as_ref().is_none_or(|it| it.as_bytes() == name)
     };
     client::run(async {
-        let found = bindings(target.connect().await?, vhost, is_meant).await?;
-        tables::list(&found, target.json)?;
+        let connection = target.connect().await?;
+        match verb {
+            Bindings::List {
+                source,
+                destination,
+            } => {
+                let is_meant = |it: &proto::Binding| {
+                    fits(&source, &it.source) && fits(&destination, &it.destination)
+                };
+                tables::list(&bindings(connection, vhost, is_meant).await?, target.json)?;
+            }
+            Bindings::Show {
+                source,
+                destination,
+                routing_key,
+            } => {
+                let is_meant = |it: &proto::Binding| {
+                    it.source == source
+                        && it.destination == destination
+                        && fits(&routing_key, &it.routing_key)
+                };
+                let found = bindings(connection, vhost.clone(), is_meant).await?;
+                let key = routing_key.map(|key| format!(" with routing key '{key}'"));
+                ensure!(
+                    !found.is_empty(),
+                    "no binding from '{source}' to '{destination}'{} in vhost '{vhost}'",
+                    key.unwrap_or_default()
+                );
+                tables::show_each(&found, target.json)?;
+            }
+        }
         Ok(0)
     })
 }

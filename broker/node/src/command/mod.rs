@@ -72,13 +72,13 @@ enum Command {
     Queue(queue::Arguments),
     /// Exchanges: list, show.
     Exchange(exchange::Arguments<exchange::Exchanges>),
-    /// Bindings: list.
+    /// Bindings: list, show.
     Binding(exchange::Arguments<exchange::Bindings>),
     /// Clients' connections at all nodes: list, show, close.
     Connection(connection::Arguments<connection::Connections>),
     /// Channels: list, show.
     Channel(connection::Arguments<connection::Channels>),
-    /// Consumers: list.
+    /// Consumers: list, show.
     Consumer(connection::Arguments<connection::Consumers>),
     /// Watch nodes, queues and connections.
     Top(top::Arguments),

@@ -27,6 +27,20 @@ pub(super) fn list<T: Row>(rows: &[T], is_json: bool) -> io::Result<()> {
     list.finish()
 }
 
+/// Prints all facts of things whose names need not be unique; as JSON they are always a list.
+pub(super) fn show_each<T: Row>(rows: &[T], is_json: bool) -> io::Result<()> {
+    if is_json {
+        return list(rows, is_json);
+    }
+    for (at, row) in rows.iter().enumerate() {
+        if at > 0 {
+            writeln!(io::stdout())?;
+        }
+        Details::of(row).print(is_json)?;
+    }
+    Ok(())
+}
+
 /// One thing with the lists that belong to it.
 pub(super) struct Details {
     facts: Value,
