@@ -419,6 +419,14 @@ async fn the_index_of_queues_follows_its_vhost() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_index_of_queues_is_there_before_anybody_asks() {
+    let node = start(|_| {}, json!({ "a": {}, "b": {} }), json!({})).await;
+    let is_there = async || node.broker.queue_indexes().count("/") == Some(2);
+    nodes::eventually("the index is made", is_there).await;
+    node.stop().await;
+}
+
 /// A node with the queue `q`, and a client of its HTTP API.
 async fn with_api() -> (Node, Client) {
     let node = start(|_| {}, json!({ "q": {} }), json!({})).await;

@@ -44,9 +44,6 @@ pub(crate) use self::view::{ConsumerView, NodeView, Parts, View};
 use super::{Broker, events};
 use crate::background;
 
-/// What is kept for lists goes when nobody has asked for one for so long.
-const UNWANTED_MAX: Duration = Duration::from_secs(60);
-
 /// From the end of a period until other nodes are asked for the snapshots that they make of it.
 const FOLLOW_DELAY: Duration = Duration::from_millis(500);
 
@@ -116,7 +113,6 @@ impl Broker {
             if ends_period {
                 let cache = &broker.statistics.local;
                 cache.put(Arc::clone(&snapshot), began);
-                broker.statistics.queue_indexes.forget_unwanted();
             }
             snapshot
         });
@@ -135,7 +131,7 @@ impl Broker {
     }
 }
 
-/// Fetches the parts that somebody watches.
+/// Fetches the parts that somebody watches, and renews the indexes of queues.
 async fn follow(broker: Weak<Broker>) -> Option<()> {
     tokio::time::sleep(FOLLOW_DELAY).await;
     let broker = broker.upgrade()?;
@@ -144,6 +140,8 @@ async fn follow(broker: Weak<Broker>) -> Option<()> {
         broker.statistics.summaries.follow(&cluster);
         broker.statistics.queues.follow(&cluster);
         broker.statistics.connections.follow(&cluster);
+        let topology = Arc::clone(&broker.topology());
+        broker.queue_indexes().catch_up(&topology);
     });
     following.await.ok()
 }

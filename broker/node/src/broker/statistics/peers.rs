@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -17,13 +18,15 @@ use super::cache::Cache;
 use super::editions::{Edition, Given};
 use super::history::{Key, Past};
 use super::report::{Connections, Part, Queues, Summary};
-use super::{Parts, Snapshot, Statistics, UNWANTED_MAX};
+use super::{Parts, Snapshot, Statistics};
 use crate::broker::{Broker, events};
 use crate::lock::lock;
 use crate::{audit, background};
 
 const PAST: &str = "statistics/past";
 const COMMAND: &str = "statistics/command";
+/// The time without a request after which a part is forgotten.
+const UNWANTED_MAX: Duration = Duration::from_secs(60);
 /// So many fit a question.
 const SESSIONS_AT_ONCE: usize = 1000;
 /// What AMQP's reply text has room for.

@@ -4,20 +4,19 @@
 //! them is two misses of the processor's cache for each.
 //!
 //! Always holds: an index is of exactly one state of its vhost; it is made of the one before by
-//! visiting only the queues that are new, unless a list still reads that one; and it goes when
-//! nobody has wanted it for a minute.
+//! visiting only the queues that differ, unless a list still reads that one; and it is kept close
+//! to the present whether or not somebody asks, so that a first page takes no longer than others.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hint::black_box;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use foldhash::fast::FixedState;
 use warren_broker_core::ids::QueueId;
-use warren_broker_core::topology::{Queue, Vhost};
+use warren_broker_core::topology::{Queue, Topology, Vhost};
 use warren_cluster_core::ids::ShardId;
 
-use super::UNWANTED_MAX;
 use crate::background::{yield_point, yielding};
 use crate::lock::lock;
 
@@ -25,6 +24,10 @@ use crate::lock::lock;
 const VISITS_AT_ONCE: usize = 32;
 /// So few names are sorted by comparing them.
 const FEW: usize = 16;
+/// The time that an index may lag for each of its queues, and at most. Catching up moves all of its
+/// rows; lagging keeps deleted queues and bindings in memory.
+const LAG_EACH: Duration = Duration::from_micros(500);
+const LAG_MAX: Duration = Duration::from_secs(60);
 
 /// A queue, and what can be known of it without a visit.
 #[derive(Clone)]
@@ -40,18 +43,23 @@ pub(crate) struct Indexed {
 
 #[derive(Clone, Default)]
 pub(crate) struct QueueIndex {
-    vhost: Option<Arc<Vhost>>,
+    /// Its state, and since when it has that.
+    vhost: Option<(Arc<Vhost>, Instant)>,
     /// In the order of names.
     queues: Vec<Indexed>,
     names: Vec<u8>,
 }
 
-/// When an index was last wanted, and the index: who needs a newer one keeps others waiting.
-type Kept = (Instant, Arc<Mutex<Arc<QueueIndex>>>);
+/// An index behind a lock of its own: who needs a newer one keeps others waiting.
+type Kept = Arc<Mutex<Arc<QueueIndex>>>;
 
 /// The index of each vhost.
 #[derive(Default)]
-pub(crate) struct QueueIndexes(Mutex<BTreeMap<Arc<str>, Kept>>);
+pub(crate) struct QueueIndexes {
+    all: Mutex<BTreeMap<Arc<str>, Kept>>,
+    /// The turn of [`Self::catch_up`], which may outlast a period on a busy machine.
+    catching_up: tokio::sync::Mutex<()>,
+}
 
 impl QueueIndex {
     /// In the order of their names.
@@ -63,23 +71,30 @@ impl QueueIndex {
         name_at(&self.names, queue.name)
     }
 
+    fn is_of(&self, vhost: &Arc<Vhost>) -> bool {
+        self.vhost
+            .as_ref()
+            .is_some_and(|it| Arc::ptr_eq(&it.0, vhost))
+    }
+
     /// Becomes the index of another state of its vhost.
     fn follow(&mut self, vhost: &Arc<Vhost>) {
-        // It keeps its queues where they are, so that an address names one.
-        let known = yielding(&self.queues).map(|it| Arc::as_ptr(&it.queue));
-        let mut gone: HashSet<_, FixedState> = known.collect();
+        let before = self.vhost.replace((Arc::clone(vhost), Instant::now()));
+        let (gone, new) = differences(before.as_ref().map(|it| &*it.0), vhost);
+        if gone.is_empty() && new.is_empty() {
+            return;
+        }
         let (queues, names) = (&mut self.queues, &mut self.names);
+        queues.retain(|it| {
+            yield_point();
+            !gone.contains(&Arc::as_ptr(&it.queue))
+        });
         let known = queues.len();
-        queues.reserve_exact(vhost.queues().len().saturating_sub(known));
-        let mut new = yielding(vhost.queues()).filter(|it| !gone.remove(&Arc::as_ptr(it)));
-        let mut some = Vec::with_capacity(VISITS_AT_ONCE);
-        loop {
-            some.extend(new.by_ref().take(VISITS_AT_ONCE));
-            if some.is_empty() {
-                break;
-            }
-            prefetch(&some);
-            queues.extend(some.drain(..).map(|queue| Indexed {
+        queues.shrink_to(2 * (known + new.len()));
+        queues.reserve_exact(new.len());
+        for some in new.chunks(VISITS_AT_ONCE) {
+            prefetch(some);
+            queues.extend(yielding(some).map(|queue| Indexed {
                 queue: Arc::clone(queue),
                 name: append(names, &queue.name),
                 id: queue.id(),
@@ -87,11 +102,8 @@ impl QueueIndex {
                 part: 0,
             }));
         }
-        drop(new);
         sort(&mut queues[known..], names, 0);
-        if known > 0 {
-            queues.retain(|it| !gone.contains(&Arc::as_ptr(&it.queue)));
-            queues.shrink_to(2 * queues.len());
+        if known > 0 && !new.is_empty() {
             // A stable sort merges the two that are in order.
             queues.sort_by_key(|it| {
                 yield_point();
@@ -104,8 +116,34 @@ impl QueueIndex {
             queue.name = append(names, name_at(&before, queue.name));
         }
         names.shrink_to_fit();
-        self.vhost = Some(Arc::clone(vhost));
     }
+}
+
+/// Whether an index of so many queues and of this age is to catch up with a vhost that has changed.
+fn is_due(indexed: usize, age: Duration, present: usize) -> bool {
+    let lag = LAG_EACH.saturating_mul(indexed.try_into().unwrap_or(u32::MAX));
+    age >= lag.min(LAG_MAX) || indexed.abs_diff(present) > indexed / 8
+}
+
+/// The addresses of the queues that are gone, and the queues that are new; a changed one is both.
+/// Two states of a vhost have their queues in the same order, so only these are visited.
+fn differences<'a>(
+    before: Option<&Vhost>,
+    now: &'a Vhost,
+) -> (HashSet<*const Queue, FixedState>, Vec<&'a Arc<Queue>>) {
+    let (mut gone, mut new) = (HashSet::default(), Vec::new());
+    let mut rest = yielding(now.queues()).peekable();
+    for old in yielding(before.into_iter().flat_map(Vhost::queues)) {
+        let is_it = |it: &&Arc<Queue>| Arc::ptr_eq(it, old);
+        if !rest.peek().is_some_and(is_it) && now.queue(&old.name).as_ref().is_some_and(is_it) {
+            new.extend(std::iter::from_fn(|| rest.next_if(|it| !is_it(it))));
+        }
+        if rest.next_if(is_it).is_none() {
+            gone.insert(Arc::as_ptr(old));
+        }
+    }
+    new.extend(rest);
+    (gone, new)
 }
 
 /// Plain reads wait for memory side by side; the counts of references would one after another.
@@ -147,35 +185,56 @@ fn sort(queues: &mut [Indexed], names: &[u8], depth: usize) {
 }
 
 impl QueueIndexes {
-    /// Whether there is none of any state of the vhost, and nobody makes one.
-    pub(crate) fn lacks(&self, vhost: &Vhost) -> bool {
-        !lock(&self.0).contains_key(vhost.name())
+    fn kept(&self, vhost: &Vhost) -> Kept {
+        Arc::clone(lock(&self.all).entry(Arc::clone(vhost.name())).or_default())
     }
 
     /// Long work where the vhost is large.
     pub(crate) fn of(&self, vhost: &Arc<Vhost>) -> Arc<QueueIndex> {
-        let mut all = lock(&self.0);
-        let kept = all.entry(Arc::clone(vhost.name()));
-        let (wanted, index) = kept.or_insert_with(|| (Instant::now(), Arc::default()));
-        *wanted = Instant::now();
-        let index = Arc::clone(index);
-        drop(all);
-        let mut index = lock(&index);
-        if index
-            .vhost
-            .as_ref()
-            .is_none_or(|it| !Arc::ptr_eq(it, vhost))
-        {
+        let kept = self.kept(vhost);
+        let mut index = lock(&kept);
+        if !index.is_of(vhost) {
             Arc::make_mut(&mut index).follow(vhost);
         }
         Arc::clone(&index)
     }
 
-    /// Long work too: an index may be the last to hold a large vhost.
-    pub(super) fn forget_unwanted(&self) {
-        let mut all = lock(&self.0);
-        let unwanted = all.extract_if(.., |_, (wanted, _)| wanted.elapsed() > UNWANTED_MAX);
-        let _unwanted: Vec<_> = unwanted.collect();
+    /// Renews the indexes that are due, and forgets those of deleted vhosts. Long work too.
+    pub(super) fn catch_up(&self, topology: &Topology) {
+        let Ok(_turn) = self.catching_up.try_lock() else {
+            return;
+        };
+        let mut all = lock(&self.all);
+        let deleted = all.extract_if(.., |name, _| topology.vhost(name).is_none());
+        let _deleted: Vec<_> = deleted.collect();
         drop(all);
+        for vhost in yielding(topology.vhosts()) {
+            let kept = self.kept(vhost);
+            let mut index = lock(&kept);
+            let age = index.vhost.as_ref().map_or(LAG_MAX, |it| it.1.elapsed());
+            if !index.is_of(vhost) && is_due(index.queues.len(), age, vhost.queues().len()) {
+                Arc::make_mut(&mut index).follow(vhost);
+            }
+        }
+    }
+
+    /// The number of queues in the index of a vhost, as it stands.
+    #[cfg(test)]
+    pub(crate) fn count(&self, vhost: &str) -> Option<usize> {
+        lock(&self.all).get(vhost).map(|it| lock(it).queues.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_index_lags_for_a_minute_unless_much_has_changed() {
+        let period = Duration::from_secs(5);
+        assert!(is_due(1000, period, 1000));
+        assert!(!is_due(1_000_000, period, 1_001_000));
+        assert!(is_due(1_000_000, LAG_MAX, 1_000_000));
+        assert!(is_due(1_000_000, period, 800_000) && is_due(1_000_000, period, 1_200_000));
     }
 }

@@ -185,6 +185,8 @@ impl Surveyor {
                 piece.clear();
                 next = lane.look(|it| it.machine(shard)?.census(from, SLOTS_AT_ONCE, &mut piece));
                 census.levels.push(piece.clone());
+                // A thread that has woken on this core would wait for the next tick.
+                std::thread::yield_now();
             }
         }
         census

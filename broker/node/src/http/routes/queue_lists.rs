@@ -79,30 +79,12 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn all(call: Call) -> Answer {
-    let vhosts = call.vhosts()?;
-    let indexes = call.broker.queue_indexes();
-    let new = Vec::from_iter(vhosts.iter().filter(|it| indexes.lacks(it)).cloned());
-    if new.is_empty() {
-        return of_vhosts(&call, vhosts).await;
-    }
-    // Side by side: after a pause both take long. No index is held while the request waits, or
-    // another one that needs it newer would copy it.
-    let broker = Arc::clone(&call.broker);
-    let indexing = blocking(move || {
-        for vhost in &new {
-            broker.queue_indexes().of(vhost);
-        }
-    });
-    let ((), answer) = tokio::try_join!(indexing, of_vhosts(&call, vhosts))?;
-    Ok(answer)
-}
-
-async fn of_vhosts(call: &Call, mut vhosts: Vec<Arc<Vhost>>) -> Answer {
-    let figures = Figures::of(call, Parts::QUEUES, Subject::Queues, None).await?;
+    let mut vhosts = call.vhosts()?;
+    let figures = Figures::of(&call, Parts::QUEUES, Subject::Queues, None).await?;
     let (broker, sort) = (Arc::clone(&call.broker), call.option("sort"));
     let mut levels = LENGTH_LEVELS.iter().chain(&LEVELS);
     let read = levels.find(|it| Some(it.0) == sort).map(|(_, read)| *read);
-    list_chosen(call, move |choice| {
+    list_chosen(&call, move |choice| {
         let column = read.map(|read| figures.view.column(read));
         vhosts.sort_unstable_by(|a, b| a.name().cmp(b.name()));
         let listed = |vhost| {
