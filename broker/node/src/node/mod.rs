@@ -258,11 +258,12 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
     if left > 0 {
         tracing::warn!(shards = left, "nobody took the lead of these in time");
     }
-    broker.begin_stop();
-    let mut poll = tokio::time::interval(Duration::from_millis(10));
     // Half of the time is for clients, the rest for the checkpoints.
     let clients_until = tokio::time::Instant::now() + within / 2;
-    http::routes::finish_gets(clients_until).await;
+    // Gets come first: the stop closes the sessions through which they settle.
+    http::routes::finish_gets(tokio::time::Instant::now() + within / 4).await;
+    broker.begin_stop();
+    let mut poll = tokio::time::interval(Duration::from_millis(10));
     while broker.sessions().count() > 0 && tokio::time::Instant::now() < clients_until {
         poll.tick().await;
     }
