@@ -132,9 +132,10 @@ impl Folder {
         if syncs && is_new {
             sync_folder(&self.0)?;
         }
-        // Behind the write, so that one which fails costs no older records.
+        // The trim comes last, so that a write which fails costs no older records. Its own failure
+        // is none of the write, whose records are there; the next file's trim reports it.
         if let Some(before) = before {
-            self.trim_to(limit.ceiling(total(&before)))?;
+            let _ = self.trim_to(limit.ceiling(total(&before)));
         }
         Ok(())
     }
