@@ -6,7 +6,6 @@
 //! - A turn is bounded; a busy connection goes to the end of the runtime's queue after it.
 //! - A connection counts as one until its socket is closed.
 
-use std::cell::RefCell;
 use std::future::Future;
 use std::io::IoSlice;
 use std::net::SocketAddr;
@@ -28,6 +27,7 @@ use crate::broker::statistics::{Endpoint, SessionReport};
 use crate::broker::{Broker, events};
 use crate::net::busy_poll::BusyPoll;
 use crate::net::farewell::Farewell;
+use crate::net::scratch;
 use crate::net::socket::Socket;
 use crate::places::Place;
 
@@ -41,11 +41,8 @@ const SLICES: usize = 64;
 const ROUNDS: usize = 8;
 /// Bytes that a turn reads, more or less. Far fewer messages than a consumer's turn can write: what
 /// one publisher sends and one consumer takes then goes out as fast as it comes in.
-const TURN_READ_BYTES: usize = READ_BYTES;
-
-thread_local! {
-    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
-}
+/// One full read is enough, of which TLS takes some for itself.
+const TURN_READ_BYTES: usize = READ_BYTES / 4 * 3;
 
 /// One client's connection, from accept to close.
 pub(crate) struct Connection {
@@ -171,9 +168,9 @@ impl Connection {
     /// A read that does not fill the buffer has emptied the socket: what `poll_read` concludes from
     /// that saves the call that would find nothing.
     fn read_some(&mut self, cx: &mut Context<'_>) -> Progress {
-        READ_BUFFER.with_borrow_mut(|buffer| {
+        scratch::with(|buffer| {
             let kept = self.leftover.len();
-            if buffer.len() < kept + READ_BYTES / 2 {
+            if buffer.len() < kept + READ_BYTES {
                 buffer.resize(kept + READ_BYTES, 0);
             }
             buffer[..kept].copy_from_slice(&self.leftover);
@@ -183,7 +180,7 @@ impl Connection {
             let end = if self.session.is_alarmed() {
                 kept + ALARMED_READ_BYTES
             } else {
-                buffer.len()
+                kept + READ_BYTES
             };
             let mut input = ReadBuf::new(&mut buffer[kept..end]);
             let count = match Pin::new(stream).poll_read(cx, &mut input) {

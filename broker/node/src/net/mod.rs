@@ -5,4 +5,7 @@ mod connection;
 mod farewell;
 pub(crate) mod listener;
 mod proxy;
+mod records;
+mod scratch;
 pub(crate) mod socket;
+mod tls_stream;

@@ -6,28 +6,21 @@
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use rustls::ProtocolVersion;
 use rustls::pki_types::CertificateDer;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, timeout_at};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use warren_cluster::Throttle;
 
+use super::tls_stream::TlsStream;
 use crate::broker::statistics::report;
 use crate::tls::{Tls, x509};
-
-/// Bytes read at once from a socket that has much: rustls asks for 4 KiB at a time.
-const READ_AHEAD_BYTES: usize = 64 << 10;
-/// Bytes encrypted for one write: what a turn delivers. With rustls' own 64 KiB that takes five
-/// calls, each of which wakes the reader.
-const WRITE_BYTES: usize = 512 << 10;
 
 static HANDSHAKES: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
@@ -39,7 +32,7 @@ static HANDSHAKES: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
 
 pub(crate) enum Socket {
     Plain(TcpStream),
-    Tls(Box<TlsStream<ReadAhead>>),
+    Tls(Box<TlsStream>),
 }
 
 impl Socket {
@@ -52,23 +45,16 @@ impl Socket {
         let Some(tls) = tls else {
             return Ok(Self::Plain(tcp));
         };
-        let stream = ReadAhead {
-            tcp,
-            ahead: Vec::new(),
-            taken: 0,
-            is_busy: false,
-        };
-        let handshake = TlsAcceptor::from(Arc::clone(&tls.loaded().config)).accept(stream);
+        let handshake = TlsStream::accept(tcp, Arc::clone(&tls.loaded().config));
         let threads = HANDSHAKES.as_ref().map_err(io::Error::other)?;
-        let mut stream = threads.spawn(timeout_at(until, handshake)).await???;
-        stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));
-        Ok(Self::Tls(Box::new(stream)))
+        let stream = threads.spawn(timeout_at(until, handshake)).await???;
+        Ok(Self::Tls(stream))
     }
 
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plain(tcp) => tcp,
-            Self::Tls(tls) => &tls.get_ref().0.tcp,
+            Self::Tls(tls) => &tls.tcp,
         }
     }
 
@@ -88,7 +74,7 @@ impl Socket {
     pub(crate) fn certificate(&self) -> Option<&CertificateDer<'static>> {
         match self {
             Self::Plain(_) => None,
-            Self::Tls(tls) => tls.get_ref().1.peer_certificates()?.first(),
+            Self::Tls(tls) => tls.session().peer_certificates()?.first(),
         }
     }
 
@@ -97,7 +83,7 @@ impl Socket {
         let Self::Tls(tls) = self else {
             return None;
         };
-        let session = tls.get_ref().1;
+        let session = tls.session();
         let protocol = match session.protocol_version()? {
             ProtocolVersion::TLSv1_2 => "tlsv1.2",
             _ => "tlsv1.3",
@@ -132,7 +118,6 @@ pub(crate) fn note_failure(peer: SocketAddr, error: &io::Error) {
 }
 
 impl AsyncRead for Socket {
-    /// Gives all records that have come: what is read at once becomes one batch.
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -142,43 +127,6 @@ impl AsyncRead for Socket {
             Self::Plain(tcp) => Pin::new(tcp).poll_read(cx, into),
             Self::Tls(tls) => Pin::new(tls).poll_read(cx, into),
         }
-    }
-}
-
-/// A socket below TLS.
-pub(crate) struct ReadAhead {
-    tcp: TcpStream,
-    ahead: Vec<u8>,
-    taken: usize,
-    /// The last read got all that it asked for.
-    is_busy: bool,
-}
-
-impl AsyncRead for ReadAhead {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        if this.ahead.is_empty() {
-            if !std::mem::take(&mut this.is_busy) {
-                ready!(Pin::new(&mut this.tcp).poll_read(cx, into))?;
-                this.is_busy = into.remaining() == 0;
-                return Poll::Ready(Ok(()));
-            }
-            let mut ahead = Vec::with_capacity(READ_AHEAD_BYTES);
-            this.is_busy =
-                ready!(pin!(this.tcp.read_buf(&mut ahead)).poll(cx))? == READ_AHEAD_BYTES;
-            (this.ahead, this.taken) = (ahead, 0);
-        }
-        let end = this.ahead.len().min(this.taken + into.remaining());
-        into.put_slice(&this.ahead[this.taken..end]);
-        this.taken = end;
-        if end == this.ahead.len() {
-            this.ahead = Vec::new();
-        }
-        Poll::Ready(Ok(()))
     }
 }
 
@@ -193,44 +141,32 @@ impl Socket {
     }
 }
 
-impl ReadAhead {
-    fn writer(&mut self) -> Writer<'_> {
-        Pin::new(&mut self.tcp)
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().writer().poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().writer().poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().writer().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().writer().poll_shutdown(cx)
     }
 }
-
-macro_rules! write_through {
-    ($($kind:ty),*) => {$(
-        impl AsyncWrite for $kind {
-            fn poll_write(
-                self: Pin<&mut Self>,
-                cx: &mut Context<'_>,
-                bytes: &[u8],
-            ) -> Poll<io::Result<usize>> {
-                self.get_mut().writer().poll_write(cx, bytes)
-            }
-
-            fn poll_write_vectored(
-                self: Pin<&mut Self>,
-                cx: &mut Context<'_>,
-                slices: &[IoSlice<'_>],
-            ) -> Poll<io::Result<usize>> {
-                self.get_mut().writer().poll_write_vectored(cx, slices)
-            }
-
-            fn is_write_vectored(&self) -> bool {
-                true
-            }
-
-            fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-                self.get_mut().writer().poll_flush(cx)
-            }
-
-            fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-                self.get_mut().writer().poll_shutdown(cx)
-            }
-        }
-    )*};
-}
-
-write_through!(Socket, ReadAhead);

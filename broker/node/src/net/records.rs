@@ -1,0 +1,244 @@
+//! The buffers around rustls' unbuffered connection, which has all of the protocol. No I/O.
+//!
+//! Always holds:
+//! - all whole records that have come are decrypted, and rustls is shown the rest at each call: it
+//!   remembers places in a handshake message that has come in part;
+//! - after a failure rustls is asked for its alert and for nothing else;
+//! - a buffer that is empty holds no memory.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::sync::Arc;
+
+use rustls::server::{ServerConnectionData, UnbufferedServerConnection};
+use rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsData, EncryptError, WriteTraffic};
+use rustls::{CommonState, InvalidMessage, ServerConfig};
+
+/// The plaintext of a record at most.
+pub(super) const RECORD_BYTES: usize = 16 << 10;
+/// Bytes that wait for more: the limit of rustls' own buffer for a handshake message.
+const PARTIAL_BYTES_MAX: usize = 64 << 10;
+/// Bytes encrypted for one write: a full outbox, with the message that has filled it.
+const WRITE_BYTES: usize = 288 << 10;
+
+type Writer<'a> = WriteTraffic<'a, ServerConnectionData>;
+
+pub(super) struct Records {
+    tls: UnbufferedServerConnection,
+    /// The beginning of a record or of a handshake message.
+    partial: Vec<u8>,
+    /// Plaintext for which the reader had no room.
+    pub(super) unread: Backlog,
+    /// Records that are to go out ahead of any others.
+    pub(super) unsent: Backlog,
+    /// The reason why nothing follows `unread`: the client's `close_notify`, or a failure.
+    end: Option<Result<(), rustls::Error>>,
+    /// Whether this side has said `close_notify`.
+    is_closed: bool,
+}
+
+/// Bytes that wait, the oldest first.
+#[derive(Default)]
+pub(super) struct Backlog {
+    bytes: Vec<u8>,
+    taken: usize,
+}
+
+impl Backlog {
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes[self.taken..]
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    pub(super) fn advance(&mut self, count: usize) {
+        self.taken += count;
+        if self.taken == self.bytes.len() {
+            *self = Self::default();
+        }
+    }
+
+    fn encode(&mut self, mut record: EncodeTlsData<'_, ServerConnectionData>) {
+        let at = self.bytes.len();
+        while let Err(EncodeError::InsufficientSize(it)) = record.encode(&mut self.bytes[at..]) {
+            self.bytes.resize(at + it.required_size, 0);
+        }
+    }
+}
+
+impl Records {
+    pub(super) fn new(config: Arc<ServerConfig>) -> io::Result<Self> {
+        Ok(Self {
+            tls: UnbufferedServerConnection::new(config).map_err(invalid)?,
+            partial: Vec::new(),
+            unread: Backlog::default(),
+            unsent: Backlog::default(),
+            end: None,
+            is_closed: false,
+        })
+    }
+
+    pub(super) fn session(&self) -> &CommonState {
+        &self.tls
+    }
+
+    /// Whether the client has ended in order; an error from a failure on.
+    pub(super) fn has_ended(&self) -> io::Result<bool> {
+        Ok(self.end.clone().transpose().map_err(invalid)?.is_some())
+    }
+
+    /// The place of new bytes in the buffer of [`Self::decrypt_in_place`]. Plaintext stays a
+    /// record behind them, as rustls borrows the one that it decrypts.
+    pub(super) fn headroom(&self) -> usize {
+        RECORD_BYTES + self.partial.len()
+    }
+
+    /// Takes the bytes behind the headroom; gives the length of the plaintext at the front.
+    pub(super) fn decrypt_in_place(&mut self, buffer: &mut [u8]) -> usize {
+        buffer[RECORD_BYTES..self.headroom()].copy_from_slice(&self.partial);
+        self.process(buffer, RECORD_BYTES)
+    }
+
+    /// Takes bytes whose plaintext goes to `unread`.
+    pub(super) fn decrypt(&mut self, bytes: &[u8]) {
+        self.process(&mut [&self.partial, bytes].concat(), 0);
+    }
+
+    /// Decrypts from `at` on, to the front of the buffer until a record finds no room there.
+    fn process(&mut self, buffer: &mut [u8], mut at: usize) -> usize {
+        let (mut filled, has_headroom) = (0, at > 0);
+        while self.end.is_none() {
+            let (front, rest) = buffer.split_at_mut(at);
+            let status = self.tls.process_tls_records(rest);
+            at += status.discard;
+            match status.state {
+                Ok(ConnectionState::ReadTraffic(mut traffic)) => match traffic.next_record() {
+                    Some(Ok(record)) => {
+                        at += record.discard;
+                        match front.get_mut(filled..filled + record.payload.len()) {
+                            Some(room) if has_headroom && self.unread.is_empty() => {
+                                room.copy_from_slice(record.payload);
+                                filled += room.len();
+                            }
+                            _ => self.unread.push(record.payload),
+                        }
+                    }
+                    Some(Err(error)) => self.end = Some(Err(error)),
+                    None => {}
+                },
+                Ok(ConnectionState::EncodeTlsData(record)) => self.unsent.encode(record),
+                Ok(ConnectionState::TransmitTlsData(sent)) => sent.done(),
+                Ok(ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_)) => break,
+                Ok(ConnectionState::PeerClosed | ConnectionState::Closed) => {
+                    self.end = Some(Ok(()));
+                }
+                // Early data, which no port offers.
+                Ok(other) => self.end = Some(Err(rustls::Error::General(format!("{other:?}")))),
+                Err(error) => self.end = Some(Err(error)),
+            }
+        }
+        self.keep(&buffer[at..]);
+        filled
+    }
+
+    fn keep(&mut self, partial: &[u8]) {
+        if partial.len() > PARTIAL_BYTES_MAX {
+            self.end
+                .get_or_insert(Err(InvalidMessage::HandshakePayloadTooLarge.into()));
+        }
+        if self.end.is_none() {
+            self.partial = partial.to_vec();
+            return;
+        }
+        self.partial = Vec::new();
+        // The alert: rustls gives what it has to send before it looks at any input.
+        while self.tls.wants_write()
+            && let Ok(ConnectionState::EncodeTlsData(it)) =
+                self.tls.process_tls_records(&mut []).state
+        {
+            self.unsent.encode(it);
+        }
+    }
+
+    /// Gives how many bytes it took, and the length of their records at the front of `out`.
+    pub(super) fn encrypt(
+        &mut self,
+        slices: &[IoSlice<'_>],
+        out: &mut Vec<u8>,
+    ) -> io::Result<(usize, usize)> {
+        self.write(|writer| {
+            let (mut taken, mut length, mut gathered) = (0, 0, Vec::new());
+            let mut seal = |bytes: &[u8]| append(out, &mut length, |to| writer.encrypt(bytes, to));
+            for slice in slices {
+                let slice = &slice[..slice.len().min(WRITE_BYTES - taken)];
+                taken += slice.len();
+                if gathered.len() + slice.len() > RECORD_BYTES {
+                    seal(&gathered)?;
+                    gathered.clear();
+                }
+                // Short slices share a record, which costs as much as a kilobyte in it.
+                if slice.len() > RECORD_BYTES || slices.len() == 1 {
+                    seal(slice)?;
+                } else {
+                    gathered.extend_from_slice(slice);
+                }
+            }
+            seal(&gathered)?;
+            Ok((taken, length))
+        })
+    }
+
+    /// Puts `close_notify` behind `unsent`, unless that or an alert has been said.
+    pub(super) fn close(&mut self) {
+        let (mut out, mut length) = (Vec::new(), 0);
+        let said = self.write(|it| append(&mut out, &mut length, |to| it.queue_close_notify(to)));
+        if said.is_ok() {
+            self.unsent.push(&out[..length]);
+        }
+        self.is_closed = true;
+    }
+
+    fn write<R>(
+        &mut self,
+        work: impl FnOnce(&mut Writer<'_>) -> Result<R, EncryptError>,
+    ) -> io::Result<R> {
+        self.has_ended()?;
+        if !self.is_closed
+            && let Ok(ConnectionState::WriteTraffic(mut writer)) =
+                self.tls.process_tls_records(&mut self.partial).state
+        {
+            return work(&mut writer).map_err(|error| {
+                self.end = Some(Err(rustls::Error::EncryptError));
+                tracing::warn!(%error, "closing a connection: TLS 1.2 cannot renew its keys");
+                io::Error::other(error)
+            });
+        }
+        Err(ErrorKind::BrokenPipe.into())
+    }
+}
+
+/// Has records written behind the first `length` bytes of `out`, which grows where it must.
+fn append(
+    out: &mut Vec<u8>,
+    length: &mut usize,
+    mut write: impl FnMut(&mut [u8]) -> Result<usize, EncryptError>,
+) -> Result<(), EncryptError> {
+    loop {
+        match write(&mut out[*length..]) {
+            Err(EncryptError::InsufficientSize(it)) => out.resize(*length + it.required_size, 0),
+            written => return written.map(|count| *length += count),
+        }
+    }
+}
+
+fn invalid(error: rustls::Error) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, error)
+}
+
+#[cfg(test)]
+mod tests;
