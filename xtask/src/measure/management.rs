@@ -38,9 +38,12 @@ const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(7);
 const FORGOTTEN: Duration = Duration::from_secs(66);
 /// Of each figure in a round.
 const SAMPLES: usize = 3;
-/// Runs of the publishers of each kind in a round. A machine's own pauses come and go within
-/// seconds, and are larger than what is looked for: many short runs in turns tell them apart.
-const TURNS: usize = 40;
+/// The time of one run of the publishers, and how many fill a cycle of heartbeats and surveys.
+/// These move the p99 by more than is looked for, so runs are compared at the same place in it.
+const SLOT: Duration = Duration::from_millis(2500);
+const SLOTS: usize = 12;
+/// Blocks of a round: each has one cycle for each of [`BESIDE`].
+const BLOCKS: u32 = 7;
 /// Twice this is within the time for which nodes exchange statistics.
 const WATCHED: Duration = Duration::from_secs(25);
 
@@ -119,7 +122,7 @@ const BESIDE: [(&str, &[Request]); 3] = [
 /// # Errors
 /// When something of it fails.
 pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
-    let rounds = arguments.rounds(4)?;
+    let rounds = arguments.rounds(3)?;
     arguments.finish()?;
     let binary = brokers::build_warren()?;
     let cluster = Broker::warren_cluster(&binary, 3)?;
@@ -142,8 +145,10 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
                 figures.add(request.0, time(&cluster, request)?);
             }
         }
-        for _ in 0..TURNS {
-            turns.push(take_turns(&binary, &cluster)?);
+        for _ in 0..BLOCKS {
+            turns.extend(take_turns(&binary, &cluster)?);
+            // A shift, by which requests meet every moment of a survey's period.
+            thread::sleep(SLOT / BLOCKS);
         }
         exchange(&binary, &cluster, &mut figures)?;
     }
@@ -265,17 +270,23 @@ fn stolen() -> Result<u64> {
     Ok(stolen.context("/proc/stat has no stolen time")?.parse()?)
 }
 
-/// The publishers' p99 beside each of [`BESIDE`], in an order by chance: else one could keep step
-/// with the nodes' surveys.
-fn take_turns(binary: &Path, cluster: &Broker) -> Result<Turn> {
-    let (mut turn, chance) = (Turn::default(), RandomState::new());
-    let mut order = Vec::from_iter(0..BESIDE.len());
-    order.sort_by_key(|at| chance.hash_one(at));
-    for at in order {
-        turn[at] = beside(binary, cluster, BESIDE[at].1)?;
+/// A block: in each slot the publishers' p99 beside each of [`BESIDE`], in an order by chance.
+fn take_turns(binary: &Path, cluster: &Broker) -> Result<[Turn; SLOTS]> {
+    let (mut turns, chance) = ([Turn::default(); SLOTS], RandomState::new());
+    let mut next = Instant::now();
+    for cycle in 0..BESIDE.len() {
+        for (slot, turn) in turns.iter_mut().enumerate() {
+            let mut order = Vec::from_iter(0..BESIDE.len());
+            order.sort_by_key(|at| chance.hash_one((slot, at)));
+            turn[order[cycle]] = beside(binary, cluster, BESIDE[order[cycle]].1)?;
+            next += SLOT;
+            thread::sleep(next.saturating_duration_since(Instant::now()));
+        }
     }
-    println!("# {turn:.0?}");
-    Ok(turn)
+    for turn in &turns {
+        println!("# {turn:.0?}");
+    }
+    Ok(turns)
 }
 
 /// A run that begins with these requests.

@@ -74,8 +74,14 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     };
     let mut rows = Vec::new();
     for ((name, _), both) in LOADS.iter().zip(&rates) {
-        let percent = 100.0 * median(&both[1]) / median(&both[0]);
-        let goal = format!("{percent:.0} % of at least {RATE_PERCENT_MIN} %");
+        let pairs = both[0].0.iter().zip(&both[1].0);
+        let percents = Series(
+            pairs
+                .map(|(plain, secured)| 100.0 * secured / plain)
+                .collect(),
+        );
+        let percent = median(&percents);
+        let goal = format!("{} % of at least {RATE_PERCENT_MIN} %", percents.shown());
         rows.push(row(name, both, goal, percent >= RATE_PERCENT_MIN));
     }
     let name = format!("one of {connections} idle connections with a channel, bytes");
