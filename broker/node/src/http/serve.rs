@@ -19,6 +19,7 @@ use tower::ServiceExt as _;
 
 use super::flush::{Watched, watching};
 use crate::background::{continue_on, migrating};
+use crate::net::farewell::Farewell;
 use crate::net::socket::{Socket, note_failure};
 use crate::places::Places;
 use crate::tls::Tls;
@@ -115,14 +116,21 @@ async fn converse(
         .header_read_timeout(silence)
         .serve_connection(TokioIo::new(watched), service);
     let served = migrating(async move { (watching(&mut serving).await, serving) }).await;
-    if let Ok((Err(error), connection)) = served {
+    let Ok((outcome, connection)) = served else {
+        return;
+    };
+    let stream = connection.into_parts().io.into_inner().socket;
+    if let Err(error) = outcome {
         tracing::debug!(%peer, %error, "HTTP connection ended");
         // A body has broken off. HTTP/1.0 would take an orderly close for its end.
         if error.is_user() {
-            let stream = connection.into_parts().io.into_inner().socket;
             let _ = SockRef::from(stream.tcp()).set_linger(Some(Duration::ZERO));
         }
+        return;
     }
+    // A client that is refused in the middle of its upload reads why only once it has sent all.
+    let mut farewell = Farewell::begin(stream);
+    std::future::poll_fn(|cx| farewell.poll(cx)).await;
 }
 
 #[cfg(test)]
@@ -179,6 +187,21 @@ mod tests {
         let read = stream.read_to_end(&mut Vec::new()).await;
         let reset = std::io::ErrorKind::ConnectionReset;
         assert_eq!(read.map_err(|it| it.kind()), Err(reset));
+        server.abort();
+    }
+
+    #[tokio::test]
+    async fn who_is_refused_during_an_upload_can_finish_it_and_read_why() {
+        let (mut stream, server) = connected(Router::new()).await;
+        SockRef::from(&stream)
+            .set_send_buffer_size(64 << 10)
+            .expect("is set");
+        let head = b"PUT / HTTP/1.1\r\nhost: here\r\ncontent-length: 1000000\r\n\r\n";
+        let request = [&head[..], &vec![0; 1_000_000]].concat();
+        stream.write_all(&request).await.expect("is not reset");
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.expect("answered");
+        assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
         server.abort();
     }
 

@@ -33,8 +33,9 @@ use crate::places::Place;
 
 /// Bytes read at once; a thread has one such buffer.
 const READ_BYTES: usize = 256 * 1024;
-/// The same during an alarm, when what is read of a publish is memory that waits for its end.
-const ALARMED_READ_BYTES: usize = 16 * 1024;
+/// The same during an alarm, when what is read of a publish is memory that waits for its end;
+/// and before the login, when a stranger is not to choose how long a turn takes.
+const SHORT_READ_BYTES: usize = 16 * 1024;
 /// Slices of one vectored write.
 const SLICES: usize = 64;
 /// Rounds of read, step and write before others get their turn.
@@ -177,8 +178,8 @@ impl Connection {
             let Some(stream) = &mut self.stream else {
                 return Progress::None;
             };
-            let end = if self.session.is_alarmed() {
-                kept + ALARMED_READ_BYTES
+            let end = if self.session.is_alarmed() || self.place.is_some() {
+                kept + SHORT_READ_BYTES
             } else {
                 kept + READ_BYTES
             };

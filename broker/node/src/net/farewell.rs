@@ -66,6 +66,8 @@ impl Farewell {
             match Pin::new(&mut self.stream).poll_read(cx, &mut input) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(())) if !input.filled().is_empty() => {}
+                // A client that has shut only its own side still reads what TLS holds.
+                Poll::Ready(_) if !self.is_shut => return Poll::Pending,
                 Poll::Ready(_) => return Poll::Ready(()),
             }
         }

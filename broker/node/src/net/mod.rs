@@ -2,7 +2,7 @@
 
 mod busy_poll;
 mod connection;
-mod farewell;
+pub(crate) mod farewell;
 pub(crate) mod listener;
 mod proxy;
 mod records;

@@ -17,16 +17,26 @@ use tokio::net::TcpStream;
 use super::records::{RECORD_BYTES, Records};
 use super::scratch;
 
+/// Bytes without plaintext after which others get their turn: a reader bounds its turn by what it
+/// is given, and a client may send nothing but new keys.
+const OVERHEAD_BYTES_MAX: usize = 2 * RECORD_BYTES;
+
 pub(crate) struct TlsStream {
     pub(super) tcp: TcpStream,
     records: Records,
+    /// Bytes received beyond those that the reader was given, since the last yield.
+    overhead: usize,
 }
 
 impl TlsStream {
     /// Sees a client through the handshake.
     pub(super) async fn accept(tcp: TcpStream, config: Arc<ServerConfig>) -> io::Result<Box<Self>> {
         let records = Records::new(config)?;
-        let mut stream = Box::new(Self { tcp, records });
+        let mut stream = Box::new(Self {
+            tcp,
+            records,
+            overhead: 0,
+        });
         poll_fn(|cx| stream.poll_handshake(cx)).await?;
         Ok(stream)
     }
@@ -68,6 +78,7 @@ impl TlsStream {
         input: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<usize>> {
         ready!(Pin::new(&mut self.tcp).poll_read(cx, input))?;
+        self.overhead += input.filled().len();
         Poll::Ready(match input.filled().len() {
             0 => Err(ErrorKind::UnexpectedEof.into()),
             count => Ok(count),
@@ -94,9 +105,16 @@ impl AsyncRead for TlsStream {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        let room = into.remaining();
         while this.records.unread.is_empty() && !this.has_ended(cx)? {
+            if this.overhead > OVERHEAD_BYTES_MAX {
+                this.overhead = 0;
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             let headroom = this.records.headroom();
-            if into.remaining() < headroom + RECORD_BYTES {
+            // A buffer like hyper's would have to be zeroed at each call.
+            if room < headroom + RECORD_BYTES || into.initialized().len() < into.capacity() {
                 ready!(this.poll_receive(cx))?;
                 continue;
             }
@@ -114,6 +132,7 @@ impl AsyncRead for TlsStream {
         let count = unread.bytes().len().min(into.remaining());
         into.put_slice(&unread.bytes()[..count]);
         unread.advance(count);
+        this.overhead = this.overhead.saturating_sub(room - into.remaining());
         Poll::Ready(Ok(()))
     }
 }

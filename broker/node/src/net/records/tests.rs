@@ -11,6 +11,8 @@ use warren_cluster::tls::{Authority, CertificateDer, ClusterId, Key, Name, SignR
 use warren_cluster_core::ids::{NodeId, Time};
 
 use super::*;
+use crate::net::farewell::Farewell;
+use crate::net::socket::Socket;
 use crate::net::tls_stream::TlsStream;
 
 fn certified() -> anyhow::Result<(Name, Authority, CertificateDer<'static>, Key)> {
@@ -265,7 +267,41 @@ async fn a_stream_echoes_through_a_narrow_socket_and_tells_a_cut_from_a_close() 
         };
         assert_eq!(end.is_ok(), closes);
         stream.write_all(&heard).await.expect("writes");
-        stream.shutdown().await.expect("closes");
+        let mut farewell = Farewell::begin(Socket::Tls(stream));
+        std::future::poll_fn(|cx| farewell.poll(cx)).await;
+        drop(farewell);
         assert!(echo.await.expect("runs").expect("ends in order") == text(1 << 20));
     }
+}
+
+#[tokio::test]
+async fn a_client_that_sends_mostly_new_keys_does_not_keep_the_thread() {
+    const BYTES: usize = 1000;
+    let (client, config) = ends(&TLS13, None);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port");
+    let tcp = std::net::TcpStream::connect(listener.local_addr().expect("an address"));
+    let sending = tokio::task::spawn_blocking(move || {
+        let (mut client, mut tcp) = (client, tcp?);
+        client.complete_io(&mut tcp)?;
+        for _ in 0..BYTES {
+            client.refresh_traffic_keys()?;
+            client.writer().write_all(b".")?;
+        }
+        client.complete_io(&mut tcp)?;
+        anyhow::Ok(tcp)
+    });
+    let tcp = listener.accept().await.expect("accepts").0;
+    let mut stream = TlsStream::accept(tcp, config).await.expect("a handshake");
+    let _client = sending.await.expect("runs").expect("sends");
+    stream.tcp.readable().await.expect("has come");
+    let mut heard = [0; BYTES];
+    let mut reading = std::pin::pin!(stream.read_exact(&mut heard));
+    assert!(
+        futures_lite::future::poll_once(&mut reading)
+            .await
+            .is_none()
+    );
+    reading.await.expect("goes on");
 }
