@@ -260,12 +260,19 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
     }
     // Half of the time is for clients, the rest for the checkpoints.
     let clients_until = tokio::time::Instant::now() + within / 2;
-    // Gets come first: the stop closes the sessions through which they settle.
-    http::routes::finish_gets(tokio::time::Instant::now() + within / 4).await;
-    broker.begin_stop();
+    let gets_until = clients_until - within / 4;
     let mut poll = tokio::time::interval(Duration::from_millis(10));
-    while broker.sessions().count() > 0 && tokio::time::Instant::now() < clients_until {
+    // Gets come first: the stop closes the sessions through which they settle.
+    while !http::routes::finish_gets() && tokio::time::Instant::now() < gets_until {
         poll.tick().await;
+    }
+    broker.begin_stop();
+    let is_done = || broker.sessions().count() == 0 && http::routes::finish_gets();
+    while !is_done() && tokio::time::Instant::now() < clients_until {
+        poll.tick().await;
+    }
+    if !http::routes::finish_gets() {
+        tracing::warn!("a get over HTTP is cut off ahead of its closing bracket");
     }
     if !is_member {
         // Nobody answers it any more what its lane waits for, and its folder is of no more use.

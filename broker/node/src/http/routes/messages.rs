@@ -12,7 +12,6 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout_at};
 use warren_protocol::ReplyCode;
 
 use crate::audit::{self, Event, Outcome};
@@ -42,8 +41,8 @@ const LARGE_WAIT: Duration = Duration::from_secs(10);
 static LARGE: Semaphore = Semaphore::const_new(4);
 
 /// A permit for each get between its settling and the end of its answer; a stop takes all.
-static SETTLING: Semaphore = Semaphore::const_new(SETTLING_MAX as usize);
-const SETTLING_MAX: u32 = 1 << 20;
+static SETTLING: Semaphore = Semaphore::const_new(SETTLING_MAX);
+const SETTLING_MAX: usize = 1 << 20;
 
 const PUBLISH: Schema = Object(
     "Publish",
@@ -230,13 +229,10 @@ async fn get(call: Call) -> Answer {
     Ok(answer::json(body))
 }
 
-/// Waits for the answers of gets that have begun to settle, and lets no other one begin.
-pub(crate) async fn finish_gets(until: Instant) {
-    let all = timeout_at(until, SETTLING.acquire_many(SETTLING_MAX)).await;
+/// Lets no further get begin to settle; gives whether all that have begun have ended their answers.
+pub(crate) fn finish_gets() -> bool {
     SETTLING.close();
-    if all.is_err() {
-        tracing::warn!("a get over HTTP is cut off ahead of its closing bracket");
-    }
+    SETTLING.available_permits() == SETTLING_MAX
 }
 
 fn options(fields: &Fields) -> Result<(AckMode, u64, Form), Error> {
