@@ -133,9 +133,14 @@ impl Folder {
             sync_folder(&self.0)?;
         }
         // The trim comes last, so that a write which fails costs no older records. Its own failure
-        // is none of the write, whose records are there; the next file's trim reports it.
-        if let Some(before) = before {
-            let _ = self.trim_to(limit.ceiling(total(&before)));
+        // is none of the write, whose records are there.
+        if let Some(before) = before
+            && let Err(error) = self.trim_to(limit.ceiling(total(&before)))
+        {
+            static LINES: warren_cluster::Throttle = warren_cluster::Throttle::new();
+            if let Some(left_out) = LINES.pass(std::time::Instant::now()) {
+                tracing::warn!(%error, left_out, "old audit records cannot be removed");
+            }
         }
         Ok(())
     }

@@ -315,6 +315,28 @@ fn a_trail_that_may_not_grow_keeps_its_size_from_day_to_day() {
     }
 }
 
+#[test]
+fn records_count_as_written_where_older_ones_cannot_be_removed() {
+    let log = Log::unopened();
+    let (folder, bytes) = (log.folder(Trail::Logins), log.audit.storage.part_bytes());
+    let write_a_day = |may_grow| {
+        let limit = files::Limit { bytes, may_grow };
+        let lines = vec![b'\n'; limit.file_bytes() as usize];
+        let written = folder.append(&lines, now_millis() + 2 * DAY_MILLIS, limit, false);
+        written.expect("writes");
+    };
+    write_a_day(true);
+    let oldest = log.last_file(Trail::Logins);
+    while log.bytes(Trail::Logins) < bytes / 2 {
+        write_a_day(true);
+    }
+    fs::remove_file(&oldest).expect("removes");
+    fs::create_dir(&oldest).expect("takes its name");
+    let held = log.bytes(Trail::Logins);
+    write_a_day(false);
+    assert!(log.bytes(Trail::Logins) > held);
+}
+
 #[tokio::test]
 async fn damage_costs_its_own_lines_from_either_end() {
     let log = Log::unopened().open();
