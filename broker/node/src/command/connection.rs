@@ -202,7 +202,10 @@ pub(crate) fn run_consumers(arguments: Arguments<Consumers>) -> Result<i32> {
             return Ok(tables::list(&found, is_json)?);
         };
         found.retain(|it| it.consumer.tag == tag);
-        ensure!(!found.is_empty(), "no consumer '{tag}'");
+        ensure!(
+            !found.is_empty(),
+            "no consumer '{tag}' among those asked for"
+        );
         Ok(tables::show_each(&found, is_json)?)
     })
 }
