@@ -28,6 +28,7 @@ const FILL: &str = "perf throughput --producers 1 --consumers 0 --predeclared --
 const TRAFFIC: &str = "perf latency --rate 500 --producers 3 --consumers 3 --queues 3 --durable \
                        --persistent --confirm 100 --ack multiple:10 --prefetch 1000 --warmup 0.2 \
                        --time 2 --prefix steady --keep --json";
+const DECLARE: &str = "perf throughput --durable --messages 1 --json --keep --prefix";
 /// Well after its time has begun to count.
 const WARM: Duration = Duration::from_millis(500);
 const IMPORT_LIMIT: Duration = Duration::from_secs(120);
@@ -136,6 +137,10 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");
         for (node, request) in FIRST {
+            // A new queue: no index is of the present, as among real clients.
+            let call = Call::new(&binary).args(DECLARE.split(' '));
+            let name = format!("new-{round}-{node}");
+            call.args([&name, "--uri", &cluster.uri]).quiet().output()?;
             first.add(request.0, time_at(&cluster, node, &request)?);
             thread::sleep(PAUSE);
         }
@@ -280,6 +285,9 @@ fn take_turns(binary: &Path, cluster: &Broker) -> Result<[Turn; SLOTS]> {
             order.sort_by_key(|at| chance.hash_one((slot, at)));
             turn[order[cycle]] = beside(binary, cluster, BESIDE[order[cycle]].1)?;
             next += SLOT;
+            if let Some(late) = Instant::now().checked_duration_since(next) {
+                println!("# the next run begins {late:.0?} late");
+            }
             thread::sleep(next.saturating_duration_since(Instant::now()));
         }
     }

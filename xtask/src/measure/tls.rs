@@ -52,7 +52,8 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
         println!("\n# round {round} of {rounds}");
         // The two runs of a load follow each other: a machine's speed changes within seconds.
         for (load, rates) in loads.iter().zip(&mut rates) {
-            for (rates, is_secured) in rates.iter_mut().zip([false, true]) {
+            for is_secured in [round % 2 == 0, round % 2 != 0] {
+                let rates = &mut rates[usize::from(is_secured)];
                 let summary = perf(&binary, &files, is_secured, load)?;
                 rates.take("messages/s", field(&summary, "/receive_rate")?);
             }
@@ -81,7 +82,10 @@ pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
                 .collect(),
         );
         let percent = median(&percents);
-        let goal = format!("{} % of at least {RATE_PERCENT_MIN} %", percents.shown());
+        let goal = format!(
+            "in pairs {} % of at least {RATE_PERCENT_MIN} %",
+            percents.shown()
+        );
         rows.push(row(name, both, goal, percent >= RATE_PERCENT_MIN));
     }
     let name = format!("one of {connections} idle connections with a channel, bytes");
