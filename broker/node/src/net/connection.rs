@@ -42,8 +42,9 @@ const SLICES: usize = 64;
 const ROUNDS: usize = 8;
 /// Bytes that a turn reads, more or less. Far fewer messages than a consumer's turn can write: what
 /// one publisher sends and one consumer takes then goes out as fast as it comes in.
-/// One full read is enough, of which TLS takes some for itself.
-const TURN_READ_BYTES: usize = READ_BYTES / 4 * 3;
+const TURN_READ_BYTES: usize = READ_BYTES;
+/// The same with TLS, which takes some of a full read for itself.
+const TLS_TURN_READ_BYTES: usize = READ_BYTES / 4 * 3;
 
 /// One client's connection, from accept to close.
 pub(crate) struct Connection {
@@ -171,8 +172,9 @@ impl Connection {
     fn read_some(&mut self, cx: &mut Context<'_>) -> Progress {
         scratch::with(|buffer| {
             let kept = self.leftover.len();
-            if buffer.len() < kept + READ_BYTES {
-                buffer.resize(kept + READ_BYTES, 0);
+            let room = READ_BYTES.max(kept + READ_BYTES / 2);
+            if buffer.len() < room {
+                buffer.resize(room, 0);
             }
             buffer[..kept].copy_from_slice(&self.leftover);
             let Some(stream) = &mut self.stream else {
@@ -181,7 +183,7 @@ impl Connection {
             let end = if self.session.is_alarmed() || self.place.is_some() {
                 kept + SHORT_READ_BYTES
             } else {
-                kept + READ_BYTES
+                room
             };
             let mut input = ReadBuf::new(&mut buffer[kept..end]);
             let count = match Pin::new(stream).poll_read(cx, &mut input) {
@@ -439,7 +441,11 @@ impl Future for Connection {
             } else if this.mailbox.sleep(cx.waker()) {
                 return Poll::Pending;
             }
-            if this.turn_read >= TURN_READ_BYTES {
+            let enough = match this.stream {
+                Some(Socket::Tls(_)) => TLS_TURN_READ_BYTES,
+                _ => TURN_READ_BYTES,
+            };
+            if this.turn_read >= enough {
                 break;
             }
         }
