@@ -260,18 +260,13 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
     }
     // Half of the time is for clients, the rest for the checkpoints.
     let clients_until = tokio::time::Instant::now() + within / 2;
-    let gets_until = clients_until - within / 4;
-    let mut poll = tokio::time::interval(Duration::from_millis(10));
     // Gets come first: the stop closes the sessions through which they settle.
-    while !http::routes::finish_gets() && tokio::time::Instant::now() < gets_until {
-        poll.tick().await;
-    }
+    http::routes::refuse_gets();
+    poll_until(http::routes::gets_have_ended, clients_until - within / 4).await;
     broker.begin_stop();
-    let is_done = || broker.sessions().count() == 0 && http::routes::finish_gets();
-    while !is_done() && tokio::time::Instant::now() < clients_until {
-        poll.tick().await;
-    }
-    if !http::routes::finish_gets() {
+    let is_done = || broker.sessions().count() == 0 && http::routes::gets_have_ended();
+    poll_until(is_done, clients_until).await;
+    if !http::routes::gets_have_ended() {
         tracing::warn!("a get over HTTP is cut off ahead of its closing bracket");
     }
     if !is_member {
@@ -293,4 +288,11 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
         tracing::info!("stopped");
     }
     0
+}
+
+async fn poll_until(is_done: impl Fn() -> bool, deadline: tokio::time::Instant) {
+    let mut poll = tokio::time::interval(Duration::from_millis(10));
+    while !is_done() && tokio::time::Instant::now() < deadline {
+        poll.tick().await;
+    }
 }

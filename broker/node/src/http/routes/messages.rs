@@ -229,9 +229,13 @@ async fn get(call: Call) -> Answer {
     Ok(answer::json(body))
 }
 
-/// Lets no further get begin to settle; gives whether all that have begun have ended their answers.
-pub(crate) fn finish_gets() -> bool {
+/// Lets no further get begin to settle.
+pub(crate) fn refuse_gets() {
     SETTLING.close();
+}
+
+/// Whether all gets that have begun to settle have ended their answers.
+pub(crate) fn gets_have_ended() -> bool {
     SETTLING.available_permits() == SETTLING_MAX
 }
 

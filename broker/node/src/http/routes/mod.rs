@@ -27,7 +27,7 @@ mod vhosts;
 
 use std::sync::LazyLock;
 
-pub(crate) use self::messages::finish_gets;
+pub(crate) use self::messages::{gets_have_ended, refuse_gets};
 use super::route::Route;
 
 /// All that the API serves, in the manual's order.
