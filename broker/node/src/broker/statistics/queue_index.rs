@@ -5,7 +5,7 @@
 //!
 //! Always holds: an index is of exactly one state of its vhost; it is made of the one before by
 //! visiting only the queues that differ, unless a list still reads that one; and it is kept close
-//! to the present whether or not somebody asks, so that a first page takes no longer than others.
+//! to the present whether or not somebody asks, so that a first page need not sort all names.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hint::black_box;

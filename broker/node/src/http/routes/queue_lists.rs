@@ -79,8 +79,9 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn all(call: Call) -> Answer {
-    let mut vhosts = call.vhosts()?;
     let figures = Figures::of(&call, Parts::QUEUES, Subject::Queues, None).await?;
+    // States from before that wait would take their indexes back.
+    let mut vhosts = call.vhosts()?;
     let (broker, sort) = (Arc::clone(&call.broker), call.option("sort"));
     let mut levels = LENGTH_LEVELS.iter().chain(&LEVELS);
     let read = levels.find(|it| Some(it.0) == sort).map(|(_, read)| *read);
