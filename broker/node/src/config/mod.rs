@@ -245,6 +245,9 @@ pub(crate) enum Error {
         key: String,
         cause: String,
     },
+    /// A line for each: who moves a long file is not to start a node once for each key.
+    #[error("{}", Vec::from_iter(.0.iter().map(Self::to_string)).join("\n"))]
+    Several(Vec<Self>),
 }
 
 impl Config {

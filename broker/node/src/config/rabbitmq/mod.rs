@@ -92,13 +92,14 @@ pub(super) fn apply_files<'a>(
 fn apply(config: &mut Config, mut settings: Vec<Setting>) -> Result<(), Error> {
     foreign::rename(&mut settings);
     let mut families: BTreeMap<&str, toml::Table> = BTreeMap::new();
+    let mut refusals = Vec::new();
     for setting in &settings {
         let mut value = toml::Value::String(setting.value.clone());
         let member = setting.key.rsplit_once('.');
         let member = member.filter(|(family, _)| FAMILIES.iter().any(|it| family.ends_with(it)));
         let name = member.map_or(&*setting.key, |(family, _)| family);
         let Some(known) = keys::find(name) else {
-            pass_over(config, setting)?;
+            refusals.extend(pass_over(config, setting).err());
             continue;
         };
         if let Some((family, member)) = member {
@@ -118,9 +119,11 @@ fn apply(config: &mut Config, mut settings: Vec<Setting>) -> Result<(), Error> {
         } else {
             families.remove(name);
         }
-        known
-            .set(config, &value)
-            .map_err(|cause| setting.refused(cause))?;
+        let refused = known.set(config, &value).err();
+        refusals.extend(refused.map(|cause| setting.refused(cause)));
+    }
+    if !refusals.is_empty() {
+        return Err(Error::Several(refusals));
     }
     complete(config, &settings);
     Ok(())

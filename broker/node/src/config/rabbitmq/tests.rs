@@ -69,6 +69,14 @@ fn what_is_wrong_or_unsafe_to_pass_over_is_refused_by_its_place() {
 }
 
 #[test]
+fn all_keys_that_are_refused_are_named_at_once() {
+    let text = "hartbeat = 1\nheartbeat = 1\nauth_backends.1 = ldap\nchannel_max = many";
+    let error = of_conf(text).expect_err("is refused");
+    let places = Vec::from_iter(error.lines().filter_map(|it| it.split(':').next()));
+    assert_eq!(places, ["it, line 1", "it, line 3", "it, line 4"]);
+}
+
+#[test]
 fn erlangs_terms_and_flags_say_what_lines_say() {
     let lines = "loopback_users = none\nlisteners.tcp.1 = 127.0.0.2:7\ndefault_pass = a\"b\n\
                  disk_free_limit.relative = 1.5\nload_definitions = /d.json\n\
