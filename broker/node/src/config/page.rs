@@ -168,7 +168,7 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "ssl_handshake_timeout",
                 "5000",
-                "Milliseconds for a PROXY header and TLS's handshake.",
+                "Milliseconds for a PROXY header and TLS's handshake on AMQP's ports.",
             ),
             (
                 "auth_mechanisms",
