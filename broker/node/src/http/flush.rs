@@ -15,6 +15,8 @@ use futures_lite::stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 
+use super::send_timeout::SendTimeout;
+
 /// Between two looks at a socket with unsent bytes: no event tells when they have gone.
 const UNSENT_PAUSE: Duration = Duration::from_millis(10);
 
@@ -81,10 +83,11 @@ impl BodyWriter {
     }
 }
 
-/// A socket that tells of its flushes.
+/// A socket that tells of its flushes, and gives up on a reader that trickles.
 pub(super) struct Watched<S> {
     pub(super) socket: S,
     pub(super) has_unsent: fn(&S) -> bool,
+    pub(super) timeout: SendTimeout,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
@@ -99,11 +102,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(cx, bytes)
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -111,7 +114,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(cx, slices)
+        let written = Pin::new(&mut self.socket).poll_write_vectored(cx, slices);
+        let bytes = ready!(self.timeout.limit(cx, written))?;
+        self.timeout.sent(bytes);
+        Poll::Ready(Ok(bytes))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -119,7 +125,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
+        let flushed = Pin::new(&mut self.socket).poll_flush(cx);
+        ready!(self.timeout.limit(cx, flushed))?;
+        self.timeout.flushed();
         for writer in WAITING.with(RefCell::take) {
             // A writer may have run out of time.
             let _ = writer.send((self.has_unsent)(&self.socket));
@@ -128,7 +136,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(cx)
+        let shut = Pin::new(&mut self.socket).poll_shutdown(cx);
+        self.timeout.limit(cx, shut)
     }
 }
 
@@ -155,6 +164,7 @@ mod tests {
         let socket = TokioIo::new(Watched {
             socket: BufWriter::new(socket),
             has_unsent: |_| false,
+            timeout: SendTimeout::new(Duration::from_secs(60)),
         });
         let connection = http1::Builder::new().serve_connection(socket, service_fn(answer));
         let serving = async {
@@ -186,6 +196,19 @@ mod tests {
             writer.take()?.end().await
         });
         assert!(text.await.ends_with("#\r\n0\r\n\r\n"));
+    }
+
+    #[tokio::test]
+    async fn a_write_does_not_wait_for_its_reader_for_ever() {
+        let (_client, socket) = tokio::io::duplex(64);
+        let mut socket = Watched {
+            socket,
+            has_unsent: |_| false,
+            timeout: SendTimeout::new(Duration::ZERO),
+        };
+        socket.write_all(&[0; 64]).await.expect("has room");
+        let written = tokio::time::timeout(Duration::from_secs(60), socket.write(b".")).await;
+        assert!(written.expect("ends").is_err() && socket.timeout.has_expired());
     }
 
     #[tokio::test]

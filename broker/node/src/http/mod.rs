@@ -19,6 +19,7 @@ mod openapi;
 pub(crate) mod route;
 mod router;
 pub(crate) mod routes;
+mod send_timeout;
 mod serve;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 
 use super::flush::{Watched, watching};
+use super::send_timeout::SendTimeout;
 use crate::background::{continue_on, migrating};
 use crate::net::farewell::Farewell;
 use crate::net::socket::{Socket, note_failure};
@@ -29,6 +30,9 @@ use crate::tls::Tls;
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 /// How long a client may leave an answer unread.
 const UNREAD_MAX: Duration = Duration::from_secs(30);
+/// The time for a stretch of an answer. The kernel tells of room only when a third of its buffer
+/// is free, which may be more than a megabyte.
+const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to wait when the system has no descriptor for another connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -110,6 +114,7 @@ async fn converse(
     let watched = Watched {
         socket: stream,
         has_unsent: Socket::has_unsent,
+        timeout: SendTimeout::new(SEND_TIMEOUT),
     };
     let mut serving = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -119,17 +124,20 @@ async fn converse(
     let Ok((outcome, connection)) = served else {
         return;
     };
-    let stream = connection.into_parts().io.into_inner().socket;
+    let watched = connection.into_parts().io.into_inner();
     if let Err(error) = outcome {
         tracing::debug!(%peer, %error, "HTTP connection ended");
         // A body has broken off. HTTP/1.0 would take an orderly close for its end.
-        if error.is_user() {
-            let _ = SockRef::from(stream.tcp()).set_linger(Some(Duration::ZERO));
+        if error.is_user() || watched.timeout.has_expired() {
+            let _ = SockRef::from(watched.socket.tcp()).set_linger(Some(Duration::ZERO));
         }
-        return;
+        // A head that cannot be read has had hyper's own answer.
+        if !error.is_parse() {
+            return;
+        }
     }
     // A client that is refused in the middle of its upload reads why only once it has sent all.
-    let mut farewell = Farewell::begin(stream);
+    let mut farewell = Farewell::lingering(watched.socket, UNREAD_MAX);
     std::future::poll_fn(|cx| farewell.poll(cx)).await;
 }
 
@@ -192,17 +200,22 @@ mod tests {
 
     #[tokio::test]
     async fn who_is_refused_during_an_upload_can_finish_it_and_read_why() {
-        let (mut stream, server) = connected(Router::new()).await;
-        SockRef::from(&stream)
-            .set_send_buffer_size(64 << 10)
-            .expect("is set");
-        let head = b"PUT / HTTP/1.1\r\nhost: here\r\ncontent-length: 1000000\r\n\r\n";
-        let request = [&head[..], &vec![0; 1_000_000]].concat();
-        stream.write_all(&request).await.expect("is not reset");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("answered");
-        assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
-        server.abort();
+        for (header, status) in [
+            ("host: here", "HTTP/1.1 404"),
+            ("no header", "HTTP/1.1 400"),
+        ] {
+            let (mut stream, server) = connected(Router::new()).await;
+            SockRef::from(&stream)
+                .set_send_buffer_size(64 << 10)
+                .expect("is set");
+            let head = format!("PUT / HTTP/1.1\r\n{header}\r\ncontent-length: 1000000\r\n\r\n");
+            let request = [head.as_bytes(), &vec![0; 1_000_000]].concat();
+            stream.write_all(&request).await.expect("is not reset");
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).await.expect("answered");
+            assert!(answer.starts_with(status), "{answer}");
+            server.abort();
+        }
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use super::socket::Socket;
 
@@ -31,15 +31,23 @@ pub(crate) struct Farewell {
     /// The client has been told that nothing more comes.
     is_shut: bool,
     timer: Pin<Box<Sleep>>,
+    /// The time until which whatever the client sends renews the patience.
+    lingers_until: Instant,
 }
 
 impl Farewell {
     pub(crate) fn begin(stream: Socket) -> Self {
+        Self::lingering(stream, Duration::ZERO)
+    }
+
+    /// One that lasts up to this much longer for a client that goes on sending.
+    pub(crate) fn lingering(stream: Socket, longer: Duration) -> Self {
         let timer = Box::pin(tokio::time::sleep(FLUSH_PATIENCE));
         Self {
             stream,
             is_shut: false,
             timer,
+            lingers_until: Instant::now() + longer,
         }
     }
 
@@ -50,9 +58,7 @@ impl Farewell {
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
                 Poll::Ready(Ok(())) => {
                     self.is_shut = true;
-                    self.timer
-                        .as_mut()
-                        .reset(tokio::time::Instant::now() + PATIENCE);
+                    self.timer.as_mut().reset(Instant::now() + PATIENCE);
                 }
                 Poll::Pending => {}
             }
@@ -63,9 +69,10 @@ impl Farewell {
         for _ in 0..READS {
             let mut sink = [MaybeUninit::uninit(); SINK_BYTES];
             let mut input = ReadBuf::uninit(&mut sink);
-            match Pin::new(&mut self.stream).poll_read(cx, &mut input) {
+            // Records stay sealed: rustls may not find fault with one behind its own last alert.
+            match Pin::new(self.stream.tcp_mut()).poll_read(cx, &mut input) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(())) if !input.filled().is_empty() => {}
+                Poll::Ready(Ok(())) if !input.filled().is_empty() => self.linger(),
                 // A client that has shut only its own side still reads what TLS holds.
                 Poll::Ready(_) if !self.is_shut => return Poll::Pending,
                 Poll::Ready(_) => return Poll::Ready(()),
@@ -73,6 +80,13 @@ impl Farewell {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    fn linger(&mut self) {
+        let end = Instant::now().min(self.lingers_until) + PATIENCE;
+        if end > self.timer.deadline() {
+            self.timer.as_mut().reset(end);
+        }
     }
 }
 
@@ -110,6 +124,23 @@ mod tests {
         poll_fn(|cx| farewell.poll(cx)).await;
         drop(farewell);
         assert_eq!(reader.await.expect("reads"), b"why");
+    }
+
+    #[tokio::test]
+    async fn a_client_that_talks_on_renews_the_patience_of_one_that_lingers() {
+        for longer in [Duration::ZERO, Duration::from_secs(3600)] {
+            let (ours, mut client) = pair().await;
+            let mut farewell = Farewell::lingering(Socket::Plain(ours), longer);
+            client.write_all(b"more").expect("sent");
+            farewell.stream.tcp().readable().await.expect("has come");
+            // The state after the shutdown, with an end that is known.
+            let end = Instant::now() + PATIENCE;
+            farewell.is_shut = true;
+            farewell.timer.as_mut().reset(end);
+            drop(client);
+            poll_fn(|cx| farewell.poll(cx)).await;
+            assert_eq!(farewell.timer.deadline() > end, !longer.is_zero());
+        }
     }
 
     #[tokio::test]

@@ -58,6 +58,13 @@ impl Socket {
         }
     }
 
+    pub(super) fn tcp_mut(&mut self) -> &mut TcpStream {
+        match self {
+            Self::Plain(tcp) => tcp,
+            Self::Tls(tls) => &mut tls.tcp,
+        }
+    }
+
     /// Whether the kernel has bytes that the client has had no room for. Only Linux tells.
     pub(crate) fn has_unsent(&self) -> bool {
         let mut bytes: libc::c_int = 0;

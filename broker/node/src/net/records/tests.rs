@@ -275,8 +275,19 @@ async fn a_stream_echoes_through_a_narrow_socket_and_tells_a_cut_from_a_close() 
 }
 
 #[tokio::test]
-async fn a_client_that_sends_mostly_new_keys_does_not_keep_the_thread() {
-    const BYTES: usize = 1000;
+async fn a_damaged_record_during_a_farewell_is_thrown_away() {
+    let (stream, mut client) = accepted(|_| Ok(())).await;
+    let damaged = [&b"\x17\x03\x03\0\x20"[..], &[0; 32]].concat();
+    client.write_all(&damaged).expect("sent");
+    client.shutdown(std::net::Shutdown::Write).expect("is shut");
+    let mut farewell = Farewell::begin(Socket::Tls(stream));
+    std::future::poll_fn(|cx| farewell.poll(cx)).await;
+}
+
+/// A stream, and the socket of its client, who has said this behind the handshake.
+async fn accepted(
+    say: fn(&mut ClientConnection) -> anyhow::Result<()>,
+) -> (Box<TlsStream>, std::net::TcpStream) {
     let (client, config) = ends(&TLS13, None);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
@@ -285,16 +296,28 @@ async fn a_client_that_sends_mostly_new_keys_does_not_keep_the_thread() {
     let sending = tokio::task::spawn_blocking(move || {
         let (mut client, mut tcp) = (client, tcp?);
         client.complete_io(&mut tcp)?;
+        say(&mut client)?;
+        while client.wants_write() {
+            client.write_tls(&mut tcp)?;
+        }
+        anyhow::Ok(tcp)
+    });
+    let tcp = listener.accept().await.expect("accepts").0;
+    let stream = TlsStream::accept(tcp, config).await.expect("a handshake");
+    (stream, sending.await.expect("runs").expect("sends"))
+}
+
+#[tokio::test]
+async fn a_client_that_sends_mostly_new_keys_does_not_keep_the_thread() {
+    const BYTES: usize = 1000;
+    let accepting = accepted(|client| {
         for _ in 0..BYTES {
             client.refresh_traffic_keys()?;
             client.writer().write_all(b".")?;
         }
-        client.complete_io(&mut tcp)?;
-        anyhow::Ok(tcp)
+        Ok(())
     });
-    let tcp = listener.accept().await.expect("accepts").0;
-    let mut stream = TlsStream::accept(tcp, config).await.expect("a handshake");
-    let _client = sending.await.expect("runs").expect("sends");
+    let (mut stream, _client) = accepting.await;
     stream.tcp.readable().await.expect("has come");
     let mut heard = [0; BYTES];
     let mut reading = std::pin::pin!(stream.read_exact(&mut heard));
