@@ -14,7 +14,9 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
-use tonic::codegen::tokio_stream::{self, wrappers::ReceiverStream};
+use tokio::time::Instant;
+use tonic::codegen::BoxStream;
+use tonic::codegen::tokio_stream::{self, StreamExt as _, wrappers::ReceiverStream};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -49,6 +51,9 @@ const REQUEST_BYTES_LIMIT: usize = 16 << 10;
 /// one holds up no client's task on the same thread.
 const ANSWER_BYTES_LIMIT: usize = 256 << 20;
 const PIECE_BYTES: usize = 64 << 10;
+/// The time for which other tasks get a turn between two pieces. On a busy thread those turns
+/// would take more than a large answer has.
+const YIELD_TIME_MAX: Duration = Duration::from_millis(200);
 /// Bytes around what is told.
 const EVENT_MESSAGE_BYTES_LIMIT: usize = EVENT_BYTES_MAX + 64;
 /// What is told waits here for the node that asked for it, else among what is kept.
@@ -258,12 +263,13 @@ impl NodeRpc {
         let mut client = self.client(node).await?;
         let asked = client.ask(proto::AskRequest { topic, question }).await;
         let mut pieces = asked.map_err(failed)?.into_inner();
-        let mut answer = BytesMut::new();
+        let (mut answer, began) = (BytesMut::new(), Instant::now());
         while let Some(next) = pieces.message().await.map_err(failed)? {
             if answer.len() + next.piece.len() > ANSWER_BYTES_LIMIT {
                 return Err("its answer is too long".to_owned());
             }
             answer.extend_from_slice(&next.piece);
+            yield_at(&next.piece, began).await;
         }
         Ok(answer.freeze())
     }
@@ -470,7 +476,7 @@ impl Node for Server {
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
-    type AskStream = tokio_stream::Iter<std::vec::IntoIter<Result<proto::AskResponse, Status>>>;
+    type AskStream = BoxStream<proto::AskResponse>;
 
     async fn ask(
         &self,
@@ -481,10 +487,20 @@ impl Node for Server {
         let answer = self.rpc.topics.answer(&topic, question).await;
         let answer = answer.map_err(Status::failed_precondition)?;
         let pieces = answer.chunks(PIECE_BYTES).map(|it| answer.slice_ref(it));
-        let pieces: Vec<_> = pieces
-            .map(|piece| Ok(proto::AskResponse { piece }))
-            .collect();
-        Ok(Response::new(tokio_stream::iter(pieces)))
+        let (pieces, began) = (tokio_stream::iter(Vec::from_iter(pieces)), Instant::now());
+        Ok(Response::new(Box::pin(pieces.then(
+            move |piece| async move {
+                yield_at(&piece, began).await;
+                Ok(proto::AskResponse { piece })
+            },
+        ))))
+    }
+}
+
+/// Gives other tasks a turn at each full piece of an answer that began then.
+async fn yield_at(piece: &[u8], began: Instant) {
+    if piece.len() == PIECE_BYTES && began.elapsed() < YIELD_TIME_MAX {
+        tokio::task::yield_now().await;
     }
 }
 
@@ -555,8 +571,8 @@ pub(crate) fn recover_here(
 /// Holds placement back until the row of the definitions says that `replica` alone has them.
 async fn await_row(rpc: Arc<NodeRpc>, replica: ReplicaId) {
     let registrar = &rpc.registrar;
-    let until = tokio::time::Instant::now() + ROW_TIMEOUT;
-    while tokio::time::Instant::now() < until {
+    let until = Instant::now() + ROW_TIMEOUT;
+    while Instant::now() < until {
         let directory = registrar.directory();
         let row = directory.replicas.get(&ShardId::DEFINITIONS);
         if row.is_some_and(|row| row.value.all().eq([replica])) {
