@@ -227,6 +227,14 @@ impl Session {
         }
     }
 
+    /// Whether [`Session::timeout`] is for more than heartbeats and spare memory.
+    #[must_use]
+    pub fn has_timed_work(&self) -> bool {
+        let flow = &self.common.flow;
+        let is_waiting = flow.stale.is_some() || flow.look_at_waiting.is_some();
+        !matches!(self.phase, Phase::Open) || is_waiting || self.common.waits_for_room()
+    }
+
     /// Does what the time demands; harmless when it comes too early.
     pub fn handle_timeout(&mut self, now: Instant, env: &Env<'_>, work: &mut Work) {
         let mut turn = Turn::new(now, env, work);

@@ -86,16 +86,20 @@ impl Mailbox {
     pub(crate) fn begin_turn(&self) -> bool {
         let mut inner = lock(&self.inner);
         inner.sleeper = None;
-        inner.is_changed = !inner.is_asked;
+        inner.is_changed &= !inner.is_asked;
         std::mem::take(&mut inner.is_asked)
     }
 
-    /// The turn that began with a report has done something.
+    /// The next survey is to ask for a report.
     pub(crate) fn mark_changed(&self) {
         lock(&self.inner).is_changed = true;
     }
 
-    pub(super) fn ask_for_report(&self) {
+    pub(crate) fn is_changed(&self) -> bool {
+        lock(&self.inner).is_changed
+    }
+
+    pub(crate) fn ask_for_report(&self) {
         lock(&self.inner).is_asked = true;
         self.put([]);
     }
@@ -221,7 +225,7 @@ impl Sessions {
     /// Those that have something new to report.
     pub(super) fn changed(&self) -> Vec<Arc<Mailbox>> {
         let mut all = self.all();
-        all.retain(|mailbox| lock(&mailbox.inner).is_changed);
+        all.retain(|mailbox| mailbox.is_changed());
         all
     }
 

@@ -5,6 +5,7 @@
 //! - Nothing is read while the session does not want to (back-pressure is not reading).
 //! - A turn is bounded; a busy connection goes to the end of the runtime's queue after it.
 //! - A connection counts as one until its socket is closed.
+//! - Surveys know of a change before the client can; of heartbeats only now and then.
 
 use std::future::Future;
 use std::io::IoSlice;
@@ -19,6 +20,7 @@ use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::session::event::Event;
 use warren_broker_core::session::{Env, Session, State};
 use warren_cluster_core::ids::Instant;
+use warren_protocol::frame::HEARTBEAT;
 
 use crate::audit::{Via, Who};
 use crate::broker::sessions::Mailbox;
@@ -45,6 +47,9 @@ const ROUNDS: usize = 8;
 const TURN_READ_BYTES: usize = READ_BYTES;
 /// The same with TLS, which takes some of a full read for itself.
 const TLS_TURN_READ_BYTES: usize = READ_BYTES / 4 * 3;
+/// Heartbeats, in and out, for one report. Each report is a new row at every node that is watched,
+/// and most connections of a large node do nothing else.
+const HEARTBEATS_PER_REPORT: u64 = 16;
 
 /// One client's connection, from accept to close.
 pub(crate) struct Connection {
@@ -75,6 +80,8 @@ pub(crate) struct Connection {
     connected_at: u64,
     /// Statistics have its endpoint.
     is_listed: bool,
+    /// The mailbox knows of a change since the last report.
+    is_changed: bool,
 }
 
 /// Why a connection's task ends.
@@ -123,6 +130,7 @@ impl Connection {
             counts: SocketCounts::default(),
             connected_at: events::now_millis(),
             is_listed: false,
+            is_changed: false,
         };
         // An alarm that is on holds whatever comes with the first bytes.
         connection.take_events();
@@ -138,6 +146,20 @@ impl Connection {
         let topology = self.broker.topology();
         let env = self.broker.env(&topology, definitions_valid_until);
         step(&mut self.session, now, &env, &mut self.work)
+    }
+
+    fn mark_changed(&mut self) {
+        if !std::mem::replace(&mut self.is_changed, true) {
+            self.mailbox.mark_changed();
+        }
+    }
+
+    /// Bytes that have come, or are to go. The id keeps apart connections that began together.
+    fn mark_traffic(&mut self, is_heartbeat: bool) {
+        let count = (self.counts.reads + self.counts.writes).wrapping_add(self.session.id().0);
+        if !is_heartbeat || count.is_multiple_of(HEARTBEATS_PER_REPORT) {
+            self.mark_changed();
+        }
     }
 
     fn read(&mut self, cx: &mut Context<'_>) -> Progress {
@@ -198,14 +220,15 @@ impl Connection {
             }
             self.turn_read += count;
             self.counts.received_bytes += count as u64;
-            self.counts.reads += 1;
             self.feed(&buffer[..kept + count]);
+            self.counts.reads += 1;
             self.broker.came_in(count);
             Progress::Some
         })
     }
 
     fn feed(&mut self, bytes: &[u8]) {
+        self.mark_traffic(bytes == HEARTBEAT);
         let used =
             self.with_env(|session, now, env, work| session.handle_bytes(now, env, bytes, work));
         self.leftover.clear();
@@ -231,6 +254,7 @@ impl Connection {
             self.place = None;
         }
         if !self.work.items.is_empty() {
+            self.mark_changed();
             let session = &self.session;
             let who = || {
                 let (peer, user) = session.client();
@@ -246,6 +270,7 @@ impl Connection {
         if self.events.is_empty() {
             return Progress::None;
         }
+        self.mark_changed();
         let mut events = std::mem::take(&mut self.events);
         self.with_env(|session, now, env, work| {
             for event in events.drain(..) {
@@ -263,6 +288,10 @@ impl Connection {
         let mut progress = Progress::None;
         loop {
             self.with_env(Session::pump);
+            // No other frame that is sent alone is so short, but the rest of one may be.
+            if let bytes @ 1.. = self.session.outbox().len() {
+                self.mark_traffic(bytes == HEARTBEAT.len() && self.counts.pending_bytes == 0);
+            }
             let Some(stream) = &mut self.stream else {
                 break;
             };
@@ -316,6 +345,9 @@ impl Connection {
         }
         self.timer_at = None;
         self.timer = None;
+        if self.session.has_timed_work() {
+            self.mark_changed();
+        }
         self.with_env(Session::handle_timeout);
         self.hand_over();
         Progress::Some
@@ -326,7 +358,10 @@ impl Connection {
         self.log_end();
         let stream = self.stream.take();
         // Clients that end TLS in order wait for this side to do so.
-        let owes_an_end = self.end == Some(End::Left) && matches!(stream, Some(Socket::Tls(_)));
+        let owes_an_end = match &stream {
+            Some(Socket::Tls(tls)) => self.end == Some(End::Left) || tls.is_closed_by_peer(),
+            _ => false,
+        };
         if self.end == Some(End::Finished) || owes_an_end {
             self.farewell = stream.map(Farewell::begin).map(Box::new);
         }
@@ -341,6 +376,7 @@ impl Connection {
 
     /// Answers a survey. The end of a connection is told once, when its socket goes.
     fn report(&mut self) {
+        self.is_changed = false;
         let mut report = SessionReport::of(&mut self.session);
         if report.info.state == State::Closed {
             report.info.state = State::Closing;
@@ -398,10 +434,7 @@ impl Connection {
             .take_if(|farewell| farewell.poll(cx).is_ready());
         loop {
             self.take_events();
-            if self.session.is_over() && self.farewell.is_some() {
-                return Poll::Pending;
-            }
-            if self.session.is_over() {
+            if self.session.is_over() && self.farewell.is_none() {
                 self.broker.session_closed(self.session.id());
                 return Poll::Ready(());
             }
@@ -417,8 +450,7 @@ impl Future for Connection {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        let mut has_reported = this.mailbox.begin_turn();
-        if has_reported {
+        if this.mailbox.begin_turn() {
             this.report();
         }
         if this.end.is_some() {
@@ -432,9 +464,6 @@ impl Future for Connection {
                 return this.poll_over(cx);
             }
             if progress {
-                if std::mem::take(&mut has_reported) {
-                    this.mailbox.mark_changed();
-                }
                 this.busy_poll.moved(this.broker.now());
             } else if this.busy_poll.stays(this.broker.now()) {
                 return come_back(cx);

@@ -1,7 +1,7 @@
 //! Clients' connections: the port, and a task for each socket.
 
 mod busy_poll;
-mod connection;
+pub(crate) mod connection;
 pub(crate) mod farewell;
 pub(crate) mod listener;
 mod proxy;

@@ -45,6 +45,11 @@ impl TlsStream {
         self.records.session()
     }
 
+    /// Whether the client has said `close_notify`.
+    pub(super) fn is_closed_by_peer(&self) -> bool {
+        matches!(self.records.has_ended(), Ok(true))
+    }
+
     fn poll_handshake(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             self.has_ended(cx)?;

@@ -14,6 +14,7 @@ mod messages;
 mod nodes;
 mod policies;
 mod revoked;
+mod surveys;
 mod transfers;
 mod users;
 mod vhosts;
