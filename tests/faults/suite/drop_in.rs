@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lapin::types::{AMQPValue, FieldTable};
@@ -13,7 +14,7 @@ use crate::broker::{Node, Process};
 use crate::client::{Client, Kind};
 use crate::homes::{eventually, must_fail};
 use crate::http::Api;
-use crate::{Context, folder};
+use crate::{Context, folder, system};
 
 const NAMES: [&str; 6] = [
     "warren",
@@ -164,6 +165,34 @@ pub(crate) fn drop_in_starts_by_the_images_variables_and_passes_its_health_check
     service
         .run("rabbitmq-diagnostics check_local_alarms", 69)
         .map(drop)
+}
+
+/// A service of a CI job mounts nothing: variables, a `--health-cmd`, and steps that set it up.
+pub(crate) fn drop_in_is_ready_for_a_ci_job_once_its_health_command_passes(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let named = "RABBITMQ_DEFAULT_USER=ci RABBITMQ_DEFAULT_PASS=ci";
+    for (user, variables, check) in [
+        ("guest", "", "rabbitmqctl node_health_check"),
+        ("ci", named, "rabbitmq-diagnostics -q ping"),
+    ] {
+        let service = Service::new(context, &format!("drop-in-job-{user}"), &[])?;
+        let mut server = service.shell(&format!("{variables} exec rabbitmq-server"));
+        let log = File::create(service.0.log_path())?;
+        let _server = Process(server.stdout(Stdio::null()).stderr(log).spawn()?);
+        system::until(check, Duration::from_secs(60), || {
+            Ok(service.shell(check).output()?.status.success())
+        })?;
+        let steps = format!(
+            "rabbitmqctl add_vhost test; rabbitmqctl set_permissions -p test {user} '.*' '.*' '.*'"
+        );
+        let login = format!("{user}:{user}");
+        runtime.block_on(async { service.client(&login, "%2f").await?.close().await })?;
+        service.run(&steps, 0)?;
+        runtime.block_on(async { service.client(&login, "test").await?.close().await })?;
+    }
+    Ok(())
 }
 
 pub(crate) fn drop_in_loads_definitions_ahead_of_its_first_client(

@@ -1,7 +1,7 @@
 //! TLS for clients, with OpenSSL's certificates and OpenSSL as the client.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -324,16 +324,44 @@ pub(crate) fn tls_certificates_log_in_whom_they_name_and_nobody_else(
     Ok(())
 }
 
+pub(crate) fn tls_close_notify_is_answered_without_a_close_of_amqp(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    // Python's `unwrap` waits for the answer, which `s_client` does not.
+    const CLIENT: &str = "
+import socket, ssl, sys
+host, port = sys.argv[1].split(':')
+for version in ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3:
+    tls = ssl.create_default_context(cafile='ca.pem')
+    tls.options &= ~getattr(ssl, 'OP_IGNORE_UNEXPECTED_EOF', 0)
+    tls.verify_flags, tls.maximum_version = ssl.VERIFY_DEFAULT, version
+    tls.wrap_socket(socket.create_connection((host, port), 60), server_hostname=host).unwrap()
+";
+    if !system::runs("python3", &["--version"]) {
+        return Err(Ignored("python3 is missing".to_owned()).into());
+    }
+    let mut node = node_with_certificates(context, "close-notify")?;
+    node.set("WARREN_HANDSHAKE_TIMEOUT", "120000");
+    let running = node.start()?;
+    let output = Command::new("python3")
+        .args(["-c", CLIENT, &address(&node, "amqps")?])
+        .current_dir(node.folder())
+        .output()?;
+    ensure!(output.status.success(), "{}", said(&output));
+    running.stop()
+}
+
 pub(crate) fn tls_handshakes_that_fail_by_the_thousand_keep_nobody_out(
     context: &Context,
     _: &Runtime,
 ) -> Result<()> {
-    system::allow_descriptors(4000)?;
+    system::allow_descriptors(6000)?;
     let mut node = node_with_certificates(context, "handshakes")?;
     node.set("WARREN_SSL_HANDSHAKE_TIMEOUT", "3000");
     let running = node.start()?;
     let mut strangers = Vec::new();
-    for (port, times) in [("amqps", 700), ("https", 40)] {
+    for (port, times) in [("amqps", 700), ("https", 350), ("metrics_tls", 350)] {
         let port = address(&node, port)?;
         for said in [HEADER, b"\x16\x03\x01\x02\0\x01", b""].repeat(times) {
             let mut stream = TcpStream::connect(&port)?;
@@ -341,14 +369,24 @@ pub(crate) fn tls_handshakes_that_fail_by_the_thousand_keep_nobody_out(
             strangers.push(stream);
         }
     }
-    let request = b"GET /api/whoami HTTP/1.0\r\n\r\n";
-    ensure!(Secured::open(&node, "https", "")?.answers(request, b"401 Unauthorized")?);
+    for (port, path, status) in [
+        ("https", "/api/whoami", "401 Unauthorized"),
+        ("metrics_tls", "/metrics", "200 OK"),
+    ] {
+        // The strangers' own address has had its share of these ports' few places.
+        let mut other = Secured::open(&node, port, "-bind 127.0.0.2:0")?;
+        let request = format!("GET {path} HTTP/1.0\r\n\r\n");
+        ensure!(
+            other.answers(request.as_bytes(), status.as_bytes())?,
+            "{port}"
+        );
+    }
     ensure!(Secured::open(&node, "amqps", "")?.answers(HEADER, b"PLAIN")?);
     for mut stream in strangers {
         stream.set_read_timeout(Some(RELOAD_LIMIT))?;
-        stream
-            .read_to_end(&mut Vec::new())
-            .context("a stranger is kept")?;
+        let end = stream.read_to_end(&mut Vec::new()).map_err(|it| it.kind());
+        let is_gone = matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset));
+        ensure!(is_gone, "a stranger is kept: {end:?}");
     }
     running.stop()?;
     let lines = fs::read_to_string(node.log_path())?
