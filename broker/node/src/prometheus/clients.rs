@@ -3,9 +3,9 @@
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::session::tally::Count;
 
-use super::Scrape;
 use super::queues::DELIVERIES;
 use super::text::{Metric, Text, counter, gauge};
+use super::{Level, Scrape, add};
 use crate::background::yielding;
 use crate::broker::statistics::report::{Channel, Connection, SocketCounts};
 
@@ -37,13 +37,57 @@ const PUBLISHES: [([&str; 2], &str, Count); 3] = [
     ),
 ];
 
+#[rustfmt::skip]
+const CONNECTION_LEVELS: [Level<Connection>; 2] = [
+    ("connection_pending_packets", "Bytes that wait for the socket.", |it| it.socket.pending_bytes),
+    ("connection_channels", "Open channels.", |it| it.channels.len() as u64),
+];
+#[rustfmt::skip]
+const CHANNEL_LEVELS: [Level<Channel>; 7] = [
+    ("channel_consumers", "Consumers of the channel.", |it| it.consumers.len() as u64),
+    ("channel_messages_unacked", "Messages that it holds.", |it| it.unacked),
+    ("channel_messages_unconfirmed", "Publishes without a confirm.", |it| it.unconfirmed),
+    ("channel_messages_uncommitted", "Publishes in its transaction.", |it| it.messages_uncommitted),
+    ("channel_acks_uncommitted", "Acknowledgements in its transaction.", |it| it.acks_uncommitted),
+    ("consumer_prefetch", "The prefetch of each of its next consumers.", |it| it.prefetch.into()),
+    ("channel_prefetch", "The prefetch of all its consumers together.",
+        |it| it.global_prefetch.into()),
+];
+
+/// The levels and counts of all open connections.
+#[derive(Default)]
+pub(super) struct Sums {
+    of_connections: [u64; CONNECTION_LEVELS.len()],
+    of_channels: [u64; CHANNEL_LEVELS.len()],
+    pub(super) channels: usize,
+    pub(super) consumers: usize,
+    /// Channels that have published.
+    pub(super) publishers: usize,
+}
+
 impl Scrape {
+    pub(super) fn client_sums(&self) -> &Sums {
+        self.client_sums.get_or_init(|| {
+            let mut sums = Sums::default();
+            for connection in self.connections() {
+                add(&mut sums.of_connections, &CONNECTION_LEVELS, connection);
+                for channel in &connection.channels {
+                    add(&mut sums.of_channels, &CHANNEL_LEVELS, channel);
+                    sums.channels += 1;
+                    sums.consumers += channel.consumers.len();
+                    sums.publishers += usize::from(channel.traffic()[Count::Publish] > 0);
+                }
+            }
+            sums
+        })
+    }
+
     fn connections(&self) -> impl Iterator<Item = &Connection> {
         let open = self.snapshot.connections.open.values().map(|it| &**it);
         yielding(open).filter(|it| self.allows("vhost", it.vhost.as_bytes()))
     }
 
-    pub(super) fn channels(&self) -> impl Iterator<Item = (&Connection, &Channel)> {
+    fn channels(&self) -> impl Iterator<Item = (&Connection, &Channel)> {
         let connections = self.connections();
         connections.flat_map(|it| it.channels.iter().map(move |channel| (it, channel)))
     }
@@ -53,11 +97,12 @@ impl Scrape {
         &self,
         text: &mut Text<'_>,
         metric: Metric,
+        sum: u64,
         read: impl Fn(&Connection) -> u64,
     ) {
         text.begin(metric);
         if self.is_aggregated() {
-            return text.sample(&[], self.connections().map(read).sum::<u64>());
+            return text.sample(&[], sum);
         }
         for connection in self.connections() {
             text.sample(&[("channel", connection.name.as_bytes())], read(connection));
@@ -66,17 +111,20 @@ impl Scrape {
 
     /// Their sum has what closed connections have counted.
     fn of_sockets(&self, text: &mut Text<'_>, metric: Metric, read: fn(&SocketCounts) -> u64) {
-        if self.is_aggregated() {
-            return text.one(metric, read(&self.snapshot.totals.socket));
-        }
-        self.of_connections(text, metric, |it| read(&it.socket));
+        let sum = read(&self.snapshot.totals.socket);
+        self.of_connections(text, metric, sum, |it| read(&it.socket));
     }
 
-    fn of_channels(&self, text: &mut Text<'_>, metric: Metric, read: fn(&Channel) -> u64) {
+    fn of_channels(
+        &self,
+        text: &mut Text<'_>,
+        metric: Metric,
+        sum: u64,
+        read: fn(&Channel) -> u64,
+    ) {
         text.begin(metric);
         if self.is_aggregated() {
-            let values = self.channels().map(|(_, channel)| read(channel));
-            return text.sample(&[], values.sum::<u64>());
+            return text.sample(&[], sum);
         }
         for (connection, channel) in self.channels() {
             let name = connection.channel_name(channel);
@@ -148,45 +196,17 @@ pub(super) fn connections(scrape: &Scrape, text: &mut Text<'_>) {
     scrape.of_sockets(text, reads, |it| it.reads);
     let writes = counter("connection_outgoing_packets_total", "Writes to the socket.");
     scrape.of_sockets(text, writes, |it| it.writes);
-    let pending = gauge(
-        "connection_pending_packets",
-        "Bytes that wait for the socket.",
-    );
-    scrape.of_connections(text, pending, |it| it.socket.pending_bytes);
-    let channels = gauge("connection_channels", "Open channels.");
-    scrape.of_connections(text, channels, |it| it.channels.len() as u64);
+    let sums = scrape.client_sums().of_connections;
+    for ((name, help, read), sum) in CONNECTION_LEVELS.into_iter().zip(sums) {
+        scrape.of_connections(text, gauge(name, help), sum, read);
+    }
 }
 
 pub(super) fn channels(scrape: &Scrape, text: &mut Text<'_>) {
-    let consumers = gauge("channel_consumers", "Consumers of the channel.");
-    scrape.of_channels(text, consumers, |it| it.consumers.len() as u64);
-    let unacked = gauge("channel_messages_unacked", "Messages that it holds.");
-    scrape.of_channels(text, unacked, |it| it.unacked);
-    let unconfirmed = gauge(
-        "channel_messages_unconfirmed",
-        "Publishes without a confirm.",
-    );
-    scrape.of_channels(text, unconfirmed, |it| it.unconfirmed);
-    let messages = gauge(
-        "channel_messages_uncommitted",
-        "Publishes in its transaction.",
-    );
-    scrape.of_channels(text, messages, |it| it.messages_uncommitted);
-    let acks = gauge(
-        "channel_acks_uncommitted",
-        "Acknowledgements in its transaction.",
-    );
-    scrape.of_channels(text, acks, |it| it.acks_uncommitted);
-    let prefetch = gauge(
-        "consumer_prefetch",
-        "The prefetch of each of its next consumers.",
-    );
-    scrape.of_channels(text, prefetch, |it| it.prefetch.into());
-    let prefetch = gauge(
-        "channel_prefetch",
-        "The prefetch of all its consumers together.",
-    );
-    scrape.of_channels(text, prefetch, |it| it.global_prefetch.into());
+    let sums = scrape.client_sums().of_channels;
+    for ((name, help, read), sum) in CHANNEL_LEVELS.into_iter().zip(sums) {
+        scrape.of_channels(text, gauge(name, help), sum, read);
+    }
 }
 
 pub(super) fn channel_publishes(scrape: &Scrape, text: &mut Text<'_>) {

@@ -12,6 +12,7 @@ mod queues;
 mod text;
 mod totals;
 
+use std::cell::OnceCell;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +64,9 @@ struct Scrape {
     live: Live,
     /// Of `/metrics/detailed`.
     query: Vec<(String, String)>,
+    /// Sums, each of one pass for all families: these passes are nearly all of `/metrics`' work.
+    queue_sums: OnceCell<queues::Sums>,
+    client_sums: OnceCell<clients::Sums>,
 }
 
 /// What stands behind locks of the message path, which no thread may hold that gives way.
@@ -74,6 +78,16 @@ struct Live {
 }
 
 type Family = fn(&Scrape, &mut Text<'_>);
+
+/// A gauge of each queue, connection or channel: its name, its help and its value.
+type Level<T> = (&'static str, &'static str, fn(&T) -> u64);
+
+#[inline]
+fn add<T, const N: usize>(sums: &mut [u64; N], levels: &[Level<T>; N], object: &T) {
+    for (sum, (_, _, read)) in sums.iter_mut().zip(levels) {
+        *sum = sum.saturating_add(read(object));
+    }
+}
 
 /// RabbitMQ's groups of metrics that have a meaning here.
 const FAMILIES: [(&str, Family); 19] = [
@@ -153,6 +167,8 @@ async fn scrape(
         } else {
             Vec::new()
         },
+        queue_sums: OnceCell::new(),
+        client_sums: OnceCell::new(),
     };
     let body = streamed(is_large.then_some(Class::Batch), move |text| {
         let _turn = turn;

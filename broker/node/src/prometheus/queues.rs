@@ -7,8 +7,8 @@ use warren_broker_core::session::tally::{Count, Traffic};
 use warren_broker_core::shard::census::QueueLevels;
 use warren_broker_core::topology::Queue;
 
-use super::Scrape;
 use super::text::{Text, counter, gauge};
+use super::{Level, Scrape, add};
 use crate::background::yielding;
 
 /// Metrics of deliveries: their names for queues and for channels, their help and their count.
@@ -84,20 +84,23 @@ impl Scrape {
         shown.map(|it| (&**it, queues.levels.get(it.id()).unwrap_or_default()))
     }
 
-    /// Sums are of one pass: each pass unpacks all rows.
-    fn levels(&self, text: &mut Text<'_>, gauges: &[Level]) {
-        let mut sums = vec![0_u64; gauges.len()];
-        if self.is_aggregated() {
+    fn queue_sums(&self) -> &Sums {
+        self.queue_sums.get_or_init(|| {
+            let mut sums = Sums::default();
             for (_, levels) in self.snapshot.queues.levels.iter() {
-                for (sum, (_, _, read)) in sums.iter_mut().zip(gauges) {
-                    *sum = sum.saturating_add(read(&levels));
-                }
+                add(&mut sums.lengths, &LENGTHS, &levels);
+                add(&mut sums.consumers, &CONSUMERS, &levels);
+                add(&mut sums.others, &OTHERS, &levels);
             }
-        }
+            sums
+        })
+    }
+
+    fn levels(&self, text: &mut Text<'_>, gauges: &[Level<QueueLevels>], sums: &[u64]) {
         for ((name, help, read), sum) in gauges.iter().zip(sums) {
             text.begin(gauge(name, help));
             if self.is_aggregated() {
-                text.sample(&[], sum);
+                text.sample(&[], *sum);
                 continue;
             }
             for (queue, levels) in self.led() {
@@ -114,21 +117,26 @@ impl Scrape {
     }
 }
 
-/// A gauge of each queue: its name, its help and its value.
-type Level = (&'static str, &'static str, fn(&QueueLevels) -> u64);
+/// The levels of all queues that this node leads.
+#[derive(Default)]
+pub(super) struct Sums {
+    lengths: [u64; LENGTHS.len()],
+    consumers: [u64; CONSUMERS.len()],
+    others: [u64; OTHERS.len()],
+}
 
 #[rustfmt::skip]
-const LENGTHS: [Level; 3] = [
+const LENGTHS: [Level<QueueLevels>; 3] = [
     ("queue_messages_ready", "Messages that wait for a consumer.", |it| it.ready),
     ("queue_messages_unacked", "Messages that consumers hold.", |it| it.unacked),
     ("queue_messages", "Messages that wait or are held.", QueueLevels::messages),
 ];
-const CONSUMERS: Level = ("queue_consumers", "Consumers of the queue.", |it| {
+const CONSUMERS: [Level<QueueLevels>; 1] = [("queue_consumers", "Consumers of the queue.", |it| {
     it.consumers.into()
-});
+})];
 const CAPACITY: &str = "1 while a consumer could take a message.";
 #[rustfmt::skip]
-const OTHERS: [Level; 12] = [
+const OTHERS: [Level<QueueLevels>; 12] = [
     ("queue_consumer_capacity", CAPACITY, |it| it.has_capacity.into()),
     ("queue_consumer_utilisation", CAPACITY, |it| it.has_capacity.into()),
     ("queue_messages_bytes", "Bytes of the messages.", |it| it.bytes),
@@ -144,15 +152,15 @@ const OTHERS: [Level; 12] = [
 ];
 
 pub(super) fn lengths(scrape: &Scrape, text: &mut Text<'_>) {
-    scrape.levels(text, &LENGTHS);
+    scrape.levels(text, &LENGTHS, &scrape.queue_sums().lengths);
 }
 
 pub(super) fn consumers(scrape: &Scrape, text: &mut Text<'_>) {
-    scrape.levels(text, &[CONSUMERS]);
+    scrape.levels(text, &CONSUMERS, &scrape.queue_sums().consumers);
 }
 
 pub(super) fn others(scrape: &Scrape, text: &mut Text<'_>) {
-    scrape.levels(text, &OTHERS);
+    scrape.levels(text, &OTHERS, &scrape.queue_sums().others);
 }
 
 pub(super) fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {

@@ -58,12 +58,8 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
 }
 
 fn objects(scrape: &Scrape, text: &mut Text<'_>) {
-    let (mut channels, mut consumers, mut publishers) = (0, 0, 0);
-    for (_, channel) in scrape.channels() {
-        channels += 1;
-        consumers += channel.consumers.len();
-        publishers += usize::from(channel.traffic()[Count::Publish] > 0);
-    }
+    let sums = scrape.client_sums();
+    let (channels, consumers, publishers) = (sums.channels, sums.consumers, sums.publishers);
     let connections = scrape.live.connections;
     text.one(gauge("connections", "Open connections."), connections);
     text.one(gauge("channels", "Open channels."), channels);

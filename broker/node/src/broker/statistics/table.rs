@@ -116,10 +116,12 @@ impl<'a> Row<'a> {
     fn read<T: Tabled>(mut self) -> T {
         let mut figures = Figures::default();
         for figure in &mut figures {
-            if self.figures.is_empty() {
-                break;
+            match self.figures {
+                [] => break,
+                // One byte, as most figures are, is not worth a call.
+                [byte @ ..0x80, rest @ ..] => (*figure, self.figures) = ((*byte).into(), rest),
+                _ => *figure = decode_varint(&mut self.figures).unwrap_or(0),
             }
-            *figure = decode_varint(&mut self.figures).unwrap_or(0);
         }
         T::of_figures(QueueId(self.id), figures)
     }
