@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::hint::black_box;
 use std::mem::needs_drop;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -19,6 +20,8 @@ use crate::http::error::Error;
 const KEYS_TIME_MAX: Duration = Duration::from_secs(5);
 /// Entries that are gathered, beyond twice those up to a page's end, before the last ones go.
 const SPARE_ENTRIES: usize = 1024;
+/// Rows that are fetched into the processor's cache together.
+const VISITS_AT_ONCE: usize = 64;
 
 /// What a row is sorted by. Numbers go ahead of text; what is missing counts as 0, as in RabbitMQ.
 #[derive(Clone, PartialEq, Debug)]
@@ -83,6 +86,13 @@ fn beginning(name: &[u8]) -> [u64; 2] {
     bytes[..count].copy_from_slice(&name[..count]);
     let number = u128::from_be_bytes(bytes);
     [(number >> 64) as u64, number as u64]
+}
+
+/// Reads in a loop of their own, which wait for memory side by side.
+fn prefetch<R: Row>(rows: &[R]) {
+    for row in rows.iter().take(VISITS_AT_ONCE) {
+        black_box((row.name().first().copied(), row.vhost().bytes().next()));
+    }
 }
 
 impl Order {
@@ -153,10 +163,13 @@ impl Order {
         places: Range<usize>,
         order: impl Fn(&Entry<'a, T>, &Entry<'a, T>) -> Ordering,
     ) -> Result<Vec<usize>, Error> {
-        let compare = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
-            yield_point();
+        let rank = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
             let (a, b) = if self.is_reversed { (b, a) } else { (a, b) };
             order(a, b).then(a.index.cmp(&b.index))
+        };
+        let compare = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
+            yield_point();
+            rank(a, b)
         };
         // Gives the next one: none behind that is wanted.
         let keep_first = |entries: &mut Vec<_>| {
@@ -171,7 +184,7 @@ impl Order {
         let mut bound = None;
         for entry in yielding(all) {
             let entry = entry?;
-            if bound.as_ref().is_some_and(|it| compare(&entry, it).is_gt()) {
+            if bound.as_ref().is_some_and(|it| rank(&entry, it).is_gt()) {
                 continue;
             }
             entries.push(entry);
@@ -208,6 +221,9 @@ impl Order {
         let has_keys = !["", "vhost", "name"].contains(&field);
         let (column, mut scratch) = (Columns::parse(field), Vec::new());
         rows.iter().enumerate().map(move |(index, row)| {
+            if !R::COME_IN_ORDER && index.is_multiple_of(VISITS_AT_ONCE) {
+                prefetch(&rows[index..]);
+            }
             let key = match has_keys.then(|| row.key(field)) {
                 None => Key::Number(0.0),
                 Some(Some(key)) => key,

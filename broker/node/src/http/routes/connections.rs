@@ -16,7 +16,7 @@ use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::{Call, Caller};
 use crate::http::error::Error;
 use crate::http::figures::{Figures, GarbageCollection, OPTIONS, entries};
-use crate::http::list::{Key, Row, list};
+use crate::http::list::{Key, Row, list, list_chosen};
 use crate::http::route::Needs::{Management, OwnOr};
 use crate::http::route::Schema::{Boolean, Integer, Map, Object, Optional, Text};
 use crate::http::route::{Route, Schema};
@@ -123,13 +123,15 @@ pub(super) async fn figures(call: &Call) -> Result<Arc<Figures>, Error> {
 
 async fn all(call: Call) -> Answer {
     let (is_visible, figures) = (visible(&call)?, figures(&call).await?);
-    list(&call, move || {
+    list_chosen(&call, move |choice| {
         let visible = figures.view.connections().filter(|(_, it)| is_visible(it));
         let rows = visible.map(|(_, connection)| ConnectionRow {
-            figures: Arc::clone(&figures),
-            connection: Arc::clone(connection),
+            figures: &figures,
+            connection,
         });
-        rows.collect()
+        choice.among(rows.collect(), |row| {
+            Kept(Arc::clone(&figures), Arc::clone(row.connection))
+        })
     })
     .await
 }
@@ -137,11 +139,7 @@ async fn all(call: Call) -> Answer {
 async fn one(call: Call) -> Answer {
     let figures = figures(&call).await?;
     let connection = named(&call, &figures.view, Right::Monitoring).await?;
-    let row = ConnectionRow {
-        figures,
-        connection,
-    };
-    blocking(move || answer::object(&call, &row)).await?
+    blocking(move || answer::object(&call, &Kept(figures, connection))).await?
 }
 
 async fn of_user(call: Call) -> Answer {
@@ -205,12 +203,27 @@ pub(super) fn ends(connection: &Connection) -> Value {
     json!({ "name": connection.name, "peer_host": host, "peer_port": port })
 }
 
-struct ConnectionRow {
-    figures: Arc<Figures>,
-    connection: Arc<Connection>,
+/// References alone: counting them would write to every connection for a page of few.
+struct ConnectionRow<'a> {
+    figures: &'a Figures,
+    connection: &'a Arc<Connection>,
 }
 
-impl ConnectionRow {
+/// A row that was chosen.
+struct Kept(Arc<Figures>, Arc<Connection>);
+
+impl Serialize for Kept {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(figures, connection) = self;
+        let row = ConnectionRow {
+            figures,
+            connection,
+        };
+        row.serialize(serializer)
+    }
+}
+
+impl ConnectionRow<'_> {
     fn write_tls<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
         let plain = Tls::default();
         let tls = self.connection.tls.as_deref().unwrap_or(&plain);
@@ -230,7 +243,7 @@ impl ConnectionRow {
     }
 }
 
-impl Serialize for ConnectionRow {
+impl Serialize for ConnectionRow<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (mut map, connection) = (serializer.serialize_map(None)?, &self.connection);
         let [(peer_host, peer_port), (host, port)] = connection.ends();
@@ -276,7 +289,7 @@ impl Serialize for ConnectionRow {
     }
 }
 
-impl Row for ConnectionRow {
+impl Row for ConnectionRow<'_> {
     fn name(&self) -> &[u8] {
         self.connection.name.as_bytes()
     }
