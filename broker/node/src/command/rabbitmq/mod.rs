@@ -205,6 +205,10 @@ fn foreign(verb: &str) -> Result<()> {
             "an empty node joins as it starts, by `--join` and a token"
         }
         "forget_cluster_node" => "`warren node remove` takes a node out",
+        "alarms" => "`check_alarms` names them, and fails if there are any",
+        "set_vm_memory_high_watermark" | "set_disk_free_limit" => {
+            "a node reads `vm_memory_high_watermark` and `disk_free_limit` from rabbitmq.conf"
+        }
         "stop" | "shutdown" => "SIGTERM stops a node in order",
         "grow" | "shrink" | "add_member" | "delete_member" | "quorum_status" => {
             "replicas are placed by themselves, see `warren shard`"
