@@ -111,6 +111,62 @@ pub(crate) fn any_node_shows_the_queues_and_clients_of_all(
     trio.stop()
 }
 
+pub(crate) fn statistics_have_one_order_of_consumers_and_sums_of_all_objects(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    const CLIENTS: usize = 12;
+    let trio = Trio::start(context, "sums")?;
+    let _clients = runtime.block_on(async {
+        let mut clients = Vec::new();
+        for number in 0..CLIENTS {
+            let (client, own) = (trio.client(0).await?, format!("own-{number}"));
+            client.declare("shared", Kind::Durable).await?;
+            client.declare(&own, Kind::Exclusive).await?;
+            for queue in ["shared", "shared", &own] {
+                client.publish(queue, b"message").await?;
+            }
+            clients.push((client.consume("shared").await?, client));
+        }
+        anyhow::Ok(clients)
+    })?;
+    let all = json!({ format!("/{}/queue/name", CLIENTS - 1): "shared" });
+    let first = shows(trio.node(0), "/api/consumers", &all)?;
+    for node in [1, 2] {
+        let other = shows(trio.node(node), "/api/consumers", &all)?;
+        ensure!(other == first, "{other} beside {first}");
+    }
+    for (name, each) in [
+        ("rabbitmq_queue_messages", 3),
+        ("rabbitmq_queue_consumers", 1),
+        ("rabbitmq_queue_messages_persistent", 2),
+        ("rabbitmq_connection_channels", 1),
+        ("rabbitmq_channel_messages_unacked", 2),
+        ("rabbitmq_global_publishers", 1),
+    ] {
+        for path in ["/metrics", "/metrics/per-object"] {
+            system::until(&format!("{name} in {path}"), LIMIT, || {
+                Ok(sum(&trio, path, name)? == each * CLIENTS)
+            })?;
+        }
+    }
+    trio.stop()
+}
+
+/// The sum of a metric's series at all nodes.
+fn sum(trio: &Trio, path: &str, name: &str) -> Result<usize> {
+    let mut sum = 0;
+    for node in 0..3 {
+        let text = http::get(&trio.node(node).address("metrics"), path)?;
+        for (series, value) in text.lines().filter_map(|it| it.rsplit_once(' ')) {
+            if series.split('{').next() == Some(name) {
+                sum += value.parse::<usize>()?;
+            }
+        }
+    }
+    Ok(sum)
+}
+
 pub(crate) fn top_draws_each_picture_over_the_last_within_its_terminal(
     context: &Context,
     runtime: &Runtime,

@@ -1,6 +1,7 @@
 //! Channels, which go with their connections, and consumers, which go with their vhosts.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::ser::SerializeMap;
@@ -11,6 +12,7 @@ use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::Queue;
 
 use super::connections::{ends, figures, find, named, visible};
+use crate::background::yielding;
 use crate::broker::statistics::history::{self, Series};
 use crate::broker::statistics::report::{Channel, Connection};
 use crate::broker::statistics::{ConsumerView, Parts, Subject, View};
@@ -136,7 +138,10 @@ async fn consumers(call: Call) -> Answer {
         let mut names: Vec<&str> = vhosts.iter().map(|it| &**it.name()).collect();
         names.sort_unstable();
         let mut rows = Vec::new();
-        for (_, connection) in view.connections() {
+        // An order that all nodes share, for the consumers of one queue.
+        let mut by_id = BTreeMap::new();
+        by_id.extend(view.connections().map(|(_, it)| (it.id(), it)));
+        for connection in yielding(by_id.into_values()) {
             if names.binary_search(&&*connection.vhost).is_err() {
                 continue;
             }
