@@ -21,8 +21,9 @@ use crate::run::Call;
 const QUEUES: u64 = 1_000_000;
 const PREFIX: &str = "many";
 const IMPORT_LIMIT: Duration = Duration::from_secs(600);
-/// How long nodes have to come to rest before their memory counts.
-const REST: Duration = Duration::from_secs(15);
+/// The pause before memory counts. A node with a large heap gives back what the import and its
+/// first backup have left only once a minute.
+const REST: Duration = Duration::from_secs(100);
 /// Publishes with confirms, and nobody who consumes: what is compared is the way in.
 const LOAD: &str = "perf throughput --producers 10 --consumers 0 --predeclared --keep --durable \
                     --persistent --confirm 1000 --warmup 3 --time 10 --json";
