@@ -21,7 +21,7 @@ use crate::log::extents::Extents;
 use crate::log::record::{At, HEAD_BYTES, Head, Kind, SEGMENT_HEAD_BYTES};
 use crate::log::runs::Run;
 use crate::log::segments::Segments;
-use crate::log::{Event, Log, Position, Relocation};
+use crate::log::{Event, Job, Log, Position, Relocation};
 use crate::machine::LiveRef;
 
 /// References looked up in one turn, about; bodies copied in one, and copies taken over. Small
@@ -377,6 +377,20 @@ impl Log {
         for number in left.number() + 1..=last {
             self.store.compacted.seal(number, SEGMENT_HEAD_BYTES);
         }
+        self.mend_again();
+        self.adopted_losses += 1;
+    }
+
+    /// Whether the open segment of copies is at rest and has dead ones alone. It goes only once it
+    /// is sealed, and may hold the room that a checkpoint needs to free whole segments.
+    pub(super) fn has_dead_copies(&self) -> bool {
+        let tail = self.compacted.tail();
+        let writes = |(job, _): &(Job, _)| matches!(job, Job::Compacted | Job::SurvivorFile { .. });
+        tail.offset() > SEGMENT_HEAD_BYTES
+            && self.store.compacted.live_count(tail.number()) == 0
+            && self.copies.victim.is_none()
+            && self.compacted.pending_bytes() == 0
+            && !self.jobs.values().any(writes)
     }
 }
 

@@ -469,8 +469,16 @@ impl Log {
         } else {
             free.saturating_sub(2 * self.checkpoints.bytes_max()) / segment
         };
-        let files = new + self.recycled.len() as u64 + u64::from(self.creating.is_some());
-        self.main.bytes_ahead() + segment * files
+        let is_renaming = self.creating == Some(0);
+        let is_zeroing = self.creating.is_some() && !is_renaming;
+        let mut hoped = segment * (new + u64::from(is_zeroing));
+        // A file that is due may find no room. Entries for it would then wait, and behind them the
+        // settles that make room: until it is there it is good for a little, such as a deletion.
+        if self.main.wants_file().is_some() {
+            hoped = hoped.min(segment / 8);
+        }
+        let spare = self.recycled.len() as u64 + u64::from(is_renaming);
+        self.main.bytes_ahead() + segment * spare + hoped
     }
 
     /// Bytes that a publish of so many wants on this disk, and on those of other voters, beside

@@ -358,14 +358,15 @@ impl Log {
                     self.checkpoint_failed(shard);
                     self.events.push_back(Event::CheckpointFailed { shard });
                 }
+                if self.has_dead_copies() {
+                    self.abandon_copies();
+                }
                 return Ok(());
             }
             Job::SurvivorFile { .. } | Job::Compacted if source == DiskError::Full => {
                 self.creating_survivors = false;
                 self.found_full();
                 self.abandon_copies();
-                self.mend_again();
-                self.adopted_losses += 1;
                 return Ok(());
             }
             Job::Read => {

@@ -111,6 +111,63 @@ fn what_makes_room_finds_more_than_a_segment_of_it() {
     }
 }
 
+/// Dead letters came while a file was being made that found no room. They waited for it, and
+/// behind them the settles that would have made room.
+#[test]
+fn what_makes_room_does_not_count_on_a_file_that_may_fail() {
+    let segment_bytes = 256 << 10;
+    // Also where the last look at the disk found room that is gone by now.
+    for seen in [0, 2 * u64::from(segment_bytes)] {
+        let options = Options {
+            segment_bytes,
+            checkpoint_bytes: 1 << 20,
+            ..small()
+        };
+        let mut model = Model::new(20, 1, options);
+        model.append(0, &[publish(1, 1, 300)]);
+        model.settle();
+        model.disk.set_bytes_limit(model.disk.used_bytes() + 1000);
+        model.log.set_free_disk(seen);
+        model.append(0, &[publish(1, 2, segment_bytes / 2)]);
+        model.submit();
+        assert!(model.log.creating.is_some());
+        let mut last = 2;
+        while model.log.has_room_to_make_room(1000) && last < 1000 {
+            last += 1;
+            model.append(0, &[publish(1, last, 1000)]);
+        }
+        assert!(last > 2, "a queue can be deleted meanwhile");
+        model.append(0, &[settle(1, 1)]);
+        for _ in 0..5 {
+            model.submit();
+            while model.complete() {}
+        }
+        assert!(model.log.full);
+        assert_eq!(model.shards[0].persisted, last + 1, "{seen} bytes seen");
+    }
+}
+
+#[test]
+fn dead_copies_make_way_for_a_checkpoint() {
+    let mut model = Model::new(21, 1, small());
+    model.append(0, &[publish(1, 1, 300)]);
+    model.settle();
+    let shard = *model.log.appended.keys().next().expect("has an entry");
+    model.log.adopt(shard, 2, 1, &vec![7; 20_000].into());
+    model.settle();
+    let limit = model.disk.used_bytes();
+    model.disk.set_bytes_limit(limit);
+    for _ in 0..2 {
+        model.log.request_checkpoint(shard);
+        model.settle();
+        model.log.set_free_disk(model.disk.free_bytes());
+    }
+    assert!(model.disk.used_bytes() < limit);
+    assert!(model.log.checkpoints.durable(shard).is_some());
+    model.recover().expect("recovers");
+    model.check_bodies();
+}
+
 /// How much the disk has left is asked while a file is being made, which takes it all later.
 #[test]
 fn a_file_that_is_being_made_counts_as_taken() {
