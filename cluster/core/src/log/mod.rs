@@ -452,7 +452,7 @@ impl Log {
 
     /// Whether what makes room finds some, now that publishes find none: a queue that is to go, or
     /// so many bytes of dead letters. It may fill all files that can be had but half a segment,
-    /// which is for settles.
+    /// which is for settles: three eighths, where the next file then finds no room.
     #[must_use]
     pub fn has_room_to_make_room(&self, bytes: usize) -> bool {
         let segment = u64::from(self.options.segment_bytes);

@@ -111,8 +111,7 @@ fn what_makes_room_finds_more_than_a_segment_of_it() {
     }
 }
 
-/// Dead letters came while a file was being made that found no room. They waited for it, and
-/// behind them the settles that would have made room.
+/// Dead letters would wait for that file, and behind them the settles that make room.
 #[test]
 fn what_makes_room_does_not_count_on_a_file_that_may_fail() {
     let segment_bytes = 256 << 10;
