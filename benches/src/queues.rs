@@ -110,6 +110,7 @@ impl Queues {
             proposals: &mut self.proposals,
             urgent: false,
             serves_others: false,
+            allowance: None,
             checkpoint: None,
         };
         act(&mut self.shard, &mut context);

@@ -475,7 +475,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::Renew { incarnation } => self.renew(incarnation, now.mono),
                 Input::Post { to, bytes } => self.post(to, bytes),
                 Input::Scarce { memory } => self.scarce = memory,
-                Input::FreeDisk { bytes } => self.store.log.set_free_disk(bytes),
+                Input::FreeDisk { bytes } => self.set_free_disk(bytes),
                 Input::Erase { file } => self.erase(file),
                 Input::Stop => self.stop(),
             }
@@ -498,6 +498,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         self.touched.insert(shard);
         self.queues[at].push(batch, ticket, now)
+    }
+
+    fn set_free_disk(&mut self, bytes: u64) {
+        let inline = self.queues.iter().map(|it| it.machine().inline_bytes());
+        self.store.log.estimate_checkpoints(inline.sum());
+        self.store.log.set_free_disk(bytes);
     }
 
     /// Whether the disk has written enough to take more.

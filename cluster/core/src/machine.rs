@@ -80,6 +80,9 @@ pub struct Context<'a, E> {
     /// Clients on this node have asked something of the lane in the last moments: what can wait
     /// goes gently, as they wait behind it.
     pub serves_others: bool,
+    /// `Some` while the disk takes no publishes: by so many bytes `proposals` may raise
+    /// [`Machine::inline_bytes`] meanwhile. Nobody else refuses them.
+    pub allowance: Option<u64>,
     /// Set while a checkpoint is being written: a part that is about to change and has not been
     /// written yet goes here first.
     pub checkpoint: Option<&'a mut dyn CheckpointWriter>,
@@ -204,6 +207,12 @@ pub trait Machine {
     /// what a full disk keeps for such.
     fn makes_room(_payload: &[u8]) -> bool {
         false
+    }
+
+    /// Bytes of messages that a checkpoint would hold itself, rather than refer to: the disk keeps
+    /// room for them.
+    fn inline_bytes(&self) -> u64 {
+        0
     }
 
     /// Handles a leader-only input; on a follower it answers with an effect that says so.

@@ -56,6 +56,8 @@ pub(crate) struct Turn<'a, E> {
     pub(crate) known: Version,
     /// See [`Context::serves_others`].
     pub(crate) serves_others: bool,
+    /// See [`Context::allowance`].
+    pub(crate) allowance: Option<u64>,
     /// Set while this shard's checkpoint is being written.
     pub(crate) checkpoint: Option<&'a mut dyn CheckpointWriter>,
 }
@@ -690,6 +692,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             proposals: &mut self.proposals,
             urgent: false,
             serves_others: turn.serves_others,
+            allowance: turn.allowance,
             checkpoint,
         };
         let result = call(&mut self.state, &mut context);

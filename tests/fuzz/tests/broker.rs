@@ -238,6 +238,7 @@ impl Rig {
             proposals: &mut self.proposals,
             urgent: false,
             serves_others: false,
+            allowance: None,
             checkpoint: None,
         };
         act(&mut self.shard, &mut context)

@@ -6,6 +6,7 @@
 //!   when one is refused and comes again;
 //! - so many letters are on their way at most, and so few are asked about in a turn, that clients
 //!   do not wait behind them;
+//! - on a full disk letters grow by no more than its allowance and those that are asked about;
 //! - what only passes through a queue of the server's own waits for nobody's dead letters.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -56,6 +57,8 @@ const DAMAGED_MILLIS_MAX: u64 = 4 * DAMAGED_MILLIS;
 const BATCH_BYTES: usize = 512 << 10;
 /// Between two lots of messages that are asked about.
 const PAUSE_MILLIS: u64 = 1;
+/// Between two looks whether a full disk allows for more letters.
+const ALLOWANCE_MILLIS: u64 = 20;
 /// What is refused comes again after this, doubled up to the second.
 const AGAIN_MILLIS: u64 = 10;
 const AGAIN_MILLIS_MAX: u64 = 10_000;
@@ -82,6 +85,8 @@ pub(super) struct Forwarding {
     passing: Flow,
     /// The last one asked about was such a one: they have every other turn.
     passed: bool,
+    /// Bytes of letters when the disk became full, or the fewest since.
+    bytes_when_full: Option<u64>,
     /// Where letters go.
     ways: BTreeMap<ShardId, Way>,
     /// Something may have changed since the last flush.
@@ -330,6 +335,14 @@ impl Forwarding {
         moving + self.is_asked.len() < ON_THEIR_WAY_MAX && letters.len() < STUCK_MAX
     }
 
+    /// Whether letters of so many bytes have used up what a full disk allows. Earlier ones do not
+    /// count: they may be stuck for good, and have their room.
+    fn has_used_up(&mut self, allowance: Option<u64>, bytes: u64) -> bool {
+        let before = self.bytes_when_full.map_or(bytes, |it| it.min(bytes));
+        self.bytes_when_full = allowance.map(|_| before);
+        allowance.is_some_and(|allowance| bytes - before > allowance)
+    }
+
     /// Looks again at what had to wait until now.
     fn wake(&mut self, now: Instant) {
         for way in self.ways.values_mut() {
@@ -420,6 +433,10 @@ impl Shard {
     fn ask_where(&mut self, context: &mut Context<'_, Effect>) {
         let forwarding = &mut self.leader.forwarding;
         if forwarding.ask_again.is_some_and(|at| at > context.now.mono) {
+            return;
+        }
+        if forwarding.has_used_up(context.allowance, self.letters.bytes()) {
+            forwarding.ask_again = Some(context.now.mono.plus_millis(ALLOWANCE_MILLIS));
             return;
         }
         forwarding.ask_again = None;

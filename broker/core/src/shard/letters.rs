@@ -22,6 +22,8 @@ use super::reader::Reader;
 
 /// Letters that can be numbered in a millisecond before numbers run ahead of the clock.
 const NUMBERS_BITS: u32 = 14;
+/// Bytes of an encoded letter beside its queues and its head.
+const FIXED_BYTES: usize = 36;
 
 /// A letter for the queues of one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,6 +35,13 @@ pub(super) struct Letter {
     /// The new exchange, key and properties, as a message without a body. Shared by all letters of
     /// a message.
     pub(super) head: Bytes,
+}
+
+impl Letter {
+    /// Bytes that it takes in a checkpoint.
+    fn bytes(&self) -> u64 {
+        (FIXED_BYTES + size_of_val(&*self.to) + self.head.len()) as u64
+    }
 }
 
 /// See the module.
@@ -47,12 +56,18 @@ pub(super) struct Letters {
     /// How many go to each shard, and how many are left of each message: follow from `posted`.
     counts: BTreeMap<ShardId, u32>,
     left: BTreeMap<(QueueId, MessageId), u32>,
+    bytes: u64,
 }
 
 impl Letters {
     /// How many are on their way.
     pub(super) fn len(&self) -> usize {
         self.posted.len()
+    }
+
+    /// Bytes that those take in a checkpoint.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     pub(super) fn post(&mut self, to: ShardId, letter: Letter, now: Time) {
@@ -63,7 +78,10 @@ impl Letters {
 
     fn insert(&mut self, to: ShardId, number: u64, letter: Letter) {
         let message = (letter.queue, letter.message);
-        if self.posted.insert((to, number), letter).is_none() {
+        self.bytes += letter.bytes();
+        if let Some(replaced) = self.posted.insert((to, number), letter) {
+            self.bytes -= replaced.bytes();
+        } else {
             *self.counts.entry(to).or_default() += 1;
             *self.left.entry(message).or_default() += 1;
         }
@@ -96,6 +114,7 @@ impl Letters {
             let Some(letter) = self.posted.remove(&(to, number)) else {
                 continue;
             };
+            self.bytes -= letter.bytes();
             count_down(&mut self.counts, &at);
             let message = (letter.queue, letter.message);
             if count_down(&mut self.left, &message) {
@@ -214,7 +233,7 @@ mod tests {
         assert_eq!(letters.arrived(a, numbers[0]), []);
         assert_eq!(letters.arrived(b, u64::MAX), [(QueueId(1), MessageId(1))]);
         assert_eq!(letters.arrived(a, u64::MAX), [(QueueId(1), MessageId(2))]);
-        assert_eq!(letters.len(), 0);
+        assert_eq!((letters.len(), letters.bytes()), (0, 0));
         letters.post(a, letter(1, 3), Time(4));
         let next = letters.for_shard(a, 0).map(|(number, _)| number).next();
         assert_eq!(next, Some((5 << 14) + 3), "whatever the clock says");
@@ -237,6 +256,7 @@ mod tests {
         }
         assert!(!restored.take(from, 5) && restored.take(from, 6));
         assert_eq!(restored.posted, letters.posted);
+        assert_eq!(restored.bytes(), letters.encoded().flatten().count() as u64);
         assert_eq!(restored.last, letters.last);
     }
 }

@@ -193,6 +193,14 @@ impl Machine for Shard {
         command::is_letter(payload)
     }
 
+    fn inline_bytes(&self) -> u64 {
+        if self.options.logged {
+            self.letters.bytes()
+        } else {
+            0
+        }
+    }
+
     fn input(&mut self, input: Input, context: &mut Context<'_, Effect>) {
         self.take_input(input, context);
     }

@@ -56,6 +56,7 @@ pub(crate) struct Rig {
     pub(crate) now: Now,
     proposals: Batch,
     pub(crate) serves_others: bool,
+    pub(crate) allowance: Option<u64>,
 }
 
 impl Bodies for Store {
@@ -118,6 +119,7 @@ impl Rig {
             },
             proposals: Batch::default(),
             serves_others: false,
+            allowance: None,
         };
         rig.with(|shard, context| shard.lead(&[], Term(0), context));
         rig
@@ -136,6 +138,7 @@ impl Rig {
             proposals: &mut self.proposals,
             urgent: false,
             serves_others: self.serves_others,
+            allowance: self.allowance,
             checkpoint,
         };
         act(&mut self.shard, &mut context)
@@ -337,6 +340,7 @@ impl Rig {
                 proposals: &mut self.proposals,
                 urgent: false,
                 serves_others: false,
+                allowance: None,
                 checkpoint: None,
             };
             let applied = shard.apply(&meta, &entry.payload, &mut context);

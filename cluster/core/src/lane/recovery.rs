@@ -371,6 +371,7 @@ impl<M: Machine> Shard<M> {
                 proposals: &mut Batch::default(),
                 urgent: false,
                 serves_others: false,
+                allowance: None,
                 checkpoint: None,
             };
             self.state.apply_at(&entry, place, &mut context)?;

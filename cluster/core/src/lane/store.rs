@@ -53,6 +53,7 @@ impl Store {
         now: Now,
         effects: &'a mut Vec<E>,
     ) -> Turn<'a, E> {
+        let allowance = self.log.allowance().filter(|_| !shard.is_unlogged());
         let (bodies, writer) = self.log.split(shard);
         Turn {
             now,
@@ -61,6 +62,7 @@ impl Store {
             mail: &mut self.mail,
             known: self.known,
             serves_others: now.mono < self.others_until,
+            allowance,
             checkpoint: writer.map(|writer| writer as &mut dyn CheckpointWriter),
         }
     }

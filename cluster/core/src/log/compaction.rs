@@ -221,16 +221,16 @@ impl Log {
         if self.full {
             return None;
         }
-        let spared = self.segments_spared();
+        let (spared, room) = (self.segments_spared(), self.free_disk_bytes);
         let tail = self.compacted.tail().number();
         let main = &self.store.segments;
         let covers = &self.checkpoints.covers;
         let erased = || main.victim_among(&self.erasure.segments, covers);
-        if let Some(number) = main.victim(spared, covers).or_else(erased) {
+        if let Some(number) = main.victim(spared, room, covers).or_else(erased) {
             return Some(Victim::new(SegmentId(number), main.runs(number), tail));
         }
         let compacted = &self.store.compacted;
-        let number = compacted.victim(1, &BTreeMap::new())?;
+        let number = compacted.victim(1, room, &BTreeMap::new())?;
         let id = SegmentId::compacted(number);
         Some(Victim::new(id, compacted.runs(number), tail))
     }

@@ -28,6 +28,7 @@ mod recent;
 pub mod record;
 mod recovery;
 mod recycled;
+mod room;
 mod runs;
 mod segments;
 mod series;
@@ -64,8 +65,6 @@ pub use transfer::DurableCheckpoint;
 
 /// Log bytes after which it is worth a look whether a checkpoint is due.
 const LOOK_BYTES: u64 = 1 << 20;
-/// What a segment holds beside the payload of an only entry: its head, marks and a seal.
-const LARGE_MARGIN_BYTES: u64 = 1024;
 /// What a checkpoint takes that has next to nothing in it.
 const SMALL_CHECKPOINT_BYTES: u64 = 1 << 20;
 
@@ -201,6 +200,8 @@ pub struct Log {
     recycled: Recycled,
     erasure: Erasure,
     free_disk_bytes: u64,
+    /// Bytes that the next checkpoints have beyond those on disk, about.
+    checkpoint_growth: u64,
     /// A file could not be made or written for want of space.
     full: bool,
     /// See [`Log::adopted_losses`].
@@ -281,6 +282,7 @@ impl Log {
             recycled: Recycled::default(),
             erasure: Erasure::default(),
             free_disk_bytes: u64::MAX,
+            checkpoint_growth: 0,
             full: false,
             adopted_losses: 0,
             mended: VecDeque::new(),
@@ -430,76 +432,6 @@ impl Log {
         self.events.pop_front()
     }
 
-    /// Bytes of disk that publishes may take; `None` when they may not come: settles and votes
-    /// may always, and find two segments and a checkpoint's room kept for them.
-    #[must_use]
-    pub fn room_for_publishes(&self) -> Option<u64> {
-        let segment = u64::from(self.options.segment_bytes);
-        let checkpoint = 2 * self.checkpoints.bytes_max();
-        let kept = 2 * segment + checkpoint + self.main.unasked_bytes();
-        // No entry that wants a segment of its own finds room there.
-        let spare = segment * self.recycled.len() as u64;
-        let enough = self.free_disk_bytes.saturating_add(spare) >= kept;
-        (enough && !self.full).then(|| self.free_disk_bytes.saturating_sub(kept))
-    }
-
-    /// Whether a publish of so many bytes finds room.
-    #[must_use]
-    pub fn has_room_for(&self, bytes: usize) -> bool {
-        let room = self.room_for_publishes();
-        room.is_some_and(|room| room >= self.room_wanted(bytes))
-    }
-
-    /// Whether what makes room finds some, now that publishes find none: a queue that is to go, or
-    /// so many bytes of dead letters. It may fill all files that can be had but half a segment,
-    /// which is for settles: three eighths, where the next file then finds no room.
-    #[must_use]
-    pub fn has_room_to_make_room(&self, bytes: usize) -> bool {
-        let segment = u64::from(self.options.segment_bytes);
-        let kept = segment / 2 + bytes as u64 + self.main.unasked_bytes();
-        self.room_wanted(bytes) == 0 && self.bytes_in_files() >= kept
-    }
-
-    /// Bytes that the log's next files take, those that are there and those that can be made.
-    fn bytes_in_files(&self) -> u64 {
-        let segment = u64::from(self.options.segment_bytes);
-        let free = self.free_disk_bytes;
-        let new = if self.full {
-            0
-        } else {
-            free.saturating_sub(2 * self.checkpoints.bytes_max()) / segment
-        };
-        let is_renaming = self.creating == Some(0);
-        let is_zeroing = self.creating.is_some() && !is_renaming;
-        let mut hoped = segment * (new + u64::from(is_zeroing));
-        // A file that is due may find no room. Entries for it would then wait, and behind them the
-        // settles that make room: until it is there it is good for a little, such as a deletion.
-        if self.main.wants_file().is_some() {
-            hoped = hoped.min(segment / 8);
-        }
-        let spare = self.recycled.len() as u64 + u64::from(is_renaming);
-        self.main.bytes_ahead() + segment * spare + hoped
-    }
-
-    /// Bytes that a publish of so many wants on this disk, and on those of other voters, beside
-    /// what is kept: none where it fits into a segment, else a segment of its own.
-    #[must_use]
-    pub fn room_wanted(&self, bytes: usize) -> u64 {
-        let fits = bytes as u64 + LARGE_MARGIN_BYTES <= u64::from(self.options.segment_bytes);
-        if fits { 0 } else { 2 * bytes as u64 }
-    }
-
-    /// What the file system has left.
-    pub fn set_free_disk(&mut self, bytes: u64) {
-        self.free_disk_bytes = bytes.saturating_sub(self.creating.unwrap_or(0));
-        self.looking |= self.full;
-        if self.free_disk_bytes > u64::from(self.options.segment_bytes) {
-            self.copies.look |= self.full;
-            self.full = false;
-        }
-        self.looking |= self.room_for_publishes().is_none();
-    }
-
     #[must_use]
     pub fn status(&self) -> Status {
         let (segments, bytes) = self.store.segments.totals(self.options.segment_bytes);
@@ -560,11 +492,6 @@ impl Log {
         } else {
             None
         };
-    }
-
-    /// It is what makes room: it is tried as well where a segment found none.
-    fn has_room_for_a_checkpoint(&self) -> bool {
-        !self.full || self.free_disk_bytes > 2 * self.checkpoints.bytes_max()
     }
 
     /// Sealed segments that are left alone though little in them lives: none where room is scarce.

@@ -56,6 +56,7 @@ impl Log {
         let zeroed = self.main.zeroed_bytes(number);
         let usual = zeroed <= u64::from(self.options.segment_bytes);
         let file = FileName::Segment(SegmentId(number));
+        let is_early = number > self.main.tail().number();
         self.recycled.wanted(now);
         let spare = if usual { self.recycled.take() } else { None };
         let token = Self::token(&mut self.last_token);
@@ -66,6 +67,7 @@ impl Log {
                 (Op::Rename { from, to, token }, 0)
             }
             None if self.full => return,
+            None if is_early && !self.leaves_checkpoint_reserve(zeroed) => return,
             None => (
                 Op::Create {
                     file,
@@ -81,17 +83,6 @@ impl Log {
         self.hand_out(Job::NextFile { number }, op, ops);
     }
 
-    /// A new file takes its room at once; how much there is, is looked at more seldom.
-    fn spend(&mut self, bytes: u64) {
-        self.free_disk_bytes = self.free_disk_bytes.saturating_sub(bytes);
-    }
-
-    /// The disk said so; what it has left is not known before it is looked at again.
-    fn found_full(&mut self) {
-        self.full = true;
-        self.free_disk_bytes = 0;
-    }
-
     fn make_survivor_file(&mut self, ops: &mut Vec<Op>) {
         if self.creating_survivors || self.full {
             return;
@@ -102,7 +93,6 @@ impl Log {
                 zeroed: self.compacted.zeroed_bytes(number),
                 token: Self::token(&mut self.last_token),
             };
-            self.spend(self.compacted.zeroed_bytes(number));
             self.creating_survivors = true;
             self.hand_out(Job::SurvivorFile { number }, op, ops);
         }
@@ -136,6 +126,12 @@ impl Log {
         let roomy = self.free_disk_bytes / ROOMY_SEGMENTS > u64::from(self.options.segment_bytes);
         self.recycled.look(roomy, self.main.is_ahead());
         while let Some(number) = self.recycled.surplus(now) {
+            self.remove(FileName::Segment(SegmentId(number)), ops);
+        }
+        if !self.leaves_checkpoint_reserve(0)
+            && !self.main.waits_for_file()
+            && let Some(number) = self.recycled.take()
+        {
             self.remove(FileName::Segment(SegmentId(number)), ops);
         }
         if self.store.compacted.take_changed(now) {

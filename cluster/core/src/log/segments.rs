@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::ids::{Index, Instant, Place, ShardId, Term};
 use crate::log::position::Position;
+use crate::log::record::HEAD_BYTES;
 use crate::log::runs::{Run, Runs};
 use crate::log::starts::Starts;
 
@@ -396,9 +397,15 @@ impl Segments {
             .find(|shard| may(*shard))
     }
 
-    /// An old sealed segment that only a few live bodies keep.
-    pub(super) fn victim(&self, spared: usize, covers: &BTreeMap<ShardId, Cover>) -> Option<u32> {
+    /// An old sealed segment that only a few live bodies keep, whose copies fit into `room`.
+    pub(super) fn victim(
+        &self,
+        spared: usize,
+        room: u64,
+        covers: &BTreeMap<ShardId, Cover>,
+    ) -> Option<u32> {
         self.old(spared)
+            .filter(|(_, it)| it.live_bytes + it.live_count * u64::from(HEAD_BYTES) <= room)
             .find(|(_, it)| it.is_worth_emptying(spared) && it.is_kept_by_bodies(covers))
             .map(|(number, _)| number)
     }
@@ -497,6 +504,11 @@ impl Segments {
         self.table.iter().filter(sealed).count()
     }
 
+    /// References that machines hold into all segments.
+    pub(super) fn references(&self) -> u64 {
+        self.table.iter().map(|segment| segment.live_count).sum()
+    }
+
     /// A body that several queues have counts for each, but no segment for more than it holds.
     pub(super) fn live_bytes(&self) -> u64 {
         let live = |segment: &Segment| match segment.state {
@@ -540,14 +552,23 @@ mod tests {
         }
         let covers = BTreeMap::new();
         assert!(segments.take_changed(Instant(0)) && !segments.take_changed(Instant(0)));
-        assert_eq!(segments.victim(0, &covers), Some(1), "where room is scarce");
+        assert_eq!(
+            segments.victim(0, 1000, &covers),
+            Some(1),
+            "where room is scarce"
+        );
+        assert_eq!(
+            segments.victim(0, 200, &covers),
+            None,
+            "where it is too scarce"
+        );
         segments.begin(2);
         segments.seal(2, 0);
         assert!(segments.take_changed(Instant(0)));
-        assert_eq!(segments.victim(1, &covers), None);
+        assert_eq!(segments.victim(1, 1000, &covers), None);
         let settled = segments.deadline().expect("it is sparse");
         assert!(segments.take_changed(settled));
-        assert_eq!(segments.victim(1, &covers), Some(1));
+        assert_eq!(segments.victim(1, 1000, &covers), Some(1));
         assert_eq!(segments.deadline(), None);
     }
 

@@ -102,6 +102,7 @@ impl Log {
             index: id,
         };
         let to = self.compacted.append(&head, bytes);
+        self.spend(u64::from(HEAD_BYTES) + bytes.len() as u64);
         let compacted = &mut self.store.compacted;
         compacted.begin_through(to.segment.number());
         compacted.note_start(to.segment.number(), to.offset - HEAD_BYTES);

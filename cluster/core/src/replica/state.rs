@@ -269,6 +269,7 @@ mod tests {
             proposals: &mut Batch::default(),
             urgent: false,
             serves_others: false,
+            allowance: None,
             checkpoint: None,
         };
         let applied = state.apply_at(&entry, Place::default(), &mut context);

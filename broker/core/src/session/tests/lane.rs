@@ -69,6 +69,7 @@ impl Replica {
             checkpoint: None,
             urgent: false,
             serves_others: false,
+            allowance: None,
         };
         act(&mut self.shard, &mut context, &meta);
         self.shard.flush(&mut context);

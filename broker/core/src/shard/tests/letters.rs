@@ -270,3 +270,41 @@ fn what_only_passes_through_its_queue_waits_for_nobodys_dead_letters() {
     let of_own = all.iter().filter(|it| it.0 == own).map(|it| it.1.0);
     assert!(of_own.is_sorted());
 }
+
+/// Letters that nobody takes would fill the room of settles, and of the checkpoint that holds them.
+#[test]
+fn letters_keep_to_the_allowance_of_a_full_disk() {
+    let mut rig = Rig::new(true);
+    let queue = queue_of(0);
+    create(&mut rig, queue, QueueOptions::default());
+    let mut posted = |deaths, allowance| {
+        rig.allowance = allowance;
+        (0..deaths).for_each(|_| rig.publish(&[queue], None, b"x"));
+        let mut posted = 0;
+        for _ in 0..2000 {
+            rig.commit();
+            for (queue, message) in asked(&mut rig) {
+                posted += 1;
+                rig.input(Input::Post {
+                    queue,
+                    message,
+                    head: vec![0; 956].into(),
+                    to: vec![(ShardId(2), vec![queue_of(1)])],
+                });
+            }
+            rig.pass(1);
+        }
+        posted
+    };
+    assert_eq!(posted(500, None), 500);
+    let allowed = posted(1000, Some(100_000));
+    assert!(
+        (100..150).contains(&allowed),
+        "{allowed} beside those of before"
+    );
+    assert_eq!(
+        posted(0, None),
+        1000 - allowed,
+        "the rest, once there is room"
+    );
+}

@@ -56,7 +56,6 @@ fn a_checkpoint_makes_room_where_no_segment_finds_any() {
     }
     let limit = model.disk.used_bytes() + 24_000;
     model.disk.set_bytes_limit(limit);
-    model.log.set_free_disk(model.disk.free_bytes());
     let mut last = 40;
     // Until the next segment's file cannot be made.
     while !model.log.full {
@@ -64,10 +63,6 @@ fn a_checkpoint_makes_room_where_no_segment_finds_any() {
         model.append(0, &[publish(1, last, 3000)]);
         model.settle();
     }
-    let look = |model: &mut Model| {
-        model.log.set_free_disk(model.disk.free_bytes());
-        model.settle();
-    };
     (0..5).for_each(|_| look(&mut model));
     assert!(model.log.full);
     for id in 1..=last {
@@ -91,22 +86,10 @@ fn what_makes_room_finds_more_than_a_segment_of_it() {
         model.append(0, &[publish(1, 1, 300)]);
         model.settle();
         model.disk.set_bytes_limit(model.disk.used_bytes() + free);
-        let mut last = 1_u64;
-        let mut fill = |model: &mut Model, has_room: fn(&Log) -> bool| {
-            let before = last;
-            loop {
-                model.log.set_free_disk(model.disk.free_bytes());
-                if !has_room(&model.log) {
-                    return (last - before) * 1000;
-                }
-                last += 1;
-                model.append(0, &[publish(1, last, 1000)]);
-                model.settle();
-                assert_eq!(model.shards[0].persisted, last);
-            }
-        };
-        fill(&mut model, |log| log.has_room_for(1000));
-        let bytes = fill(&mut model, |log| log.has_room_to_make_room(1000));
+        let published = fill(&mut model, 1, 1000, Log::has_room_for);
+        let last = fill(&mut model, published, 1000, Log::has_room_to_make_room);
+        assert_eq!(model.shards[0].persisted, last);
+        let bytes = (last - published) * 1000;
         assert!(bytes > segment * 5 / 4, "{free} free: {bytes}");
     }
 }
@@ -129,19 +112,19 @@ fn what_makes_room_does_not_count_on_a_file_that_may_fail() {
         model.log.set_free_disk(seen);
         model.append(0, &[publish(1, 2, segment_bytes / 2)]);
         model.submit();
-        assert!(model.log.creating.is_some());
+        assert_eq!(model.log.creating.is_some(), seen > 0);
         let mut last = 2;
         while model.log.has_room_to_make_room(1000) && last < 1000 {
             last += 1;
             model.append(0, &[publish(1, last, 1000)]);
         }
-        assert!(last > 2, "a queue can be deleted meanwhile");
+        assert_eq!(last > 2, seen > 0, "a deletion while the file is made");
         model.append(0, &[settle(1, 1)]);
         for _ in 0..5 {
             model.submit();
             while model.complete() {}
         }
-        assert!(model.log.full);
+        assert!(!model.log.main.is_ahead());
         assert_eq!(model.shards[0].persisted, last + 1, "{seen} bytes seen");
     }
 }
@@ -218,4 +201,74 @@ fn an_entry_larger_than_a_segment_waits_for_room() {
         model.recover().expect("recovers");
         model.check_bodies();
     }
+}
+
+/// Appends messages of `len` bytes while they find room; gives the last one's id.
+fn fill(model: &mut Model, mut last: u64, len: u32, has_room: fn(&Log, usize) -> bool) -> u64 {
+    loop {
+        look(model);
+        if !has_room(&model.log, len as usize) {
+            return last;
+        }
+        last += 1;
+        model.append(0, &[publish(1, last, len)]);
+        model.settle();
+    }
+}
+
+/// The lane's look at its disk, and what follows from it.
+fn look(model: &mut Model) {
+    model.log.estimate_checkpoints(0);
+    model.log.set_free_disk(model.disk.free_bytes());
+    model.settle();
+}
+
+/// The next file took the room of the checkpoint that was to free the first, where a little more
+/// than a segment was left.
+#[test]
+fn a_checkpoint_finds_room_whatever_the_size_of_the_disk() {
+    let segment = u64::from(small().segment_bytes);
+    for limit in (10 * segment..11 * segment).step_by(1000) {
+        let options = Options {
+            checkpoint_bytes: 1 << 20,
+            ..small()
+        };
+        let mut model = Model::new(22, 1, options);
+        model.disk.set_bytes_limit(limit);
+        let last = fill(&mut model, 0, 1000, Log::has_room_for);
+        let last = fill(&mut model, last, 1000, Log::has_room_to_make_room);
+        // Settles that free nothing, and make the next file due.
+        model.append(0, &vec![settle(2, 1); 200]);
+        fill(&mut model, last, 1000, Log::has_room_to_make_room);
+        let first: Vec<_> = (1..=70).map(|id| settle(1, id)).collect();
+        model.append(0, &first);
+        (0..5).for_each(|_| look(&mut model));
+        assert!(model.checkpoints > 0, "a disk of {limit} bytes");
+        assert!(model.log.has_room_to_make_room(1000), "{limit}");
+        model.check_bodies();
+    }
+}
+
+#[test]
+fn a_dead_segment_is_not_kept_while_checkpoints_lack_room() {
+    let mut model = Model::new(23, 1, small());
+    let segment = u64::from(small().segment_bytes);
+    model.disk.set_bytes_limit(20 * segment);
+    let last = fill(&mut model, 0, 3000, Log::has_room_for);
+    let all: Vec<_> = (1..=last).map(|id| settle(1, id)).collect();
+    model.append(0, &all);
+    look(&mut model);
+    assert_eq!(model.log.recycled.len(), 1);
+    model.disk.set_bytes_limit(model.disk.used_bytes());
+    look(&mut model);
+    assert!(model.disk.free_bytes() > segment / 2);
+}
+
+#[test]
+fn publishes_leave_room_for_what_checkpoints_will_hold() {
+    let mut log = Log::blank(small());
+    log.set_free_disk(1 << 20);
+    assert_eq!(log.allowance(), None);
+    log.estimate_checkpoints(500_000);
+    assert!(!log.has_room_for(1) && log.allowance().is_some());
 }
