@@ -289,6 +289,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.tell_rows(outputs);
         self.tick(now, outputs);
         self.beat(now);
+        if self.store.log.room_for_publishes().is_none() {
+            // Letters could take all that is left between two looks at the disk.
+            self.estimate_checkpoints();
+        }
         self.take_inputs(now, inputs, outputs)?;
         self.doubt_if_stood_still(now.mono);
         outputs.taken_back |= self.leases.take_doubt() && !self.nodes.is_empty();
@@ -492,7 +496,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return false;
         };
         let room = shard.is_unlogged()
-            || (self.keeps_up_with(&batch) && self.disks_have_room(shard, batch.payload()));
+            || (self.keeps_up_with(&batch) && self.disks_admit(shard, batch.payload()));
         if self.course != Course::Running || !room {
             return false;
         }
@@ -501,9 +505,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     fn set_free_disk(&mut self, bytes: u64) {
-        let inline = self.queues.iter().map(|it| it.machine().inline_bytes());
-        self.store.log.estimate_checkpoints(inline.sum());
+        let rows = self.rows.iter().map(|it| (it.shard(), it.applied().0));
+        let queues = self.queues.iter().map(|it| (it.shard(), it.applied().0));
+        self.store.log.note_applied(rows.chain(queues));
+        self.estimate_checkpoints();
         self.store.log.set_free_disk(bytes);
+    }
+
+    fn estimate_checkpoints(&mut self) {
+        let logged = self.queues.iter().filter(|it| !it.shard().is_unlogged());
+        let inline = logged.map(|it| (it.shard(), it.machine().inline_bytes()));
+        self.store.log.estimate_checkpoints(inline);
     }
 
     /// Whether the disk has written enough to take more.
@@ -514,10 +526,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Whether a batch for this logged shard finds room on the disk, and on those of its voters.
-    fn disks_have_room(&self, shard: ShardId, payload: &[u8]) -> bool {
-        let log = &self.store.log;
-        (log.has_room_for(payload.len()) && self.voters_have_room(shard, payload.len()))
-            || (M::makes_room(payload) && log.has_room_to_make_room(payload.len()))
+    fn disks_admit(&mut self, shard: ShardId, payload: &[u8]) -> bool {
+        let (log, bytes, makes_room) = (&self.store.log, payload.len(), M::makes_room(payload));
+        let admits = (log.has_room_for(bytes) && self.voters_have_room(shard, bytes))
+            || (makes_room && log.has_room_to_make_room(bytes));
+        if admits && makes_room {
+            self.store.log.hold_room(bytes);
+        }
+        admits
     }
 
     #[must_use]

@@ -62,6 +62,16 @@ pub trait CheckpointWriter {
     fn written(&self) -> u64;
 }
 
+/// Bytes by which a machine's proposals may raise its [`Machine::inline_bytes`] while the disk is
+/// full: nobody else refuses them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Allowance {
+    /// The share that every shard has.
+    pub own: u64,
+    /// More for what cannot wait, until all shards together have taken too much.
+    pub shared: u64,
+}
+
 /// What a machine may use while it runs.
 pub struct Context<'a, E> {
     pub now: Now,
@@ -80,9 +90,8 @@ pub struct Context<'a, E> {
     /// Clients on this node have asked something of the lane in the last moments: what can wait
     /// goes gently, as they wait behind it.
     pub serves_others: bool,
-    /// `Some` while the disk takes no publishes: by so many bytes `proposals` may raise
-    /// [`Machine::inline_bytes`] meanwhile. Nobody else refuses them.
-    pub allowance: Option<u64>,
+    /// `Some` while the disk takes no publishes.
+    pub allowance: Option<Allowance>,
     /// Set while a checkpoint is being written: a part that is about to change and has not been
     /// written yet goes here first.
     pub checkpoint: Option<&'a mut dyn CheckpointWriter>,

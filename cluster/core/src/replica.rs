@@ -25,7 +25,7 @@ use crate::consensus::{Consensus, Entry, EntryKind, Members, Ready};
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, OriginId, Place, ReplicaId, Seq};
 use crate::ids::{ShardId, Term, Time};
 use crate::log::View;
-use crate::machine::{CheckpointWriter, Context, Machine, Malformed};
+use crate::machine::{Allowance, CheckpointWriter, Context, Machine, Malformed};
 use crate::origin::{Large, Origin, Tickets};
 use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
@@ -57,7 +57,7 @@ pub(crate) struct Turn<'a, E> {
     /// See [`Context::serves_others`].
     pub(crate) serves_others: bool,
     /// See [`Context::allowance`].
-    pub(crate) allowance: Option<u64>,
+    pub(crate) allowance: Option<Allowance>,
     /// Set while this shard's checkpoint is being written.
     pub(crate) checkpoint: Option<&'a mut dyn CheckpointWriter>,
 }

@@ -167,7 +167,7 @@ pub(crate) fn full_disk_refuses_and_loses_nothing(
     // Without a limit there is no alarm: the disk really fills.
     let (node, disk) = node_on_small_disk(context, "full-disk", "0")?;
     let mut running = node.start()?;
-    let answers = runtime.block_on(fill(&node, BODY_BYTES))?;
+    let answers = runtime.block_on(fill(&node, &[QUEUE.into()], BODY_BYTES))?;
     running.must_run()?;
     runtime.block_on(drain_and_go_on(&node, &answers))?;
     running.must_run()?;
@@ -182,7 +182,7 @@ pub(crate) fn kill_on_a_full_disk_loses_nothing(
 ) -> Result<()> {
     let (node, disk) = node_on_small_disk(context, "full-disk-kill", "0")?;
     let running = node.start()?;
-    let answers = runtime.block_on(fill(&node, BODY_BYTES))?;
+    let answers = runtime.block_on(fill(&node, &[QUEUE.into()], BODY_BYTES))?;
     running.kill()?;
     // Whether it starts on a full disk is open; what it does must not harm what it holds.
     match node.start() {
@@ -216,14 +216,15 @@ pub(crate) fn a_start_that_waits_for_room_says_so_and_goes_on(
 
 /// What fills the disk dies: its letters take room before they make any.
 pub(crate) fn dead_letters_move_on_a_full_disk(context: &Context, runtime: &Runtime) -> Result<()> {
-    move_dead_letters(context, runtime, BODY_BYTES, DISK_BYTES)?;
-    // The heads of these letters alone are more than a segment.
-    move_dead_letters(context, runtime, 1 << 10, DISK_BYTES / 3)
+    move_dead_letters(context, runtime, 1, BODY_BYTES, DISK_BYTES)?;
+    // The heads of these letters alone are more than a segment, and many shards write them.
+    move_dead_letters(context, runtime, 32, 1 << 10, DISK_BYTES / 3)
 }
 
 fn move_dead_letters(
     context: &Context,
     runtime: &Runtime,
+    queues: usize,
     body_bytes: usize,
     free_bytes: u64,
 ) -> Result<()> {
@@ -232,7 +233,8 @@ fn move_dead_letters(
     let (node, disk) = node_on_small_disk(context, &name, "0")?;
     disk.take_all_but(free_bytes)?;
     let running = node.start()?;
-    let answers = runtime.block_on(fill(&node, body_bytes))?;
+    let queues: Vec<_> = (0..queues).map(|it| format!("{QUEUE}-{it}")).collect();
+    let answers = runtime.block_on(fill(&node, &queues, body_bytes))?;
     runtime.block_on(async {
         let client = Client::connect(&node.uri()).await?;
         client.declare(LETTERS, Kind::Durable).await?;
@@ -242,7 +244,7 @@ fn move_dead_letters(
         "{{\"max-length\": 0, \"dead-letter-exchange\": \"\", \
            \"dead-letter-routing-key\": \"{LETTERS}\"}}"
     );
-    let set = ["policy", "set", "die", &format!("^{QUEUE}$"), &policy];
+    let set = ["policy", "set", "die", &format!("^{QUEUE}"), &policy];
     done(&node, &set)?;
     runtime.block_on(async {
         let client = Client::connect(&node.uri()).await?;
@@ -253,6 +255,9 @@ fn move_dead_letters(
         };
         let count = answers.confirmed.len() as u64;
         client.drain(LETTERS, count, keep).await?;
+        if queues.len() > 1 {
+            found.sort_unstable();
+        }
         answers.must_be(&found)?;
         println!("full disk: {count} dead letters arrived");
         client.close().await
@@ -263,15 +268,18 @@ fn move_dead_letters(
 }
 
 /// Publishes until a whole window is refused.
-async fn fill(node: &Node, body_bytes: usize) -> Result<Answers> {
+async fn fill(node: &Node, queues: &[String], body_bytes: usize) -> Result<Answers> {
     let client = Client::connect(&node.uri()).await?;
-    client.declare(QUEUE, Kind::Durable).await?;
+    for queue in queues {
+        client.declare(queue, Kind::Durable).await?;
+    }
     let mut answers = Answers::default();
     let mut number = 0;
     while number < 2 * DISK_BYTES / body_bytes as u64 {
         let mut confirms = Vec::new();
         for _ in 0..WINDOW {
-            confirms.push((number, client.send(QUEUE, &body(number, body_bytes)).await?));
+            let queue = &queues[number as usize % queues.len()];
+            confirms.push((number, client.send(queue, &body(number, body_bytes)).await?));
             number += 1;
         }
         let before = answers.confirmed.len();

@@ -6,14 +6,14 @@
 //!   when one is refused and comes again;
 //! - so many letters are on their way at most, and so few are asked about in a turn, that clients
 //!   do not wait behind them;
-//! - on a full disk letters grow by no more than its allowance and those that are asked about;
+//! - on a full disk letters grow by no more than its allowance and one message;
 //! - what only passes through a queue of the server's own waits for nobody's dead letters.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::{Instant, ShardId};
-use warren_cluster_core::machine::Context;
+use warren_cluster_core::machine::{Allowance, Context};
 
 use crate::ids::{MessageId, QueueId};
 
@@ -58,7 +58,9 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Between two lots of messages that are asked about.
 const PAUSE_MILLIS: u64 = 1;
 /// Between two looks whether a full disk allows for more letters.
-const ALLOWANCE_MILLIS: u64 = 20;
+const ALLOWANCE_MILLIS: u64 = 1000;
+/// Bytes that a letter has beyond its message, about.
+const DEATH_BYTES: usize = 256;
 /// What is refused comes again after this, doubled up to the second.
 const AGAIN_MILLIS: u64 = 10;
 const AGAIN_MILLIS_MAX: u64 = 10_000;
@@ -87,6 +89,8 @@ pub(super) struct Forwarding {
     passed: bool,
     /// Bytes of letters when the disk became full, or the fewest since.
     bytes_when_full: Option<u64>,
+    /// The next look at an allowance that holds messages back.
+    allowance_again: Option<Instant>,
     /// Where letters go.
     ways: BTreeMap<ShardId, Way>,
     /// Something may have changed since the last flush.
@@ -270,7 +274,7 @@ impl Forwarding {
     /// When something is to be tried again.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let own = earlier(self.ask_again, self.damaged_again);
-        let own = earlier(own, self.unplaced.again);
+        let own = earlier(own, earlier(self.unplaced.again, self.allowance_again));
         if self.ways.is_empty() {
             // As in most turns of most shards.
             return own;
@@ -335,16 +339,31 @@ impl Forwarding {
         moving + self.is_asked.len() < ON_THEIR_WAY_MAX && letters.len() < STUCK_MAX
     }
 
-    /// Whether letters of so many bytes have used up what a full disk allows. Earlier ones do not
-    /// count: they may be stuck for good, and have their room.
-    fn has_used_up(&mut self, allowance: Option<u64>, bytes: u64) -> bool {
+    /// Ends the lots that a full disk allows nothing more of, beside letters of so many bytes.
+    /// Earlier letters do not count: they may be stuck for good, and have their room.
+    fn ration(&mut self, lots: &mut Lots, bytes: u64, context: &Context<'_, Effect>) {
         let before = self.bytes_when_full.map_or(bytes, |it| it.min(bytes));
-        self.bytes_when_full = allowance.map(|_| before);
-        allowance.is_some_and(|allowance| bytes - before > allowance)
+        self.bytes_when_full = context.allowance.map(|_| before);
+        let Some(Allowance { own, shared }) = context.allowance else {
+            return;
+        };
+        // A message may be all headers.
+        let asked = self.asked_bytes + self.is_asked.len() * DEATH_BYTES;
+        for (urgency, allowed) in [
+            (Urgency::Leaving, own + shared),
+            (Urgency::Passing, own + shared / 2),
+            (Urgency::Dead, own),
+        ] {
+            if bytes - before + asked as u64 > allowed && self.unposted.has(urgency) {
+                lots[urgency as usize] = 0;
+                self.allowance_again = Some(context.now.mono.plus_millis(ALLOWANCE_MILLIS));
+            }
+        }
     }
 
     /// Looks again at what had to wait until now.
     fn wake(&mut self, now: Instant) {
+        self.allowance_again = None;
         for way in self.ways.values_mut() {
             way.slow_at = way.slow_at.filter(|at| *at > now);
         }
@@ -435,14 +454,15 @@ impl Shard {
         if forwarding.ask_again.is_some_and(|at| at > context.now.mono) {
             return;
         }
-        if forwarding.has_used_up(context.allowance, self.letters.bytes()) {
-            forwarding.ask_again = Some(context.now.mono.plus_millis(ALLOWANCE_MILLIS));
-            return;
-        }
         forwarding.ask_again = None;
         let pause = context.now.mono.plus_millis(PAUSE_MILLIS);
         let mut lots = forwarding.lots(context.now.mono, context.serves_others);
-        while let Some(urgency) = self.leader.forwarding.next_turn(&lots, &self.letters) {
+        loop {
+            let forwarding = &mut self.leader.forwarding;
+            forwarding.ration(&mut lots, self.letters.bytes(), context);
+            let Some(urgency) = forwarding.next_turn(&lots, &self.letters) else {
+                return;
+            };
             let lot = &mut lots[urgency as usize];
             match self.ask_about_next(urgency, context) {
                 Turn::Asked => {

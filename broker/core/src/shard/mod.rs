@@ -194,11 +194,7 @@ impl Machine for Shard {
     }
 
     fn inline_bytes(&self) -> u64 {
-        if self.options.logged {
-            self.letters.bytes()
-        } else {
-            0
-        }
+        self.letters.bytes()
     }
 
     fn input(&mut self, input: Input, context: &mut Context<'_, Effect>) {

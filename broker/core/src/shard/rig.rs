@@ -7,7 +7,9 @@ use warren_cluster_core::batch::{Batch, HEADER_BYTES, Header, Kind};
 use warren_cluster_core::ids::{
     Index, Instant, NodeId, Now, OriginId, Place, SegmentId, Seq, ShardId, Term, Time,
 };
-use warren_cluster_core::machine::{ApplyMeta, Bodies, CheckpointWriter, Context, Machine};
+use warren_cluster_core::machine::{
+    Allowance, ApplyMeta, Bodies, CheckpointWriter, Context, Machine,
+};
 use warren_cluster_core::rows::Version;
 
 use crate::definitions::QueueOptions;
@@ -56,7 +58,7 @@ pub(crate) struct Rig {
     pub(crate) now: Now,
     proposals: Batch,
     pub(crate) serves_others: bool,
-    pub(crate) allowance: Option<u64>,
+    pub(crate) allowance: Option<Allowance>,
 }
 
 impl Bodies for Store {

@@ -147,7 +147,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             PeerMessage::Propose { entry, .. } => &entry[..],
             _ => &[],
         };
-        let room = self.has_room(shard, entry);
+        let room = self.admit(shard, entry);
         self.hand_over(from, shard, peer_message, room, now, outputs);
     }
 
@@ -216,7 +216,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Whether another node's entry for this shard finds room, here and with the shard's voters.
-    pub(super) fn has_room(&self, shard: ShardId, entry: &[u8]) -> bool {
+    pub(super) fn admit(&mut self, shard: ShardId, entry: &[u8]) -> bool {
         let room = if shard.is_unlogged() {
             !self.scarce
         } else if shard.is_rows() {
@@ -226,7 +226,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             room && self.voters_have_room(shard, entry.len())
         } else {
             let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
-            self.disks_have_room(shard, payload)
+            self.disks_admit(shard, payload)
         };
         self.course == super::Course::Running && room
     }

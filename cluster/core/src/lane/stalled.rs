@@ -108,7 +108,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.lag.shown(known, now.mono);
         }
         // Without them it is refused: whoever asked learns that and waits no more.
-        let room = is_due && self.has_room(shard, &entry);
+        let room = is_due && self.admit(shard, &entry);
         let propose = PeerMessage::Propose { known, entry };
         self.hand_over(from, shard, propose, room, now, outputs);
         true

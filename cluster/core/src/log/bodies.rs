@@ -55,6 +55,7 @@ impl View<'_> {
 /// The store as the machine of one shard sees it.
 pub struct View<'a> {
     pub(super) store: &'a mut Store,
+    pub(super) references: &'a mut u64,
     pub(super) shard: ShardId,
 }
 
@@ -97,6 +98,7 @@ impl machine::Bodies for View<'_> {
         if place.segment.is_memory() {
             self.store.memory.retain(self.shard, key, id, place, len);
         } else {
+            *self.references += 1;
             let shard = self.shard;
             self.store
                 .series(place.segment)
@@ -111,6 +113,7 @@ impl machine::Bodies for View<'_> {
         if place.segment.is_memory() {
             self.store.memory.release(place, len);
         } else {
+            *self.references = self.references.saturating_sub(1);
             self.store.series(place.segment).release(place, len);
         }
     }

@@ -182,10 +182,6 @@ impl Checkpoints {
         self.bytes_max
     }
 
-    pub(super) fn bytes_total(&self) -> u64 {
-        self.durable.values().map(|durable| durable.bytes).sum()
-    }
-
     /// Hands out the next operation. `synced`: how far the log is on disk.
     pub(super) fn submit(
         &mut self,

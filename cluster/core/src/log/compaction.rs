@@ -56,6 +56,10 @@ impl Copies {
         }
     }
 
+    pub(super) fn are_under_way(&self) -> bool {
+        self.victim.is_some()
+    }
+
     /// What was wanted is in memory, or damaged.
     pub(super) fn resume(&mut self) {
         if let Some(victim) = &mut self.victim {
@@ -221,7 +225,7 @@ impl Log {
         if self.full {
             return None;
         }
-        let (spared, room) = (self.segments_spared(), self.free_disk_bytes);
+        let (spared, room) = (self.segments_spared(), self.room_for_copies());
         let tail = self.compacted.tail().number();
         let main = &self.store.segments;
         let covers = &self.checkpoints.covers;
@@ -378,7 +382,6 @@ impl Log {
             self.store.compacted.seal(number, SEGMENT_HEAD_BYTES);
         }
         self.mend_again();
-        self.adopted_losses += 1;
     }
 
     /// Whether the open segment of copies is at rest and has dead ones alone. It goes only once it

@@ -183,6 +183,8 @@ pub struct Log {
     appended: BTreeMap<ShardId, u64>,
     /// The same, before the checkpoint under way began: it may fail.
     appended_before: u64,
+    /// See [`Log::note_applied`].
+    applied: BTreeMap<ShardId, Index>,
     /// Before these the log is of earlier replicas of their shards.
     floors: BTreeMap<ShardId, Position>,
     /// The shard to write a checkpoint of, as of the last look.
@@ -200,8 +202,11 @@ pub struct Log {
     recycled: Recycled,
     erasure: Erasure,
     free_disk_bytes: u64,
-    /// Bytes that the next checkpoints have beyond those on disk, about.
-    checkpoint_growth: u64,
+    /// References of each shard to bodies on disk.
+    references: BTreeMap<ShardId, u64>,
+    estimate: room::Estimate,
+    /// See [`Log::hold_room`].
+    admitted_bytes: u64,
     /// A file could not be made or written for want of space.
     full: bool,
     /// See [`Log::adopted_losses`].
@@ -269,6 +274,7 @@ impl Log {
             checkpoints: Checkpoints::default(),
             appended: BTreeMap::new(),
             appended_before: 0,
+            applied: BTreeMap::new(),
             floors: BTreeMap::new(),
             wanted: None,
             looking: false,
@@ -282,7 +288,9 @@ impl Log {
             recycled: Recycled::default(),
             erasure: Erasure::default(),
             free_disk_bytes: u64::MAX,
-            checkpoint_growth: 0,
+            references: BTreeMap::new(),
+            estimate: room::Estimate::default(),
+            admitted_bytes: 0,
             full: false,
             adopted_losses: 0,
             mended: VecDeque::new(),
@@ -335,6 +343,7 @@ impl Log {
         let bytes = u64::from(HEAD_BYTES) + payload.len() as u64;
         *self.appended.entry(shard).or_default() += bytes;
         self.unlooked_bytes += bytes;
+        self.admitted_bytes = self.admitted_bytes.saturating_sub(bytes);
         place
     }
 
@@ -414,6 +423,7 @@ impl Log {
     pub fn bodies(&mut self, shard: ShardId) -> View<'_> {
         View {
             store: &mut self.store,
+            references: self.references.entry(shard).or_default(),
             shard,
         }
     }
@@ -422,6 +432,7 @@ impl Log {
     pub fn split(&mut self, shard: ShardId) -> (View<'_>, Option<&mut Writer>) {
         let view = View {
             store: &mut self.store,
+            references: self.references.entry(shard).or_default(),
             shard,
         };
         (view, self.checkpoints.writer(shard))
@@ -459,6 +470,11 @@ impl Log {
     #[must_use]
     pub fn bytes_since_checkpoint(&self, shard: ShardId) -> u64 {
         self.appended.get(&shard).copied().unwrap_or(0)
+    }
+
+    /// How far shards have applied their entries, which is as far as their checkpoints would reach.
+    pub fn note_applied(&mut self, shards: impl IntoIterator<Item = (ShardId, Index)>) {
+        self.applied.extend(shards);
     }
 
     /// The shard whose checkpoint should be written next, if one should and none is under way:
@@ -510,10 +526,12 @@ impl Log {
         // What is being written need not be written again.
         let writing = self.checkpoints.shard();
         let may = |shard| writing != Some(shard) && !self.held.contains_key(&shard);
-        // One begun since the tail came here covers all that can be covered now.
+        // One begun since the tail came here lacks only what was not applied yet. That waits for
+        // the next segment, unless there may be none.
         let helps = |shard: ShardId| {
-            let begun = covers.get(&shard).map_or(0, |cover| cover.begun.number());
-            begun < self.main.tail().number() && may(shard)
+            let cover = covers.get(&shard).copied().unwrap_or_default();
+            let lags = || spared == 0 && self.applied.get(&shard) > Some(&cover.index);
+            (cover.begun.number() < self.main.tail().number() || lags()) && may(shard)
         };
         let pinning = self.store.segments.pinning(spared, covers, helps);
         let erased = || self.erasure.checkpoints.iter().copied().find(|it| may(*it));

@@ -57,6 +57,9 @@ impl Log {
         let usual = zeroed <= u64::from(self.options.segment_bytes);
         let file = FileName::Segment(SegmentId(number));
         let is_early = number > self.main.tail().number();
+        if is_early && self.checkpoints_lack_room() {
+            return;
+        }
         self.recycled.wanted(now);
         let spare = if usual { self.recycled.take() } else { None };
         let token = Self::token(&mut self.last_token);
@@ -67,7 +70,7 @@ impl Log {
                 (Op::Rename { from, to, token }, 0)
             }
             None if self.full => return,
-            None if is_early && !self.leaves_checkpoint_reserve(zeroed) => return,
+            None if is_early && !self.leaves_reserve(zeroed) => return,
             None => (
                 Op::Create {
                     file,
@@ -128,8 +131,8 @@ impl Log {
         while let Some(number) = self.recycled.surplus(now) {
             self.remove(FileName::Segment(SegmentId(number)), ops);
         }
-        if !self.leaves_checkpoint_reserve(0)
-            && !self.main.waits_for_file()
+        if self.looking
+            && self.needs_recycled_room()
             && let Some(number) = self.recycled.take()
         {
             self.remove(FileName::Segment(SegmentId(number)), ops);
@@ -354,15 +357,13 @@ impl Log {
                     self.checkpoint_failed(shard);
                     self.events.push_back(Event::CheckpointFailed { shard });
                 }
-                if self.has_dead_copies() {
-                    self.abandon_copies();
-                }
                 return Ok(());
             }
             Job::SurvivorFile { .. } | Job::Compacted if source == DiskError::Full => {
                 self.creating_survivors = false;
                 self.found_full();
                 self.abandon_copies();
+                self.adopted_losses += 1;
                 return Ok(());
             }
             Job::Read => {

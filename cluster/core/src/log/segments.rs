@@ -504,11 +504,6 @@ impl Segments {
         self.table.iter().filter(sealed).count()
     }
 
-    /// References that machines hold into all segments.
-    pub(super) fn references(&self) -> u64 {
-        self.table.iter().map(|segment| segment.live_count).sum()
-    }
-
     /// A body that several queues have counts for each, but no segment for more than it holds.
     pub(super) fn live_bytes(&self) -> u64 {
         let live = |segment: &Segment| match segment.state {

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::machine::Allowance;
 
 use super::queue_of;
 use crate::definitions::{DeadLetterTarget, Deduplication, QueueOptions};
@@ -271,40 +272,60 @@ fn what_only_passes_through_its_queue_waits_for_nobodys_dead_letters() {
     assert!(of_own.is_sorted());
 }
 
+/// How many letters of a thousand bytes are posted, to a shard that takes none, after more deaths.
+fn posted(rig: &mut Rig, queue: QueueId, deaths: usize) -> usize {
+    (0..deaths).for_each(|_| rig.publish(&[queue], None, &[0; 750]));
+    let mut posted = 0;
+    for _ in 0..2000 {
+        rig.commit();
+        for (queue, message) in asked(rig) {
+            posted += 1;
+            rig.input(Input::Post {
+                queue,
+                message,
+                head: vec![0; 956].into(),
+                to: vec![(ShardId(2), vec![queue_of(9)])],
+            });
+        }
+        rig.pass(1);
+    }
+    posted
+}
+
 /// Letters that nobody takes would fill the room of settles, and of the checkpoint that holds them.
 #[test]
 fn letters_keep_to_the_allowance_of_a_full_disk() {
     let mut rig = Rig::new(true);
-    let queue = queue_of(0);
+    let [queue, going] = [0, 1].map(queue_of);
     create(&mut rig, queue, QueueOptions::default());
-    let mut posted = |deaths, allowance| {
-        rig.allowance = allowance;
-        (0..deaths).for_each(|_| rig.publish(&[queue], None, b"x"));
-        let mut posted = 0;
-        for _ in 0..2000 {
-            rig.commit();
-            for (queue, message) in asked(&mut rig) {
-                posted += 1;
-                rig.input(Input::Post {
-                    queue,
-                    message,
-                    head: vec![0; 956].into(),
-                    to: vec![(ShardId(2), vec![queue_of(1)])],
-                });
-            }
-            rig.pass(1);
-        }
-        posted
-    };
-    assert_eq!(posted(500, None), 500);
-    let allowed = posted(1000, Some(100_000));
-    assert!(
-        (100..150).contains(&allowed),
-        "{allowed} beside those of before"
-    );
+    create(&mut rig, going, QueueOptions::default());
+    assert_eq!(posted(&mut rig, queue, 500), 500);
+    rig.allowance = Some(Allowance {
+        own: 99_999,
+        shared: 50_000,
+    });
     assert_eq!(
-        posted(0, None),
-        1000 - allowed,
+        posted(&mut rig, queue, 1000),
+        100,
+        "beside the earlier ones"
+    );
+    assert_eq!(posted(&mut rig, going, 60), 0);
+    rig.input(Input::Close {
+        queue: going,
+        if_unused: false,
+        if_empty: false,
+        asker: SessionId(9),
+        token: Token(0),
+    });
+    assert_eq!(
+        posted(&mut rig, going, 0),
+        50,
+        "more of a queue that is to go"
+    );
+    rig.allowance = None;
+    assert_eq!(
+        posted(&mut rig, queue, 0),
+        910,
         "the rest, once there is room"
     );
 }

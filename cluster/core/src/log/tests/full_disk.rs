@@ -2,6 +2,7 @@
 
 use super::model::Model;
 use super::{publish, settle, small};
+use crate::ids::{Index, ShardId};
 use crate::log::disk::Op;
 use crate::log::{Log, Options};
 
@@ -139,7 +140,7 @@ fn dead_copies_make_way_for_a_checkpoint() {
     model.settle();
     let limit = model.disk.used_bytes();
     model.disk.set_bytes_limit(limit);
-    for _ in 0..2 {
+    for _ in 0..3 {
         model.log.request_checkpoint(shard);
         model.settle();
         model.log.set_free_disk(model.disk.free_bytes());
@@ -218,7 +219,9 @@ fn fill(model: &mut Model, mut last: u64, len: u32, has_room: fn(&Log, usize) ->
 
 /// The lane's look at its disk, and what follows from it.
 fn look(model: &mut Model) {
-    model.log.estimate_checkpoints(0);
+    let applied = model.shards.iter().map(|it| (it.id, Index(it.applied)));
+    model.log.note_applied(applied);
+    model.log.estimate_checkpoints([(ShardId(1), 0)]);
     model.log.set_free_disk(model.disk.free_bytes());
     model.settle();
 }
@@ -250,7 +253,7 @@ fn a_checkpoint_finds_room_whatever_the_size_of_the_disk() {
 }
 
 #[test]
-fn a_dead_segment_is_not_kept_while_checkpoints_lack_room() {
+fn a_dead_segment_is_kept_until_a_checkpoint_lacks_its_room() {
     let mut model = Model::new(23, 1, small());
     let segment = u64::from(small().segment_bytes);
     model.disk.set_bytes_limit(20 * segment);
@@ -258,17 +261,78 @@ fn a_dead_segment_is_not_kept_while_checkpoints_lack_room() {
     let all: Vec<_> = (1..=last).map(|id| settle(1, id)).collect();
     model.append(0, &all);
     look(&mut model);
-    assert_eq!(model.log.recycled.len(), 1);
+    model.checkpoint_shard(ShardId(1));
+    look(&mut model);
     model.disk.set_bytes_limit(model.disk.used_bytes());
     look(&mut model);
-    assert!(model.disk.free_bytes() > segment / 2);
+    assert_eq!(model.log.recycled.len(), 1);
+    let before = model.checkpoints;
+    model.log.erasure.checkpoints.insert(ShardId(1));
+    (0..3).for_each(|_| look(&mut model));
+    assert_eq!(
+        (model.log.recycled.len(), model.checkpoints),
+        (0, before + 1)
+    );
 }
 
 #[test]
 fn publishes_leave_room_for_what_checkpoints_will_hold() {
+    let mut model = Model::new(24, 2, small());
+    let room = |model: &mut Model, inline| {
+        model.settle();
+        model
+            .log
+            .estimate_checkpoints([(ShardId(1), 0), (ShardId(2), inline)]);
+        model.log.set_free_disk(1 << 20);
+        model.log.room_for_publishes().expect("has room")
+    };
+    let empty = room(&mut model, 0);
+    model.append(
+        0,
+        &(1..=100).map(|id| publish(1, id, 1)).collect::<Vec<_>>(),
+    );
+    assert_eq!(empty - room(&mut model, 1000), 2 * 2800 + 1000);
+    model.append(0, &(1..=100).map(|id| settle(1, id)).collect::<Vec<_>>());
+    assert_eq!(room(&mut model, 0), empty);
+}
+
+#[test]
+fn shards_share_the_allowance_of_a_full_disk() {
     let mut log = Log::blank(small());
+    let mut allowed = |inline, free| {
+        log.estimate_checkpoints((1..=4).map(|id| (ShardId(id), inline)));
+        log.set_free_disk(free);
+        log.allowance().map(|it| (it.own, it.shared))
+    };
+    assert_eq!(allowed(5000, 1 << 20), None);
+    assert_eq!(allowed(5000, 0), Some((512, 2048)));
+    assert_eq!(allowed(6024, 0), Some((512, 0)));
+    assert_eq!(allowed(6000, 0), Some((512, 2048)));
+}
+
+#[test]
+fn letters_that_are_not_appended_yet_count_as_taken() {
+    let mut log = Log::blank(small());
+    let room = |log: &Log| (log.has_room_for(1), log.has_room_to_make_room(1));
+    log.main.prepared(1);
     log.set_free_disk(1 << 20);
-    assert_eq!(log.allowance(), None);
-    log.estimate_checkpoints(500_000);
-    assert!(!log.has_room_for(1) && log.allowance().is_some());
+    log.hold_room(2 << 20);
+    assert_eq!(room(&log), (false, false));
+    (0..3).for_each(|_| log.set_free_disk(1 << 20));
+    assert_eq!(room(&log), (true, true), "as after their leader's refusal");
+}
+
+/// The next checkpoint waited for the next segment, and that for the room of this one.
+#[test]
+fn a_checkpoint_that_came_too_early_is_written_again_on_a_full_disk() {
+    let mut model = Model::new(25, 1, small());
+    model.append(0, &[publish(1, 1, 25_000), settle(1, 1)]);
+    model.append(0, &[publish(1, 2, 10_000)]);
+    model.checkpoint_shard(ShardId(1));
+    look(&mut model);
+    assert!(model.log.store.segments.exists(1));
+    model.disk.set_bytes_limit(model.disk.used_bytes() + 10_000);
+    (0..3).for_each(|_| look(&mut model));
+    assert!(!model.log.store.segments.exists(1));
+    assert_eq!(model.checkpoints, 2);
 }
