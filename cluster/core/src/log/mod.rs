@@ -521,11 +521,29 @@ impl Log {
     }
 
     fn due(&self) -> Option<ShardId> {
+        let has_much_log = |(shard, bytes): &(&ShardId, &u64)| {
+            let twice = 2 * self.checkpoints.bytes(**shard);
+            self.may_checkpoint(**shard) && **bytes > self.options.checkpoint_bytes.max(twice)
+        };
+        let long = || {
+            self.appended
+                .iter()
+                .find(has_much_log)
+                .map(|(shard, _)| *shard)
+        };
+        self.due_to_free().or_else(long)
+    }
+
+    /// A checkpoint that is being written need not be written again.
+    fn may_checkpoint(&self, shard: ShardId) -> bool {
+        self.checkpoints.shard() != Some(shard) && !self.held.contains_key(&shard)
+    }
+
+    /// The shard whose checkpoint would let a file go.
+    fn due_to_free(&self) -> Option<ShardId> {
         let covers = &self.checkpoints.covers;
         let spared = self.segments_spared();
-        // What is being written need not be written again.
-        let writing = self.checkpoints.shard();
-        let may = |shard| writing != Some(shard) && !self.held.contains_key(&shard);
+        let may = |shard| self.may_checkpoint(shard);
         // One begun since the tail came here lacks only what was not applied yet. That waits for
         // the next segment, unless there may be none.
         let helps = |shard: ShardId| {
@@ -535,13 +553,7 @@ impl Log {
         };
         let pinning = self.store.segments.pinning(spared, covers, helps);
         let erased = || self.erasure.checkpoints.iter().copied().find(|it| may(*it));
-        pinning.or_else(erased).or_else(|| {
-            let due = |(shard, bytes): &(&ShardId, &u64)| {
-                let twice = 2 * self.checkpoints.bytes(**shard);
-                may(**shard) && **bytes > self.options.checkpoint_bytes.max(twice)
-            };
-            self.appended.iter().find(due).map(|(shard, _)| *shard)
-        })
+        pinning.or_else(erased)
     }
 
     /// The shard of the checkpoint under way.

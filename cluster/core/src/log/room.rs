@@ -177,7 +177,7 @@ impl Log {
         !self.recycled.is_empty()
             && self.checkpoints_lack_room()
             && !self.main.waits_for_file()
-            && (self.due().is_some() || has_victim())
+            && (self.due_to_free().is_some() || has_victim())
     }
 
     /// Whether checkpoints and the copies under way have their room after so many bytes are taken.

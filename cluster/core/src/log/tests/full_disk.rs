@@ -264,7 +264,9 @@ fn a_dead_segment_is_kept_until_a_checkpoint_lacks_its_room() {
     model.checkpoint_shard(ShardId(1));
     look(&mut model);
     model.disk.set_bytes_limit(model.disk.used_bytes());
-    look(&mut model);
+    // A checkpoint that is due, and would free nothing.
+    model.log.appended.insert(ShardId(1), 1 << 20);
+    (0..3).for_each(|_| look(&mut model));
     assert_eq!(model.log.recycled.len(), 1);
     let before = model.checkpoints;
     model.log.erasure.checkpoints.insert(ShardId(1));
