@@ -30,7 +30,11 @@ pub(crate) fn kill_9_under_confirmed_load(context: &Context, _: &Runtime) -> Res
     while kills < wanted {
         // On a slow machine a load may end before its kills: then there is another one.
         let seconds = (wanted - kills) * SECONDS_A_KILL + 2;
+        let before = confirms(&node)?;
         let mut load = Perf::start(&node, "throughput", &format!("{LOAD} --time {seconds}"))?;
+        // A load connects again only once it runs: a kill before that would end it.
+        let limit = Duration::from_secs(30);
+        crate::system::until("a confirm", limit, || Ok(confirms(&node)? > before))?;
         while kills < wanted {
             // tidy: allow sleep: a moment to be killed at, from the seed
             thread::sleep(seed.millis(LIFE_MS));
@@ -47,6 +51,17 @@ pub(crate) fn kill_9_under_confirmed_load(context: &Context, _: &Runtime) -> Res
     ensure!(confirmed > 0, "the load never ran");
     ensure!(reconnects >= kills, "a kill went unnoticed");
     running.stop()
+}
+
+/// Messages that the node has confirmed since its start.
+fn confirms(node: &Node) -> Result<u64> {
+    let text = crate::http::get(&node.address("metrics"), "/metrics")?;
+    let is_it = |line: &&str| line.starts_with("rabbitmq_global_messages_confirmed_total");
+    let samples = text
+        .lines()
+        .filter(is_it)
+        .filter_map(|it| it.rsplit_once(' '));
+    samples.map(|(_, value)| Ok(value.parse::<u64>()?)).sum()
 }
 
 /// Kills the node, perhaps once more while it starts, and gives one that serves.
