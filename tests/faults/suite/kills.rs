@@ -17,6 +17,7 @@ const LOAD: &str = "--durable --persistent --confirm 200 --check --reconnect --p
 /// A node that serves lives at most so long; one in four is killed while it starts.
 const LIFE_MS: u64 = 1_500;
 const START_MS: u64 = 150;
+const CONFIRMED: &str = "rabbitmq_global_messages_confirmed_total";
 /// Seconds of load for each kill: more than the kill and the restart take.
 const SECONDS_A_KILL: u64 = 2;
 
@@ -30,11 +31,12 @@ pub(crate) fn kill_9_under_confirmed_load(context: &Context, _: &Runtime) -> Res
     while kills < wanted {
         // On a slow machine a load may end before its kills: then there is another one.
         let seconds = (wanted - kills) * SECONDS_A_KILL + 2;
-        let before = confirms(&node)?;
+        let confirms = || crate::statistics::sum_at(&node, "/metrics", CONFIRMED);
+        let before = confirms()?;
         let mut load = Perf::start(&node, "throughput", &format!("{LOAD} --time {seconds}"))?;
         // A load connects again only once it runs: a kill before that would end it.
         let limit = Duration::from_secs(30);
-        crate::system::until("a confirm", limit, || Ok(confirms(&node)? > before))?;
+        crate::system::until("a confirm", limit, || Ok(confirms()? > before))?;
         while kills < wanted {
             // tidy: allow sleep: a moment to be killed at, from the seed
             thread::sleep(seed.millis(LIFE_MS));
@@ -51,17 +53,6 @@ pub(crate) fn kill_9_under_confirmed_load(context: &Context, _: &Runtime) -> Res
     ensure!(confirmed > 0, "the load never ran");
     ensure!(reconnects >= kills, "a kill went unnoticed");
     running.stop()
-}
-
-/// Messages that the node has confirmed since its start.
-fn confirms(node: &Node) -> Result<u64> {
-    let text = crate::http::get(&node.address("metrics"), "/metrics")?;
-    let is_it = |line: &&str| line.starts_with("rabbitmq_global_messages_confirmed_total");
-    let samples = text
-        .lines()
-        .filter(is_it)
-        .filter_map(|it| it.rsplit_once(' '));
-    samples.map(|(_, value)| Ok(value.parse::<u64>()?)).sum()
 }
 
 /// Kills the node, perhaps once more while it starts, and gives one that serves.

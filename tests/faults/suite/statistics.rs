@@ -155,13 +155,16 @@ pub(crate) fn statistics_have_one_order_of_consumers_and_sums_of_all_objects(
 
 /// The sum of a metric's series at all nodes.
 fn sum(trio: &Trio, path: &str, name: &str) -> Result<usize> {
+    (0..3).map(|node| sum_at(trio.node(node), path, name)).sum()
+}
+
+/// The same at one node.
+pub(crate) fn sum_at(node: &Node, path: &str, name: &str) -> Result<usize> {
     let mut sum = 0;
-    for node in 0..3 {
-        let text = http::get(&trio.node(node).address("metrics"), path)?;
-        for (series, value) in text.lines().filter_map(|it| it.rsplit_once(' ')) {
-            if series.split('{').next() == Some(name) {
-                sum += value.parse::<usize>()?;
-            }
+    let text = http::get(&node.address("metrics"), path)?;
+    for (series, value) in text.lines().filter_map(|it| it.rsplit_once(' ')) {
+        if series.split('{').next() == Some(name) {
+            sum += value.parse::<usize>()?;
         }
     }
     Ok(sum)

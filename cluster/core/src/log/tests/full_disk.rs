@@ -89,7 +89,6 @@ fn what_makes_room_finds_more_than_a_segment_of_it() {
         model.disk.set_bytes_limit(model.disk.used_bytes() + free);
         let published = fill(&mut model, 1, 1000, Log::has_room_for);
         let last = fill(&mut model, published, 1000, Log::has_room_to_make_room);
-        assert_eq!(model.shards[0].persisted, last);
         let bytes = (last - published) * 1000;
         assert!(bytes > segment * 5 / 4, "{free} free: {bytes}");
     }
@@ -125,6 +124,7 @@ fn what_makes_room_does_not_count_on_a_file_that_may_fail() {
             model.submit();
             while model.complete() {}
         }
+        assert_eq!(model.log.full, seen > 0);
         assert!(!model.log.main.is_ahead());
         assert_eq!(model.shards[0].persisted, last + 1, "{seen} bytes seen");
     }
@@ -140,7 +140,8 @@ fn dead_copies_make_way_for_a_checkpoint() {
     model.settle();
     let limit = model.disk.used_bytes();
     model.disk.set_bytes_limit(limit);
-    for _ in 0..3 {
+    look(&mut model);
+    for _ in 0..2 {
         model.log.request_checkpoint(shard);
         model.settle();
         model.log.set_free_disk(model.disk.free_bytes());
@@ -214,6 +215,8 @@ fn fill(model: &mut Model, mut last: u64, len: u32, has_room: fn(&Log, usize) ->
         last += 1;
         model.append(0, &[publish(1, last, len)]);
         model.settle();
+        let shard = &model.shards[0];
+        assert_eq!(shard.persisted, shard.entries.len() as u64);
     }
 }
 
