@@ -41,7 +41,7 @@ pub const KINDS_FIRST: u8 = 240;
 ///
 /// What a version adds to logs, rows and messages between nodes is written only once the cluster
 /// has it: then every member can read it.
-pub const CLUSTER_VERSION: u32 = 2;
+pub const CLUSTER_VERSION: u32 = 3;
 
 /// Kinds of rows. Numbers are never reused.
 pub(crate) mod kind {
