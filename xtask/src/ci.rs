@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+use crate::arguments::Arguments;
 use crate::bench;
 use crate::counts;
 use crate::released;
@@ -62,9 +63,31 @@ struct Plan {
 ///
 /// # Errors
 /// When a step fails.
-pub(crate) fn check() -> Result<()> {
+pub(crate) fn check(arguments: &mut Arguments) -> Result<()> {
+    let names: Vec<String> = std::iter::from_fn(|| arguments.next_word()).collect();
+    arguments.finish()?;
     let workspace = Workspace::load()?;
     let seed = random_seed();
+    if !names.is_empty() {
+        let selection = || names.iter().flat_map(|name| ["-p", name]);
+        let clippy =
+            cargo("clippy")
+                .args(selection())
+                .args(["--all-targets", "--", "-D", "warnings"]);
+        let tests = cargo("test").args(selection()).arg("--tests");
+        let tests = seed
+            .iter()
+            .fold(tests, |call, seed| call.env(RANDOM_SEED, seed));
+        return run(&Plan {
+            first: vec![
+                fmt(),
+                tidy(),
+                Step::new("clippy", clippy),
+                Step::new("tests", tests),
+            ],
+            ..Plan::default()
+        });
+    }
     let mut steps = vec![fmt(), Step::new("clippy", clippy()), tidy()];
     steps.push(Step {
         name: "unit tests",

@@ -3,6 +3,7 @@
 //! Dependencies point one way: drivers know cores, the broker knows the cluster, everybody knows
 //! bytes. A package that is not in the table fails, and so does one that is elsewhere than it says.
 
+use crate::features;
 use crate::tidy::Finding;
 use crate::workspace::{Package, Workspace};
 
@@ -167,6 +168,12 @@ const LAYERS: &[Layer] = &[
         banned: &["clap", "protox", "tokio", "tonic-prost-build"],
     },
     Layer {
+        package: features::PACKAGE,
+        folder: "xtask/features",
+        ours: &[],
+        banned: &[],
+    },
+    Layer {
         package: "xtask-grpc",
         folder: "xtask/grpc",
         ours: &[],
@@ -210,7 +217,7 @@ impl Layer {
         let mut found = Vec::new();
         for dependency in &package.dependencies {
             let name = dependency.name.as_str();
-            if is_ours(name) && !self.ours.contains(&name) {
+            if is_ours(name) && name != features::PACKAGE && !self.ours.contains(&name) {
                 found.push(format!("{} must not know {name}", self.package));
             }
             if self.banned.contains(&name) && !dependency.dev {

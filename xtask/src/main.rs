@@ -10,6 +10,7 @@ mod contracts;
 mod counts;
 mod deny;
 mod docker;
+mod features;
 mod layers;
 mod measure;
 mod released;
@@ -26,10 +27,12 @@ use arguments::Arguments;
 const HELP: &str = "\
 cargo xtask TASK
 
-  check                 fmt, clippy, tidy, unit tests, 20 simulator seeds: before every commit
+  check [PACKAGE..]     before a commit: fmt, tidy, and clippy and tests of these packages;
+                        without a package, all unit tests and 20 simulator seeds
   ci                    everything: check, all tests, 200 seeds, real clients, fuzz smoke, docs
   tidy                  the house rules that no compiler knows: layers, words, lengths, headers
   codegen [--check]     writes the generated files; with --check fails when one is stale
+  features [--check]    unifies the features of dependencies; run it after changing a dependency
   contracts             fails when a proto file or docs/openapi.json breaks what was published
       --publish         then takes what there is for published (xtask/published.txt)
   deny                  checks dependencies: known faults, licences, sources (deny.toml)
@@ -71,7 +74,11 @@ fn task(arguments: &mut Arguments) -> Result<()> {
         bail!("name a task\n\n{HELP}");
     };
     match name.as_str() {
-        "check" => arguments.finish().and_then(|()| ci::check()),
+        "check" => ci::check(arguments),
+        "features" if arguments.flag("--check") => {
+            arguments.finish().and_then(|()| features::check())
+        }
+        "features" => arguments.finish().and_then(|()| features::write()),
         "ci" => arguments.finish().and_then(|()| ci::ci()),
         "deny" => arguments.finish().and_then(|()| deny::run()),
         "docker" => arguments.finish().and_then(|()| docker::run()),

@@ -18,6 +18,7 @@ use std::fmt;
 
 use anyhow::{Context as _, Result, bail};
 
+use crate::features;
 use crate::layers;
 use crate::run::Call;
 use crate::sim::BREAKS;
@@ -83,8 +84,11 @@ pub(crate) fn run() -> Result<()> {
         if path.ends_with(".rs") && !path.starts_with("xtask/") {
             rules::check(path, &text, &rules, &mut findings);
         }
-        // Clients of tests are no members of the workspace.
-        if path.ends_with("/Cargo.toml") && !path.contains("/clients/") {
+        // Test clients are not workspace members, and the feature list is generated.
+        if path.ends_with("/Cargo.toml")
+            && !path.contains("/clients/")
+            && path != features::MANIFEST
+        {
             manifests::check(path, &text, &mut findings);
         }
         if path.ends_with(".md") {
