@@ -109,7 +109,7 @@ impl Queues {
             effects: &mut self.effects,
             proposals: &mut self.proposals,
             urgent: false,
-            serves_others: false,
+            busy_shards: 1,
             allowance: None,
             checkpoint: None,
         };

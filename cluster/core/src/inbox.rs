@@ -94,17 +94,6 @@ pub enum Input<I, T> {
     Stop,
 }
 
-impl<I, T> Input<I, T> {
-    /// Whether it is what clients ask of the lane.
-    #[must_use]
-    pub fn is_of_client(&self) -> bool {
-        matches!(
-            self,
-            Self::Propose { .. } | Self::Machine { .. } | Self::Transact { .. }
-        )
-    }
-}
-
 /// Puts what follows from a step's outputs ahead of the inputs that were left over: when the lane
 /// takes what others say of rows, all that follows from those has been asked.
 pub fn put_first<I, T>(inputs: &mut VecDeque<Input<I, T>>, mut follow_ups: VecDeque<Input<I, T>>) {

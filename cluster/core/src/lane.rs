@@ -86,8 +86,6 @@ use touched::Touched;
 use transfer::Sending;
 use vacate::Vacating;
 
-/// Clients that ask something go on to do so, most likely, for this long.
-const OTHERS_MILLIS: u64 = 20;
 /// Inputs that one step takes.
 const STEP_INPUTS_MAX: usize = 1024;
 /// Bytes of batches that one step takes, more or less.
@@ -314,12 +312,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.store.mail.take(beat, &mut outputs.mail);
         let more = more || self.store.log.wants_work();
         Ok(more || !self.touched.is_empty() || self.wants_mending())
-    }
-
-    /// Clients on this node have asked something of the lane just now: see
-    /// [`crate::machine::Context::serves_others`].
-    pub fn serves_others(&mut self, now: Instant) {
-        self.store.others_until = now.plus_millis(OTHERS_MILLIS);
     }
 
     /// When a step is wanted though nothing happens.
@@ -697,6 +689,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             more |= again;
         }
         replica.tell_got(&mut store.mail);
+        store.note_bulk_work(replica.shard(), replica.machine().has_bulk_work());
         self.note_large(at, now.mono);
         if self.idle && !self.queues[at].is_idle(FOLLOWER_IDLE_MILLIS, now.mono) {
             self.wake_beats(now);

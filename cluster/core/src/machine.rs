@@ -72,6 +72,19 @@ pub struct Allowance {
     pub shared: u64,
 }
 
+/// A leader's decision about a batch, before the batch is in the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Admission {
+    Accept,
+    /// The batch has no effect, and its outcome is [`crate::batch::Outcome::Refused`].
+    Refuse,
+    /// The batch has no effect, but its outcome is [`crate::batch::Outcome::Stored`].
+    Discard,
+    /// The leader cannot decide yet. The batch and all later ones wait, and the machine is asked
+    /// again in the shard's next step. An unlogged shard cannot wait, and accepts the batch.
+    Defer,
+}
+
 /// What a machine may use while it runs.
 pub struct Context<'a, E> {
     pub now: Now,
@@ -87,9 +100,9 @@ pub struct Context<'a, E> {
     /// wait a moment (≤ 10 ms, or the next entry) for company, so that an
     /// acknowledgement never costs a sync of its own.
     pub urgent: bool,
-    /// Clients on this node have asked something of the lane in the last moments: what can wait
-    /// goes gently, as they wait behind it.
-    pub serves_others: bool,
+    /// The number of shards of this lane that have [bulk work](Machine::has_bulk_work), at least 1.
+    /// A machine divides its work budget by it, so that a step stays short however many are busy.
+    pub busy_shards: usize,
     /// `Some` while the disk takes no publishes.
     pub allowance: Option<Allowance>,
     /// Set while a checkpoint is being written: a part that is about to change and has not been
@@ -206,10 +219,15 @@ pub trait Machine {
         context: &mut Context<'_, Self::Effect>,
     ) -> Result<(), Malformed>;
 
-    /// Whether the leader takes a batch of a node's stream into the log, as the entry `at`; those
-    /// up to `applied` are applied. One that is refused has no effect, and its node is told so.
-    fn accepts(&mut self, _commands: u32, _payload: &[u8], _at: Index, _applied: Index) -> bool {
-        true
+    /// Decides whether a batch of a node's stream goes into the log as the entry `at`. Entries up
+    /// to `applied` are applied.
+    fn admit(&mut self, _commands: u32, _payload: &[u8], _at: Index, _applied: Index) -> Admission {
+        Admission::Accept
+    }
+
+    /// Whether the leader is working through a backlog that no client waits for.
+    fn has_bulk_work(&self) -> bool {
+        false
     }
 
     /// Whether a batch, once stored, lets others go that take as much room: it may have some of

@@ -20,12 +20,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::batch::{Batch, HEADER_BYTES, Header, Kind, Outcome};
+use crate::batch::{Batch, Header, Kind, Outcome};
 use crate::consensus::{Consensus, Entry, EntryKind, Members, Ready};
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, OriginId, Place, ReplicaId, Seq};
 use crate::ids::{ShardId, Term, Time};
 use crate::log::View;
-use crate::machine::{Allowance, CheckpointWriter, Context, Machine, Malformed};
+use crate::machine::{Admission, Allowance, CheckpointWriter, Context, Machine, Malformed};
 use crate::origin::{Large, Origin, Tickets};
 use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
@@ -54,8 +54,8 @@ pub(crate) struct Turn<'a, E> {
     pub(crate) mail: &'a mut Mail,
     /// The definitions that this node has acted on.
     pub(crate) known: Version,
-    /// See [`Context::serves_others`].
-    pub(crate) serves_others: bool,
+    /// See [`Context::busy_shards`].
+    pub(crate) busy_shards: usize,
     /// See [`Context::allowance`].
     pub(crate) allowance: Option<Allowance>,
     /// Set while this shard's checkpoint is being written.
@@ -213,9 +213,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return self.origin.push(batch, ticket, time);
         }
         self.propose_urgent(now);
-        if !self.accepts(batch.commands(), batch.payload()) {
-            return false;
-        }
+        let batch = match self.admit(batch.commands(), batch.payload()) {
+            Admission::Accept | Admission::Defer => batch,
+            Admission::Discard => Batch::default(),
+            Admission::Refuse => return false,
+        };
         let taken = self.propose(sealed(batch, time));
         if taken {
             self.tickets
@@ -248,6 +250,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
         let mut any = self.propose_urgent(now);
         let time = self.next_time(now);
+        any |= self.propose_deferred(time);
         while self.acts()
             && self.consensus.takes_proposals()
             && let Some(entry) = self.origin.next_entry(now, time, usize::MAX)
@@ -258,43 +261,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             any |= self.propose_gathered(now);
         }
         any
-    }
-
-    /// Proposes an entry of a node's stream, or its refusal where the machine does not take it.
-    fn propose_judged(&mut self, entry: Bytes, time: Time) -> bool {
-        // One that finds no room is refused already.
-        let numbered = Header::decode(&entry)
-            .ok()
-            .filter(|header| matches!(header.kind, Kind::Numbered | Kind::Refused));
-        let Some(header) = numbered else {
-            return self.propose(entry);
-        };
-        self.judged.lead(self.consensus.leads());
-        // Before the first entry of the term is applied, nobody knows what came earlier.
-        if self.leads.is_some() && !self.judged.is_next(&header, self.state.origins()) {
-            return self.propose(entry);
-        }
-        let is_settled = header.kind == Kind::Refused;
-        let stays = is_settled || self.accepts(header.commands, &entry[HEADER_BYTES..]);
-        let entry = match stays {
-            true => entry,
-            false => refusal(header, time),
-        };
-        let is_proposed = self.propose(entry);
-        if is_proposed {
-            self.judged.proposed(&header, self.state.origins());
-        }
-        is_proposed
-    }
-
-    fn accepts(&mut self, commands: u32, payload: &[u8]) -> bool {
-        let last = self.consensus.last().0.max(self.consensus.hard().commit);
-        let applied = self.applied().0;
-        let machine = self.state.machine_mut();
-        let is_taken = machine.accepts(commands, payload, Index(last.0 + 1), applied);
-        // It may have something to say about what it refuses.
-        self.touched |= !is_taken;
-        is_taken
     }
 
     fn propose(&mut self, entry: Bytes) -> bool {
@@ -588,6 +554,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
         self.leads = None;
         self.remote_clients = RemoteClients::default();
+        self.judged.lead(None);
         self.lapsed = false;
         self.proposals = Batch::default();
         self.proposals_since = None;
@@ -691,7 +658,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             effects: turn.effects,
             proposals: &mut self.proposals,
             urgent: false,
-            serves_others: turn.serves_others,
+            busy_shards: turn.busy_shards,
             allowance: turn.allowance,
             checkpoint,
         };

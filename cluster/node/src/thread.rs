@@ -32,8 +32,6 @@ use crate::vital::fail;
 const TURNS_IN_PLACE: u32 = 4;
 /// Free disk space is looked at this often, while there is anything to do.
 const FREE_DISK_EVERY_MILLIS: u64 = 1000;
-/// Inputs among which one of a client is looked for.
-const LOOKED_AT: usize = 4;
 /// Inputs that room is kept for.
 const INPUTS_KEPT: usize = 1024;
 
@@ -80,6 +78,8 @@ struct Driver<M: Machine, T> {
     turns: Turns,
     /// Every shard had a leader once.
     led: bool,
+    /// The last step left no input over.
+    took_all: bool,
 }
 
 /// What a caller may wait for.
@@ -122,6 +122,7 @@ where
                 sleeps: Sleeps::default(),
                 turns: Turns::default(),
                 led: false,
+                took_all: true,
             }),
             files,
             thread: OnceLock::new(),
@@ -339,14 +340,10 @@ where
             let mut inbox = self.inbox();
             std::mem::swap(&mut driver.inputs, &mut *inbox);
             self.peers.intake.taken();
-            if driver
-                .inputs
-                .iter()
-                .take(LOOKED_AT)
-                .any(Input::is_of_client)
-            {
-                driver.lane.serves_others(now.mono);
-            }
+        } else if driver.took_all {
+            // Only follow-ups wait. A long chain of them must not keep clients out.
+            driver.inputs.append(&mut self.inbox());
+            self.peers.intake.taken();
         }
         if let Some(space) = &driver.space {
             if let Some(bytes) = space.take() {
@@ -368,6 +365,7 @@ where
             Ok(more) => more,
             Err(error) => fail(&error.to_string()),
         };
+        driver.took_all = driver.inputs.is_empty();
         if let Some(disk) = &driver.disk {
             disk.submit(&mut driver.ops);
         }

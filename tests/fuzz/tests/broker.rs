@@ -237,7 +237,7 @@ impl Rig {
             effects: &mut self.effects,
             proposals: &mut self.proposals,
             urgent: false,
-            serves_others: false,
+            busy_shards: 1,
             allowance: None,
             checkpoint: None,
         };

@@ -291,9 +291,7 @@ impl Node {
         let mut ops = Vec::new();
         let (inputs, outputs) = (&mut self.inputs, &mut self.outputs);
         let brought = !inputs.is_empty();
-        if inputs.iter().any(Input::is_of_client) {
-            self.lane.serves_others(now.mono);
-        }
+
         self.wants_step = self.lane.step(now, inputs, outputs, &mut ops)?;
         let comes = !ops.is_empty() || !outputs.is_empty() || self.lane.writes_checkpoint();
         let idle = !brought && !comes && self.wants_step;

@@ -456,7 +456,7 @@ impl Shard {
         }
         forwarding.ask_again = None;
         let pause = context.now.mono.plus_millis(PAUSE_MILLIS);
-        let mut lots = forwarding.lots(context.now.mono, context.serves_others);
+        let mut lots = forwarding.lots(context.now.mono, true);
         loop {
             let forwarding = &mut self.leader.forwarding;
             forwarding.ration(&mut lots, self.letters.bytes(), context);

@@ -46,7 +46,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use warren_cluster_core::ids::{Index, Instant, NodeId, Place, ShardId, Term};
 use warren_cluster_core::machine::{
-    ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed,
+    Admission, ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed,
 };
 
 use warren_cluster_core::rows::Version;
@@ -185,8 +185,11 @@ impl Machine for Shard {
         self.apply_entry(meta, payload, context)
     }
 
-    fn accepts(&mut self, commands: u32, payload: &[u8], at: Index, applied: Index) -> bool {
-        self.has_room(commands, payload, at, applied)
+    fn admit(&mut self, commands: u32, payload: &[u8], at: Index, applied: Index) -> Admission {
+        match self.has_room(commands, payload, at, applied) {
+            true => Admission::Accept,
+            false => Admission::Refuse,
+        }
     }
 
     fn makes_room(payload: &[u8]) -> bool {

@@ -57,7 +57,7 @@ pub(crate) struct Rig {
     pub(crate) saving: Option<Chunks>,
     pub(crate) now: Now,
     proposals: Batch,
-    pub(crate) serves_others: bool,
+    pub(crate) busy_shards: usize,
     pub(crate) allowance: Option<Allowance>,
 }
 
@@ -120,7 +120,7 @@ impl Rig {
                 wall: Time(1_000_000),
             },
             proposals: Batch::default(),
-            serves_others: false,
+            busy_shards: 1,
             allowance: None,
         };
         rig.with(|shard, context| shard.lead(&[], Term(0), context));
@@ -139,7 +139,7 @@ impl Rig {
             effects: &mut self.effects,
             proposals: &mut self.proposals,
             urgent: false,
-            serves_others: self.serves_others,
+            busy_shards: self.busy_shards,
             allowance: self.allowance,
             checkpoint,
         };
@@ -341,7 +341,7 @@ impl Rig {
                 effects: &mut self.effects,
                 proposals: &mut self.proposals,
                 urgent: false,
-                serves_others: false,
+                busy_shards: 1,
                 allowance: None,
                 checkpoint: None,
             };

@@ -27,8 +27,6 @@ const ROOM: u64 = 512;
 const ROOM_OF_QUESTION: u64 = 8192;
 /// Messages of a queue whose removal is on its way, at most: the log may take them all at once.
 const REMOVALS_MAX: u64 = 8192;
-/// The same while clients wait behind it.
-const REMOVALS_GENTLY: u64 = 512;
 
 /// Queues without a user that one turn looks at.
 const CLOSED_AT_ONCE: usize = 1024;
@@ -245,11 +243,8 @@ impl Shard {
             self.leader.due.set(queue, Some(context.now.wall));
             return;
         }
-        let removals_max = match context.serves_others {
-            true => REMOVALS_GENTLY,
-            false => REMOVALS_MAX,
-        };
-        if self.options.logged && delivery.removals() >= removals_max {
+
+        if self.options.logged && delivery.removals() >= REMOVALS_MAX {
             let soon = Time(context.now.wall.0 + 1);
             self.leader.due.set(queue, Some(soon));
             return;

@@ -370,7 +370,7 @@ impl<M: Machine> Shard<M> {
                 effects: &mut Vec::new(),
                 proposals: &mut Batch::default(),
                 urgent: false,
-                serves_others: false,
+                busy_shards: 1,
                 allowance: None,
                 checkpoint: None,
             };

@@ -1,6 +1,6 @@
 //! A lane's log as its shards use it, and who waits for which part of it to be on disk.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::Figures;
 use crate::consensus::{Entry, Hard};
@@ -19,8 +19,8 @@ pub(super) struct Store {
     pub(super) mail: Mail,
     /// The definitions that were told of before this step: what follows from them has been asked.
     pub(super) known: Version,
-    /// Clients were served just now, as of this moment.
-    pub(super) others_until: Instant,
+    /// Shards whose leaders have bulk work.
+    busy: BTreeSet<ShardId>,
     /// From an entry's append to its commit, in the shards that this node leads.
     pub(super) commits: Latencies,
     /// Readies that count as persisted when the log is, up to the position; in its order.
@@ -40,7 +40,7 @@ impl Store {
             log,
             mail: Mail::default(),
             known: Version(0),
-            others_until: Instant(0),
+            busy: BTreeSet::new(),
             commits: Latencies::default(),
             awaited: VecDeque::new(),
         }
@@ -61,9 +61,17 @@ impl Store {
             effects,
             mail: &mut self.mail,
             known: self.known,
-            serves_others: now.mono < self.others_until,
+            busy_shards: self.busy.len().max(1),
             allowance,
             checkpoint: writer.map(|writer| writer as &mut dyn CheckpointWriter),
+        }
+    }
+
+    pub(super) fn note_bulk_work(&mut self, shard: ShardId, has_some: bool) {
+        if has_some {
+            self.busy.insert(shard);
+        } else if !self.busy.is_empty() {
+            self.busy.remove(&shard);
         }
     }
 

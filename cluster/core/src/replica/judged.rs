@@ -4,9 +4,15 @@
 //! a batch: it may have done something about one that it refused, or have no more room because the
 //! batch itself took it.
 
-use crate::batch::Header;
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::{Replica, refusal};
+use crate::batch::{Batch, HEADER_BYTES, Header, Kind};
 use crate::dedup::Origins;
-use crate::ids::{OriginId, Seq, Term};
+use crate::ids::{Index, OriginId, Seq, Term, Time};
+use crate::machine::{Admission, Machine};
 
 #[derive(Debug, Default)]
 pub(super) struct Judged {
@@ -14,6 +20,9 @@ pub(super) struct Judged {
     /// For each stream the number after the last one that was judged in this term, where that is in
     /// the log and may not be applied.
     next: Vec<(OriginId, Seq)>,
+    /// Entries that wait for the machine's decision, each once. The windows of the streams limit
+    /// them. Their nodes send them again to the next leader.
+    deferred: VecDeque<(Header, Bytes)>,
 }
 
 impl Judged {
@@ -46,7 +55,83 @@ impl Judged {
         if self.term != term {
             self.term = term;
             self.next.clear();
+            self.deferred.clear();
         }
+    }
+}
+
+impl<M: Machine, T: Copy> Replica<M, T> {
+    /// Proposes an entry of a node's stream, or the entry that replaces it if the machine does not
+    /// accept it.
+    pub(super) fn propose_judged(&mut self, entry: Bytes, time: Time) -> bool {
+        // An entry that found no disk space is a refusal already.
+        let numbered = Header::decode(&entry)
+            .ok()
+            .filter(|header| matches!(header.kind, Kind::Numbered | Kind::Refused));
+        let Some(header) = numbered else {
+            return self.propose(entry);
+        };
+        self.judged.lead(self.consensus.leads());
+        if self.judged.deferred.is_empty() {
+            return self.judge(header, entry, time).unwrap_or(false);
+        }
+        let mut earlier = self.judged.deferred.iter().rev();
+        let last = earlier.find(|(it, _)| it.origin == header.origin);
+        if last.is_none_or(|(last, _)| last.seq < header.seq) {
+            self.judged.deferred.push_back((header, entry));
+        }
+        false
+    }
+
+    /// Asks the machine again about deferred entries. Returns whether any was proposed.
+    pub(super) fn propose_deferred(&mut self, time: Time) -> bool {
+        if self.judged.deferred.is_empty() {
+            return false;
+        }
+        self.judged.lead(self.consensus.leads());
+        let mut any = false;
+        while self.consensus.takes_proposals()
+            && let Some((header, entry)) = self.judged.deferred.pop_front()
+            && let Some(is_proposed) = self.judge(header, entry, time)
+        {
+            any |= is_proposed;
+        }
+        any
+    }
+
+    /// Returns whether an entry was proposed, or `None` if the machine deferred it.
+    fn judge(&mut self, header: Header, entry: Bytes, time: Time) -> Option<bool> {
+        // Earlier batches are unknown until the first entry of the term is applied.
+        if self.leads.is_some() && !self.judged.is_next(&header, self.state.origins()) {
+            return Some(self.propose(entry));
+        }
+        let admission = match header.kind {
+            Kind::Refused => Admission::Accept,
+            _ => self.admit(header.commands, &entry[HEADER_BYTES..]),
+        };
+        let is_proposed = match admission {
+            Admission::Accept => self.propose(entry),
+            Admission::Refuse => self.propose(refusal(header, time)),
+            Admission::Discard => self.propose(Batch::default().seal(header)),
+            Admission::Defer => {
+                self.judged.deferred.push_front((header, entry));
+                return None;
+            }
+        };
+        if is_proposed {
+            self.judged.proposed(&header, self.state.origins());
+        }
+        Some(is_proposed)
+    }
+
+    pub(super) fn admit(&mut self, commands: u32, payload: &[u8]) -> Admission {
+        let last = self.consensus.last().0.max(self.consensus.hard().commit);
+        let applied = self.applied().0;
+        let machine = self.state.machine_mut();
+        let admission = machine.admit(commands, payload, Index(last.0 + 1), applied);
+        // The machine may have work to do for a batch that it did not accept.
+        self.touched |= admission != Admission::Accept;
+        admission
     }
 }
 
@@ -99,7 +184,7 @@ mod tests {
             acked_below: Seq(1),
             time: Time(0),
         };
-        let entry = crate::batch::Batch::default().seal(header);
+        let entry = Batch::default().seal(header);
         assert!(replica.propose_judged(entry, Time(0)));
         assert!(!replica.judged.is_next(&header, replica.state.origins()));
     }

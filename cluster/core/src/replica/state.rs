@@ -268,7 +268,7 @@ mod tests {
             effects: &mut Vec::new(),
             proposals: &mut Batch::default(),
             urgent: false,
-            serves_others: false,
+            busy_shards: 1,
             allowance: None,
             checkpoint: None,
         };

@@ -7,7 +7,7 @@ use warren_cluster_core::batch::{Batch, HEADER_BYTES, Header, Kind, Outcome};
 use warren_cluster_core::ids::{
     Incarnation, Index, Instant, NodeId, Now, OriginId, Place, SegmentId, Seq, ShardId, Term, Time,
 };
-use warren_cluster_core::machine::{ApplyMeta, Bodies, Context, Machine};
+use warren_cluster_core::machine::{Admission, ApplyMeta, Bodies, Context, Machine};
 use warren_cluster_core::rows::{Committed, Rows, Transaction, Version};
 
 use crate::node::{LaneInput, LaneOutputs};
@@ -68,7 +68,7 @@ impl Replica {
             proposals: &mut proposals,
             checkpoint: None,
             urgent: false,
-            serves_others: false,
+            busy_shards: 1,
             allowance: None,
         };
         act(&mut self.shard, &mut context, &meta);
@@ -79,11 +79,11 @@ impl Replica {
     }
 
     /// Whether a batch of a session is let in.
-    fn accepts(&mut self, batch: &Batch) -> bool {
+    fn admit(&mut self, batch: &Batch) -> Admission {
         let at = Index(self.index + 1);
         let applied = Index(self.index);
         self.shard
-            .accepts(batch.commands(), batch.payload(), at, applied)
+            .admit(batch.commands(), batch.payload(), at, applied)
     }
 
     fn apply(&mut self, now: Instant, batch: Batch, effects: &mut Vec<Effect>) {
@@ -171,12 +171,16 @@ impl Lane {
                     Outcome::Refused
                 } else {
                     let replica = self.shards.get_mut(&shard).expect("a known shard");
-                    if replica.accepts(&batch) {
-                        replica.apply(now, batch, &mut outputs.effects);
-                        Outcome::Stored
-                    } else {
-                        replica.step(now, &mut outputs.effects, |_, _, _| {});
-                        Outcome::Refused
+                    let admission = replica.admit(&batch);
+                    match admission {
+                        Admission::Accept | Admission::Defer => {
+                            replica.apply(now, batch, &mut outputs.effects)
+                        }
+                        _ => replica.step(now, &mut outputs.effects, |_, _, _| {}),
+                    }
+                    match admission {
+                        Admission::Refuse => Outcome::Refused,
+                        _ => Outcome::Stored,
                     }
                 };
                 outputs.done.push((ticket, outcome));

@@ -228,7 +228,6 @@ fn a_letter_whose_body_is_damaged_waits_for_another_node() {
 #[test]
 fn what_only_passes_through_its_queue_waits_for_nobodys_dead_letters() {
     let mut rig = Rig::new(true);
-    rig.serves_others = true;
     let [first, second, own, going] = [0, 1, 2, 3].map(queue_of);
     create(&mut rig, first, QueueOptions::default());
     create(&mut rig, second, QueueOptions::default());

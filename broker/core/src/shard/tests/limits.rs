@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use warren_cluster_core::ids::{Index, NodeId};
+use warren_cluster_core::machine::Admission;
 use warren_cluster_core::machine::Machine;
 
 use super::queue_of;
@@ -97,7 +98,7 @@ fn takes(rig: &mut Rig, body: &[u8], at: u64) -> bool {
     };
     let mut bytes = bytes::BytesMut::new();
     command::encode_enqueue(&mut bytes, &[queue_of(0)], None, &parts);
-    rig.shard.accepts(1, &bytes, Index(at), Index(99))
+    rig.shard.admit(1, &bytes, Index(at), Index(99)) == Admission::Accept
 }
 
 /// What the queue is to have: a message's length, and who has it.
