@@ -39,7 +39,7 @@ impl Perf {
             .args(flags.split_whitespace())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(File::options().create(true).append(true).open(&log)?)
+            .stderr(File::create(&log)?)
             .spawn()?;
         let mut stdout = child.stdout.take().expect("stdout is piped");
         let summary = thread::spawn(move || {
@@ -52,6 +52,13 @@ impl Perf {
             child,
             summary: Some(summary),
             log,
+        })
+    }
+
+    /// Waits for the first progress line, which is printed once all clients are connected.
+    pub(crate) fn await_traffic(&self, limit: Duration) -> Result<()> {
+        system::until("warren perf to publish", limit, || {
+            Ok(self.log.metadata()?.len() > 0)
         })
     }
 

@@ -141,7 +141,7 @@ fn confirms_follow_syncs(calls: &[Call], messages: u64) -> Result<usize> {
 }
 
 fn contains(data: &[u8], wanted: &[u8]) -> bool {
-    data.windows(wanted.len()).any(|part| part == wanted)
+    memchr::memmem::find(data, wanted).is_some()
 }
 
 /// The basic.ack frames of a write to a client.

@@ -87,13 +87,18 @@ impl Load {
             publishers: Vec::new(),
             consumers: Vec::new(),
         };
+        let mut clients = Vec::new();
         for at in 0..queues {
             let queue = format!("{name}-{at}");
-            let publisher = Client::connect(&publish_at[at % publish_at.len()]).await?;
+            let publisher = connect(&publish_at[at % publish_at.len()]).await?;
             publisher.declare(&queue, Kind::Durable).await?;
-            let consumer = Client::connect(&consume_at[(at + 1) % consume_at.len()]).await?;
+            let consumer = connect(&consume_at[(at + 1) % consume_at.len()]).await?;
             // Its node may not have heard of the queue yet.
             consumer.declare(&queue, Kind::Durable).await?;
+            clients.push((queue, publisher, consumer));
+        }
+        // Traffic starts only now, because it would slow the setup down on a busy machine.
+        for (at, (queue, publisher, consumer)) in clients.into_iter().enumerate() {
             let shared = Arc::clone(&load.shared);
             let consume = consume(consumer, queue.clone(), at, shared);
             load.consumers.push(tokio::spawn(consume));
@@ -240,6 +245,12 @@ impl Record {
         tally.refused += self.refused;
         Ok(())
     }
+}
+
+/// Negotiates small frames, because lapin zeroes buffers of many frames for each connection, which
+/// is slow in an unoptimised build.
+async fn connect(uri: &str) -> Result<Client> {
+    Client::connect(&format!("{uri}?frame_max=8192")).await
 }
 
 async fn publish(client: Client, queue: String, at: usize, shared: Arc<Shared>) -> Result<()> {

@@ -12,43 +12,42 @@ use crate::perf::Perf;
 /// Clients of all nodes, also of the one that dies: they connect again and send again.
 const PERF: &str = "--durable --persistent --confirm 100 --check --reconnect --producers 3 \
                     --consumers 3 --queues 3 --ack multiple:20 --prefetch 100 --rate 600 \
-                    --patience 60";
-/// Seconds of that for each kill.
-const PERF_SECONDS_A_KILL: u64 = 6;
+                    --patience 60 --time 6";
 const PERF_LIMIT: Duration = Duration::from_secs(180);
 
 pub(crate) fn cluster_kill_9(context: &Context, runtime: &Runtime) -> Result<()> {
     let mut seed = context.seed("cluster_kill_9");
     let rounds = context.rounds(2, 5);
     let mut cluster = Cluster::start(context, "cluster-kill", |_, _| Ok(()))?;
-    let flags = format!("{PERF} --time {}", rounds * PERF_SECONDS_A_KILL);
     let uris = (0..cluster.nodes.len()).map(|at| cluster.uri(at));
     let uris: Vec<_> = uris.collect();
-    let perf = Perf::start_at(&cluster.nodes[0], &uris, "throughput", &flags)?;
-    let mut confirmed = 0;
     for _ in 0..rounds {
         let victim = seed.below(cluster.nodes.len());
+        let mut perf = None;
         let tally = runtime.block_on(survive(
             &mut cluster,
             "kill",
             victim,
             async |cluster| {
+                // Started only now, so that it still runs at the kill however slow the setup was.
+                let started = Perf::start_at(&cluster.nodes[0], &uris, "throughput", PERF)?;
+                perf.insert(started).await_traffic(PERF_LIMIT)?;
                 cluster.kill(victim)?;
                 Ok(Instant::now())
             },
             |cluster| cluster.start_again(victim),
         ))?;
-        confirmed += tally.confirmed;
+        let summary = perf.context("the load was not started")?.wait(PERF_LIMIT)?;
+        println!(
+            "{} confirmed on the surviving nodes; on all nodes {} confirmed, {} reconnects, \
+             {} duplicates by resending, {} by redelivery",
+            tally.confirmed,
+            summary.count("confirmed")?,
+            summary.count("reconnects")?,
+            summary.count("duplicated_by_resend")?,
+            summary.count("duplicated_by_redelivery")?,
+        );
     }
-    let summary = perf.wait(PERF_LIMIT)?;
-    println!(
-        "{rounds} kills, {confirmed} messages confirmed beside the victims; over all nodes {} \
-         confirmed, {} connections made again, doubled by being sent again {}, by redelivery {}",
-        summary.count("confirmed")?,
-        summary.count("reconnects")?,
-        summary.count("duplicated_by_resend")?,
-        summary.count("duplicated_by_redelivery")?,
-    );
     cluster.stop()
 }
 
