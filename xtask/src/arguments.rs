@@ -90,6 +90,19 @@ impl Arguments {
         Ok(rounds)
     }
 
+    /// The build profile that `--fast` or `--release` selects, else `default`.
+    ///
+    /// # Errors
+    /// If both flags are given.
+    pub(crate) fn profile(&mut self, default: &'static str) -> Result<&'static str> {
+        match (self.flag("--fast"), self.flag("--release")) {
+            (true, true) => bail!("--fast and --release cannot be combined"),
+            (true, false) => Ok("fast"),
+            (false, true) => Ok("release"),
+            (false, false) => Ok(default),
+        }
+    }
+
     /// Ends the command line.
     ///
     /// # Errors

@@ -32,7 +32,7 @@ pub(crate) fn run(arguments: &mut Arguments) -> Result<()> {
 }
 
 /// Whether the workspace has benchmarks.
-pub(crate) fn exists(workspace: &Workspace) -> bool {
+fn exists(workspace: &Workspace) -> bool {
     workspace
         .packages
         .iter()

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 
-use crate::ci::{PROFILE, build_with_tests_features};
+use crate::ci::{PROFILE, build_program};
 use crate::run::Call;
 use crate::workspace::Workspace;
 
@@ -112,7 +112,7 @@ pub(crate) fn run(check: bool) -> Result<()> {
 /// # Errors
 /// When the build fails.
 pub(crate) fn compiler(workspace: &Workspace) -> Result<PathBuf> {
-    build_with_tests_features(COMPILER).run()?;
+    build_program(COMPILER).run()?;
     Ok(workspace.binary(PROFILE, COMPILER))
 }
 

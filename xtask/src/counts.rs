@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::ci::{PROFILE, build_with_tests_features};
+use crate::ci::{PROFILE, build_program};
 use crate::run::{Call, is_ci};
 use crate::workspace::Workspace;
 
@@ -81,7 +81,7 @@ pub(crate) fn check(write: bool) -> Result<()> {
 }
 
 fn count(workspace: &Workspace) -> Result<Counts> {
-    build_with_tests_features(PROGRAM).run()?;
+    build_program(PROGRAM).run()?;
     let out = workspace.target.join("callgrind.out");
     let binary = workspace.binary(PROFILE, PROGRAM);
     Call::new("valgrind")

@@ -29,7 +29,8 @@ cargo xtask TASK
 
   check [PACKAGE..]     before a commit: fmt, tidy, and clippy and tests of these packages;
                         without a package, all unit tests and 20 simulator seeds
-  ci                    everything: check, all tests, 200 seeds, real clients, fuzz smoke, docs
+  ci                    the gate: lints, tests, real clients on three nodes, faults, 50 seeds
+  ci-long               the long suites: older upgrades, one node, rustdoc, 1,000 seeds, fuzzing
   tidy                  the house rules that no compiler knows: layers, words, lengths, headers
   codegen [--check]     writes the generated files; with --check fails when one is stale
   features [--check]    unifies the features of dependencies; run it after changing a dependency
@@ -42,17 +43,18 @@ cargo xtask TASK
       --seed S          this one seed
       --cluster         several nodes instead of one
       --break NAME      without that safety, or each in turn (all); passes only if it notices
-      --release         with the release profile instead of `ci`
+      --fast, --release with that build profile instead of `ci`
       -- ARGS           passed to the simulator as they stand
   bench [FILTER]        criterion benchmarks; `bench -- ARGS` passes ARGS to criterion
       --check           instead counts instructions of the hot paths (needs valgrind), and fails
                         when one has grown by more than 5 %; --write makes these the limits
   measure NAME          starts brokers and measures them; without a name lists what there is;
                         WARREN_BIN names a `warren` to measure in place of one that is built
+      --fast            builds with the `fast` profile instead of `release`
       --rounds N        that many rounds, of which the medians count (default 5; of `failover` 50)
       --only TEXT       of `versus` and `cluster`, the loads whose name contains TEXT
       --seconds N       of `tls`, how long each load runs; --connections N: how many are idle
-  released              builds the released version, which tests of upgrades begin with
+  released [NAME]       builds a released version, or all of them, for the upgrade tests
   help                  this text
 ";
 
@@ -79,7 +81,8 @@ fn task(arguments: &mut Arguments) -> Result<()> {
             arguments.finish().and_then(|()| features::check())
         }
         "features" => arguments.finish().and_then(|()| features::write()),
-        "ci" => arguments.finish().and_then(|()| ci::ci()),
+        "ci" => arguments.finish().and_then(|()| ci::gate()),
+        "ci-long" => arguments.finish().and_then(|()| ci::long()),
         "deny" => arguments.finish().and_then(|()| deny::run()),
         "docker" => arguments.finish().and_then(|()| docker::run()),
         "tidy" => arguments.finish().and_then(|()| tidy::run()),
@@ -94,7 +97,12 @@ fn task(arguments: &mut Arguments) -> Result<()> {
         }
         "bench" => bench::run(arguments),
         "measure" => measure::run(arguments),
-        "released" => arguments.finish().and_then(|()| released::run()),
+        "released" => {
+            let name = arguments.next_word();
+            arguments
+                .finish()
+                .and_then(|()| released::run(name.as_deref()))
+        }
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             Ok(())

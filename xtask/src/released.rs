@@ -1,7 +1,4 @@
-//! The released version, built from the repository's history: tests begin with its nodes and
-//! replace them by today's.
-//!
-//! Dependencies are those of today's build wherever both have the same, so it comes after that.
+//! Builds released versions from the repository's history, for upgrade tests and contract checks.
 
 use std::path::PathBuf;
 
@@ -11,82 +8,114 @@ use crate::ci::PROFILE;
 use crate::run::Call;
 use crate::workspace::Workspace;
 
-const COMMIT: &str = "ace249d0ca448abcbe3365eb52df853f75054106";
-/// Those of its packages that are in `warren`.
-const PACKAGES: [&str; 5] = [
-    "warren",
-    "warren-broker-core",
-    "warren-cluster",
-    "warren-cluster-core",
-    "warren-protocol",
+/// A version with which the current code must stay compatible.
+pub(crate) struct Release {
+    pub(crate) name: &'static str,
+    commit: &'static str,
+    /// Must differ between releases. Cargo names build outputs by package, version and profile, so
+    /// with equal profiles it would take one release's libraries for those of another.
+    codegen_units: u32,
+}
+
+/// Oldest first.
+pub(crate) const RELEASES: [Release; 2] = [
+    Release {
+        name: "ace249d",
+        commit: "ace249d0ca448abcbe3365eb52df853f75054106",
+        codegen_units: 17,
+    },
+    Release {
+        name: "a58e50cd",
+        commit: "a58e50cda23ba368a20f447a1d50a48d915deb97",
+        codegen_units: 18,
+    },
 ];
 
-/// Where the released `warren` is once it is built.
-pub(crate) fn binary(workspace: &Workspace) -> PathBuf {
-    folder(workspace).join(PROFILE).join("warren")
+impl Release {
+    /// The environment variable in which the fault tests expect the path of the binary.
+    pub(crate) fn variable(&self) -> String {
+        format!("WARREN_BIN_{}", self.name.to_uppercase())
+    }
 }
 
-fn folder(workspace: &Workspace) -> PathBuf {
-    workspace.target.join("released")
+/// The path of a release's `warren` once it is built.
+pub(crate) fn binary(workspace: &Workspace, release: &Release) -> PathBuf {
+    folder(workspace, release).join(PROFILE).join("warren")
 }
 
-/// Builds it and says where it is.
+fn folder(workspace: &Workspace, release: &Release) -> PathBuf {
+    workspace.target.join("released").join(release.name)
+}
+
+/// Builds the named release, or all of them, and prints the paths of the binaries.
 ///
 /// # Errors
-/// When the repository lacks the commit, or the build fails.
-pub(crate) fn run() -> Result<()> {
+/// If the name is unknown, the repository lacks the commit, or the build fails.
+pub(crate) fn run(name: Option<&str>) -> Result<()> {
+    let names = RELEASES.map(|release| release.name);
+    if let Some(name) = name.filter(|name| !names.contains(name)) {
+        bail!(
+            "unknown release `{name}`; the releases are: {}",
+            names.join(", ")
+        );
+    }
     let workspace = Workspace::load()?;
-    let source = source(&workspace)?;
-    build(&workspace, &source.to_string_lossy()).run()?;
-    println!("WARREN_RELEASED_BIN={}", binary(&workspace).display());
+    for release in &RELEASES {
+        if name.is_none_or(|name| name == release.name) {
+            build(&workspace, release)?;
+            let binary = binary(&workspace, release);
+            println!("{}={}", release.variable(), binary.display());
+        }
+    }
     Ok(())
 }
 
-/// Unpacks its tree and says where that is.
+/// Unpacks a release's source tree and returns its path.
 ///
 /// # Errors
-/// When the repository lacks the commit.
-pub(crate) fn source(workspace: &Workspace) -> Result<PathBuf> {
+/// If the repository lacks the commit.
+pub(crate) fn source(workspace: &Workspace, release: &Release) -> Result<PathBuf> {
+    let commit = release.commit;
     let root = workspace.root.to_string_lossy();
     let git = |args: &[&str]| {
         Call::new("git")
             .args(["-C", &root])
             .args(args.iter().copied())
     };
-    if git(&["cat-file", "-e", COMMIT]).quiet().run().is_err() {
-        bail!(
-            "the released version is commit {COMMIT}, which this clone does not have; where it is \
-             a shallow one, `git fetch --unshallow` brings it"
-        );
+    if git(&["cat-file", "-e", commit]).quiet().run().is_err() {
+        bail!("this clone lacks the released commit {commit}; run `git fetch --unshallow`");
     }
-    let source = folder(workspace).join("source");
+    let source = folder(workspace, release).join("source");
     std::fs::create_dir_all(&source).with_context(|| source.display().to_string())?;
     let source = source.to_string_lossy().into_owned();
     let archive = format!("{source}.tar");
-    git(&["archive", "--output", &archive, COMMIT]).run()?;
+    git(&["archive", "--output", &archive, commit]).run()?;
     Call::new("tar")
         .args(["xf", &archive, "-C", &source])
         .run()?;
     Ok(source.into())
 }
 
-/// The build. What it needs of others is the same as today's, and there already, if its features
-/// are those of a whole workspace with a test in it, and its profile today's. Its own packages are
-/// built as quickly as it goes.
-fn build(workspace: &Workspace, source: &str) -> Call {
-    let quick = PACKAGES.iter().flat_map(|package| {
-        let profile = format!("profile.{PROFILE}.package.{package}");
-        [
-            format!("{profile}.opt-level=0"),
-            format!("{profile}.debug=false"),
-        ]
-    });
+/// Builds in the workspace's own build directory, to reuse the compiled dependencies. That needs
+/// the same profile and the same features; selecting a small test enables the features of
+/// dev-dependencies. The release's own packages are not optimised, to save time.
+fn build(workspace: &Workspace, release: &Release) -> Result<()> {
+    let manifest = source(workspace, release)?.join("Cargo.toml");
+    let manifest = ["--manifest-path", &manifest.to_string_lossy()];
+    let mut settings = vec![format!("profile.{PROFILE}.debug=false")];
+    for package in Workspace::load_with(&manifest)?.packages {
+        let profile = format!("profile.{PROFILE}.package.{}", package.name);
+        settings.push(format!("{profile}.opt-level=0"));
+        settings.push(format!("{profile}.codegen-units={}", release.codegen_units));
+    }
+    let target = folder(workspace, release);
     Call::cargo("build")
         .args(["--profile", PROFILE])
-        .args(quick.flat_map(|setting| ["--config".to_owned(), setting]))
-        .args(["--manifest-path", &format!("{source}/Cargo.toml")])
+        .args(settings.iter().flat_map(|setting| ["--config", setting]))
+        .args(manifest)
         .args(["--workspace", "--bin", "warren", "--test", "malformed"])
         .env("CARGO_INCREMENTAL", "0")
         .env("CARGO_BUILD_BUILD_DIR", workspace.target.to_string_lossy())
-        .env("CARGO_TARGET_DIR", folder(workspace).to_string_lossy())
+        .env("CARGO_TARGET_DIR", target.to_string_lossy())
+        .run()
 }

@@ -76,6 +76,14 @@ impl Call {
             let _ = std::io::stdout().flush();
         }
         let mut command = Command::new(&self.program);
+        // `cargo run` describes xtask's own package in these variables. The build script of `ring`
+        // watches them, so a nested cargo would rebuild `ring` and every crate that uses it.
+        for (name, _) in std::env::vars_os() {
+            let text = name.to_string_lossy();
+            if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+                command.env_remove(name);
+            }
+        }
         command
             .args(&self.args)
             .envs(self.env.iter().map(|(name, value)| (name, value)));
@@ -219,6 +227,13 @@ mod tests {
         call.run_watched(|line| lines.push(line.to_owned()))
             .unwrap();
         assert_eq!(lines, ["one", "two", "three"]);
+    }
+
+    #[test]
+    fn package_variables_of_cargo_are_not_inherited() {
+        let script = "printf %s $CARGO_PKG_NAME $CARGO_MANIFEST_DIR";
+        let call = Call::new("sh").args(["-c", script]).quiet();
+        assert_eq!(call.output().unwrap(), "");
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub(crate) struct Options {
     seed: Option<u64>,
     cluster: bool,
     broken: Option<String>,
-    release: bool,
+    profile: &'static str,
     passed_on: Vec<String>,
 }
 
@@ -84,7 +84,7 @@ impl Options {
             seed: arguments.value("--seed")?,
             cluster: arguments.flag("--cluster"),
             broken: arguments.value("--break")?,
-            release: arguments.flag("--release"),
+            profile: arguments.profile(PROFILE)?,
             passed_on: arguments.passed_on(),
         };
         arguments.finish()?;
@@ -135,7 +135,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if !exists(&workspace) {
         bail!("the workspace has no simulator: package {PACKAGE} with a binary of that name");
     }
-    let profile = if options.release { "release" } else { PROFILE };
+    let profile = options.profile;
     let began = Instant::now();
     match &options.broken {
         None => {
@@ -207,7 +207,7 @@ pub(crate) fn as_compiler() -> Option<ExitCode> {
 }
 
 /// Whether the workspace has a simulator to run.
-pub(crate) fn exists(workspace: &Workspace) -> bool {
+fn exists(workspace: &Workspace) -> bool {
     workspace
         .package(PACKAGE)
         .is_some_and(|package| package.targets("bin").any(|b| b == PACKAGE))
@@ -221,11 +221,6 @@ pub(crate) fn build(profile: &str) -> Call {
 /// Runs the first `count` seeds of what [`build`] built.
 pub(crate) fn seeds(workspace: &Workspace, profile: &str, count: u64) -> Call {
     Call::new(workspace.binary(profile, PACKAGE)).args(["--seeds".to_owned(), count.to_string()])
-}
-
-/// The same of whole clusters.
-pub(crate) fn cluster_seeds(workspace: &Workspace, profile: &str, count: u64) -> Call {
-    seeds(workspace, profile, count).arg("--cluster")
 }
 
 #[cfg(test)]
@@ -248,6 +243,7 @@ mod tests {
             "--seed 7 --cluster --trace"
         );
         assert_eq!(passed("--seeds 500 --release"), "--seeds 500");
+        assert_eq!(parse("--fast").unwrap().profile, "fast");
     }
 
     #[test]
@@ -255,6 +251,7 @@ mod tests {
         assert!(parse("--seed 1 --seeds 2").is_err());
         let error = parse("--break everything").unwrap_err().to_string();
         assert!(error.contains("no_fsync"), "{error}");
+        assert!(parse("--fast --release").is_err());
         assert!(parse("--sedes 3").is_err());
     }
 }

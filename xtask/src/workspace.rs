@@ -48,7 +48,16 @@ impl Workspace {
     /// # Errors
     /// When cargo cannot be run, or answers what we do not understand.
     pub(crate) fn load() -> Result<Self> {
+        Self::load_with(&[])
+    }
+
+    /// [`Self::load`] with more arguments for `cargo metadata`.
+    ///
+    /// # Errors
+    /// As [`Self::load`].
+    pub(crate) fn load_with(arguments: &[&str]) -> Result<Self> {
         let text = Call::cargo("metadata")
+            .args(arguments.iter().copied())
             .args(["--no-deps", "--format-version", "1"])
             .quiet()
             .output()

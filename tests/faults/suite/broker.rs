@@ -19,14 +19,15 @@ use crate::system;
 
 const READY_LIMIT: Duration = Duration::from_secs(60);
 /// What is said to this suite and not to nodes.
-pub(crate) const OWN_VARIABLES: [&str; 7] = [
+pub(crate) const OWN_VARIABLES: [&str; 8] = [
     "WARREN_FAULTS_KEEP",
     "WARREN_FAULTS_NET",
     "WARREN_FAULTS",
     "WARREN_FAULTS_SEED",
     "WARREN_FAULTS_ROUNDS",
     "WARREN_BIN",
-    "WARREN_RELEASED_BIN",
+    "WARREN_BIN_ACE249D",
+    "WARREN_BIN_A58E50CD",
 ];
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 

@@ -2,12 +2,10 @@
 //! told to stop.
 //!
 //! `WARREN_BIN` names the `warren` under test; without it every test is reported as ignored.
-//! `WARREN_RELEASED_BIN` names the one that an upgrade begins with.
-//! `WARREN_FAULTS=full` runs the long forms, `WARREN_FAULTS_SEED` repeats a run's random choices,
-//! `WARREN_FAULTS_ROUNDS` says how often the tests of clusters do what they do.
-//! What always holds: nothing waits without a limit, every test has nodes and folders of its own,
-//! and how long something took is printed but never decides. Tests run one after the other, so that
-//! what they print of time and memory means something.
+//! `README.md` lists the other variables.
+//!
+//! Invariants: every wait has a limit, every test has its own process, nodes and directories, and
+//! durations are printed but never decide a test.
 
 mod admin;
 mod alarms;
@@ -26,6 +24,7 @@ mod folder;
 mod full_disk;
 mod homes;
 mod http;
+mod isolation;
 mod kills;
 mod lifecycle;
 mod logs;
@@ -51,9 +50,10 @@ mod trace;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Once, RwLock};
+use std::time::Duration;
 
+use anyhow::Context as _;
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use tokio::runtime::Runtime;
 
@@ -171,8 +171,10 @@ const TESTS: &[(&str, Test)] = tests![
     tls::a_proxy_header_names_the_client_and_makes_nobody_local,
     strangers::idle_strangers_at_each_port_keep_nobody_out,
     rights::a_consumer_ends_with_its_right_its_password_or_its_user,
-    released::data_of_the_first_release_opens,
-    released::nodes_of_the_first_release_are_upgraded_one_by_one,
+    released::data_of_ace249d_opens,
+    released::data_of_a58e50cd_opens,
+    released::rolling_upgrade_from_ace249d,
+    released::rolling_upgrade_from_a58e50cd,
     restart::ready_line_and_node_json_agree,
     restart::restart_keeps_what_is_durable,
     admin::a_first_start_keeps_its_defaults_beside_a_user_who_is_added_at_once,
@@ -214,55 +216,87 @@ const TESTS: &[(&str, Test)] = tests![
     cluster::cluster_is_operated,
 ];
 
+/// Tests that run while no other test does, because they compare memory or disk use with a limit
+/// that holds only if the consumer gets enough CPU time to keep up.
+const SERIAL: &[(&str, Test)] = tests![
+    backlog::tiny_messages_leave_as_fast_as_they_come,
+    backlog::one_old_message_does_not_pin_the_disk,
+];
+
+/// Tests that `cargo xtask ci-long` runs instead of the gate. The filter `[long]` selects them.
+const LONG: &[(&str, Test)] = tests![released::rolling_upgrade_from_ace249d];
+
+/// The default of `--test-threads`. Most tests wait more than they compute.
+const CONCURRENT_TESTS: usize = 4;
+
 fn main() -> ExitCode {
-    let mut args = Arguments::from_args();
-    let runs = |name| !args.list && !args.is_filtered_out(&Trial::test(name, || Ok(())));
-    let recovers = runs("clients_recover_by_themselves");
-    if !cluster::has_entered() && (recovers || runs("api_client_flower")) {
-        recovery::prepare(recovers);
+    if let Some(child) = isolation::Child::from_args() {
+        return child.report(run_here(&child.test));
     }
-    cluster::enter();
-    args.test_threads.get_or_insert(1);
-    let set = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let seed = set("WARREN_FAULTS_SEED").and_then(|text| text.parse().ok());
-    let rounds = set("WARREN_FAULTS_ROUNDS").and_then(|text| text.parse().ok());
-    let full = set("WARREN_FAULTS").is_some_and(|form| form == "full");
-    let context = set("WARREN_BIN").map(|binary| {
-        Arc::new(Context {
-            binary: PathBuf::from(binary),
-            full,
-            seed: seed.unwrap_or_else(Seed::fresh),
-            rounds,
-        })
-    });
-    let trials = TESTS.iter().map(|&(name, test)| {
-        let context = context.clone();
-        Trial::ignorable_test(name, move || run(name, test, context.as_deref()))
+    let mut args = Arguments::from_args();
+    if !isolation::is_available() {
+        // Without network namespaces, concurrent tests could choose the same port.
+        args.test_threads = Some(1);
+    }
+    args.test_threads.get_or_insert(CONCURRENT_TESTS);
+    let capture = !args.nocapture;
+    let mut names: Vec<&str> = TESTS.iter().map(|(name, _)| *name).collect();
+    // Cluster tests take longest. If they started last, they would end up running alone.
+    names.sort_by_key(|name| (!is_in(SERIAL, name), !name.starts_with("cluster_")));
+    let trials = names.into_iter().map(|name| {
+        let kind = if is_in(LONG, name) { "long" } else { "" };
+        Trial::ignorable_test(name, move || schedule(name, capture)).with_kind(kind)
     });
     libtest_mimic::run(&args, trials.collect()).exit_code()
 }
 
-fn run(name: &str, test: Test, context: Option<&Context>) -> Result<Completion, Failed> {
-    let Some(context) = context else {
+fn is_in(group: &[(&str, Test)], name: &str) -> bool {
+    group.iter().any(|(member, _)| *member == name)
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Waits until the test may run, and runs it in a new process.
+fn schedule(name: &str, capture: bool) -> Result<Completion, Failed> {
+    static MACHINE: RwLock<()> = RwLock::new(());
+    static CLIENTS: Once = Once::new();
+    if variable("WARREN_BIN").is_none() {
         return Ok(Completion::ignored_with(
             "set WARREN_BIN (the warren to start)",
         ));
+    }
+    if is_in(SERIAL, name) {
+        let _exclusive = MACHINE.write();
+        return isolation::run(name, capture);
+    }
+    let _shared = MACHINE.read();
+    if ["clients_recover_by_themselves", "api_client_flower"].contains(&name) {
+        CLIENTS.call_once(recovery::prepare);
+    }
+    isolation::run(name, capture)
+}
+
+/// Runs a test in this process.
+fn run_here(name: &str) -> anyhow::Result<()> {
+    let found = TESTS.iter().find(|(known, _)| *known == name);
+    let (_, test) = found.with_context(|| format!("unknown test `{name}`"))?;
+    let number = |name| {
+        let parsed = variable(name).map(|text| text.parse::<u64>()).transpose();
+        parsed.with_context(|| format!("{name} must be a number"))
+    };
+    let context = Context {
+        binary: PathBuf::from(variable("WARREN_BIN").context("WARREN_BIN is not set")?),
+        full: variable("WARREN_FAULTS").is_some_and(|form| form == "full"),
+        seed: number("WARREN_FAULTS_SEED")?.unwrap_or_else(Seed::fresh),
+        rounds: number("WARREN_FAULTS_ROUNDS")?,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
-    let begin = Instant::now();
-    let outcome = test(context, &runtime);
+    let outcome = test(&context, &runtime);
     runtime.shutdown_timeout(Duration::from_secs(1));
-    match outcome {
-        Ok(()) => {
-            println!("{name}: {:.1} s in all", begin.elapsed().as_secs_f64());
-            Ok(Completion::Completed)
-        }
-        Err(error) => match error.downcast::<Ignored>() {
-            Ok(Ignored(reason)) => Ok(Completion::ignored_with(reason)),
-            Err(error) => Err(Failed::from(format!("{error:#}"))),
-        },
-    }
+    outcome
 }

@@ -31,8 +31,8 @@ fn sources(language: &str) -> PathBuf {
 
 /// Installs what the programs need. Tests run without a network that leads anywhere, so this comes
 /// before them; what is missing is told by the test.
-pub(crate) fn prepare(with_java: bool) {
-    let made = prepare_python().and_then(|()| if with_java { prepare_java() } else { Ok(()) });
+pub(crate) fn prepare() {
+    let made = prepare_python().and_then(|()| prepare_java());
     if let Err(error) = made {
         eprintln!("recovering clients: {error:#}");
     }
@@ -168,7 +168,7 @@ fn connections(trio: &Trio, down: Option<usize>) -> Result<f64> {
 pub(crate) fn clients_recover_by_themselves(context: &Context, runtime: &Runtime) -> Result<()> {
     let is_ready = folder().join("java/Recovery.class").exists();
     if !is_ready && std::env::var("CI").is_ok_and(|value| value == "true") {
-        bail!("the clients could not be made ready: see the start of this run");
+        bail!("the clients could not be installed: see `recovering clients` above");
     }
     if !is_ready {
         return Err(Ignored("python3 with venv, javac or mvn is missing".to_owned()).into());

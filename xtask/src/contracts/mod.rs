@@ -1,5 +1,5 @@
 //! Refuses changes of the protobuf contracts and of the OpenAPI description that break programs
-//! which were written against the released version, or against what has been published since.
+//! which were written against a released version, or against what has been published since.
 //!
 //! A contract is a set of lines. A plain line is a promise, and has to stay. `SUBJECT ! TERM` is
 //! something that callers have to put up with: none may be added to a subject that was there.
@@ -36,12 +36,14 @@ pub(crate) fn run(publish: bool) -> Result<()> {
     let workspace = Workspace::load()?;
     let compiler = compiler(&workspace)?;
     let now = lines(&compiler, &workspace.root)?;
-    let released = lines(&compiler, &released::source(&workspace)?)?;
     let path = workspace.root.join(BASELINE);
     let text = std::fs::read_to_string(&path).context(BASELINE)?;
     let published: Lines = text.lines().skip(1).map(str::to_owned).collect();
-    let mut broken = breaks(&released, &now);
-    broken.extend(breaks(&published, &now));
+    let mut broken = breaks(&published, &now);
+    for release in &released::RELEASES {
+        let released = lines(&compiler, &released::source(&workspace, release)?)?;
+        broken.extend(breaks(&released, &now));
+    }
     ensure!(
         broken.is_empty(),
         "programs that use the APIs would break:\n{}",

@@ -266,19 +266,18 @@ impl Drop for Broker {
     }
 }
 
-/// Builds the `warren` of the release profile and says where it is; `WARREN_BIN` names one that is
-/// there already.
+/// Builds `warren` and returns its path, unless `WARREN_BIN` names an existing binary.
 ///
 /// # Errors
 /// When it does not build.
-pub(super) fn build_warren() -> Result<PathBuf> {
+pub(super) fn build_warren(profile: &str) -> Result<PathBuf> {
     if let Some(binary) = std::env::var_os("WARREN_BIN") {
         return Ok(binary.into());
     }
     Call::cargo("build")
-        .args(["--release", "--package", "warren"])
+        .args(["--profile", profile, "--package", "warren"])
         .run()?;
-    Ok(Workspace::load()?.binary("release", "warren"))
+    Ok(Workspace::load()?.binary(profile, "warren"))
 }
 
 /// Where AMQP is spoken, of all these addresses.

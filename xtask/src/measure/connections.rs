@@ -32,10 +32,10 @@ const UNTIL_CUT: Duration = Duration::from_secs(7);
 ///
 /// # Errors
 /// When a connection fails or is lost.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(3)?;
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let mut figures = Figures::default();
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");

@@ -28,10 +28,10 @@ const IMPORT_LIMIT: f64 = 10.0;
 ///
 /// # Errors
 /// When a command fails, or does something else than it is to, or the import takes too long.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(5)?;
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let (mut one, mut three) = (Figures::default(), Figures::default());
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");

@@ -26,10 +26,10 @@ struct Figures {
 ///
 /// # Errors
 /// When a broker does not start.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(5)?;
     arguments.finish()?;
-    let warren = brokers::build_warren()?;
+    let warren = brokers::build_warren(profile)?;
     let mut of_warren = Figures::default();
     let mut of_rabbitmq = Figures::default();
     for round in 1..=rounds {

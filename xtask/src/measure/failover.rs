@@ -49,10 +49,10 @@ const FAULTS: &[Fault] = &[
 ///
 /// # Errors
 /// When a message was lost, doubled or out of order, or a confirm came later than it may.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let kills = arguments.rounds(50)?;
     arguments.finish()?;
-    let warren = brokers::build_warren()?;
+    let warren = brokers::build_warren(profile)?;
     let (mut rows, mut beyond) = (Vec::new(), Vec::new());
     for fault in FAULTS {
         let Fault { test, what, .. } = fault;

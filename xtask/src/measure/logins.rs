@@ -31,10 +31,10 @@ const AROUND: &str = "16";
 ///
 /// # Errors
 /// When either of them fails, or there were fewer logins than there were to be.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(5)?;
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let cluster = Broker::warren_cluster(&binary, 3)?;
     let mut figures = Figures::default();
     for round in 1..=rounds {

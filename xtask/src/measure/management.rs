@@ -122,10 +122,10 @@ const BESIDE: [(&str, &[Request]); 3] = [
 ///
 /// # Errors
 /// When something of it fails.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(3)?;
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let cluster = Broker::warren_cluster(&binary, 3)?;
     let _clients = fill(&binary, &cluster)?;
     // Its queues are declared before anything counts.

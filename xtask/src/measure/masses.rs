@@ -63,10 +63,10 @@ struct Bench<'a> {
 ///
 /// # Errors
 /// When something of it fails.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(3)?;
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let _awake = Awake::keep()?;
     let mut figures = Figures::default();
     for round in 1..=rounds {

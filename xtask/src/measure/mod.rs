@@ -29,8 +29,12 @@ use anyhow::{Result, bail};
 
 use crate::arguments::Arguments;
 
-/// Name, what it measures, how.
-type Measurement = (&'static str, &'static str, fn(&mut Arguments) -> Result<()>);
+/// Name, description, and the function, which takes the command line and the build profile.
+type Measurement = (
+    &'static str,
+    &'static str,
+    fn(&mut Arguments, &str) -> Result<()>,
+);
 
 const MEASUREMENTS: &[Measurement] = &[
     (
@@ -110,6 +114,7 @@ const MEASUREMENTS: &[Measurement] = &[
 /// # Errors
 /// When there is none of that name, or it fails.
 pub(crate) fn run(arguments: &mut Arguments) -> Result<()> {
+    let profile = arguments.profile("release")?;
     let name = arguments.next_word().unwrap_or_default();
     let Some((_, _, measure)) = MEASUREMENTS.iter().find(|(known, ..)| *known == name) else {
         let lines = MEASUREMENTS
@@ -117,5 +122,5 @@ pub(crate) fn run(arguments: &mut Arguments) -> Result<()> {
             .map(|(known, what, _)| format!("  {known:<11} {what}\n"));
         bail!("measure what? There is:\n{}", lines.collect::<String>());
     };
-    measure(arguments)
+    measure(arguments, profile)
 }

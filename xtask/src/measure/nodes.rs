@@ -38,10 +38,10 @@ const IDLE: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// When a step fails or takes too long, or a message was lost, doubled or out of order.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(5)?;
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let mut figures = Figures::default();
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");

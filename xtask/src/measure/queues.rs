@@ -32,12 +32,12 @@ const LOAD: &str = "perf throughput --producers 10 --consumers 0 --predeclared -
 ///
 /// # Errors
 /// When something fails, or takes minutes longer than it may.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(1)?;
     let queues: u64 = arguments.value("--queues")?.unwrap_or(QUEUES);
     arguments.finish()?;
     ensure!(queues >= 10, "--queues are too few");
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let mut figures = Figures::default();
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");

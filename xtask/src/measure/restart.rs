@@ -24,10 +24,10 @@ const REST: Duration = Duration::from_secs(12);
 ///
 /// # Errors
 /// When it does not come back, or not with its leads.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(5)?;
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let cluster = Broker::warren_cluster(&binary, 3)?;
     let admin = Admin::new(&binary, &cluster);
     Call::new(&binary)

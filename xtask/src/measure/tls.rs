@@ -37,12 +37,12 @@ openssl x509 -req -in request -CA ca.pem -CAkey ca.key -CAcreateserial -days 90 
 ///
 /// # Errors
 /// When `openssl` is missing, or a load fails.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(5)?;
     let seconds: u64 = arguments.value("--seconds")?.unwrap_or(10);
     let connections: u64 = arguments.value("--connections")?.unwrap_or(10_000);
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let files = Files::make()?;
     let idle = format!("connections --connections {connections} --channels 1 --time {seconds}");
     let loads = LOADS.map(|(_, flags)| format!("throughput {flags} --warmup 2 --time {seconds}"));

@@ -35,10 +35,10 @@ const LOAD: &str = "perf latency --producers 9 --consumers 9 --random --predecla
 ///
 /// # Errors
 /// When something fails, a connection is lost or a message is.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let rounds = arguments.rounds(1)?;
     arguments.finish()?;
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let mut sizes = SIZES.map(|_| Figures::default());
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");

@@ -34,27 +34,32 @@ struct Brokers {
 ///
 /// # Errors
 /// When a broker does not start, or a load fails.
-pub(super) fn run(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let brokers = Brokers {
         warren: |binary| Broker::warren(binary, &[]),
         rabbitmq: Broker::rabbitmq,
     };
-    compare(arguments, LOADS, &brokers)
+    compare(arguments, profile, LOADS, &brokers)
 }
 
 /// The same for three nodes.
 ///
 /// # Errors
 /// As [`run`].
-pub(super) fn run_cluster(arguments: &mut Arguments) -> Result<()> {
+pub(super) fn run_cluster(arguments: &mut Arguments, profile: &str) -> Result<()> {
     let brokers = Brokers {
         warren: |binary| Broker::warren_cluster(binary, 3),
         rabbitmq: Broker::rabbitmq_cluster,
     };
-    compare(arguments, CLUSTER_LOADS, &brokers)
+    compare(arguments, profile, CLUSTER_LOADS, &brokers)
 }
 
-fn compare(arguments: &mut Arguments, all: &'static [Load], brokers: &Brokers) -> Result<()> {
+fn compare(
+    arguments: &mut Arguments,
+    profile: &str,
+    all: &'static [Load],
+    brokers: &Brokers,
+) -> Result<()> {
     let rounds = arguments.rounds(5)?;
     let only: String = arguments.value("--only")?.unwrap_or_default();
     arguments.finish()?;
@@ -69,7 +74,7 @@ fn compare(arguments: &mut Arguments, all: &'static [Load], brokers: &Brokers) -
             names.join("; ")
         );
     }
-    let binary = brokers::build_warren()?;
+    let binary = brokers::build_warren(profile)?;
     let mut rows = Vec::new();
     for load in &loads {
         let pairs = measure(&binary, load, rounds, brokers)?;

@@ -23,7 +23,6 @@ use crate::{http, system};
 pub(crate) use disks::*;
 pub(crate) use links::*;
 pub(crate) use load::Load;
-pub(crate) use net::{enter, has_own as has_entered};
 pub(crate) use operated::*;
 pub(crate) use operator::Operator;
 pub(crate) use processes::*;

@@ -3,44 +3,15 @@
 //!
 //! What always holds: nothing of it is in the machine's own network, and all of it goes with this
 //! process, however that ends. A node's namespace lives as long as a `cat` in it, which ends when
-//! its standard input does; the bridge lives in the namespace that the whole suite was started in
-//! anew ([`enter`]).
+//! its standard input does; the bridge lives in the namespace of the test ([`isolation`]).
 
 use std::io::{Read as _, Write as _};
-use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::{Ignored, system};
-
-/// Set once this process is in a namespace of its own.
-const ENTERED: &str = "WARREN_FAULTS_NET";
-
-/// Starts this program anew in a network namespace of its own, where that can be had; else it goes
-/// on in the machine's network, and tests that need one are ignored.
-pub(crate) fn enter() {
-    if has_own() || !system::runs("unshare", &["--net", "ip", "link", "set", "lo", "up"]) {
-        return;
-    }
-    let Ok(program) = std::env::current_exe() else {
-        return;
-    };
-    let script = "ip link set lo up && exec \"$0\" \"$@\"";
-    let error = Command::new("unshare")
-        .args(["--net", "sh", "-c", script])
-        .arg(program)
-        .args(std::env::args_os().skip(1))
-        .env(ENTERED, "own")
-        .exec();
-    eprintln!("unshare: {error}");
-}
-
-/// Whether this process is in a namespace of its own.
-pub(crate) fn has_own() -> bool {
-    std::env::var_os(ENTERED).is_some()
-}
+use crate::{Ignored, isolation, system};
 
 /// The networks of some nodes.
 pub(crate) struct Net {
@@ -68,7 +39,7 @@ impl Net {
     /// Makes `nodes` namespaces, each with an address ([`Self::host`]) that this process reaches.
     pub(crate) fn new(nodes: usize) -> Result<Self> {
         static COUNTER: AtomicU32 = AtomicU32::new(0);
-        if !has_own() {
+        if !isolation::is_isolated() {
             let missing = "network namespaces cannot be made (unshare --net, ip)".to_owned();
             return Err(Ignored(missing).into());
         }

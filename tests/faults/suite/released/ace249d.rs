@@ -1,46 +1,36 @@
-//! Released versions: a data folder of theirs opens whole, and a cluster of theirs is upgraded node
-//! by node. What only today's version can do works soon afterwards, and nobody has to see to that.
+//! Release ace249d (cluster version 1). After an upgrade, newer features become available and the
+//! CA key is erased from the log, both without an operator's help.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::runtime::Runtime;
 
+use super::{QUEUES, WAIT_LIMIT, binary_of, node_with_data_of, upgrade};
 use crate::admin::done;
 use crate::broker::Node;
 use crate::client::{Client, Kind};
-use crate::cluster::{CRITICAL, FAILOVER_LIMIT, Load};
+use crate::cluster::{FAILOVER_LIMIT, Load};
 use crate::homes::{Trio, eventually, must_fail};
 use crate::secrets::{authority_key, files_with, keeps_apart};
-use crate::{Context, Ignored, http, modes, system};
+use crate::{Context, modes, system};
 
-/// Written by the build of commit ace249d: three queues bound to a fanout exchange with 2,000
-/// messages each, of 6 bytes and more, and one of 5 MB; of the first 500 in the queue `quorum` a
-/// third is left.
-const FIRST: &str = "testdata/ace249d.tar.gz";
-/// For a node to be one that may be stopped.
-const FIT_LIMIT: Duration = Duration::from_secs(60);
-/// Of the load, so that every node leads some of them.
-const QUEUES: usize = 12;
+const RELEASE: &str = "ace249d";
 /// Messages in the queue that is there from before the upgrade until after it.
 const KEPT: u64 = 500;
 
-pub(crate) fn data_of_the_first_release_opens(context: &Context, runtime: &Runtime) -> Result<()> {
-    let node = Node::new(context, "released")?;
-    std::fs::create_dir_all(node.data())?;
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(FIRST);
-    let mut tar = Command::new("tar");
-    tar.arg("xzf").arg(archive).arg("-C").arg(node.data());
-    ensure!(tar.status()?.success(), "tar cannot open the folder");
+/// The fixture has three queues bound to a fanout exchange with 2,000 messages each, and one
+/// message of 5 MB. Two thirds of the first 500 messages in the queue `quorum` are acknowledged.
+pub(crate) fn data_of_ace249d_opens(context: &Context, runtime: &Runtime) -> Result<()> {
+    let node = node_with_data_of(context, RELEASE)?;
     let key = authority_key(&node)?;
     ensure!(!keeps_apart(&node, &key)?, "the log has it, too");
     let running = node.start()?;
     // A rotation and a crash in between do not end the erasure.
-    system::until("a rotation", FIT_LIMIT, || {
+    system::until("a rotation", WAIT_LIMIT, || {
         Ok(done(&node, &["cluster", "rotate-authority"]).is_ok())
     })?;
     running.kill()?;
@@ -58,7 +48,7 @@ pub(crate) fn data_of_the_first_release_opens(context: &Context, runtime: &Runti
 
 fn must_erase(node: &Node, key: &str) -> Result<()> {
     let mark = node.data().join("key-erased");
-    system::until("the key's erasure", FIT_LIMIT, || Ok(mark.exists()))?;
+    system::until("the key's erasure", WAIT_LIMIT, || Ok(mark.exists()))?;
     ensure!(
         files_with(&node.data().join("lane-0"), key)?.is_empty(),
         "the authority's key is still in the log"
@@ -85,44 +75,20 @@ async fn find_all(node: &Node) -> Result<()> {
     client.close().await
 }
 
-/// Three released nodes become today's one after the other, each once its health check allows it,
-/// beside load on the others.
-pub(crate) fn nodes_of_the_first_release_are_upgraded_one_by_one(
-    context: &Context,
-    runtime: &Runtime,
-) -> Result<()> {
-    let released = released_binary()?;
+pub(crate) fn rolling_upgrade_from_ace249d(context: &Context, runtime: &Runtime) -> Result<()> {
+    let released = binary_of(RELEASE)?;
     let mut trio = Trio::start_with(context, "upgraded", |node| {
         node.set_program(&released);
         node.run_under(&modes::OPEN);
     })?;
     runtime.block_on(keep(&trio))?;
-    // Released nodes refuse some publishes while they stop; who publishes is told.
-    let (mut confirmed, mut refused) = (0, 0);
     for node in 0..3 {
-        let others = [1, 2].map(|next| trio.node((node + next) % 3).uri());
-        let name = format!("upgrade-{node}");
-        let mut load = runtime.block_on(async {
-            let mut load = Load::start(&name, QUEUES, &others, &others).await?;
-            load.goes_on(Instant::now(), FAILOVER_LIMIT).await?;
-            anyhow::Ok(load)
-        })?;
-        let http = trio.node(node).address("http");
-        system::until("a node that may be stopped", FIT_LIMIT, || {
-            Ok(http::send(&http, "GET", CRITICAL)?.0 == 200)
-        })?;
-        trio.replace(node, &context.binary)?;
-        let tally = runtime.block_on(async {
-            load.goes_on(Instant::now(), FAILOVER_LIMIT).await?;
-            load.finish().await
-        })?;
-        confirmed += tally.confirmed;
-        refused += tally.refused;
+        // Nacks are allowed, because this release nacks some publishes during its shutdown.
+        upgrade(context, runtime, &mut trio, node)?;
         if node < 2 {
             runtime.block_on(must_refuse(&trio, node))?;
         }
     }
-    println!("beside the upgrade {confirmed} messages were confirmed, {refused} refused");
     runtime.block_on(must_send_letters(trio.node(0)))?;
     let key = authority_key(trio.node(0))?;
     for node in 0..3 {
@@ -174,17 +140,7 @@ async fn must_rotate(trio: &Trio) -> Result<()> {
     ensure!(load.finish().await?.refused == 0, "publishes were refused");
     ensure!((0..3).all(is_let_in), "she is shut out");
     done(trio.node(2), &["admin", "revoke", "ann"])?;
-    system::until("the revocation", FIT_LIMIT, || Ok(!(0..3).any(is_let_in)))
-}
-
-fn released_binary() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("WARREN_RELEASED_BIN").filter(|path| !path.is_empty()) {
-        return Ok(path.into());
-    }
-    let missing = "WARREN_RELEASED_BIN is not set: `cargo xtask released` builds it";
-    let is_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    ensure!(!is_ci, "{missing}");
-    Err(Ignored(missing.to_owned()).into())
+    system::until("the revocation", WAIT_LIMIT, || Ok(!(0..3).any(is_let_in)))
 }
 
 async fn keep(trio: &Trio) -> Result<()> {

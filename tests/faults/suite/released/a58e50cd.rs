@@ -1,0 +1,195 @@
+//! Release a58e50cd (cluster version 2), which added policies, dead-lettering, priorities, delays
+//! and deduplication.
+
+use anyhow::{Context as _, Result, ensure};
+use lapin::BasicProperties;
+use lapin::message::Delivery;
+use lapin::options::{BasicAckOptions, BasicPublishOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use serde_json::json;
+use tokio::runtime::Runtime;
+
+use super::{WAIT_LIMIT, binary_of, node_with_data_of, upgrade};
+use crate::broker::Node;
+use crate::client::{Client, Kind, answer};
+use crate::homes::{Trio, eventually};
+use crate::http::{self, Api};
+use crate::{Context, system};
+
+const RELEASE: &str = "a58e50cd";
+const CLUSTER_VERSION: u64 = 2;
+/// The `max-length` of the queue `short`, which dead-letters its overflow to the queue `dead`.
+const MAX_LENGTH: u64 = 10;
+
+/// The fixture holds the numbers 0 to 99, published to one queue or exchange per feature. Its
+/// TTLs and delays end in December 2035.
+pub(crate) fn data_of_a58e50cd_opens(context: &Context, runtime: &Runtime) -> Result<()> {
+    let node = node_with_data_of(context, RELEASE)?;
+    // The second start reads a log to which both versions have written.
+    let running = node.start()?;
+    await_new_version(&node, "retried")?;
+    running.kill()?;
+    let running = node.start()?;
+    check_definitions(&node)?;
+    runtime.block_on(check_messages(&node))?;
+    running.stop()
+}
+
+fn check_definitions(node: &Node) -> Result<()> {
+    for (path, field, expected) in [
+        ("vhosts/shop", "/default_queue_type", json!("quorum")),
+        ("topic-permissions/shop/app", "/0/write", json!("^a")),
+        ("vhost-limits/shop", "/0/value/max-queues", json!(50)),
+        ("global-parameters/owner", "/value/team", json!("orders")),
+    ] {
+        let found = http::api(node, &format!("/api/{path}"))?;
+        ensure!(found.pointer(field) == Some(&expected), "{path}: {found}");
+    }
+    Ok(())
+}
+
+async fn check_messages(node: &Node) -> Result<()> {
+    let app = format!("amqp://app:app-secret@{}/shop", node.address("amqp"));
+    Client::connect(&app).await?.close().await?;
+    let client = Client::connect(&node.uri()).await?;
+
+    client.publish("short", b"100").await?;
+    check_overflow(&client, 101).await?;
+    take_all(&client, "ttl", 0..100).await?;
+    let by_priority = (0..5).rev().flat_map(|first| (first..100).step_by(5));
+    take_all(&client, "prio", by_priority).await?;
+    publish_duplicate(&client).await?;
+    take_all(&client, "once", 0..7).await?;
+
+    client.declare("recent", Kind::Durable).await?;
+    api(node).must(201, "POST /api/bindings/%2F/e/history/q/recent", "{}")?;
+    take_all(&client, "recent", 80..100).await?;
+
+    let retried = client.get("retried").await?.context("`retried` is empty")?;
+    let count = header(&retried, "x-delivery-count");
+    ensure!(
+        count == Some(&AMQPValue::LongLongInt(2)),
+        "delivery count: {count:?}"
+    );
+    system::until("100 delayed messages", WAIT_LIMIT, || {
+        Ok(http::api(node, "/api/queues/%2F/amq.delayed.later")?["messages"] == 100)
+    })?;
+    client.close().await
+}
+
+/// Publishes to the queue `once` with a deduplication key that the fixture already contains.
+async fn publish_duplicate(client: &Client) -> Result<()> {
+    let mut headers = FieldTable::default();
+    headers.insert(
+        "x-deduplication-header".into(),
+        AMQPValue::LongString("3".into()),
+    );
+    let properties = BasicProperties::default().with_headers(headers);
+    let (channel, options) = (&client.channel, BasicPublishOptions::default());
+    let publish = channel.basic_publish("".into(), "once".into(), options, b"100", properties);
+    answer("a confirm", answer("a publish", publish).await?).await?;
+    Ok(())
+}
+
+/// Messages are dead-lettered with every mix of versions, and the cluster version rises only
+/// after the last node is upgraded.
+pub(crate) fn rolling_upgrade_from_a58e50cd(context: &Context, runtime: &Runtime) -> Result<()> {
+    let released = binary_of(RELEASE)?;
+    let mut trio = Trio::start_with(context, "upgraded", |node| node.set_program(&released))?;
+    let short = json!({ "durable": true, "arguments": {
+        "x-queue-type": "quorum",
+        "x-max-length": MAX_LENGTH,
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": "dead",
+    }});
+    let api = api(trio.node(0));
+    api.must(201, "PUT /api/queues/%2F/dead", r#"{"durable":true}"#)?;
+    api.must(201, "PUT /api/queues/%2F/short", &short.to_string())?;
+    let mut published = 0;
+    for node in 0..3 {
+        runtime.block_on(publish_at_each_node(&trio, &mut published))?;
+        let version = cluster_version(trio.node(0), "short")?;
+        ensure!(
+            version == CLUSTER_VERSION,
+            "cluster version {version} with {node} upgraded nodes"
+        );
+        let nacked = upgrade(context, runtime, &mut trio, node)?;
+        ensure!(nacked == 0, "{nacked} publishes were nacked");
+    }
+    (0..3).try_for_each(|node| await_new_version(trio.node(node), "short"))?;
+    runtime.block_on(async {
+        publish_at_each_node(&trio, &mut published).await?;
+        let client = trio.client(1).await?;
+        check_overflow(&client, published).await?;
+        client.close().await
+    })?;
+    trio.stop()
+}
+
+async fn publish_at_each_node(trio: &Trio, next: &mut u64) -> Result<()> {
+    for node in 0..3 {
+        let client = trio.client(node).await?;
+        for _ in 0..MAX_LENGTH {
+            client.publish("short", next.to_string().as_bytes()).await?;
+            *next += 1;
+        }
+        client.close().await?;
+    }
+    Ok(())
+}
+
+/// The newest messages must be in `short`, and all others in `dead`.
+async fn check_overflow(client: &Client, published: u64) -> Result<()> {
+    let overflow = published - MAX_LENGTH;
+    for message in take_all(client, "dead", 0..overflow).await? {
+        let reason = header(&message, "x-first-death-reason");
+        let expected = AMQPValue::LongString("maxlen".into());
+        ensure!(reason == Some(&expected), "dead-lettered for {reason:?}");
+    }
+    take_all(client, "short", overflow..published).await?;
+    Ok(())
+}
+
+/// Empties a queue that must hold exactly these numbers, in this order.
+async fn take_all(
+    client: &Client,
+    queue: &str,
+    numbers: impl Iterator<Item = u64> + Clone,
+) -> Result<Vec<Delivery>> {
+    let count = numbers.clone().count() as u64;
+    eventually("the queue length", || client.must_hold(queue, count)).await?;
+    let mut messages = Vec::new();
+    for number in numbers {
+        let message = client.get(queue).await?;
+        let message = message.with_context(|| format!("`{queue}` lacks message {number}"))?;
+        let body = String::from_utf8_lossy(&message.data);
+        ensure!(
+            body == number.to_string(),
+            "`{queue}` has {body} instead of {number}"
+        );
+        answer("an ack", message.acker.ack(BasicAckOptions::default())).await?;
+        messages.push(message.delivery);
+    }
+    Ok(messages)
+}
+
+fn header<'a>(message: &'a Delivery, name: &str) -> Option<&'a AMQPValue> {
+    message.properties.headers().as_ref()?.inner().get(name)
+}
+
+fn api(node: &Node) -> Api {
+    Api::of(node).login("guest", "guest")
+}
+
+/// The status of any quorum queue reports the cluster version.
+fn cluster_version(node: &Node, quorum_queue: &str) -> Result<u64> {
+    let status = api(node).get(&format!("/api/queues/quorum/%2F/{quorum_queue}/status"))?;
+    let version = status[0]["Machine Version"].as_u64();
+    version.with_context(|| format!("no version in {status}"))
+}
+
+fn await_new_version(node: &Node, quorum_queue: &str) -> Result<()> {
+    system::until("the cluster version to rise", WAIT_LIMIT, || {
+        Ok(cluster_version(node, quorum_queue)? > CLUSTER_VERSION)
+    })
+}
