@@ -156,15 +156,18 @@ async fn planned(
     options: ImportOptions,
 ) -> Result<Plan, ImportError> {
     let topology = Arc::clone(&broker.topology());
-    let options = PlanOptions {
-        prune: options.prune,
-        resets: options.prune || options.resets,
-        strict: options.strict,
-        home: broker.home(),
-        random: random(),
-        shards: broker.lane().shards(),
-    };
-    let planned = tokio::task::spawn_blocking(move || plan(&definitions, &topology, &options));
+    let broker = Arc::clone(broker);
+    let planned = tokio::task::spawn_blocking(move || {
+        let options = PlanOptions {
+            prune: options.prune,
+            resets: options.prune || options.resets,
+            strict: options.strict,
+            home: broker.home(),
+            random: random(),
+            shards: &*broker,
+        };
+        plan(&definitions, &topology, &options)
+    });
     planned.await.map_err(|_| ImportError::Refused)
 }
 

@@ -136,9 +136,24 @@ pub enum Error {
     Refused(String),
     #[error("message of a peer cannot be read: {0}")]
     Malformed(String),
-    /// Rule 4: an old copy of a data folder, or a disk that lost what it had synced.
-    #[error("entries up to {acknowledged} were acknowledged, and only those up to {last} are here")]
-    Forgetful { acknowledged: Index, last: Index },
+    #[error(transparent)]
+    Conflict(#[from] Conflict),
+}
+
+/// Evidence that a replica has lost entries which it had synced (rule 4).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Conflict {
+    #[error(
+        "this node acknowledged entries up to {acknowledged}, but its log ends at {last}: it runs \
+         on an old copy of the data folder, or its disk lost synced writes"
+    )]
+    MissingEntries { acknowledged: Index, last: Index },
+    #[error(
+        "this node has committed entries up to {committed}, and the leader lacks some of them: \
+         another node has lost data, and this data folder may have the only copy of confirmed \
+         messages"
+    )]
+    LeaderLacksEntries { committed: Index },
 }
 
 /// One replica's part in its shard.
@@ -340,9 +355,9 @@ impl Consensus {
 
     /// Decides alone from here on, with what it has: the majority is lost for ever. Nothing where
     /// there is a leader. The entry `first` comes before any that is proposed.
-    pub fn recover(&mut self, first: Option<Bytes>) {
+    pub fn recover(&mut self, term: Term, first: Option<Bytes>) {
         if let Some(group) = self.group_mut() {
-            group.recover(first);
+            group.recover(term, first);
         }
     }
 
@@ -472,6 +487,12 @@ impl Consensus {
             },
             Order::Vacant => Hard::default(),
         }
+    }
+
+    /// An entry that is still in memory, as all unapplied entries are.
+    #[must_use]
+    pub fn entry(&self, index: Index) -> Option<Entry> {
+        self.group()?.entry(index)
     }
 
     /// Where the log ends.

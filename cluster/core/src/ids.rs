@@ -46,6 +46,26 @@ id!(
     /// A Raft term.
     Term(u64)
 );
+
+impl Term {
+    const ELECTION_BITS: u32 = 20;
+
+    /// The upper bits of the term. A forced recovery starts a later epoch, so a node that sees one
+    /// knows that the shard may have lost committed entries.
+    #[must_use]
+    pub fn epoch(self) -> u64 {
+        self.0 >> Self::ELECTION_BITS
+    }
+
+    /// The term of a forced recovery. It is derived from the time, because the lost replicas may
+    /// have been recovered themselves, in an epoch that this node has never seen.
+    pub(crate) fn after_recovery(self, now: Time) -> Self {
+        let seconds = (now.0 / 1000).min(u64::from(u32::MAX));
+        // Elections among the lost replicas may have reached the next epoch.
+        Self(seconds.max(self.epoch() + 2) << Self::ELECTION_BITS)
+    }
+}
+
 id!(
     /// The index of an entry in its shard's log; the first entry has 1.
     Index(u64)

@@ -111,12 +111,15 @@ pub struct Damage {
     pub helper: Option<NodeId>,
 }
 
-/// A shard that is to go on without its majority.
+/// A shard that is to go on without its majority. The caller repeats the input until the replica
+/// leads, because the replica may first have to miss its leader or write a checkpoint.
 #[derive(Debug)]
 pub struct Recovery {
     pub shard: ShardId,
     /// Whether all nodes can read a [`Write::Leap`], with which recovered definitions begin.
     pub may_leap: bool,
+    /// Whether a replica without any state starts the shard empty.
+    pub may_start_empty: bool,
     /// Rows that recovered definitions have before all that waits for them.
     pub writes: Vec<Write>,
 }

@@ -30,6 +30,7 @@ mod catch_up;
 mod clock;
 mod definitions_lease;
 mod detours;
+mod forced_recovery;
 mod health;
 mod install;
 mod large;
@@ -142,6 +143,11 @@ pub enum Error {
         shard: ShardId,
         cause: crate::consensus::Error,
     },
+    #[error("shard {shard}: {cause}")]
+    Conflict {
+        shard: ShardId,
+        cause: crate::consensus::Conflict,
+    },
     #[error("log: {0}")]
     Log(#[from] crate::log::Error),
     #[error("disk: {0}")]
@@ -176,6 +182,8 @@ pub struct Lane<M: Machine, T> {
     next_beat: Instant,
     /// When those that are idle did.
     all_beat: Instant,
+    /// When the commit indexes were last written to the log.
+    commits_recorded: Instant,
     /// Nothing is expected of the next tick: it counts at the next beat as well as on time.
     quiet: bool,
     /// Nothing has happened to any queue shard here for long, and nobody counts on this node's
@@ -458,7 +466,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::Disconnected { node } => self.disconnected(node, now.mono),
                 Input::AddReplica { shard, replica } => self.host(shard, replica)?,
                 Input::RemoveReplica { shard, replica } => self.vacate(shard, replica),
-                Input::Recover(recovery) => self.recover_shard(recovery, now),
+                Input::Recover(recovery) => self.recover_shard(recovery, now)?,
                 Input::ChangeMembers { shard, changes } => self.change_members(shard, &changes),
                 Input::TransferLeadership { shard, to } => self.transfer(shard, to, now),
                 Input::Reconciled { shard, term } => {
@@ -580,6 +588,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     fn move_shards(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) -> Result<(), Error> {
         let turn = self.touched.begin_turn();
         for &shard in &turn {
+            if let Some(cause) = with_replica!(self, shard, it => it.conflict).flatten() {
+                return Err(Error::Conflict { shard, cause });
+            }
             let more = self.move_shard(shard, now, outputs);
             let more = more.map_err(|cause| Error::Malformed { shard, cause })?;
             if more {
@@ -669,6 +680,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if let Err((node, malformed)) = replica.handle_stalled(known, &mut turn) {
                 outputs.foreign.push((node, malformed));
             }
+            replica.revoke_lost_deliveries(&mut outputs.effects);
             replica.send_inputs(known, &mut turn);
             let done = &mut outputs.done;
             let mut out = Out {

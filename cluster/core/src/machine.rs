@@ -160,6 +160,12 @@ pub trait ShardClient<I, E>: Default + Send {
     /// as not sent.
     fn take_unsettled(&mut self) -> Vec<I>;
 
+    /// The shard was recovered by force and may reuse the ids of lost messages. Forgets all
+    /// deliveries and acknowledgements, and returns the notifications for the sessions.
+    fn revoke_deliveries(&mut self) -> Vec<E> {
+        Vec::new()
+    }
+
     /// The leader was on a node that is gone, with all that the shard had: tells this node's
     /// sessions of it, whatever they have or wait for. Nothing is left.
     fn abandon(&mut self) -> Vec<E> {

@@ -11,6 +11,7 @@
 mod admins;
 mod codec;
 mod directory;
+pub mod recovery;
 pub mod steps;
 #[cfg(test)]
 mod tests;

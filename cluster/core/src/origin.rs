@@ -119,6 +119,8 @@ pub struct Origin<T> {
     closed: OriginId,
     /// To be opened without a batch.
     wanted: bool,
+    /// The shard was recovered by force and has not answered since.
+    recovered: bool,
 }
 
 #[derive(Debug)]
@@ -155,6 +157,7 @@ impl<T: Copy> Origin<T> {
             resends: 0,
             closed: OriginId(0),
             wanted: false,
+            recovered: false,
         }
     }
 
@@ -301,10 +304,15 @@ impl<T: Copy> Origin<T> {
             // Late; or, in a shard that was recovered, the new one has its number: it is told
             // again.
             self.closed = OriginId(0);
+            if self.recovered {
+                self.send_again();
+            }
             return;
         }
         self.state = State::Open(origin);
         self.first = Seq(1);
+        self.recovered = false;
+        self.renumber(origin);
         self.none_is_sent();
         self.resends = 0;
         while !self.options.merges && !self.waiting.is_empty() {
@@ -319,6 +327,7 @@ impl<T: Copy> Origin<T> {
         }
         let answered = self.in_flight.pop_front()?;
         self.first.0 += 1;
+        self.recovered = false;
         if self.sent > 0 {
             self.sent -= 1;
             self.sent_bytes -= answered.entry.len();
@@ -363,9 +372,53 @@ impl<T: Copy> Origin<T> {
         self.lost();
         self.state = State::Closed;
         self.closed = origin;
+        if self.recovered {
+            // The shard has lost the opening or an earlier number, so it stored none of these.
+            self.restart();
+            return Vec::new();
+        }
         let in_flight = std::mem::take(&mut self.in_flight);
         self.bytes -= in_flight.iter().map(|it| it.entry.len()).sum::<usize>();
         in_flight.into_iter().flat_map(|it| it.tickets).collect()
+    }
+
+    /// The shard was recovered by force and may have lost part of this stream. Batches in flight
+    /// keep their numbers until the shard has answered, because it may have stored them.
+    pub(crate) fn shard_recovered(&mut self) {
+        if self.standing().is_none() {
+            return;
+        }
+        if self.in_flight.is_empty() {
+            self.restart();
+        } else {
+            self.recovered = true;
+        }
+    }
+
+    /// Whether a recovered shard has yet to show that it still knows this stream.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.recovered && self.standing().is_some()
+    }
+
+    /// Asks for a new origin. The shard would give the same incarnation its old origin again, and
+    /// take the new numbers for duplicates.
+    fn restart(&mut self) {
+        self.options.incarnation.0 += 1;
+        self.state = State::Closed;
+        self.wanted = true;
+    }
+
+    /// Moves the batches that [`Self::closed`] has kept to a new origin.
+    fn renumber(&mut self, origin: OriginId) {
+        for (batch, seq) in self.in_flight.iter_mut().zip(self.first.0..) {
+            let header = Header {
+                origin,
+                seq: Seq(seq),
+                acked_below: self.first,
+                ..Header::decode(&batch.entry).expect("this stream has sealed the entry")
+            };
+            batch.entry = header.put_into(&batch.entry);
+        }
     }
 
     /// Whoever has the shard is gone, with all that it had: gives those who wait, in order.

@@ -11,12 +11,13 @@ pub mod head;
 mod judged;
 mod node_lease;
 mod peers;
+mod recovery;
 mod reopen;
 mod state;
 mod streams;
 mod time;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
@@ -92,6 +93,8 @@ pub(crate) struct Replica<M: Machine, T> {
     /// Batches of streams that the machine was asked about.
     judged: Judged,
     reopening: Reopening,
+    /// Origins that other nodes use and the log does not have, until those nodes are notified.
+    unknown_origins: BTreeMap<NodeId, OriginId>,
     /// An entry was proposed since `proposals` were looked at: they may ride along.
     company: bool,
     /// The term that the machine was told to lead.
@@ -117,8 +120,8 @@ pub(crate) struct Replica<M: Machine, T> {
     /// When something last had; and when a leader that had no lease then asked for one.
     last_active: Instant,
     asked: Instant,
-    /// Where its log ends, if it lacks what it has acknowledged to a leader.
-    forgot: Option<Index>,
+    /// Set when a leader's log contradicts this replica's. The node must stop.
+    pub(crate) conflict: Option<crate::consensus::Conflict>,
     /// What the last entry took that it has committed as the leader.
     pub(crate) commit_micros: u64,
 }
@@ -126,7 +129,8 @@ pub(crate) struct Replica<M: Machine, T> {
 impl<M: Machine, T: Copy> Replica<M, T> {
     pub(crate) fn new(state: State<M>, consensus: Consensus, origin: Origin<T>) -> Self {
         Self {
-            forgot: None,
+            conflict: None,
+            unknown_origins: BTreeMap::new(),
             commit_micros: 0,
             time: EntryTime::default(),
             agreed: state.applied().0,
@@ -171,22 +175,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     pub(crate) fn applied(&self) -> (Index, Term) {
         self.state.applied()
-    }
-
-    /// # Errors
-    /// When it lacks entries that it has acknowledged: what it would do with the rest could undo
-    /// what others agreed on with its help.
-    pub(crate) fn check_memory(&self) -> Result<(), Malformed> {
-        match self.forgot {
-            None => Ok(()),
-            Some(last) => Err(Malformed {
-                what: "log of this node's replica",
-                at: usize::try_from(last.0).unwrap_or(usize::MAX),
-                cause: "entries that it has acknowledged are missing: this is an old copy of the \
-                        data folder, or its disk lost something; remove the node from the \
-                        cluster, and add it with an empty folder",
-            }),
-        }
     }
 
     /// The term that the machine leads.
@@ -248,10 +236,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             self.stream(now, known, mail);
             return false;
         }
+        self.close_unknown_origins(now, mail);
         let mut any = self.propose_urgent(now);
         let time = self.next_time(now);
         any |= self.propose_deferred(time);
         while self.acts()
+            && !self.holds_own_stream()
             && self.consensus.takes_proposals()
             && let Some(entry) = self.origin.next_entry(now, time, usize::MAX)
         {

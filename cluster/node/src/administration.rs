@@ -13,8 +13,7 @@ use warren_cluster_core::rows::Transaction;
 
 use crate::cluster::Cluster;
 use crate::join::{self, OfferError, Pairing};
-use crate::node_rpc::{Overview, recover_here};
-use crate::proto::node_v1 as proto;
+use crate::node_rpc::Overview;
 use crate::token::{Grant, TokenId};
 
 /// How long a change of a row is tried, against others that change it too.
@@ -264,45 +263,6 @@ impl Cluster {
             Ok(Ok(directory)) => new(&directory).ok_or(AddError::Late),
             _ => Err(AddError::Late),
         }
-    }
-
-    /// Makes the replica that a node has of a shard decide alone. `seen` is what the operator was
-    /// shown of it: nothing happens where it has moved on.
-    ///
-    /// # Errors
-    /// When the shard has a leader, or the replica is not as it was seen.
-    pub async fn recover(&self, node: NodeId, seen: &ShardStatus) -> Result<(), Refused> {
-        let replica = seen.replica.unwrap_or_default();
-        if seen.shard != ShardId::DEFINITIONS {
-            // Before anything else: what the others had agreed to is never wanted again (rule 4).
-            let only = [replica];
-            let recorded = self.change(|directory| {
-                let row = directory.replicas.get(&seen.shard);
-                let row = row.ok_or(Refused::UnknownShard(seen.shard))?;
-                if row.value.all().eq(only) {
-                    return Ok(None);
-                }
-                Ok(directory.recovered(seen.shard, replica))
-            });
-            recorded.await.map_err(|why| match why {
-                Refused::Unavailable(why) => {
-                    Refused::NotNow(format!("recover shard 0 first: {why}"))
-                }
-                why => why,
-            })?;
-        }
-        let request = proto::RecoverRequest {
-            shard: seen.shard.0,
-            replica: replica.0,
-            last: seen.last.0.0,
-            last_term: seen.last.1.0,
-        };
-        let done = if node == self.node() {
-            recover_here(&self.rpc, &request)
-        } else {
-            self.rpc.recover(node, request).await
-        };
-        done.map_err(Refused::NotNow)
     }
 
     /// Ends when this node was told that it is no member any more.

@@ -2,20 +2,13 @@
 //! clients would find an empty broker.
 //!
 //! What a caller says of another cluster cannot be proved to a node that knows no key of it, and
-//! anybody can say it. So it counts only where the node knows by itself that it was of that
-//! cluster; nor does it close a broker that is older than [`YOUNG`], or has had company.
+//! anybody can say it. So it only causes a warning.
 
 use std::fmt;
-use std::time::Duration;
 
-use warren_cluster_core::ids::{NodeId, Time};
-use warren_cluster_core::members::Directory;
+use warren_cluster_core::ids::NodeId;
 
 use crate::tls::{ClusterId, Name};
-
-/// Peers look for a lost member every second. Whoever is not looked for within this after its
-/// founding is no member's accidental successor.
-pub const YOUNG: Duration = Duration::from_secs(300);
 
 /// Whom somebody at the cluster port looks for: a node of a cluster that is not ours.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,99 +33,9 @@ impl fmt::Display for Sought {
     }
 }
 
-/// Whether a node that is taken for `sought` is that one: it was of that cluster by what it knows
-/// itself (`earlier`), founded its own a moment ago, and nobody else ever was a member.
-pub(crate) fn is_astray(
-    sought: Sought,
-    earlier: Option<ClusterId>,
-    directory: &Directory,
-    me: NodeId,
-    now: Time,
-) -> bool {
-    let Some(cluster) = &directory.cluster else {
-        return false;
-    };
-    // Nodes that have left keep their rows; whoever has joined a cluster sees others' from then on.
-    let is_alone = directory.nodes.keys().eq([&me]);
-    let millis = now.0.saturating_sub(cluster.value.founded.0);
-    earlier == Some(sought.cluster) && is_alone && Duration::from_millis(millis) < YOUNG
-}
-
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use warren_cluster_core::members::{Cluster, Node, NodeState, Versioned};
-    use warren_cluster_core::rows::Version;
-
     use super::*;
-
-    const ME: NodeId = NodeId(1);
-    const FOUNDED: Time = Time(1_000_000);
-    const YOUNG_MILLIS: u64 = YOUNG.as_millis() as u64;
-
-    fn row<T>(value: T) -> Versioned<T> {
-        Versioned {
-            version: Version(1),
-            value,
-        }
-    }
-
-    fn node(state: NodeState) -> Versioned<Node> {
-        row(Node {
-            name: "a".to_owned(),
-            zone: String::new(),
-            addresses: Vec::new(),
-            amqp: Vec::new(),
-            http: Vec::new(),
-            state,
-            joined: FOUNDED,
-            key: Bytes::new(),
-        })
-    }
-
-    fn founded() -> Directory {
-        Directory {
-            cluster: Some(row(Cluster {
-                id: 1,
-                version: 1,
-                name: "a".to_owned(),
-                shards: 1,
-                founded: FOUNDED,
-            })),
-            nodes: [(ME, node(NodeState::Active))].into(),
-            ..Directory::default()
-        }
-    }
-
-    const SOUGHT: Sought = Sought {
-        node: NodeId(1),
-        cluster: ClusterId(2),
-    };
-
-    #[test]
-    fn only_a_young_cluster_of_one_that_knows_the_other_believes_it() {
-        let is_astray = |directory: &Directory, me, now| {
-            let believes = |earlier| is_astray(SOUGHT, earlier, directory, me, now);
-            for unproved in [None, Some(ClusterId(3))] {
-                assert!(!believes(unproved), "anybody can say it");
-            }
-            believes(Some(SOUGHT.cluster))
-        };
-        let alone = founded();
-        let at = |millis: u64| Time(FOUNDED.0 + millis);
-        assert!(is_astray(&alone, ME, FOUNDED));
-        assert!(is_astray(&alone, ME, at(YOUNG_MILLIS - 1)));
-        assert!(!is_astray(&alone, ME, at(YOUNG_MILLIS)), "too old");
-        assert!(is_astray(&alone, ME, Time(5)), "its clock was set back");
-        assert!(!is_astray(&Directory::default(), ME, FOUNDED), "no cluster");
-
-        for state in [NodeState::Active, NodeState::Draining, NodeState::Removed] {
-            let mut company = founded();
-            company.nodes.insert(NodeId(2), node(state));
-            assert!(!is_astray(&company, ME, FOUNDED), "{state:?}");
-        }
-        assert!(!is_astray(&alone, NodeId(2), FOUNDED), "no row of its own");
-    }
 
     #[test]
     fn only_other_clusters_nodes_are_sought() {

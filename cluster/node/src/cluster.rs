@@ -29,7 +29,7 @@ use warren_cluster_core::placement;
 pub use crate::admission::TokenError;
 use crate::admission::{Registrar, whereabouts, with_announced};
 use crate::announced::Announced;
-use crate::astray::{self, Sought};
+use crate::astray::Sought;
 use crate::erasure::erase_key;
 use crate::event_log::EventLog;
 use crate::grpc::Routes;
@@ -37,6 +37,7 @@ use crate::handle::Handle;
 use crate::join::{self, About, Addresses, JoinError};
 use crate::link::{LinkOptions, LinkStatus, Links};
 use crate::listener::{Listener, Port};
+use crate::local::lineage::{Lineage, Start};
 use crate::local::{self, Membership};
 use crate::lost::found_again;
 use crate::node_rpc::{self, NodeRpc};
@@ -44,7 +45,7 @@ use crate::peers::{Arrivals, LaneOf, lock};
 use crate::placement_driver::PlacementDriver;
 use crate::renewal::renew;
 use crate::signing::Signer;
-use crate::tls::{self, ClusterId, Credentials, Files, NodeKeys, SignRequest};
+use crate::tls::{self, Credentials, Files, NodeKeys, SignRequest};
 use crate::token::JoinToken;
 use crate::vital::vital;
 
@@ -196,7 +197,7 @@ where
     let files = Files::new(&options.folder);
     let keys = keys(handle, &files, &options).await?;
     let credentials = Arc::new(Credentials::new(&keys)?);
-    let link_options = LinkOptions::new(shared.local.incarnation, local::random()?);
+    let link_options = link_options(&shared.local)?;
     let arrivals = Arc::new(Arrivals::new(shared));
     credentials.know(&shared.peers.directory.borrow());
     let links = Links::start(link_options, credentials.clone(), arrivals);
@@ -233,6 +234,20 @@ where
     }
     *lock(&cluster.tasks) = spawn_tasks(&cluster, credentials, options, cached);
     Ok(cluster)
+}
+
+fn link_options(local: &local::Local) -> Result<LinkOptions, Error> {
+    let (incarnation, id) = (local.incarnation, local::random()?);
+    let lineage = Lineage::open(
+        &local.folder,
+        local.identity.log,
+        local.identity.node,
+        Start { incarnation, id },
+    );
+    Ok(LinkOptions {
+        lineage: Some(Arc::new(lineage)),
+        ..LinkOptions::new(incarnation, id)
+    })
 }
 
 /// What a member does by itself for as long as it runs.
@@ -619,18 +634,10 @@ impl Cluster {
     }
 
     /// Nodes of other clusters that are looked for at this node's address, the last one of them.
-    /// Anybody can say that: see [`Self::is_astray`].
+    /// The claim is not authenticated.
     #[must_use]
     pub fn sought(&self) -> watch::Receiver<Option<Sought>> {
         self.sought.clone()
-    }
-
-    /// Whether this node, which is taken for `sought`, is that one. `earlier` is the cluster that
-    /// it was of by what it knows itself.
-    #[must_use]
-    pub fn is_astray(&self, sought: Sought, earlier: Option<ClusterId>) -> bool {
-        let now = (self.registrar.wall)();
-        astray::is_astray(sought, earlier, &self.directory(), self.node, now)
     }
 
     /// Whether this node leads the definitions.

@@ -25,6 +25,14 @@ pub enum Error {
         folder.display()
     )]
     LogMissing { folder: PathBuf },
+    /// The data conflicts with what other nodes have seen.
+    #[error(
+        "{cause}. The node does not start while {} exists. To replace the node, run `warren node \
+         remove --force` on another node and join with an empty data folder. To use this data \
+         instead, see \"Disaster recovery\" in the manual",
+        file.display()
+    )]
+    Quarantined { file: PathBuf, cause: String },
     /// What is on disk cannot be trusted: the log or a checkpoint is damaged.
     #[error("cannot recover {}: {cause}", folder.display())]
     Recovery { folder: PathBuf, cause: String },

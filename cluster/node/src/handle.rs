@@ -288,6 +288,13 @@ where
         self.shared().peers.reachable.borrow().contains(&node)
     }
 
+    /// Whether this node can reach a majority of the shard's voters.
+    #[must_use]
+    pub fn reaches_majority(&self, shard: ShardId) -> bool {
+        let directory = self.shared().peers.directory.borrow().clone();
+        directory.has_majority(shard, |node| node == self.node() || self.has_way_to(node))
+    }
+
     /// Whether there has been no word of a node, of its own or around others, for longer than any
     /// lease lasts. Waits for the turn in progress, if there is one.
     #[must_use]

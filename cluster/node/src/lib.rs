@@ -29,6 +29,7 @@ mod peers;
 mod placement_driver;
 mod proto;
 mod questions;
+mod recovery;
 mod renewal;
 pub mod rotation;
 mod seats;
@@ -45,7 +46,7 @@ mod turns;
 mod vital;
 pub mod watch;
 
-pub use astray::{Sought, YOUNG};
+pub use astray::Sought;
 pub use clock::until_next_look;
 pub use error::Error;
 pub use handle::{Handle, Leads, Status, open, start};

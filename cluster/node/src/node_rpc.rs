@@ -547,6 +547,9 @@ pub(crate) fn recover_here(
     if status.replica != Some(ReplicaId(request.replica)) {
         return Err("this node has another replica of the shard".to_owned());
     }
+    if status.leader.is_some_and(|(_, node)| node == rpc.me()) {
+        return Ok(());
+    }
     if status.last != (Index(request.last), Term(request.last_term)) {
         return Err("the replica's log has moved on: look again".to_owned());
     }
@@ -556,13 +559,15 @@ pub(crate) fn recover_here(
         // Whatever the row has become in entries that are not applied yet.
         let recovered = directory.recovered(status.shard, replica);
         writes = recovered.unwrap_or_default().writes;
-        rpc.recovers.store(true, Ordering::Release);
-        tokio::spawn(await_row(Arc::clone(rpc), replica));
+        if !rpc.recovers.swap(true, Ordering::AcqRel) {
+            tokio::spawn(await_row(Arc::clone(rpc), replica));
+        }
     }
     let cluster = directory.cluster.as_ref();
     registrar.lane.recover(Recovery {
         shard: status.shard,
         may_leap: cluster.is_some_and(|it| it.value.version >= LEAPS_SINCE),
+        may_start_empty: request.may_start_empty,
         writes,
     });
     Ok(())

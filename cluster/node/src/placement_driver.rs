@@ -201,7 +201,10 @@ impl PlacementDriver {
 fn is_settled_alone(directory: &Directory) -> bool {
     let version = directory.cluster.as_ref().map(|row| row.value.version);
     let is_raised = version.is_none_or(|version| version >= CLUSTER_VERSION);
-    directory.members().count() < 2 && is_raised && directory.withdraw_key().is_none()
+    // Nodes that were removed by force leave their replicas in the rows.
+    let mut rows = directory.replicas.values().map(|row| &row.value);
+    let is_tidy = rows.all(|row| row.all().count() + row.retired.len() + row.lost.len() == 1);
+    directory.members().count() < 2 && is_tidy && is_raised && directory.withdraw_key().is_none()
 }
 
 fn log_changes(changes: &[Change]) {

@@ -363,7 +363,7 @@ where
         } = driver;
         let more = match lane.step(now, inputs, outputs, ops) {
             Ok(more) => more,
-            Err(error) => fail(&error.to_string()),
+            Err(error) => self.stop_for(&error),
         };
         driver.took_all = driver.inputs.is_empty();
         if let Some(disk) = &driver.disk {
@@ -392,6 +392,13 @@ where
         driver.outputs.clear();
         driver.turns.add(now.mono, self.clock.mono());
         more || !driver.inputs.is_empty()
+    }
+
+    fn stop_for(&self, error: &warren_cluster_core::lane::Error) -> ! {
+        if matches!(error, warren_cluster_core::lane::Error::Conflict { .. }) {
+            crate::local::quarantine::stop(&self.local.folder, &error.to_string());
+        }
+        fail(&error.to_string())
     }
 
     /// Tells those who wait for the lane as a whole.

@@ -125,3 +125,11 @@ fn read_until(peer: &mut TcpStream, wanted: &[u8]) -> Result<()> {
     }
     Ok(())
 }
+
+pub(crate) fn sighup_is_ignored(context: &Context, runtime: &Runtime) -> Result<()> {
+    let node = Node::new(context, "sighup")?;
+    let running = node.start()?;
+    running.signal(libc::SIGHUP)?;
+    runtime.block_on(async { Client::connect(&node.uri()).await?.close().await })?;
+    running.stop()
+}

@@ -17,6 +17,7 @@ mod client;
 mod cluster;
 mod descriptors;
 mod dev;
+mod disasters;
 mod drop_in;
 mod failed_sync;
 mod flood;
@@ -214,6 +215,10 @@ const TESTS: &[(&str, Test)] = tests![
     cluster::cluster_hung_disk,
     cluster::cluster_full_disk,
     cluster::cluster_is_operated,
+    disasters::one_command_recovers_a_lost_majority_and_lost_shards,
+    disasters::an_old_copy_of_a_disk_is_quarantined_before_it_votes,
+    disasters::the_first_node_accepts_join_without_a_token,
+    lifecycle::sighup_is_ignored,
 ];
 
 /// Tests that run while no other test does, because they compare memory or disk use with a limit

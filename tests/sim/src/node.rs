@@ -422,7 +422,7 @@ impl Node {
         let env = Env {
             topology: &self.topology,
             replies: &NoReplies,
-            shards: self.options.lane.shards,
+            shards: &self.options.lane.shards,
             home: self.home,
             definitions_valid_until: self.lane.definitions_valid_until(),
         };
@@ -513,7 +513,7 @@ impl Node {
         let env = Env {
             topology: &self.topology,
             replies: &NoReplies,
-            shards: self.options.lane.shards,
+            shards: &self.options.lane.shards,
             home: self.home,
             definitions_valid_until: self.lane.definitions_valid_until(),
         };

@@ -201,7 +201,7 @@ pub(super) const CLUSTER_LOADS: &[Load] = &[
         figures: &[rate(10.0), per_cpu(100e3)],
     },
     Load {
-        name: "the same, consumers on other nodes than the leader",
+        name: "the same, consumers on all nodes but the first",
         perf: "throughput --producers 10 --consumers 10 --queues 10 --durable --persistent \
                --confirm 1000 --ack multiple:100 --prefetch 1000 --warmup 3 --time 10 \
                --consume-elsewhere",

@@ -30,12 +30,13 @@ use std::sync::Arc;
 use warren_cluster_core::rows::{RowKey, Transaction};
 
 use super::{Definitions, Notes, ObjectKind, Section, Unsupported};
+use crate::definitions::changes::QueueShards;
 use crate::definitions::{Chunks, NodeIncarnation, Store};
 use crate::topology::Topology;
 
 /// How to plan.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PlanOptions {
+#[derive(Clone, Copy)]
+pub struct PlanOptions<'a> {
     /// Whether what the file could have and has not is deleted.
     pub prune: bool,
     /// Whether what the file does not say of a user or a vhost that is there is taken away, as by a
@@ -47,8 +48,8 @@ pub struct PlanOptions {
     pub home: NodeIncarnation,
     /// Drawn anew for each plan: where queues go, and the salts of passwords.
     pub random: u64,
-    /// Queue shards of the cluster: 1..=`shards`.
-    pub shards: u32,
+    /// Queue shards of the cluster.
+    pub shards: &'a dyn QueueShards,
 }
 
 /// What an import comes to.
@@ -119,7 +120,7 @@ pub struct Planned {
 
 /// Plans the import of a file into what `topology` shows.
 #[must_use]
-pub fn plan(definitions: &Definitions, topology: &Topology, options: &PlanOptions) -> Plan {
+pub fn plan(definitions: &Definitions, topology: &Topology, options: &PlanOptions<'_>) -> Plan {
     let planner = Planner {
         definitions,
         topology,
@@ -272,7 +273,7 @@ impl fmt::Display for Blocked {
 struct Planner<'a> {
     definitions: &'a Definitions,
     topology: &'a Topology,
-    options: &'a PlanOptions,
+    options: &'a PlanOptions<'a>,
 }
 
 /// A unit that is being planned.

@@ -28,6 +28,7 @@ use warren_protocol::ReplyCode;
 
 use crate::auth::access::{self, Access, Resource};
 pub use crate::definitions::NodeIncarnation;
+use crate::definitions::changes::QueueShards;
 use crate::definitions::{IncarnationRow, Store};
 use crate::dispatch::work::{Item, Work};
 use crate::exception::Exception;
@@ -45,8 +46,8 @@ pub struct Scene<'a> {
     pub topology: &'a Topology,
     /// Drawn anew for each step.
     pub random: u64,
-    /// Queue shards of the cluster: 1..=`shards`.
-    pub shards: u32,
+    /// Queue shards of the cluster.
+    pub shards: &'a dyn QueueShards,
     pub home: NodeIncarnation,
 }
 

@@ -156,7 +156,7 @@ fn scene(topology: &Topology, random: u64) -> Scene<'_> {
     Scene {
         topology,
         random,
-        shards: 4,
+        shards: &4,
         home,
     }
 }

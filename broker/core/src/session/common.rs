@@ -18,6 +18,7 @@ use super::outbox::Outbox;
 use super::random::Random;
 use super::tally::SessionTally;
 use crate::auth;
+use crate::definitions::changes::QueueShards;
 use crate::dispatch::publish::Publisher;
 use crate::dispatch::reply_address::ReplyAddress;
 use crate::dispatch::settle::SettleRuns;
@@ -33,7 +34,7 @@ pub struct Env<'a> {
     pub topology: &'a Topology,
     pub replies: &'a dyn ReplyDirectory,
     /// Queue shards of the cluster.
-    pub shards: u32,
+    pub shards: &'a dyn QueueShards,
     /// This node and this start of it.
     pub home: NodeIncarnation,
     /// Until when messages may be routed by this topology: then they wait (rule 10).

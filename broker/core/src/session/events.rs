@@ -375,11 +375,15 @@ impl Session {
             self.queue_gone(number, turn);
             return;
         }
-        let text = format!(
-            "delivery acknowledgement on channel {number_of_channel} timed out. Timeout value \
-             used: {timeout} ms. This timeout value can be configured, see consumers doc guide to \
-             learn more"
-        );
+        let text = if timeout == Effect::REVOKED {
+            "unacknowledged deliveries were revoked because the queue lost its replicas".to_owned()
+        } else {
+            format!(
+                "delivery acknowledgement on channel {number_of_channel} timed out. Timeout value \
+                 used: {timeout} ms. This timeout value can be configured, see consumers doc guide \
+                 to learn more"
+            )
+        };
         let fault = Fault::new(ReplyCode::PreconditionFailed, text);
         self.fail_and_replay(number_of_channel, &fault, turn);
     }

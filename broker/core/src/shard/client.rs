@@ -498,6 +498,27 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         all
     }
 
+    /// A holder of unacknowledged messages ends as after a consumer timeout. Otherwise its late
+    /// acknowledgement could remove a new message that has the same id.
+    fn revoke_deliveries(&mut self) -> Vec<Effect> {
+        self.in_flight.clear();
+        let mut effects = Vec::new();
+        self.seats.retain(|&(session, queue, number), seat| {
+            let is_automatic = seat.consumer.as_ref().is_some_and(|it| it.auto_ack);
+            let stays = std::mem::take(&mut seat.held).is_empty() || is_automatic;
+            if !stays {
+                effects.push(Effect::Overdue {
+                    session,
+                    number,
+                    queue,
+                    timeout: Effect::REVOKED,
+                });
+            }
+            stays
+        });
+        effects
+    }
+
     fn abandon(&mut self) -> Vec<Effect> {
         self.asked.clear();
         let questions = std::mem::take(&mut self.questions).into_values();

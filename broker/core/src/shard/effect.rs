@@ -193,6 +193,9 @@ pub enum Effect {
 }
 
 impl Effect {
+    /// The timeout of an [`Effect::Overdue`] that a forced recovery has caused.
+    pub(crate) const REVOKED: u64 = u64::MAX;
+
     /// The session that it goes to, if it goes to one.
     #[must_use]
     #[inline]

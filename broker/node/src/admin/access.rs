@@ -33,10 +33,11 @@ use crate::http::credentials;
 
 /// What an operator needs where no majority is left, by the beginnings of calls' names: to see what
 /// there is, to save it, and to go on with it.
-const WITHOUT_LEADER: [&str; 7] = [
+const WITHOUT_LEADER: [&str; 8] = [
     "/warren.admin.v1.Diagnostics/",
     "/warren.admin.v1.Cluster/ClusterStatus",
     "/warren.admin.v1.Cluster/ListShards",
+    "/warren.admin.v1.Cluster/RecoverCluster",
     "/warren.admin.v1.Cluster/RecoverShard",
     "/warren.admin.v1.Cluster/WatchEvents",
     "/warren.admin.v1.Definitions/Export",
@@ -142,7 +143,8 @@ async fn fresh(broker: &Broker) -> Result<(), Status> {
 fn stale() -> Status {
     Status::unavailable(
         "this node hears from no leader of the definitions, and cannot tell who may administrate: \
-         ask another node; `warren cluster status` and `warren shard` work here, too",
+         ask another node; `warren cluster status`, `warren cluster recover` and `warren shard` \
+         work here, too",
     )
 }
 

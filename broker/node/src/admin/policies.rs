@@ -31,7 +31,7 @@ impl Policies for Service {
             kind: kind(policy.operator),
             name: &policy.name,
         };
-        let shard = changes::queue_shard(random(), self.broker.lane().shards());
+        let shard = changes::queue_shard(random(), &*self.broker);
         let change = |topology: &Topology| policies::set(topology, key, &row, shard);
         self.broker.change(change).await?;
         let definition = &policy.definition;

@@ -13,7 +13,7 @@ const OTHERS: [(&str, &str); 16] = [
     ("authority", "rotate"),
     ("backup", "create restore"),
     ("certificate", "change reload"),
-    ("cluster", "rebalance"),
+    ("cluster", "rebalance recover"),
     ("connection", "close"),
     ("definitions", "export import"),
     ("join-token", "create revoke"),

@@ -21,7 +21,6 @@ use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::sync::watch;
 use warren_broker_core::auth::password;
 use warren_broker_core::definitions::CLUSTER_NAME;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
@@ -104,8 +103,6 @@ pub(crate) struct Broker {
     clients_max: AtomicUsize,
     /// An operator wants this node to serve no clients.
     draining: AtomicBool,
-    /// Another cluster's node should be here: no client is served.
-    astray: watch::Sender<bool>,
     registry: Registry,
     gauges: Gauges,
     statistics: Statistics,
@@ -156,7 +153,6 @@ impl Broker {
             serving: AtomicBool::new(false),
             clients_max: AtomicUsize::new(0),
             draining: AtomicBool::new(false),
-            astray: watch::Sender::new(false),
             cluster: OnceLock::new(),
             events: Events::new(random()),
             audit,
@@ -281,7 +277,7 @@ impl Broker {
             definitions_valid_until,
             topology,
             replies: self,
-            shards: self.lane().shards(),
+            shards: self,
             home: self.home(),
         }
     }
@@ -510,17 +506,6 @@ impl Broker {
         }
     }
 
-    /// Ends what clients there are and lets none in, until the process ends.
-    pub(crate) fn set_astray(&self) {
-        self.astray.send_replace(true);
-        self.sessions.put_all(&close_event(ASTRAY_TEXT));
-    }
-
-    /// Whether no client is served for ever: see [`Self::set_astray`].
-    pub(crate) fn astray(&self) -> watch::Receiver<bool> {
-        self.astray.subscribe()
-    }
-
     /// Whether clients may come, and are to.
     pub(crate) fn serves(&self) -> bool {
         self.is_running() && self.sends_away().is_none()
@@ -560,8 +545,6 @@ impl Broker {
     fn sends_away(&self) -> Option<&'static str> {
         if self.stopping.load(Ordering::Acquire) {
             Some(STOP_TEXT)
-        } else if *self.astray.borrow() {
-            Some(ASTRAY_TEXT)
         } else if self.draining.load(Ordering::Acquire) {
             Some(DRAIN_TEXT)
         } else {
@@ -610,7 +593,6 @@ const OWN_PARTS: u64 = 4;
 
 /// What connections are told that are closed by the node.
 const STOP_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
-const ASTRAY_TEXT: &str = "broker forced connection closure with reason 'another cluster's node'";
 const DRAIN_TEXT: &str = "Node was put into maintenance mode";
 
 fn close_event(text: &str) -> Event {

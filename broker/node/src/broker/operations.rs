@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::{Semaphore, oneshot};
 use warren_broker_core::definitions::Store;
+use warren_broker_core::definitions::changes::QueueShards;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::{SessionId, Token};
@@ -22,6 +23,7 @@ use warren_broker_core::session::event::Event;
 use warren_broker_core::shard::effect::{Effect, Reply};
 use warren_broker_core::shard::input::Input;
 use warren_broker_core::topology::{Queue, Topology};
+use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Committed, Transaction};
 
 use super::{Broker, random, random_salt};
@@ -300,12 +302,22 @@ impl Broker {
         replies
     }
 
-    fn scene<'a>(&self, topology: &'a Topology) -> Scene<'a> {
+    fn scene<'a>(&'a self, topology: &'a Topology) -> Scene<'a> {
         Scene {
             topology,
             random: random(),
-            shards: self.lane().shards(),
+            shards: self,
             home: self.home(),
         }
+    }
+}
+
+impl QueueShards for Broker {
+    fn count(&self) -> u32 {
+        self.lane().shards()
+    }
+
+    fn is_available(&self, shard: ShardId) -> bool {
+        self.lane().reaches_majority(shard)
     }
 }

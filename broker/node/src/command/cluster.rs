@@ -49,6 +49,9 @@ enum Verb {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Recover from the permanent loss of nodes. Without --confirm it only shows the affected
+    /// queues, and exits with 3 if there is something to do.
+    Recover(super::recover::Arguments),
     /// Say which queues would lose their majority if nodes went. Exits with 3 when some would.
     #[command(alias = "loss")]
     QuorumCheck {
@@ -93,6 +96,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                 authority(&answer, &text, is_json)
             }
             Verb::Rebalance { dry_run } => rebalance(&mut cluster, dry_run, is_json).await,
+            Verb::Recover(arguments) => arguments.run(&mut cluster, is_json).await,
             Verb::QuorumCheck { nodes, zone } => {
                 let zone = zone.unwrap_or_default();
                 let mut numbers = Vec::with_capacity(nodes.len());

@@ -22,6 +22,7 @@ mod policy;
 mod process_list;
 mod queue;
 mod rabbitmq;
+mod recover;
 mod shard;
 mod start;
 mod statistics;

@@ -38,11 +38,12 @@ enum Verb {
         #[arg(long, value_name = "NODE")]
         to: NodeName,
     },
-    /// Recover a shard whose majority is lost for ever. Shows what is left of it; acts only with
-    /// --node and --confirm. Exits with 3 when nothing was done.
+    /// Recover one shard whose majority is permanently lost; without a surviving replica it starts
+    /// empty. Acts only with --node and --confirm, and otherwise exits with 3. To recover all
+    /// shards, use `warren cluster recover`.
     Recover {
         shard: u32,
-        /// The node whose replica decides alone from here on.
+        /// The node on which the shard continues.
         #[arg(long)]
         node: Option<NodeName>,
         /// Do it, whatever is lost.

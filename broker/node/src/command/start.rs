@@ -59,7 +59,7 @@ pub(crate) struct Arguments {
     /// Wait for `warren node add`, which is given the fingerprint and code that this prints.
     #[arg(long)]
     await_join: bool,
-    /// Serve clients although the cluster that the node was of looks for it.
+    /// Start a new cluster on an empty data folder, although the node belonged to another one.
     #[arg(long, conflicts_with_all = ["join", "token", "await_join"])]
     new_cluster: bool,
     /// error, warn, info, debug, trace or filter directives (default: info).

@@ -64,7 +64,7 @@ pub(crate) struct Config {
     pub(crate) bootstrap_expect: Option<u16>,
     /// A blank node waits to be offered a token.
     pub(crate) await_join: bool,
-    /// It serves although another cluster looks for a member here.
+    /// An empty data folder may start a new cluster, although the node belonged to another one.
     pub(crate) new_cluster: bool,
 
     /// In front of the HTTP API's paths: empty, or with a slash ahead and none behind.

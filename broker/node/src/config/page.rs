@@ -250,7 +250,7 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "warren.new_cluster",
                 "false",
-                "The node serves though the cluster that it was of looks for it.",
+                "Start a new cluster on an empty data folder, even if the node was in another.",
             ),
             (
                 "warren.cluster.fence_after",

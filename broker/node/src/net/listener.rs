@@ -68,18 +68,11 @@ impl Bound {
     }
 }
 
-/// Accepts clients for as long as it is polled; ends, and so closes the listener, when none is
-/// served any more.
+/// Accepts clients for as long as it is polled.
 pub(crate) async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Option<Arc<Tls>>) {
     let (mut full, mut crowded) = (0_u64, 0_u64);
-    let mut astray = broker.astray();
     loop {
-        let accepted = tokio::select! {
-            biased;
-            _ = astray.wait_for(|astray| *astray) => return,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
+        match listener.accept().await {
             Ok((stream, mut peer)) => {
                 peer.set_ip(peer.ip().to_canonical());
                 let limit = broker.clients_max();

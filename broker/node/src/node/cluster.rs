@@ -23,7 +23,7 @@ use warren_cluster_core::members::{CLUSTER_VERSION, KINDS_FIRST, NodeState};
 use crate::broker::{Broker, statistics};
 use crate::config::Config;
 use crate::node::telemetry;
-use crate::tasks::bootstrap;
+use crate::tasks::{astray, bootstrap};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one address may take to let this node in.
@@ -48,8 +48,11 @@ pub(crate) async fn prepare(
     now: Time,
     connections: usize,
 ) -> anyhow::Result<Listener> {
-    let listener = bind(config.cluster)?.limited(connections);
+    let socket = crate::net::listener::bind(config.cluster, "--cluster-addr")?;
     let place = membership(&config.data_dir)?;
+    let asks = !config.join.is_empty() || config.has_join_token();
+    astray::check(config, place.is_none() && !asks && !config.await_join)?;
+    let listener = Listener::new(socket.listen()?)?.limited(connections);
     let is_let_in = place.as_ref().is_some_and(|place| place.replica.is_some());
     // One without a certificate was cut short when it joined, and asks again.
     let has_joined = is_let_in && !Files::new(&config.data_dir).is_cut_short();
@@ -66,8 +69,10 @@ pub(crate) async fn prepare(
         let listener = wait_to_be_offered(config, listener, now).await?;
         return Ok(listener.limited(connections));
     }
-    let asks = !config.join.is_empty() || config.has_join_token();
-    if !asks || (has_joined && config.join_token.is_none()) {
+    // The first node of a cluster uses --join only to find its peers at new addresses.
+    let has_peers = place.is_some_and(|place| !place.peers.is_empty());
+    let seeks_peers = !is_let_in && has_peers && !config.has_join_token();
+    if !asks || seeks_peers || (has_joined && config.join_token.is_none()) {
         return Ok(listener);
     }
     if has_joined && let Err(error) = token(config).await {

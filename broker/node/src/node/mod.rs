@@ -51,6 +51,8 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
     let begin = Instant::now();
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for signals")?;
+    // RabbitMQ also ignores SIGHUP, which log rotation scripts and closing terminals send.
+    let _hangup = signal(SignalKind::hangup()).context("cannot listen for signals")?;
     let shares = Shares::of_this_process()?;
     let limit = shares.clients(config.connection_max);
     let mut listeners = Listeners::bind(&config)?;
@@ -137,8 +139,6 @@ async fn start(
     let routes = admin::routes(&broker, &backups)?;
     let cluster = cluster::start(&broker, port, amqp, http, routes).await?;
     tokio::spawn(events::follow(Arc::clone(&broker), Arc::clone(&cluster)));
-    // Before clients are served: what was found earlier still holds.
-    astray::begin(&broker)?;
     tokio::spawn(astray::watch(Arc::clone(&broker), Arc::clone(&cluster)));
     tokio::spawn(cluster::follow_state(
         Arc::clone(&broker),

@@ -5,23 +5,22 @@
 //! lost, and the node started as before: it knows by that file alone that it is missed.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::time::timeout;
-use warren_cluster::cluster::Cluster;
+use warren_cluster::cluster::{Cluster, TokenError};
 use warren_cluster::files;
 use warren_cluster::tls::ClusterId;
 use warren_cluster::token::JoinToken;
 
-use crate::config::Config;
-
 /// Where nobody says how many nodes there are to be.
 const USES: u32 = 64;
 const LIFE: Duration = Duration::from_secs(3600);
+/// The longest pause between two attempts to create the token.
+const RETRY_PERIOD: Duration = Duration::from_secs(60);
 
 /// Writes a new token to `path` unless all `expected` nodes are there, and sees to it that it goes.
 pub(crate) async fn begin(
@@ -37,10 +36,6 @@ pub(crate) async fn begin(
     let cluster_id = ClusterId(row.value.id);
     let left = fs::read_to_string(path).ok();
     let left = left.and_then(|text| JoinToken::parse(&text).ok());
-    // A token that an earlier start left there says as much, until it is written over.
-    if let Some(left) = left.as_ref().filter(|left| left.cluster != cluster_id) {
-        note(path, left.cluster);
-    }
     let missing = |all: u16| usize::from(all).saturating_sub(directory.members().count()) as u32;
     let token = match expected.map_or(USES, missing) {
         0 => left,
@@ -51,7 +46,7 @@ pub(crate) async fn begin(
             left
         }
         uses => {
-            let token = cluster.create_join_token(uses, LIFE).await;
+            let token = create_token(cluster, uses).await;
             let token = token.context("cannot make the bootstrap token")?;
             let written = files::write(path, format!("{token}\n").as_bytes());
             written.with_context(|| format!("cannot write {}", path.display()))?;
@@ -77,13 +72,34 @@ pub(crate) async fn begin(
     Ok(())
 }
 
+/// Creates a token, and waits for that as long as the definitions have no majority.
+async fn create_token(cluster: &Cluster, uses: u32) -> Result<JoinToken, TokenError> {
+    loop {
+        let mut changes = cluster.watch();
+        changes.mark_unchanged();
+        match cluster.create_join_token(uses, LIFE).await {
+            Err(TokenError::Unavailable(cause)) => {
+                tracing::warn!(
+                    cause,
+                    "waiting for the cluster to store the bootstrap token"
+                );
+                // The failed attempt stays queued, and commits when the majority returns.
+                if let Ok(Err(_)) = timeout(RETRY_PERIOD, changes.changed()).await {
+                    return Err(TokenError::Unavailable(cause));
+                }
+            }
+            result => return result,
+        }
+    }
+}
+
 fn lets_in(cluster: &Cluster, token: &JoinToken, nodes: u32) -> bool {
     let mut tokens = cluster.join_tokens().into_iter();
     tokens.any(|(grant, _)| grant.id == token.id && grant.uses_left >= nodes)
 }
 
 /// The file that says whose first node writes its tokens to `path`.
-fn note_path(path: &Path) -> PathBuf {
+pub(super) fn note_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".cluster");
     name.into()
@@ -94,30 +110,6 @@ fn note(path: &Path, cluster: ClusterId) {
     if let Err(error) = files::write(&path, format!("{cluster}\n").as_bytes()) {
         let path = path.display();
         tracing::warn!(%error, "cannot write {path}: the node is not warned when its disk is lost");
-    }
-}
-
-/// The cluster whose first node this was, as far as anything outside of its data folder says so.
-pub(crate) fn noted_cluster(config: &Config) -> Option<ClusterId> {
-    let path = note_path(config.bootstrap_token_file.as_ref()?);
-    let text = fs::read_to_string(path).ok()?;
-    ClusterId::parse(text.trim())
-}
-
-/// Makes [`noted_cluster`] know of none.
-///
-/// # Errors
-/// When the file is there and cannot be removed.
-pub(crate) fn forget_cluster(config: &Config) -> anyhow::Result<()> {
-    let Some(path) = &config.bootstrap_token_file else {
-        return Ok(());
-    };
-    let path = note_path(path);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", path.display()))
-        }
-        _ => Ok(()),
     }
 }
 

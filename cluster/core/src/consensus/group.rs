@@ -6,6 +6,7 @@
 //! - a replica grants no vote in the first election timeout after its start (rule 8): it may have
 //!   answered a leader's beat before, and a lease counts on that.
 
+mod history;
 mod recovery;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -375,14 +376,7 @@ impl Group {
             // Whoever wanted to hand the lead over keeps it.
             return Err(Error::Refused("it cannot lead now".into()));
         }
-        // A leader tells a peer of no more than that one has acknowledged; the library panics.
-        let last = self.node.raft.raft_log.last_index();
-        if beat && term.0 >= self.node.raft.term && message.commit > last {
-            return Err(Error::Forgetful {
-                acknowledged: Index(message.commit),
-                last: Index(last),
-            });
-        }
+        self.check_history(&message)?;
         let stepped = self.node.step(message).map_err(refused);
         self.draw_timeout();
         let raft = &self.node.raft;
@@ -718,6 +712,14 @@ impl Group {
         let log = &self.node.raft.raft_log;
         let last = log.last_index();
         (Index(last), Term(log.term(last).unwrap_or(0)))
+    }
+
+    pub(super) fn entry(&self, index: Index) -> Option<Entry> {
+        let log = &self.node.raft.raft_log;
+        let context = raft::GetEntriesContext::empty(false);
+        let is_kept = (log.first_index()..=log.last_index()).contains(&index.0);
+        let entries = is_kept.then(|| log.slice(index.0, index.0 + 1, None, context))?;
+        entries.ok()?.first().map(Entry::of)
     }
 
     pub(super) fn members(&self) -> &Members {

@@ -551,12 +551,12 @@ fn who_is_to_decide_alone_leads_once_its_log_is_on_disk() {
     left.step(Message::of(&told(MessageType::MsgHeartbeat)), Instant(0))
         .expect("taken");
     for _ in 0..ELECTION_TICKS {
-        left.recover(None);
+        left.recover(Term(1 << 21), None);
         assert_eq!(left.leader(), Some((Term(4), ReplicaId(1))), "it is led");
         left.tick(Instant(0));
     }
     for _ in 0..2 {
-        left.recover(None);
+        left.recover(Term(1 << 21), None);
         assert_eq!(left.leads(), None);
     }
     left.on_persisted(entries.number);
@@ -572,4 +572,27 @@ fn who_is_to_decide_alone_leads_once_its_log_is_on_disk() {
     }
     assert!(left.leads().is_some());
     assert!(left.is_alone());
+}
+
+#[test]
+fn a_leader_that_contradicts_committed_entries_is_a_conflict() {
+    let conflict = Err(Error::Conflict(Conflict::LeaderLacksEntries {
+        committed: Index(9),
+    }));
+    // The leader of term 4 was elected with a log that ends at `last`.
+    for (last, expected) in [(5, &conflict), (8, &conflict), (9, &Ok(()))] {
+        let mut start = start(2, &[1, 2, 3]);
+        start.hard.term = Term(3);
+        start.applied = (Index(9), Term(3));
+        let mut follower = Consensus::new(start).expect("valid");
+        let mut append = told(MessageType::MsgAppend);
+        (append.index, append.log_term) = (last, 3);
+        let first = raft::prelude::Entry {
+            term: 4,
+            index: last + 1,
+            ..raft::prelude::Entry::default()
+        };
+        append.set_entries(vec![first].into());
+        assert_eq!(&follower.step(Message::of(&append), Instant(0)), expected);
+    }
 }

@@ -8,11 +8,10 @@ use super::{Error, Lane, NEVER, committed_of, queue_at, rows_at};
 use crate::batch::HEADER_BYTES;
 use crate::consensus::{Fitness, MemberChange, Members};
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ReplicaId, ShardId, Term};
-use crate::inbox::{Outputs, Recovery};
+use crate::inbox::Outputs;
 use crate::machine::Machine;
 use crate::peer_message::{self, Beat, ClientMessage, PeerMessage};
 use crate::replica::Replica;
-use crate::rows::{Transaction, Write};
 use crate::timing::{
     BEAT_MILLIS, FOLLOWER_IDLE_MILLIS, IDLE_BEAT_MILLIS, LEADER_IDLE_MILLIS, RULE_OUT_MILLIS,
     TICK_MILLIS, TICK_MILLIS_MIN,
@@ -242,6 +241,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let late = now.mono.micros_since(next) / (1000 * TICK_MILLIS_MIN);
         self.tell_of_room(now.mono);
         self.tick_detours(now.mono);
+        self.record_commits(now.mono);
         self.tick_rows(now);
         self.ask_leader(now.mono);
         self.renew_leases(now.mono, outputs);
@@ -340,7 +340,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// There may be somebody to agree with now. Ticks that are counted stay as far apart as they
     /// are: leases count on that.
-    fn wake_ticks(&mut self) {
+    pub(super) fn wake_ticks(&mut self) {
         self.next_tick.take_if(|tick| *tick == NEVER);
     }
 
@@ -414,29 +414,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn change_members(&mut self, shard: ShardId, changes: &[MemberChange]) {
         // Refused where somebody else leads or a change is under way: the plan is made anew.
         let _ = with_replica!(self, shard, it => it.consensus_mut().propose_members(changes));
-        self.touched.insert(shard);
-        self.wake_ticks();
-    }
-
-    /// An operator says that the shard's majority is lost for ever.
-    pub(super) fn recover_shard(&mut self, recovery: Recovery, now: Now) {
-        let (shard, mut writes) = (recovery.shard, recovery.writes);
-        if self.installing_shard() == Some(shard) {
-            return;
-        }
-        if recovery.may_leap {
-            // Shards keep versions of lost writes: as ids of queues, and to refuse older options.
-            let to = self.rows[0].machine().version().beyond_lost(now.wall);
-            writes.insert(0, Write::Leap(to));
-        }
-        let first = (shard == ShardId::DEFINITIONS).then(|| Transaction {
-            preconditions: Vec::new(),
-            writes,
-        });
-        // What comes of it is seen in the shard's status.
-        with_replica!(self, shard, it => it.recover(first.as_ref().map(Transaction::batch)));
-        // Version 1 takes the record of a recovery for no change: a checkpoint has the members.
-        self.store.log.request_checkpoint(shard);
         self.touched.insert(shard);
         self.wake_ticks();
     }

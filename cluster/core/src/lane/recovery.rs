@@ -36,6 +36,9 @@ use crate::peer_message::Beat;
 use crate::replica::{Head, Replica, State};
 use crate::rows::{Rows, Version};
 
+/// The interval at which changed commit indexes are written to the log.
+const RECORD_COMMITS_MILLIS: u64 = 1_000;
+
 /// All shards of a lane on their way back.
 struct Found<M> {
     shards: u32,
@@ -94,6 +97,29 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         recovered
     }
 
+    /// Logs the commit indexes that have changed. After a restart, a replica protects only entries
+    /// that it knows to be committed against a leader that has lost them (rule 4).
+    pub(super) fn record_commits(&mut self, now: Instant) {
+        let is_due = self.commits_recorded.plus_millis(RECORD_COMMITS_MILLIS) <= now;
+        if !is_due || self.course != Course::Running || !self.store.log.has_room_for(0) {
+            return;
+        }
+        self.commits_recorded = now;
+        let rows = self
+            .rows
+            .iter_mut()
+            .map(|it| (it.shard(), it.commit_after(1)));
+        let queues = self
+            .queues
+            .iter_mut()
+            .map(|it| (it.shard(), it.commit_after(1)));
+        for (shard, hard) in rows.chain(queues) {
+            if let Some(hard) = hard {
+                self.store.promise(shard, hard);
+            }
+        }
+    }
+
     fn recover_whole(
         options: Options,
         disk: &mut dyn RecoveryDisk,
@@ -137,6 +163,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             quiet: false,
             idle: false,
             all_beat: Instant(0),
+            commits_recorded: Instant(0),
             beats: Beat::None,
             nodes: BTreeSet::new(),
             seen: BTreeMap::new(),

@@ -389,7 +389,8 @@ impl Directory {
         let before = &row.value;
         let others = before.all().chain(before.retired.iter().copied());
         let mut lost: Vec<ReplicaId> = before.lost.clone();
-        lost.extend(others.filter(|id| *id != replica));
+        lost.extend(others);
+        lost.retain(|id| *id != replica);
         let after = Replicas {
             voters: vec![replica],
             lost,
@@ -400,6 +401,36 @@ impl Directory {
         Some(Transaction {
             preconditions: vec![Precondition::Unchanged(key.clone(), row.version)],
             writes: vec![put(key, &after)],
+        })
+    }
+
+    /// Like [`Self::recovered`], for a shard that has lost all replicas and starts empty on `node`.
+    #[must_use]
+    pub fn emptied(&self, shard: ShardId, node: NodeId) -> Option<Transaction> {
+        let row = &self.replicas.get(&shard)?.value;
+        // A node hosts one replica per shard, and may have one that never received any state.
+        let lost = || row.lost.iter().copied().find(|id| id.node() == node);
+        if let Some(replica) = row.of(node).or_else(lost) {
+            return self.recovered(shard, replica);
+        }
+        let next = self.next.as_ref()?;
+        let after = Next {
+            replica: next.value.replica.checked_add(1)?,
+            ..next.value
+        };
+        let mut transaction = self.recovered(shard, ReplicaId::new(node, next.value.replica))?;
+        let unchanged = Precondition::Unchanged(single(kind::NEXT), next.version);
+        transaction.preconditions.push(unchanged);
+        transaction.writes.push(put(single(kind::NEXT), &after));
+        Some(transaction)
+    }
+
+    /// Whether a majority of the shard's voters is on reachable nodes.
+    #[must_use]
+    pub fn has_majority(&self, shard: ShardId, is_reachable: impl Fn(NodeId) -> bool) -> bool {
+        self.replicas.get(&shard).is_some_and(|row| {
+            let voters = &row.value.voters;
+            voters.iter().filter(|id| is_reachable(id.node())).count() > voters.len() / 2
         })
     }
 

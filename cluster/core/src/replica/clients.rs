@@ -40,6 +40,8 @@ pub(super) struct LocalClient<M: Machine> {
     /// Of the claim: what is about an earlier one means nothing.
     pub(super) incarnation: Incarnation,
     pub(super) lease: NodeLease,
+    /// The [`Term::epoch`] in which the sessions received their deliveries.
+    pub(super) epoch: u64,
     /// Inputs that are still to be sent.
     waiting: VecDeque<M::Input>,
     /// The last number of an input, when the leader is here.
@@ -95,6 +97,7 @@ impl<M: Machine> LocalClient<M> {
             claimed: None,
             incarnation,
             lease: NodeLease::default(),
+            epoch: 0,
             waiting: VecDeque::new(),
             last: Seq(0),
             sender: Sender::default(),

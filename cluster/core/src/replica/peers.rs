@@ -18,16 +18,6 @@ const WINDOW_BYTES: usize = 8 << 20;
 const RECORD_BYTES: u64 = 1 << 20;
 
 impl<M: Machine, T: Copy> Replica<M, T> {
-    /// Decides alone from here on, unless it knows a leader; `first` is applied before all that
-    /// waits for one. Not while it is being built: its log says nothing of its state then.
-    pub(crate) fn recover(&mut self, first: Option<Batch>) {
-        if self.installed.is_some() || self.members().voters.is_empty() {
-            return;
-        }
-        let first = first.map(|batch| super::sealed(batch, self.state.time()));
-        self.consensus.recover(first);
-    }
-
     /// Whether this node has a replica of the shard.
     pub(crate) fn is_here(&self) -> bool {
         !self.consensus.is_vacant()
@@ -101,7 +91,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         now: Now,
         settled: &mut Vec<(T, Outcome)>,
     ) -> State<M> {
-        if let Some((origin, first)) = self.origin.standing() {
+        if let Some((origin, first)) = self.origin.standing()
+            && state.origins().node(origin) == Some(self.origin.node())
+        {
             let outcomes: Vec<_> = state.origins().outcomes(origin, first).collect();
             for (outcome, seq) in outcomes.into_iter().zip(first.0..) {
                 self.settle(origin, Seq(seq), outcome, now, settled);
@@ -185,6 +177,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         // Once it is not known any more it counts still: who led before it does not come back.
         self.told = self.told.max(leader);
         if leader != self.streams_to && leader.is_some() {
+            let epoch = |leader: Option<(Term, NodeId)>| leader.map(|(term, _)| term.epoch());
+            if epoch(leader) > epoch(self.streams_to) {
+                self.origin.shard_recovered();
+            }
             self.streams_to = leader;
             self.origin.lost();
         }
@@ -342,8 +338,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         }
         // What the library refuses is late or foreign: nobody waits for an answer.
-        if let Err(Error::Forgetful { last, .. }) = self.consensus.step(message, now) {
-            self.forgot = Some(last);
+        if let Err(Error::Conflict(conflict)) = self.consensus.step(message, now) {
+            self.conflict = Some(conflict);
         }
     }
 
@@ -367,21 +363,13 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         };
         let origin = header.origin;
-        let (applied, last) = (self.state.applied().0, self.consensus.last().0);
-        let is_ahead = applied.0 < origin.0 && origin.0 <= last.0;
         match header.kind {
             Kind::Open if origin.0 == from.0 => {}
-            Kind::Numbered if self.state.origins().node(origin) == Some(from) => {}
-            // Before the first entry of the term is applied, what is open may not be known yet.
-            Kind::Numbered if self.leads.is_none() => {}
-            // Opened by an entry that others have on their disks and have applied, while this
-            // node's disk is behind: it comes first in the log.
-            Kind::Numbered if is_ahead => {}
+            Kind::Numbered if self.is_origin_of(from, origin) => {}
             Kind::Numbered => {
-                // One that has lost the lead and does not know it may not know the origin either.
-                if now.mono < self.consensus.lease_until() {
-                    mail.send(from, shard, &PeerMessage::Closed { origin });
-                }
+                self.unknown_origins.insert(from, origin);
+                // An idle leader must renew its lease before it answers.
+                self.touched = true;
                 return;
             }
             _ => return,
@@ -408,7 +396,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// What the log is told of how far entries are agreed on, when it is worth it: the next start
     /// then need not keep them all in memory until a leader says so.
     pub(crate) fn commit_to_record(&mut self) -> Option<Hard> {
-        if self.unrecorded_bytes < RECORD_BYTES || self.consensus.is_alone() {
+        self.commit_after(RECORD_BYTES)
+    }
+
+    /// The hard state to log if at least `bytes` were applied since the commit was last logged.
+    pub(crate) fn commit_after(&mut self, bytes: u64) -> Option<Hard> {
+        if self.unrecorded_bytes < bytes || self.consensus.is_alone() {
             return None;
         }
         self.unrecorded_bytes = 0;

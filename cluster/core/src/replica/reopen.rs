@@ -3,17 +3,51 @@
 //! again, so the leader opens such a stream anew.
 //!
 //! Always holds:
-//! - a stream is closed in the log first; then its node hears of it, and refuses what is in flight.
+//! - a stream is closed in the log first; then its node sends what is in flight in a new stream;
+//! - origin ids are log indexes, which a recovered shard uses again, so the leader takes a batch
+//!   only from the node that opened its origin.
 
 use super::Replica;
-use crate::ids::{Incarnation, NodeId, Now, OriginId, Seq};
+use crate::batch::{Header, Kind};
+use crate::ids::{Incarnation, Index, NodeId, Now, OriginId, Seq};
 use crate::machine::Machine;
 use crate::origin;
+use crate::peer_message::{Mail, PeerMessage};
 
 /// Streams that are to be closed by entries on their way.
 pub(super) type Reopening = Vec<(NodeId, OriginId)>;
 
 impl<M: Machine, T: Copy> Replica<M, T> {
+    /// Whether the node has opened this origin. Followers may apply the opening before a leader
+    /// with a slow disk does.
+    pub(super) fn is_origin_of(&self, node: NodeId, origin: OriginId) -> bool {
+        if origin.0 <= self.applied().0.0 {
+            return self.state.origins().node(origin) == Some(node);
+        }
+        let entry = self.consensus.entry(Index(origin.0));
+        let header = entry.and_then(|entry| Header::decode(&entry.data).ok());
+        header.is_some_and(|it| it.kind == Kind::Open && it.origin.0 == node.0)
+    }
+
+    /// Notifies nodes whose origins the log does not have. This needs the lease, because a deposed
+    /// leader does not know the origins that its successor has opened.
+    pub(super) fn close_unknown_origins(&mut self, now: Now, mail: &mut Mail) {
+        if self.unknown_origins.is_empty() || now.mono >= self.consensus.lease_until() {
+            return;
+        }
+        for (node, origin) in std::mem::take(&mut self.unknown_origins) {
+            if !self.is_origin_of(node, origin) {
+                mail.send(node, self.shard(), &PeerMessage::Closed { origin });
+            }
+        }
+    }
+
+    /// Whether the leader's own batches wait for the result of [`Self::reopen_own`].
+    pub(super) fn holds_own_stream(&self) -> bool {
+        let is_closing = || self.reopening.iter().any(|it| it.0 == self.origin.node());
+        self.origin.is_in_doubt() && (self.leads.is_none() || is_closing())
+    }
+
     /// Whether the node was told outcomes, all below `answered`, that are not in the shard's log.
     /// If so, its stream is on its way to be closed.
     pub(super) fn reopens(
@@ -39,6 +73,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// This node's own stream, once it leads.
     pub(super) fn reopen_own(&mut self, now: Now) {
+        // A recovery may have elected this replica since the stream last looked for its leader.
+        self.aim();
         let me = self.origin.node();
         let Some((origin, first)) = self.origin.standing() else {
             return;

@@ -169,6 +169,10 @@ async fn welcome(
     from: SocketAddr,
 ) -> Option<(Refusal, TlsStream<TcpStream>)> {
     let (class, said) = (hello.class, hello.incarnation);
+    let lineage = shared.options.lineage.as_ref();
+    if let Some(lineage) = lineage {
+        lineage.verify(peer.node, hello.seen);
+    }
     peer.begun().await;
     let mut reader = peer.readers[class as usize].lock().await;
     if let Err(known) = peer.met(said) {
@@ -183,6 +187,8 @@ async fn welcome(
     let welcome = Welcome {
         version: hello.version().unwrap_or(NEWEST),
         incarnation: shared.options.incarnation,
+        seen: shared.seen(peer.node),
+        start: lineage.map(|it| it.current()).unwrap_or_default(),
     };
     let reading = serve(shared.clone(), peer.clone(), class, welcome, stream, from);
     *reader = Some(shared.runtime.spawn(reading));

@@ -26,6 +26,9 @@ const ANSWERED: Duration = Duration::from_millis(200);
 /// to an operator before this.
 const AWAY_LONG: Duration = Duration::from_secs(5);
 
+/// How long a new link waits for the peer's start to reach the disk.
+const SAVE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Why a peer could not be linked, or is not any more.
 #[derive(Debug, thiserror::Error)]
 enum Fault {
@@ -327,6 +330,7 @@ async fn greet(
         to: peer.node,
         class,
         incarnation: shared.options.incarnation,
+        seen: shared.seen(peer.node),
     };
     let io = |error| Unwelcome::Frame(frame::Fault::Io(error));
     stream.write_all(&hello.encode()).await.map_err(io)?;
@@ -348,11 +352,23 @@ async fn greet(
     }
     let welcome = Welcome::decode(&payload);
     let welcome = welcome.ok_or(Unwelcome::Frame(frame::Fault::Garbled(kind)))?;
+    compare_starts(shared, peer, welcome).await;
     Ok(Connection {
         stream,
         address,
         incarnation: welcome.incarnation,
     })
+}
+
+/// Checks this node's data folder and records the peer's start, before any message is sent.
+async fn compare_starts(shared: &Shared, peer: &Peer, welcome: Welcome) {
+    let (node, Some(lineage)) = (peer.node, shared.options.lineage.clone()) else {
+        return;
+    };
+    lineage.verify(node, welcome.seen);
+    let saved = tokio::task::spawn_blocking(move || lineage.remember(node, welcome.start));
+    // A stalled disk must not keep the link down. The write then finishes in the background.
+    let _ = timeout(SAVE_TIMEOUT, saved).await;
 }
 
 /// Writes one class's messages until its connection ends or its queue is drained.

@@ -17,11 +17,12 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _
 use warren_cluster_core::ids::NodeId;
 
 use super::Class;
+use crate::local::lineage::Start;
 use crate::tls::ClusterId;
 
 /// Bytes before a frame's payload.
 pub(super) const HEAD_BYTES: usize = 5;
-/// Bytes of a greeting's payload: ours have 51, later versions may say more.
+/// Bytes of a greeting's payload: ours have 61, later versions may say more.
 pub(super) const GREETING_BYTES_LIMIT: u32 = 1 << 10;
 /// Bytes that are allocated for a frame before any of them has arrived.
 const AHEAD_BYTES_LIMIT: usize = 1 << 20;
@@ -145,6 +146,8 @@ pub(super) struct Hello {
     pub(super) to: NodeId,
     pub(super) class: Class,
     pub(super) incarnation: u64,
+    /// The latest start of the receiver that the sender has seen. Older versions omit it.
+    pub(super) seen: Start,
 }
 
 impl Hello {
@@ -157,6 +160,7 @@ impl Hello {
         payload.put_u64_le(self.to.0);
         payload.put_u8(self.class as u8);
         payload.put_u64_le(self.incarnation);
+        self.seen.encode(&mut payload);
         frame(Kind::Hello, &payload)
     }
 
@@ -171,6 +175,7 @@ impl Hello {
             to: NodeId(u64::from_le_bytes(fields.take()?)),
             class: Class::new(fields.take::<1>()?[0])?,
             incarnation: u64::from_le_bytes(fields.take()?),
+            seen: Start::decode(&mut fields.0).unwrap_or_default(),
         })
     }
 
@@ -186,13 +191,19 @@ impl Hello {
 pub(super) struct Welcome {
     pub(super) version: u16,
     pub(super) incarnation: u64,
+    /// The latest start of the receiver that the sender has seen. Older versions omit it.
+    pub(super) seen: Start,
+    /// The sender's start, which the receiver should remember. Older versions omit it.
+    pub(super) start: Start,
 }
 
 impl Welcome {
     pub(super) fn encode(self) -> Bytes {
-        let mut payload = BytesMut::with_capacity(10);
+        let mut payload = BytesMut::with_capacity(64);
         payload.put_u16_le(self.version);
         payload.put_u64_le(self.incarnation);
+        self.seen.encode(&mut payload);
+        self.start.encode(&mut payload);
         frame(Kind::Welcome, &payload)
     }
 
@@ -201,6 +212,8 @@ impl Welcome {
         Some(Self {
             version: u16::from_le_bytes(fields.take()?),
             incarnation: u64::from_le_bytes(fields.take()?),
+            seen: Start::decode(&mut fields.0).unwrap_or_default(),
+            start: Start::decode(&mut fields.0).unwrap_or_default(),
         })
     }
 }
@@ -243,6 +256,10 @@ mod tests {
             to: NodeId(2),
             class: Class::Data,
             incarnation: 77,
+            seen: Start {
+                incarnation: 3,
+                id: 4,
+            },
         }
     }
 
@@ -272,17 +289,31 @@ mod tests {
         assert_eq!(Hello::decode(&payload), Some(hello()));
         let longer = [&payload[..], b"more"].concat();
         assert_eq!(Hello::decode(&longer), Some(hello()), "a later version's");
-        for cut in 0..payload.len() {
+        let released = &payload[..45];
+        assert_eq!(
+            Hello::decode(released).map(|it| it.seen),
+            Some(Start::default())
+        );
+        for cut in 0..released.len() {
             assert_eq!(Hello::decode(&payload[..cut]), None, "{cut}");
         }
         let welcome = Welcome {
             version: 2,
             incarnation: 9,
+            seen: hello().seen,
+            start: Start {
+                incarnation: 9,
+                id: 8,
+            },
         };
         let (kind, payload) = read_all(&welcome.encode(), GREETING_BYTES_LIMIT).expect("a frame");
         assert_eq!(kind, Kind::Welcome);
         assert_eq!(Welcome::decode(&payload), Some(welcome));
-        assert_eq!(Welcome::decode(&payload[1..]), None);
+        assert_eq!(
+            Welcome::decode(&payload[..10]).map(|it| it.start),
+            Some(Start::default())
+        );
+        assert_eq!(Welcome::decode(&payload[..9]), None);
         let text = "x".repeat(5000);
         let (kind, payload) = read_all(&refused(&text), GREETING_BYTES_LIMIT).expect("a frame");
         assert_eq!((kind, payload.len()), (Kind::Refused, 1024));

@@ -41,6 +41,7 @@ use warren_cluster_core::ids::NodeId;
 pub use accept::Refusal;
 use peer::Peer;
 
+use crate::local::lineage::{Lineage, Start};
 use crate::tls::{ClusterId, Credentials};
 use crate::vital::vital;
 
@@ -84,6 +85,8 @@ impl fmt::Display for Class {
 pub struct LinkOptions {
     /// Grows with every start of this node: an older process of the same node is recognised.
     pub incarnation: u64,
+    /// The starts that the data folder knows; `None` for links without a folder.
+    pub lineage: Option<Arc<Lineage>>,
     /// Decides the jitter of reconnects.
     pub seed: u64,
     /// Bytes of control messages that may wait for a peer.
@@ -108,6 +111,7 @@ impl LinkOptions {
     pub fn new(incarnation: u64, seed: u64) -> Self {
         Self {
             incarnation,
+            lineage: None,
             seed,
             control_bytes_limit: 8 << 20,
             data_bytes_limit: 64 << 20,
@@ -354,6 +358,12 @@ impl fmt::Debug for Links {
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Changes> {
         self.changes.lock().expect("nothing panics under this lock")
+    }
+
+    /// The latest start of `peer` that this node has seen.
+    fn seen(&self, peer: NodeId) -> Start {
+        let lineage = self.options.lineage.as_ref();
+        lineage.map(|it| it.seen(peer)).unwrap_or_default()
     }
 
     fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {

@@ -83,6 +83,9 @@ pub struct RecoverRequest {
     pub last: u64,
     #[prost(uint64, tag = "4")]
     pub last_term: u64,
+    /// A replica without any state starts the shard empty.
+    #[prost(bool, tag = "5")]
+    pub may_start_empty: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoverResponse {}

@@ -213,7 +213,7 @@ impl Room<'_> {
         &self,
         name: &str,
         wanted: &QueueDefinition,
-        (draw, shards): (u64, u32),
+        (draw, shards): (u64, &dyn changes::QueueShards),
         unit: &mut UnitPlan,
     ) -> bool {
         let kind = ObjectKind::Queue;

@@ -21,7 +21,7 @@ struct World {
     local: Rows,
 }
 
-const OPTIONS: PlanOptions = PlanOptions {
+const OPTIONS: PlanOptions<'_> = PlanOptions {
     prune: false,
     resets: false,
     strict: false,
@@ -30,13 +30,13 @@ const OPTIONS: PlanOptions = PlanOptions {
         incarnation: 1,
     },
     random: 7,
-    shards: 4,
+    shards: &4,
 };
-const STRICT: PlanOptions = PlanOptions {
+const STRICT: PlanOptions<'_> = PlanOptions {
     strict: true,
     ..OPTIONS
 };
-const PRUNE: PlanOptions = PlanOptions {
+const PRUNE: PlanOptions<'_> = PlanOptions {
     prune: true,
     resets: true,
     ..OPTIONS
@@ -90,12 +90,12 @@ impl World {
         assert_eq!(self.topology.dangling().count(), 0);
     }
 
-    fn plan(&self, file: &Definitions, options: &PlanOptions) -> Plan {
+    fn plan(&self, file: &Definitions, options: &PlanOptions<'_>) -> Plan {
         plan(file, &self.topology, options)
     }
 
     /// Plans and applies; planned again, nothing is left to do.
-    fn import(&mut self, file: &Definitions, options: &PlanOptions) -> Plan {
+    fn import(&mut self, file: &Definitions, options: &PlanOptions<'_>) -> Plan {
         let plan = self.plan(file, options);
         self.apply(&plan);
         let again = self.plan(file, options);

@@ -384,7 +384,7 @@ impl World {
             let env = Env {
                 topology: &self.topology,
                 replies: &self.replies,
-                shards: 2,
+                shards: &2,
                 home: HOME,
                 definitions_valid_until: self.definitions_valid_until,
             };
@@ -410,7 +410,7 @@ impl World {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: 2,
+            shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
         };
@@ -425,7 +425,7 @@ impl World {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: 2,
+            shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
         };
@@ -447,7 +447,7 @@ impl World {
             let env = Env {
                 topology: &self.topology,
                 replies: &self.replies,
-                shards: 2,
+                shards: &2,
                 home: HOME,
                 definitions_valid_until: self.definitions_valid_until,
             };
@@ -466,7 +466,7 @@ impl World {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: 2,
+            shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
         };
@@ -479,7 +479,7 @@ impl World {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: 2,
+            shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
         };
@@ -537,7 +537,7 @@ impl World {
                 let env = Env {
                     topology: &self.topology,
                     replies: &self.replies,
-                    shards: 2,
+                    shards: &2,
                     home: HOME,
                     definitions_valid_until: self.definitions_valid_until,
                 };

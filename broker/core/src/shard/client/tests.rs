@@ -279,3 +279,19 @@ fn when_the_leaders_node_is_gone_everybody_is_told_and_nothing_is_left() {
     assert!(client.is_idle());
     assert_eq!(client.take_unsettled(), []);
 }
+
+#[test]
+fn no_old_message_id_is_claimed_or_settled_after_a_recovery() {
+    for (acknowledged, is_cancelled) in [(2, true), (3, false)] {
+        let (mut client, _) = attached(false, true);
+        client.receive(&deliver(1..=3), &mut Vec::new());
+        client.send(Seq(2), Input::Settle(settle(1, acknowledged, Verdict::Ack)));
+        assert_eq!(client.revoke_deliveries().len(), usize::from(is_cancelled));
+        assert_eq!(held(&mut client), []);
+        assert!(client.take_unsettled().is_empty());
+        assert_eq!(
+            client.receive(&deliver(1..=1), &mut Vec::new()),
+            !is_cancelled
+        );
+    }
+}

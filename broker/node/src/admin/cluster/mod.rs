@@ -45,6 +45,7 @@ const WATCHERS_LIMIT: usize = 32;
 pub(super) struct Service {
     broker: Arc<Broker>,
     watchers: Arc<Semaphore>,
+    recovering: tokio::sync::Mutex<()>,
 }
 
 impl Service {
@@ -52,6 +53,7 @@ impl Service {
         Self {
             broker,
             watchers: Arc::new(Semaphore::new(WATCHERS_LIMIT)),
+            recovering: tokio::sync::Mutex::default(),
         }
     }
 
@@ -361,6 +363,16 @@ impl Cluster for Service {
         Ok(Response::new(status::of_layout(&overview, &layout)))
     }
 
+    async fn recover_cluster(
+        &self,
+        request: Request<proto::RecoverClusterRequest>,
+    ) -> Result<Response<proto::RecoverClusterResponse>, Status> {
+        let (who, node) = (who(&request)?, self.node()?);
+        let _exclusive = recovery::exclusive(&self.recovering)?;
+        let recovered = recovery::cluster::recover(&self.broker, &node, &who, request.get_ref());
+        recovered.await.map(Response::new)
+    }
+
     async fn recover_shard(
         &self,
         request: Request<proto::RecoverShardRequest>,
@@ -374,7 +386,7 @@ impl Cluster for Service {
                 .with("node", request.node)
                 .with("confirm", request.confirm),
         );
-        let answer = recovery::recover(&node, &request).await?;
+        let answer = recovery::shard::recover(&self.broker, &node, &request).await?;
         if answer.recovered {
             let (shard, by) = (request.shard, request.node);
             tracing::warn!(%who, shard, node = by, "a shard was recovered by force");

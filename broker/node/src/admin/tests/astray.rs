@@ -111,89 +111,44 @@ fn with_token_file(config: &mut Config) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_node_that_lost_its_disk_serves_nobody_where_its_cluster_looks_for_it() {
-    let other = Node::start(with_token_file).await;
-    let member = joined(&other).await;
-    let noted = other.folder.join("token.cluster");
+async fn a_first_node_that_lost_its_disk_starts_only_with_new_cluster() {
+    let first = Node::start(with_token_file).await;
+    let member = joined(&first).await;
+    let noted = first.folder.join("token.cluster");
     eventually("the cluster is noted", async || noted.exists()).await;
-    // As when its hour is over.
-    std::fs::remove_file(token_file(&other)).expect("removes");
-    let node = Node::start(|config| config.bootstrap_token_file = Some(token_file(&other))).await;
-    let mut served = serve(&node).await;
-    assert!(served.ready().await.contains(" 200 "));
-    let mut client = greeted(served.amqp).await;
-    let _last = greeted(served.amqp).await;
-    let full = served.ready().await;
-    assert!(full.contains(" 503 "), "there is no room: {full}");
-
-    let seeker = seek(&member, &node);
-    let text = served.told().await;
-    let (foreign, own) = (other.cluster.directory(), node.cluster.directory());
-    let id = |it: &warren_cluster_core::members::Directory| {
-        let row = it.cluster.as_ref().expect("a cluster");
-        format!("{:032x}", row.value.id)
+    let mut config = Config {
+        data_dir: first.folder.join("empty"),
+        cluster: "127.0.0.1:0".parse().expect("an address"),
+        bootstrap_token_file: Some(token_file(&first)),
+        ..Config::default()
     };
+    let prepare = async |config: &Config| {
+        crate::node::cluster::prepare(config, now(), 8)
+            .await
+            .map(drop)
+    };
+    let text = prepare(&config).await.expect_err("refuses").to_string();
     for part in [
-        "node 7",
-        &id(&foreign),
-        &id(&own),
+        "token.cluster",
         "--join",
         "node remove --force",
         "--new-cluster",
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
-    timeout(WITHIN, served.accepting)
+    assert!(!config.data_dir.exists());
+    config.new_cluster = true;
+    prepare(&config).await.expect("is allowed");
+    config.new_cluster = false;
+    prepare(&config).await.expect("a later start needs no flag");
+
+    std::fs::create_dir(&config.data_dir).expect("creates");
+    std::fs::write(config.data_dir.join("astray"), "").expect("writes");
+    prepare(&config)
         .await
-        .expect("in time")
-        .expect("closes its listener");
-    let refused = TcpStream::connect(served.amqp).await;
-    assert!(refused.is_err(), "nobody listens any more");
-    let ended = timeout(WITHIN, client.read_to_end(&mut Vec::new())).await;
-    drop(ended.expect("clients that are there are sent away"));
-    assert!(!node.broker.serves());
-    assert_eq!(
-        std::fs::read_to_string(node.data().join("astray")).expect("is kept"),
-        format!("node 7 of cluster {}\n", id(&foreign)),
-    );
-    seeker.stop().await;
-    node.stop().await;
+        .expect_err("an earlier version's verdict holds");
     member.stop().await;
-    other.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn what_was_found_holds_over_restarts_until_the_operator_knows_better() {
-    let node = Node::start(|_| {}).await;
-    astray::begin(&node.broker).expect("begins");
-    assert!(!*node.broker.astray().borrow());
-    std::fs::write(node.data().join("astray"), "node 7 of cluster x\n").expect("writes");
-    let mut events = Watcher::start(&node).await;
-    astray::begin(&node.broker).expect("begins");
-    assert!(*node.broker.astray().borrow());
-    let told = events.last("cluster-mismatch").await;
-    assert!(told.text.starts_with("node 7 of cluster x is looked for"));
-    node.stop().await;
-
-    let other = Node::start(with_token_file).await;
-    // The other cluster's token is still there, and says as much.
-    let node = Node::start(|config| {
-        config.bootstrap_token_file = Some(token_file(&other));
-        config.new_cluster = true;
-    });
-    let node = node.await;
-    let noted = other.folder.join("token.cluster");
-    assert!(noted.exists());
-    let file = node.data().join("astray");
-    std::fs::write(&file, "node 7 of cluster x\n").expect("writes");
-    astray::begin(&node.broker).expect("begins");
-    assert!(
-        !file.exists() && !noted.exists(),
-        "a later start needs no flag"
-    );
-    goes_on_serving(&node, &other).await;
-    node.stop().await;
-    other.stop().await;
+    first.stop().await;
 }
 
 /// Says that another cluster's node should be where a healthy node is, which is what anybody can
@@ -207,7 +162,6 @@ async fn goes_on_serving(node: &Node, other: &Node) {
     assert!(served.ready().await.contains(" 200 "));
     drop(greeted(served.amqp).await);
     assert!(!served.accepting.is_finished());
-    assert!(!node.data().join("astray").exists());
     drop(client);
     seeker.stop().await;
 }

@@ -237,7 +237,7 @@ async fn a_lost_race_is_planned_again() {
         strict: false,
         home: node.broker.home(),
         random: 1,
-        shards: 4,
+        shards: &4,
     };
     let stale = plan(&file, &node.broker.topology(), &options);
     // Somebody is quicker with a part of it.

@@ -2,6 +2,7 @@
 //! who consents gets.
 
 use tonic::{Code, Streaming};
+use warren_broker_core::definitions::changes::queue_shard;
 
 use super::*;
 use crate::proto::admin_v1::cluster_client::ClusterClient;
@@ -286,4 +287,52 @@ async fn a_removal_from_shards_without_a_majority_names_the_queues_and_wants_for
     assert_eq!(text, "node 2 has left the cluster");
     assert_eq!(ids(&status(&mut cluster).await), [1, 3]);
     gone(nodes.remove(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_bootstrap_token_waits_for_a_majority() {
+    let mut nodes = nodes(3).await;
+    for dead in nodes.split_off(1) {
+        gone(dead).await;
+    }
+    let (first, path) = (&nodes[0], nodes[0].folder.join("token"));
+    let recovery = async {
+        let attempt = first.cluster.create_join_token(1, DAY).await;
+        assert!(attempt.is_err(), "a single attempt times out");
+        recover(&mut client(first).await, 0, 1, true)
+            .await
+            .expect("acts");
+    };
+    let (begun, ()) = tokio::join!(
+        crate::tasks::bootstrap::begin(&first.cluster, &path, None),
+        recovery
+    );
+    begun.expect("has waited");
+    assert!(path.exists());
+    gone(nodes.remove(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_without_a_survivor_starts_empty_and_new_queues_avoid_dead_shards() {
+    let mut nodes = nodes(4).await;
+    let lost = on(&shards(&mut client(&nodes[0]).await).await[1]);
+    let id = (1..=4).find(|id| !lost.contains(id)).expect("one of four");
+    let left = nodes.remove(id as usize - 1);
+    for dead in nodes {
+        gone(dead).await;
+    }
+    let mut cluster = client(&left).await;
+    recover(&mut cluster, 0, id, true).await.expect("acts");
+    let shown = recover(&mut cluster, 1, id, false).await.expect("shows");
+    assert!(
+        !shown.recovered && shown.text.contains("starts empty"),
+        "{shown:?}"
+    );
+    recover(&mut cluster, 1, id, true).await.expect("acts");
+    assert_eq!(shards(&mut cluster).await[1].leader, id);
+    eventually("new queues avoid shard 2", async || {
+        (0..8).all(|draw| queue_shard(draw, &*left.broker).0 == 1)
+    })
+    .await;
+    gone(left).await;
 }

@@ -104,8 +104,8 @@ async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
     }))
 }
 
-/// Whether clients are let in: the node has started, does not stop, is not in maintenance and not
-/// where another cluster's node should be, and there is room for one more.
+/// Whether clients are let in: the node has started, does not stop, is not in maintenance, and has
+/// room for one more.
 async fn ready_to_serve_clients(Call { broker, .. }: Call) -> Answer {
     let serves = broker.serves();
     if serves && !broker.is_full() {
@@ -113,8 +113,6 @@ async fn ready_to_serve_clients(Call { broker, .. }: Call) -> Answer {
     }
     let reason = if serves {
         "the node has as many connections as connection_max or its file descriptors allow"
-    } else if *broker.astray().borrow() {
-        "another cluster looks for one of its nodes here: the node's log says what to do"
     } else {
         "the node is starting, stopping or in maintenance mode"
     };

@@ -107,7 +107,7 @@ async fn put(call: Call, kind: PolicyKind) -> Answer {
         priority: fields.integer("priority")?.unwrap_or_default(),
         definition: fields.table("definition")?,
     };
-    let shard = changes::queue_shard(random(), call.broker.lane().shards());
+    let shard = changes::queue_shard(random(), &*call.broker);
     let change = |topology: &Topology| policies::set(topology, key, &row, shard);
     call.change(change).await?;
     answer::stored(vhost.policies().get(kind, key.name).is_some())

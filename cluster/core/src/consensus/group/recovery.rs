@@ -9,11 +9,8 @@ use raft::prelude::{ConfChangeV2, ConfState, EntryType};
 
 use super::{Group, refused};
 use crate::consensus::{Error, MemberChange, members};
-use crate::ids::ReplicaId;
+use crate::ids::{ReplicaId, Term};
 
-/// Terms that those who are lost for ever may have led in without this replica. Other nodes
-/// remember the latest that they were told of, and go by no earlier one.
-const LOST_TERMS_MAX: u64 = 1 << 20;
 /// The context of a change after which the first replica that it names is the only member.
 const ALONE: &[u8] = b"alone";
 
@@ -26,14 +23,14 @@ pub(super) struct Recovering {
 impl Group {
     /// Takes its whole log for agreed on, then becomes the only voter without asking anybody, and
     /// leads. Before the log says so on disk it has not happened. Nothing while there is a leader.
-    pub(in crate::consensus) fn recover(&mut self, first: Option<Bytes>) {
+    pub(in crate::consensus) fn recover(&mut self, term: Term, first: Option<Bytes>) {
         let raft = &mut self.node.raft;
         // A learner never forgets its leader.
         let has_heard = raft.election_elapsed < raft.election_timeout();
         if raft.state == StateRole::Leader || (has_heard && raft.leader_id != raft::INVALID_ID) {
             return;
         }
-        raft.become_follower(raft.term + LOST_TERMS_MAX, raft::INVALID_ID);
+        raft.become_follower(term.0.max(raft.term), raft::INVALID_ID);
         let last = raft.raft_log.last_index();
         raft.raft_log.commit_to(last);
         self.recovering = Some(Recovering { first });

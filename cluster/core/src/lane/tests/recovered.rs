@@ -8,6 +8,8 @@ use crate::batch::Outcome;
 use crate::consensus::MemberChange;
 use crate::ids::{NodeId, ReplicaId, ShardId};
 use crate::inbox::{Input, Recovery};
+use crate::members::Replicas;
+use crate::members::recovery::{Diagnosis, diagnose};
 use crate::rows::{Version, Write};
 
 const ROWS: ShardId = ShardId::DEFINITIONS;
@@ -27,6 +29,7 @@ fn recover(net: &mut Net, at: usize, shard: ShardId) {
     let recovery = Recovery {
         shard,
         may_leap: true,
+        may_start_empty: false,
         writes: Vec::new(),
     };
     net.input(at, Input::Recover(recovery));
@@ -272,9 +275,8 @@ fn who_remembers_later_terms_finds_the_leader_after_a_recovery() {
 /// What they had answered is lost, and with it what the next batch is to follow.
 #[test]
 fn streams_go_on_in_a_shard_that_has_lost_part_of_them() {
-    let refused = (2, Outcome::Refused);
     for before in [false, true] {
-        assert_eq!(find_recovered(before, true), [refused, stored(3)]);
+        assert_eq!(find_recovered(before, true), [stored(2), stored(3)]);
     }
 }
 
@@ -296,6 +298,146 @@ fn a_replica_that_is_to_decide_alone_goes_on_with_its_own_stream() {
         net.pass(1_000);
         let mut done = propose(&mut net, 2, 2);
         done.extend(propose(&mut net, 2, 3));
-        assert_eq!(done.last(), Some(&stored(3)), "{done:?}");
+        assert_eq!(done, [stored(2), stored(3)]);
     }
+}
+
+fn values(net: &Net, at: usize) -> Vec<u64> {
+    let mut values = net.lane(at).machine(SHARD).expect("hosted").values();
+    values.sort_unstable();
+    values
+}
+
+/// Takes one step towards an empty shard on this node.
+fn start_empty(net: &mut Net, at: usize) {
+    let (shard, replica) = (SHARD, ReplicaId::new(net.id(at), 200));
+    net.input(at, Input::AddReplica { shard, replica });
+    let recovery = Recovery {
+        shard,
+        may_leap: true,
+        may_start_empty: true,
+        writes: Vec::new(),
+    };
+    net.input(at, Input::Recover(recovery));
+    net.pass(200);
+}
+
+/// Each of three nodes has used the shard, and may have a batch in flight when it is emptied.
+#[test]
+fn an_emptied_shard_stores_every_unanswered_and_later_batch_once() {
+    for in_flight in 0..8 {
+        let mut net = cluster(6, SHARD);
+        for at in 3..6 {
+            assert_eq!(propose(&mut net, at, 1), [stored(1)]);
+        }
+        (0..3).for_each(|at| net.crash(at));
+        let mut expected = Vec::new();
+        for at in (3..6).filter(|at| (in_flight >> (at - 3)) & 1 == 1) {
+            assert_eq!(propose(&mut net, at, 10 + at as u32), []);
+            expected.push(10 + at as u64);
+        }
+        (0..3).for_each(|_| start_empty(&mut net, 3));
+        for at in 3..6 {
+            let done = propose(&mut net, at, 20 + at as u32);
+            assert!(done.iter().all(|it| it.1 == Outcome::Stored), "{done:?}");
+            expected.push(20 + at as u64);
+        }
+        assert_eq!(values(&net, 3), expected);
+
+        net.crash(3);
+        net.start(3);
+        net.link(3, 4);
+        let (shard, replica) = (SHARD, ReplicaId::new(net.id(4), 201));
+        net.input(4, Input::AddReplica { shard, replica });
+        change(&mut net, (shard, 3), MemberChange::Learner(replica));
+        assert_eq!(
+            values(&net, 4),
+            expected,
+            "after a restart, on a new replica"
+        );
+    }
+}
+
+#[test]
+fn an_empty_start_survives_a_crash_between_its_steps() {
+    let mut net = cluster(5, SHARD);
+    assert_eq!(propose(&mut net, 4, 1), [stored(1)]);
+    (0..3).for_each(|at| net.crash(at));
+    start_empty(&mut net, 3);
+    net.crash(3);
+    net.start(3);
+    net.link(3, 4);
+    assert_eq!(propose(&mut net, 4, 2), [stored(2)]);
+    assert_eq!(values(&net, 3), [2]);
+}
+
+#[test]
+fn a_batch_in_flight_that_the_survivor_has_is_not_stored_again() {
+    let mut net = cluster(4, SHARD);
+    assert_eq!(propose(&mut net, 3, 1), [stored(1)]);
+    net.mute(0, 3);
+    assert_eq!(propose(&mut net, 3, 2), []);
+    assert_eq!(values(&net, 2), [1, 2]);
+    (0..2).for_each(|at| net.crash(at));
+    net.pass(2_000);
+    recover(&mut net, 2, SHARD);
+    assert_eq!(propose(&mut net, 3, 3), [stored(2), stored(3)]);
+    assert_eq!(values(&net, 2), [1, 2, 3]);
+}
+
+/// The recovered shard gives the log indexes of the lost openings to other entries.
+#[test]
+fn streams_that_a_rollback_has_lost_do_not_collide_with_new_streams() {
+    for padding in 0..8 {
+        let mut net = cluster(5, SHARD);
+        net.held_up = Some(2);
+        (0..padding).for_each(|_| drop(propose(&mut net, 0, 0)));
+        for at in 2..5 {
+            assert_eq!(propose(&mut net, at, 1), [stored(1)]);
+        }
+        (0..2).for_each(|at| net.crash(at));
+        net.lose_held();
+        (2..5).for_each(|at| assert_eq!(propose(&mut net, at, at as u32), []));
+        recover(&mut net, 2, SHARD);
+        for at in 2..5 {
+            assert_eq!(propose(&mut net, at, 9), [stored(at as u32), stored(9)]);
+        }
+        assert_eq!(values(&net, 2), [2, 3, 4, 9, 9, 9]);
+    }
+}
+
+#[test]
+fn a_restarted_replica_knows_that_its_entries_are_committed() {
+    let mut net = cluster(3, SHARD);
+    assert_eq!(propose(&mut net, 0, 1), [stored(1)]);
+    net.pass(1_000);
+    (0..3).for_each(|at| net.crash(at));
+    net.start(1);
+    assert_eq!(values(&net, 1), [1]);
+}
+
+#[test]
+fn the_diagnosis_depends_on_the_reachable_replicas() {
+    let (mut net, replicas) = with_learner(SHARD);
+    (0..4).for_each(|at| net.unlink(at, 2));
+    propose(&mut net, 0, 1);
+    let statuses = [0, 1, 2, 3].map(|at| net.lane(at).status(SHARD).expect("hosted"));
+    let [leader, voter, behind, learner] = &statuses;
+    let (mut row, here) = (Replicas::default(), NodeId(3));
+    assert_eq!(
+        diagnose(&row, &[leader, behind], here),
+        Diagnosis::Led(NodeId(1))
+    );
+    assert_eq!(diagnose(&row, &[voter, behind], here), Diagnosis::Electing);
+    assert_eq!(diagnose(&row, &[leader], here), Diagnosis::Minority(leader));
+    assert_eq!(
+        diagnose(&row, &[behind, learner], here),
+        Diagnosis::Minority(learner)
+    );
+    assert_eq!(diagnose(&row, &[], here), Diagnosis::Lost);
+    (row.voters, row.lost) = (vec![replicas[2]], vec![replicas[3]]);
+    let resumed = diagnose(&row, &[behind, learner], here);
+    assert_eq!(resumed, Diagnosis::Minority(behind));
+    row.gone.push(replicas[3]);
+    assert_eq!(diagnose(&row, &[learner], here), Diagnosis::Lost);
 }

@@ -45,6 +45,7 @@ fn hello(cluster: ClusterId) -> Hello {
         to: NodeId(1),
         class: Class::Data,
         incarnation: 1,
+        seen: Default::default(),
     }
 }
 

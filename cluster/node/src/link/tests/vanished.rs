@@ -29,6 +29,8 @@ async fn welcomed(socket: &TcpListener, acceptor: &TlsAcceptor) -> TlsStream<Tcp
     let welcome = Welcome {
         version,
         incarnation,
+        seen: Default::default(),
+        start: Default::default(),
     };
     stream.write_all(&welcome.encode()).await.expect("sends");
     stream.flush().await.expect("sends");

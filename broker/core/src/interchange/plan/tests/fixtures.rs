@@ -56,7 +56,7 @@ fn queues_are_as_they_were_declared() {
     assert!(
         shards
             .iter()
-            .all(|shard| (1..=OPTIONS.shards).contains(shard))
+            .all(|shard| (1..=OPTIONS.shards.count()).contains(shard))
     );
     assert!(shards.len() > 1, "{shards:?}");
     assert_eq!(vhost.row().description, "Orders & invoices");

@@ -345,7 +345,7 @@ fn what_the_file_does_not_say_stays_unless_it_is_a_restore() {
     let json = r#"{"users":[{"name":"u","limits":{}}],
         "vhosts":[{"name":"q","metadata":{"default_queue_type":"undefined"}}],
         "queues":[{"name":"jobs","vhost":"q"}]}"#;
-    let imported = |json: &str, options: &PlanOptions| {
+    let imported = |json: &str, options: &PlanOptions<'_>| {
         let mut world = World::with(present);
         world.import(&read(json), options);
         let limits = world.topology.user("u").expect("it is there").row.limits;

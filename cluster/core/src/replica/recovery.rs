@@ -1,0 +1,89 @@
+//! A replica's part in the forced recovery of its shard.
+
+use super::{Head, Replica};
+use crate::batch::Batch;
+use crate::consensus::{Consensus, Error, Hard, Members, Start};
+use crate::ids::{Index, ShardId, Term, Time};
+use crate::machine::{Machine, ShardClient as _};
+
+impl<M: Machine, T: Copy> Replica<M, T> {
+    /// The time of the last applied entry.
+    pub(crate) fn applied_time(&self) -> Time {
+        self.state.time()
+    }
+
+    /// Gives a replica without any state an empty one, as if a leader had sent a checkpoint. Like
+    /// such a state, it counts only once it is on disk.
+    pub(crate) fn install_empty(&mut self, time: Time, seed: u64) -> Result<(), Error> {
+        if !self.is_here() || !self.members().voters.is_empty() || self.applied().0 > Index(0) {
+            return Ok(());
+        }
+        let term = self.recovery_term(time);
+        self.restart_consensus(term, Members::default(), seed)?;
+        self.state.restore(Head {
+            applied: (Index(1), term),
+            time,
+            ..self.head()
+        });
+        self.installed = Some(Members {
+            voters: vec![self.id()],
+            ..Members::default()
+        });
+        Ok(())
+    }
+
+    /// Continues from an installed state that is on disk, as a restart would. The leader that
+    /// should have announced this state to consensus is lost.
+    pub(crate) fn resume_from_installed(&mut self, seed: u64) -> Result<(), Error> {
+        let Some(members) = self.installed.take() else {
+            return Ok(());
+        };
+        self.installed_is_saved();
+        let term = self.consensus.hard().term.max(self.applied().1);
+        self.restart_consensus(term, members, seed)
+    }
+
+    fn restart_consensus(&mut self, term: Term, members: Members, seed: u64) -> Result<(), Error> {
+        self.appended.clear();
+        self.consensus = Consensus::new(Start {
+            replica: self.id(),
+            hard: Hard {
+                term,
+                commit: self.applied().0,
+                ..self.consensus.hard()
+            },
+            members,
+            applied: self.applied(),
+            entries: Vec::new(),
+            seed,
+            tells_commits: self.shard() == ShardId::DEFINITIONS,
+        })?;
+        Ok(())
+    }
+
+    /// Becomes the only voter, unless the replica has a leader or no state. `first` is applied
+    /// before all batches that wait for a leader.
+    pub(crate) fn recover(&mut self, first: Option<Batch>, now: Time) {
+        if self.installed.is_some() || self.members().voters.is_empty() {
+            return;
+        }
+        let first = first.map(|batch| super::sealed(batch, self.state.time()));
+        self.consensus.recover(self.recovery_term(now), first);
+    }
+
+    fn recovery_term(&self, now: Time) -> Term {
+        let told = self.told.map_or(Term(0), |(term, _)| term);
+        told.max(self.consensus.hard().term).after_recovery(now)
+    }
+
+    /// Revokes the deliveries of this node's sessions if the shard was recovered since they were
+    /// made. It must run before the claim, which would otherwise name other messages.
+    pub(crate) fn revoke_lost_deliveries(&mut self, effects: &mut Vec<M::Effect>) {
+        if let Some((term, _)) = self.leader()
+            && term.epoch() > self.client.epoch
+        {
+            self.client.epoch = term.epoch();
+            effects.extend(self.client.sessions.revoke_deliveries());
+        }
+    }
+}

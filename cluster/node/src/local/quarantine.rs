@@ -1,0 +1,39 @@
+//! Keeps a node stopped once its data is known to conflict with the cluster's (rule 4).
+//!
+//! The evidence is in the memory of other nodes. Without a record on disk, a service manager would
+//! restart the node until that evidence is gone, and the node would then vote or lose its entries.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use crate::{Error, files, vital};
+
+pub(crate) const FILE: &str = "quarantine";
+
+/// Records the cause in the data folder and ends the process.
+pub(crate) fn stop(folder: &Path, cause: &str) -> ! {
+    // Several links may find the conflict at once, and would remove each other's temporary file.
+    static WRITING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _writing = crate::peers::lock(&WRITING);
+    let (file, cause) = (folder.join(FILE), cause.to_owned());
+    // A full disk may still have room for an empty file.
+    let written = files::write(&file, cause.as_bytes()).or_else(|_| files::write(&file, b""));
+    if let Err(error) = written {
+        tracing::error!(%error, "cannot write {}: do not restart this node", file.display());
+    }
+    vital::fail(&Error::Quarantined { file, cause }.to_string())
+}
+
+/// Fails if an earlier process has quarantined the folder.
+pub(crate) fn check(folder: &Path) -> Result<(), Error> {
+    let file = folder.join(FILE);
+    match std::fs::read_to_string(&file) {
+        Ok(cause) => Err(Error::Quarantined { file, cause }),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(source) => Err(Error::Io {
+            action: "read",
+            path: file,
+            source,
+        }),
+    }
+}

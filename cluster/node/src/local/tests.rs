@@ -1,0 +1,230 @@
+//! Opening data folders that are new, locked, damaged or from an earlier version.
+
+use warren_cluster_core::ids::SegmentId;
+use warren_cluster_core::log::disk::FileName;
+
+use super::*;
+use crate::testing::Folder;
+
+#[test]
+fn a_folder_keeps_its_identity() {
+    let folder = Folder::new("identity");
+    let first = Local::open(folder.path(), 64, 1).expect("opens").identity;
+    let again = Local::open(folder.path(), 3, 1).expect("opens").identity;
+    assert_eq!(first, again);
+    assert_eq!(again.shards, 64);
+    let other = Local::open(folder.path(), 64, 2);
+    assert!(matches!(other, Err(Error::Foreign { .. })));
+}
+
+#[test]
+fn a_second_process_is_told_who_has_the_folder() {
+    let folder = Folder::new("lock");
+    let _held = Local::open(folder.path(), 64, 1).expect("opens");
+    let second = Local::open(folder.path(), 64, 1).expect_err("taken");
+    let text = second.to_string();
+    assert!(
+        text.contains(&format!("process {}", std::process::id())),
+        "{text}"
+    );
+    assert!(
+        text.contains(&folder.path().display().to_string()),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_folder_is_adopted_once() {
+    let folder = Folder::new("adopt");
+    let place = Membership {
+        cluster: ClusterId(7),
+        node: NodeId(3),
+        shards: 8,
+        replica: Some(ReplicaId::new(NodeId(3), 70)),
+        peers: vec![
+            (NodeId(1), vec!["a:1".to_owned(), "b:2".to_owned()]),
+            (NodeId(2), Vec::new()),
+        ],
+    };
+    assert_eq!(membership(folder.path()).expect("reads"), None);
+    for _ in 0..2 {
+        adopt(folder.path(), &place).expect("adopts");
+        let found = membership(folder.path()).expect("reads");
+        assert_eq!(found.as_ref(), Some(&place));
+    }
+    let other = Membership {
+        node: NodeId(4),
+        ..place.clone()
+    };
+    let error = adopt(folder.path(), &other).expect_err("another node's");
+    assert!(error.to_string().contains("node 3"), "{error}");
+    let mut starts = Vec::new();
+    for _ in 0..3 {
+        let local = Local::open(folder.path(), 64, 1).expect("opens");
+        assert_eq!((local.identity.node, local.identity.shards), (NodeId(3), 8));
+        assert_eq!(local.peers(), place.peers);
+        starts.push(local.incarnation);
+    }
+    assert_eq!(starts, [1, 2, 3]);
+    let local = Local::open(folder.path(), 64, 1).expect("opens");
+    local.remember(&place.peers[..1]);
+    assert_eq!(local.peers(), place.peers[..1]);
+    let error = membership(folder.path()).expect_err("in use");
+    assert!(matches!(error, Error::Locked { .. }), "{error}");
+}
+
+/// What a folder without a record has: all that programs before it wrote.
+fn forget_record(folder: &Folder) {
+    fs::remove_file(folder.path().join(record::FILE)).expect("removes");
+}
+
+fn write_log(folder: &Folder) {
+    let segment = FileName::Segment(SegmentId(1)).to_string();
+    fs::write(log::folder(folder.path()).join(segment), "").expect("writes");
+}
+
+#[test]
+fn a_log_that_was_there_is_missed() {
+    let folder = Folder::new("no-log");
+    let open = || Local::open(folder.path(), 64, 1);
+    let path = log::folder(folder.path());
+    let missed = || {
+        let error = open().expect_err("its log is missing");
+        assert!(matches!(error, Error::LogMissing { .. }), "{error}");
+        let text = error.to_string();
+        assert!(text.contains(&path.display().to_string()), "{text}");
+    };
+    drop(open().expect("opens"));
+    drop(open().expect("opens, though nothing was written yet"));
+    write_log(&folder);
+    let mounted = folder.path().join("elsewhere");
+    fs::rename(&path, &mounted).expect("moves");
+    missed();
+    assert!(!path.exists(), "it stays as it is");
+    fs::create_dir(&path).expect("makes what is mounted over");
+    missed();
+    fs::remove_dir(&path).expect("removes");
+    fs::rename(&mounted, &path).expect("moves back");
+    assert_eq!(open().expect("opens").incarnation, 3);
+}
+
+#[test]
+fn a_first_start_that_was_cut_short_goes_on() {
+    let folder = Folder::new("cut-short");
+    log::make(folder.path()).expect("makes");
+    let open = || Local::open(folder.path(), 64, 1).expect("opens").identity;
+    let identity = open();
+    let before = record::read(folder.path()).expect("reads").expect("there");
+    let has_log = false;
+    let starts = before.starts + 1;
+    let record = Record {
+        has_log,
+        starts,
+        ..before
+    };
+    record::write(folder.path(), &record).expect("writes");
+    fs::remove_dir_all(log::folder(folder.path())).expect("removes");
+    assert_eq!(open(), identity);
+}
+
+#[test]
+fn a_start_that_the_store_has_lost_does_not_come_twice() {
+    let folder = Folder::new("starts");
+    let open = || Local::open(folder.path(), 64, 1).expect("opens");
+    let (identity, first) = {
+        let local = open();
+        (local.identity, local.incarnation)
+    };
+    let store = folder.path().join(STORE);
+    let kept = folder.path().join("kept");
+    fs::rename(&store, &kept).expect("moves");
+    assert_eq!(open().incarnation, first + 1);
+    fs::remove_dir_all(&store).expect("removes");
+    fs::rename(&kept, &store).expect("moves back");
+    let third = open();
+    assert_eq!((third.identity, third.incarnation), (identity, first + 2));
+    drop(third);
+    forget_record(&folder);
+    let fourth = open();
+    assert_eq!(fourth.identity, identity);
+    assert_eq!(fourth.incarnation, first + 3 + STARTS_LOST_MAX);
+    assert_eq!(
+        fourth.next_incarnation().expect("counts"),
+        fourth.incarnation + 1
+    );
+}
+
+#[test]
+fn a_damaged_store_is_made_anew_where_a_record_says_whose_it_is() {
+    let folder = Folder::new("damaged");
+    let identity = Local::open(folder.path(), 64, 1).expect("opens").identity;
+    write_log(&folder);
+    let cut = || {
+        let path = folder.path().join(STORE).join("db");
+        File::options()
+            .write(true)
+            .open(path)
+            .and_then(|file| file.set_len(0))
+            .expect("cuts");
+    };
+    cut();
+    let again = Local::open(folder.path(), 64, 1).expect("opens");
+    assert_eq!((again.identity, again.incarnation), (identity, 2));
+    drop(again);
+    forget_record(&folder);
+    cut();
+    assert!(Local::open(folder.path(), 64, 1).is_err(), "whose log?");
+}
+
+/// A folder of the released version has no record: nothing else says whose its log is.
+#[test]
+fn a_store_opens_whose_process_was_killed_as_it_wrote() {
+    let folder = Folder::new("unfinished");
+    let identity = Local::open(folder.path(), 64, 1).expect("opens").identity;
+    write_log(&folder);
+    forget_record(&folder);
+    let unfinished = folder
+        .path()
+        .join(STORE)
+        .join("snap.00000000000000BB.generating");
+    fs::write(unfinished, "").expect("writes");
+    let again = Local::open(folder.path(), 64, 1).expect("opens");
+    assert_eq!(again.identity, identity);
+}
+
+#[test]
+fn a_store_that_finds_no_room_is_done_without() {
+    let folder = Folder::new("no-store");
+    let open = || Local::open(folder.path(), 64, 1);
+    let identity = open().expect("opens").identity;
+    let store = folder.path().join(STORE);
+    fs::remove_dir_all(&store).expect("removes");
+    // Whatever is to be made there fails, as on a full disk.
+    std::os::unix::fs::symlink("/proc/none", &store).expect("links");
+    let without = open().expect("opens");
+    assert_eq!((without.identity, without.incarnation), (identity, 2));
+    without.remember(&[(NodeId(2), vec!["a:1".to_owned()])]);
+    assert_eq!(without.peers(), []);
+    assert_eq!(without.next_incarnation().expect("counts"), 3);
+    drop(without);
+    let place = membership(folder.path()).expect("reads").expect("known");
+    assert_eq!(place.node, identity.node);
+    fs::remove_file(&store).expect("removes");
+    let again = open().expect("opens");
+    assert_eq!((again.identity, again.incarnation), (identity, 4));
+    again.remember(&[(NodeId(2), vec!["a:1".to_owned()])]);
+    assert_eq!(again.peers().len(), 1);
+    drop(again);
+    forget_record(&folder);
+    fs::remove_dir_all(&store).expect("removes");
+    std::os::unix::fs::symlink("/proc/none", &store).expect("links");
+    assert!(open().is_err(), "nothing says whose it is");
+}
+
+#[test]
+fn an_unreadable_identity_is_refused() {
+    assert_eq!(decode(b"short"), None);
+    assert_eq!(decode(&[9; IDENTITY_BYTES]), None);
+    assert_eq!(decode_peers(&[PEERS_VERSION, 1, 2]), None);
+    assert_eq!(decode_peers(&[]), None);
+}
