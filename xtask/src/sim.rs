@@ -52,6 +52,10 @@ pub(crate) const BREAKS: &[(&str, bool)] = &[
     ("copies_not_awaited", false),
     ("unplaced_is_dropped", false),
     ("turned_away_stays", false),
+    ("refusal_ignored", false),
+    ("discard_not_counted", false),
+    ("letters_exceed_limit", false),
+    ("new_leader_admits_all", true),
 ];
 /// Tells this program that it stands in for the compiler.
 const COMPILER_VARIABLE: &str = "WARREN_BREAKS";

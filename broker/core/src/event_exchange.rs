@@ -32,7 +32,7 @@ pub fn is_heard(topology: &Topology) -> bool {
 }
 
 /// The number of batches that nobody waits for.
-const NOBODYS: u64 = u64::MAX;
+pub(crate) const NOBODYS: u64 = u64::MAX;
 
 /// Makes a message of an event, for the queues that want it. `now`: milliseconds since 1970.
 pub fn tell(topology: &Topology, key: &str, headers: FieldTable, now: u64, work: &mut Work) {

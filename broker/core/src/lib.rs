@@ -5,6 +5,7 @@
 
 pub mod auth;
 pub mod definitions;
+pub mod discards;
 pub mod dispatch;
 pub mod event_exchange;
 pub mod exception;

@@ -4,6 +4,8 @@
 //! properties length u32, then exchange, routing key, properties (AMQP's wire form: flags and
 //! fields) and the body to the end.
 
+use std::borrow::Cow;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -194,6 +196,46 @@ pub fn has_died(message: &[u8]) -> bool {
     let parts = Parts::decode(message).unwrap_or_default();
     let headers = Properties::from_raw(parts.properties).headers();
     headers.is_some_and(|headers| matches!(headers.get(DEATHS.as_bytes()), Ok(Some(_))))
+}
+
+/// A property flag that AMQP leaves unused and that no client can set. It marks stored properties
+/// whose `BCC` header is kept for dead-lettering and must be removed before delivery.
+const HIDES_BCC: u8 = 0b10;
+
+/// Whether the properties have a hidden `BCC` header.
+#[inline]
+#[must_use]
+pub fn hides_bcc(properties: &[u8]) -> bool {
+    properties.get(1).is_some_and(|it| it & HIDES_BCC != 0)
+}
+
+/// Marks the `BCC` header as hidden if `hides` is true. Editing properties removes the mark.
+#[must_use]
+pub fn hiding_bcc(mut properties: Vec<u8>, hides: bool) -> Vec<u8> {
+    if hides && let Some(flags) = properties.get_mut(1) {
+        *flags |= HIDES_BCC;
+    }
+    properties
+}
+
+/// The properties without the `BCC` header, or `None` if they have no headers.
+#[cold]
+#[must_use]
+pub fn without_bcc(properties: Properties<'_>) -> Option<Vec<u8>> {
+    let mut kept = Vec::new();
+    properties.headers()?.copy_without(b"BCC", &mut kept).ok()?;
+    Some(properties.edit().headers(Table::from_raw(&kept)).finish())
+}
+
+/// Stored properties as a client may see them.
+#[inline]
+#[must_use]
+pub fn visible(properties: &[u8]) -> Cow<'_, [u8]> {
+    if hides_bcc(properties) {
+        Cow::Owned(without_bcc(Properties::from_raw(properties)).unwrap_or_default())
+    } else {
+        Cow::Borrowed(properties)
+    }
 }
 
 /// The deaths of a dead letter.

@@ -95,6 +95,14 @@ impl Batch {
         }
     }
 
+    /// A batch of one encoded command.
+    #[must_use]
+    pub fn of(command: &[u8]) -> Self {
+        let mut batch = Self::new(command.len());
+        batch.push(|out| out.extend_from_slice(command));
+        batch
+    }
+
     /// Appends one command that `write` encodes.
     pub fn push(&mut self, write: impl FnOnce(&mut BytesMut)) {
         if self.bytes.is_empty() {

@@ -73,13 +73,15 @@ pub struct Allowance {
 }
 
 /// A leader's decision about a batch, before the batch is in the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
     Accept,
     /// The batch has no effect, and its outcome is [`crate::batch::Outcome::Refused`].
     Refuse,
     /// The batch has no effect, but its outcome is [`crate::batch::Outcome::Stored`].
     Discard,
+    /// This one command is stored instead of the batch.
+    Replace(Bytes),
     /// The leader cannot decide yet. The batch and all later ones wait, and the machine is asked
     /// again in the shard's next step. An unlogged shard cannot wait, and accepts the batch.
     Defer,

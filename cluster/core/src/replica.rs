@@ -203,6 +203,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.propose_urgent(now);
         let batch = match self.admit(batch.commands(), batch.payload()) {
             Admission::Accept | Admission::Defer => batch,
+            Admission::Replace(command) => Batch::of(&command),
             Admission::Discard => Batch::default(),
             Admission::Refuse => return false,
         };

@@ -202,6 +202,7 @@ const TESTS: &[(&str, Test)] = tests![
     homes::who_needs_what_is_deleted_is_sent_away_everywhere,
     statistics::any_node_shows_the_queues_and_clients_of_all,
     statistics::statistics_have_one_order_of_consumers_and_sums_of_all_objects,
+    statistics::discards_and_pending_dead_letters_are_reported,
     statistics::top_draws_each_picture_over_the_last_within_its_terminal,
     statistics::prometheus_has_data_for_every_query_of_the_dashboards,
     recovery::clients_recover_by_themselves,

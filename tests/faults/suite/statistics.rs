@@ -10,7 +10,7 @@ use lapin::options::BasicAckOptions;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::admin::{metric, said};
+use crate::admin::{done, metric, said};
 use crate::broker::{Node, Process};
 use crate::client::{Client, Kind, answer};
 use crate::homes::Trio;
@@ -150,6 +150,54 @@ pub(crate) fn statistics_have_one_order_of_consumers_and_sums_of_all_objects(
             })?;
         }
     }
+    trio.stop()
+}
+
+pub(crate) fn discards_and_pending_dead_letters_are_reported(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let trio = Trio::start(context, "pending")?;
+    let source = json!({
+        "max-length": 0, "dead-letter-exchange": "", "dead-letter-routing-key": "full",
+    });
+    for (name, policy) in [
+        (
+            "full",
+            json!({ "max-length": 1, "overflow": "reject-publish" }),
+        ),
+        ("source", source),
+        ("dropping", json!({ "max-length": 0 })),
+    ] {
+        done(
+            trio.node(0),
+            &["policy", "set", name, name, &policy.to_string()],
+        )?;
+    }
+    runtime.block_on(async {
+        let client = trio.client(0).await?;
+        for queue in ["full", "source", "dropping"] {
+            client.declare(queue, Kind::Durable).await?;
+        }
+        for queue in ["source", "source", "source", "dropping"] {
+            client.publish(queue, b"message").await?;
+        }
+        anyhow::Ok(())
+    })?;
+    let expected = json!({ "/messages": 2, "/messages_ready": 0, "/messages_dlx": 2 });
+    shows(trio.node(1), "/api/queues/%2F/source", &expected)?;
+    for (name, count) in [
+        ("rabbitmq_queue_messages", 3),
+        ("warren_dead_letters_pending", 2),
+    ] {
+        system::until(name, LIMIT, || Ok(sum(&trio, "/metrics", name)? == count))?;
+    }
+    system::until("the discard", LIMIT, || {
+        Ok(sum(&trio, "/metrics", "warren_messages_discarded_total")? > 0)
+    })?;
+    system::until("the list", LIMIT, || {
+        Ok(done(trio.node(0), &["queue", "list"])?.contains("source (2 pending dead letters)"))
+    })?;
     trio.stop()
 }
 

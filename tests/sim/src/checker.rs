@@ -14,6 +14,7 @@ use crate::client::{has_priorities, is_passing};
 use crate::policies::Policy;
 use crate::rng::Rng;
 
+mod discards;
 mod doubts;
 mod lengths;
 mod letters;
@@ -84,6 +85,8 @@ pub struct Names {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Fate {
     confirmed: bool,
+    /// It was published without confirms, and the broker reported no error.
+    accepted: bool,
     refused: bool,
     /// Its dead letter says that a full queue did not let it in.
     is_turned_away: bool,
@@ -137,6 +140,7 @@ pub struct Checker {
     /// The same of priorities, by (consumer, queue).
     ranks: BTreeMap<(u64, u32), ranks::Newest>,
     lengths: lengths::Lengths,
+    counters: discards::Counters,
     remembered: remembered::Remembered,
     /// Queues whose declare was answered, and whether they may go with the node.
     declared: BTreeMap<u32, bool>,
@@ -658,6 +662,7 @@ impl Checker {
             .map(|(key, fate)| format!("{key:?} was confirmed and is gone ({fate:?})"))
             .collect();
         if lost.len() <= self.damaged.len() {
+            self.check_discards(may_expire);
             return;
         }
         for text in lost.into_iter().take(10) {

@@ -33,8 +33,8 @@ mod queue_spec;
 pub(crate) use churn::is_passing;
 pub use queue_spec::QueueSpec;
 pub(crate) use queue_spec::{
-    CHANGING, HOLDING, LETTERS, PRIORITY_MAX, VALUES_MAX, has_dead_letters,
-    has_letters_by_argument, has_priorities, priority_of,
+    CAPPED_LENGTH, CHANGING, HOLDING, LETTERS, PRIORITY_MAX, VALUES_MAX, has_dead_letters,
+    has_letters_by_argument, has_priorities, priority_of, rejects_publishes,
 };
 use queue_spec::{LETTERS_TAG, bind_for_letters, consume_both, declare_for_letters};
 
@@ -120,6 +120,10 @@ pub struct Client {
     /// Of these the ones that went to all queues, known to this client or not.
     to_all: BTreeSet<u64>,
     publish_number: u64,
+    /// Of a publisher without confirms: the last publish before each unanswered barrier.
+    barriers: Option<VecDeque<u64>>,
+    /// It also sends bursts to the capped queue.
+    floods: bool,
     delivering: Option<Delivering>,
     body: Vec<u8>,
     held: VecDeque<(u64, MessageKey)>,
@@ -175,6 +179,8 @@ impl Client {
             unconfirmed: BTreeMap::new(),
             to_all: BTreeSet::new(),
             publish_number: 0,
+            barriers: None,
+            floods: false,
             delivering: None,
             body: Vec::new(),
             held: VecDeque::new(),
@@ -395,8 +401,12 @@ impl Client {
                 let wants_options = self.detours
                     || self.delays
                     || self.chooses
+                    || self.floods
                     || matches!(self.stage, Stage::Declaring(_));
                 unknown |= wants_options && close.reply_code == ReplyCode::NotImplemented.code();
+                let has_no_confirms =
+                    self.barriers.is_some() || matches!(self.role, Role::Fleeting { .. });
+                unknown |= has_no_confirms && close.reply_code == ReplyCode::ResourceError.code();
                 checker.unavailable += u64::from(unknown);
                 if !unknown && close.reply_code != ReplyCode::ConnectionForced.code() {
                     checker.violate("wire", format!("connection closed: {close:?}"));
@@ -449,6 +459,7 @@ impl Client {
             Method::BasicGetOk(ok) => {
                 self.begin_delivery(ok.delivery_tag, ok.redelivered, false);
             }
+            Method::ExchangeDeleteOk(_) => self.passed_barrier(checker),
             Method::BasicGetEmpty(_) => self.getting = false,
             Method::BasicAck(ack) => self.confirm(ack.delivery_tag, ack.multiple, true, checker),
             Method::BasicNack(nack) => {

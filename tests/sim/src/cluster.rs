@@ -361,6 +361,7 @@ impl Cluster {
             let text = format!("node {id} turns for nothing: {}", node.state());
             self.checker.violate("rests", text);
         }
+        node.show_shards(&mut self.checker);
         self.checker.heard_of_damage(&node.take_damaged(), false);
         let mail = node.take_mail();
         let (incarnation, sent) = (node.phase(), mail.len());

@@ -403,6 +403,7 @@ impl World {
             self.checker.exchanges_went();
         }
         self.checker.heard_of_damage(&node.take_damaged(), true);
+        node.show_shards(&mut self.checker);
         self.checker.sees_length(0, node.too_long());
         for session in node.take_overdue() {
             let links = self

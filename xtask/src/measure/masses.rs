@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Child;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -21,12 +21,14 @@ use crate::run::Call;
 const TRAFFIC: &str = "perf latency --rate 1000 --producers 5 --consumers 5 --queues 5 \
                        --confirm 1000 --ack multiple:100 --prefetch 1000 --warmup 1 --time 5 \
                        --json";
-const FILL: &str =
-    "perf throughput --durable --consumers 0 --confirm 10000 --keep --json --size 16";
+const FILL: &str = "perf throughput --durable --consumers 0 --confirm 10000 --keep --json";
 /// The traffic runs, and what it is to notice has not begun.
 const WARM: Duration = Duration::from_millis(1500);
 /// After this the longest turn is one from then on.
 const FORGOTTEN: Duration = Duration::from_secs(30);
+const LETTERS: u64 = 1_000_000;
+const LETTERS_LIMIT: Duration = Duration::from_secs(600);
+const POLL: Duration = Duration::from_millis(200);
 const QUEUES: u64 = 100_000;
 const IMPORT_LIMIT: Duration = Duration::from_secs(120);
 
@@ -72,19 +74,27 @@ pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     for round in 1..=rounds {
         println!("\n# round {round} of {rounds}");
         measure(EXPIRE, &binary, &mut figures, |bench| {
-            bench.fill("ttl", 1_000_000, &["--queue-arg", "x-message-ttl=42000"])?;
+            bench.fill(
+                "ttl",
+                1_000_000,
+                &["--size", "16", "--queue-arg", "x-message-ttl=42000"],
+            )?;
             Ok(Box::new(|_| Ok(())))
         })?;
-        measure(DIE, &binary, &mut figures, |bench| {
+        let seconds = measure(DIE, &binary, &mut figures, |bench| {
             bench.fill("letters", 1, &[])?;
-            bench.fill("dead", 1_000_000, &[])?;
+            bench.fill("dead", LETTERS, &["--size", "1024"])?;
             let letters = json!({
                 "max-length": 0, "dead-letter-exchange": "", "dead-letter-routing-key": "letters-0",
             });
-            Ok(Box::new(move |bench| bench.policy("^dead-0$", &letters)))
+            Ok(Box::new(move |bench| {
+                bench.policy("^dead-0$", &letters)?;
+                bench.await_letters()
+            }))
         })?;
+        figures.add("dead letters of 1 KiB per second", LETTERS as f64 / seconds);
         measure(PURGE, &binary, &mut figures, |bench| {
-            bench.fill("purged", 10_000_000, &[])?;
+            bench.fill("purged", 10_000_000, &["--size", "16"])?;
             let purge = ["queue", "purge", "purged-0"];
             Ok(Box::new(move |bench| bench.admin.timed(&purge).map(drop)))
         })?;
@@ -108,13 +118,13 @@ pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
 /// What others are to notice.
 type Event = Box<dyn FnOnce(&Bench<'_>) -> Result<()>>;
 
-/// On a node of its own: `prepare` makes what is to go, and gives what has it go.
+/// Runs the event that `prepare` returns on a new node. Returns its duration in seconds.
 fn measure(
     names: [&'static str; 3],
     binary: &Path,
     figures: &mut Figures,
     prepare: impl FnOnce(&Bench<'_>) -> Result<Event>,
-) -> Result<()> {
+) -> Result<f64> {
     let node = Broker::warren_cluster(binary, 1)?;
     let admin = Admin::new(binary, &node);
     let bench = Bench {
@@ -125,11 +135,17 @@ fn measure(
     let event = prepare(&bench)?;
     let alone = bench.beside(|| Ok(()))?;
     thread::sleep(FORGOTTEN);
-    let beside = bench.beside(|| event(&bench))?;
+    let mut seconds = 0.0;
+    let beside = bench.beside(|| {
+        let began = Instant::now();
+        event(&bench)?;
+        seconds = began.elapsed().as_secs_f64();
+        Ok(())
+    })?;
     figures.add(names[0], beside);
     figures.add(names[1], beside / alone);
     figures.add(names[2], bench.longest_turn()? * 1e3);
-    Ok(())
+    Ok(seconds)
 }
 
 impl Bench<'_> {
@@ -139,6 +155,23 @@ impl Bench<'_> {
         let call = call.args(["--prefix", prefix, "--messages", &messages.to_string()]);
         let call = call.args(flags.iter().copied());
         call.args(["--uri", &self.node.uri]).output().map(drop)
+    }
+
+    /// Waits until all dead letters are in their queue.
+    fn await_letters(&self) -> Result<()> {
+        let began = Instant::now();
+        while field(
+            &self.admin.json(&["queue", "show", "letters-0"])?,
+            "/messages",
+        )? < LETTERS as f64
+        {
+            ensure!(
+                began.elapsed() < LETTERS_LIMIT,
+                "the dead letters did not arrive"
+            );
+            thread::sleep(POLL);
+        }
+        Ok(())
     }
 
     fn policy(&self, pattern: &str, definition: &Value) -> Result<()> {

@@ -8,6 +8,9 @@ use bytes::Bytes;
 
 /// The version of the cluster from which queues have options.
 pub const OPTIONS_SINCE: u32 = 2;
+/// The cluster version from which dead letters respect length limits and slow their publishers,
+/// and from which a stored message keeps its body size and its `BCC` keys.
+pub const LOSSLESS_SINCE: u32 = 3;
 
 const KIND: u8 = 2;
 const MESSAGE_TTL: u8 = 3;

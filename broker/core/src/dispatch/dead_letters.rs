@@ -3,19 +3,24 @@
 //! Always holds: what a client wrote into these headers counts for nothing; only what this broker
 //! wrote is read.
 
+mod first_death;
+
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use warren_cluster_core::batch::Batch;
-use warren_cluster_core::ids::{ShardId, Time};
-use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortStr, ShortString};
+use warren_cluster_core::ids::{NodeId, ShardId, Time};
+use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortStr, ShortString, Table};
 
+use crate::definitions::LOSSLESS_SINCE;
 use crate::definitions::{DeadLetterTarget, DestinationKind, HOLDING_QUEUE, OwnQueue};
 use crate::ids::QueueId;
 use crate::message::{self, DEATHS, DELAY, HELD_UNTIL, Parts};
-use crate::shard::command::{encode_enqueue, encode_letter};
+use crate::server_names;
+use crate::shard::command::{Target, WhenFull, encode_enqueue, encode_letter, encode_when_full};
 use crate::shard::effect::{DeadMessage, DeathReason, OutgoingLetter};
 use crate::shard::input::{Input, Recipient};
+use crate::topology::route::for_each_extra_key;
 use crate::topology::{Destination, Queue, RouteBuffer, Topology, Vhost};
 
 /// Letters of one process, from queues that go with it, have numbers with fewer bits than this;
@@ -39,19 +44,80 @@ const BCC: &str = "BCC";
 /// Decides where a dead message goes: nowhere where its queue, the exchange or a route is missing.
 #[must_use]
 pub fn route(topology: &Topology, dead: &DeadMessage) -> Input {
-    let found = find(topology, dead);
-    let (head, to) = found.unwrap_or_default();
-    Input::Post {
-        queue: dead.queue,
-        message: dead.id,
-        head,
-        to,
+    let (queue, message) = (dead.queue, dead.id);
+    if let Some(node) = node_to_ask(topology, dead) {
+        return Input::LookUp {
+            queue,
+            message,
+            node,
+        };
     }
+    let mut cycles = 0;
+    let (head, to) = find(topology, dead, &mut cycles).unwrap_or_default();
+    Input::Post {
+        queue,
+        message,
+        head,
+        to: targets(topology, to),
+        cycles,
+    }
+}
+
+/// The node of a server-named queue that the message names and that is not known here yet.
+fn node_to_ask(topology: &Topology, dead: &DeadMessage) -> Option<NodeId> {
+    let parts = Parts::decode(&dead.message)?;
+    let properties = Properties::from_raw(parts.properties);
+    let missing = |name: &[u8]| {
+        let node = server_names::home_of(name).filter(|it| !dead.looked_up.contains(it))?;
+        let vhost = topology.vhost(&topology.queue(dead.queue)?.vhost)?;
+        let is_live = topology.incarnation(node).is_some_and(|(_, it)| !it.fenced);
+        (is_live && vhost.queue(name).is_none()).then_some(node)
+    };
+    let mut keys = dead.targets.iter().map(|it| it.routing_key.as_deref());
+    let mut node = keys.clone().flatten().find_map(missing);
+    if keys.any(|key| key.is_none()) {
+        // A held message was routed by the same keys.
+        node = node.or_else(|| missing(parts.routing_key));
+        for_each_extra_key(properties, |key| node = node.or_else(|| missing(key)));
+    }
+    node
+}
+
+/// Gives each queue that can refuse letters its own target.
+fn targets(
+    topology: &Topology,
+    found: Vec<(ShardId, Vec<QueueId>)>,
+) -> Vec<(Target, Vec<QueueId>)> {
+    let refuses = |queue: &mut QueueId| {
+        topology.queue(*queue).is_some_and(|queue| {
+            let vhost = topology.vhost(&queue.vhost).filter(|it| it.may_refuse());
+            vhost.is_some_and(|vhost| vhost.intake(queue, None).refuses)
+        })
+    };
+    let mut to = Vec::with_capacity(found.len());
+    for (shard, mut queues) in found {
+        if topology.cluster_version() >= LOSSLESS_SINCE {
+            for queue in queues.extract_if(.., refuses) {
+                let limited = Some(queue);
+                to.push((Target { shard, limited }, vec![queue]));
+            }
+        }
+        if !queues.is_empty() {
+            to.push((shard.into(), queues));
+        }
+    }
+    to
+}
+
+/// The properties with other headers. A hidden `BCC` header stays hidden.
+fn with_headers(properties: Properties<'_>, headers: &FieldTable) -> Vec<u8> {
+    let edited = properties.edit().headers_from(headers).finish();
+    message::hiding_bcc(edited, message::hides_bcc(properties.as_bytes()))
 }
 
 type Found = (Bytes, Vec<(ShardId, Vec<QueueId>)>);
 
-fn find(topology: &Topology, dead: &DeadMessage) -> Option<Found> {
+fn find(topology: &Topology, dead: &DeadMessage, cycles: &mut u32) -> Option<Found> {
     let queue = topology.queue(dead.queue)?;
     let vhost = topology.vhost(&queue.vhost)?;
     if let Some((own, exchange)) = queue.exchange() {
@@ -62,7 +128,8 @@ fn find(topology: &Topology, dead: &DeadMessage) -> Option<Found> {
     }
     // The definitions may have another target by now, or none.
     let found = dead.targets.iter();
-    let mut found = found.filter_map(|target| find_by(topology, vhost, queue, target, dead));
+    let mut found =
+        found.filter_map(|target| find_by(topology, vhost, queue, target, dead, cycles));
     found.find(|(_, to)| !to.is_empty())
 }
 
@@ -72,18 +139,27 @@ fn find_by(
     queue: &Queue,
     target: &DeadLetterTarget,
     dead: &DeadMessage,
+    cycles: &mut u32,
 ) -> Option<Found> {
     let exchange = vhost.exchange(&target.exchange)?;
     let parts = Parts::decode(&dead.message)?;
-    let mut headers = headers(Properties::from_raw(parts.properties));
-    note_death(&mut headers, queue, dead, &parts);
-    if target.routing_key.is_some() {
-        headers.remove(CC);
-    }
-    headers.remove(BCC);
+    let keeps_bcc = target.routing_key.is_none() && message::hides_bcc(parts.properties);
+    let mut edited = None;
+    let headers = first_death::headers(&queue.name, dead, &parts).unwrap_or_else(|| {
+        let headers = edited.insert(headers(Properties::from_raw(parts.properties)));
+        note_death(headers, queue, dead, &parts);
+        if target.routing_key.is_some() {
+            headers.remove(CC);
+        }
+        if !keeps_bcc {
+            headers.remove(BCC);
+        }
+        headers.to_bytes()
+    });
     let properties = Properties::from_raw(parts.properties).edit();
     let properties = properties.remove(Property::Expiration);
-    let properties = properties.headers_from(&headers).finish();
+    let properties = properties.headers(Table::from_raw(&headers)).finish();
+    let properties = message::hiding_bcc(properties, keeps_bcc);
     let routing_key = target.routing_key.as_deref().unwrap_or(parts.routing_key);
     let mut buffer = RouteBuffer::new(dead.id.0);
     let routed = Properties::from_raw(&properties);
@@ -91,7 +167,14 @@ fn find_by(
         .route(exchange, routing_key, routed, &mut buffer)
         .ok()?;
     let found = buffer.destinations().iter();
-    let to = found.filter(|to| !is_cycle(topology, to.queue, &headers));
+    let to = found.filter(|to| {
+        let is_cycle = match &edited {
+            Some(headers) => is_cycle(topology, to.queue, headers),
+            None => to.queue == dead.queue && dead.reason != DeathReason::Rejected,
+        };
+        *cycles += u32::from(is_cycle);
+        !is_cycle
+    });
     let head = Parts {
         exchange: &target.exchange,
         routing_key,
@@ -122,18 +205,15 @@ fn find_passed(
     if !dead.was_letter {
         headers.remove(DEATHS);
     }
-    let with_headers = |headers: &FieldTable| {
-        let properties = Properties::from_raw(parts.properties).edit();
-        properties.headers_from(headers).finish()
-    };
-    let properties = with_headers(&headers);
+    let mut properties = with_headers(Properties::from_raw(parts.properties), &headers);
     let mut buffer = RouteBuffer::new(dead.id.0);
     let routed = Properties::from_raw(&properties);
     vhost
         .route_on(exchange, parts.routing_key, routed, &mut buffer)
         .ok()?;
-    headers.remove(BCC);
-    let mut properties = with_headers(&headers);
+    if !message::hides_bcc(&properties) && headers.remove(BCC).is_some() {
+        properties = with_headers(Properties::from_raw(parts.properties), &headers);
+    }
     let to = hold(
         topology,
         vhost,
@@ -184,7 +264,7 @@ fn hold(
         let mut headers = self::headers(held);
         let queue = FieldValue::Long(waiting.queue.0 as i64);
         headers.set(ShortStr::truncated(HELD_IN).to_short_string(), queue);
-        *properties = held.edit().headers_from(&headers).finish();
+        *properties = with_headers(held, &headers);
     }
     to
 }
@@ -199,7 +279,7 @@ fn without_hold(properties: Properties<'_>, queues: &[QueueId]) -> Option<Vec<u8
     for name in [HELD_FOR, HELD_UNTIL, HELD_IN] {
         headers.remove(name);
     }
-    Some(properties.edit().headers_from(&headers).finish())
+    Some(with_headers(properties, &headers))
 }
 
 /// Where a message goes that was held until its time: to the queues that have waited for it.
@@ -221,8 +301,7 @@ fn find_held(vhost: &Vhost, dead: &DeadMessage) -> Option<Found> {
     let mut to: Vec<Destination> = queues.map(|queue| queue.destination()).collect();
     to.sort_unstable();
     to.dedup();
-    let properties = Properties::from_raw(parts.properties).edit();
-    let properties = properties.headers_from(&headers).finish();
+    let properties = with_headers(Properties::from_raw(parts.properties), &headers);
     let head = Parts {
         properties: &properties,
         body: &[],
@@ -240,7 +319,7 @@ pub fn held_for(properties: Properties<'_>, queues: Vec<FieldValue>, until: u64)
     for (name, value) in values {
         headers.set(ShortStr::truncated(name).to_short_string(), value);
     }
-    properties.edit().headers_from(&headers).finish()
+    with_headers(properties, &headers)
 }
 
 fn encoded(head: &Parts<'_>) -> Bytes {
@@ -261,18 +340,22 @@ fn by_shard<'a>(found: impl Iterator<Item = &'a Destination>) -> Vec<(ShardId, V
     to
 }
 
-/// The letters as commands, without those whose queues `topology` does not have any more.
+/// The letters as commands.
 #[must_use]
 pub fn commands(
     from: ShardId,
     letters: &[OutgoingLetter],
     born: u64,
-    topology: Option<&Topology>,
+    when_full: WhenFull,
 ) -> Batch {
-    let bytes = letters.iter().map(|it| it.message.len() + it.head.len());
+    let bytes = letters
+        .iter()
+        .map(|it| it.message.len() + it.head.len() + 32);
     let mut batch = Batch::new(bytes.sum());
-    let is_there = |queue: &QueueId| topology.is_none_or(|it| it.queue(*queue).is_some());
-    for letter in letters.iter().filter(|it| it.queues.iter().any(is_there)) {
+    if when_full != WhenFull::Refuse {
+        batch.stay_alone();
+    }
+    for letter in letters {
         let (Some(head), Some(dead)) =
             (Parts::decode(&letter.head), Parts::decode(&letter.message))
         else {
@@ -291,7 +374,8 @@ pub fn commands(
         let name = (from, number);
         // Only what waited at an exchange still has one.
         let ttl = message::ttl(Properties::from_raw(parts.properties));
-        batch.push(|out| encode_letter(out, &letter.queues, name, ttl, &parts));
+        let write = |out: &mut _| encode_letter(out, &letter.queues, name, ttl, &parts);
+        batch.push(|out| encode_when_full(out, when_full, write));
     }
     batch
 }

@@ -40,6 +40,17 @@ struct Flight {
     shard: ShardId,
     done: bool,
     runs: Vec<ConfirmRun>,
+    unconfirmed: Unconfirmed,
+}
+
+/// The messages of a batch whose refusal no nack and no failed commit would report.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Unconfirmed {
+    pub publishes: u32,
+    /// Copies for the firehose.
+    pub copies: u32,
+    /// The batch is a single publish for a queue that can refuse it.
+    pub is_alone: bool,
 }
 
 #[derive(Debug)]
@@ -195,6 +206,9 @@ impl Publisher {
         let number = self.write(at, run, write);
         let mut open = self.open.swap_remove(at);
         open.batch.stay_alone();
+        self.flights[(number - self.first_number) as usize]
+            .unconfirmed
+            .is_alone = true;
         hand_over(open, work);
         number
     }
@@ -219,6 +233,8 @@ impl Publisher {
                 Some(last) if last.joins(&run) => last.count += 1,
                 _ => flight.runs.push(run),
             }
+        } else {
+            flight.unconfirmed.publishes += 1;
         }
         number
     }
@@ -230,6 +246,7 @@ impl Publisher {
             shard,
             done: false,
             runs: Vec::new(),
+            unconfirmed: Unconfirmed::default(),
         });
         self.open.push(Open {
             shard,
@@ -255,6 +272,27 @@ impl Publisher {
         if self.bytes_in_flight > self.count_at.0 {
             self.count_again();
         }
+    }
+
+    /// Appends a copy of a message, whose loss does not concern the client.
+    pub fn push_copy(
+        &mut self,
+        shard: ShardId,
+        work: &mut Work,
+        write: impl FnOnce(&mut BytesMut),
+    ) {
+        let at = self.push(shard, None, work, write) - self.first_number;
+        let unconfirmed = &mut self.flights[at as usize].unconfirmed;
+        unconfirmed.publishes -= 1;
+        unconfirmed.copies += 1;
+    }
+
+    /// The shard and the unconfirmed messages of a batch that has no outcome yet.
+    #[must_use]
+    pub fn unconfirmed(&self, number: u64) -> Option<(ShardId, Unconfirmed)> {
+        let at = usize::try_from(number.checked_sub(self.first_number)?).ok()?;
+        let flight = self.flights.get(at).filter(|flight| !flight.done)?;
+        Some((flight.shard, flight.unconfirmed))
     }
 
     /// A batch has its outcome; gives the publishes that waited for it.

@@ -44,6 +44,7 @@ pub fn reconcile(
                             auto_delete: row.auto_delete,
                             options: Bytes::new(),
                             version: Version(0),
+                            cluster_version: topology.cluster_version(),
                         },
                     },
                 };
@@ -66,6 +67,7 @@ pub(super) fn config(topology: &Topology, queue: &Queue) -> QueueConfig {
         auto_delete: queue.row.auto_delete,
         options: topology.options(queue).encode(),
         version: topology.version(Store::Replicated),
+        cluster_version: topology.cluster_version(),
     }
 }
 

@@ -113,11 +113,7 @@ fn announce<D: Driver>(
                 Store::Local => change.version.node().is_none_or(|node| node == home),
             }
         });
-    follow_ups.extend(batches.into_iter().map(|(shard, batch)| Input::Propose {
-        shard,
-        batch,
-        ticket: letters::NOBODYS,
-    }));
+    follow_ups.extend(letters::unawaited(batches.into_iter().collect()));
 }
 
 /// Queues of vhosts whose policies have changed are to be looked at, and all where the cluster can

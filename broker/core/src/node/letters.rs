@@ -6,9 +6,11 @@ use std::collections::VecDeque;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::inbox::Input;
 
-use super::{Driver, LaneInput};
+use super::{Driver, LaneInput, Notice};
+use crate::discards::Discard;
 use crate::dispatch::dead_letters;
 use crate::dispatch::work::Ticket;
+use crate::event_exchange;
 use crate::ids::SessionId;
 use crate::shard::effect::Effect;
 use crate::shard::input;
@@ -22,11 +24,20 @@ const STALE_MILLIS: u64 = 50;
 /// The number of batches whose outcome nobody waits for.
 const NO_BATCH: u32 = 0;
 
-/// For batches whose outcome nobody waits for.
-pub(super) const NOBODYS: Ticket = Ticket {
-    session: SENDER,
-    number: NO_BATCH as u64,
-};
+/// Proposes copies whose outcome no shard waits for. Each ticket holds the number of copies.
+pub(super) fn unawaited(copies: dead_letters::Copies) -> impl Iterator<Item = LaneInput> {
+    copies.into_iter().map(|(shard, batch)| {
+        let ticket = Ticket {
+            session: SENDER,
+            number: u64::from(batch.commands()) << 32,
+        };
+        Input::Propose {
+            shard,
+            batch,
+            ticket,
+        }
+    })
+}
 
 fn ticket(from: ShardId, batch: u32) -> Ticket {
     Ticket {
@@ -50,44 +61,41 @@ impl<'a> Letters<'a> {
         }
     }
 
-    /// True when the ticket is of a batch of letters, which were stored or refused.
-    pub(super) fn done(&mut self, ticket: Ticket, stored: bool) -> bool {
+    /// True when the ticket is of a batch of letters or of a lookup, and not of a session.
+    pub(super) fn done(&mut self, driver: &mut impl Driver, ticket: Ticket, stored: bool) -> bool {
+        if !stored && ticket.number == event_exchange::NOBODYS {
+            driver.notice(Notice::Discarded(Discard::CopyFailed, 1));
+        }
         if ticket.session != SENDER {
             return false;
         }
         let from = ShardId((ticket.number >> 32) as u32);
         let batch = ticket.number as u32;
         if batch == NO_BATCH {
+            if !stored {
+                driver.notice(Notice::Discarded(Discard::CopyFailed, ticket.number >> 32));
+            }
             return true;
         }
         self.tell(from, input::Input::Forwarded { batch, stored });
         true
     }
 
-    /// Does what an effect wants; gives back one that is about something else.
-    pub(super) fn take(&mut self, driver: &impl Driver, effect: Effect) -> Option<Effect> {
-        if let Effect::Copies {
-            from,
-            batch,
-            queue,
-            to,
-            messages,
-        } = effect
-        {
-            let batches = dead_letters::copies(&driver.topology(), queue, &to, &messages);
-            self.propose(from, batch, batches);
-            return None;
-        }
-        if !matches!(effect, Effect::Died(_) | Effect::Letters { .. }) {
-            return Some(effect);
-        }
-        let topology = self.topology.get_or_insert_with(|| {
-            let is_fresh = driver.definitions_are_fresh();
-            is_fresh.then(|| driver.topology())
-        });
+    /// Carries out an effect about dead letters or copies. Returns any other effect.
+    pub(super) fn take(&mut self, driver: &mut impl Driver, effect: Effect) -> Option<Effect> {
         match effect {
+            Effect::Copies {
+                from,
+                batch,
+                queue,
+                to,
+                messages,
+            } => {
+                let batches = dead_letters::copies(&driver.topology(), queue, &to, &messages);
+                self.propose(from, batch, batches);
+            }
             Effect::Died(dead) => {
-                let input = match topology {
+                let input = match self.topology(driver) {
                     Some(topology) => dead_letters::route(topology, &dead),
                     None => input::Input::PutOff {
                         queue: dead.queue,
@@ -96,49 +104,64 @@ impl<'a> Letters<'a> {
                     },
                 };
                 self.tell(dead.shard, input);
-                None
+            }
+            Effect::CatchUp { from, node, batch } if node == driver.home().node => {
+                self.succeed(from, batch);
+            }
+            Effect::CatchUp { from, node, batch } => {
+                let ticket = ticket(from, batch);
+                self.follow_ups.push_back(Input::CatchUp { node, ticket });
             }
             Effect::Letters {
                 from,
                 to,
                 batch,
                 again,
+                when_full,
                 letters,
             } => {
-                let known = topology.as_ref().filter(|_| again);
-                let commands = dead_letters::commands(from, &letters, driver.born(), known);
-                if commands.is_empty() {
-                    let stored = true;
-                    self.tell(from, input::Input::Forwarded { batch, stored });
-                    return None;
+                // The shard of a lost node's transient queues refuses forever.
+                let queues = || letters.iter().flat_map(|it| &it.queues);
+                let are_gone = |it: &Topology| queues().all(|queue| it.queue(*queue).is_none());
+                if again && self.topology(driver).is_some_and(are_gone) {
+                    driver.notice(Notice::Discarded(
+                        Discard::QueueDeleted,
+                        queues().count() as u64,
+                    ));
+                    self.succeed(from, batch);
+                } else {
+                    let commands = dead_letters::commands(from, &letters, driver.born(), when_full);
+                    self.propose(from, batch, vec![(to, commands)]);
                 }
-                let ticket = ticket(from, batch);
-                self.follow_ups.push_back(Input::Propose {
-                    shard: to,
-                    batch: commands,
-                    ticket,
-                });
-                None
             }
-            other => Some(other),
+            other => return Some(other),
         }
+        None
     }
 
-    /// Hands copies to their shards; the last of them is waited for.
-    fn propose(&mut self, from: ShardId, batch: u32, batches: dead_letters::Copies) {
-        let count = batches.len();
-        for (at, (shard, commands)) in batches.into_iter().enumerate() {
-            let is_last = at + 1 == count;
-            self.follow_ups.push_back(Input::Propose {
-                shard,
-                batch: commands,
-                ticket: ticket(from, if is_last { batch } else { NO_BATCH }),
-            });
-        }
-        if count == 0 {
-            let stored = true;
-            self.tell(from, input::Input::Forwarded { batch, stored });
-        }
+    /// The topology, if it is fresh.
+    fn topology(&mut self, driver: &impl Driver) -> Option<&Topology> {
+        let fresh = || driver.definitions_are_fresh().then(|| driver.topology());
+        self.topology.get_or_insert_with(fresh).as_ref()
+    }
+
+    fn succeed(&mut self, from: ShardId, batch: u32) {
+        let stored = true;
+        self.tell(from, input::Input::Forwarded { batch, stored });
+    }
+
+    /// Proposes batches to their shards. The shard `from` gets the outcome of the last one.
+    fn propose(&mut self, from: ShardId, number: u32, mut batches: dead_letters::Copies) {
+        let Some((shard, batch)) = batches.pop() else {
+            return self.succeed(from, number);
+        };
+        self.follow_ups.extend(unawaited(batches));
+        let ticket = ticket(from, number);
+        self.follow_ups.push_back(Input::Propose {
+            shard,
+            batch,
+            ticket,
+        });
     }
 
     fn tell(&mut self, shard: ShardId, input: input::Input) {

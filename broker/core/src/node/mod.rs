@@ -20,6 +20,7 @@ use warren_cluster_core::inbox::{Damage, Input, Outputs};
 use warren_cluster_core::rows::{Change, Version};
 
 use crate::definitions::NodeIncarnation;
+use crate::discards::Discard;
 use crate::dispatch::work::{DirectReply, Ended, Item, Ticket};
 use crate::ids::SessionId;
 use crate::operations::cleanups::Cleanup;
@@ -117,6 +118,8 @@ pub enum Notice {
     /// This node was ruled out: its connections with exclusive queues are closed.
     Fenced,
     Damaged(Damage),
+    /// Messages were discarded that no shard and no session counts.
+    Discarded(Discard, u64),
     /// Why a row of the definitions cannot be read.
     UnreadableRow(String),
     /// What a node posted cannot be read.

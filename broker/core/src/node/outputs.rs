@@ -87,10 +87,12 @@ fn tell_sessions(
     }
     for (ticket, is_known) in outputs.caught_up.drain(..) {
         let token = Token(ticket.number);
-        run.push(ticket.session, Event::CaughtUp { token, is_known });
+        if !letters.done(run.driver, ticket, is_known) {
+            run.push(ticket.session, Event::CaughtUp { token, is_known });
+        }
     }
     for (ticket, outcome) in outputs.done.drain(..) {
-        if !letters.done(ticket, outcome.is_stored()) {
+        if !letters.done(run.driver, ticket, outcome.is_stored()) {
             let number = ticket.number;
             run.push(ticket.session, Event::Done { number, outcome });
         }

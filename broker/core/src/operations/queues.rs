@@ -223,6 +223,7 @@ impl Step<'_, '_> {
             | Reply::Counts { .. }
             | Reply::Purged { .. }
             | Reply::Recalled
+            | Reply::Pending { .. }
             | Reply::Messages(_) => 0,
         };
         Ok(self.remove_queue(queue, messages))

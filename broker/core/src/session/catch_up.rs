@@ -14,6 +14,7 @@ use warren_protocol::{Method, Properties, Property};
 use super::Session;
 use super::channel::{Channel, Wait};
 use super::common::{Common, Turn};
+use crate::discards::Discard;
 use crate::dispatch::work::Item;
 use crate::ids::Token;
 use crate::server_names;
@@ -143,6 +144,15 @@ impl Channel {
         }
     }
 
+    /// A publish without confirms named a queue whose node could not be asked.
+    #[cold]
+    pub(super) fn missed_unreachable(&self, common: &mut Common, turn: &Turn<'_, '_>) {
+        common.tally().discards[Discard::PublishFailed] += 1;
+        for asked in self.caught_up.iter().filter(|it| !it.is_known) {
+            common.missed(asked.node, turn);
+        }
+    }
+
     /// So much of what was held is done with.
     pub(super) fn replayed(&mut self, bytes: usize) {
         self.caught_up.retain_mut(|caught_up| {
@@ -178,4 +188,21 @@ pub(super) fn named_queue<'a>(method: &Method<'a>) -> Option<&'a [u8]> {
         _ => return None,
     };
     Some(name.as_bytes())
+}
+
+/// Whether a routing key may be used as a queue name. An exchange with an alternate exchange can
+/// pass it on to the default exchange, which matters only for server-generated names.
+#[inline]
+pub(super) fn names_queue(
+    exchange: &[u8],
+    key: &[u8],
+    common: &Common,
+    turn: &Turn<'_, '_>,
+) -> bool {
+    exchange.is_empty()
+        || server_names::home_of(key).is_some_and(|_| {
+            let vhost = turn.env.topology.vhost(common.vhost_name());
+            let exchange = vhost.and_then(|vhost| vhost.exchange(exchange));
+            exchange.is_some_and(|it| it.alternate().is_some())
+        })
 }

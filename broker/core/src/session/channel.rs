@@ -339,6 +339,7 @@ impl Channel {
         common.announce("channel.closed", turn, |_, headers| {
             headers.with("number", i32::from(number))
         });
+        common.count_undelivered(Some(number));
         for holding in common.holders.extract(|holding| holding.channel == number) {
             common.gone(holding.shard, holding.queue, holding.number, turn.work);
         }

@@ -134,6 +134,7 @@ impl Session {
         for shard in shards {
             turn.work.ask(shard, Input::SessionGone { session });
         }
+        common.count_undelivered(None);
         common.holders.extract(|_| true);
         common.deliveries = std::collections::VecDeque::new();
         common.routing = None;
@@ -177,6 +178,11 @@ impl Session {
             Method::ConnectionClose(_) => {
                 let deadline = turn.now.plus_millis(self.common.options.close_timeout_ms);
                 self.phase = Phase::Draining { deadline };
+                // Publishes that a full queue holds back would be lost at the deadline.
+                self.common.is_draining = true;
+                if self.common.gates.take().is_some() {
+                    self.go_on(turn);
+                }
                 self.common.publisher.flush(turn.work);
                 self.drained(turn);
                 Ok(())
@@ -221,6 +227,9 @@ impl Session {
             || self.channels.iter().any(|channel| channel.is_busy());
         if busy {
             return;
+        }
+        if let Err(fault) = self.common.check_missed(turn) {
+            return self.fail_connection(&fault, turn);
         }
         self.release_all(turn);
         // Whoever is told that the connection is closed may have others look for its queues: on

@@ -15,7 +15,9 @@ use super::holders::HolderTable;
 use super::internal::Internal;
 use super::options::{Peer, SessionOptions};
 use super::outbox::Outbox;
+use super::pending::SAMPLE_WEIGHT;
 use super::random::Random;
+use super::refusals::Missed;
 use super::tally::SessionTally;
 use crate::auth;
 use crate::definitions::changes::QueueShards;
@@ -140,6 +142,14 @@ pub(super) struct Common {
     pub(super) outbox: Outbox,
     pub(super) publisher: Publisher,
     pub(super) gates: Gates,
+    /// The weight of publishes until the next sample for [`super::pending`].
+    pub(super) until_sample: u32,
+    /// At most one entry per node and incarnation.
+    pub(super) missed: Vec<Missed>,
+    /// Batches below this number may have been written before cluster version 3.
+    pub(super) legacy_batches_end: u64,
+    /// The client has sent `connection.close`.
+    pub(super) is_draining: bool,
     pub(super) settles: SettleRuns,
     pub(super) holders: HolderTable,
     pub(super) deliveries: VecDeque<Pending>,
@@ -184,6 +194,10 @@ impl Common {
             outbox: Outbox::default(),
             publisher: Publisher::new(options.in_flight_bytes_max),
             gates: None,
+            until_sample: SAMPLE_WEIGHT,
+            missed: Vec::new(),
+            legacy_batches_end: 0,
+            is_draining: false,
             settles: SettleRuns::default(),
             holders: HolderTable::default(),
             deliveries: VecDeque::new(),

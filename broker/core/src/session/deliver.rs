@@ -20,7 +20,7 @@ use super::outbox::{BY_REFERENCE_BYTES, Outbox};
 use super::tally::Count;
 use crate::dispatch::settle::single;
 use crate::ids::{QueueId, Token};
-use crate::message::Parts;
+use crate::message::{self, Parts};
 use crate::shard::effect::Delivered;
 use crate::shard::input::{Input, Verdict};
 use warren_cluster_core::ids::ShardId;
@@ -233,7 +233,8 @@ impl Channel {
 #[cold]
 fn with_delivery_count(delivered: &Delivered) -> Delivered {
     let parts = parts(&delivered.message);
-    let known = Properties::from_raw(parts.properties);
+    let visible = message::visible(parts.properties);
+    let known = Properties::from_raw(&visible);
     let headers = known.headers();
     let headers = headers.and_then(|headers| headers.to_field_table().ok());
     let mut headers = headers.unwrap_or_default();
@@ -271,14 +272,6 @@ fn parts(message: &Bytes) -> Parts<'_> {
     Parts::decode(message).unwrap_or_default()
 }
 
-fn properties<'a>(parts: &Parts<'a>) -> Properties<'a> {
-    if parts.properties.is_empty() {
-        Properties::EMPTY
-    } else {
-        Properties::from_raw(parts.properties)
-    }
-}
-
 /// Writes one delivery to a consumer.
 #[inline]
 pub(super) fn write_delivery(
@@ -290,6 +283,7 @@ pub(super) fn write_delivery(
     delivered: &Delivered,
 ) {
     let parts = parts(&delivered.message);
+    let visible = message::visible(parts.properties);
     let deliver = Deliver {
         consumer_tag,
         delivery_tag: tag,
@@ -297,7 +291,7 @@ pub(super) fn write_delivery(
         exchange: parts.exchange,
         routing_key: parts.routing_key,
     };
-    let properties = properties(&parts);
+    let properties = Properties::from_raw(&visible);
     let out = outbox.tail();
     if parts.body.len() < BY_REFERENCE_BYTES {
         hot::encode_delivery(out, channel, &deliver, properties, parts.body, frame_max);
@@ -315,6 +309,7 @@ pub(super) fn write_delivery(
 
 fn write_get_ok(common: &mut Common, channel: u16, tag: u64, ready: u32, delivered: &Delivered) {
     let parts = parts(&delivered.message);
+    let visible = message::visible(parts.properties);
     let get_ok = GetOk {
         delivery_tag: tag,
         redelivered: delivered.redelivered,
@@ -329,7 +324,7 @@ fn write_get_ok(common: &mut Common, channel: u16, tag: u64, ready: u32, deliver
         content::encode(
             common.out(),
             channel,
-            properties(&parts),
+            Properties::from_raw(&visible),
             parts.body,
             frame_max,
         );
@@ -338,7 +333,7 @@ fn write_get_ok(common: &mut Common, channel: u16, tag: u64, ready: u32, deliver
             class_id: content::CLASS_BASIC,
             weight: 0,
             body_size: body_bytes as u64,
-            properties: properties(&parts),
+            properties: Properties::from_raw(&visible),
         };
         header.encode_frame(channel, common.out());
         write_body(

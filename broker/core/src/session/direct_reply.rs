@@ -11,11 +11,12 @@ use super::common::{Common, Pending, Turn, short};
 use super::deliver::write_delivery;
 use super::fault::Fault;
 use super::tally::{Count, NO_QUEUE};
+use crate::discards::Discard;
 use crate::dispatch::reply_address::{self, ReplyAddress};
 use crate::ids::MessageId;
 use crate::shard::effect::Delivered;
 
-/// Replies that wait for room in the outbox are dropped beyond this.
+/// Replies that wait for room in the outbox close the connection beyond this.
 const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The reply consumer of a channel.
@@ -97,6 +98,7 @@ impl Channel {
         // A node that does not know of the cluster's version yet sends what the address tells.
         let is_it = |it: &ReplyConsumer| [it.nonce, it.told].contains(&address.nonce);
         if !self.reply.as_deref().is_some_and(is_it) {
+            common.tally().discards[Discard::ConsumerGone] += 1;
             return;
         }
         self.count_out(NO_QUEUE, Count::DeliverNoAck, 1, 0);
@@ -129,14 +131,23 @@ impl Common {
         turn.env.replies.alive(address).then_some(address)
     }
 
-    /// Takes a reply for one of the channels, unless too much waits already. A single one is never
-    /// too much, whatever its size.
-    pub(super) fn take_reply(&mut self, address: ReplyAddress, message: bytes::Bytes) {
-        if self.reply_bytes > 0 && self.reply_bytes + message.len() > WAITING_BYTES_MAX {
-            return;
-        }
+    /// Takes a reply for one of the channels.
+    ///
+    /// # Errors
+    /// If too many replies are unread. A single reply is never too much, whatever its size.
+    pub(super) fn take_reply(
+        &mut self,
+        address: ReplyAddress,
+        message: bytes::Bytes,
+    ) -> Result<(), Fault> {
+        let is_first = self.reply_bytes == 0;
         self.reply_bytes += message.len();
         self.deliveries
             .push_back(Pending::Reply { address, message });
+        if is_first || self.reply_bytes <= WAITING_BYTES_MAX {
+            return Ok(());
+        }
+        let text = format!("unread direct replies exceed {WAITING_BYTES_MAX} bytes");
+        Err(Fault::new(ReplyCode::ResourceError, text))
     }
 }

@@ -13,11 +13,12 @@ use super::deliver::Written;
 use super::event::{Deletion, Event, mark, password_changed};
 use super::fault::Fault;
 use super::{Phase, Session};
+use crate::discards::Discard;
 use crate::dispatch::publish::ConfirmRun;
 use crate::dispatch::reply_address::ReplyAddress;
 use crate::ids::Token;
 use crate::operations::Response;
-use crate::shard::effect::Effect;
+use crate::shard::effect::{Effect, Reply};
 
 impl Session {
     pub(super) fn take_event(&mut self, event: Event, turn: &mut Turn<'_, '_>) {
@@ -35,8 +36,10 @@ impl Session {
             Event::Shard(effect) => self.effect(effect, turn),
             Event::TakenBack => self.taken_back(),
             Event::DirectReply { address, message } => {
-                if matches!(self.phase, Phase::Open) {
-                    self.common.take_reply(address, message);
+                if !matches!(self.phase, Phase::Open) {
+                    self.common.tally().discards[Discard::ConsumerGone] += 1;
+                } else if let Err(fault) = self.common.take_reply(address, message) {
+                    self.fail(0, &fault, turn);
                 }
             }
             Event::LoggedIn(login) => self.hear_of_login(login, turn),
@@ -142,21 +145,23 @@ impl Session {
                     channel.settled(token, common)
                 });
             }
-            Effect::Reply { token, reply, .. } => {
-                if let Some(goes_on) = self.common.take_length(token, &reply, turn) {
-                    if goes_on {
-                        self.go_on(turn);
-                    }
-                    return;
-                }
-                self.respond(token, Response::Reply(reply), turn);
-            }
+            Effect::Reply { token, reply, .. } => self.shard_replied(token, reply, turn),
             Effect::Closed { .. }
             | Effect::Dropped { .. }
             | Effect::Outdated { .. }
             | Effect::Died(_)
+            | Effect::CatchUp { .. }
             | Effect::Letters { .. }
             | Effect::Copies { .. } => {}
+        }
+    }
+
+    fn shard_replied(&mut self, token: Token, reply: Reply, turn: &mut Turn<'_, '_>) {
+        let goes_on = self.common.take_length(token, &reply, turn);
+        match goes_on.or_else(|| self.common.take_pending(token, &reply, turn.now)) {
+            Some(true) => self.go_on(turn),
+            Some(false) => {}
+            None => self.respond(token, Response::Reply(reply), turn),
         }
     }
 
@@ -220,12 +225,16 @@ impl Session {
             Outcome::Stored => false,
             Outcome::Refused => true,
         };
+        let reported = refused.then(|| self.common.batch_refused(number, turn));
         for run in self.common.publisher.done(number) {
             if let Some(channel) = self.channels.open_mut(run.channel)
                 && channel.incarnation == run.incarnation
             {
                 channel.published(&run, refused, &mut self.common);
             }
+        }
+        if let Some(Err(fault)) = reported {
+            self.fail(0, &fault, turn);
         }
         if self.common.publisher.take_freed() {
             self.common.has_room();
@@ -392,6 +401,8 @@ impl Session {
         self.common.reply_bytes -= message.len();
         if let Some(channel) = self.channels.open_mut(address.channel) {
             channel.write_reply(address, message, &mut self.common);
+        } else {
+            self.common.tally().discards[Discard::ConsumerGone] += 1;
         }
     }
 }
@@ -400,6 +411,7 @@ impl Channel {
     /// A run of its publishes has the outcome of one batch.
     fn published(&mut self, run: &ConfirmRun, refused: bool, common: &mut Common) {
         match &mut self.mode {
+            // Such publishes are in no run. `Common::batch_refused` reports their refusal.
             Mode::Plain => {}
             Mode::Confirm(confirms) if run.spread => confirms.settle_spread(run.first, refused),
             Mode::Confirm(confirms) => {

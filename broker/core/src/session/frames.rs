@@ -11,7 +11,7 @@ use warren_protocol::methods::{ChannelCloseOk, ChannelOpenOk};
 use warren_protocol::{DecodeError, FrameKind, FrameSnippet, Method, ReplyCode};
 
 use super::catch_up::named_queue;
-use super::channel::{Channel, Handled, Wait};
+use super::channel::{Channel, Handled, Mode, Wait};
 use super::channels::Slot;
 use super::common::{Common, Turn};
 use super::fault::Fault;
@@ -27,6 +27,9 @@ const CUT_BODY_BYTES: usize = 2048;
 /// delivered whole, and one that comes back. Many clients write a message without reading
 /// meanwhile, and would wait for this node as it waits for them.
 const OUTBOX_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// `tx.commit`: class and method.
+const COMMIT: [u8; 4] = [0, 90, 0, 20];
 
 /// A body frame whose first part is taken.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +68,14 @@ impl Session {
     #[inline]
     fn holds_questions(&self, turn: &Turn<'_, '_>) -> bool {
         turn.is_stale() && matches!(self.phase, Phase::Open)
+    }
+
+    /// Whether the answer to a frame depends on the definitions. A commit checks that the queues of
+    /// its messages still exist.
+    fn reads_definitions(&mut self, frame: &Frame<'_>) -> bool {
+        let commits = frame.kind == FrameKind::Method && frame.payload == COMMIT;
+        let mode = self.channels.open_mut(frame.channel).map(|it| &it.mode);
+        asks(frame) || (commits && matches!(mode, Some(Mode::Transaction(it)) if it.messages > 0))
     }
 
     /// Handles what is whole in the input; gives how much that was.
@@ -110,7 +121,9 @@ impl Session {
                     self.common.hold_up(turn);
                     return at;
                 }
-                Ok(Some((frame, _))) if self.holds_questions(turn) && asks(&frame) => {
+                Ok(Some((frame, _)))
+                    if self.holds_questions(turn) && self.reads_definitions(&frame) =>
+                {
                     self.common.hold_question(turn);
                     return at;
                 }
@@ -314,7 +327,7 @@ impl Session {
             // An alarm holds nothing that was read before it.
             if turn.is_stale() && publishes(&frame) {
                 self.common.wait_for_definitions(turn);
-            } else if turn.is_stale() && asks(&frame) {
+            } else if turn.is_stale() && self.reads_definitions(&frame) {
                 self.common.hold_question(turn);
             }
             let keep = self.common.is_held_up();

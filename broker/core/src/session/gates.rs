@@ -11,6 +11,7 @@
 use warren_cluster_core::ids::{Instant, ShardId};
 
 use super::common::{Common, Turn};
+use super::pending::Watch;
 use crate::exception::resource;
 use crate::ids::{QueueId, Token};
 use crate::shard::effect::Reply;
@@ -59,6 +60,7 @@ pub(super) type Gates = Option<Box<OpenGates>>;
 pub(super) struct OpenGates {
     gates: Vec<Gate>,
     full: Option<Full>,
+    pub(super) watch: Option<Watch>,
 }
 
 impl OpenGates {
@@ -66,15 +68,23 @@ impl OpenGates {
     #[inline]
     pub(super) fn are_shut(&self) -> bool {
         self.full.is_some_and(|full| !full.lets_one_go)
+            || self
+                .watch
+                .as_ref()
+                .is_some_and(|it| it.paused_until.is_some())
     }
 
     /// Whether some queue is full, and goes on being so.
     pub(super) fn has_full(&self) -> bool {
-        self.full.is_some()
+        self.timeout().is_some()
     }
 
     pub(super) fn timeout(&self) -> Option<Instant> {
-        self.full.map(|full| full.again)
+        let watch = self.watch.as_ref().and_then(|it| it.again);
+        watch
+            .into_iter()
+            .chain(self.full.map(|full| full.again))
+            .min()
     }
 
     fn of(&mut self, to: &Destination, limit: u64) -> &mut Gate {
@@ -100,6 +110,9 @@ impl OpenGates {
 impl Common {
     /// A message goes to a queue that slows its publishers when it has `limit` messages.
     pub(super) fn pass(&mut self, to: &Destination, limit: u64, turn: &mut Turn<'_, '_>) {
+        if self.is_draining {
+            return;
+        }
         let gates = self.gates.get_or_insert_default();
         let gate = gates.of(to, limit);
         gate.limit = limit;

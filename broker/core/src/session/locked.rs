@@ -91,7 +91,8 @@ impl Session {
         if due.take_if(|due| *due <= turn.now).is_none() {
             return;
         }
-        if let Err(fault) = self.look_at_unfinished(turn) {
+        let missed = self.common.check_missed(turn);
+        if let Err(fault) = missed.and_then(|()| self.look_at_unfinished(turn)) {
             self.fail(0, &fault, turn);
             return;
         }

@@ -34,6 +34,7 @@ mod consume;
 mod declare;
 mod deliver;
 pub mod direct_reply;
+mod enqueue;
 pub mod event;
 mod events;
 mod expiration;
@@ -50,8 +51,10 @@ mod locked;
 mod lookup;
 mod options;
 pub mod outbox;
+mod pending;
 mod publish;
 mod random;
+mod refusals;
 pub mod rights;
 pub mod room;
 mod routing;
@@ -197,8 +200,7 @@ impl Session {
         match &self.phase {
             Phase::Handshake(handshake) => Some(handshake.deadline),
             Phase::Draining { deadline } => {
-                let gates = self.common.gates.as_ref().and_then(|gates| gates.timeout());
-                let due = [Some(*deadline), gates, self.common.flow.stale];
+                let due = [Some(*deadline), self.common.flow.stale];
                 due.into_iter().flatten().min()
             }
             Phase::Closing { deadline, .. } => Some(*deadline),
@@ -256,9 +258,6 @@ impl Session {
             Phase::Draining { .. } => {
                 // What was published before the close goes its way first.
                 self.look_at_definitions(&mut turn);
-                if self.common.look_at_full(&mut turn) {
-                    self.go_on(&mut turn);
-                }
                 self.drained(&mut turn);
             }
             Phase::Open => {
@@ -266,7 +265,7 @@ impl Session {
                 self.look_at_definitions(&mut turn);
                 self.look_at_waiting(&mut turn);
                 self.common.tell_what_is_full(turn.now);
-                if self.common.look_at_full(&mut turn) {
+                if self.common.look_at_full(&mut turn) | self.common.look_at_pending(&mut turn) {
                     self.go_on(&mut turn);
                 }
             }

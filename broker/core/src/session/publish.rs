@@ -6,37 +6,29 @@
 //! - `basic.return` comes before the publish's confirm.
 
 use bytes::BytesMut;
-use smallvec::SmallVec;
-use warren_cluster_core::broken;
 use warren_protocol::frame::Frame;
 use warren_protocol::hot::{self, Return};
 use warren_protocol::methods::BasicPublish;
 use warren_protocol::{
-    ContentHeader, FieldValue, FrameKind, Properties, Property, ReplyCode, ShortStr, ShortString,
-    content, frame,
+    ContentHeader, FrameKind, Properties, Property, ReplyCode, ShortStr, ShortString, content,
+    frame,
 };
 
+use super::catch_up;
 use super::channel::{Channel, Handled, Mode};
 use super::common::{Common, Turn};
 use super::expiration::check_expiration;
 use super::fault::Fault;
 use super::room::LOOK_MILLIS;
-use super::routing::{self, Routing};
-use crate::definitions::HOLDING_QUEUE;
-use crate::dispatch::dead_letters;
-use crate::dispatch::publish::ConfirmRun;
+use super::routing::Routing;
+use crate::discards::Discard;
 use crate::dispatch::reply_address::{self, ADDRESS_PREFIX};
 use crate::dispatch::work::{DirectReply, Item};
-use crate::ids::QueueId;
-use crate::message::{self, Parts};
-use crate::shard::command::encode_enqueue;
-use crate::topology::{Destination, Intake, Vhost};
+use crate::message::Parts;
+use crate::topology::Vhost;
 
 /// Class and method id of basic.publish.
 pub(super) const PUBLISH: (u16, u16) = (60, 40);
-
-/// Most messages have no more queues.
-const FEW_QUEUES: usize = 4;
 
 /// Room for a body is taken in steps, whatever its header announces.
 const BODY_STEP_BYTES: usize = 64 * 1024;
@@ -103,8 +95,8 @@ impl Channel {
         common: &mut Common,
         turn: &mut Turn<'_, '_>,
     ) -> Result<(usize, Handled), Fault> {
-        let names_queues = publish.exchange.is_empty();
         let key = publish.routing_key.as_bytes();
+        let names_queues = catch_up::names_queue(publish.exchange.as_bytes(), key, common, turn);
         if names_queues && self.must_catch_up(key, common, turn) {
             return Ok((0, Handled::Later));
         }
@@ -383,6 +375,9 @@ impl Channel {
         let vhost = turn.vhost(common, publish.exchange)?;
         let mut routing = common.take_routing();
         let routed = routing.route(vhost, publish, properties);
+        if publish.out_of_reach && seq.is_none() {
+            self.missed_unreachable(common, turn);
+        }
         match routed {
             Ok(()) if routing.found().0.is_empty() => {
                 // Who hears of a refusal is not told that there is no such queue: it may be there.
@@ -423,7 +418,7 @@ impl Channel {
         common: &mut Common,
         turn: &mut Turn<'_, '_>,
     ) {
-        let rewritten = routing.delivered_properties(properties);
+        let rewritten = routing.stored_properties(properties, turn);
         let properties = rewritten.as_deref().unwrap_or(properties.as_bytes());
         let parts = Parts {
             exchange: publish.exchange,
@@ -437,147 +432,6 @@ impl Channel {
         self.enqueue(&parts, found, queues, asked, common, turn);
         if publish.out_of_reach {
             self.answer_at_once(seq, true, common);
-        }
-    }
-
-    /// Hands a message to the batches of its queues, of which there is one at least.
-    #[inline]
-    pub(super) fn enqueue(
-        &mut self,
-        parts: &Parts<'_>,
-        found: &[Destination],
-        queues: &mut Vec<QueueId>,
-        seq: Option<u64>,
-        common: &mut Common,
-        turn: &mut Turn<'_, '_>,
-    ) {
-        self.count_publish(parts.exchange, parts.body, found.len());
-        if !common.publisher.is_open() {
-            // A queue may take a value again whose message was acknowledged just before.
-            common.settles.flush(turn.work);
-        }
-        if turn.vhost.is_some_and(|vhost| !vhost.may_refuse()) {
-            let receivers = Receivers {
-                shared: found,
-                alone: &[],
-                held: None,
-            };
-            self.enqueue_all(parts, receivers, queues, seq, common, turn);
-        } else {
-            self.enqueue_apart(parts, found, queues, seq, common, turn);
-        }
-    }
-
-    /// The same where queues may refuse the message, and each of them gets it in a batch of its
-    /// own, or hold it, and it waits elsewhere.
-    #[inline(never)]
-    fn enqueue_apart(
-        &mut self,
-        parts: &Parts<'_>,
-        found: &[Destination],
-        queues: &mut Vec<QueueId>,
-        seq: Option<u64>,
-        common: &mut Common,
-        turn: &mut Turn<'_, '_>,
-    ) {
-        let topology = turn.env.topology;
-        let vhost = topology.vhost(common.vhost_name());
-        if vhost.is_some_and(|vhost| vhost.is_traced()) {
-            common.trace_publish(self.number, parts, found, turn);
-        }
-        let properties = Properties::from_raw(parts.properties);
-        let in_headers = vhost.filter(|_| properties.headers().is_some());
-        let waiting = in_headers.and_then(|vhost| vhost.queue(HOLDING_QUEUE));
-        let headers = properties.headers().filter(|_| waiting.is_some());
-        let mut others = SmallVec::<[Destination; FEW_QUEUES]>::new();
-        let (mut alone, mut waiting_for, mut until) = (Vec::new(), Vec::new(), 0);
-        for to in found {
-            let queue = topology.queue(to.queue);
-            let intake = vhost
-                .zip(queue)
-                .map_or_else(Intake::default, |(vhost, queue)| {
-                    vhost.intake(queue, headers)
-                });
-            if let Some(limit) = intake.slows_at {
-                common.pass(to, limit, turn);
-            }
-            match queue.zip(intake.held_until) {
-                Some((queue, time)) => {
-                    if broken!("held_goes_on") {
-                        others.push(*to);
-                    }
-                    waiting_for.push(FieldValue::LongStr(queue.name.to_vec()));
-                    until = time.max(until);
-                }
-                None if intake.refuses => alone.push(*to),
-                None => others.push(*to),
-            }
-        }
-        let is_held = !waiting_for.is_empty();
-        let held = is_held.then(|| dead_letters::held_for(properties, waiting_for, until));
-        let held = held
-            .as_deref()
-            .zip(waiting.map(|queue| queue.destination()));
-        let receivers = Receivers {
-            shared: &others,
-            alone: &alone,
-            held,
-        };
-        self.enqueue_all(parts, receivers, queues, seq, common, turn);
-    }
-
-    #[inline(always)]
-    fn enqueue_all(
-        &mut self,
-        parts: &Parts<'_>,
-        receivers: Receivers<'_>,
-        queues: &mut Vec<QueueId>,
-        seq: Option<u64>,
-        common: &mut Common,
-        turn: &mut Turn<'_, '_>,
-    ) {
-        let Receivers {
-            shared: found,
-            alone,
-            held,
-        } = receivers;
-        // Checked when it came, and not rewritten since.
-        let ttl = message::ttl(Properties::from_raw(parts.properties));
-        let apart = alone.len() + usize::from(held.is_some());
-        let batches = routing::shards(found) + apart as u32;
-        if batches > 1
-            && let Mode::Confirm(confirms) = &mut self.mode
-            && let Some(seq) = seq
-        {
-            confirms.spread(seq, batches);
-        }
-        let run = seq.map(|first| ConfirmRun {
-            channel: self.number,
-            incarnation: self.incarnation,
-            first,
-            count: 1,
-            spread: batches > 1,
-        });
-        routing::each_shard(found, queues, |shard, queues| {
-            let number = common.publisher.push(shard, run, turn.work, |out| {
-                encode_enqueue(out, queues, ttl, parts);
-            });
-            self.batches_end = self.batches_end.max(number + 1);
-        });
-        for to in alone {
-            let write = |out: &mut _| encode_enqueue(out, &[to.queue], ttl, parts);
-            let publisher = &mut common.publisher;
-            let number = publisher.push_alone(to.shard, run, turn.work, write);
-            self.batches_end = self.batches_end.max(number + 1);
-        }
-        if let Some((properties, to)) = held {
-            let parts = Parts {
-                properties,
-                ..*parts
-            };
-            let write = |out: &mut _| encode_enqueue(out, &[to.queue], None, &parts);
-            let number = common.publisher.push(to.shard, run, turn.work, write);
-            self.batches_end = self.batches_end.max(number + 1);
         }
     }
 
@@ -601,6 +455,8 @@ impl Channel {
         self.count_unroutable(publish.exchange, body, is_returned);
         if is_returned {
             write_return(common, self.number, publish, properties, body);
+        } else if !publish.out_of_reach {
+            common.tally().discards[Discard::Unroutable] += 1;
         }
     }
 
@@ -629,17 +485,6 @@ impl Channel {
             .items
             .push(Item::Reply(DirectReply { address, message }));
     }
-}
-
-/// The queues of a message.
-#[derive(Clone, Copy)]
-struct Receivers<'a> {
-    /// Those that share batches.
-    shared: &'a [Destination],
-    /// Those that share none.
-    alone: &'a [Destination],
-    /// Where it waits for others, with what properties.
-    held: Option<(&'a [u8], Destination)>,
 }
 
 /// A publish's content when all of it lies at the start of the input.

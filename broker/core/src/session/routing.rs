@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use warren_cluster_core::ids::ShardId;
-use warren_protocol::{Properties, Property, Table};
+use warren_protocol::{Properties, Property};
 
 use super::common::{Common, Turn};
 use super::fault::Fault;
@@ -13,8 +13,10 @@ use super::internal::Internal;
 use super::publish::Publish;
 use crate::auth::access::{Access, AccessCache, Resource};
 use crate::definitions::ExchangeKind;
+use crate::definitions::LOSSLESS_SINCE;
 use crate::exception::Exception;
 use crate::ids::QueueId;
+use crate::message;
 use crate::topology::route::{RouteBuffer, RouteCache, for_each_extra_key};
 use crate::topology::{Destination, Vhost};
 
@@ -116,14 +118,20 @@ impl Routing {
         (self.buffer.destinations(), &mut self.queues)
     }
 
-    /// The properties as they are delivered, if that is not as they came: without `BCC`.
-    pub(super) fn delivered_properties(&self, properties: Properties<'_>) -> Option<Vec<u8>> {
+    /// The properties to store, if they differ from the published ones: `BCC` is hidden, or removed
+    /// while a node of the cluster would deliver it.
+    pub(super) fn stored_properties(
+        &self,
+        properties: Properties<'_>,
+        turn: &Turn<'_, '_>,
+    ) -> Option<Vec<u8>> {
         if !self.buffer.has_bcc() || !properties.has(Property::Headers) {
             return None;
         }
-        let mut kept = Vec::new();
-        properties.headers()?.copy_without(b"BCC", &mut kept).ok()?;
-        Some(properties.edit().headers(Table::from_raw(&kept)).finish())
+        if turn.env.topology.cluster_version() < LOSSLESS_SINCE {
+            return message::without_bcc(properties);
+        }
+        Some(message::hiding_bcc(properties.as_bytes().to_vec(), true))
     }
 }
 

@@ -13,7 +13,8 @@ use warren_protocol::ShortString;
 
 use super::Session;
 use super::channel::{Channel, Mode};
-use super::common::{Common, short};
+use super::common::{Common, Pending, short};
+use crate::discards::{Discard, Discards};
 use crate::ids::QueueId;
 
 /// Upper bounds of the sizes of bodies, RabbitMQ's; one more bucket has the rest.
@@ -198,6 +199,7 @@ pub struct SessionTally {
     pub channels_opened: u64,
     pub channels_closed: u64,
     pub queues_declared: u64,
+    pub discards: Discards,
 }
 
 impl Channel {
@@ -270,6 +272,22 @@ impl Channel {
 }
 
 impl Common {
+    /// Counts unwritten deliveries that will not be requeued, for a closing channel or for all.
+    pub(super) fn count_undelivered(&mut self, channel: Option<u16>) {
+        let lost = self.deliveries.iter().map(|pending| match pending {
+            Pending::Messages { number, messages } => {
+                let holding = self.holders.get(*number).filter(|it| it.auto_ack);
+                let holding = holding.filter(|it| channel.is_none_or(|of| of == it.channel));
+                holding.map_or(0, |_| messages.len() as u64)
+            }
+            // A reply for a closed channel is counted when its turn comes.
+            Pending::Reply { .. } => u64::from(channel.is_none()),
+            _ => 0,
+        });
+        let lost: u64 = lost.sum();
+        self.tally().discards[Discard::ConsumerGone] += lost;
+    }
+
     pub(super) fn tally(&mut self) -> &mut SessionTally {
         self.tally.get_or_insert_default()
     }

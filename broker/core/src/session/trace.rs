@@ -8,7 +8,7 @@ use warren_protocol::{FieldTable, FieldValue, Properties};
 use super::common::{Common, Turn};
 use crate::event_exchange::{receivers, text};
 use crate::ids::QueueId;
-use crate::message::Parts;
+use crate::message::{self, Parts};
 use crate::shard::command::encode_enqueue;
 use crate::shard::effect::Delivered;
 use crate::topology::Destination;
@@ -68,7 +68,7 @@ impl Common {
             .with("routing_keys", vec![text(parts.routing_key)])
             .with(
                 "properties",
-                properties(Properties::from_raw(parts.properties)),
+                properties(Properties::from_raw(&message::visible(parts.properties))),
             )
             .with("node", turn.env.home.node.0.to_string())
             .with("vhost", self.vhost_name())
@@ -91,7 +91,7 @@ impl Common {
         };
         for to in receivers(vhost, exchange, &parts, self.random.draw()) {
             let write = |out: &mut _| encode_enqueue(out, &[to.queue], None, &parts);
-            self.publisher.push(to.shard, None, turn.work, write);
+            self.publisher.push_copy(to.shard, turn.work, write);
         }
     }
 }

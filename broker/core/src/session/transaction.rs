@@ -4,6 +4,8 @@
 //! - errors (unknown tag, missing exchange, permissions) come at once, not at the commit;
 //! - a message goes to the queues that were bound when it was published, whatever is unbound before
 //!   the commit;
+//! - if all of these queues are deleted before the commit, the message is routed again, and is
+//!   returned like any other unroutable message;
 //! - `commit-ok` comes when every publish is stored and every settle committed;
 //! - what is not committed is bounded in bytes, over all channels of the connection.
 
@@ -18,7 +20,7 @@ use super::fault::Fault;
 use super::publish::Publish;
 use super::unacked::Unacked;
 use crate::ids::{QueueId, Token};
-use crate::message::Parts;
+use crate::message::{self, Parts};
 use crate::shard::input::{Input, Verdict};
 use crate::topology::Destination;
 
@@ -190,7 +192,7 @@ impl Channel {
         let mut routing = common.take_routing();
         let mut keep = || {
             routing.route(vhost, publish, properties)?;
-            let rewritten = routing.delivered_properties(properties);
+            let rewritten = routing.stored_properties(properties, turn);
             let found: &[Destination] = match routing.found() {
                 _ if publish.is_reply() => &[],
                 (found, _) => found,
@@ -221,7 +223,8 @@ impl Channel {
         let Some(parts) = Parts::decode(&kept.message) else {
             return;
         };
-        if !kept.found.is_empty() {
+        let exists = |to: &Destination| turn.env.topology.queue(to.queue).is_some();
+        if kept.found.iter().any(exists) {
             let seq = self.issue();
             self.enqueue(&parts, &kept.found, queues, seq, common, turn);
             return;
@@ -233,13 +236,39 @@ impl Channel {
             immediate: false,
             out_of_reach: kept.out_of_reach,
         };
-        let properties = Properties::from_raw(parts.properties);
+        if !kept.found.is_empty() && self.route_again(&publish, &parts, common, turn) {
+            return;
+        }
+        let visible = message::visible(parts.properties);
+        let properties = Properties::from_raw(&visible);
         if publish.is_reply() {
             self.publish_reply(&publish, properties, parts.body, common, turn);
         } else {
             let is_returned = publish.mandatory && !publish.out_of_reach;
             self.unroutable(&publish, (properties, parts.body), is_returned, common);
         }
+    }
+
+    /// Routes a message whose queues were deleted. Returns whether another queue takes it.
+    fn route_again(
+        &mut self,
+        publish: &Publish<'_>,
+        parts: &Parts<'_>,
+        common: &mut Common,
+        turn: &mut Turn<'_, '_>,
+    ) -> bool {
+        let mut routing = common.take_routing();
+        let properties = Properties::from_raw(parts.properties);
+        let vhost = turn.vhost(common, publish.exchange);
+        let routed = vhost.and_then(|vhost| routing.route(vhost, publish, properties));
+        let (found, queues) = routing.found();
+        let is_routed = routed.is_ok() && !found.is_empty();
+        if is_routed {
+            let seq = self.issue();
+            self.enqueue(parts, found, queues, seq, common, turn);
+        }
+        common.routing = Some(routing);
+        is_routed
     }
 
     pub(super) fn tx_commit(

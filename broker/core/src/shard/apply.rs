@@ -4,9 +4,12 @@
 //! then tells the leader's half. Commands for queues that do not exist, or are closed, do nothing.
 
 use bytes::Bytes;
-use warren_cluster_core::ids::{Now, Place, Term, Time};
+use warren_cluster_core::ids::{Now, Place, ShardId, Term, Time};
 use warren_cluster_core::machine::{ApplyMeta, Context, Malformed};
 
+use super::command::WhenFull;
+use crate::definitions::LOSSLESS_SINCE;
+use crate::discards::Discard;
 use crate::ids::{Holder, MessageId, QueueId};
 use crate::message;
 use crate::shard::queue::Queue;
@@ -53,6 +56,7 @@ impl Shard {
                     queues,
                     ttl,
                     letter,
+                    when_full,
                     message,
                 } => {
                     let message = Message {
@@ -62,10 +66,11 @@ impl Shard {
                         ttl,
                         is_letter: letter.is_some(),
                     };
-                    if letter.is_none_or(|(from, number)| self.letters.take(from, number)) {
+                    if letter.is_none_or(|letter| self.is_new(letter, when_full, queues)) {
                         self.enqueue(queues, message, context);
                     }
                 }
+                Command::Upgrade { version } => self.configured.cluster = version,
                 Command::Create(create) => self.create(&create, context.now),
                 Command::Configure {
                     version,
@@ -100,11 +105,25 @@ impl Shard {
                 }
             }
         }
-        if reader.is_empty() {
-            Ok(())
-        } else {
-            Err(reader.malformed("more bytes than commands"))
+        match reader.is_empty() {
+            true => Ok(()),
+            false => Err(reader.malformed("more bytes than commands")),
         }
+    }
+
+    /// Records the number of a dead letter. Returns false if the letter has arrived before.
+    fn is_new(
+        &mut self,
+        (from, number): (ShardId, u64),
+        when_full: WhenFull,
+        queues: Queues<'_>,
+    ) -> bool {
+        if !matches!(when_full, WhenFull::Wait | WhenFull::Exceed) {
+            return self.letters.take(from, number);
+        }
+        let slot = queues.iter().next().and_then(|queue| self.slots.get(queue));
+        let open = slot.filter(|slot| !slot.queue.closed);
+        open.is_none_or(|slot| self.letters.take_for(slot.queue.id, from, number))
     }
 
     fn enqueue(
@@ -114,33 +133,37 @@ impl Shard {
         context: &mut Context<'_, Effect>,
     ) {
         let len = message.bytes.len() as u32;
+        let is_upgraded = self.configured.cluster >= LOSSLESS_SINCE;
         for id in queues.iter() {
-            let Some(at) = self.slots.find(id) else {
+            let found = self.slots.find(id);
+            let found = found.and_then(|at| Some((at, self.slots.at_mut(at)?)));
+            let Some((at, slot)) = found.filter(|(_, slot)| !slot.queue.closed) else {
+                self.tally.discards[Discard::QueueDeleted] += u64::from(self.leader.is_here());
                 continue;
             };
-            let Some(slot) = self.slots.at_mut(at) else {
-                continue;
-            };
-            if slot.queue.closed {
-                continue;
-            }
             let next = slot.queue.next;
             self.saving.before(&mut slot.queue, next..=next, context);
             if slot.queue.options.is_some()
-                && slot
-                    .queue
-                    .is_repeated(message.bytes, message.is_letter, message.time)
+                && slot.queue.is_repeated(
+                    message.bytes,
+                    message.is_letter,
+                    message.time,
+                    is_upgraded,
+                )
             {
+                self.tally.discards[Discard::Duplicate] += u64::from(self.leader.is_here());
                 continue;
             }
             let epoch = self.saving.epoch();
             let expiry = slot.queue.expiry(message.time, message.ttl, message.bytes);
-            // Without options a reference is as earlier versions know it.
+
             let (band, head) = match &slot.queue.options {
                 Some(options) if options.are_fields() => {
                     let band = slot.queue.band(message.bytes);
                     (band, message::head_len(message.bytes))
                 }
+                _ if is_upgraded => (0, message::head_len(message.bytes)),
+                // Earlier versions record no body size in a queue without options.
                 _ => (0, 0),
             };
             let id = slot.queue.enqueue(
@@ -196,6 +219,10 @@ impl Shard {
         if let Some(delivery) = slot.delivery.take() {
             delivery.end(&slot.queue, &mut self.leader.sessions, context.effects);
         }
+        if self.leader.is_here() {
+            self.tally.count_deletion(&slot.queue);
+        }
+        self.letters.forget(queue);
         slot.queue.release_all(context.bodies);
         slot.queue.bury_unposted(context.bodies);
         slot.queue.closed = true;

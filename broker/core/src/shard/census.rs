@@ -1,7 +1,9 @@
 //! What a shard's leader can say of its queues, for statistics. None of it is replicated.
 
+use warren_cluster_core::broken;
 use warren_cluster_core::ids::ShardId;
 
+use crate::discards::{Discard, Discards};
 use crate::ids::{Holder, QueueId};
 
 use super::Shard;
@@ -17,7 +19,8 @@ pub struct QueueLevels {
     pub shard: ShardId,
     pub ready: u64,
     pub unacked: u64,
-    /// Of both. Messages that came while the queue had no options count with their properties.
+    /// Of the bodies of both. Messages that an earlier version stored in a queue without options
+    /// count with their properties.
     pub bytes: u64,
     /// Of those that are ready, the ones that rest before they go out again.
     pub resting: u64,
@@ -41,6 +44,12 @@ impl QueueLevels {
         self.ready.saturating_add(self.unacked)
     }
 
+    /// All messages of the queue, including pending dead letters.
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        self.messages().saturating_add(self.dead)
+    }
+
     /// Messages that are held are taken to be as long as those that wait.
     #[must_use]
     pub fn unacked_bytes(&self) -> u64 {
@@ -62,7 +71,7 @@ impl QueueLevels {
     /// Bytes of memory that its messages take.
     #[must_use]
     pub fn memory(&self) -> u64 {
-        let references = self.messages().saturating_mul(Self::REFERENCE_BYTES);
+        let references = self.total().saturating_mul(Self::REFERENCE_BYTES);
         references.saturating_add(self.in_memory(self.bytes))
     }
 }
@@ -88,6 +97,7 @@ pub struct ShardTally {
     pub deaths: [[[u64; DeathReason::ALL.len()]; 3]; 2],
     /// Dead messages of queues with [`Strategy::AtLeastOnce`] whose letters have all arrived.
     pub deaths_confirmed: u64,
+    pub discards: Discards,
 }
 
 impl ShardTally {
@@ -97,6 +107,9 @@ impl ShardTally {
         self.queues_created += growth(before.queues_created, now.queues_created);
         self.queues_deleted += growth(before.queues_deleted, now.queues_deleted);
         self.deaths_confirmed += growth(before.deaths_confirmed, now.deaths_confirmed);
+        for reason in Discard::ALL {
+            self.discards[reason] += growth(before.discards[reason], now.discards[reason]);
+        }
         let [before, now] = [before, now].map(|it| it.deaths.as_flattened().as_flattened());
         let sums = self.deaths.as_flattened_mut().as_flattened_mut();
         for (sum, (before, now)) in sums.iter_mut().zip(before.iter().zip(now)) {
@@ -108,7 +121,22 @@ impl ShardTally {
         if let Some(strategy) = Strategy::of(queue) {
             let of_kind = &mut self.deaths[usize::from(queue.is_quorum())];
             of_kind[strategy as usize][reason as usize] += messages;
+            if strategy == Strategy::Disabled && !broken!("discard_not_counted") {
+                let reason = match reason {
+                    DeathReason::Rejected => Discard::Rejected,
+                    DeathReason::Expired => Discard::Expired,
+                    DeathReason::MaxLength => Discard::MaxLength,
+                    DeathReason::DeliveryLimit => Discard::DeliveryLimit,
+                };
+                self.discards[reason] += messages;
+            }
         }
+    }
+
+    /// Counts the messages that are deleted with their queue. Routed dead letters are still sent.
+    pub(super) fn count_deletion(&mut self, queue: &Queue) {
+        let unrouted = queue.dead().map_or(0, |dead| dead.unposted);
+        self.discards[Discard::QueueDeleted] += queue.messages.len() + unrouted;
     }
 
     pub(super) fn count_arrival(&mut self, queue: &Queue) {

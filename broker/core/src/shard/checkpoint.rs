@@ -15,6 +15,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::machine::{CheckpointWriter, Context, Malformed};
 use warren_cluster_core::rows::Version;
 
+use super::configure::Configured;
 use crate::definitions::{DeadLetterTarget, QueueOptions};
 use crate::ids::{Holder, QueueId, SessionId};
 use crate::shard::queue::blocks::{BLOCK_IDS, Block, Blocks};
@@ -50,6 +51,10 @@ const LETTER: u8 = 7;
 const CONFIGURED: u8 = 8;
 /// What a queue remembers of messages that it has taken: from which entry on, and how many.
 const SEEN: u8 = 9;
+/// The cluster version whose rules the shard applies.
+const UPGRADED: u8 = 10;
+/// The newest dead letter that a queue has taken from a shard.
+const TAKEN: u8 = 11;
 
 /// Entries of one such record.
 const SEEN_AT_ONCE: usize = 1000;
@@ -105,7 +110,7 @@ impl Saving {
     pub(super) fn begin(
         &mut self,
         queues: u64,
-        (gone, letters, configured): (&Gone, &Letters, Version),
+        (gone, letters, configured): (&Gone, &Letters, Configured),
         out: &mut dyn CheckpointWriter,
     ) {
         self.epoch += 1;
@@ -116,13 +121,14 @@ impl Saving {
         write_gone(gone, &mut chunk);
         write_letters(letters, &mut chunk);
         write_configured(configured, &mut chunk);
-        for letter in letters.encoded() {
+        let posted = letters.encoded().map(|it| (LETTER, it));
+        for (tag, record) in posted.chain(letters.encoded_taken().map(|it| (TAKEN, it))) {
             if chunk.len() >= CHUNK_BYTES {
                 out.chunk(&chunk);
                 chunk.truncate(1);
             }
-            chunk.push(LETTER);
-            chunk.extend_from_slice(&letter);
+            chunk.push(tag);
+            chunk.extend_from_slice(&record);
         }
         out.chunk(&chunk);
     }
@@ -270,7 +276,7 @@ impl Saving {
     pub(super) fn restore(
         &mut self,
         slots: &mut Slots,
-        (gone, letters, configured): (&mut Gone, &mut Letters, &mut Version),
+        (gone, letters, configured): (&mut Gone, &mut Letters, &mut Configured),
         chunk: &[u8],
     ) -> Result<(), Malformed> {
         let state = self.restoring.get_or_insert_default();
@@ -289,7 +295,9 @@ impl Saving {
                 QUEUE => state.headers.push(read_queue(slots, &mut reader)?),
                 tag @ (BLOCK | DEAD_BLOCK) => read_block(tag, slots, &mut reader)?,
                 LETTERS => letters.decode(&mut reader)?,
-                CONFIGURED => *configured = Version(reader.u64()?),
+                CONFIGURED => configured.definitions = Version(reader.u64()?),
+                UPGRADED => configured.cluster = reader.u32()?,
+                TAKEN => letters.decode_taken(&mut reader)?,
                 LETTER => letters.decode_letter(&mut reader)?,
                 SEEN => {
                     let place = (QueueId(reader.u64()?), reader.u32()?);
@@ -536,10 +544,14 @@ fn read_block(tag: u8, slots: &mut Slots, reader: &mut Reader<'_>) -> Result<(),
     }
 }
 
-fn write_configured(configured: Version, out: &mut Vec<u8>) {
-    if configured.0 > 0 {
+fn write_configured(configured: Configured, out: &mut Vec<u8>) {
+    if configured.cluster > 0 {
+        out.push(UPGRADED);
+        out.extend_from_slice(&configured.cluster.to_le_bytes());
+    }
+    if configured.definitions.0 > 0 {
         out.push(CONFIGURED);
-        out.extend_from_slice(&configured.0.to_le_bytes());
+        out.extend_from_slice(&configured.definitions.0.to_le_bytes());
     }
 }
 
@@ -567,6 +579,7 @@ impl Shard {
         write_letters(&self.letters, out);
         write_configured(self.configured, out);
         self.letters.encoded().for_each(|letter| out.extend(letter));
+        out.extend(self.letters.encoded_taken().flatten());
         for id in self.slots.ids() {
             let Some(slot) = self.slots.get(id) else {
                 continue;

@@ -6,16 +6,15 @@
 //! - a message that a claim names is out with whom it says, and nobody else gets it;
 //! - one that lies below such a message and that nobody claims was out and is back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::machine::Context;
 
-use crate::ids::{QueueId, SessionId};
+use crate::ids::SessionId;
 
-use crate::shard::delivery::{Delivery, Length};
-use crate::shard::queue::Queue;
+use crate::shard::delivery::Delivery;
 
 use super::Shard;
 use super::effect::Effect;
@@ -26,49 +25,6 @@ use super::input::{Claim, ClaimedHolder};
 pub(super) struct Barrier {
     nodes: BTreeSet<NodeId>,
     claims: Vec<Claim>,
-    /// What queues have ready by these claims, with all that was let in since: of those that were
-    /// asked about.
-    ready: BTreeMap<QueueId, Length>,
-    held: Option<BTreeMap<QueueId, Vec<(u64, u64)>>>,
-}
-
-impl Barrier {
-    /// What the queue has ready, as far as is known: who is silent is most likely dead, and what it
-    /// held is back. `None` while most nodes are silent. Whoever lets a message in adds it.
-    pub(super) fn ready(&mut self, queue: &Queue, on_their_way: Length) -> Option<&mut Length> {
-        if self.claims.len() <= self.nodes.len() {
-            return None;
-        }
-        let claims = &self.claims;
-        let held = self.held.get_or_insert_with(|| {
-            let mut held = BTreeMap::<_, Vec<_>>::new();
-            for seat in claims.iter().flat_map(|claim| &claim.seats) {
-                if !seat.held.is_empty() {
-                    held.entry(seat.queue).or_default().extend(&seat.held);
-                }
-            }
-            held
-        });
-        Some(self.ready.entry(queue.id).or_insert_with(|| {
-            let mut length = on_their_way;
-            for (_, message) in queue.messages.range(0..=u64::MAX) {
-                length.messages += 1;
-                length.bytes += message.body_len();
-            }
-            for (first, last) in held.get(&queue.id).into_iter().flatten() {
-                for (_, message) in queue.messages.range(*first..=*last) {
-                    length.messages = length.messages.saturating_sub(1);
-                    length.bytes = length.bytes.saturating_sub(message.body_len());
-                }
-            }
-            length
-        }))
-    }
-
-    fn forget_ready(&mut self) {
-        self.ready.clear();
-        self.held = None;
-    }
 }
 
 impl Shard {
@@ -97,7 +53,7 @@ impl Shard {
         barrier.nodes.remove(&claim.node);
         barrier.claims.retain(|other| other.node != claim.node);
         barrier.claims.push(claim);
-        barrier.forget_ready();
+
         self.pass_barrier(context);
     }
 
@@ -107,7 +63,7 @@ impl Shard {
         if let Some(barrier) = &mut self.leader.barrier {
             barrier.nodes.remove(&node);
             barrier.claims.retain(|claim| claim.node != node);
-            barrier.forget_ready();
+
             self.pass_barrier(context);
             return;
         }

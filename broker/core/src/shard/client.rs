@@ -304,6 +304,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 | Input::Drop { .. }
                 | Input::Post { .. }
                 | Input::PutOff { .. }
+                | Input::LookUp { .. }
                 | Input::Forwarded { .. }
         )
     }
@@ -315,6 +316,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Drop { .. }
             | Input::Post { .. }
             | Input::PutOff { .. }
+            | Input::LookUp { .. }
             | Input::Forwarded { .. }
             | Input::Claim(_) => {}
             Input::Attach(attach) => {
@@ -354,6 +356,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::List { asker, token, .. }
             | Input::Discard { asker, token, .. }
             | Input::Count { asker, token, .. }
+            | Input::CountPending { asker, token, .. }
             | Input::Recall { asker, token, .. } => self.ask(*asker, *token, &input),
             Input::SettleBarrier { session, token } => self.ask(*session, *token, &input),
             Input::Gone { queue, holder } => self.holder_gone(seq, *queue, *holder),
@@ -421,6 +424,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Effect::Dropped { .. }
             | Effect::Outdated { .. }
             | Effect::Died(_)
+            | Effect::CatchUp { .. }
             | Effect::Letters { .. }
             | Effect::Copies { .. } => true,
         }
@@ -561,6 +565,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::List { asker, token, .. }
             | Input::Discard { asker, token, .. }
             | Input::Count { asker, token, .. }
+            | Input::CountPending { asker, token, .. }
             | Input::Recall { asker, token, .. } => Some(Effect::Reply {
                 asker,
                 token,
@@ -571,6 +576,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Drop { .. }
             | Input::Post { .. }
             | Input::PutOff { .. }
+            | Input::LookUp { .. }
             | Input::Forwarded { .. }
             | Input::Gone { .. }
             | Input::Credit { .. }

@@ -35,14 +35,70 @@ const ARRIVED: u8 = 13;
 const ACTIVATE: u8 = 14;
 const TURN_AWAY: u8 = 15;
 const HANDED_OUT: u8 = 16;
+const UPGRADE: u8 = 17;
+const ARRIVED_AT_QUEUE: u8 = 18;
 
 const TTL: u8 = 1;
 const LETTER: u8 = 2;
+/// Two bits that hold a [`WhenFull`].
+const WHEN_FULL: u8 = 12;
+/// Replaces the number of queues of a [`Target`] with a limited queue, which is always one.
+const LIMITED: u32 = u32::MAX;
 const AUTO_DELETE: u8 = 1;
 const UNUSED: u8 = 1;
 
 /// The longest time to live of a message: ten years, as RabbitMQ's.
 pub const TTL_MILLIS_MAX: u64 = 315_360_000_000;
+
+/// What the leader does with a message for a full `reject-publish` queue. All values but the first
+/// need cluster version 3.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WhenFull {
+    /// Refuses a publish that is alone in its batch.
+    Refuse = 0,
+    /// Discards a publish without confirms, so that a refusal always means a failure.
+    Discard = 4,
+    /// Refuses a dead letter, which its source sends again.
+    Wait = 8,
+    /// Accepts a dead letter that cannot wait, because its source queue is being deleted.
+    Exceed = 12,
+}
+
+/// The receiver of one ordered sequence of dead letters.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Target {
+    pub shard: ShardId,
+    /// A queue that can refuse letters has its own sequence, so that it blocks no other queue.
+    pub limited: Option<QueueId>,
+}
+
+impl From<ShardId> for Target {
+    fn from(shard: ShardId) -> Self {
+        Self {
+            shard,
+            limited: None,
+        }
+    }
+}
+
+impl Target {
+    pub(super) fn encode_queues(self, queues: &[QueueId], out: &mut impl BufMut) {
+        debug_assert!(self.limited.is_none_or(|queue| queues == [queue]));
+        out.put_u32_le(self.limited.map_or(queues.len() as u32, |_| LIMITED));
+        queues.iter().for_each(|queue| out.put_u64_le(queue.0));
+    }
+
+    pub(super) fn decode_queues<'a>(
+        shard: ShardId,
+        reader: &mut Reader<'a>,
+    ) -> Result<(Self, Queues<'a>), Malformed> {
+        let count = reader.u32()?;
+        let len = if count == LIMITED { 1 } else { count as usize };
+        let queues = Queues(reader.take(len.saturating_mul(8))?);
+        let limited = queues.iter().next().filter(|_| count == LIMITED);
+        Ok((Self { shard, limited }, queues))
+    }
+}
 
 /// What a queue is created with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,6 +130,7 @@ pub enum Command<'a> {
         ttl: Option<u64>,
         /// It is a dead letter: the shard that it is of, and its number. It comes once.
         letter: Option<(ShardId, u64)>,
+        when_full: WhenFull,
         /// Encoded as [`Parts`].
         message: &'a [u8],
     },
@@ -120,6 +177,10 @@ pub enum Command<'a> {
         token: Token,
     },
     Dead(DeadCommand<'a>),
+    /// Later commands are applied by the rules of this cluster version.
+    Upgrade {
+        version: u32,
+    },
     /// A full queue has refused this message, and makes a dead letter of it.
     TurnAway {
         queue: QueueId,
@@ -156,7 +217,7 @@ pub enum DeadCommand<'a> {
         to: Targets<'a>,
     },
     /// The letters for a shard have arrived there, up to this number.
-    Arrived { at: ShardId, upto: u64 },
+    Arrived { at: Target, upto: u64 },
 }
 
 /// Queues by the shard that they are in.
@@ -177,18 +238,14 @@ impl<'a> Targets<'a> {
         Ok(Self { shards, bytes })
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (ShardId, Queues<'a>)> + use<'a> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Target, Queues<'a>)> + use<'a> {
         let mut reader = Reader::new("targets", self.bytes);
         (0..self.shards).map_while(move |_| read_target(&mut reader).ok())
     }
 }
 
-fn read_target<'a>(reader: &mut Reader<'a>) -> Result<(ShardId, Queues<'a>), Malformed> {
-    let shard = ShardId(reader.u32()?);
-    let queues = reader.u32()? as usize;
-    let bytes = queues.checked_mul(8);
-    let bytes = bytes.ok_or_else(|| reader.malformed("too many queues"))?;
-    Ok((shard, Queues(reader.take(bytes)?)))
+fn read_target<'a>(reader: &mut Reader<'a>) -> Result<(Target, Queues<'a>), Malformed> {
+    Target::decode_queues(ShardId(reader.u32()?), reader)
 }
 
 /// For some priorities, as the queue keeps them: the id below which all messages were handed out.
@@ -272,6 +329,22 @@ pub fn encode_letter(
     out.put_u32_le(from.0);
     out.put_u64_le(number);
     put_message(out, queues, message);
+}
+
+/// Appends the enqueue or dead letter that `write` encodes, with this setting.
+pub fn encode_when_full(
+    out: &mut BytesMut,
+    when_full: WhenFull,
+    write: impl FnOnce(&mut BytesMut),
+) {
+    let flags = out.len() + 1;
+    write(out);
+    out[flags] |= when_full as u8;
+}
+
+pub(crate) fn encode_upgrade(out: &mut BytesMut, version: u32) {
+    out.put_u8(UPGRADE);
+    out.put_u32_le(version);
 }
 
 fn put_message(out: &mut BytesMut, queues: &[QueueId], message: &Parts<'_>) {
@@ -401,23 +474,25 @@ pub(crate) fn encode_post(
     queue: QueueId,
     message: MessageId,
     head: &[u8],
-    to: &[(ShardId, Vec<QueueId>)],
+    to: &[(Target, Vec<QueueId>)],
 ) {
     put_head(out, POST, queue);
     out.put_u64_le(message.0);
     out.put_u32_le(head.len() as u32);
     out.put_slice(head);
     out.put_u32_le(to.len() as u32);
-    for (shard, queues) in to {
-        out.put_u32_le(shard.0);
-        out.put_u32_le(queues.len() as u32);
-        queues.iter().for_each(|queue| out.put_u64_le(queue.0));
+    for (target, queues) in to {
+        out.put_u32_le(target.shard.0);
+        target.encode_queues(queues, out);
     }
 }
 
-pub(crate) fn encode_arrived(out: &mut BytesMut, at: ShardId, upto: u64) {
-    out.put_u8(ARRIVED);
-    out.put_u32_le(at.0);
+pub(crate) fn encode_arrived(out: &mut BytesMut, at: Target, upto: u64) {
+    match at.limited {
+        Some(queue) => put_head(out, ARRIVED_AT_QUEUE, queue),
+        None => out.put_u8(ARRIVED),
+    }
+    out.put_u32_le(at.shard.0);
     out.put_u64_le(upto);
 }
 
@@ -488,7 +563,10 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
             queue: QueueId(reader.u64()?),
             below: Bounds::decode(reader)?,
         },
-        tag @ (DIE | POST | ARRIVED) => Command::Dead(decode_dead(tag, reader)?),
+        UPGRADE => Command::Upgrade {
+            version: reader.u32()?,
+        },
+        tag @ (DIE | POST | ARRIVED | ARRIVED_AT_QUEUE) => Command::Dead(decode_dead(tag, reader)?),
         _ => return Err(reader.malformed("unknown command")),
     })
 }
@@ -513,7 +591,13 @@ fn decode_dead<'a>(tag: u8, reader: &mut Reader<'a>) -> Result<DeadCommand<'a>, 
             to: Targets::decode(reader)?,
         },
         _ => DeadCommand::Arrived {
-            at: ShardId(reader.u32()?),
+            at: Target {
+                limited: match tag {
+                    ARRIVED => None,
+                    _ => Some(QueueId(reader.u64()?)),
+                },
+                shard: ShardId(reader.u32()?),
+            },
             upto: reader.u64()?,
         },
     })
@@ -521,7 +605,7 @@ fn decode_dead<'a>(tag: u8, reader: &mut Reader<'a>) -> Result<DeadCommand<'a>, 
 
 fn decode_enqueue<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {
     let flags = reader.u8()?;
-    if flags & !(TTL | LETTER) != 0 {
+    if flags & !(TTL | LETTER | WHEN_FULL) != 0 {
         return Err(reader.malformed("unknown flags"));
     }
     let ttl = match flags & TTL {
@@ -545,10 +629,17 @@ fn decode_enqueue<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed>
     if !message::is_known(message) {
         return Err(reader.malformed("a message in a format of a later version"));
     }
+    let when_full = match flags & WHEN_FULL {
+        0 => WhenFull::Refuse,
+        4 => WhenFull::Discard,
+        8 => WhenFull::Wait,
+        _ => WhenFull::Exceed,
+    };
     Ok(Command::Enqueue {
         queues,
         ttl,
         letter,
+        when_full,
         message,
     })
 }
@@ -592,174 +683,4 @@ fn flag(reader: &mut Reader<'_>, known: u8) -> Result<bool, Malformed> {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn read(bytes: &[u8]) -> Result<Vec<String>, Malformed> {
-        let mut reader = Reader::new("command", bytes);
-        let mut seen = Vec::new();
-        while !reader.is_empty() {
-            seen.push(format!("{:?}", decode(&mut reader)?));
-        }
-        Ok(seen)
-    }
-
-    #[test]
-    fn every_command_reads_back() {
-        let mut out = BytesMut::new();
-        let (queue, id) = (QueueId(7), MessageId(99));
-        let parts = Parts {
-            body: b"x",
-            ..Parts::default()
-        };
-        encode_enqueue(&mut out, &[queue, QueueId(8)], None, &parts);
-        assert_eq!(out.len(), enqueue_len(2, None, &parts));
-        let before = out.len();
-        encode_enqueue(&mut out, &[queue], Some(50), &parts);
-        assert_eq!(out.len() - before, enqueue_len(1, Some(50), &parts));
-        let create = Create {
-            queue,
-            auto_delete: true,
-            reserved: id,
-            options: b"later",
-        };
-        encode_create(&mut out, &create);
-        encode_drop(&mut out, queue);
-        encode_close(&mut out, queue, true, id);
-        encode_settle(&mut out, queue, &[(1, 1), (3, 900)]);
-        encode_return(&mut out, queue, &[(1, 2, 3), (3, 3, 9)]);
-        encode_purge(&mut out, queue, (1, 99), &[(5, 6)]);
-        encode_reserve(&mut out, queue, id);
-        encode_barrier(&mut out, SessionId(1), Token(2));
-
-        let mut reader = Reader::new("command", &out);
-        for (expected, expected_ttl) in [(&[queue, QueueId(8)][..], None), (&[queue], Some(50))] {
-            let Ok(Command::Enqueue {
-                queues,
-                ttl,
-                message,
-                ..
-            }) = decode(&mut reader)
-            else {
-                unreachable!("two enqueues come first")
-            };
-            assert!(queues.iter().eq(expected.iter().copied()));
-            assert_eq!(ttl, expected_ttl);
-            assert_eq!(Parts::decode(message), Some(parts));
-        }
-        assert_eq!(decode(&mut reader), Ok(Command::Create(create)));
-        assert_eq!(decode(&mut reader), Ok(Command::Drop { queue }));
-        let close = Command::Close {
-            queue,
-            unused: true,
-            if_next: id,
-        };
-        assert_eq!(decode(&mut reader), Ok(close));
-        let Ok(Command::Settle { runs, .. }) = decode(&mut reader) else {
-            unreachable!("a settle follows")
-        };
-        assert!(runs.iter().eq([(1, 1), (3, 900)]));
-        let Ok(Command::Return { runs, .. }) = decode(&mut reader) else {
-            unreachable!("a return follows")
-        };
-        assert!(runs.iter().eq([(1, 2, 3), (3, 3, 9)]));
-        let Ok(Command::Purge(Purge { kept, .. })) = decode(&mut reader) else {
-            unreachable!("a purge follows")
-        };
-        assert!(kept.iter().eq([(5, 6)]));
-        assert!(decode(&mut reader).is_ok() && decode(&mut reader).is_ok());
-        assert!(reader.is_empty());
-    }
-
-    #[test]
-    fn commands_about_options_and_dead_messages_read_back() {
-        let mut out = BytesMut::new();
-        let (queue, id) = (QueueId(7), MessageId(99));
-        encode_die(&mut out, queue, DeathReason::MaxLength, &[(1, 2)]);
-        let to = [(ShardId(3), vec![queue]), (ShardId(4), vec![queue, queue])];
-        encode_post(&mut out, queue, id, b"head", &to);
-        encode_arrived(&mut out, ShardId(3), 77);
-        encode_configure(&mut out, Version(5), b"more", &[queue]);
-        let bounds = BTreeMap::from([(0, 8), (255, 9)]);
-        encode_handed_out(&mut out, queue, &bounds);
-        encode_letter(
-            &mut out,
-            &[queue],
-            (ShardId(3), 76),
-            None,
-            &Parts::default(),
-        );
-
-        let mut reader = Reader::new("command", &out);
-        let Ok(Command::Dead(DeadCommand::Die { reason, runs, .. })) = decode(&mut reader) else {
-            unreachable!("deaths follow")
-        };
-        assert!(reason == DeathReason::MaxLength && runs.iter().eq([(1, 2)]));
-        let Ok(Command::Dead(DeadCommand::Post { head, to: read, .. })) = decode(&mut reader)
-        else {
-            unreachable!("a post follows")
-        };
-        let read = read
-            .iter()
-            .map(|(shard, queues)| (shard, queues.iter().collect()));
-        assert!(head == b"head" && read.eq(to));
-        let at = ShardId(3);
-        let arrived = DeadCommand::Arrived { at, upto: 77 };
-        assert_eq!(decode(&mut reader), Ok(Command::Dead(arrived)));
-        let Ok(Command::Configure {
-            options, queues, ..
-        }) = decode(&mut reader)
-        else {
-            unreachable!("other options follow")
-        };
-        assert!(options == b"more" && queues.iter().eq([queue]));
-        let Ok(Command::HandedOut { below, .. }) = decode(&mut reader) else {
-            unreachable!("what was handed out follows")
-        };
-        assert!(below.iter().eq(bounds));
-        let Ok(Command::Enqueue { letter, ttl, .. }) = decode(&mut reader) else {
-            unreachable!("a letter comes last")
-        };
-        assert_eq!((letter, ttl), (Some((at, 76)), None));
-        assert!(reader.is_empty());
-    }
-
-    #[test]
-    fn a_message_of_a_later_format_is_refused() {
-        let mut out = BytesMut::new();
-        encode_enqueue(&mut out, &[], None, &Parts::default());
-        assert!(read(&out).is_ok());
-        let format = out.len() - message::HEAD_BYTES + 2;
-        out[format] = 1;
-        assert!(read(&out).is_err());
-    }
-
-    #[test]
-    fn a_time_to_live_beyond_the_limit_is_refused() {
-        let mut out = BytesMut::new();
-        encode_enqueue(&mut out, &[], Some(u64::MAX), &Parts::default());
-        assert!(read(&out).is_ok(), "cut to the limit");
-        out[2..10].copy_from_slice(&(TTL_MILLIS_MAX + 1).to_le_bytes());
-        assert!(read(&out).is_err());
-    }
-
-    proptest! {
-        #[test]
-        fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = read(&bytes);
-        }
-
-        #[test]
-        fn a_known_tag_with_any_bytes_is_read_or_refused(
-            tag in 0u8..17,
-            bytes in prop::collection::vec(
-                prop_oneof![Just(0u8), Just(1), Just(255), any::<u8>()],
-                0..60,
-            ),
-        ) {
-            let _ = read(&[&[tag][..], &bytes].concat());
-        }
-    }
-}
+mod tests;

@@ -10,6 +10,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::machine::Context;
 use warren_cluster_core::rows::Version;
 
+use crate::definitions::LOSSLESS_SINCE;
 use crate::ids::QueueId;
 
 use super::Shard;
@@ -20,8 +21,19 @@ use super::input::{Input, QueueConfig};
 /// Queues that one command names.
 const QUEUES_MAX: usize = 128;
 
+/// The replicated versions that a shard works by.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Configured {
+    /// The newest definitions that queues have their options from.
+    pub(super) definitions: Version,
+    /// The cluster version whose rules `apply` follows. It is 0 before version 3.
+    pub(super) cluster: u32,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Reconfiguring {
+    /// The cluster version that this leader has proposed.
+    upgrade: u32,
     /// Options that are to be proposed, and the queues that are to have them.
     asked: BTreeMap<(Version, Bytes), Vec<QueueId>>,
     /// Queues whose options are about to change, and by which definitions at last.
@@ -33,6 +45,18 @@ pub(super) struct Reconfiguring {
 }
 
 impl Shard {
+    /// Logs a new cluster version, so that all replicas change their rules at the same entry.
+    pub(super) fn ask_upgrade(&mut self, version: u32, context: &mut Context<'_, Effect>) {
+        let proposed = &mut self.leader.reconfiguring.upgrade;
+        if version >= LOSSLESS_SINCE && version > self.configured.cluster.max(*proposed) {
+            *proposed = version;
+            context
+                .proposals
+                .push(|out| command::encode_upgrade(out, version));
+            context.urgent = true;
+        }
+    }
+
     /// A queue that there is, or is about to be, may be to have other options.
     pub(super) fn ask_configure(
         &mut self,
@@ -40,6 +64,7 @@ impl Shard {
         config: QueueConfig,
         context: &mut Context<'_, Effect>,
     ) {
+        self.ask_upgrade(config.cluster_version, context);
         if let Some(parked) = self.leader.creating.get_mut(&queue) {
             parked.push(Input::Configure { queue, config });
             return;
@@ -48,7 +73,10 @@ impl Shard {
             return;
         };
         let state = &mut self.leader.reconfiguring;
-        state.newest = state.newest.max(self.configured).max(config.version);
+        state.newest = state
+            .newest
+            .max(self.configured.definitions)
+            .max(config.version);
         let options = slot.queue.options.as_ref();
         let is_other = options.map_or(&[][..], |options| options.bytes()) != config.options;
         // What one that is changing has now says nothing: it may be about to lose these options.
@@ -96,11 +124,11 @@ impl Shard {
                 changing.remove(&id);
             }
         }
-        if version < self.configured {
+        if version < self.configured.definitions {
             return;
         }
         if !broken!("old_policy_counts") {
-            self.configured = version;
+            self.configured.definitions = version;
         }
         let options = self.slots.options(options);
         for id in queues.iter() {

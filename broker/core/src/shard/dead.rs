@@ -1,13 +1,14 @@
 //! What commands do to dead messages: they die, get their letters, and go with the last of them.
 
 use bytes::Bytes;
-use warren_cluster_core::ids::{Place, ShardId, Time};
+use warren_cluster_core::ids::{Place, Time};
 use warren_cluster_core::machine::Context;
 
+use crate::discards::Discard;
 use crate::ids::{MessageId, QueueId};
 
 use super::Shard;
-use super::command::{DeadCommand, Targets};
+use super::command::{DeadCommand, Target, Targets};
 use super::delivery::Delivery;
 use super::effect::{DeathReason, Effect};
 use super::letters::Letter;
@@ -99,6 +100,7 @@ impl Shard {
     ) {
         let slot = self.slots.get_mut(id).filter(|slot| !slot.queue.closed);
         let Some(slot) = slot.filter(|slot| slot.queue.has_letters()) else {
+            self.tally.discards[Discard::QueueFull] += u64::from(self.leader.is_here());
             return;
         };
         let next = slot.queue.next;
@@ -137,7 +139,7 @@ impl Shard {
         }
         let head = Bytes::copy_from_slice(head);
         let mut has_letters = false;
-        for (shard, queues) in to.iter() {
+        for (target, queues) in to.iter() {
             has_letters = true;
             let letter = Letter {
                 queue,
@@ -147,7 +149,7 @@ impl Shard {
             };
             // A shard without a log forgets its numbers, and its node's start tells them apart.
             let now = if self.options.logged { now } else { Time(0) };
-            self.letters.post(shard, letter, now);
+            self.letters.post(target, letter, now);
         }
         if !slot.queue.has_unposted() {
             self.leader.forwarding.is_routed(queue);
@@ -164,7 +166,7 @@ impl Shard {
     }
 
     /// Letters have arrived: messages that have none left are over.
-    fn arrived(&mut self, at: ShardId, upto: u64, context: &mut Context<'_, Effect>) {
+    fn arrived(&mut self, at: Target, upto: u64, context: &mut Context<'_, Effect>) {
         self.leader.forwarding.is_due = true;
         for (queue, message) in self.letters.arrived(at, upto) {
             let Some(slot) = self.slots.get_mut(queue) else {

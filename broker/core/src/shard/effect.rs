@@ -1,10 +1,11 @@
-//! What a shard's leader wants carried out. All but the last six go to one session each, in
+//! What a shard's leader wants carried out. All but the last seven go to one session each, in
 //! order; those are for the leader's node.
 
 use bytes::Bytes;
-use warren_cluster_core::ids::{ShardId, Time};
+use warren_cluster_core::ids::{NodeId, ShardId, Time};
 use warren_cluster_core::rows::Version;
 
+use super::command::WhenFull;
 use crate::definitions::DeadLetterTarget;
 use crate::ids::{MessageId, QueueId, SessionId, Token};
 use crate::shard::input::Recipient;
@@ -36,6 +37,8 @@ pub struct DeadMessage {
     /// Where its letters go: where its queue sent them when it died. Where nobody takes them there,
     /// the next one holds.
     pub targets: Vec<DeadLetterTarget>,
+    /// The nodes whose local definitions were fetched after the message was enqueued.
+    pub looked_up: Vec<NodeId>,
     /// Encoded as [`crate::message::Parts`].
     pub message: Bytes,
 }
@@ -94,6 +97,11 @@ pub enum Reply {
     /// The queue is closed: gone for publishers and consumers. Its row can be deleted.
     Closed {
         messages: u64,
+    },
+    /// The queue's pending dead letters and the bytes of their bodies.
+    Pending {
+        messages: u64,
+        bytes: u64,
     },
     InUse,
     NotEmpty,
@@ -171,8 +179,14 @@ pub enum Effect {
     Outdated {
         version: Version,
     },
-    /// Answered by [`super::input::Input::Post`] or `PutOff`.
+    /// Answered by [`super::input::Input::Post`], `PutOff` or `LookUp`.
     Died(DeadMessage),
+    /// Fetches the local definitions of a node. Answered by [`super::input::Input::Forwarded`].
+    CatchUp {
+        from: ShardId,
+        node: NodeId,
+        batch: u32,
+    },
     /// Letters for another shard, in order. Answered by [`super::input::Input::Forwarded`].
     Letters {
         from: ShardId,
@@ -180,6 +194,7 @@ pub enum Effect {
         batch: u32,
         /// They were refused before: some of their queues may be gone.
         again: bool,
+        when_full: WhenFull,
         letters: Vec<OutgoingLetter>,
     },
     /// Copies of a queue's messages, in order. Answered by [`super::input::Input::Forwarded`].
@@ -214,6 +229,7 @@ impl Effect {
             | Self::Dropped { .. }
             | Self::Outdated { .. }
             | Self::Died(_)
+            | Self::CatchUp { .. }
             | Self::Letters { .. }
             | Self::Copies { .. } => None,
         }

@@ -1,18 +1,20 @@
-//! Full queues that refuse what is published, where `overflow` says so: the leader refuses the
-//! message's batch before it is in the log.
+//! Length limits of `reject-publish` queues, which the leader enforces before a batch is logged.
 //!
-//! Always holds: never are more messages ready than the limit, but for what other messages'
-//! batches, dead letters and returned messages bring, and what comes for consumers that have gone
-//! or stopped reading since it was let in.
+//! Invariant: a publish or dead letter never takes a queue over its limit, also not under a new
+//! leader. The exceptions are [`WhenFull::Exceed`], a single dead letter for an empty queue,
+//! batches routed before the limit was set, and messages admitted for a consumer that then stops.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use warren_cluster_core::broken;
-use warren_cluster_core::ids::{Index, Instant};
-use warren_cluster_core::machine::Context;
+use warren_cluster_core::ids::{Index, Instant, ShardId, Time};
+use warren_cluster_core::machine::{Admission, Context};
 
+use super::command::WhenFull;
+use super::timetable::Timetable;
 use crate::definitions::Overflow;
+use crate::discards::Discard;
 use crate::ids::QueueId;
 use crate::message;
 use crate::shard::delivery::{Delivery, Length, Limits};
@@ -29,6 +31,8 @@ const PROPOSED_BYTES: usize = 512 * 1024;
 const TURNED_AWAY_BYTES: usize = 32 << 20;
 /// A log that takes nothing is tried again after this.
 const AGAIN_MILLIS: u64 = 10;
+/// How long capacity stays reserved for refused dead letters. Their source retries sooner.
+const RESERVED_MILLIS: u64 = 2000;
 
 /// Messages that full queues have refused, and that are to become dead letters.
 #[derive(Debug, Default)]
@@ -105,21 +109,88 @@ impl LetIn {
     }
 }
 
-/// The message that a batch brings, where it is for one queue.
-fn only_message(payload: &[u8]) -> Option<(QueueId, &[u8])> {
-    let command = command::decode(&mut Reader::new("batch", payload));
-    let Ok(Command::Enqueue {
-        queues,
-        letter: None,
-        message,
-        ..
-    }) = command
-    else {
-        return None;
-    };
-    let mut queues = queues.iter();
-    let queue = queues.next().filter(|_| queues.next().is_none())?;
-    Some((queue, message))
+/// Capacity that publishers must leave to refused dead letters. Without it, a busy publisher would
+/// take all capacity between two retries, and the dead letters would wait forever.
+#[derive(Debug, Default)]
+pub(super) struct Reserved {
+    lengths: BTreeMap<QueueId, Length>,
+    /// Reservations that were renewed in this step.
+    renewed: Vec<QueueId>,
+    until: Timetable<Instant>,
+}
+
+impl Reserved {
+    fn renew(&mut self, queue: QueueId, refused: Length) {
+        let length = self.lengths.entry(queue).or_default();
+        if refused.messages >= length.messages {
+            *length = refused;
+        }
+        self.renewed.push(queue);
+    }
+
+    fn consume(&mut self, queue: QueueId, admitted: Length) {
+        if let Some(length) = self.lengths.get_mut(&queue) {
+            length.messages = length.messages.saturating_sub(admitted.messages);
+            length.bytes = length.bytes.saturating_sub(admitted.bytes);
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        if self.lengths.is_empty() {
+            return;
+        }
+        for queue in self.renewed.drain(..) {
+            self.until
+                .set(queue, Some(now.plus_millis(RESERVED_MILLIS)));
+        }
+        while let Some(queue) = self.until.take_due(now) {
+            self.lengths.remove(&queue);
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.until.first()
+    }
+}
+
+/// A message for exactly one queue.
+#[derive(Clone, Copy)]
+struct Arrival<'a> {
+    queue: QueueId,
+    letter: Option<(ShardId, u64)>,
+    when_full: WhenFull,
+    message: &'a [u8],
+}
+
+impl<'a> Arrival<'a> {
+    fn read(reader: &mut Reader<'a>) -> Option<Self> {
+        let Ok(Command::Enqueue {
+            queues,
+            letter,
+            when_full,
+            message,
+            ..
+        }) = command::decode(reader)
+        else {
+            return None;
+        };
+        let mut queues = queues.iter();
+        let queue = queues.next().filter(|_| queues.next().is_none())?;
+        Some(Self {
+            queue,
+            letter,
+            when_full,
+            message,
+        })
+    }
+
+    fn length(self) -> Length {
+        let head = u64::from(message::head_len(self.message));
+        Length {
+            messages: 1,
+            bytes: (self.message.len() as u64).saturating_sub(head),
+        }
+    }
 }
 
 impl Shard {
@@ -137,75 +208,150 @@ impl Shard {
         turned_away.again = is_stuck.then(|| context.now.mono.plus_millis(AGAIN_MILLIS));
     }
 
-    /// Whether a batch is taken in as the entry `at`. Only one that has a single message for a
-    /// single queue may be refused: sessions see to it that such queues get no others.
-    pub(super) fn has_room(
+    /// Decides whether a batch becomes the entry `at`. A queue that can refuse gets each publish
+    /// in its own batch, and dead letters in batches that are for no other queue.
+    pub(super) fn admit_batch(
         &mut self,
         commands: u32,
         payload: &[u8],
         at: Index,
         applied: Index,
-    ) -> bool {
-        if commands != 1 || !self.slots.some_refuse() {
-            return true;
+    ) -> Admission {
+        if !self.slots.some_refuse() {
+            return Admission::Accept;
         }
-        let Some((queue, message)) = only_message(payload) else {
-            return true;
+        let mut reader = Reader::new("batch", payload);
+        let Some(first) = Arrival::read(&mut reader) else {
+            return Admission::Accept;
         };
-        let Some(slot) = self.slots.get_mut(queue) else {
-            return true;
+        let queue = first.queue;
+        let slot = self.slots.get(queue).filter(|slot| !slot.queue.closed);
+        let options = slot.and_then(|slot| slot.queue.options.as_ref());
+        let refusing = options.filter(|options| options.overflow != Overflow::DropHead);
+        let Some(limits) = refusing.and_then(|options| Limits::of(options)) else {
+            return Admission::Accept;
         };
-        let options = slot.queue.options.as_ref();
-        let limits = options
-            .filter(|options| options.overflow != Overflow::DropHead)
-            .and_then(|options| Limits::of(options));
-        let Some(limits) = limits else {
-            return true;
-        };
-        let let_in = &mut self.leader.let_in;
-        let_in.forget(applied);
-        let on_their_way = let_in.behind(queue, 0);
-        let bytes = (message.len() as u64).saturating_sub(u64::from(message::head_len(message)));
-        let ready = if self.leader.leads {
-            let delivery = Delivery::of(&mut slot.delivery, &slot.queue);
-            if limits.count_bytes() && !delivery.is_sorted(&slot.queue) {
-                return true;
+        self.leader.let_in.forget(applied);
+        match (first.letter, first.when_full) {
+            (None, _) if commands == 1 => self.admit_publish(first, limits, at),
+            (Some((from, _)), WhenFull::Wait | WhenFull::Exceed) => {
+                let taken = self.letters.taken_by(queue, from);
+                let all = std::iter::successors(Some(first), |_| Arrival::read(&mut reader));
+                let new = all.filter(|it| it.letter.is_some_and(|(_, number)| number > taken));
+                let lengths: Vec<_> = new.map(Arrival::length).collect();
+                self.admit_letters(first, &lengths, limits, at)
             }
-            let coming = (on_their_way.messages, message.len());
-            let (ready, taken) = delivery.length_once_served(&slot.queue, limits, coming);
-            &mut ready.and(let_in.behind(queue, taken))
+            _ => Admission::Accept,
+        }
+    }
+
+    fn admit_publish(&mut self, publish: Arrival<'_>, limits: Limits, at: Index) -> Admission {
+        let queue = publish.queue;
+        match self.fits(publish, publish.length(), limits) {
+            Some(true) => {
+                self.leader.let_in.add(at, queue, publish.length().bytes);
+                return Admission::Accept;
+            }
+            Some(false) => {}
+            None => return Admission::Defer,
+        }
+        let options = self
+            .slots
+            .get(queue)
+            .and_then(|it| it.queue.options.as_ref());
+        if options.is_some_and(|it| {
+            it.overflow == Overflow::RejectPublishDeadLetter && it.dead_letters.is_some()
+        }) {
+            if publish.when_full == WhenFull::Discard {
+                // The publisher gets no nack, so the dead letter must survive a leader change.
+                let mut command = BytesMut::new();
+                command::encode_turn_away(&mut command, queue, publish.message);
+                return Admission::Replace(command.freeze());
+            }
+            if self.leader.turned_away.bytes >= TURNED_AWAY_BYTES {
+                return Admission::Defer;
+            }
+            self.leader.turned_away.push(queue, publish.message);
+            if broken!("turned_away_stays") {
+                return Admission::Accept;
+            }
         } else {
-            // A new leader does not know yet all that is out with consumers.
-            let barrier = self.leader.barrier.as_mut();
-            let ready = barrier.and_then(|barrier| barrier.ready(&slot.queue, on_their_way));
-            let Some(ready) = ready else {
-                let_in.add(at, queue, bytes);
-                return true;
-            };
-            ready
-        };
-        let length = ready.and(Length { messages: 1, bytes });
-        let dead = slot.queue.counted_dead();
-        let dead = Length {
-            messages: dead.0,
-            bytes: dead.1,
-        };
-        if limits.are_exceeded_by(length.and(dead)) {
-            let options = slot.queue.options.as_ref();
-            let dies = options.is_some_and(|it| it.overflow == Overflow::RejectPublishDeadLetter);
-            if dies && slot.queue.has_letters() {
-                let turned_away = &mut self.leader.turned_away;
-                if !self.leader.leads || turned_away.bytes >= TURNED_AWAY_BYTES {
-                    // It would have to wait in memory for too long.
-                    return true;
-                }
-                turned_away.push(queue, message);
-                return broken!("turned_away_stays");
-            }
-            return false;
+            self.tally.discards[Discard::QueueFull] += 1;
         }
-        *ready = length;
-        let_in.add(at, queue, bytes);
-        true
+        match publish.when_full {
+            WhenFull::Discard => Admission::Discard,
+            _ => Admission::Refuse,
+        }
+    }
+
+    fn admit_letters(
+        &mut self,
+        first: Arrival<'_>,
+        lengths: &[Length],
+        limits: Limits,
+        at: Index,
+    ) -> Admission {
+        let sum = lengths.iter().copied().fold(Length::default(), Length::and);
+        if first.when_full == WhenFull::Wait
+            && !lengths.is_empty()
+            && !broken!("letters_exceed_limit")
+        {
+            match self.fits(first, sum, limits) {
+                Some(true) => {}
+                Some(false) => {
+                    self.leader.reserved.renew(first.queue, sum);
+                    return Admission::Refuse;
+                }
+                None => return Admission::Defer,
+            }
+        }
+        self.leader.reserved.consume(first.queue, sum);
+        for length in lengths {
+            self.leader.let_in.add(at, first.queue, length.bytes);
+        }
+        Admission::Accept
+    }
+
+    /// Whether the queue of `first` has capacity for `more`, or `None` if that is not known yet.
+    fn fits(&mut self, first: Arrival<'_>, mut more: Length, limits: Limits) -> Option<bool> {
+        let Some(slot) = self.slots.get_mut(first.queue) else {
+            return Some(true);
+        };
+        let (queue, leader) = (&slot.queue, &mut self.leader);
+        // Pending dead letters count only against publishers. Otherwise two full queues that
+        // dead-letter into each other would wait for each other forever.
+        let mut pending = Length::default();
+        if first.letter.is_none() {
+            (pending.messages, pending.bytes) = queue.counted_dead();
+            let reserved = leader.reserved.lengths.get(&queue.id);
+            pending = pending.and(reserved.copied().unwrap_or_default());
+        }
+        let in_flight = leader.let_in.behind(queue.id, 0);
+        if !leader.leads {
+            // A new leader does not know yet which messages are unacknowledged.
+            let all = Length {
+                messages: queue.messages.len(),
+                bytes: queue.bytes,
+            };
+            let fits = !limits.are_exceeded_by(all.and(in_flight).and(pending).and(more));
+            return (fits || broken!("new_leader_admits_all")).then_some(true);
+        }
+        let delivery = Delivery::of(&mut slot.delivery, queue);
+        if limits.count_bytes() && !delivery.is_sorted(queue) {
+            leader.due.by(queue.id, Time(0));
+            return None;
+        }
+        let coming = (in_flight.messages + more.messages, first.message.len());
+        let (ready, taken) = delivery.length_once_served(queue, limits, coming);
+        let ready = ready.and(leader.let_in.behind(queue.id, taken));
+        // A letter that is larger than the limit would block all letters behind it forever.
+        if first.letter.is_some() && more.messages == 1 && ready.messages == 0 {
+            return Some(true);
+        }
+        // As in RabbitMQ, a quorum queue passes a message to a waiting consumer whatever its limit.
+        if queue.is_quorum() && more.messages == 1 && pending.messages == 0 && taken >= coming.0 {
+            more = Length::default();
+        }
+        Some(!limits.are_exceeded_by(ready.and(pending).and(more)))
     }
 }

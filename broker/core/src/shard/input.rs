@@ -4,9 +4,10 @@
 //! leader proposes as a command.
 
 use bytes::Bytes;
-use warren_cluster_core::ids::{NodeId, ShardId};
+use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::rows::Version;
 
+use super::command::Target;
 use crate::definitions::DestinationKind;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
@@ -19,6 +20,7 @@ pub struct QueueConfig {
     pub options: Bytes,
     /// Of the definitions that they are made from: a leader that lags behind brings none back.
     pub version: Version,
+    pub cluster_version: u32,
 }
 
 /// How much a consumer's session can take before it says that it has written some.
@@ -171,6 +173,12 @@ pub enum Input {
         asker: SessionId,
         token: Token,
     },
+    /// Answered by `Reply::Pending`. Needs cluster version 3.
+    CountPending {
+        queue: QueueId,
+        asker: SessionId,
+        token: Token,
+    },
     /// Answered by `Reply::Counts`.
     Count {
         queue: QueueId,
@@ -194,7 +202,15 @@ pub enum Input {
         queue: QueueId,
         message: MessageId,
         head: Bytes,
-        to: Vec<(ShardId, Vec<QueueId>)>,
+        to: Vec<(Target, Vec<QueueId>)>,
+        /// The number of queues that were left out because of a dead letter cycle.
+        cycles: u32,
+    },
+    /// A dead message names a queue that may exist on `node` and is not known here yet.
+    LookUp {
+        queue: QueueId,
+        message: MessageId,
+        node: NodeId,
     },
     /// Nobody can say yet where a dead message goes.
     PutOff {
@@ -247,6 +263,7 @@ impl Input {
             | Self::List { queue, .. }
             | Self::Discard { queue, .. }
             | Self::Count { queue, .. }
+            | Self::CountPending { queue, .. }
             | Self::Recall { queue, .. } => Some(*queue),
             Self::Attach(attach) => Some(attach.queue),
             Self::Settle(settle) => Some(settle.queue),
@@ -254,6 +271,7 @@ impl Input {
             | Self::SessionGone { .. }
             | Self::Post { .. }
             | Self::PutOff { .. }
+            | Self::LookUp { .. }
             | Self::Forwarded { .. }
             | Self::Claim(_) => None,
         }
@@ -267,6 +285,7 @@ impl Input {
             | Self::Drop { .. }
             | Self::Post { .. }
             | Self::PutOff { .. }
+            | Self::LookUp { .. }
             | Self::Forwarded { .. }
             | Self::Claim(_) => None,
             Self::Attach(attach) => Some(attach.holder.session),
@@ -280,6 +299,7 @@ impl Input {
             | Self::List { asker, .. }
             | Self::Discard { asker, .. }
             | Self::Count { asker, .. }
+            | Self::CountPending { asker, .. }
             | Self::Recall { asker, .. } => Some(*asker),
             Self::SettleBarrier { session, .. } | Self::SessionGone { session } => Some(*session),
         }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use warren_cluster_core::ids::{Instant, NodeId, Now, Term, Time};
 use warren_cluster_core::machine::Context;
 
+use crate::discards::Discard;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::delivery::{Counter, Delivery, RESERVE_AHEAD, ServeContext, Sessions};
 
@@ -19,7 +20,7 @@ use super::command::{self, Create};
 use super::configure::Reconfiguring;
 use super::effect::{Effect, Refusal, Reply};
 use super::forwarding::Forwarding;
-use super::full::{LetIn, TurnedAway};
+use super::full::{LetIn, Reserved, TurnedAway};
 use super::input::{Attach, Input, QueueConfig, Settle, Verdict};
 use super::listing::Listing;
 use super::recall::Recall;
@@ -63,6 +64,7 @@ pub(super) struct Leader {
     /// One for each operator who waits for it.
     pub(super) listings: Vec<Listing>,
     pub(super) let_in: LetIn,
+    pub(super) reserved: Reserved,
     pub(super) turned_away: TurnedAway,
     pub(super) reconfiguring: Reconfiguring,
     /// It gives its lead away and has said what it has handed out: nothing more in this term.
@@ -232,7 +234,10 @@ impl Shard {
             let concerns_leader = |input: &Input| {
                 matches!(
                     input,
-                    Input::Post { .. } | Input::PutOff { .. } | Input::Forwarded { .. }
+                    Input::Post { .. }
+                        | Input::PutOff { .. }
+                        | Input::LookUp { .. }
+                        | Input::Forwarded { .. }
                 )
             };
             if self.leader.waiting.len() < WAITING_MAX && !concerns_leader(&input) {
@@ -263,6 +268,7 @@ impl Shard {
         self.serve_active(context);
         self.propose_options(context);
         self.propose_turned_away(context);
+        self.leader.reserved.expire(context.now.mono);
         self.do_what_is_due(context);
         // What was behind the expired may go out now.
         self.serve_active(context);
@@ -369,18 +375,13 @@ impl Shard {
                 token,
             } => self.ask_purge(queue, asker, token, context),
             Input::List { .. } | Input::Discard { .. } => self.ask_for_messages(input, context),
-            Input::Count {
-                queue,
-                asker,
-                token,
-            } => {
-                if let Some(reply) = self.count(queue, asker, token, context) {
-                    answer(asker, token, reply, context);
-                }
-            }
+            Input::Count { .. } | Input::CountPending { .. } => self.answer_count(&input, context),
             Input::Recall { .. } => self.recall(input, context),
             Input::SessionGone { session } => self.session_gone(session, true, context),
-            Input::Post { .. } | Input::PutOff { .. } | Input::Forwarded { .. } => {
+            Input::Post { .. }
+            | Input::PutOff { .. }
+            | Input::LookUp { .. }
+            | Input::Forwarded { .. } => {
                 self.take_answer(&input, context);
             }
             Input::Claim(claim) => self.take_claim(claim, context),
@@ -419,6 +420,7 @@ impl Shard {
             self.ask_configure(queue, config, context);
             return;
         }
+        self.ask_upgrade(config.cluster_version, context);
         self.leader.creating.insert(queue, Vec::new());
         let create = Create {
             queue,
@@ -662,7 +664,32 @@ impl Shard {
             self.leader.tidy(slot);
             return;
         }
+        self.tally.discards[Discard::Purged] += delivery.waiting(&slot.queue);
         delivery.purge(&mut slot.queue, asker, token, context);
+    }
+
+    fn answer_count(&mut self, input: &Input, context: &mut Context<'_, Effect>) {
+        match *input {
+            Input::Count {
+                queue,
+                asker,
+                token,
+            } => {
+                if let Some(reply) = self.count(queue, asker, token, context) {
+                    answer(asker, token, reply, context);
+                }
+            }
+            Input::CountPending {
+                queue,
+                asker,
+                token,
+            } => {
+                let dead = self.slots.get(queue).and_then(|slot| slot.queue.dead());
+                let (messages, bytes) = dead.map_or((0, 0), |it| (it.messages.len(), it.bytes));
+                answer(asker, token, Reply::Pending { messages, bytes }, context);
+            }
+            _ => {}
+        }
     }
 
     /// Counts at once; whoever asks for a queue that is closing hears how that ends.
@@ -674,10 +701,9 @@ impl Shard {
         context: &mut Context<'_, Effect>,
     ) -> Option<Reply> {
         self.expire(queue, context);
-        // A client's declare renews the time of a classic queue only; an operator's list none.
-        let is_use =
-            |it: &&Slot| !it.queue.is_quorum() && asker != SessionId::of_node(asker.node());
-        if let Some(slot) = self.slots.get(queue).filter(is_use) {
+        // A client's declare renews `x-expires`. An operator's listing does not.
+        let is_use = asker != SessionId::of_node(asker.node());
+        if let Some(slot) = self.slots.get(queue).filter(|_| is_use) {
             self.leader.used(slot, context.now);
         }
         let Some(slot) = self.slots.get_mut(queue) else {

@@ -16,6 +16,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::{ShardId, Time};
 use warren_cluster_core::machine::Malformed;
 
+use super::command::Target;
 use crate::ids::{MessageId, QueueId};
 
 use super::reader::Reader;
@@ -49,12 +50,13 @@ impl Letter {
 pub(super) struct Letters {
     /// The newest number that was given.
     last: u64,
-    /// By the shard that they go to.
-    posted: BTreeMap<(ShardId, u64), Letter>,
+    posted: BTreeMap<(Target, u64), Letter>,
     /// The newest letter that came from each shard.
     taken: BTreeMap<ShardId, u64>,
-    /// How many go to each shard, and how many are left of each message: follow from `posted`.
-    counts: BTreeMap<ShardId, u32>,
+    /// The same for queues that have their own sequence, while these queues exist.
+    taken_by_queue: BTreeMap<(QueueId, ShardId), u64>,
+    /// How many go to each target, and how many are left of each message: follow from `posted`.
+    counts: BTreeMap<Target, u32>,
     left: BTreeMap<(QueueId, MessageId), u32>,
     bytes: u64,
 }
@@ -70,13 +72,13 @@ impl Letters {
         self.bytes
     }
 
-    pub(super) fn post(&mut self, to: ShardId, letter: Letter, now: Time) {
+    pub(super) fn post(&mut self, to: Target, letter: Letter, now: Time) {
         let first = now.0 << NUMBERS_BITS;
         self.last = (self.last + 1).max(first);
         self.insert(to, self.last, letter);
     }
 
-    fn insert(&mut self, to: ShardId, number: u64, letter: Letter) {
+    fn insert(&mut self, to: Target, number: u64, letter: Letter) {
         let message = (letter.queue, letter.message);
         self.bytes += letter.bytes();
         if let Some(replaced) = self.posted.insert((to, number), letter) {
@@ -87,33 +89,30 @@ impl Letters {
         }
     }
 
-    /// How many go to this shard.
-    pub(super) fn count(&self, to: ShardId) -> usize {
+    /// How many go to this target.
+    pub(super) fn count(&self, to: Target) -> usize {
         self.counts.get(&to).map_or(0, |count| *count as usize)
     }
 
-    /// The letters for a shard whose number is above `after`, in order.
-    pub(super) fn for_shard(
+    /// The letters for a target whose number is above `after`, in order.
+    pub(super) fn for_target(
         &self,
-        to: ShardId,
+        to: Target,
         after: u64,
-    ) -> impl Iterator<Item = (u64, &Letter)> {
+    ) -> impl DoubleEndedIterator<Item = (u64, &Letter)> {
         let letters = self.posted.range((to, after + 1)..=(to, u64::MAX));
         letters.map(|((_, number), letter)| (*number, letter))
     }
 
-    /// The shards that letters are for.
-    pub(super) fn shards(&self) -> Vec<ShardId> {
+    /// The targets that have letters.
+    pub(super) fn targets(&self) -> Vec<Target> {
         self.counts.keys().copied().collect()
     }
 
     /// Those up to this number have arrived: gives the messages that have no letter left.
-    pub(super) fn arrived(&mut self, at: ShardId, upto: u64) -> Vec<(QueueId, MessageId)> {
+    pub(super) fn arrived(&mut self, at: Target, upto: u64) -> Vec<(QueueId, MessageId)> {
         let mut messages = Vec::new();
-        while let Some((&(to, number), _)) = self.posted.range((at, 0)..=(at, upto)).next() {
-            let Some(letter) = self.posted.remove(&(to, number)) else {
-                continue;
-            };
+        for (_, letter) in self.posted.extract_if((at, 0)..=(at, upto), |_, _| true) {
             self.bytes -= letter.bytes();
             count_down(&mut self.counts, &at);
             let message = (letter.queue, letter.message);
@@ -130,6 +129,43 @@ impl Letters {
         let is_new = number > *newest || broken!("letter_again");
         *newest = number.max(*newest);
         is_new
+    }
+
+    /// The number of the newest letter in the queue's own sequence from a shard.
+    pub(super) fn taken_by(&self, queue: QueueId, from: ShardId) -> u64 {
+        self.taken_by_queue.get(&(queue, from)).map_or(0, |it| *it)
+    }
+
+    /// Like [`Self::take`], for a letter in the queue's own sequence.
+    pub(super) fn take_for(&mut self, queue: QueueId, from: ShardId, number: u64) -> bool {
+        let newest = self.taken_by_queue.entry((queue, from)).or_default();
+        std::mem::replace(newest, number.max(*newest)) < number || broken!("letter_again")
+    }
+
+    /// The queue was deleted.
+    pub(super) fn forget(&mut self, queue: QueueId) {
+        let all = (queue, ShardId(0))..=(queue, ShardId(u32::MAX));
+        self.taken_by_queue
+            .extract_if(all, |_, _| true)
+            .for_each(drop);
+    }
+
+    /// The position of each queue's own sequence, as [`Self::decode_taken`] reads it.
+    pub(super) fn encoded_taken(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.taken_by_queue.iter().map(|((queue, from), number)| {
+            [
+                &queue.0.to_le_bytes()[..],
+                &from.0.to_le_bytes(),
+                &number.to_le_bytes(),
+            ]
+            .concat()
+        })
+    }
+
+    pub(super) fn decode_taken(&mut self, reader: &mut Reader<'_>) -> Result<(), Malformed> {
+        let key = (QueueId(reader.u64()?), ShardId(reader.u32()?));
+        self.taken_by_queue.insert(key, reader.u64()?);
+        Ok(())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -159,14 +195,11 @@ impl Letters {
     pub(super) fn encoded(&self) -> impl Iterator<Item = Vec<u8>> {
         self.posted.iter().map(|((to, number), letter)| {
             let mut out = Vec::with_capacity(64 + letter.head.len());
-            out.extend_from_slice(&to.0.to_le_bytes());
+            out.extend_from_slice(&to.shard.0.to_le_bytes());
             out.extend_from_slice(&number.to_le_bytes());
             out.extend_from_slice(&letter.queue.0.to_le_bytes());
             out.extend_from_slice(&letter.message.0.to_le_bytes());
-            out.extend_from_slice(&(letter.to.len() as u32).to_le_bytes());
-            for queue in &letter.to {
-                out.extend_from_slice(&queue.0.to_le_bytes());
-            }
+            to.encode_queues(&letter.to, &mut out);
             out.extend_from_slice(&(letter.head.len() as u32).to_le_bytes());
             out.extend_from_slice(&letter.head);
             out
@@ -178,14 +211,12 @@ impl Letters {
         let number = reader.u64()?;
         let queue = QueueId(reader.u64()?);
         let message = MessageId(reader.u64()?);
-        let queues = reader.u32()? as usize;
-        let queues = reader.take(queues.saturating_mul(8))?;
-        let queues = queues.as_chunks::<8>().0.iter();
+        let (to, queues) = Target::decode_queues(to, reader)?;
         let head = reader.u32()? as usize;
         let letter = Letter {
             queue,
             message,
-            to: queues.map(|it| QueueId(u64::from_le_bytes(*it))).collect(),
+            to: queues.iter().collect(),
             head: Bytes::copy_from_slice(reader.take(head)?),
         };
         self.insert(to, number, letter);
@@ -222,20 +253,20 @@ mod tests {
     #[test]
     fn a_message_is_over_with_its_last_letter() {
         let mut letters = Letters::default();
-        let (a, b) = (ShardId(1), ShardId(2));
+        let (a, b) = (ShardId(1).into(), ShardId(2).into());
         letters.post(a, letter(1, 1), Time(5));
         letters.post(b, letter(1, 1), Time(5));
         letters.post(a, letter(1, 2), Time(5));
-        assert_eq!(letters.shards(), [a, b]);
-        let numbers: Vec<u64> = letters.for_shard(a, 0).map(|(number, _)| number).collect();
+        assert_eq!(letters.targets(), [a, b]);
+        let numbers: Vec<u64> = letters.for_target(a, 0).map(|(number, _)| number).collect();
         assert_eq!(numbers, [5 << 14, (5 << 14) + 2]);
-        assert_eq!(letters.for_shard(a, numbers[0]).count(), 1);
+        assert_eq!(letters.for_target(a, numbers[0]).count(), 1);
         assert_eq!(letters.arrived(a, numbers[0]), []);
         assert_eq!(letters.arrived(b, u64::MAX), [(QueueId(1), MessageId(1))]);
         assert_eq!(letters.arrived(a, u64::MAX), [(QueueId(1), MessageId(2))]);
         assert_eq!((letters.len(), letters.bytes()), (0, 0));
         letters.post(a, letter(1, 3), Time(4));
-        let next = letters.for_shard(a, 0).map(|(number, _)| number).next();
+        let next = letters.for_target(a, 0).map(|(number, _)| number).next();
         assert_eq!(next, Some((5 << 14) + 3), "whatever the clock says");
     }
 
@@ -245,7 +276,7 @@ mod tests {
         let from = ShardId(7);
         assert!(letters.take(from, 3) && letters.take(from, 5));
         assert!(!letters.take(from, 4) && !letters.take(from, 5));
-        letters.post(from, letter(1, 1), Time(5));
+        letters.post(from.into(), letter(1, 1), Time(5));
         let (mut head, mut restored) = (Vec::new(), Letters::default());
         letters.encode(&mut head);
         let read = restored.decode(&mut Reader::new("letters", &head));

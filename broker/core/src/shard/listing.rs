@@ -7,6 +7,7 @@ use bytes::Bytes;
 use warren_cluster_core::ids::{Now, Time};
 use warren_cluster_core::machine::Context;
 
+use crate::discards::Discard;
 use crate::ids::{MessageId, QueueId, SessionId, Token};
 use crate::message::Parts;
 use crate::shard::delivery::Delivery;
@@ -80,7 +81,8 @@ impl Shard {
             }),
             Input::Discard { messages, .. } => {
                 let asker = (asker, token);
-                delivery.discard(&mut slot.queue, &messages, terms, asker, context);
+                self.tally.discards[Discard::Purged] +=
+                    delivery.discard(&mut slot.queue, &messages, terms, asker, context);
             }
             _ => {}
         }

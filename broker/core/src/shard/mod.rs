@@ -49,8 +49,6 @@ use warren_cluster_core::machine::{
     Admission, ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed,
 };
 
-use warren_cluster_core::rows::Version;
-
 use crate::definitions::{Overflow, QueueOptions};
 use crate::ids::QueueId;
 use crate::shard::client::QueueClient;
@@ -94,8 +92,7 @@ pub struct Shard {
     /// Batches of dead letters that this process has sent: none has the number of another.
     batches: u32,
     saving: Saving,
-    /// Of the newest definitions that queues have their options from.
-    configured: Version,
+    configured: configure::Configured,
     tally: ShardTally,
 }
 
@@ -111,7 +108,7 @@ impl Shard {
             batches: 0,
             leader: Leader::default(),
             saving: Saving::default(),
-            configured: Version(0),
+            configured: configure::Configured::default(),
             tally: ShardTally::default(),
         }
     }
@@ -186,10 +183,11 @@ impl Machine for Shard {
     }
 
     fn admit(&mut self, commands: u32, payload: &[u8], at: Index, applied: Index) -> Admission {
-        match self.has_room(commands, payload, at, applied) {
-            true => Admission::Accept,
-            false => Admission::Refuse,
-        }
+        self.admit_batch(commands, payload, at, applied)
+    }
+
+    fn has_bulk_work(&self) -> bool {
+        self.leader.forwarding.is_busy
     }
 
     fn makes_room(payload: &[u8]) -> bool {

@@ -5,6 +5,7 @@
 use warren_cluster_core::broken;
 use warren_cluster_core::machine::Context;
 
+use crate::discards::Discard;
 use crate::ids::{QueueId, SessionId, Token};
 
 use super::Shard;
@@ -26,6 +27,8 @@ pub(super) struct Recall {
     last: u64,
     /// The batch on its way.
     batch: Option<u32>,
+    /// The number of messages in that batch.
+    sent: u64,
 }
 
 impl Shard {
@@ -60,14 +63,20 @@ impl Shard {
             next: first.map_or(0, |(id, _)| id),
             last: slot.queue.next - 1,
             batch: None,
+            sent: 0,
         });
     }
 
-    /// A batch has arrived, or was refused: who is bound later gets what there is, and no promise.
-    pub(super) fn recalled(&mut self, batch: u32) -> bool {
+    /// A batch of copies was stored or refused. Refused copies are not sent again, because a bind
+    /// waits for them.
+    pub(super) fn recalled(&mut self, batch: u32, stored: bool) {
         let mut recalls = self.leader.recalls.iter_mut();
-        let found = recalls.find(|recall| recall.batch == Some(batch));
-        found.is_some_and(|recall| recall.batch.take().is_some())
+        if let Some(recall) = recalls.find(|recall| recall.batch == Some(batch)) {
+            recall.batch = None;
+            if !stored {
+                self.tally.discards[Discard::CopyFailed] += recall.sent;
+            }
+        }
     }
 
     /// The end of a step: sends what is next of each.
@@ -117,6 +126,7 @@ impl Shard {
         }
         self.batches = next_batch(self.batches);
         recall.batch = Some(self.batches);
+        recall.sent = messages.len() as u64;
         context.effects.push(Effect::Copies {
             from: self.options.shard,
             batch: self.batches,

@@ -8,7 +8,7 @@ use warren_cluster_core::ids::{
     Index, Instant, NodeId, Now, OriginId, Place, SegmentId, Seq, ShardId, Term, Time,
 };
 use warren_cluster_core::machine::{
-    Allowance, ApplyMeta, Bodies, CheckpointWriter, Context, Machine,
+    Admission, Allowance, ApplyMeta, Bodies, CheckpointWriter, Context, Machine,
 };
 use warren_cluster_core::rows::Version;
 
@@ -205,6 +205,19 @@ impl Rig {
         let name = (ShardId(9), number);
         batch.push(|out| command::encode_letter(out, &[queue], name, None, parts));
         self.append(batch);
+    }
+
+    /// Offers a batch to the leader, and appends it if the leader accepts it.
+    pub(crate) fn offer(&mut self, batch: Batch) -> Admission {
+        self.gather();
+        let (at, applied) = (Index(self.log.len() as u64 + 1), Index(self.applied as u64));
+        let admission = self
+            .shard
+            .admit(batch.commands(), batch.payload(), at, applied);
+        if admission == Admission::Accept {
+            self.append(batch);
+        }
+        admission
     }
 
     /// What the leader proposed becomes an entry.

@@ -221,7 +221,8 @@ impl Shard {
         let again = self.leader.forwarding.deadline();
         let round = self.leader.rounds.first();
         let rested = self.leader.rests.first();
-        [due, unused, served, refused, again, round, rested]
+        let reserved = self.leader.reserved.deadline();
+        [due, unused, served, refused, again, round, rested, reserved]
             .into_iter()
             .flatten()
             .min()

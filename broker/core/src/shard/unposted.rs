@@ -18,10 +18,12 @@ pub(super) enum Urgency {
     /// They only wait in it on their way from a publisher.
     Passing,
     Dead,
+    /// The queue waits for the local definitions of another node, and gets no turn.
+    Suspended,
 }
 
 impl Urgency {
-    pub(super) const COUNT: usize = 3;
+    pub(super) const COUNT: usize = 4;
 
     /// That of the dead messages of a queue, as long as it stays.
     pub(super) fn of(queue: &Queue) -> Self {
@@ -59,6 +61,10 @@ impl Unposted {
     /// Whether there is one.
     pub(super) fn has(&self, urgency: Urgency) -> bool {
         self.counts[urgency as usize] > 0
+    }
+
+    pub(super) fn has_any(&self) -> bool {
+        !self.queues.is_empty()
     }
 
     /// These messages died after all others of their queue.
@@ -120,10 +126,15 @@ impl Unposted {
 
     /// The queue is to go with its messages.
     pub(super) fn hurry(&mut self, queue: QueueId) {
-        for urgency in [Urgency::Passing, Urgency::Dead] {
-            let runs = self.remove(urgency, queue).into_iter();
+        self.reclassify(queue, &[Urgency::Passing, Urgency::Dead], Urgency::Leaving);
+    }
+
+    /// Gives a queue's messages another urgency.
+    pub(super) fn reclassify(&mut self, queue: QueueId, from: &[Urgency], to: Urgency) {
+        for urgency in from {
+            let runs = self.remove(*urgency, queue).into_iter();
             for run in runs.flat_map(Runs::all) {
-                self.push(Urgency::Leaving, queue, run);
+                self.push(to, queue, run);
             }
         }
     }

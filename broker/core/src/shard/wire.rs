@@ -54,6 +54,8 @@ const RECALL: u8 = 14;
 /// Both only where queues have options.
 const LIST: u8 = 15;
 const DISCARD: u8 = 16;
+/// From cluster version 3.
+const COUNT_PENDING: u8 = 17;
 
 /// Appends an input for a leader elsewhere.
 ///
@@ -67,6 +69,7 @@ pub fn encode_input(input: &Input, out: &mut Parts) {
         | Input::Drop { .. }
         | Input::Post { .. }
         | Input::PutOff { .. }
+        | Input::LookUp { .. }
         | Input::Forwarded { .. } => {
             unreachable!("a leader makes and drops its queues, and posts letters, by its own rows")
         }
@@ -94,7 +97,10 @@ pub fn encode_input(input: &Input, out: &mut Parts) {
         Input::Detach { .. } | Input::Gone { .. } | Input::Credit { .. } | Input::Get { .. } => {
             put_of_holder(input, out);
         }
-        Input::Close { .. } | Input::Purge { .. } | Input::Count { .. } => put_question(input, out),
+        Input::Close { .. }
+        | Input::Purge { .. }
+        | Input::Count { .. }
+        | Input::CountPending { .. } => put_question(input, out),
         Input::List { .. } | Input::Discard { .. } => messages::put_question(input, out),
         Input::Recall {
             queue,
@@ -182,8 +188,14 @@ fn put_question(input: &Input, out: &mut impl BufMut) {
             queue,
             asker,
             token,
+        }
+        | Input::CountPending {
+            queue,
+            asker,
+            token,
         } => {
-            out.put_u8(COUNT);
+            let is_count = matches!(input, Input::Count { .. });
+            out.put_u8(if is_count { COUNT } else { COUNT_PENDING });
             out.put_u64_le(queue.0);
             put_asker(*asker, *token, out);
         }
@@ -276,7 +288,7 @@ pub fn decode_input(bytes: &Bytes) -> Result<Input, Malformed> {
 fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
     let kind = reader.u8()?;
     Ok(match kind {
-        CLOSE | PURGE | COUNT => question(kind, reader)?,
+        CLOSE | PURGE | COUNT | COUNT_PENDING => question(kind, reader)?,
         LIST | DISCARD => messages::question(kind, reader)?,
         DETACH | GONE | CREDIT | GET => of_holder(kind, reader)?,
         ATTACH | ATTACH_TIMED => Input::Attach(attach(kind == ATTACH_TIMED, reader)?),
@@ -326,6 +338,11 @@ fn question(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malformed> {
             token,
         },
         PURGE => Input::Purge {
+            queue,
+            asker,
+            token,
+        },
+        COUNT_PENDING => Input::CountPending {
             queue,
             asker,
             token,
@@ -522,10 +539,9 @@ pub fn encode_effect(effect: &Effect, out: &mut Parts) {
         | Effect::Dropped { .. }
         | Effect::Outdated { .. }
         | Effect::Died(_)
+        | Effect::CatchUp { .. }
         | Effect::Letters { .. }
-        | Effect::Copies { .. } => {
-            unreachable!("the leader's own node sees to rows")
-        }
+        | Effect::Copies { .. } => unreachable!("handled by the leader's own node"),
     }
 }
 
@@ -584,6 +600,11 @@ fn put_reply(reply: &Reply, out: &mut impl BufMut) {
         Reply::Closed { messages } => {
             out.put_u8(3);
             out.put_u64_le(*messages);
+        }
+        Reply::Pending { messages, bytes } => {
+            out.put_u8(8);
+            out.put_u64_le(*messages);
+            out.put_u64_le(*bytes);
         }
         Reply::InUse => out.put_u8(4),
         Reply::NotEmpty => out.put_u8(5),
@@ -725,6 +746,10 @@ fn reply(reader: &mut Reader<'_>) -> Result<Reply, Malformed> {
         5 => Reply::NotEmpty,
         6 => Reply::Recalled,
         7 => Reply::Messages(Box::new(messages::page(reader)?)),
+        8 => Reply::Pending {
+            messages: reader.u64()?,
+            bytes: reader.u64()?,
+        },
         _ => return Err(reader.malformed("unknown reply")),
     })
 }

@@ -33,16 +33,20 @@ pub(super) const UNKNOWN: u64 = u64::MAX;
 /// messages, which its policies tell more of.
 const REFUSES: u64 = 1;
 const HAS_MORE: u64 = 1 << 1;
-const FLAG_BITS: u32 = 2;
+/// The queue has a dead letter exchange.
+const FORWARDS: u64 = 1 << 2;
+const FLAG_BITS: u32 = 4;
 
 /// Above them stand the two policies that hold for the queue, and the policies' generation.
-const POSITION_BITS: u32 = 15;
+const POSITION_BITS: u32 = 14;
 
 /// What a publisher has to know of a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Intake {
     /// It refuses what is published when it is full: each publish needs an outcome of its own.
     pub refuses: bool,
+    /// It has a dead letter exchange.
+    pub forwards: bool,
     /// With how many messages it is full, where it slows its publishers then.
     pub slows_at: Option<u64>,
     /// Until when the message waits elsewhere, where a policy says that a header tells it: in
@@ -180,6 +184,7 @@ impl Vhost {
         if known & HAS_MORE == 0 {
             return Intake {
                 refuses: known & REFUSES != 0,
+                forwards: known & FORWARDS != 0,
                 ..Intake::default()
             };
         }
@@ -235,6 +240,7 @@ impl<'a> Sources<'a> {
             refuses: self.overflow() != Overflow::DropHead,
             slows_at: self.slows().then(|| self.least("max-length")).flatten(),
             held_until: held_until(),
+            forwards: self.forwards(),
         }
     }
 
@@ -252,7 +258,11 @@ impl<'a> Sources<'a> {
         let refuses = self.overflow() != Overflow::DropHead;
         let has_more = self.slows() || self.hold_until().is_some();
         let flags = u64::from(refuses) * REFUSES + u64::from(has_more) * HAS_MORE;
-        word << FLAG_BITS | flags
+        word << FLAG_BITS | flags | (u64::from(self.forwards()) * FORWARDS)
+    }
+
+    fn forwards(&self) -> bool {
+        self.text("dead-letter-exchange").is_some()
     }
 
     /// In which header the time stands until which the queue holds a message.

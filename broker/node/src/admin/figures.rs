@@ -111,6 +111,7 @@ pub(super) fn queue(view: &View, vhost: &Vhost, queue: &Queue) -> proto::QueueSt
         rates: Some(queue_rates(view, queue)),
         memory: levels.map_or(0, |it| it.memory()),
         persistent: levels.map_or(0, |it| it.on_disk(it.messages())),
+        pending_dead_letters: levels.map_or(0, |it| it.dead),
         has_capacity: levels.is_some_and(|it| it.has_capacity),
     }
 }

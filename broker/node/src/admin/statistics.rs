@@ -193,7 +193,7 @@ fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhos
     if order != proto::QueueOrder::Unspecified {
         found.sort_by_cached_key(|(_, queue)| {
             let rates = figures::queue_rates(view, queue);
-            let messages = view.levels(queue).map_or(0, |it| it.ready + it.unacked);
+            let messages = view.levels(queue).map_or(0, |it| it.total());
             Reverse(match order {
                 proto::QueueOrder::PublishRate => (rank(rates.publish), messages),
                 proto::QueueOrder::DeliverRate => (rank(rates.deliver), messages),

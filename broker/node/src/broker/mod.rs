@@ -724,6 +724,9 @@ impl Driver for &Broker {
     fn notice(&mut self, notice: Notice) {
         match notice {
             Notice::Role { shard, term } => self.tell_of_role(shard, term.is_some()),
+            Notice::Discarded(reason, count) => {
+                self.statistics.discards[reason as usize].fetch_add(count, Ordering::Relaxed);
+            }
             Notice::Refused => self.operations.refused(),
             Notice::Fenced => tracing::warn!(
                 "this node was ruled out: connections with exclusive queues are closed"

@@ -160,7 +160,10 @@ impl Row for proto::QueueStatus {
                 ack,
                 queue.kind,
                 it.vhost.clone(),
-                lossy(&queue.name),
+                match it.pending_dead_letters {
+                    0 => lossy(&queue.name),
+                    pending => format!("{} ({pending} pending dead letters)", lossy(&queue.name)),
+                },
             ]
         });
         output::table_lines(head, rows)

@@ -177,9 +177,13 @@ impl Figures {
         &self,
         map: &mut M,
         keys: &[Key],
-        (ready, unacked): (u64, u64),
+        (ready, unacked, dead): (u64, u64, u64),
     ) -> Result<(), M::Error> {
-        let values = [ready.saturating_add(unacked), ready, unacked];
+        let values = [
+            ready.saturating_add(unacked).saturating_add(dead),
+            ready,
+            unacked,
+        ];
         for ((names, figures), value) in LENGTHS.into_iter().zip(values) {
             self.write(map, (Family::Lengths, names), (keys, figures), value)?;
         }

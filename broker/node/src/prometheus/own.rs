@@ -1,5 +1,6 @@
 //! Metrics of what RabbitMQ does not have: the log, shards, links between nodes.
 
+use warren_broker_core::discards::Discard;
 use warren_cluster::link::LinkStatus;
 use warren_cluster_core::latencies::BOUNDS_MICROS;
 
@@ -8,6 +9,7 @@ use super::text::{Kind, Metric, Text, counter, gauge};
 
 pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
     text.prefix = "warren_";
+    messages(scrape, text);
     log(scrape, text);
     shards(scrape, text);
     links(scrape, text);
@@ -136,4 +138,22 @@ fn links(scrape: &Scrape, text: &mut Text<'_>) {
         "Messages that could not be sent to the peer.",
     );
     write(dropped, &|it| it.dropped.iter().sum());
+}
+
+fn messages(scrape: &Scrape, text: &mut Text<'_>) {
+    text.begin(counter(
+        "messages_discarded_total",
+        "Messages that were neither delivered nor dead-lettered.",
+    ));
+    for reason in Discard::ALL {
+        text.sample(
+            &[("reason", reason.name().as_bytes())],
+            scrape.snapshot.totals.discards[reason],
+        );
+    }
+    text.begin(gauge(
+        "dead_letters_pending",
+        "Dead letters and due delayed messages that have not reached their target queues.",
+    ));
+    text.sample(&[], scrape.snapshot.pending_letters);
 }

@@ -129,7 +129,7 @@ pub(super) struct Sums {
 const LENGTHS: [Level<QueueLevels>; 3] = [
     ("queue_messages_ready", "Messages that wait for a consumer.", |it| it.ready),
     ("queue_messages_unacked", "Messages that consumers hold.", |it| it.unacked),
-    ("queue_messages", "Messages that wait or are held.", QueueLevels::messages),
+    ("queue_messages", "Ready, unacknowledged and pending dead letters.", QueueLevels::total),
 ];
 const CONSUMERS: [Level<QueueLevels>; 1] = [("queue_consumers", "Consumers of the queue.", |it| {
     it.consumers.into()

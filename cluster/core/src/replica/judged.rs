@@ -112,6 +112,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let is_proposed = match admission {
             Admission::Accept => self.propose(entry),
             Admission::Refuse => self.propose(refusal(header, time)),
+            Admission::Replace(command) => self.propose(Batch::of(&command).seal(header)),
             Admission::Discard => self.propose(Batch::default().seal(header)),
             Admission::Defer => {
                 self.judged.deferred.push_front((header, entry));

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use warren_broker_core::ids::QueueId;
+use warren_broker_core::shard::Shard;
 use warren_cluster_core::ids::Time;
 
 use super::Checker;
+use crate::client::CAPPED_LENGTH;
 
 /// Looks, and milliseconds, after which what is too much must have gone: a leader that is new waits
 /// for the claims of nodes that may be gone.
@@ -16,6 +18,26 @@ const TOO_LONG_MILLIS: u64 = 5_000;
 pub(super) type Lengths = BTreeMap<u64, (QueueId, Time, u32)>;
 
 impl Checker {
+    /// The capped queue has no consumers, so only the admission of publishes and dead letters can
+    /// make it too long. A new leader may also find messages whose expiry was not logged yet.
+    pub(super) fn check_capped(&mut self, shard: &Shard) {
+        let mut all = Vec::new();
+        if shard.queues_led().is_some() {
+            shard.census(0, u32::MAX, &mut all);
+        }
+        for queue in all.iter().filter(|it| it.ready > 2 * CAPPED_LENGTH) {
+            if shard
+                .options_of(queue.id)
+                .is_some_and(|it| it.max_length == Some(CAPPED_LENGTH))
+            {
+                self.violate(
+                    "length",
+                    format!("the capped queue has {} messages", queue.ready),
+                );
+            }
+        }
+    }
+
     /// Which queue is too long at its leader on a node that has just had a turn.
     pub fn sees_length(&mut self, node: u64, too_long: Option<QueueId>) {
         let Some(queue) = too_long else {

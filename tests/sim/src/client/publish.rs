@@ -1,11 +1,14 @@
 //! What a publisher sends: to a queue or to all, straight, through an exchange that chooses or a
 //! queue where messages die, after a time, or again what it or another one has sent before.
 
-use warren_protocol::methods::{BasicPublish, ConfirmSelect};
+use std::collections::VecDeque;
+
+use warren_protocol::methods::{BasicPublish, ConfirmSelect, ExchangeDelete};
 use warren_protocol::{FieldTable, Properties, ShortStr, content};
 
 use super::queue_spec::{
-    LATER, VALUE, declare_chooser, declare_detour, declare_later, priority_of,
+    CAPPED, LATER, VALUE, declare_capped, declare_chooser, declare_detour, declare_later,
+    priority_of,
 };
 use super::{ALL_QUEUES, CHANNEL, Client, FANOUT, FRAME_MAX, QueueSpec};
 use crate::body;
@@ -41,15 +44,82 @@ impl Client {
                 self.send(|out| declare_chooser(*queue, out));
             }
         }
-        self.send(|out| ConfirmSelect { nowait: false }.encode_frame(CHANNEL, out));
+        self.floods = self.rng.permille(300);
+        if self.floods {
+            self.send(declare_capped);
+        }
+        if self.rng.permille(250) {
+            self.barriers = Some(VecDeque::new());
+            self.send_barrier();
+        } else {
+            self.send(|out| ConfirmSelect { nowait: false }.encode_frame(CHANNEL, out));
+        }
+    }
+
+    /// Without confirms, sends a method that the broker answers only after all earlier publishes.
+    fn send_barrier(&mut self) {
+        let Some(barriers) = &mut self.barriers else {
+            return;
+        };
+        barriers.push_back(self.publish_number);
+        let delete = ExchangeDelete {
+            exchange: ShortStr::truncated("never-declared"),
+            if_unused: false,
+            nowait: false,
+        };
+        self.send(|out| delete.encode_frame(CHANNEL, out));
+    }
+
+    pub(super) fn passed_barrier(&mut self, checker: &mut Checker) {
+        let Some(last) = self.barriers.as_mut().and_then(VecDeque::pop_front) else {
+            return;
+        };
+        self.stage = super::Stage::Ready;
+        for (_, keys) in self.unconfirmed.extract_if(..=last, |_, _| true) {
+            keys.into_iter().for_each(|key| checker.accepted(key));
+        }
+    }
+
+    /// Sends the capped queue more than it can take, directly or as dead letters.
+    fn flood(&mut self, publisher: u32) {
+        let name = CAPPED[self.rng.below(2) as usize];
+        for _ in 0..3 * super::CAPPED_LENGTH {
+            self.publish_number += 1;
+            let seq = self.publish_number;
+            self.unconfirmed.insert(seq, Vec::new());
+            self.send_message(
+                ("", name),
+                &[],
+                MessageKey {
+                    queue: ALL_QUEUES,
+                    publisher,
+                    seq,
+                },
+            );
+        }
     }
 
     pub(super) fn publish_some(&mut self, publisher: u32, checker: &mut Checker) {
+        // The broker handles barriers one by one, so a long chain of them would be slow.
+        if self.barriers.as_ref().is_some_and(|it| it.len() > 1) {
+            return;
+        }
+        let before = self.publish_number;
+        self.publish_burst(publisher, checker);
+        if self.publish_number > before {
+            self.send_barrier();
+        }
+    }
+
+    fn publish_burst(&mut self, publisher: u32, checker: &mut Checker) {
         for _ in 0..self.rng.between(1, 12) {
             let waits =
                 self.unconfirmed.len() > UNCONFIRMED_MAX || self.to_broker.len() > UNSENT_BYTES_MAX;
             if self.draining || waits {
                 return;
+            }
+            if self.floods && self.rng.permille(20) {
+                self.flood(publisher);
             }
             self.publish_number += 1;
             if !self.detours && self.rng.permille(50) {

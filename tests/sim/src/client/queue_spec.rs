@@ -288,3 +288,26 @@ pub(super) fn consume(name: &str, tag: &str, no_ack: bool, out: &mut BytesMut) {
     }
     .encode_frame(CHANNEL, out);
 }
+
+/// A `reject-publish` queue without consumers, and a queue whose dead letters go there.
+pub(super) const CAPPED: [&str; 2] = ["capped", "to-capped"];
+pub(crate) const CAPPED_LENGTH: u64 = 5;
+
+/// Messages in the capped queue expire into a cycle, which is a discard reason of their own.
+pub(super) fn declare_capped(out: &mut BytesMut) {
+    let expiring = FieldTable::new()
+        .with("x-message-ttl", 10)
+        .with("x-dead-letter-exchange", "")
+        .with("x-dead-letter-routing-key", CAPPED[0]);
+    let capped = expiring
+        .clone()
+        .with("x-max-length", CAPPED_LENGTH as i64)
+        .with("x-overflow", "reject-publish");
+    declare(CAPPED[0], true, &capped, out);
+    declare(CAPPED[1], true, &expiring, out);
+}
+
+/// Whether the queue discards publishes when it is full.
+pub(crate) fn rejects_publishes(queue: u32) -> bool {
+    queue < LETTERS && queue % 4 == 3
+}

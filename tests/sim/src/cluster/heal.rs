@@ -256,8 +256,9 @@ impl Cluster {
 
     /// Only the durable queues of the run are left, everywhere.
     fn check_queues(&mut self) {
-        // Each may have a detour, and a queue for its dead letters; there are two for what waits.
-        let durable = 3 * self.run_options.queues.len() + 2;
+        // Each may have a detour, and a queue for its dead letters; two more hold delayed messages,
+        // and two test a length limit.
+        let durable = 3 * self.run_options.queues.len() + 4;
         let mut texts = Vec::new();
         for node in self.nodes() {
             let id = node.id();

@@ -47,6 +47,7 @@ impl Cluster {
     fn watch_lengths(&mut self) {
         for host in &self.hosts {
             let node = host.node.as_ref().filter(|_| host.runs(self.now));
+
             let too_long = node.and_then(Node::too_long);
             self.checker.sees_length(host.id.0, too_long);
         }

@@ -17,6 +17,7 @@ use warren_cluster_core::peer_message::Envelope;
 use warren_cluster_core::rows::{Change, Transaction, Version, WaitFor};
 
 use super::{Node, Phase};
+use crate::checker::Checker;
 
 /// How long a node is gone before what lived with it goes: shorter than in earnest, so that it
 /// happens to nodes that come back.
@@ -168,6 +169,16 @@ impl Node {
     /// Until when its sessions route by the definitions that it has.
     pub(crate) fn definitions_valid_until(&self) -> Instant {
         self.lane.definitions_valid_until()
+    }
+
+    /// Shows the checker the node's queue shards.
+    pub(crate) fn show_shards(&self, checker: &mut Checker) {
+        let logged = (1..=self.options.lane.shards).map(ShardId);
+        for shard in logged.chain([ShardId::queues_of(self.id())]) {
+            if let Some(machine) = self.lane.machine(shard) {
+                checker.sees_shard((self.id().0, self.born, shard), machine);
+            }
+        }
     }
 
     /// A queue of a shard that it leads which has more messages than it may.

@@ -12,6 +12,8 @@ use crate::places::Kind;
 const ROUNDS_MAX: u32 = 500_000;
 /// Rounds without progress (and a second each) after which nothing will come any more.
 const QUIET_ROUNDS: u32 = 4;
+/// Timers that still fire after this many seconds are endless retries.
+const RETRY_SECONDS: u32 = 1000;
 const SECOND_MICROS: u64 = 1_000_000;
 /// Longer than it takes until a clock is believed that was set.
 const EXPIRE_MICROS: u64 = 90 * SECOND_MICROS;
@@ -50,7 +52,8 @@ impl World {
 
     /// What lives for a second or less is over before anybody comes for it.
     fn let_expire(&mut self) {
-        self.settle();
+        // Dead letters for a full queue are retried until it has a consumer.
+        self.settle_within(RETRY_SECONDS);
         self.pass(EXPIRE_MICROS);
         self.checker.nothing_is_under_way();
     }
@@ -113,9 +116,14 @@ impl World {
 
     /// Lets everything happen until nothing does.
     fn settle(&mut self) {
+        self.settle_within(u32::MAX);
+    }
+
+    /// Like [`Self::settle`], but waits for timers for at most this many seconds.
+    fn settle_within(&mut self, mut seconds: u32) {
         let mut quiet = 0;
         for _ in 0..ROUNDS_MAX {
-            if self.is_over() || quiet == QUIET_ROUNDS {
+            if self.is_over() || quiet == QUIET_ROUNDS || seconds == 0 {
                 return;
             }
             let progress = self.round();
@@ -125,6 +133,7 @@ impl World {
                 self.pass(100);
             } else {
                 quiet += 1;
+                seconds -= 1;
                 self.pass(SECOND_MICROS);
             }
         }
@@ -250,8 +259,8 @@ impl World {
             .count();
         let (named, held, tombstones) = node.queue_counts();
         // Not every durable queue was declared in a short run.
-        // And what waits at an exchange or for a time has one.
-        if named > 3 * durable + 2 || held != named || tombstones > 0 {
+        // And what waits at an exchange or for a time has one. Two more test a length limit.
+        if named > 3 * durable + 4 || held != named || tombstones > 0 {
             let text = format!(
                 "{named} queues have names, {held} are in shards, {tombstones} tombstones: \
                  {durable} durable ones were used, with a detour and dead letters each"

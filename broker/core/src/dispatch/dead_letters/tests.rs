@@ -99,6 +99,7 @@ fn passed(
         time: NOW,
         was_letter,
         targets: Vec::new(),
+        looked_up: Vec::new(),
         message: encoded(&parts),
     };
     let Input::Post { head, to, .. } = route(topology, &dead) else {
@@ -114,7 +115,7 @@ fn passed(
             message: dead.message.clone(),
         })
         .collect();
-    let batch = commands(ShardId(1), &letters, 1, None);
+    let batch = commands(ShardId(1), &letters, 1, WhenFull::Refuse);
     let mut reader = Reader::new("letters", batch.payload());
     let mut all = Vec::new();
     while !reader.is_empty() {
@@ -164,4 +165,38 @@ fn no_delay_is_too_small_to_be_turned_round() {
     let letters = passed(&topology, b"amq.delayed.x", (&headers, false));
     let expected = FieldTable::new().with(DELAY, i64::MAX);
     assert_eq!(letters, [(vec![queue_of(&topology, b"q")], expected)]);
+}
+
+#[test]
+fn first_death_is_encoded_like_any_other() {
+    let topology = topology(ExchangeKind::Fanout, &["q"]);
+    let queue = topology.queues().next().expect("a queue");
+    let mut table = FieldTable::new().with("trace", "abc");
+    let properties = Properties::EMPTY
+        .edit()
+        .headers_from(&table)
+        .expiration(ShortStr::from_static("5"))
+        .finish();
+    let parts = Parts {
+        exchange: b"x",
+        routing_key: b"key",
+        properties: &properties,
+        body: b"",
+    };
+    let dead = DeadMessage {
+        shard: ShardId(3),
+        queue: queue.id(),
+        id: MessageId(1),
+        reason: DeathReason::Expired,
+        time: NOW,
+        was_letter: false,
+        targets: Vec::new(),
+        looked_up: Vec::new(),
+        message: encoded(&parts),
+    };
+    note_death(&mut table, queue, &dead, &parts);
+    assert_eq!(
+        first_death::headers(&queue.name, &dead, &parts),
+        Some(table.to_bytes())
+    );
 }

@@ -376,9 +376,12 @@ fn a_reply_may_have_any_size() {
         nonce: 0,
     };
     let common = &mut world.session(client).common;
-    common.take_reply(address, vec![0; 70 << 20].into());
-    common.take_reply(address, vec![0; 1 << 20].into());
-    assert_eq!(common.deliveries.len(), 1, "there is a limit for many");
+    assert!(common.take_reply(address, vec![0; 70 << 20].into()).is_ok());
+    let second = common.take_reply(address, vec![0; 1 << 20].into());
+    assert!(
+        second.is_err(),
+        "too many unread replies close the connection"
+    );
 }
 
 #[test]

@@ -10,6 +10,7 @@ use warren_cluster_core::ids::{
 use warren_cluster_core::machine::{Admission, ApplyMeta, Bodies, Context, Machine};
 use warren_cluster_core::rows::{Committed, Rows, Transaction, Version};
 
+use crate::dispatch::work::Ticket;
 use crate::node::{LaneInput, LaneOutputs};
 use crate::shard::effect::Effect;
 use crate::shard::{Shard, ShardOptions};
@@ -112,6 +113,8 @@ pub(super) struct Lane {
     local_definitions: Rows,
     /// The next batches are refused.
     pub(super) refuse: bool,
+    /// Unanswered requests for the local definitions of other nodes.
+    pub(super) lookups: Vec<Ticket>,
 }
 
 impl Lane {
@@ -133,6 +136,7 @@ impl Lane {
             definitions: Rows::default(),
             local_definitions: Rows::beginning_at(Version::local(node, Incarnation(1))),
             refuse: false,
+            lookups: Vec::new(),
         }
     }
 
@@ -150,6 +154,10 @@ impl Lane {
         let committed = rows.transact(transaction, &mut changes);
         outputs.changes.push((shard, changes));
         committed
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = &Shard> {
+        self.shards.values().map(|replica| &replica.shard)
     }
 
     /// Time has passed: every shard has its turn.
@@ -174,7 +182,10 @@ impl Lane {
                     let admission = replica.admit(&batch);
                     match admission {
                         Admission::Accept | Admission::Defer => {
-                            replica.apply(now, batch, &mut outputs.effects)
+                            replica.apply(now, batch, &mut outputs.effects);
+                        }
+                        Admission::Replace(ref command) => {
+                            replica.apply(now, Batch::of(command), &mut outputs.effects);
                         }
                         _ => replica.step(now, &mut outputs.effects, |_, _, _| {}),
                     }
@@ -192,6 +203,7 @@ impl Lane {
                     });
                 }
             }
+            LaneInput::CatchUp { ticket, .. } => self.lookups.push(ticket),
             LaneInput::Transact {
                 shard,
                 transaction,

@@ -125,6 +125,7 @@ fn a_policy_that_was_refused_holds_once_a_snapshot_has_brought_the_version() {
     let vhost = world.topology.vhost("/").expect("is there");
     let queue = vhost.queue(b"q").expect("is declared");
     let config = QueueConfig {
+        cluster_version: 0,
         auto_delete: false,
         options: world.topology.options(queue).encode(),
         version,

@@ -20,7 +20,7 @@ use warren_protocol::{
 
 use crate::definitions::{
     BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow, IncarnationRow,
-    OPTIONS_SINCE, Owner, PermissionKey, PermissionRow, QueueKey, QueueKind, QueueRow, UserKey,
+    LOSSLESS_SINCE, Owner, PermissionKey, PermissionRow, QueueKey, QueueKind, QueueRow, UserKey,
     UserRow, VhostKey, VhostRow,
 };
 use crate::dispatch::reply_address::ReplyAddress;
@@ -106,7 +106,7 @@ impl World {
             asked: Vec::new(),
             sweep: Sweep::default(),
         };
-        world.topology.set_cluster_version(OPTIONS_SINCE);
+        world.topology.set_cluster_version(LOSSLESS_SINCE);
         world.put(
             VhostKey { name: "/" }.encode(),
             VhostRow::default().encode(),
@@ -267,11 +267,12 @@ impl World {
     }
 
     /// Carries out what the lane gave, and what follows from it.
-    fn take(&mut self, mut outputs: LaneOutputs) {
+    pub(super) fn take(&mut self, mut outputs: LaneOutputs) {
         let mut follow_ups = VecDeque::new();
         node::take(self, &mut outputs, &mut follow_ups);
-        for input in follow_ups {
-            self.step(input);
+        while let Some(input) = follow_ups.pop_front() {
+            self.lane.step(self.now, input, &mut outputs);
+            node::take(self, &mut outputs, &mut follow_ups);
         }
         while let Some((session, event)) = self.events.pop_front() {
             let client = session.0 as usize - 1;

@@ -81,7 +81,7 @@ impl Delivery {
         self.propose_purge(queue, context);
     }
 
-    /// Proposes to remove those of these messages that are ready or rest.
+    /// Proposes to remove those of these messages that are ready or rest. Returns their number.
     pub(crate) fn discard(
         &mut self,
         queue: &mut Queue,
@@ -89,7 +89,7 @@ impl Delivery {
         serve: ServeContext,
         (asker, token): (SessionId, Token),
         context: &mut Context<'_, Effect>,
-    ) {
+    ) -> u64 {
         let mut count = 0;
         for &MessageId(id) in messages {
             self.rouse(id);
@@ -103,7 +103,7 @@ impl Delivery {
             let messages = 0;
             let reply = reply(asker, token, Reply::Purged { messages });
             context.effects.push(reply);
-            return;
+            return 0;
         }
         self.propose(queue, context);
         // A purge of nothing follows them through the log, and whoever asked is answered with it.
@@ -117,6 +117,7 @@ impl Delivery {
             token,
         });
         self.propose_purge(queue, context);
+        count
     }
 
     /// Proposes the next piece of the first purge, unless one is on its way.

@@ -103,14 +103,14 @@ impl Delivery {
     /// The message waits from here on.
     pub(crate) fn add_bytes(&mut self, queue: &Queue, id: u64) {
         if let Some(bytes) = &mut self.waiting_bytes {
-            *bytes += queue.body_len(id);
+            *bytes += queue.counted_len(id);
         }
     }
 
     /// The message waits no more.
     pub(super) fn take_bytes(&mut self, queue: &Queue, id: u64) {
         if let Some(bytes) = &mut self.waiting_bytes {
-            *bytes = bytes.saturating_sub(queue.body_len(id));
+            *bytes = bytes.saturating_sub(queue.counted_len(id));
         }
     }
 
@@ -118,6 +118,6 @@ impl Delivery {
         let all = queue.messages.range(0..=u64::MAX);
         let waiting =
             all.filter(|(id, message)| self.rests(*id) || self.is_ready(*id, message, queue));
-        waiting.map(|(_, message)| message.body_len()).sum()
+        waiting.map(|(_, message)| message.counted_len()).sum()
     }
 }

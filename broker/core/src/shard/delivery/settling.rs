@@ -239,7 +239,7 @@ impl Delivery {
                 }
             }
             if let Some(bytes) = &mut waiting_bytes {
-                *bytes += queue.body_len(id);
+                *bytes += queue.counted_len(id);
             }
             if rest > 0 {
                 entry.state = State::Resting;

@@ -299,6 +299,7 @@ fn show(effect: &Effect) -> String {
         Effect::Dropped { queue } => format!("dropped q{}", queue.0),
         Effect::Outdated { version } => format!("outdated by {}", version.0),
         Effect::Died(dead) => format!("died q{} {}", dead.queue.0, dead.id.0),
+        Effect::CatchUp { node, .. } => format!("lookup at {node}"),
         Effect::Letters { to, letters, .. } => format!("{} letters to {to}", letters.len()),
     }
 }

@@ -1,7 +1,7 @@
 //! Messages that died in their queue and are still there, aside, until their letters have arrived.
 //!
-//! A dead message keeps its id, because its bytes lie in the log under that name. Nobody gets it
-//! and nobody counts it.
+//! A dead message keeps its id, because its bytes lie in the log under that name. It is never
+//! delivered, and statistics show it as a pending dead letter.
 
 use warren_cluster_core::ids::Time;
 
@@ -52,7 +52,7 @@ impl DeathReason {
 pub(crate) struct Dead {
     pub(crate) messages: Blocks<MessageRef>,
     /// Of their bodies.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     /// How many of them have no letters yet.
     pub(crate) unposted: u64,
     /// Where letters of the queue went before, each place once: those that have none yet go where

@@ -226,9 +226,9 @@ impl Queue {
         }
     }
 
-    /// Bytes of a message's body; 0 of one that is not there.
-    pub(crate) fn body_len(&self, id: u64) -> u64 {
-        self.messages.get(id).map_or(0, MessageRef::body_len)
+    /// The bytes that a message counts towards a length limit, or 0 if the queue does not have it.
+    pub(crate) fn counted_len(&self, id: u64) -> u64 {
+        self.messages.get(id).map_or(0, MessageRef::counted_len)
     }
 
     /// Which of two messages goes first, by what was kept of their priorities: the higher one.
@@ -297,7 +297,13 @@ impl Queue {
 
     /// Whether the queue has taken a message like this one before; notes it if not. A dead letter
     /// may come back on purpose: it is taken, and its value is that of the message which came last.
-    pub(crate) fn is_repeated(&mut self, message: &[u8], is_letter: bool, now: Time) -> bool {
+    pub(crate) fn is_repeated(
+        &mut self,
+        message: &[u8],
+        is_letter: bool,
+        now: Time,
+        obeys_cache_ttl: bool,
+    ) -> bool {
         let options = self.options.as_ref();
         let options = options.filter(|options| options.deduplication.is_some());
         let options = options.cloned();
@@ -313,7 +319,15 @@ impl Queue {
         if is_letter && message::has_died(message) {
             more.seen.forget(value);
         }
-        !more.seen.insert(value, (next, now), window, is_there)
+        let is_new = more.seen.insert(value, (next, now), window, is_there);
+        if is_new
+            && obeys_cache_ttl
+            && window.size > 0
+            && let Some(ttl) = seen::cache_ttl(message)
+        {
+            more.seen.keep_newest_for(ttl);
+        }
+        !is_new
     }
 
     /// Whether it takes a message that it has had before as soon as that one is gone.

@@ -37,6 +37,8 @@ const EXPIRY_HIGH: u16 = (1 << 10) - 1;
 /// The most bytes in front of a body that a reference can tell: those beyond count as body. Five
 /// bits of it lie in `offset`, six in `expiry_high`, four in `flags`.
 const HEAD_MAX: u16 = (1 << 15) - 1;
+/// The largest head with the default `frame_max`: one frame of properties and two names.
+const LARGE_HEAD_BYTES: u32 = 129 << 10;
 const HEAD_IN_OFFSET: u16 = 0b11111 << 10;
 const HEAD_IN_FLAGS: u8 = 0xf0;
 
@@ -86,11 +88,20 @@ impl MessageRef {
         high | self.expiry_high >> 10 << 5 | (self.offset & HEAD_IN_OFFSET) >> 10
     }
 
-    /// Bytes of the message's body. Messages that came before their queue had any options count as
-    /// a whole.
+    /// Bytes of the message's body, or an upper bound if the size of its head is unknown.
     #[inline]
     pub(crate) fn body_len(&self) -> u64 {
         u64::from(self.len.saturating_sub(u32::from(self.head())))
+    }
+
+    /// The bytes that count towards `max-length-bytes`. If the size of the head is unknown, this is
+    /// a lower bound, because a limit must not delete messages whose bodies fit into it.
+    pub(crate) fn counted_len(&self) -> u64 {
+        match self.head() {
+            0 => 0,
+            HEAD_MAX => u64::from(self.len.saturating_sub(LARGE_HEAD_BYTES)),
+            _ => self.body_len(),
+        }
     }
 
     /// When it expires, if it does.

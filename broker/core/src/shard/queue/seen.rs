@@ -20,7 +20,7 @@ type Fingerprint = [u8; 16];
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
     order: VecDeque<(Fingerprint, u64, Time)>,
-    known: BTreeMap<Fingerprint, u64>,
+    known: BTreeMap<Fingerprint, (u64, Time)>,
 }
 
 /// Bytes of an entry in a checkpoint.
@@ -28,6 +28,9 @@ pub(crate) const ENCODED_BYTES: usize = 32;
 
 /// The most values of messages that are in the queue.
 const PRESENT_MAX: usize = 100_000;
+
+/// Marks an entry's time as the end of its own time to live instead of its arrival.
+const OWN_END: u64 = 1 << 63;
 
 impl Seen {
     /// Notes the value of a message that comes now; false when it was there within the window.
@@ -42,23 +45,35 @@ impl Seen {
             0 => (PRESENT_MAX, true),
             size => (size as usize, false),
         };
-        let is_over = |(_, of, time): &(Fingerprint, u64, Time)| {
-            let end = window.ttl.map(|ttl| time.0.saturating_add(ttl));
+        let is_over = |of: &u64, time: &Time| {
+            let end = match time.0 & OWN_END {
+                0 => window.ttl.map(|ttl| time.0.saturating_add(ttl)),
+                _ => Some(time.0 & !OWN_END),
+            };
             end.is_some_and(|end| end <= now.0) || (while_there && !is_there(*of))
         };
-        while self.order.len() > size || self.order.front().is_some_and(is_over) {
+        while self.order.len() > size || self.order.front().is_some_and(|it| is_over(&it.1, &it.2))
+        {
             self.forget_first();
         }
         let known = self.known.get(&value);
-        if known.is_some_and(|known| !while_there || is_there(*known)) {
+        if known.is_some_and(|(of, time)| !is_over(of, time)) {
             return false;
         }
-        self.known.insert(value, id);
+        self.known.insert(value, (id, now));
         self.order.push_back((value, id, now));
         if self.order.len() > size {
             self.forget_first();
         }
         true
+    }
+
+    /// Gives the value that was just inserted its own time to live, in milliseconds.
+    pub(super) fn keep_newest_for(&mut self, ttl: u64) {
+        if let Some((value, id, time)) = self.order.back_mut() {
+            *time = Time(time.0.saturating_add(ttl).min(OWN_END - 1) | OWN_END);
+            self.known.insert(*value, (*id, *time));
+        }
     }
 
     /// The next message with this value is new, whatever has become of the one before.
@@ -72,7 +87,7 @@ impl Seen {
 
     fn forget_first(&mut self) {
         if let Some((value, id, _)) = self.order.pop_front()
-            && self.known.get(&value) == Some(&id)
+            && self.known.get(&value).is_some_and(|it| it.0 == id)
         {
             self.known.remove(&value);
         }
@@ -97,11 +112,17 @@ impl Seen {
             value.copy_from_slice(&entry[..16]);
             let (words, _) = entry[16..].as_chunks::<8>();
             let [id, time] = [words[0], words[1]].map(u64::from_le_bytes);
-            seen.known.insert(value, id);
+            seen.known.insert(value, (id, Time(time)));
             seen.order.push_back((value, id, Time(time)));
         }
         seen
     }
+}
+
+/// The message's `x-cache-ttl` header.
+pub(super) fn cache_ttl(message: &[u8]) -> Option<u64> {
+    let headers = Properties::from_raw(Parts::decode(message)?.properties).headers()?;
+    u64::try_from(headers.get(b"x-cache-ttl").ok()??.as_i64()?).ok()
 }
 
 /// The fingerprint of a message's header; `None` without one that is a single value.

@@ -69,7 +69,11 @@ fn a_dead_message_goes_where_its_queue_sent_letters_when_it_died() {
     }
     let died = [(1, "a"), (2, "b"), (4, "b"), (5, "a")];
     let died = died.map(|(id, exchange)| (id, exchange.to_owned()));
-    assert_eq!(targets(&mut rig), died);
+    assert_eq!(
+        targets(&mut rig),
+        died[..1],
+        "the others wait for its route"
+    );
     rig.begin_checkpoint();
     let chunks = rig.step_checkpoint(1 << 20).expect("all at once");
     let before = rig.dump();
@@ -79,6 +83,7 @@ fn a_dead_message_goes_where_its_queue_sent_letters_when_it_died() {
     assert_eq!(targets(&mut rig), died, "at another leader");
     for (id, _) in died {
         rig.input(Input::Post {
+            cycles: 0,
             queue,
             message: MessageId(id),
             head: Bytes::new(),
@@ -101,10 +106,13 @@ fn pass(rig: &mut Rig, millis: u64, untaken: Option<QueueId>) -> (usize, usize) 
                     let is_taken = untaken != Some(dead.queue);
                     asked += 1;
                     rig.input(Input::Post {
+                        cycles: 0,
                         queue: dead.queue,
                         message: dead.id,
                         head: Bytes::new(),
-                        to: Vec::from_iter(is_taken.then(|| (ShardId(2), vec![queue_of(9)]))),
+                        to: Vec::from_iter(
+                            is_taken.then(|| (ShardId(2).into(), vec![queue_of(9)])),
+                        ),
                     });
                 }
                 Effect::Letters { batch, letters, .. } => {
@@ -197,10 +205,11 @@ fn a_letter_whose_body_is_damaged_waits_for_another_node() {
         rig.lose(queue, 2);
         for (queue, message) in dead {
             rig.input(Input::Post {
+                cycles: 0,
                 queue,
                 message,
                 head: Bytes::new(),
-                to: vec![(ShardId(2), vec![queue_of(1)])],
+                to: vec![(ShardId(2).into(), vec![queue_of(1)])],
             });
         }
         rig.commit();
@@ -228,6 +237,7 @@ fn a_letter_whose_body_is_damaged_waits_for_another_node() {
 #[test]
 fn what_only_passes_through_its_queue_waits_for_nobodys_dead_letters() {
     let mut rig = Rig::new(true);
+    rig.busy_shards = 32;
     let [first, second, own, going] = [0, 1, 2, 3].map(queue_of);
     create(&mut rig, first, QueueOptions::default());
     create(&mut rig, second, QueueOptions::default());
@@ -245,7 +255,7 @@ fn what_only_passes_through_its_queue_waits_for_nobodys_dead_letters() {
         (0..100).for_each(|_| rig.publish(&[queue], None, b"x"));
     }
     rig.commit();
-    let mut all = asked(&mut rig);
+    let mut all = Vec::new();
     let asker = SessionId(9);
     rig.input(Input::Close {
         queue: going,
@@ -256,9 +266,23 @@ fn what_only_passes_through_its_queue_waits_for_nobodys_dead_letters() {
     });
     rig.commit();
     while all.len() < 250 {
-        assert!(rig.pass(1), "it goes on");
+        let step = asked(&mut rig);
+        assert_eq!(
+            step.len(),
+            8,
+            "a share of the lane's budget, without a pause"
+        );
+        for &(queue, message) in &step {
+            rig.input(Input::Post {
+                queue,
+                message,
+                head: Bytes::new(),
+                to: Vec::new(),
+                cycles: 0,
+            });
+        }
         rig.commit();
-        all.extend(asked(&mut rig));
+        all.extend(step);
     }
     let place = |queue: QueueId, at: usize| {
         let mut places = all.iter().enumerate().filter(|(_, it)| it.0 == queue);
@@ -280,10 +304,11 @@ fn posted(rig: &mut Rig, queue: QueueId, deaths: usize) -> usize {
         for (queue, message) in asked(rig) {
             posted += 1;
             rig.input(Input::Post {
+                cycles: 0,
                 queue,
                 message,
                 head: vec![0; 956].into(),
-                to: vec![(ShardId(2), vec![queue_of(9)])],
+                to: vec![(ShardId(2).into(), vec![queue_of(9)])],
             });
         }
         rig.pass(1);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use warren_cluster_core::batch::Batch;
+use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::ids::{Index, NodeId};
 use warren_cluster_core::machine::Admission;
 use warren_cluster_core::machine::Machine;
@@ -262,37 +264,73 @@ proptest! {
 }
 
 #[test]
-fn a_full_queue_refuses_before_its_new_leader_knows_what_is_out() {
-    let mut rig = Rig::new(true);
-    let refuses = QueueOptions {
-        overflow: Overflow::RejectPublish,
-        ..options((Some(3), None))
+fn new_leader_defers_publishes_that_may_exceed_the_limit() {
+    let mut rig = consumed(None, Overflow::RejectPublish, (Some(3), None));
+    let offer = |rig: &mut Rig| {
+        let mut batch = Batch::default();
+        batch.push(|out| command::encode_enqueue(out, &[queue_of(0)], None, &Parts::default()));
+        rig.offer(batch)
     };
-    create(&mut rig, 1, &refuses);
-    for _ in 0..4 {
-        rig.publish(&[queue_of(0)], None, b"here");
-    }
+    (0..2).for_each(|_| rig.publish(&[queue_of(0)], None, b"here"));
     rig.commit();
-    let nodes = [NodeId(1), NodeId(2), NodeId(3)];
     rig.follow();
-    rig.lead(&nodes);
-    assert!(takes(&mut rig, b"x", 100), "it knows of nobody");
-    rig.input(Input::Claim(Claim {
-        node: NodeId(1),
-        seats: Vec::new(),
-    }));
-    assert!(takes(&mut rig, b"x", 101), "most are silent");
+    rig.lead(&[NodeId(2)]);
+    assert_eq!(offer(&mut rig), Admission::Accept);
+    assert_eq!(offer(&mut rig), Admission::Defer);
     rig.input(Input::Claim(Claim {
         node: NodeId(2),
         seats: vec![ClaimedHolder {
             queue: queue_of(0),
             holder: holder_of(1),
             consumer: None,
-            held: vec![(1, 3)],
+            held: vec![(1, 1)],
         }],
     }));
-    // One is ready, and two are on their way.
-    assert!(!takes(&mut rig, b"x", 102));
+    assert_eq!(
+        offer(&mut rig),
+        Admission::Accept,
+        "one message is unacknowledged"
+    );
+    assert_eq!(offer(&mut rig), Admission::Refuse);
+}
+
+#[test]
+fn refused_letters_reserve_capacity_and_arrive_once_after_a_restart() {
+    let mut rig = consumed(None, Overflow::RejectPublish, (Some(3), None));
+    let letters = |rig: &mut Rig, numbers: &[u64]| {
+        let mut batch = Batch::default();
+        for number in numbers {
+            let name = (ShardId(9), *number);
+            let write = |out: &mut _| {
+                command::encode_letter(out, &[queue_of(0)], name, None, &Parts::default());
+            };
+            batch.push(|out| command::encode_when_full(out, command::WhenFull::Wait, write));
+        }
+        let admission = rig.offer(batch);
+        rig.commit();
+        admission
+    };
+    assert_eq!(letters(&mut rig, &[1, 2]), Admission::Accept);
+    rig.begin_checkpoint();
+    let chunks = rig.step_checkpoint(1 << 20).expect("a small checkpoint");
+    rig.restart(&chunks, rig.applied);
+    assert_eq!(letters(&mut rig, &[1, 2]), Admission::Accept);
+    assert_eq!(rig.store.held.len(), 2);
+    assert_eq!(letters(&mut rig, &[3, 4]), Admission::Refuse);
+    assert!(!takes(&mut rig, b"x", 100), "the letters come first");
+    assert!(rig.pass(2000));
+    rig.commit();
+    assert!(takes(&mut rig, b"x", 100), "their source has not retried");
+}
+
+#[test]
+fn byte_limit_spares_messages_stored_without_a_body_size() {
+    let mut rig = Rig::new(true);
+    create(&mut rig, 1, &QueueOptions::default());
+    (0..10).for_each(|_| rig.publish(&[queue_of(0)], None, b"x"));
+    rig.commit();
+    create(&mut rig, 2, &options((None, Some(10))));
+    assert_eq!(rig.store.held.len(), 10);
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn only_a_quorum_queue_that_refuses_keeps_dead_letters_that_nobody_takes() {
 #[test]
 fn a_policy_with_a_setting_of_quorum_queues_is_passed_over_for_classic_ones() {
     let nothing = FieldTable::new();
-    for key in ["target-group-size", "delivery-limit", "consumer-timeout"] {
+    for key in ["target-group-size", "delivery-limit"] {
         let policy = FieldTable::new().with("max-length", 7).with(key, 3);
         let length = |kind| options(kind, &nothing, &policy, &nothing).max_length;
         assert_eq!(length(QueueKind::Classic), None, "{key}");

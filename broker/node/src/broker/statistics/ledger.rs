@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use warren_broker_core::definitions::QueueKind;
+use warren_broker_core::discards::Discards;
 use warren_broker_core::ids::{QueueId, SessionId};
 use warren_broker_core::session::tally::{Count, SessionTally, Sizes, Tally, Traffic};
 use warren_broker_core::session::{ChannelInfo, SessionInfo, State};
@@ -56,6 +57,7 @@ pub(crate) struct Totals {
     pub(crate) sizes: Sizes,
     pub(crate) socket: SocketCounts,
     pub(crate) churn: Churn,
+    pub(crate) discards: Discards,
 }
 
 /// Changes of the period that is under way, for each part of a node's report.
@@ -91,6 +93,7 @@ impl Ledger {
         if info.user.is_empty() {
             return;
         }
+        self.totals.discards += &tally.discards;
         let known = self.connections.remove(&id).map(Arc::unwrap_or_clone);
         let is_open = info.state != State::Closed;
         let before = known.as_ref().map(|it| it.socket);

@@ -20,11 +20,13 @@ mod survey;
 mod table;
 mod view;
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use warren_broker_core::discards::Discard;
 use warren_broker_core::session::Session;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::Time;
@@ -49,6 +51,8 @@ const FOLLOW_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(crate) struct Statistics {
+    /// Discarded messages that no session and no shard counts, by reason.
+    pub(super) discards: [AtomicU64; Discard::ALL.len()],
     inbox: Arc<Inbox>,
     pub(super) logins: Arc<LoginCounts>,
     surveyor: Arc<Mutex<Surveyor>>,

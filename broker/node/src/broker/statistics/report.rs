@@ -234,6 +234,9 @@ pub(crate) struct VhostTotals {
     pub(crate) channels: u64,
     #[prost(uint64, tag = "9")]
     pub(crate) consumers: u64,
+    /// Pending dead letters.
+    #[prost(uint64, tag = "10")]
+    pub(crate) dead: u64,
 }
 
 /// What the node's clients have published to an exchange.

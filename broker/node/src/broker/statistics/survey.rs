@@ -8,8 +8,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use warren_broker_core::discards::Discard;
 use warren_broker_core::session::tally::Count;
 use warren_broker_core::shard::census::{QueueLevels, ShardTally};
 use warren_broker_core::topology::Topology;
@@ -45,6 +47,8 @@ pub(crate) struct Snapshot {
     pub(crate) shards: ShardTally,
     /// In the shards that it leads, unused ones too.
     pub(crate) queues_led: u64,
+    /// Dead letters of these queues that have not reached their targets.
+    pub(crate) pending_letters: u64,
     /// For each other node, the entries that it lacks of the shards that this one leads.
     pub(crate) lags: BTreeMap<NodeId, u64>,
     /// Of the three parts, in the order above.
@@ -118,6 +122,7 @@ impl Surveyor {
             self.ledger.forget_queues(&topology);
         }
         let mut summary = self.summary(broker, &topology, &census);
+        let pending_letters = census.levels.iter().flatten().map(|it| it.dead).sum();
         let levels = census.levels.into_iter().flatten();
         let mut queues = Queues {
             led: census.led,
@@ -135,13 +140,19 @@ impl Surveyor {
             self.before = Some((Instant::now(), Arc::clone(&summary), Arc::clone(&queues)));
         }
         let open = self.ledger.connections.clone();
+        let mut totals = self.ledger.totals;
+        totals.discards += &self.shards.discards;
+        for (reason, count) in Discard::ALL.into_iter().zip(&broker.statistics.discards) {
+            totals.discards[reason] += count.load(Ordering::Relaxed);
+        }
         Snapshot {
             summary,
             queues,
             connections: Arc::new(Connections { open, changes }),
-            totals: self.ledger.totals,
+            totals,
             shards: self.shards,
             queues_led: census.queues,
+            pending_letters,
             lags: census.lags,
             histories: Arc::clone(&self.histories),
         }
@@ -198,18 +209,14 @@ impl Surveyor {
         let mut vhosts: BTreeMap<&str, VhostTotals> =
             known.map(|(name, it)| (&**name, it.clone())).collect();
         let mut messages = 0;
-        for levels in census
-            .levels
-            .iter()
-            .flatten()
-            .filter(|it| it.messages() > 0)
-        {
+        for levels in census.levels.iter().flatten().filter(|it| it.total() > 0) {
             yield_point();
-            messages += levels.messages();
+            messages += levels.total();
             if let Some(queue) = topology.queue(levels.id) {
                 let totals = vhosts.entry(&queue.vhost).or_default();
                 totals.ready += levels.ready;
                 totals.unacked += levels.unacked;
+                totals.dead += levels.dead;
             }
         }
         for connection in ledger.connections.values() {

@@ -297,6 +297,7 @@ impl View {
                 for (sum, more) in [
                     (&mut sum.ready, more.ready),
                     (&mut sum.unacked, more.unacked),
+                    (&mut sum.dead, more.dead),
                     (&mut sum.received_bytes, more.received_bytes),
                     (&mut sum.sent_bytes, more.sent_bytes),
                     (&mut sum.connections, more.connections),

@@ -129,7 +129,7 @@ struct QueueTotals<'a>(&'a Figures, &'a [Key], &'a VhostTotals);
 impl Serialize for QueueTotals<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (Self(figures, keys, totals), mut map) = (self, serializer.serialize_map(None)?);
-        figures.write_lengths(&mut map, keys, (totals.ready, totals.unacked))?;
+        figures.write_lengths(&mut map, keys, (totals.ready, totals.unacked, totals.dead))?;
         map.end()
     }
 }

@@ -323,7 +323,7 @@ impl QueueRow {
         levels: &QueueLevels,
     ) -> Result<(), M::Error> {
         let (figures, series) = (self.figures(), self.series());
-        figures.write_lengths(map, &series, (levels.ready, levels.unacked))?;
+        figures.write_lengths(map, &series, (levels.ready, levels.unacked, levels.dead))?;
         for (name, read) in LEVELS {
             map.serialize_entry(name, &read(levels))?;
         }
@@ -372,7 +372,7 @@ type Read = fn(&QueueLevels) -> u64;
 
 /// Those of [`LENGTHS`].
 const LENGTH_LEVELS: [(&str, Read); 3] = [
-    ("messages", QueueLevels::messages),
+    ("messages", QueueLevels::total),
     ("messages_ready", |it| it.ready),
     ("messages_unacknowledged", |it| it.unacked),
 ];

@@ -111,7 +111,7 @@ impl Serialize for Listed {
         if figures.are_wanted {
             let name = &**self.vhost.name();
             let (keys, totals) = ([Series::Vhost(name).key()], figures.view.totals([name]));
-            figures.write_lengths(&mut map, &keys, (totals.ready, totals.unacked))?;
+            figures.write_lengths(&mut map, &keys, (totals.ready, totals.unacked, totals.dead))?;
             let bytes = (totals.received_bytes, totals.sent_bytes);
             figures.write_bytes(&mut map, keys[0], bytes)?;
             let stats = figures.message_stats(&keys, totals.traffic.0, &[PUBLISHES, DELIVERIES]);

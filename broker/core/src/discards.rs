@@ -1,0 +1,121 @@
+//! The reasons for which a message is discarded, and counters for them.
+//!
+//! Code that drops a message counts it here. `docs/discarded-messages.md` explains each reason.
+
+use std::ops::{AddAssign, Index, IndexMut};
+
+/// Why a message was neither delivered nor dead-lettered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Discard {
+    /// A publish without `mandatory` matched no queue.
+    Unroutable,
+    /// A consumer rejected it, and the queue has no dead letter exchange.
+    Rejected,
+    /// Its time to live ended, and the queue has no dead letter exchange.
+    Expired,
+    /// A `drop-head` queue without a dead letter exchange was too long.
+    MaxLength,
+    /// It reached the delivery limit, and the queue has no dead letter exchange.
+    DeliveryLimit,
+    /// A full `reject-publish` queue refused it.
+    QueueFull,
+    /// Deduplication recognised it.
+    Duplicate,
+    /// A user purged its queue or discarded it.
+    Purged,
+    /// Its queue was deleted.
+    QueueDeleted,
+    /// A dead letter, delayed message or held message matched no queue.
+    DeadLetterUnroutable,
+    /// A dead letter would have circled without a client rejecting it.
+    DeadLetterCycle,
+    /// The channel of its `no-ack` or direct reply-to consumer closed first.
+    ConsumerGone,
+    /// A publish without confirms could not be stored.
+    PublishFailed,
+    /// An event, a trace copy or a recent-history copy could not be stored.
+    CopyFailed,
+    /// No reachable replica has an intact body of this dead letter.
+    Corrupt,
+}
+
+impl Discard {
+    pub const ALL: [Self; Self::Corrupt as usize + 1] = [
+        Self::Unroutable,
+        Self::Rejected,
+        Self::Expired,
+        Self::MaxLength,
+        Self::DeliveryLimit,
+        Self::QueueFull,
+        Self::Duplicate,
+        Self::Purged,
+        Self::QueueDeleted,
+        Self::DeadLetterUnroutable,
+        Self::DeadLetterCycle,
+        Self::ConsumerGone,
+        Self::PublishFailed,
+        Self::CopyFailed,
+        Self::Corrupt,
+    ];
+
+    /// The value of the metric's `reason` label.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unroutable => "unroutable",
+            Self::Rejected => "rejected",
+            Self::Expired => "expired",
+            Self::MaxLength => "maxlen",
+            Self::DeliveryLimit => "delivery_limit",
+            Self::QueueFull => "queue_full",
+            Self::Duplicate => "duplicate",
+            Self::Purged => "purged",
+            Self::QueueDeleted => "queue_deleted",
+            Self::DeadLetterUnroutable => "dead_letter_unroutable",
+            Self::DeadLetterCycle => "dead_letter_cycle",
+            Self::ConsumerGone => "consumer_gone",
+            Self::PublishFailed => "publish_failed",
+            Self::CopyFailed => "copy_failed",
+            Self::Corrupt => "corrupt",
+        }
+    }
+}
+
+/// The number of discarded messages per reason.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Discards([u64; Discard::ALL.len()]);
+
+impl Index<Discard> for Discards {
+    type Output = u64;
+
+    fn index(&self, reason: Discard) -> &u64 {
+        &self.0[reason as usize]
+    }
+}
+
+impl IndexMut<Discard> for Discards {
+    fn index_mut(&mut self, reason: Discard) -> &mut u64 {
+        &mut self.0[reason as usize]
+    }
+}
+
+impl AddAssign<&Self> for Discards {
+    fn add_assign(&mut self, more: &Self) {
+        for reason in Discard::ALL {
+            self[reason] += more[reason];
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manual_lists_every_reason() {
+        let manual = include_str!("../../../docs/discarded-messages.md");
+        for name in Discard::ALL.map(Discard::name) {
+            assert!(manual.contains(&format!("| `{name}` |")), "{name}");
+        }
+    }
+}

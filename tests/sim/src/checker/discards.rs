@@ -1,0 +1,92 @@
+//! Every accepted message is queued, delivered, or counted as discarded for a reason that applies.
+
+use std::collections::BTreeMap;
+
+use warren_broker_core::discards::Discard;
+use warren_broker_core::shard::Shard;
+use warren_broker_core::shard::census::ShardTally;
+use warren_cluster_core::ids::ShardId;
+
+use super::{Checker, Fate, MessageKey};
+use crate::client::rejects_publishes;
+
+/// The counters of all replicas that ever ran.
+#[derive(Default)]
+pub(super) struct Counters {
+    sum: ShardTally,
+    /// By node, process and shard.
+    last: BTreeMap<(u64, u64, ShardId), ShardTally>,
+}
+
+impl Checker {
+    /// The broker has answered a method that followed this publish without confirms, and has
+    /// reported no error.
+    pub fn accepted(&mut self, key: MessageKey) {
+        self.notes.push(("accepted", key));
+        if let Some(fate) = self.fates.get_mut(&key) {
+            fate.accepted = true;
+            self.confirmed += 1;
+        }
+    }
+
+    /// Reads a replica's counters and checks its length limits.
+    pub fn sees_shard(&mut self, id: (u64, u64, ShardId), shard: &Shard) {
+        let last = self.counters.last.entry(id).or_default();
+        if last != shard.tally() {
+            self.counters.sum.add_growth(last, shard.tally());
+            *last = *shard.tally();
+        }
+        self.check_capped(shard);
+    }
+
+    /// Compares the messages that are gone with the counters. These can be higher, because a new
+    /// leader may count a discard again, and because some discarded messages were never accepted.
+    pub(super) fn check_discards(&mut self, may_expire: impl Fn(&Fate) -> bool) {
+        let (mut died, mut died_or_rejected, mut all, mut lost) = (0, 0, 0, Vec::new());
+        for (key, fate) in &self.fates {
+            let is_delivered =
+                fate.acknowledged || fate.may_be_lost || self.is_acknowledged(&key.as_letter());
+            if is_delivered || !(fate.confirmed || fate.accepted) {
+                continue;
+            }
+            all += 1;
+            let is_direct = !fate.goes_around && fate.due.is_none();
+            if !fate.confirmed && is_direct && rejects_publishes(key.queue) {
+                continue;
+            }
+            if !self.may_be_gone(*key, fate, may_expire(fate)) {
+                lost.push(*key);
+            }
+            died += u64::from(!fate.was_rejected);
+            died_or_rejected += 1;
+        }
+        if lost.len() > self.damaged.len() {
+            self.violate(
+                "accounted",
+                format!("{:?} was accepted and is gone", lost[0]),
+            );
+        }
+        if self.counters.last.is_empty() {
+            // The checker's own tests have no shards.
+            return;
+        }
+        let discards = self.counters.sum.discards;
+        // A message whose policy is removed while it dies has no dead letter exchange any more.
+        let mut counted = self.damaged.len() as u64
+            + discards[Discard::MaxLength]
+            + discards[Discard::DeadLetterUnroutable];
+        for (gone, reason) in [
+            (died, Discard::Expired),
+            (died_or_rejected, Discard::Rejected),
+            (all, Discard::QueueFull),
+        ] {
+            counted += discards[reason];
+            if gone > counted {
+                self.violate(
+                    "accounted",
+                    format!("{gone} messages are gone, but only {counted} were counted"),
+                );
+            }
+        }
+    }
+}
