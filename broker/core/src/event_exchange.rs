@@ -39,6 +39,10 @@ pub fn tell(topology: &Topology, key: &str, headers: FieldTable, now: u64, work:
     publish(topology, key, headers, now, |shard, write| {
         let mut batch = Batch::new(0);
         batch.push(write);
+        if key.starts_with("alarm.") {
+            // The event must not wait for the end of the alarm that it reports.
+            batch.use_reserve();
+        }
         work.items.push(Item::Propose {
             shard,
             batch,

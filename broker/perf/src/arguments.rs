@@ -103,7 +103,8 @@ pub(super) struct Traffic {
     /// Connect again when a connection is lost; publish again what was not confirmed.
     #[arg(long)]
     pub(super) reconnect: bool,
-    /// In the end, give up waiting for messages or confirms when none came for so long.
+    /// Give up after this long without a message or confirm: at the end of a load, or while the
+    /// broker blocks a load that has neither --time nor --rate.
     #[arg(long, value_name = "SECS", default_value = "5", value_parser = time)]
     pub(super) patience: Duration,
 }

@@ -249,7 +249,10 @@ impl<'a> Leader<'a> {
             if last.0 != totals {
                 last = (totals, now);
             }
-            let patient = until.is_some() || now - last.1 < patience_ns;
+            // A load without a time or rate limit would wait forever for a full disk.
+            let is_blocked =
+                totals.blocked > 0 && until == Some(u64::MAX) && self.context.plan.rate.is_none();
+            let patient = (until.is_some() && !is_blocked) || now - last.1 < patience_ns;
             if done(self, &totals) || !patient || until.is_some_and(|until| now >= until) {
                 return;
             }

@@ -80,6 +80,7 @@ pub struct Batch {
     commands: u32,
     /// It shares its entry with no other.
     alone: bool,
+    uses_reserve: bool,
 }
 
 impl Batch {
@@ -92,6 +93,7 @@ impl Batch {
             bytes,
             commands: 0,
             alone: false,
+            uses_reserve: false,
         }
     }
 
@@ -133,6 +135,15 @@ impl Batch {
     #[must_use]
     pub fn stays_alone(&self) -> bool {
         self.alone
+    }
+
+    /// On a full disk the batch goes into the reserve, or is refused, instead of waiting.
+    pub fn use_reserve(&mut self) {
+        self.uses_reserve = true;
+    }
+
+    pub(crate) fn uses_reserve(&self) -> bool {
+        self.uses_reserve
     }
 
     /// The commands.

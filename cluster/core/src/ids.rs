@@ -245,3 +245,9 @@ impl fmt::Display for Place {
         write!(f, "{series} {} at {}", self.segment.number(), self.offset)
     }
 }
+
+/// The replica that a founder of a cluster has of a shard.
+#[must_use]
+pub fn founding(shard: ShardId, node: NodeId) -> ReplicaId {
+    ReplicaId::new(node, shard.0.wrapping_add(1))
+}

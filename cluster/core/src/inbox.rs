@@ -87,6 +87,8 @@ pub enum Input<I, T> {
     Scarce { memory: bool },
     /// What the file system that holds the log has left.
     FreeDisk { bytes: u64 },
+    /// The free space that the operator wants publishes to leave.
+    FreeDiskLimit { bytes: u64 },
     /// A file of the log has a secret that the definitions have no more
     /// ([`crate::log::Log::erase`]).
     Erase { file: FileName },

@@ -25,11 +25,13 @@ macro_rules! with_replica {
     };
 }
 
+mod admission;
 mod background;
 mod catch_up;
 mod clock;
 mod definitions_lease;
 mod detours;
+mod disks;
 mod forced_recovery;
 mod health;
 mod install;
@@ -44,6 +46,7 @@ mod remote_queues;
 mod run;
 mod shared;
 mod stalled;
+mod status;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -53,7 +56,8 @@ mod vacate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::batch::{Batch, Outcome};
+use crate::batch::Outcome;
+pub use crate::ids::founding;
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId};
 use crate::inbox::{Input, Outputs};
 use crate::latencies::Latencies;
@@ -63,16 +67,16 @@ use crate::peer_message::Beat;
 pub use crate::replica::Head;
 use crate::replica::Replica;
 use crate::rows::{Change, Committed, Rows, Transaction, WaitFor};
+pub use crate::status::{CatchUp, DiskStatus, ShardHealth, ShardStatus};
 use crate::timing::FOLLOWER_IDLE_MILLIS;
+pub use admission::DiskAlarm;
 pub use clock::GAINED_MILLIS;
-pub use peers::ShardStatus;
-pub use recovery::founding;
 
 use catch_up::CatchUps;
 use clock::WallClock;
 use definitions_lease::DefinitionsLease;
 use detours::Detours;
-use health::{Lag, Room};
+use health::Lag;
 use install::Installing;
 use large::LargeTurns;
 use leases::Leases;
@@ -211,11 +215,14 @@ pub struct Lane<M: Machine, T> {
     scarce: bool,
     /// Batches of other nodes that have to wait.
     stalled: Stalled,
-    /// What is known of room on disks.
-    room: Room,
+    disks: disks::Disks,
+    waiting: admission::Waiting<T>,
     lag: Lag,
     /// Peers' replicas that are being rebuilt from this node's.
     sending: BTreeMap<ShardId, Sending>,
+    /// When nodes without disk space are next offered a shard's checkpoint.
+    transfer_delays: BTreeMap<(ShardId, NodeId), Instant>,
+    deferred: BTreeMap<ShardId, install::Deferred>,
     /// The replica of this node that is being rebuilt.
     installing: Option<Installing<M>>,
     /// What it could be rebuilt from next.
@@ -302,9 +309,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.take_inputs(now, inputs, outputs)?;
         self.doubt_if_stood_still(now.mono);
         outputs.taken_back |= self.leases.take_doubt() && !self.nodes.is_empty();
+        self.review_disks_if_changed(now.mono);
         self.take_stalled(now, outputs);
         self.take_deadlines(now.mono);
         self.move_shards(now, outputs)?;
+        self.release_waiting(now, outputs);
         self.tell_roles(outputs);
         self.send_transfers(now.mono);
         self.go_on_installing(now, outputs);
@@ -313,6 +322,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let more = self.work_in_background(now, outputs);
         self.store.submit(now.mono, ops);
         self.take_events(now)?;
+        self.review_disks_if_changed(now.mono);
         self.let_large_go(now.mono);
         self.keep_lease(now.mono);
         self.tell_peers(now, outputs);
@@ -449,10 +459,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 } => {
                     bytes += transaction.encoded_len();
                     if !self.transact(shard, &transaction, wait, now) {
-                        let ticket = wait.ticket();
-                        outputs
-                            .committed
-                            .extend(ticket.map(|ticket| (ticket, None)));
+                        outputs.committed.extend(wait.ticket().map(|it| (it, None)));
                     }
                 }
                 Input::CatchUp { node, ticket } => self.catch_up(node, ticket, now.mono, outputs),
@@ -480,6 +487,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::Post { to, bytes } => self.post(to, bytes),
                 Input::Scarce { memory } => self.scarce = memory,
                 Input::FreeDisk { bytes } => self.set_free_disk(bytes),
+                Input::FreeDiskLimit { bytes } => self.store.log.set_free_disk_limit(bytes),
                 Input::Erase { file } => self.erase(file),
                 Input::Stop => self.stop(),
             }
@@ -487,28 +495,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         Ok(())
     }
 
-    #[must_use]
-    fn propose(&mut self, shard: ShardId, batch: Batch, ticket: T, now: Now) -> bool {
-        if let Some(node) = self.other_host(shard) {
-            return self.propose_to_host(node, batch, ticket, now);
-        }
-        let Some(at) = queue_at(shard, &self.options) else {
-            return false;
-        };
-        let room = shard.is_unlogged()
-            || (self.keeps_up_with(&batch) && self.disks_admit(shard, batch.payload()));
-        if self.course != Course::Running || !room {
-            return false;
-        }
-        self.touched.insert(shard);
-        self.queues[at].push(batch, ticket, now)
-    }
-
     fn set_free_disk(&mut self, bytes: u64) {
         let rows = self.rows.iter().map(|it| (it.shard(), it.applied().0));
         let queues = self.queues.iter().map(|it| (it.shard(), it.applied().0));
         self.store.log.note_applied(rows.chain(queues));
         self.estimate_checkpoints();
+        self.review_deferred();
         self.store.log.set_free_disk(bytes);
     }
 
@@ -516,24 +508,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let logged = self.queues.iter().filter(|it| !it.shard().is_unlogged());
         let inline = logged.map(|it| (it.shard(), it.machine().inline_bytes()));
         self.store.log.estimate_checkpoints(inline);
-    }
-
-    /// Whether the disk has written enough to take more.
-    fn keeps_up_with(&self, batch: &Batch) -> bool {
-        let pending = self.store.log.pending_bytes();
-        let limit = self.options.unpaid_bytes_limit as u64;
-        pending == 0 || pending + batch.len() as u64 <= limit
-    }
-
-    /// Whether a batch for this logged shard finds room on the disk, and on those of its voters.
-    fn disks_admit(&mut self, shard: ShardId, payload: &[u8]) -> bool {
-        let (log, bytes, makes_room) = (&self.store.log, payload.len(), M::makes_room(payload));
-        let admits = (log.has_room_for(bytes) && self.voters_have_room(shard, bytes))
-            || (makes_room && log.has_room_to_make_room(bytes));
-        if admits && makes_room {
-            self.store.log.hold_room(bytes);
-        }
-        admits
     }
 
     #[must_use]

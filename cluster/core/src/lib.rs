@@ -21,6 +21,7 @@ pub mod peer_message;
 pub mod placement;
 pub mod replica;
 pub mod rows;
+mod status;
 #[cfg(test)]
 mod testing;
 pub mod timing;

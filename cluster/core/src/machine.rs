@@ -54,6 +54,25 @@ pub trait Bodies {
     fn release(&mut self, place: Place, len: u32);
 }
 
+/// Passes each retained reference, with its key, to a function instead of to the log.
+pub(crate) struct Visitor<F>(pub(crate) F);
+
+impl<F: FnMut(u64, LiveRef)> Bodies for Visitor<F> {
+    fn get(&mut self, _place: Place, _len: u32) -> Option<Bytes> {
+        None
+    }
+
+    fn want(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) -> bool {
+        true
+    }
+
+    fn retain(&mut self, key: u64, id: u64, place: Place, len: u32) {
+        self.0(key, LiveRef { id, place, len });
+    }
+
+    fn release(&mut self, _place: Place, _len: u32) {}
+}
+
 /// Where a checkpoint's chunks go. Each chunk stands alone; their order does not matter.
 pub trait CheckpointWriter {
     /// Appends a chunk. Aim at ≤ 64 KiB each; what a chunk means is the machine's own affair.
@@ -104,6 +123,7 @@ pub struct Context<'a, E> {
     pub urgent: bool,
     /// The number of shards of this lane that have [bulk work](Machine::has_bulk_work), at least 1.
     /// A machine divides its work budget by it, so that a step stays short however many are busy.
+    /// The lane reports a higher number to slow bulk work down.
     pub busy_shards: usize,
     /// `Some` while the disk takes no publishes.
     pub allowance: Option<Allowance>,
@@ -306,7 +326,18 @@ pub trait Machine {
     /// Calls `Bodies::retain` for every reference held.
     fn retain_all(&self, bodies: &mut dyn Bodies);
 
-    /// The references under `key` with an id in `ids`, into `out`.
+    /// Keys and short ranges of ids that cover each reference once, so that a large state can be
+    /// visited in steps. A machine with many references should return fewer ranges than this
+    /// default, which has one per reference.
+    fn live_ranges(&self) -> Vec<(u64, std::ops::RangeInclusive<u64>)> {
+        let mut ranges = Vec::new();
+        self.retain_all(&mut Visitor(|key, it: LiveRef| {
+            ranges.push((key, it.id..=it.id))
+        }));
+        ranges
+    }
+
+    /// Appends the references under `key` with an id in `ids` to `out`, in ascending order.
     fn live(&self, key: u64, ids: std::ops::RangeInclusive<u64>, out: &mut Vec<LiveRef>);
 
     /// The bytes of message `id` were copied from `from` to `to`. When it is still held at

@@ -11,6 +11,8 @@
 mod admins;
 mod codec;
 mod directory;
+#[cfg(test)]
+pub(crate) mod fixtures;
 pub mod recovery;
 pub mod steps;
 #[cfg(test)]
@@ -35,6 +37,9 @@ pub const ADMINS_MAX: usize = 1000;
 
 /// The version from which on nodes can read [`crate::rows::Write::Leap`].
 pub const LEAPS_SINCE: u32 = 2;
+
+/// The version from which on nodes can read disk reports and compressed checkpoints.
+pub const DISK_REPORTS_SINCE: u32 = 3;
 
 /// The first kind of row that is the cluster's own; all above are too.
 pub const KINDS_FIRST: u8 = 240;
@@ -71,6 +76,13 @@ pub fn cluster_version(change: &Change) -> Option<u32> {
     let value = value.filter(|_| change.row == codec::single(kind::CLUSTER))?;
     let cluster = <Cluster as codec::Value>::decode(value).ok()?;
     Some(cluster.version)
+}
+
+/// The cluster's version according to these definitions; 0 before they have the cluster's row.
+pub(crate) fn version_in(rows: &crate::rows::Rows) -> u32 {
+    let row = rows.row(&codec::single(kind::CLUSTER));
+    let cluster = row.and_then(|row| <Cluster as codec::Value>::decode(&row.value).ok());
+    cluster.map_or(0, |cluster| cluster.version)
 }
 
 /// A value and the version of the write that made it.

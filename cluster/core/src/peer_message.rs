@@ -8,7 +8,9 @@
 //! a replica's message; an entry; or words u64.
 
 mod client_message;
+mod disk_report;
 mod mail;
+pub(crate) mod packing;
 mod relayed;
 mod transfer;
 
@@ -21,6 +23,7 @@ use crate::machine::Malformed;
 use crate::parts::{Parts, detached};
 use crate::rows::Version;
 pub use client_message::ClientMessage;
+pub use disk_report::DiskReport;
 pub use mail::{Beat, Detour, Envelope, Mail};
 pub use relayed::Relayed;
 pub use transfer::{About, BodyOf, Transfer};
@@ -48,6 +51,7 @@ const POST: u8 = 13;
 const ROOM: u8 = 14;
 const ASK: u8 = 15;
 const FRESH: u8 = 16;
+const DISK: u8 = 17;
 
 /// Which of a pair of nodes' connections: votes and beats never wait behind bodies, and what a
 /// leader's queues have for the receiver's sessions not behind what goes into logs. Else consumers
@@ -87,6 +91,8 @@ pub enum PeerMessage {
     Leader { node: NodeId, term: Term },
     /// Bytes that the sender's disk has for publishes, whatever the shard; `None`: it takes none.
     Room { bytes: Option<u64> },
+    /// Replaces [`Self::Room`] since cluster version 3.
+    Disk(DiskReport),
     /// A replica is being rebuilt.
     Transfer(Transfer),
     /// Between the sessions of a node, in this incarnation of it, and the leader, in its term.
@@ -188,6 +194,7 @@ impl PeerMessage {
             }
             // Room of no byte is room for what is kept: it is sent as one byte of it.
             Self::Room { bytes } => head.put_u64_le(bytes.map_or(0, |bytes| bytes.max(1))),
+            Self::Disk(report) => report.encode(head),
             Self::Transfer(transfer) => transfer.encode(body),
             Self::Relayed(relayed) => relayed.encode(body),
             Self::Client {
@@ -265,6 +272,7 @@ impl PeerMessage {
             Self::Closed { .. } => CLOSED,
             Self::Leader { .. } => LEADER,
             Self::Room { .. } => ROOM,
+            Self::Disk(_) => DISK,
             Self::Transfer(_) => TRANSFER,
             Self::Client { .. } => CLIENT,
             Self::Rows(_) => ROWS,
@@ -372,6 +380,7 @@ impl PeerMessage {
             ROOM => Self::Room {
                 bytes: Some(word(&mut rest)?).filter(|bytes| *bytes > 0),
             },
+            DISK => Self::Disk(DiskReport::decode(&mut rest)?),
             TRANSFER => Self::Transfer(Transfer::decode(&mut rest, whole)?),
             CLIENT => {
                 let (term, incarnation, message) = ClientMessage::decode(&mut rest, whole)?;
@@ -579,7 +588,14 @@ mod tests {
         let all = [
             About::Offer { bytes: 9000 },
             About::Pull { offset: 77 },
+            About::NoSpace,
             About::Chunk {
+                offset: 1,
+                bytes: Bytes::new(),
+                is_packed: true,
+            },
+            About::Chunk {
+                is_packed: false,
                 offset: 77,
                 bytes: Bytes::from(vec![1; 3000]),
             },

@@ -20,6 +20,7 @@
 //!   for is bad;
 //! - a shard without a majority is left alone, and reported;
 //! - a shard with a copy down is moved for no other reason than that;
+//! - a node gets a replica only if a fifth of its space for messages stays free;
 //! - a balanced cluster gives an empty layout, and no layout undoes what another one began.
 
 mod balance;
@@ -28,6 +29,7 @@ mod facts;
 mod layout;
 mod leads;
 mod paths;
+mod problems;
 mod risk;
 mod target;
 #[cfg(test)]
@@ -38,7 +40,9 @@ use std::fmt;
 
 use crate::consensus::Members;
 use crate::ids::{Index, NodeId, ReplicaId, ShardId, Time};
+use crate::lane::DiskStatus;
 use crate::members::Wanted;
+pub use problems::{Problem, problems};
 pub use risk::{needs_node, nodes_of_zone, quorum_risk, would_break};
 pub use view::{Known, cluster, gone};
 
@@ -61,6 +65,8 @@ pub struct Node {
     pub state: NodeState,
     /// Since when the node is not heard of; `None` when it is alive.
     pub down_since: Option<Time>,
+    /// `None` if the node does not report its disk.
+    pub disk: Option<DiskStatus>,
 }
 
 /// A copy of a shard that the definitions' rows name, whether it is a member yet or not.
@@ -83,6 +89,8 @@ pub struct Shard {
     pub committed: Index,
     /// Bytes of its live messages.
     pub weight: u64,
+    /// Members that have not caught up with the leader.
+    pub lagging: Vec<ReplicaId>,
     /// Its members are on their way to what the row says, and will come to it.
     pub is_busy: bool,
 }
@@ -182,6 +190,8 @@ pub enum Hold {
     NoLeader,
     #[error("no node can take what node {0} has of it")]
     NoRoom(NodeId),
+    #[error("no node has enough free disk space for another replica")]
+    NoDiskSpace,
 }
 
 /// What to write into rows now, and what will be left to do.

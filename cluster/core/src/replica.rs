@@ -610,6 +610,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.origin.bytes() > 0 || !self.proposals.is_empty() || entries
     }
 
+    /// Bytes of this node's batches that wait for their outcome.
+    pub(crate) fn unanswered_bytes(&self) -> usize {
+        self.origin.bytes()
+    }
+
     /// Where this node's stream stands with its large entries.
     pub(crate) fn large(&self) -> Large {
         self.origin.large()

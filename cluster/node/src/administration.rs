@@ -55,13 +55,14 @@ impl Cluster {
     /// The shards and their replicas, as a layout is made from.
     #[must_use]
     pub fn placed(&self, overview: &Overview) -> placement::Cluster {
-        let silent = overview.nodes.iter().filter(|(_, report)| report.is_err());
-        let known = Known {
-            shards: overview.led(),
-            weights: BTreeMap::new(),
-            down: silent.map(|(id, _)| (*id, Time(0))).collect(),
-        };
+        let known = Known::of_reports(&overview.nodes);
         placement::cluster(&overview.directory, &known, &self.placement, Time(0))
+    }
+
+    /// The nodes, disks and replicas that need an operator's attention.
+    #[must_use]
+    pub fn problems(&self, overview: &Overview) -> Vec<placement::Problem> {
+        placement::problems(&overview.directory, &overview.nodes, &self.placement)
     }
 
     /// The shards that a removal of `node` would leave without a majority.

@@ -50,16 +50,23 @@ pub struct Status {
     pub sync_micros: u64,
     /// Microseconds of the longest turn of late: nobody else is served meanwhile.
     pub turn_micros: u64,
+    pub disk: lane::DiskStatus,
 }
 
 /// How many shards a node leads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Leads {
     pub shards: u32,
-    /// The replicas that these have, together.
+    /// Their replicas that are connected and caught up.
     pub replicas: u32,
     /// Those that do not have all the replicas which they are to have, or still have others.
     pub unsettled: u32,
+    /// Their other replicas.
+    pub lagging: u32,
+    /// Shards whose publishes wait for disk space.
+    pub blocked: u32,
+    /// Bytes that this node's own replicas are known to lack.
+    pub catch_up_bytes: u64,
 }
 
 /// A running node. Cheap to clone; the node stops when the last handle is gone, without writing
@@ -252,14 +259,24 @@ where
         let directory = shared.peers.directory.borrow().clone();
         let mut leads = Leads::default();
         for status in shared.shards_status(all_shards(shared.shards)) {
+            let catch_up = status.health.catch_up.unwrap_or_default();
+            leads.catch_up_bytes += catch_up.total_bytes - catch_up.done_bytes;
             if status.leader.is_none_or(|(_, node)| node != shared.node) {
                 continue;
             }
             leads.shards += 1;
-            leads.replicas += status.members.all().count() as u32;
+            let is_away = |node| node != shared.node && !self.has_way_to(node);
+            let lagging = status
+                .members
+                .all()
+                .filter(|it| status.health.lagging.contains(it) || is_away(it.node()));
+            let lagging = lagging.count() as u32;
+            leads.lagging += lagging;
+            leads.blocked += u32::from(status.health.is_blocked);
+            leads.replicas += status.members.all().count() as u32 - lagging;
             let row = directory.replicas.get(&status.shard);
             let settled = row.is_none_or(|row| is_settled(&row.value, &status));
-            leads.unsettled += u32::from(!settled);
+            leads.unsettled += u32::from(!settled || lagging > 0);
         }
         leads
     }

@@ -31,6 +31,7 @@ mod proto;
 mod questions;
 mod recovery;
 mod renewal;
+mod report;
 pub mod rotation;
 mod seats;
 mod signing;

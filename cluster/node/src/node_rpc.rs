@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -20,7 +20,6 @@ use tonic::codegen::tokio_stream::{self, StreamExt as _, wrappers::ReceiverStrea
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
-use warren_cluster_core::consensus::Members;
 use warren_cluster_core::ids::{Index, NodeId, ReplicaId, ShardId, Term};
 use warren_cluster_core::inbox::Recovery;
 use warren_cluster_core::lane::ShardStatus;
@@ -37,6 +36,7 @@ use crate::proto::node_v1::node_client::NodeClient;
 use crate::proto::node_v1::node_server::{Node, NodeServer};
 use crate::proto::node_v1::watch_response::What;
 use crate::questions::Topics;
+use crate::report::{described, described_disk, report_of};
 use crate::tls::{Credentials, Fingerprint};
 
 /// How long one answer may take.
@@ -114,6 +114,7 @@ impl NodeRpc {
                 false => KEYS_SINCE - 1,
             },
             replicas: self.registrar.lane.hosted(),
+            disk: self.registrar.lane.disk(),
         }
     }
 
@@ -408,6 +409,7 @@ impl Node for Server {
         let replicas = report.replicas.iter().filter_map(described);
         Ok(Response::new(proto::DescribeResponse {
             version: report.version,
+            disk: report.disk.map(described_disk),
             authority: Bytes::copy_from_slice(&self.rpc.own_authority().0),
             replicas: replicas.collect(),
         }))
@@ -586,60 +588,6 @@ async fn await_row(rpc: Arc<NodeRpc>, replica: ReplicaId) {
         tokio::time::sleep(ROW_PERIOD).await;
     }
     rpc.recovers.store(false, Ordering::Release);
-}
-
-fn described(status: &ShardStatus) -> Option<proto::Replica> {
-    let (term, leader) = status.leader.unwrap_or((Term(0), NodeId(0)));
-    let mut members = Vec::new();
-    status.members.encode(&mut members);
-    let matched = status.matched.iter().map(|(id, index)| proto::Matched {
-        replica: id.0,
-        index: index.0,
-    });
-    Some(proto::Replica {
-        shard: status.shard.0,
-        replica: status.replica?.0,
-        term: term.0,
-        leader: leader.0,
-        members: members.into(),
-        applied: status.applied.0.0,
-        applied_term: status.applied.1.0,
-        committed: status.committed.0,
-        last: status.last.0.0,
-        last_term: status.last.1.0,
-        matched: matched.collect(),
-    })
-}
-
-fn report_of(node: NodeId, response: proto::DescribeResponse) -> Result<Report, &'static str> {
-    let replicas = response.replicas.into_iter().map(|replica| {
-        let id = ReplicaId(replica.replica);
-        if id.node() != node {
-            return Err("a replica of another node");
-        }
-        let mut rest: Bytes = replica.members;
-        let members = Members::decode(&mut rest)?;
-        if rest.has_remaining() {
-            return Err("bytes are left over");
-        }
-        let leader = (replica.leader != 0).then_some(NodeId(replica.leader));
-        let matched = replica.matched.iter();
-        let matched = matched.map(|it| (ReplicaId(it.replica), Index(it.index)));
-        Ok(ShardStatus {
-            shard: ShardId(replica.shard),
-            replica: Some(id),
-            leader: leader.map(|leader| (Term(replica.term), leader)),
-            members,
-            applied: (Index(replica.applied), Term(replica.applied_term)),
-            committed: Index(replica.committed),
-            last: (Index(replica.last), Term(replica.last_term)),
-            matched: matched.collect(),
-        })
-    });
-    Ok(Report {
-        version: response.version,
-        replicas: replicas.collect::<Result<_, _>>()?,
-    })
 }
 
 /// The cluster as one look at all of its nodes shows it.

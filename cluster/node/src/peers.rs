@@ -19,7 +19,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::inbox::{Input, Outputs, Recovery};
-use warren_cluster_core::lane::ShardStatus;
+use warren_cluster_core::lane::{DiskStatus, ShardStatus};
 use warren_cluster_core::log::disk::FileName;
 use warren_cluster_core::machine::Machine;
 use warren_cluster_core::members::steps::Step;
@@ -305,6 +305,9 @@ pub(crate) trait Lane: Send + Sync + 'static {
     /// The shards that this node has a replica of.
     fn hosted(&self) -> Vec<ShardStatus>;
 
+    /// `None` once the lane has ended.
+    fn disk(&self) -> Option<DiskStatus>;
+
     /// Shard 0, as this node knows it.
     fn definitions(&self) -> Option<ShardStatus>;
 
@@ -372,6 +375,10 @@ where
         let is_led = |status: &ShardStatus| status.leader.is_some_and(|it| it.1 == shared.node);
         led.retain(is_led);
         led
+    }
+
+    fn disk(&self) -> Option<DiskStatus> {
+        Some(self.shared.upgrade()?.look(|lane| lane.disk_status()))
     }
 
     fn hosted(&self) -> Vec<ShardStatus> {

@@ -30,6 +30,8 @@ use crate::vital::fail;
 
 /// Turns that a thread which brings work gives the lane before the lane's own thread takes over.
 const TURNS_IN_PLACE: u32 = 4;
+/// The time that a waiting thread gets to take the lock of the lane.
+const OBSERVER_PAUSE: Duration = Duration::from_micros(50);
 /// Free disk space is looked at this often, while there is anything to do.
 const FREE_DISK_EVERY_MILLIS: u64 = 1000;
 /// Inputs that room is kept for.
@@ -47,6 +49,8 @@ pub(crate) struct Shared<M: Machine, T> {
     /// The lane's own thread, and until when it sleeps (microseconds of the clock).
     thread: OnceLock<Thread>,
     sleeps_until: AtomicU64,
+    /// Threads that wait to look at the lane.
+    observers: AtomicU64,
     quit: AtomicBool,
     /// Of [`Lane::definitions_valid_until`], after the sink has what the lane acts on; in
     /// microseconds.
@@ -127,6 +131,7 @@ where
             files,
             thread: OnceLock::new(),
             sleeps_until: AtomicU64::new(0),
+            observers: AtomicU64::new(0),
             quit: AtomicBool::new(false),
             definitions_valid_until: AtomicU64::new(0),
             wall_ahead: AtomicI64::new(0),
@@ -211,6 +216,11 @@ where
             if !more && self.inbox().is_empty() {
                 self.sleep(until);
             }
+            // The lock is not fair. A busy lane would take it again before a waiting thread wakes,
+            // and that thread may also serve clients.
+            if self.observers.load(Ordering::Relaxed) > 0 {
+                std::thread::park_timeout(OBSERVER_PAUSE);
+            }
             self.sleeps_until.store(0, Ordering::SeqCst);
         }
     }
@@ -269,7 +279,11 @@ where
 
     /// Shows the driver between two turns.
     fn look_at_driver<R>(&self, look: impl FnOnce(&Driver<M, T>) -> R) -> R {
-        let seen = look(&self.lock_driver());
+        self.observers.fetch_add(1, Ordering::Relaxed);
+        let driver = self.lock_driver();
+        self.observers.fetch_sub(1, Ordering::Relaxed);
+        let seen = look(&driver);
+        drop(driver);
         // Whoever brought work meanwhile has met the lock, and left.
         if !self.inbox().is_empty() {
             self.wake();
@@ -464,6 +478,7 @@ where
                 now.saturating_sub(since)
             },
             turn_micros,
+            disk: self.look(Lane::disk_status),
         }
     }
 }

@@ -1,8 +1,9 @@
-//! A disk that fills up: publishers are held or refused, consumers go on, and nothing that was
+//! A disk that fills up: publishers are blocked, consumers go on, and nothing that was
 //! confirmed is lost.
 //!
 //! The disk is a small tmpfs; where none may be mounted these tests are ignored.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -10,14 +11,15 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use lapin::Confirmation;
+use lapin::PublisherConfirm;
 use tokio::runtime::Runtime;
 
 use crate::admin::done;
-use crate::alarms::health_becomes;
+use crate::alarms::{health, health_becomes};
 use crate::broker::Node;
-use crate::client::{Client, Kind, answer};
-use crate::flood::{Answers, Flood, body, number_of};
+use crate::client::{Client, Kind};
+use crate::flood::{Flood, body, number_of};
+use crate::system::POLL;
 use crate::{Context, Ignored};
 
 const QUEUE: &str = "filling";
@@ -28,7 +30,7 @@ const MESSAGES_MAX: u64 = 2 * DISK_BYTES / BODY_BYTES as u64;
 /// For publishing to go on once there is room.
 const ROOM_LIMIT: Duration = Duration::from_secs(30);
 /// Messages under way together.
-const WINDOW: u64 = 32;
+const WINDOW: usize = 32;
 
 /// A mounted file system of a fixed size.
 pub(crate) struct SmallDisk(pub(crate) PathBuf);
@@ -147,29 +149,28 @@ async fn fill_until_blocked_and_drain(node: &Node) -> Result<()> {
     ensure!(reason == "low on disk", "blocked: {reason}");
     health_becomes(node, 503)?;
     let consumer = Client::connect(&node.uri()).await?;
-    // The last ones may find no room before the alarm is told.
     let answers = flood.drain(&consumer, QUEUE).await?;
+    ensure!(answers.refused.is_empty(), "refused: {:?}", answers.refused);
     health_becomes(node, 200)?;
     publisher.publish(QUEUE, b"again").await?;
     println!(
-        "blocked after {} messages of 16 KiB, {} refused, unblocked when they were consumed",
-        answers.confirmed.len(),
-        answers.refused.len()
+        "blocked after {} messages of 16 KiB, unblocked when they were consumed",
+        answers.confirmed.len()
     );
     publisher.close().await?;
     consumer.close().await
 }
 
-pub(crate) fn full_disk_refuses_and_loses_nothing(
+pub(crate) fn full_disk_blocks_and_loses_nothing(
     context: &Context,
     runtime: &Runtime,
 ) -> Result<()> {
-    // Without a limit there is no alarm: the disk really fills.
+    // The log's reserve raises the alarm, however low the configured limit is.
     let (node, disk) = node_on_small_disk(context, "full-disk", "0")?;
     let mut running = node.start()?;
-    let answers = runtime.block_on(fill(&node, &[QUEUE.into()], BODY_BYTES))?;
+    let blocked = runtime.block_on(fill(&node, &[QUEUE.into()], BODY_BYTES))?;
     running.must_run()?;
-    runtime.block_on(drain_and_go_on(&node, &answers))?;
+    runtime.block_on(drain_and_go_on(&node, blocked.sent))?;
     running.must_run()?;
     running.stop()?;
     drop(disk);
@@ -182,7 +183,7 @@ pub(crate) fn kill_on_a_full_disk_loses_nothing(
 ) -> Result<()> {
     let (node, disk) = node_on_small_disk(context, "full-disk-kill", "0")?;
     let running = node.start()?;
-    let answers = runtime.block_on(fill(&node, &[QUEUE.into()], BODY_BYTES))?;
+    let blocked = runtime.block_on(fill(&node, &[QUEUE.into()], BODY_BYTES))?;
     running.kill()?;
     // Whether it starts on a full disk is open; what it does must not harm what it holds.
     match node.start() {
@@ -191,7 +192,10 @@ pub(crate) fn kill_on_a_full_disk_loses_nothing(
     }
     disk.enlarge()?;
     let running = node.start()?;
-    runtime.block_on(drain_and_go_on(&node, &answers))?;
+    runtime.block_on(drain_and_go_on(
+        &node,
+        blocked.sent - blocked.waiting.len() as u64,
+    ))?;
     running.stop()?;
     drop(disk);
     Ok(())
@@ -202,16 +206,25 @@ pub(crate) fn a_start_that_waits_for_room_says_so_and_goes_on(
     _: &Runtime,
 ) -> Result<()> {
     let (mut node, disk) = node_on_small_disk(context, "full-disk-start", "0")?;
-    // What a start cuts off the last segment is then too little for another one.
     node.set("WARREN_LOG_SEGMENT_BYTES", "1MiB");
     node.start()?.kill()?;
-    disk.take_all_but(0)?;
-    let starting = node.spawn()?;
-    crate::system::until("a warning", ROOM_LIMIT, || {
-        Ok(fs::read_to_string(node.log_path())?.contains("the disk is full"))
-    })?;
-    disk.enlarge()?;
-    starting.wait(&node)?.stop()
+    // A start frees the unused end of the last segment and continues in a smaller file, until that
+    // end is too small.
+    for _ in 0..20 {
+        disk.take_all_but(0)?;
+        let starting = node.spawn()?;
+        let mut has_warned = false;
+        crate::system::until("a warning or a start", ROOM_LIMIT, || {
+            has_warned = fs::read_to_string(node.log_path())?.contains("the disk is full");
+            Ok(has_warned || std::net::TcpStream::connect(node.address("amqp")).is_ok())
+        })?;
+        if has_warned {
+            disk.enlarge()?;
+            return starting.wait(&node)?.stop();
+        }
+        starting.wait(&node)?.kill()?;
+    }
+    bail!("every start found space")
 }
 
 /// What fills the disk dies: its letters take room before they make any.
@@ -234,7 +247,7 @@ fn move_dead_letters(
     disk.take_all_but(free_bytes)?;
     let running = node.start()?;
     let queues: Vec<_> = (0..queues).map(|it| format!("{QUEUE}-{it}")).collect();
-    let answers = runtime.block_on(fill(&node, &queues, body_bytes))?;
+    let blocked = runtime.block_on(fill(&node, &queues, body_bytes))?;
     runtime.block_on(async {
         let client = Client::connect(&node.uri()).await?;
         client.declare(LETTERS, Kind::Durable).await?;
@@ -253,12 +266,15 @@ fn move_dead_letters(
             found.push(number_of(body));
             Ok(())
         };
-        let count = answers.confirmed.len() as u64;
+        let count = blocked.sent;
         client.drain(LETTERS, count, keep).await?;
         if queues.len() > 1 {
             found.sort_unstable();
         }
-        answers.must_be(&found)?;
+        ensure!(
+            found.into_iter().eq(0..count),
+            "letters are missing or out of order"
+        );
         println!("full disk: {count} dead letters arrived");
         client.close().await
     })?;
@@ -267,59 +283,52 @@ fn move_dead_letters(
     Ok(())
 }
 
-/// Publishes until a whole window is refused.
-async fn fill(node: &Node, queues: &[String], body_bytes: usize) -> Result<Answers> {
+/// A publisher that a full disk has blocked.
+struct Blocked {
+    _client: Client,
+    sent: u64,
+    /// The last messages, which wait for space.
+    waiting: VecDeque<PublisherConfirm>,
+}
+
+/// Publishes until the disk alarm is raised. No message may be refused.
+async fn fill(node: &Node, queues: &[String], body_bytes: usize) -> Result<Blocked> {
     let client = Client::connect(&node.uri()).await?;
     for queue in queues {
         client.declare(queue, Kind::Durable).await?;
     }
-    let mut answers = Answers::default();
-    let mut number = 0;
-    while number < 2 * DISK_BYTES / body_bytes as u64 {
-        let mut confirms = Vec::new();
-        for _ in 0..WINDOW {
-            let queue = &queues[number as usize % queues.len()];
-            confirms.push((number, client.send(queue, &body(number, body_bytes)).await?));
-            number += 1;
-        }
-        let before = answers.confirmed.len();
-        for (number, confirm) in confirms {
-            answers.take(number, confirm).await?;
-        }
-        if answers.confirmed.len() == before {
-            return Ok(answers);
+    let (mut sent, mut waiting) = (0, VecDeque::new());
+    let mut progressed = Instant::now();
+    while sent < 2 * DISK_BYTES / body_bytes as u64 && progressed.elapsed() < ROOM_LIMIT {
+        if waiting.len() < WINDOW && !client.connection.status().blocked() {
+            let queue = &queues[sent as usize % queues.len()];
+            waiting.push_back(client.send(queue, &body(sent, body_bytes)).await?);
+            (sent, progressed) = (sent + 1, Instant::now());
+        } else if let Some(first) = waiting.front_mut()
+            && let Ok(confirmation) = tokio::time::timeout(POLL, first).await
+        {
+            ensure!(confirmation?.is_ack(), "a message was refused");
+            waiting.pop_front();
+        } else if health(node)?.0 == 503 {
+            return Ok(Blocked {
+                _client: client,
+                sent,
+                waiting,
+            });
         }
     }
-    bail!("a disk of {DISK_BYTES} bytes took {number} messages")
+    bail!("no disk alarm after {sent} messages")
 }
 
-async fn drain_and_go_on(node: &Node, answers: &Answers) -> Result<()> {
+/// Consumes the messages from 0 to `count` in order, then publishes again.
+async fn drain_and_go_on(node: &Node, count: u64) -> Result<()> {
     let client = Client::connect(&node.uri()).await?;
-    let held = u64::from(client.declare(QUEUE, Kind::Passive).await?);
-    let mut found = Vec::new();
-    let keep = |_: u64, body: &[u8]| {
-        found.push(number_of(body));
+    let in_order = |number: u64, body: &[u8]| {
+        ensure!(number_of(body) == number, "message {number} is missing");
         Ok(())
     };
-    client.drain(QUEUE, held, keep).await?;
-    answers.must_be(&found)?;
-    println!(
-        "full disk: {} confirmed, {} refused, {held} found",
-        answers.confirmed.len(),
-        answers.refused.len()
-    );
-    let begin = Instant::now();
-    loop {
-        let confirm = client.send(QUEUE, &body(0, BODY_BYTES)).await?;
-        match answer("an ack or a nack", confirm).await? {
-            Confirmation::Ack(None) => break,
-            Confirmation::Nack(_) => {
-                ensure!(begin.elapsed() < ROOM_LIMIT, "no room after draining");
-                // tidy: allow sleep: between two tries
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-            other => bail!("{other:?}"),
-        }
-    }
+    client.drain(QUEUE, count, in_order).await?;
+    client.publish(QUEUE, &body(0, BODY_BYTES)).await?;
+    health_becomes(node, 200)?;
     client.close().await
 }

@@ -124,7 +124,7 @@ const TESTS: &[(&str, Test)] = tests![
     full_disk::disk_alarm_comes_before_the_disk_is_full,
     full_disk::disk_alarm_tells_of_the_disk_of_the_log,
     full_disk::dead_letters_move_on_a_full_disk,
-    full_disk::full_disk_refuses_and_loses_nothing,
+    full_disk::full_disk_blocks_and_loses_nothing,
     full_disk::kill_on_a_full_disk_loses_nothing,
     full_disk::a_start_that_waits_for_room_says_so_and_goes_on,
     rot::a_rotten_message_is_set_aside_and_the_others_come,

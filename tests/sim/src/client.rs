@@ -139,6 +139,8 @@ pub struct Client {
     pub trusting: bool,
     /// It declares nothing: others were told that all its queues are there and bound.
     pub hasty: bool,
+    /// All its messages have a few kilobytes, so that they fill a disk.
+    pub bulky: bool,
     /// Queues that others may have bound: they get what is for all.
     pub others: Vec<QueueSpec>,
     /// Others may take away what it uses alone: the node that it was on may have been ruled out.
@@ -191,6 +193,7 @@ impl Client {
             draining: false,
             trusting: true,
             hasty: false,
+            bulky: false,
             others: Vec::new(),
             lenient: false,
             node: 0,

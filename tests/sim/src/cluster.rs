@@ -27,6 +27,7 @@ use crate::rng::Rng;
 use crate::trace::Trace;
 use crate::world::{Figures, Report};
 
+mod backlog;
 mod beginner;
 mod clients;
 mod faults;
@@ -104,6 +105,8 @@ struct Cluster {
     asked_to_hold_at: u64,
     /// Faults are over.
     heals: bool,
+    /// The disks keep their limited sizes until the end: see [`backlog`].
+    has_small_disks: bool,
     /// Since when nothing is in the way of an answer, and how many confirms there were by then.
     calm_since: Option<(u64, u64)>,
     over: bool,
@@ -156,7 +159,10 @@ const IDLE_TURNS_MAX: u32 = 20;
 impl Cluster {
     fn new(seed: u64, trace: Trace) -> Self {
         let mut rng = Rng::new(seed);
-        let run_options = RunOptions::draw(&mut rng.fork());
+        let mut run_options = RunOptions::draw(&mut rng.fork());
+        if seed.is_multiple_of(backlog::ONE_SEED_IN) {
+            run_options.lane.segment_bytes = backlog::SEGMENT_BYTES;
+        }
         trace.say(|| format!("{run_options:?}"));
         let mut cluster = Self {
             checker: Checker::of_seed(seed),
@@ -184,6 +190,7 @@ impl Cluster {
             policy: None,
             asked_to_hold_at: 0,
             heals: false,
+            has_small_disks: false,
             calm_since: None,
             over: false,
             rng,
@@ -259,6 +266,9 @@ impl Cluster {
         }
         if !self.is_over() {
             self.stage_an_accident();
+        }
+        if !self.is_over() {
+            self.build_a_backlog();
         }
         if !self.is_over() {
             self.heal();
@@ -434,6 +444,9 @@ impl Cluster {
         }
         if self.now >= host.measured_at {
             host.measured_at = self.now + MEASURE_MICROS;
+            if self.has_small_disks {
+                self.figures.disk_alarms += u64::from(node.follow_disk_alarm(mono));
+            }
             if host.short_until <= self.now {
                 let bytes = host.disk.free_bytes();
                 node.push(Input::FreeDisk { bytes });

@@ -336,6 +336,20 @@ impl Node {
         any
     }
 
+    #[must_use]
+    pub fn disk_status(&self) -> lane::DiskStatus {
+        self.lane.disk_status()
+    }
+
+    /// Blocks or unblocks publishers as the lane's disk alarm says. Returns true if blocked.
+    pub fn follow_disk_alarm(&mut self, now: Instant) -> bool {
+        let blocks = self.lane.disk_alarm(now).blocks_publishers;
+        if blocks != self.alarm.is_some() {
+            self.alarm(blocks.then_some("low on disk"));
+        }
+        blocks
+    }
+
     /// Raises or clears an alarm for publishers.
     pub fn alarm(&mut self, alarm: Option<&str>) {
         self.alarm = alarm.map(Arc::from);

@@ -59,6 +59,8 @@ pub struct Figures {
     pub losses: u64,
     /// Nodes that were ruled out and went on in a new incarnation.
     pub renewals: u64,
+    /// Checks of the disk alarm that found publishers blocked.
+    pub disk_alarms: u64,
     /// Clients that were told that definitions cannot be changed at the moment.
     pub unavailable: u64,
     /// Publishes to queues with names of the server's, and those of them that must have found them.
@@ -85,6 +87,7 @@ impl Figures {
         self.removals += other.removals;
         self.losses += other.losses;
         self.renewals += other.renewals;
+        self.disk_alarms += other.disk_alarms;
         self.unavailable += other.unavailable;
     }
 }

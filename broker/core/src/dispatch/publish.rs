@@ -106,6 +106,12 @@ impl Publisher {
         self.bytes_in_flight >= self.limit
     }
 
+    /// Whether any publish waits for its outcome.
+    #[must_use]
+    pub fn has_in_flight(&self) -> bool {
+        self.bytes_in_flight > 0
+    }
+
     /// Whether its limit is lower because something is full.
     #[inline]
     #[must_use]

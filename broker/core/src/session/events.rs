@@ -43,12 +43,13 @@ impl Session {
                 }
             }
             Event::LoggedIn(login) => self.hear_of_login(login, turn),
-            Event::Blocked(Some(reason)) => self.common.flow.alarm = Some(reason),
+            Event::Blocked(Some(reason)) => self.common.raise_alarm(reason),
             Event::Blocked(None) => {
                 self.common.flow.alarm = None;
                 if std::mem::take(&mut self.common.flow.blocked) {
                     self.go_on(turn);
                 }
+                self.common.unblock();
             }
             Event::Close { text } => self.force_close(&text, turn),
             Event::Deleted(deletions) => self.look_at_deletions(&deletions, turn),

@@ -149,6 +149,15 @@ impl Common {
         }
     }
 
+    /// A client whose publishes are in flight is told now. They may be waiting for disk space, and
+    /// then the client may never send the next publish.
+    pub(super) fn raise_alarm(&mut self, reason: Arc<str>) {
+        if self.publisher.has_in_flight() {
+            self.tell_blocked(&reason);
+        }
+        self.flow.alarm = Some(reason);
+    }
+
     /// Tells the client why it is not read, if it wants to know and was not told before.
     pub(super) fn tell_blocked(&mut self, reason: &str) {
         if self.flow.told || !self.flow.notify {

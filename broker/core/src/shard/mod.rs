@@ -283,6 +283,11 @@ impl Machine for Shard {
         }
     }
 
+    fn live_ranges(&self) -> Vec<(u64, RangeInclusive<u64>)> {
+        let ranges = self.slots.iter().flat_map(|slot| slot.queue.live_ranges());
+        ranges.collect()
+    }
+
     fn live(&self, key: u64, ids: RangeInclusive<u64>, out: &mut Vec<LiveRef>) {
         if let Some(slot) = self.slots.get(QueueId(key)) {
             slot.queue.live(ids, out);

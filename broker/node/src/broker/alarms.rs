@@ -1,5 +1,5 @@
 //! Memory and disk alarms: above the memory watermark or below the disk limit publishers wait,
-//! consumers never do.
+//! consumers never do. The lane decides whether a full disk, here or elsewhere, stops publishes.
 //!
 //! Measured every 250 ms (every second while there is plenty): resident memory (what the kernel
 //! would kill us for), not what the allocator thinks; and the free bytes of the data folder's disk
@@ -11,6 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use warren_cluster_core::lane::DiskAlarm;
+
 use crate::config::MemoryLimit;
 
 /// What is wrong, if anything.
@@ -18,6 +20,8 @@ use crate::config::MemoryLimit;
 pub(crate) struct Alarms {
     pub(crate) memory: bool,
     pub(crate) disk: bool,
+    /// The disk is full, but publishers may continue because other nodes store their messages.
+    pub(crate) disk_is_bypassed: bool,
 }
 
 impl Alarms {
@@ -27,7 +31,16 @@ impl Alarms {
         all.into_iter().flatten()
     }
 
-    /// RabbitMQ's words for `connection.blocked`; `None` when publishers may go on.
+    /// The reason for `connection.blocked`; `None` if publishers may continue.
+    pub(crate) fn blocking_reason(self) -> Option<Arc<str>> {
+        Self {
+            disk: self.disk && !self.disk_is_bypassed,
+            ..self
+        }
+        .reason()
+    }
+
+    /// The alarms in RabbitMQ's words.
     pub(crate) fn reason(self) -> Option<Arc<str>> {
         match (self.memory, self.disk) {
             (false, false) => None,
@@ -43,6 +56,7 @@ impl Alarms {
 pub(crate) struct Readings {
     pub(crate) resident: u64,
     pub(crate) disk_free: u64,
+    pub(crate) log: DiskAlarm,
 }
 
 /// More than anybody fills within a second, of memory and of half of the disk.
@@ -81,6 +95,7 @@ impl Limits {
 
     /// The alarms that follow from `readings`, given those that were raised before.
     pub(crate) fn judge(self, readings: Readings, before: Alarms) -> Alarms {
+        let log = readings.log;
         let clear_below = self.memory - self.memory / 32;
         let mark = if before.memory {
             clear_below
@@ -89,7 +104,8 @@ impl Limits {
         };
         Alarms {
             memory: readings.resident > mark,
-            disk: readings.disk_free < self.disk_free,
+            disk: readings.disk_free < self.disk_free || log.is_full || log.blocks_publishers,
+            disk_is_bypassed: log.is_full && !log.blocks_publishers,
         }
     }
 }
@@ -190,6 +206,7 @@ mod tests {
         };
         let calm = Alarms::default();
         let at = |resident, disk_free| Readings {
+            log: DiskAlarm::default(),
             resident,
             disk_free,
         };
@@ -209,6 +226,7 @@ mod tests {
         };
         let plenty = |resident, disk_free| {
             limits.has_plenty(Readings {
+                log: DiskAlarm::default(),
                 resident,
                 disk_free,
             })
@@ -230,6 +248,7 @@ mod tests {
         };
         let intake = Intake::new();
         let resident = |mib: u64| Readings {
+            log: DiskAlarm::default(),
             resident: mib << 20,
             disk_free: 0,
         };
@@ -246,7 +265,14 @@ mod tests {
 
     #[test]
     fn reasons_are_rabbitmqs() {
-        let reason = |memory, disk| Alarms { memory, disk }.reason();
+        let reason = |memory, disk| {
+            Alarms {
+                memory,
+                disk,
+                ..Alarms::default()
+            }
+            .reason()
+        };
         assert_eq!(reason(false, false), None);
         assert_eq!(
             reason(true, true).as_deref(),

@@ -4,6 +4,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use warren_cluster_core::lane::DiskAlarm;
+
 use crate::broker::alarms::Readings;
 use crate::lock::lock;
 
@@ -48,8 +50,9 @@ impl Gauges {
         *readings
     }
 
-    pub(super) fn set_disk_free(&self, bytes: u64) {
-        lock(&self.readings).disk_free = bytes;
+    pub(super) fn set_disk(&self, free_bytes: u64, log: DiskAlarm) {
+        let mut readings = lock(&self.readings);
+        (readings.disk_free, readings.log) = (free_bytes, log);
     }
 
     pub(crate) fn uptime(&self) -> Duration {

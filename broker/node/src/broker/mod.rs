@@ -3,6 +3,7 @@
 //! - The topology has one writer: the sink, under the lane's lock. Everyone else reads snapshots.
 //! - A session sees a topology at least as new as the events that it is handed.
 
+mod alarm_checks;
 pub(crate) mod alarms;
 pub(crate) mod available;
 pub(crate) mod damage;
@@ -17,7 +18,7 @@ pub(crate) mod statistics;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, TryLockError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -26,7 +27,6 @@ use warren_broker_core::definitions::CLUSTER_NAME;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::shares::Shares;
 use warren_broker_core::dispatch::work::{DirectReply, Ticket, Work};
-use warren_broker_core::event_exchange;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{
     self, Destination, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice,
@@ -43,7 +43,6 @@ use warren_cluster_core::ids::{Instant, NodeId, ShardId};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::members::cluster_version;
 use warren_cluster_core::rows::Change;
-use warren_protocol::FieldTable;
 
 use self::alarms::{Alarms, Intake, Limits};
 use self::available::Memory;
@@ -336,7 +335,7 @@ impl Broker {
         {
             // Locked until it is told: its end is told to all sessions afterwards.
             let alarms = lock(&self.alarms);
-            if let Some(reason) = alarms.reason() {
+            if let Some(reason) = alarms.blocking_reason() {
                 mailbox.put([Event::Blocked(Some(reason))]);
             }
         }
@@ -404,91 +403,6 @@ impl Broker {
         if self.intake.came(bytes) {
             self.check_alarms();
         }
-    }
-
-    /// Measures the disks for [`Self::check_alarms`], and tells the lane of the log's while there
-    /// may be little. Waits for both.
-    pub(crate) fn look_at_disks(&self) {
-        let measured = alarms::disk_free(&self.config.data_dir)
-            .and_then(|data| Ok((data, self.lane().free_log_bytes()?)));
-        let (data, log) = match measured {
-            Ok(measured) => measured,
-            Err(error) => {
-                tracing::warn!(%error, "cannot measure the disk");
-                return;
-            }
-        };
-        let had_plenty = self.has_plenty();
-        self.gauges.set_disk_free(data.min(log));
-        let room = data.saturating_sub(self.limits().disk_free);
-        self.audit.set_room(room);
-        if !(had_plenty && self.has_plenty()) {
-            // What waits for room goes on once there is some, though nobody else steps the lane.
-            self.lane()
-                .submit(&mut vec![Input::FreeDisk { bytes: log }]);
-        }
-    }
-
-    /// Measures memory, raises and clears alarms, tells the sessions when something changed.
-    /// Nothing happens while another thread is at it.
-    pub(crate) fn check_alarms(&self) {
-        let _measuring = match self.measuring.try_lock() {
-            Ok(measuring) => measuring,
-            Err(TryLockError::WouldBlock) => return,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-        };
-        let resident = match alarms::resident_memory() {
-            Ok(resident) => resident,
-            Err(error) => {
-                tracing::warn!(%error, "cannot measure memory");
-                return;
-            }
-        };
-        self.look_up_memory();
-        let readings = self.gauges.set_resident(resident);
-        self.intake.looked(self.limits(), readings);
-        let (before, after) = {
-            let mut alarms = lock(&self.alarms);
-            let before = *alarms;
-            *alarms = self.limits().judge(readings, before);
-            (before, *alarms)
-        };
-        if before != after {
-            tracing::warn!(
-                memory = after.memory,
-                disk = after.disk,
-                resident = readings.resident,
-                disk_free = readings.disk_free,
-                "resource alarms changed"
-            );
-            let text = match after.reason() {
-                Some(reason) => format!("resource alarm: {reason}"),
-                None => "no resource alarm is in effect any more".to_owned(),
-            };
-            self.tell_of_itself("alarm", text);
-            self.announce_alarms(before, after);
-            let memory = after.memory;
-            self.lane().submit(&mut vec![Input::Scarce { memory }]);
-            self.sessions.put_all(&Event::Blocked(after.reason()));
-        }
-    }
-
-    /// Tells the event exchange which alarms were raised or cleared.
-    pub(crate) fn announce_alarms(&self, before: Alarms, after: Alarms) {
-        let mut work = Work::default();
-        for (source, before, after) in [
-            ("memory", before.memory, after.memory),
-            ("disk", before.disk, after.disk),
-        ] {
-            if before != after {
-                let key = if after { "alarm.set" } else { "alarm.cleared" };
-                let node = self.config.node_name.as_str();
-                let headers = FieldTable::new().with("source", source).with("node", node);
-                let now = events::now_millis();
-                event_exchange::tell(&self.topology(), key, headers, now, &mut work);
-            }
-        }
-        self.submit(NODE, &mut work);
     }
 
     /// Tells every session to close, now and when it opens later.

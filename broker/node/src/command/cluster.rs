@@ -225,6 +225,9 @@ pub(super) fn node_json(node: &proto::NodeStatus) -> Value {
         "leaders": node.leaders,
         "version": node.version,
         "quorum_critical": node.quorum_critical,
+        "disk_room_bytes": node.disk_room_bytes,
+        "disk_full": node.disk_full,
+        "disk_slow": node.disk_slow,
     })
 }
 
@@ -246,6 +249,7 @@ async fn status(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyho
             "shards_degraded": status.shards_degraded,
             "settled": status.settled,
             "confirm_disks": status.confirm_disks,
+            "problems": problems_json(&status.problems),
         }))?;
         return Ok(0);
     }
@@ -275,7 +279,7 @@ async fn status(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyho
     );
     println!(
         "{} queue shards and the definitions: {} in place, {} on their way, {} without a leader, \
-         {} with a replica missing",
+         {} with a replica missing or lagging",
         status.shards,
         status.shards_settled,
         status.shards_moving,
@@ -288,7 +292,26 @@ async fn status(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyho
             status.confirm_disks
         );
     }
+    print_problems(&status.problems);
     Ok(0)
+}
+
+fn problems_json(problems: &[proto::Problem]) -> Vec<Value> {
+    let as_json = |it: &proto::Problem| {
+        json!({
+            "kind": it.kind,
+            "node": it.node,
+            "shards": it.shards,
+            "text": it.text,
+        })
+    };
+    problems.iter().map(as_json).collect()
+}
+
+fn print_problems(problems: &[proto::Problem]) {
+    for problem in problems {
+        println!("problem: {}", output::printable(&problem.text));
+    }
 }
 
 async fn events(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow::Result<i32> {
@@ -393,8 +416,13 @@ async fn loss(
             "shards": loss.shards,
             "queues": loss.queues,
             "queue_count": loss.queue_count,
+            "problems": problems_json(&loss.problems),
         }))?;
         return Ok(code);
+    }
+    // Scripts read the queues from standard output.
+    for problem in &loss.problems {
+        warn(&output::printable(&problem.text));
     }
     if loss.shards.is_empty() {
         println!("every shard keeps its majority");

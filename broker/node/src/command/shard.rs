@@ -99,6 +99,9 @@ fn replica_json(replica: &proto::Replica) -> Value {
         "role": replica.role,
         "last": replica.last,
         "last_term": replica.last_term,
+        "caught_up": replica.caught_up,
+        "catch_up_done_bytes": replica.catch_up_done_bytes,
+        "catch_up_total_bytes": replica.catch_up_total_bytes,
     })
 }
 
@@ -114,6 +117,7 @@ async fn list(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow:
             "replicas": replicas,
             "settled": shard.settled,
             "committed": shard.committed,
+            "bytes": shard.bytes,
             "queues": shard.queues,
         })
     };

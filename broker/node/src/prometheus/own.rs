@@ -12,6 +12,7 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
     messages(scrape, text);
     log(scrape, text);
     shards(scrape, text);
+    disk(scrape, text);
     links(scrape, text);
     text.verbatim(&scrape.broker.registry().render());
 }
@@ -86,7 +87,21 @@ fn shards(scrape: &Scrape, text: &mut Text<'_>) {
     for (name, help, value) in [
         ("shards", "Shards of the cluster.", lane.shards() + 1),
         ("shards_led", "Those that this node leads.", leads.shards),
-        ("shards_led_replicas", "Their replicas.", leads.replicas),
+        (
+            "shards_led_replicas",
+            "Their replicas that have caught up.",
+            leads.replicas,
+        ),
+        (
+            "shards_led_replicas_lagging",
+            "Their replicas that lag or are unreachable.",
+            leads.lagging,
+        ),
+        (
+            "shards_led_blocked",
+            "Led shards whose publishes wait for disk space.",
+            leads.blocked,
+        ),
         (
             "shards_led_unsettled",
             "Those that lack replicas or have too many.",
@@ -105,6 +120,34 @@ fn shards(scrape: &Scrape, text: &mut Text<'_>) {
         "Its clock, if that is too far off to lead.",
     );
     text.one(clock, lane.clock_off_millis().unwrap_or(0));
+}
+
+fn disk(scrape: &Scrape, text: &mut Text<'_>) {
+    let disk = scrape.live.status.disk;
+    for (name, help, value) in [
+        (
+            "disk_full",
+            "1 while this node's disk takes no publishes.",
+            disk.room.is_none().into(),
+        ),
+        (
+            "disk_slow",
+            "1 while this node's disk is much slower than the others.",
+            disk.is_slow.into(),
+        ),
+        (
+            "disk_room_bytes",
+            "Disk space left for publishes.",
+            disk.room.unwrap_or(0),
+        ),
+        (
+            "catch_up_remaining_bytes",
+            "Bytes that this node's replicas are known to lack.",
+            scrape.live.leads.catch_up_bytes,
+        ),
+    ] {
+        text.one(gauge(name, help), value);
+    }
 }
 
 fn links(scrape: &Scrape, text: &mut Text<'_>) {

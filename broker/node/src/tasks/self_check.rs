@@ -1,5 +1,5 @@
 //! Tells operators of a node that stands apart from its cluster: its publishers wait because it
-//! does not hear from the leader of the definitions, or its clock is wrong.
+//! does not hear from the leader of the definitions, its clock is wrong, or its disk is slow.
 
 use crate::broker::Broker;
 
@@ -8,6 +8,7 @@ use crate::broker::Broker;
 pub(crate) struct SelfCheck {
     stale: bool,
     clock_off: bool,
+    disk_slow: bool,
 }
 
 impl SelfCheck {
@@ -28,6 +29,15 @@ impl SelfCheck {
                 tracing::info!("this node {text}");
             }
             broker.tell_of_itself("isolated", text.to_owned());
+        }
+        let disk = lane.look(|lane| lane.disk_status());
+        if disk.is_slow != std::mem::replace(&mut self.disk_slow, disk.is_slow) {
+            let text = match disk.is_slow {
+                true => "the disk is slow: other nodes take over this node's leaderships",
+                false => "the disk is no longer slow",
+            };
+            tracing::warn!(sync_millis = disk.sync_micros / 1000, "{text}");
+            broker.tell_of_itself("slow-disk", text.to_owned());
         }
         let off = lane.clock_off_millis();
         if off.is_some() != self.clock_off {

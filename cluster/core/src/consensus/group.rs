@@ -7,6 +7,7 @@
 //!   answered a leader's beat before, and a lease counts on that.
 
 mod history;
+mod lag;
 mod recovery;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -87,6 +88,7 @@ pub(super) struct Group {
     lease: Instant,
     /// The last beat was one of a leader that needs no lease.
     idle: bool,
+    history: lag::History,
 }
 
 impl Group {
@@ -140,6 +142,7 @@ impl Group {
             voters: Vec::new(),
             lease: Instant(0),
             idle: false,
+            history: lag::History::default(),
         };
         group.members_changed();
         Ok(group)
@@ -172,6 +175,7 @@ impl Group {
     pub(super) fn tick(&mut self, now: Instant) {
         self.set_now(now);
         self.look_at_disks();
+        self.sample_log(now);
         let leads = self.node.raft.state == StateRole::Leader;
         if leads && !self.members().votes(self.id()) {
             // Elected after its vote was to go: else it would lead for as long as it can, and who
@@ -504,7 +508,10 @@ impl Group {
     }
 
     pub(super) fn pin(&mut self, index: Option<Index>) {
+        let applied = Index(self.node.raft.raft_log.applied);
+        let behind = self.last_peer(applied);
         self.node.mut_store().pin(index);
+        self.node.mut_store().forget_surplus(applied, behind);
     }
 
     pub(super) fn on_persisted(&mut self, number: u64) {

@@ -33,6 +33,8 @@ pub(super) struct Kept {
     members: Members,
     /// Entries above this one are kept, for a peer that is being rebuilt.
     pinned: Option<Index>,
+    /// Bytes kept in addition to the maximum, for a peer that has just installed a checkpoint.
+    extra_bytes: u64,
     /// Peers that the library wanted a snapshot for.
     wants: RefCell<BTreeSet<u64>>,
     /// What peers have on their disks, to be told to them by the library.
@@ -59,6 +61,7 @@ impl Kept {
             state: start.members.clone().into_raft(),
             members: start.members,
             pinned: None,
+            extra_bytes: 0,
             wants: RefCell::new(BTreeSet::new()),
             offers: BTreeMap::new(),
         }
@@ -110,13 +113,19 @@ impl Kept {
         while self.base_index < applied.0.min(pinned) {
             let needed = self.base_index >= behind.0;
             let limit = if needed {
-                KEPT_BYTES_MAX
+                KEPT_BYTES_MAX + self.extra_bytes
             } else {
                 KEPT_BYTES_MIN
             };
             if self.bytes <= limit || !self.forget_first() {
                 return;
             }
+            // The extra shrinks as the peer catches up, and ends if the peer falls behind again.
+            self.extra_bytes = if needed {
+                0
+            } else {
+                self.extra_bytes.min(self.bytes)
+            };
         }
     }
 
@@ -136,6 +145,14 @@ impl Kept {
 
     pub(super) fn pin(&mut self, index: Option<Index>) {
         self.pinned = index;
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn keep_for_catch_up(&mut self) {
+        self.extra_bytes = self.bytes;
     }
 
     pub(super) fn take_wants(&mut self) -> Vec<ReplicaId> {
@@ -185,8 +202,15 @@ impl Storage for Kept {
         if to > self.entries.len() {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        let mut entries: Vec<Entry> = self.entries.range(from..to).cloned().collect();
-        raft::util::limit_size(&mut entries, max_size.into());
+        // A peer that is far behind must not cost a copy of all entries for each message.
+        let (max_size, mut bytes) = (max_size.into(), 0);
+        let enough = self.entries.range(from..to).take_while(|entry| {
+            let before = bytes;
+            bytes += entry.data.len() as u64;
+            max_size.is_none_or(|max| before <= max)
+        });
+        let mut entries: Vec<Entry> = enough.cloned().collect();
+        raft::util::limit_size(&mut entries, max_size);
         Ok(entries)
     }
 

@@ -79,6 +79,15 @@ impl Message {
         !self.entries.is_empty()
     }
 
+    pub(crate) fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    /// The sender's commit index.
+    pub(crate) fn commit(&self) -> Index {
+        self.commit
+    }
+
     #[cfg(test)]
     pub(crate) fn entries_count(&self) -> usize {
         self.entries.len()

@@ -74,6 +74,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     fn relocate(&mut self, relocation: Relocation) {
+        self.relocate_installing(&relocation);
         let Relocation {
             shard,
             key,

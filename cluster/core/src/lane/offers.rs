@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 
 use super::transfer::OFFER_AGAIN_MILLIS;
 use crate::ids::{Index, Instant, NodeId, ReplicaId, ShardId};
+use crate::peer_message::{About, Transfer};
 
 /// How long an offer holds: a little longer than until the next one.
 const HOLDS_MILLIS: u64 = OFFER_AGAIN_MILLIS + 100;
@@ -23,6 +24,18 @@ pub(super) struct Offered {
     pub(super) number: u64,
     pub(super) bytes: u64,
     pub(super) now: Instant,
+}
+
+impl Offered {
+    /// A message to the sender about this offer.
+    pub(super) fn reply(&self, about: About) -> Transfer {
+        Transfer {
+            replica: self.replica,
+            index: self.index,
+            number: self.number,
+            about,
+        }
+    }
 }
 
 /// Offers that wait for their turn.

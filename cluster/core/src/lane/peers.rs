@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 
+use super::health::UNCOMMITTED_MICROS_MAX;
 use super::mending::is_about_bodies;
 use super::touched::Touched;
 use super::{Error, Lane, NEVER, committed_of, queue_at, rows_at};
-use crate::batch::HEADER_BYTES;
-use crate::consensus::{Fitness, MemberChange, Members};
-use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ReplicaId, ShardId, Term};
+use crate::consensus::{Fitness, MemberChange};
+use crate::ids::{Incarnation, Instant, NodeId, Now, ReplicaId, ShardId, Term};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
 use crate::peer_message::{self, Beat, ClientMessage, PeerMessage};
@@ -16,25 +16,6 @@ use crate::timing::{
     BEAT_MILLIS, FOLLOWER_IDLE_MILLIS, IDLE_BEAT_MILLIS, LEADER_IDLE_MILLIS, RULE_OUT_MILLIS,
     TICK_MILLIS, TICK_MILLIS_MIN,
 };
-
-/// A shard as this node knows it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ShardStatus {
-    pub shard: ShardId,
-    /// This node's replica, if it has one.
-    pub replica: Option<ReplicaId>,
-    pub leader: Option<(Term, NodeId)>,
-    pub members: Members,
-    pub applied: (Index, Term),
-    pub committed: Index,
-    /// Where its log ends.
-    pub last: (Index, Term),
-    /// How far the others have the log; empty unless this node leads.
-    pub matched: Vec<(ReplicaId, Index)>,
-}
-
-/// Bytes for the disk with which entries of leaders are not taken any more.
-const PENDING_BYTES_MAX: u64 = 256 << 20;
 
 impl<M: Machine, T: Copy> Lane<M, T> {
     /// Takes an envelope of another node, which came at that moment.
@@ -74,13 +55,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    /// Whether a leader sends more entries than this node's disk takes: they count as lost, and
-    /// come again once it does. A leader goes on as long as beats are answered.
-    fn is_too_much(&self, peer_message: &PeerMessage) -> bool {
-        let has_entries = matches!(peer_message, PeerMessage::Raft(it) if it.has_entries());
-        has_entries && self.store.log.pending_bytes() > PENDING_BYTES_MAX
-    }
-
     pub(super) fn deliver(
         &mut self,
         from: NodeId,
@@ -91,7 +65,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     ) {
         let is_for_follower =
             |it: &_| matches!(it, PeerMessage::Raft(_) | PeerMessage::Transfer(_));
-        if (!self.follows && is_for_follower(&peer_message)) || self.is_too_much(&peer_message) {
+        let is_too_much =
+            matches!(&peer_message, PeerMessage::Raft(it) if self.drops_entries(shard, it));
+        if (!self.follows && is_for_follower(&peer_message)) || is_too_much {
             return;
         }
         let peer_message = match peer_message {
@@ -110,10 +86,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 }
                 return;
             }
-            PeerMessage::Room { bytes } => {
-                self.room.heard(from, bytes);
-                return;
-            }
+            PeerMessage::Room { bytes } => return self.take_old_report(from, bytes),
+            PeerMessage::Disk(report) => return self.disks.update(from, Some(report)),
             PeerMessage::Ask { stamp, known } => {
                 self.definitions_lease.ask(from, stamp, known);
                 return;
@@ -136,17 +110,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // Changes of rows say themselves what they were made from.
         if let PeerMessage::Propose { known, entry } = &peer_message
             && !shard.is_rows()
-            && (*known > self.store.known || self.stalled.has(shard) || !self.acts(shard))
+            && (*known > self.store.known
+                || self.stalled.has(shard)
+                || !self.acts(shard)
+                || self.lacks_room_for(shard, entry))
         {
             let batch = (*known, entry.clone());
             self.stalled.put((from, shard), batch, now.mono);
             return;
         }
-        let entry = match &peer_message {
-            PeerMessage::Propose { entry, .. } => &entry[..],
-            _ => &[],
-        };
-        let room = self.admit(shard, entry);
+        let room =
+            matches!(&peer_message, PeerMessage::Propose { entry, .. } if self.admit(shard, entry));
         self.hand_over(from, shard, peer_message, room, now, outputs);
     }
 
@@ -214,22 +188,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         })
     }
 
-    /// Whether another node's entry for this shard finds room, here and with the shard's voters.
-    pub(super) fn admit(&mut self, shard: ShardId, entry: &[u8]) -> bool {
-        let room = if shard.is_unlogged() {
-            !self.scarce
-        } else if shard.is_rows() {
-            // A queue that is to go makes room.
-            let log = &self.store.log;
-            let room = log.has_room_for(entry.len()) || log.has_room_to_make_room(entry.len());
-            room && self.voters_have_room(shard, entry.len())
-        } else {
-            let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
-            self.disks_admit(shard, payload)
-        };
-        self.course == super::Course::Running && room
-    }
-
     /// Ticks the replicas that have peers, and rules out nodes that are gone for long.
     pub(super) fn tick(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         let born = *self.born.get_or_insert(now.mono);
@@ -239,7 +197,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         // A quiet lane lets ticks wait for the next beat. Nothing was taken between them.
         let late = now.mono.micros_since(next) / (1000 * TICK_MILLIS_MIN);
-        self.tell_of_room(now.mono);
+        self.review_disks(now.mono);
         self.tick_detours(now.mono);
         self.record_commits(now.mono);
         self.tick_rows(now);
@@ -276,7 +234,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if replica.is_at_rest() {
                 continue;
             }
-            tick.fitness = for_queues.max(unless(stops && replica.leads().is_none()));
+            let is_stuck = self.store.blocked.contains(&replica.shard())
+                && replica.consensus().stalled_micros() > UNCOMMITTED_MICROS_MAX;
+            tick.fitness = for_queues.max(unless(is_stuck || (stops && replica.leads().is_none())));
             let waits = replica.waits_for_nodes();
             tick.quiet &= !waits;
             any |= tick.replica(replica) || waits;
@@ -366,7 +326,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.store.log.ask_for_lost_again();
         self.seen.remove(&node);
         self.wake_ticks();
-        self.room.tell_again();
+        self.disks.report_again();
         let mail = &mut self.store.mail;
         for replica in &mut self.queues {
             replica.connected(node, mail);
@@ -383,7 +343,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if self.nodes.remove(&node) {
             self.seen.insert(node, now);
         }
-        self.room.forget(node);
+        self.disks.update(node, None);
+        self.transfer_delays.retain(|(_, to), _| *to != node);
         self.definitions_lease.forget(node);
         self.clock.forget(node);
         self.queues.iter_mut().for_each(|it| it.disconnected(node));
@@ -444,21 +405,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub fn has_in_flight(&self, shard: ShardId) -> bool {
         queue_at(shard, &self.options).is_some_and(|at| self.queues[at].has_in_flight())
     }
-
-    /// What this node knows of a logged shard.
-    #[must_use]
-    pub fn status(&self, shard: ShardId) -> Option<ShardStatus> {
-        let mut status = if let Some(at) = rows_at(shard) {
-            status(&self.rows[at])
-        } else {
-            status(&self.queues[queue_at(shard, &self.options)?])
-        };
-        if let Some(vacating) = self.vacating.get(&shard) {
-            // Until the disk knows that it is gone.
-            status.replica = Some(vacating.replica());
-        }
-        Some(status)
-    }
 }
 
 /// Whether a node that has unlogged queues is told such things by others.
@@ -514,22 +460,5 @@ fn beat<M: Machine, T: Copy>(
     if replica.consensus().leads().is_some() {
         replica.consensus_mut().beat(now, idle);
         touched.insert(replica.shard());
-    }
-}
-
-fn status<M: Machine, T: Copy>(replica: &Replica<M, T>) -> ShardStatus {
-    let consensus = replica.consensus();
-    let members = consensus.members();
-    let matched = members.all();
-    let matched = matched.filter_map(|peer| Some((peer, consensus.matched(peer)?)));
-    ShardStatus {
-        shard: replica.shard(),
-        replica: replica.is_here().then(|| replica.id()),
-        leader: replica.leader(),
-        matched: matched.collect(),
-        applied: replica.applied(),
-        committed: consensus.hard().commit,
-        last: consensus.last(),
-        members: members.clone(),
     }
 }

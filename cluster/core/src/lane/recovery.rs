@@ -26,7 +26,7 @@ use super::{Course, Error, Lane, Options, rows_at};
 use crate::batch::Batch;
 use crate::broken;
 use crate::consensus::{Consensus, Entry, EntryKind, Hard, Members, Start};
-use crate::ids::{Incarnation, Index, Instant, NodeId, Now, Place, ReplicaId, ShardId, Term};
+use crate::ids::{Incarnation, Index, Instant, Now, Place, ReplicaId, ShardId, Term, founding};
 use crate::log::checkpoint_file::Header;
 use crate::log::disk::RecoveryDisk;
 use crate::log::{self, CheckpointError, Item, Log, Recovery, Relocation, View};
@@ -181,7 +181,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             lag: Lag::default(),
             clock: WallClock::default(),
             stalled: Stalled::default(),
-            room: super::health::Room::default(),
+            disks: super::disks::Disks::default(),
+            waiting: super::admission::Waiting::default(),
+            transfer_delays: BTreeMap::new(),
+            deferred: BTreeMap::new(),
             sending: BTreeMap::new(),
             installing: None,
             offers: Offers::default(),
@@ -507,12 +510,6 @@ fn unlike(cause: &'static str) -> Malformed {
         at: 0,
         cause,
     }
-}
-
-/// The replica that a founder of a cluster has of a shard.
-#[must_use]
-pub fn founding(shard: ShardId, node: NodeId) -> ReplicaId {
-    ReplicaId::new(node, shard.0.wrapping_add(1))
 }
 
 /// A shard gives an incarnation that asks again the origin that it has, with all that was stored

@@ -218,6 +218,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::Propose { .. }
             | PeerMessage::Transfer(_)
             | PeerMessage::Room { .. }
+            | PeerMessage::Disk(_)
             | PeerMessage::Rows(_)
             | PeerMessage::RowsGot { .. }
             | PeerMessage::Known { .. }

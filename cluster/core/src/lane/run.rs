@@ -1,5 +1,6 @@
 //! What a step does for one shard: propose, append, apply, flush, until nothing moves.
 
+use super::admission::has_messages;
 use super::store::Store;
 use crate::batch::Outcome;
 use crate::broken;
@@ -63,6 +64,10 @@ fn drain<M: Machine, T: Copy>(
         append(replica, store, &ready, now);
         for message in std::mem::take(&mut ready.messages) {
             let (to, shard) = (message.to.node(), replica.shard());
+            if store.paused.contains(&(shard, to)) && message.entries().iter().any(has_messages) {
+                replica.consensus_mut().unreachable(message.to);
+                continue;
+            }
             let can_wait = message.can_wait();
             let peer_message = PeerMessage::Raft(message);
             if can_wait && idle {

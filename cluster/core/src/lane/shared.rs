@@ -425,6 +425,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::Leader { .. }
             | PeerMessage::Transfer(_)
             | PeerMessage::Room { .. }
+            | PeerMessage::Disk(_)
             | PeerMessage::Client { .. }
             | PeerMessage::Relayed(_) => {}
         }

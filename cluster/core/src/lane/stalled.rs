@@ -1,5 +1,5 @@
 //! Batches of other nodes that are about definitions newer than this node's, or for a leader that
-//! does not act yet.
+//! does not act yet or has no disk space.
 //!
 //! Always holds:
 //! - those of one shard are taken in the order in which they came, and keep no other shard waiting;
@@ -97,7 +97,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         outputs: &mut Outputs<M::Effect, T>,
     ) -> bool {
         let (ours, acts) = (self.store.known, self.acts(shard));
-        let due = |known| known <= ours && acts;
+        let first = self.stalled.batches.get(&shard).and_then(VecDeque::front);
+        let fits = first.is_some_and(|it| !self.lacks_room_for(shard, &it.entry));
+        let due = |known| known <= ours && acts && fits;
         let Some((batch, is_due)) = self.stalled.take(shard, now.mono, due) else {
             return false;
         };

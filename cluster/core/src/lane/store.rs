@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::Figures;
 use crate::consensus::{Entry, Hard};
-use crate::ids::{Instant, Now, Place, ShardId};
+use crate::ids::{Instant, NodeId, Now, Place, ShardId};
 use crate::latencies::Latencies;
 use crate::log::disk::Op;
 use crate::log::{HardState, Log, Position};
@@ -12,6 +12,10 @@ use crate::machine::CheckpointWriter;
 use crate::peer_message::Mail;
 use crate::replica::Turn;
 use crate::rows::Version;
+
+/// Divides the budget of bulk work while the next segment file is late. If bulk work filled the
+/// current segment, all clients would wait for that file.
+const LATE_FILE_SLOWDOWN: usize = 64;
 
 pub(super) struct Store {
     pub(super) log: Log,
@@ -23,6 +27,9 @@ pub(super) struct Store {
     busy: BTreeSet<ShardId>,
     /// From an entry's append to its commit, in the shards that this node leads.
     pub(super) commits: Latencies,
+    /// Shards that accept no publishes, and followers that are sent none: see [`super::disks`].
+    pub(super) blocked: BTreeSet<ShardId>,
+    pub(super) paused: BTreeSet<(ShardId, NodeId)>,
     /// Readies that count as persisted when the log is, up to the position; in its order.
     awaited: VecDeque<Awaited>,
 }
@@ -42,6 +49,8 @@ impl Store {
             known: Version(0),
             busy: BTreeSet::new(),
             commits: Latencies::default(),
+            blocked: BTreeSet::new(),
+            paused: BTreeSet::new(),
             awaited: VecDeque::new(),
         }
     }
@@ -53,7 +62,15 @@ impl Store {
         now: Now,
         effects: &'a mut Vec<E>,
     ) -> Turn<'a, E> {
-        let allowance = self.log.allowance().filter(|_| !shard.is_unlogged());
+        let allowance = self
+            .log
+            .allowance(self.blocked.contains(&shard))
+            .filter(|_| !shard.is_unlogged());
+        let busy_shards = match self.busy.len() {
+            0 => 1,
+            busy if self.log.next_file_is_late() => busy * LATE_FILE_SLOWDOWN,
+            busy => busy,
+        };
         let (bodies, writer) = self.log.split(shard);
         Turn {
             now,
@@ -61,7 +78,7 @@ impl Store {
             effects,
             mail: &mut self.mail,
             known: self.known,
-            busy_shards: self.busy.len().max(1),
+            busy_shards,
             allowance,
             checkpoint: writer.map(|writer| writer as &mut dyn CheckpointWriter),
         }

@@ -249,8 +249,11 @@ fn a_disk_that_does_not_keep_up_or_is_full_refuses_batches_but_no_drops() {
     });
     bench.run();
     bench.pass(10);
-    assert_eq!(bench.outputs.done, [(40, Outcome::Refused)]);
+    assert_eq!(bench.outputs.done, []);
     assert_eq!(bench.values(ShardId(1)).first(), Some(&2));
+    bench.inputs.push_back(Input::FreeDisk { bytes: 1 << 30 });
+    bench.run();
+    assert_eq!(bench.outputs.done, [(40, Outcome::Stored)]);
 }
 
 /// A message of many megabytes for several queues is that many entries.

@@ -2,7 +2,8 @@
 //! that it refers to, as the receiver asks for them.
 //!
 //! Always holds:
-//! - while a transfer runs, its checkpoint stays and this replica keeps every entry above it;
+//! - while a transfer runs, its checkpoint stays and this replica keeps every entry above it, up
+//!   to a limit;
 //! - one transfer a shard at a time; one that nobody asks anything of ends.
 
 use bytes::Bytes;
@@ -11,7 +12,8 @@ use super::{Lane, queue_at, rows_at};
 use crate::consensus::SnapshotOf;
 use crate::ids::{Index, Instant, NodeId, ReplicaId, SegmentId, ShardId};
 use crate::machine::{Bodies, LiveRef, Machine};
-use crate::peer_message::{About, BodyOf, PeerMessage, Transfer};
+use crate::members::DISK_REPORTS_SINCE;
+use crate::peer_message::{About, BodyOf, PeerMessage, Transfer, packing};
 use crate::replica::Replica;
 
 /// A transfer without a word of its receiver ends after this.
@@ -22,12 +24,21 @@ pub(super) const OFFER_AGAIN_MILLIS: u64 = 500;
 pub(super) const CHUNK_BYTES: u32 = 256 << 10;
 /// Bodies that are looked up for one request.
 const BODIES_MAX: usize = 4096;
+/// A transfer that keeps more bytes of entries in memory than this, and than four times its
+/// checkpoint, starts again from a newer checkpoint. The receiver keeps the bodies that it has.
+const KEPT_BYTES_MAX: u64 = 256 << 20;
+/// The pause before a replica without disk space is offered the next checkpoint. It grows with the
+/// checkpoint's size, because each attempt writes one.
+const RETRY_MILLIS: u64 = 5_000;
+const RETRY_BYTES_PER_MILLI: u64 = 8 << 10;
 
 /// A transfer under way.
 pub(super) struct Sending {
     pub(super) to: ReplicaId,
     /// The checkpoint's entry; `None` while one is being written.
     index: Option<Index>,
+    /// An older checkpoint than this is not offered.
+    index_min: Index,
     /// When the receiver was last heard, and when it was last told of the checkpoint, if it was.
     pub(super) heard: Instant,
     offered: Option<Instant>,
@@ -65,34 +76,72 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         offers.min()
     }
 
-    /// Takes up what the shard's consensus wants a snapshot for.
+    /// Starts a transfer to a replica that the log cannot bring up to date.
     pub(super) fn begin_transfer(&mut self, shard: ShardId, now: Instant) {
         if shard.is_unlogged() || self.sending.contains_key(&shard) {
             return;
         }
-        let Some(consensus) = self.consensus(shard) else {
+        let Some((to, applied)) = self.next_receiver(shard, now) else {
             return;
         };
-        let first = consensus.first_kept();
-        let mut wants = consensus.take_snapshot_wants().into_iter();
-        // One that has caught up meanwhile would not answer.
-        let lacks = |to: &ReplicaId| consensus.matched(*to).is_some_and(|it| it.0 + 1 < first.0);
-        let Some(to) = wants.find(lacks) else {
-            return;
-        };
-        consensus.pin(Index(first.0 - 1));
+        let is_full = self.disks.is_full(to.node());
+        // Only a recent checkpoint tells a replica without space which messages are gone.
+        let lacks_space = self.transfer_delays.remove(&(shard, to.node())).is_some() || is_full;
+        if is_full {
+            self.delay_transfer(shard, to.node(), now);
+        }
+        if let Some(consensus) = self.consensus(shard) {
+            consensus.pin(Index(consensus.first_kept().0 - 1));
+        }
         self.store.log.hold_checkpoint(shard);
         self.sending.insert(
             shard,
             Sending {
                 to,
                 index: None,
+                index_min: if lacks_space { applied } else { Index(0) },
                 heard: now,
                 offered: None,
                 installed: false,
                 request: None,
             },
         );
+    }
+
+    /// A replica that lacks entries which are no longer kept, or that lags with a full disk, and
+    /// the last entry that is applied here.
+    fn next_receiver(&mut self, shard: ShardId, now: Instant) -> Option<(ReplicaId, Index)> {
+        let (disks, delays) = (&self.disks, &self.transfer_delays);
+        let (applied, consensus) =
+            with_replica!(self, shard, it => (it.applied().0, it.consensus_mut()))?;
+        let wants = consensus.take_snapshot_wants();
+        if wants.is_empty() && !disks.any_is_full() && delays.is_empty() {
+            return None;
+        }
+        let needs_one = |to: &ReplicaId| {
+            let is_below = |index: u64| consensus.matched(*to).is_some_and(|it| it.0 < index);
+            let is_stopped = !shard.is_rows()
+                && (disks.is_full(to.node()) || delays.contains_key(&(shard, to.node())))
+                && is_below(consensus.caught_up_index().0);
+            // A replica that has caught up since Raft asked would not respond.
+            let is_wanted = wants.contains(to) && is_below(consensus.first_kept().0 - 1);
+            (is_stopped || is_wanted) && delays.get(&(shard, to.node())).is_none_or(|at| *at <= now)
+        };
+        let mut others = consensus
+            .members()
+            .all()
+            .filter(|it| *it != consensus.replica());
+        Some((others.find(needs_one)?, applied))
+    }
+
+    fn delay_transfer(&mut self, shard: ShardId, to: NodeId, now: Instant) {
+        let bytes = self
+            .store
+            .log
+            .durable_checkpoint(shard)
+            .map_or(0, |it| it.bytes);
+        let until = now.plus_millis(RETRY_MILLIS + bytes / RETRY_BYTES_PER_MILLI);
+        self.transfer_delays.insert((shard, to), until);
     }
 
     fn go_on_sending(&mut self, shard: ShardId, now: Instant) {
@@ -105,12 +154,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // A receiver that has left the shard meanwhile goes on asking, and never gets what follows.
         let serves = consensus.matched(to).is_some();
         let first = consensus.first_kept();
-        let members_at = consensus.members_at();
+        let (members_at, kept_bytes) = (consensus.members_at(), consensus.kept_bytes());
         let Some(sending) = self.sending.get_mut(&shard) else {
             return;
         };
         let silent = sending.heard.plus_millis(SILENCE_MILLIS_MAX) <= now;
-        if !serves || silent {
+        let kept_max = KEPT_BYTES_MAX.max(4 * durable.map_or(0, |it| it.bytes));
+        if kept_bytes > kept_max || !serves || silent {
             self.end_transfer(shard);
             return;
         }
@@ -121,9 +171,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         if sending.index.is_none() {
             // One from which on entries can be sent, and that has the receiver as a member.
-            let good = durable
-                .filter(|durable| durable.index.0 + 1 >= first.0 && durable.index >= members_at);
-            match good {
+            let oldest = Index(first.0 - 1).max(members_at).max(sending.index_min);
+            match durable.filter(|durable| durable.index >= oldest) {
                 Some(durable) => {
                     sending.index = Some(durable.index);
                     sending.heard = now;
@@ -178,6 +227,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let (to, index) = (*to, *index);
         let matched = self.consensus(shard).and_then(|it| it.matched(to));
         if matched >= index {
+            if let Some(consensus) = self.consensus(shard) {
+                consensus.keep_for_catch_up();
+            }
             self.end_transfer(shard);
         }
     }
@@ -219,21 +271,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 term,
                 members,
             };
-            let Some(consensus) = self.consensus(shard) else {
-                return;
-            };
-            let goes_on = index.0 + 1 >= consensus.first_kept().0;
-            if goes_on {
-                consensus.offer_snapshot(replica, of);
-            }
-            if let Some(sending) = self.sending.get_mut(&shard).filter(|it| it.to == replica) {
-                sending.heard = now;
-                // What follows on a state that took long to save may be gone: it gets a later one.
-                if goes_on {
-                    sending.installed = true;
-                    sending.index = Some(index);
-                }
-            }
+            self.take_installed(shard, replica, of, now);
             return;
         }
         let Some(sending) = self.sending.get_mut(&shard) else {
@@ -256,6 +294,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             About::Pull { offset } => {
                 self.store.log.read_checkpoint(shard, offset, CHUNK_BYTES);
             }
+            About::NoSpace => {
+                self.delay_transfer(shard, from, now);
+                self.end_transfer(shard);
+            }
             About::PullBodies(mut wanted) => {
                 wanted.truncate(BODIES_MAX);
                 let found = Vec::new();
@@ -263,6 +305,37 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 self.answer_bodies(shard);
             }
             _ => {}
+        }
+    }
+
+    /// The receiver has saved a state.
+    fn take_installed(&mut self, shard: ShardId, replica: ReplicaId, of: SnapshotOf, now: Instant) {
+        let (from, index) = (replica.node(), of.index);
+        let lacked_space = self
+            .sending
+            .get(&shard)
+            .is_some_and(|it| it.index_min > Index(0));
+        if !self.disks.is_full(from) {
+            self.transfer_delays.remove(&(shard, from));
+        }
+        let Some(consensus) = self.consensus(shard) else {
+            return;
+        };
+        if lacked_space {
+            // Raft uses a snapshot only if it cannot send entries, which would not fit.
+            consensus.compact(index);
+        }
+        let goes_on = index.0 + 1 >= consensus.first_kept().0;
+        if goes_on {
+            consensus.offer_snapshot(replica, of);
+        }
+        if let Some(sending) = self.sending.get_mut(&shard).filter(|it| it.to == replica) {
+            sending.heard = now;
+            // What follows on a state that took long to save may be gone: it gets a later one.
+            if goes_on {
+                sending.installed = true;
+                sending.index = Some(index);
+            }
         }
     }
 
@@ -275,7 +348,22 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }) = self.sending.get(&shard)
         {
             let (to, index) = (*to, *index);
-            self.tell_receiver(shard, to, index, About::Chunk { offset, bytes });
+            let is_packed = self.cluster_version() >= DISK_REPORTS_SINCE;
+            let bytes = if is_packed {
+                packing::pack(&bytes)
+            } else {
+                bytes
+            };
+            self.tell_receiver(
+                shard,
+                to,
+                index,
+                About::Chunk {
+                    offset,
+                    bytes,
+                    is_packed,
+                },
+            );
         }
     }
 

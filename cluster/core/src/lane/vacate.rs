@@ -9,19 +9,16 @@
 //! - the next replica of the shard on this node has a larger id, and begins without a past.
 
 use super::background::HEAD_PART;
-use super::install::Missing;
 use super::{Error, Lane, queue_at, rows_at};
 use crate::consensus::{Hard, Members};
-use crate::ids::{Index, ReplicaId, ShardId, Term};
+use crate::ids::{Index, Place, ReplicaId, ShardId, Term};
 use crate::log::Log;
-use crate::machine::Machine;
+use crate::machine::{Bodies, LiveRef, Machine, Visitor};
 use crate::replica::{Replica, State};
 
 /// A replica that is given up.
 pub(super) struct Vacating {
     replica: ReplicaId,
-    /// What it had on disk before a state that took its place and was not saved.
-    before: Missing,
     held: Option<Held>,
     /// The one that is to come after it.
     host: Option<ReplicaId>,
@@ -29,7 +26,7 @@ pub(super) struct Vacating {
 
 /// What it had, until the disk knows that it has it no more.
 struct Held {
-    refs: Missing,
+    refs: Vec<(Place, u32)>,
     begun: bool,
 }
 
@@ -51,7 +48,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if here == Some(replica) && replica != ReplicaId(0) && !shard.is_unlogged() {
             self.vacating.entry(shard).or_insert_with(|| Vacating {
                 replica,
-                before: Missing::default(),
+
                 held: None,
                 host: None,
             });
@@ -90,11 +87,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         if self.installing_shard() == Some(shard) {
-            let before = self.installed_over();
             self.give_up_install();
-            if let Some(vacating) = self.vacating.get_mut(&shard) {
-                vacating.before.add(before);
-            }
         }
         let busy = self.sending.contains_key(&shard) || self.store.awaits(shard);
         let rows = (shard == ShardId::DEFINITIONS).then(|| self.rows[0].machine().clone());
@@ -142,8 +135,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return Ok(());
         };
         if let Some(held) = vacating.held {
-            held.refs.release(&mut self.store.log, shard);
-            vacating.before.release(&mut self.store.log, shard);
+            let mut bodies = self.store.log.bodies(shard);
+            for (place, len) in held.refs {
+                bodies.release(place, len);
+            }
             self.store.log.given_up(shard);
         }
         match vacating.host {
@@ -165,8 +160,10 @@ fn take_out<M: Machine, T: Copy>(
     }
     let state: State<M> = replica.vacate();
     log.give_up(replica.shard());
-    let mut refs = Missing::default();
-    state.machine().retain_all(&mut refs);
+    let mut refs = Vec::new();
+    state.machine().retain_all(&mut Visitor(|_, body: LiveRef| {
+        refs.push((body.place, body.len))
+    }));
     Some(Held { refs, begun: false })
 }
 

@@ -52,10 +52,17 @@ impl View<'_> {
     }
 }
 
+/// A shard's references to bodies on disk.
+#[derive(Default)]
+pub(super) struct References {
+    pub(super) count: u64,
+    pub(super) bytes: u64,
+}
+
 /// The store as the machine of one shard sees it.
 pub struct View<'a> {
     pub(super) store: &'a mut Store,
-    pub(super) references: &'a mut u64,
+    pub(super) references: &'a mut References,
     pub(super) shard: ShardId,
 }
 
@@ -98,7 +105,8 @@ impl machine::Bodies for View<'_> {
         if place.segment.is_memory() {
             self.store.memory.retain(self.shard, key, id, place, len);
         } else {
-            *self.references += 1;
+            self.references.count += 1;
+            self.references.bytes += u64::from(len);
             let shard = self.shard;
             self.store
                 .series(place.segment)
@@ -113,7 +121,8 @@ impl machine::Bodies for View<'_> {
         if place.segment.is_memory() {
             self.store.memory.release(place, len);
         } else {
-            *self.references = self.references.saturating_sub(1);
+            self.references.count = self.references.count.saturating_sub(1);
+            self.references.bytes = self.references.bytes.saturating_sub(u64::from(len));
             self.store.series(place.segment).release(place, len);
         }
     }

@@ -56,8 +56,9 @@ impl Copies {
         }
     }
 
-    pub(super) fn are_under_way(&self) -> bool {
-        self.victim.is_some()
+    /// The disk space that the segment being emptied needs for its copies.
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        self.victim.as_ref().map_or(0, |victim| victim.bytes)
     }
 
     /// What was wanted is in memory, or damaged.
@@ -80,6 +81,8 @@ struct Victim {
     segment: SegmentId,
     /// The segment of copies that was written to when this began.
     first_copy: u32,
+    /// The size of all its copies.
+    bytes: u64,
     /// Queues still to be asked, the last first.
     runs: Vec<Run>,
     /// What is to be copied; by offset once all were asked.
@@ -112,11 +115,12 @@ impl Copy {
 }
 
 impl Victim {
-    fn new(segment: SegmentId, runs: Vec<Run>, first_copy: u32) -> Self {
+    fn new(segment: SegmentId, series: &Segments, first_copy: u32) -> Self {
         Self {
             segment,
             first_copy,
-            runs,
+            bytes: series.copy_bytes(segment.number()),
+            runs: series.runs(segment.number()),
             refs: VecDeque::new(),
             asked: false,
             reading: false,
@@ -231,12 +235,12 @@ impl Log {
         let covers = &self.checkpoints.covers;
         let erased = || main.victim_among(&self.erasure.segments, covers);
         if let Some(number) = main.victim(spared, room, covers).or_else(erased) {
-            return Some(Victim::new(SegmentId(number), main.runs(number), tail));
+            return Some(Victim::new(SegmentId(number), main, tail));
         }
         let compacted = &self.store.compacted;
-        let number = compacted.victim(1, room, &BTreeMap::new())?;
+        let number = compacted.victim(spared.min(1), room, &BTreeMap::new())?;
         let id = SegmentId::compacted(number);
-        Some(Victim::new(id, compacted.runs(number), tail))
+        Some(Victim::new(id, compacted, tail))
     }
 
     /// Everything found in the victim was copied; when something still refers to it, it is left
@@ -384,13 +388,15 @@ impl Log {
         self.mend_again();
     }
 
-    /// Whether the open segment of copies is at rest and has dead ones alone. It goes only once it
+    /// Whether the open segment of copies is at rest and has mostly dead ones. It goes only once it
     /// is sealed, and may hold the room that a checkpoint needs to free whole segments.
     pub(super) fn has_dead_copies(&self) -> bool {
         let tail = self.compacted.tail();
         let writes = |(job, _): &(Job, _)| matches!(job, Job::Compacted | Job::SurvivorFile { .. });
+        let live = self.store.compacted.copy_bytes(tail.number());
+        let is_sparse = 2 * live + u64::from(self.options.segment_bytes / 8) < tail.offset().into();
         tail.offset() > SEGMENT_HEAD_BYTES
-            && self.store.compacted.live_count(tail.number()) == 0
+            && (live == 0 || is_sparse)
             && self.copies.victim.is_none()
             && self.compacted.pending_bytes() == 0
             && !self.jobs.values().any(writes)

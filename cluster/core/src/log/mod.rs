@@ -34,10 +34,11 @@ mod segments;
 mod series;
 pub mod sim;
 mod starts;
+mod sync_times;
 mod tail;
 mod transfer;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
@@ -61,6 +62,7 @@ pub use damage::Damaged;
 pub use position::Position;
 pub use record::HardState;
 pub use recovery::{CheckpointError, Item, Recovery};
+pub use room::ReserveUse;
 pub use transfer::DurableCheckpoint;
 
 /// Log bytes after which it is worth a look whether a checkpoint is due.
@@ -202,11 +204,20 @@ pub struct Log {
     recycled: Recycled,
     erasure: Erasure,
     free_disk_bytes: u64,
+    /// See [`Log::set_free_disk_limit`].
+    free_disk_limit: u64,
+    /// See [`Log::set_space_wanted`].
+    is_space_wanted: bool,
+    sync_times: sync_times::SyncTimes,
     /// References of each shard to bodies on disk.
-    references: BTreeMap<ShardId, u64>,
+    references: BTreeMap<ShardId, bodies::References>,
     estimate: room::Estimate,
     /// See [`Log::hold_room`].
     admitted_bytes: u64,
+    /// See [`Log::expect_entries`].
+    arriving_bytes: u64,
+    /// Segments whose files are too small to be recycled.
+    small_files: BTreeSet<u32>,
     /// A file could not be made or written for want of space.
     full: bool,
     /// See [`Log::adopted_losses`].
@@ -288,9 +299,14 @@ impl Log {
             recycled: Recycled::default(),
             erasure: Erasure::default(),
             free_disk_bytes: u64::MAX,
+            free_disk_limit: 0,
+            is_space_wanted: false,
+            sync_times: sync_times::SyncTimes::default(),
             references: BTreeMap::new(),
             estimate: room::Estimate::default(),
             admitted_bytes: 0,
+            arriving_bytes: 0,
+            small_files: BTreeSet::new(),
             full: false,
             adopted_losses: 0,
             mended: VecDeque::new(),
@@ -386,6 +402,12 @@ impl Log {
     #[must_use]
     pub fn persisted(&self) -> Position {
         self.main.durable()
+    }
+
+    /// Whether writes will soon have to wait for the next segment file.
+    #[must_use]
+    pub fn next_file_is_late(&self) -> bool {
+        self.main.next_file_is_late()
     }
 
     /// Bytes appended that are not durable.
@@ -512,11 +534,10 @@ impl Log {
 
     /// Sealed segments that are left alone though little in them lives: none where room is scarce.
     fn segments_spared(&self) -> usize {
-        let roomy = self.room_for_publishes().is_some();
-        if roomy {
-            self.options.segments_target
-        } else {
+        if self.is_short_of_space() {
             0
+        } else {
+            self.options.segments_target
         }
     }
 
@@ -534,9 +555,11 @@ impl Log {
         self.due_to_free().or_else(long)
     }
 
-    /// A checkpoint that is being written need not be written again.
+    /// A checkpoint that is being written need not be written again. Holding one only saves work,
+    /// so it must not keep a disk full.
     fn may_checkpoint(&self, shard: ShardId) -> bool {
-        self.checkpoints.shard() != Some(shard) && !self.held.contains_key(&shard)
+        let is_held = self.held.contains_key(&shard) && !self.is_short_of_space();
+        self.checkpoints.shard() != Some(shard) && !is_held
     }
 
     /// The shard whose checkpoint would let a file go.

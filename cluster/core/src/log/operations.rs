@@ -18,8 +18,16 @@ use crate::log::{Error, Event, Job, Log};
 
 /// A disk with room for so many segments can do without those that may be used again.
 const ROOMY_SEGMENTS: u64 = 32;
+/// On a full disk, new files have this fraction of a segment's size. Small files are soon free
+/// again, so that dead letters and settles can pass through the reserve indefinitely.
+const SMALL_FILE_ONE_IN: u32 = 8;
+const SMALLEST_FILE_ONE_IN: u32 = 64;
 
 impl Log {
+    pub(super) fn file_bytes_min(&self) -> u32 {
+        self.options.segment_bytes / SMALLEST_FILE_ONE_IN
+    }
+
     pub(super) fn token(last: &mut u64) -> Token {
         *last += 1;
         Token(*last)
@@ -27,10 +35,13 @@ impl Log {
 
     /// Hands out what the disk should do: at the end of every step, and at [`Log::deadline`].
     pub fn submit(&mut self, now: Instant, ops: &mut Vec<Op>) {
+        self.arriving_bytes = 0;
         self.store.recent.trim(self.main.written());
         self.make_file(now, ops);
         let token = Self::token(&mut self.last_token);
+        self.sync_times.observe(self.main.write_in_flight(), now);
         if let Some(op) = self.main.submit(now, token) {
+            self.sync_times.observe(self.main.write_in_flight(), now);
             self.hand_out(Job::Log, op, ops);
         }
         self.submit_copies();
@@ -70,15 +81,31 @@ impl Log {
                 (Op::Rename { from, to, token }, 0)
             }
             None if self.full => return,
-            None if is_early && !self.leaves_reserve(zeroed) => return,
-            None => (
-                Op::Create {
-                    file,
+            None => {
+                let size = match self.room_for_publishes() {
+                    Some(_) => u32::MAX,
+                    None => self.options.segment_bytes / SMALL_FILE_ONE_IN,
+                };
+                if is_early && !self.leaves_reserve(zeroed.min(size.into())) {
+                    return;
+                }
+                // Entries that wait for this file leave half of the space to checkpoints.
+                let half = u32::try_from(self.free_disk_bytes / 2).unwrap_or(u32::MAX);
+                self.main
+                    .shrink(number, size.min(half).max(self.file_bytes_min()));
+                let zeroed = self.main.zeroed_bytes(number);
+                if zeroed < u64::from(self.options.segment_bytes) {
+                    self.small_files.insert(number);
+                }
+                (
+                    Op::Create {
+                        file,
+                        zeroed,
+                        token,
+                    },
                     zeroed,
-                    token,
-                },
-                zeroed,
-            ),
+                )
+            }
         };
         self.spend(taken);
         self.main.asked_for(number);
@@ -113,7 +140,9 @@ impl Log {
             let covers = &self.checkpoints.covers;
             for (number, used) in self.store.segments.take_dead(covers, u32::MAX) {
                 self.store.extents.forget(SegmentId(number));
-                let usual = number >= self.first && used <= self.options.segment_bytes;
+                let usual = !self.small_files.remove(&number)
+                    && number >= self.first
+                    && used <= self.options.segment_bytes;
                 if usual {
                     self.recycled.add(number);
                 } else {
@@ -346,9 +375,10 @@ impl Log {
         let action = match job {
             Job::NextFile { number } if source == DiskError::Full => {
                 self.creating = None;
-                if !self.main.narrow(*number) {
-                    self.found_full();
-                }
+                let is_smaller = self.main.shrink(*number, self.file_bytes_min());
+                self.found_full();
+                // The smallest file is tried immediately if entries may wait for it.
+                self.full = !is_smaller || *number > self.main.tail().number();
                 return Ok(());
             }
             Job::Checkpoint if source == DiskError::Full => {

@@ -8,6 +8,7 @@
 
 use crate::ids::ShardId;
 use crate::log::Log;
+use crate::log::record::HEAD_BYTES;
 use crate::machine::Allowance;
 
 /// What a segment holds beside the payload of an only entry: its head, marks and a seal.
@@ -29,19 +30,84 @@ pub(super) struct Estimate {
     shards: u64,
 }
 
+/// The uses of a full disk's reserve. Each must leave some of it to the ones that follow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReserveUse {
+    /// Publishes that were in flight when the disk filled up.
+    LatePublishes,
+    DeadLetters,
+    /// Changes of definitions: deleting a queue frees space.
+    Definitions,
+    /// Batches that a leader has appended. They hold up all settles until a majority has them.
+    Uncommitted,
+}
+
 impl Log {
-    /// Bytes of disk that publishes may take; `None` when they may not come: settles and votes
-    /// may always, and find two segments and a checkpoint's room kept for them.
+    /// Bytes of disk that publishes may take. `None` means that the disk is full: what remains is
+    /// the reserve of two segments and the space for checkpoints.
     #[must_use]
     pub fn room_for_publishes(&self) -> Option<u64> {
+        let (free, kept) = (self.free_disk_bytes, self.kept_bytes());
+        // An entry that needs a segment of its own cannot use a recycled one.
+        let enough =
+            free.saturating_add(self.recycled_bytes()) >= kept && free >= self.free_disk_limit;
+        (enough && !self.full).then(|| free.saturating_sub(kept.max(self.free_disk_limit)))
+    }
+
+    fn kept_bytes(&self) -> u64 {
         let segment = u64::from(self.options.segment_bytes);
         // A margin, or the least growth of checkpoints would cost dead letters a whole segment.
         let margin = self.checkpoints.bytes_max() + segment / 4;
-        let kept = 2 * segment + self.checkpoint_reserve() + margin + self.promised_bytes();
-        // No entry that wants a segment of its own finds room there.
-        let spare = segment * self.recycled.len() as u64;
-        let enough = self.free_disk_bytes.saturating_add(spare) >= kept;
-        (enough && !self.full).then(|| self.free_disk_bytes.saturating_sub(kept))
+        2 * segment + self.checkpoint_reserve() + margin + self.promised_bytes()
+    }
+
+    fn recycled_bytes(&self) -> u64 {
+        u64::from(self.options.segment_bytes) * self.recycled.len() as u64
+    }
+
+    /// The free space below which the disk counts as full.
+    #[must_use]
+    pub fn full_below(&self) -> u64 {
+        self.kept_bytes().max(self.free_disk_limit)
+    }
+
+    /// Sets the free space that the operator wants publishes to leave.
+    pub fn set_free_disk_limit(&mut self, bytes: u64) {
+        self.free_disk_limit = bytes;
+    }
+
+    /// While a replica waits for space, the log frees segments as eagerly as on a full disk.
+    pub fn set_space_wanted(&mut self, is_wanted: bool) {
+        self.is_space_wanted = is_wanted;
+    }
+
+    pub(super) fn is_short_of_space(&self) -> bool {
+        self.is_space_wanted || self.room_for_publishes().is_none()
+    }
+
+    /// Bytes that a replica may fetch to catch up.
+    #[must_use]
+    pub fn room_for_catch_up(&self, may_use_reserve: bool) -> u64 {
+        let segment = u64::from(self.options.segment_bytes);
+        let kept = match may_use_reserve {
+            true => segment + self.checkpoint_reserve(),
+            false => {
+                (self.kept_bytes() - self.recycled_bytes().min(segment)).max(self.free_disk_limit)
+            }
+        };
+        self.free_disk_bytes.saturating_sub(kept)
+    }
+
+    /// The disk space that fetched bodies take, with their records and two checkpoints.
+    #[must_use]
+    pub fn adopted_bytes(body_bytes: u64, references: u64) -> u64 {
+        body_bytes + references * (u64::from(HEAD_BYTES) + 2 * REFERENCE_BYTES)
+    }
+
+    /// Bytes of the shard's live messages. A body counts once for each queue that has it.
+    #[must_use]
+    pub fn referenced_bytes(&self, shard: ShardId) -> u64 {
+        self.references.get(&shard).map_or(0, |it| it.bytes)
     }
 
     /// Whether a publish of so many bytes finds room.
@@ -51,14 +117,33 @@ impl Log {
         room.is_some_and(|room| room >= self.room_wanted(bytes))
     }
 
-    /// Whether what makes room finds some, now that publishes find none: a queue that is to go, or
-    /// so many bytes of dead letters. It may fill all files that can be had but half a segment,
-    /// which is for settles: three eighths, where the next file then finds no room.
+    /// Bytes of the reserve that are left for this use.
     #[must_use]
-    pub fn has_room_to_make_room(&self, bytes: usize) -> bool {
+    pub fn reserve_for(&self, purpose: ReserveUse) -> u64 {
         let segment = u64::from(self.options.segment_bytes);
-        let kept = segment / 2 + bytes as u64 + self.promised_bytes();
-        self.room_wanted(bytes) == 0 && self.bytes_in_files() >= kept
+        let kept = match purpose {
+            ReserveUse::LatePublishes => segment * 3 / 2,
+            ReserveUse::DeadLetters => segment / 2,
+            ReserveUse::Definitions => segment / 4,
+            ReserveUse::Uncommitted => segment / 8,
+        };
+        let mut left = self.available_bytes().saturating_sub(kept);
+        if self.main.wants_file().is_some() {
+            // The file may find no space. Entries for it would then hold up all settles.
+            left = left.min(
+                self.main
+                    .bytes_ahead()
+                    .saturating_sub(kept.min(self.main.capacity() / 4)),
+            );
+        }
+        left.saturating_sub(self.promised_bytes())
+    }
+
+    /// Whether a batch of this size fits, if necessary into the reserve.
+    #[must_use]
+    pub fn admits(&self, purpose: ReserveUse, bytes: usize) -> bool {
+        self.has_room_for(bytes)
+            || self.reserve_for(purpose) > self.room_wanted(bytes).max(bytes as u64)
     }
 
     /// Room for dead letters that were admitted, held until they are appended: all shards may send
@@ -67,33 +152,36 @@ impl Log {
         self.admitted_bytes += bytes as u64;
     }
 
-    /// Bytes that are to be written, and that the disk does not show yet.
-    fn promised_bytes(&self) -> u64 {
-        self.admitted_bytes + self.main.unasked_bytes()
+    /// A follower appends entries of this size before the step ends.
+    pub fn expect_entries(&mut self, bytes: usize) {
+        self.arriving_bytes += bytes as u64;
     }
 
-    /// Bytes that the log's next files take, those that are there and those that can be made.
-    fn bytes_in_files(&self) -> u64 {
-        let segment = u64::from(self.options.segment_bytes);
-        let free = self.free_disk_bytes;
-        let new = if self.full {
-            0
-        } else {
-            free.saturating_sub(self.checkpoint_reserve()) / segment
-        };
-        let is_renaming = self.creating == Some(0);
-        let is_zeroing = self.creating.is_some() && !is_renaming;
-        let mut hoped = segment * (new + u64::from(is_zeroing));
-        // A file that is due may find no room. Entries for it would then wait, and behind them the
-        // settles that make room: until it is there it counts for little.
-        if self.main.wants_file().is_some() {
-            hoped = hoped.min(segment / 8);
-        }
-        let mut spare = u64::from(is_renaming);
+    /// Bytes that are to be written, and that the disk does not show yet.
+    fn promised_bytes(&self) -> u64 {
+        self.admitted_bytes + self.arriving_bytes + self.main.unasked_bytes()
+    }
+
+    /// Bytes that the log can still take, in the files that exist and in those that can be made.
+    fn available_bytes(&self) -> u64 {
+        let new = self
+            .free_disk_bytes
+            .saturating_sub(self.checkpoint_reserve());
+        let mut files = self.main.bytes_ahead() + self.creating.unwrap_or(0);
         if !self.checkpoints_lack_room() {
-            spare += self.recycled.len() as u64;
+            files += self.recycled_bytes();
         }
-        self.main.bytes_ahead() + segment * spare + hoped
+        files.saturating_add(if self.full { 0 } else { new })
+    }
+
+    /// Whether the open segment should be closed early, because it holds much of the reserve and
+    /// few live messages.
+    fn tail_holds_reserve(&self) -> bool {
+        let (tail, segment) = (self.main.tail(), u64::from(self.options.segment_bytes));
+        let used = u64::from(tail.offset());
+        self.available_bytes() < segment
+            && used > segment / 4
+            && self.store.segments.copy_bytes(tail.number()) < used / 4
     }
 
     /// Bytes that a publish of so many wants on this disk, and on those of other voters, beside
@@ -108,16 +196,19 @@ impl Log {
     pub fn set_free_disk(&mut self, bytes: u64) {
         let was_short = self.room_for_publishes().is_none();
         self.free_disk_bytes = bytes.saturating_sub(self.creating.unwrap_or(0));
-        if self.free_disk_bytes > u64::from(self.options.segment_bytes) {
+        if self.free_disk_bytes > 2 * u64::from(self.file_bytes_min()) {
             self.full = false;
         }
         self.spend(self.compacted.pending_bytes());
         // A batch that its leader refuses is never appended.
         self.admitted_bytes /= 2;
-        if self.room_for_publishes().is_none() && self.has_dead_copies() {
+        if self.is_short_of_space() && self.has_dead_copies() {
             self.abandon_copies();
         }
-        if was_short || self.room_for_publishes().is_none() {
+        if self.tail_holds_reserve() {
+            self.main.leave();
+        }
+        if was_short || self.is_short_of_space() {
             self.looking = true;
             self.copies.look = true;
         }
@@ -128,7 +219,7 @@ impl Log {
     pub fn estimate_checkpoints(&mut self, shards: impl IntoIterator<Item = (ShardId, u64)>) {
         let mut next = Estimate::default();
         for (shard, inline) in shards {
-            let references = self.references.get(&shard).copied().unwrap_or(0);
+            let references = self.references.get(&shard).map_or(0, |it| it.count);
             let bytes = references * REFERENCE_BYTES + inline;
             next.largest = next.largest.max(bytes);
             next.growth += bytes.saturating_sub(self.checkpoints.bytes(shard));
@@ -142,10 +233,10 @@ impl Log {
         self.estimate = next;
     }
 
-    /// See [`crate::machine::Context::allowance`].
+    /// See [`crate::machine::Context::allowance`]. `is_blocked`: other nodes' disks are full.
     #[must_use]
-    pub fn allowance(&self) -> Option<Allowance> {
-        self.room_for_publishes().is_none().then(|| {
+    pub fn allowance(&self, is_blocked: bool) -> Option<Allowance> {
+        (is_blocked || self.room_for_publishes().is_none()).then(|| {
             let all = u64::from(self.options.segment_bytes) / 16;
             let grown = self.estimate.inline - self.estimate.inline_before;
             Allowance {
@@ -182,12 +273,7 @@ impl Log {
 
     /// Whether checkpoints and the copies under way have their room after so many bytes are taken.
     pub(super) fn leaves_reserve(&self, bytes: u64) -> bool {
-        let sparse = u64::from(self.options.segment_bytes) / 4;
-        let copies = if self.copies.are_under_way() {
-            sparse
-        } else {
-            0
-        };
+        let copies = self.copies.reserved_bytes();
         self.free_disk_bytes >= bytes + copies + self.checkpoint_reserve()
     }
 

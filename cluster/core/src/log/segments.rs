@@ -137,9 +137,17 @@ impl Segment {
         (!self.settled).then_some(at)
     }
 
-    /// Where none is `spared`, room is scarce, and nobody waits.
+    fn copy_bytes(&self) -> u64 {
+        self.live_bytes + self.live_count * u64::from(HEAD_BYTES)
+    }
+
+    /// If no segment is `spared`, space is short. Then a gain of a quarter is enough, so that
+    /// purging one of several queues whose messages are interleaved frees space.
     fn is_worth_emptying(&self, spared: usize) -> bool {
-        self.is_sparse() && (self.settled || spared == 0)
+        match spared {
+            0 => self.copy_bytes() * 4 < u64::from(self.used) * 3,
+            _ => self.is_sparse() && self.settled,
+        }
     }
 
     fn pin(&mut self, shard: ShardId) -> &mut Pin {
@@ -405,9 +413,16 @@ impl Segments {
         covers: &BTreeMap<ShardId, Cover>,
     ) -> Option<u32> {
         self.old(spared)
-            .filter(|(_, it)| it.live_bytes + it.live_count * u64::from(HEAD_BYTES) <= room)
-            .find(|(_, it)| it.is_worth_emptying(spared) && it.is_kept_by_bodies(covers))
+            .filter(|(_, it)| it.copy_bytes() <= room)
+            .filter(|(_, it)| it.is_worth_emptying(spared) && it.is_kept_by_bodies(covers))
+            .min_by_key(|(_, it)| !it.is_sparse())
             .map(|(number, _)| number)
+    }
+
+    /// The disk space that copies of a segment's live bodies take.
+    pub(super) fn copy_bytes(&self, number: u32) -> u64 {
+        let at = number.wrapping_sub(self.first) as usize;
+        self.table.get(at).map_or(0, Segment::copy_bytes)
     }
 
     /// The first of these segments that only live bodies keep, however many.

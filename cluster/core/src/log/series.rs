@@ -28,8 +28,6 @@ const IDLE_MARK_MILLIS: u64 = 100;
 const OS_SYNC_MICROS: u64 = 1_000_000;
 /// The first segment after a start is small: the start waits until its file is there.
 const FIRST_SEGMENT_BYTES: u32 = 8 << 20;
-/// And at least, where the disk has no more.
-const FIRST_SEGMENT_BYTES_MIN: u32 = 1 << 20;
 
 pub(super) struct Series {
     compacted: bool,
@@ -56,8 +54,8 @@ pub(super) struct Series {
     prepared: u32,
     /// Files were asked for, with the size that they have, up to this number.
     asked: u32,
-    /// Segments that are larger than usual, and their bytes, until their files exist.
-    large: VecDeque<(u32, u32)>,
+    /// Segments of an unusual size, in order, until the tail reaches them and their files exist.
+    sizes: VecDeque<(u32, u32)>,
     /// Where segments ended that were left behind.
     ends: VecDeque<Position>,
     /// The tail's segment is to be left before it is full.
@@ -112,7 +110,7 @@ impl Series {
             unmarked_since: None,
             prepared: setup.number - 1,
             asked: setup.number - 1,
-            large: VecDeque::new(),
+            sizes: VecDeque::new(),
             ends: VecDeque::new(),
             is_leaving: false,
         }
@@ -137,6 +135,13 @@ impl Series {
         self.synced
     }
 
+    /// Whether the current segment is nearly full while the next file is still being created.
+    pub(super) fn next_file_is_late(&self) -> bool {
+        self.asked > self.prepared
+            && self.prepared <= self.tail.number()
+            && self.tail.offset() > self.capacity - self.capacity / 8
+    }
+
     /// Everything before this is at least in the file.
     pub(super) fn written(&self) -> Position {
         self.written
@@ -151,6 +156,13 @@ impl Series {
     pub(super) fn waits_since(&self) -> Option<Instant> {
         let written = self.in_flight.as_ref().map(|write| write.since);
         written.or(self.file_wanted_since)
+    }
+
+    /// The start and size of the write in flight.
+    pub(super) fn write_in_flight(&self) -> Option<(Instant, u64)> {
+        self.in_flight
+            .as_ref()
+            .map(|write| (write.since, write.bytes))
     }
 
     pub(super) fn id(&self, number: u32) -> SegmentId {
@@ -217,7 +229,7 @@ impl Series {
             let open = self.compacted || number > self.asked;
             if self.tail.offset() == SEGMENT_HEAD_BYTES && open {
                 self.capacity = SEGMENT_HEAD_BYTES + needed;
-                self.large.push_back((number, self.capacity));
+                self.sizes.push_back((number, self.capacity));
                 return;
             }
             self.seal();
@@ -242,7 +254,7 @@ impl Series {
         self.advance(HEAD_BYTES);
         self.ends.push_back(self.tail);
         self.tail = Position::new(self.tail.number() + 1, SEGMENT_HEAD_BYTES);
-        self.capacity = self.segment_bytes;
+        self.capacity = self.size_of(self.tail.number());
     }
 
     /// Sees to it that the last batch is one of the tail's segment, with room for its mark.
@@ -289,13 +301,18 @@ impl Series {
         self.prepared > self.tail.number()
     }
 
+    /// The size of the tail's segment.
+    pub(super) fn capacity(&self) -> u64 {
+        self.capacity.into()
+    }
+
     /// Bytes that can still be appended to files that are there.
     pub(super) fn bytes_ahead(&self) -> u64 {
         if self.prepared < self.tail.number() {
             return 0;
         }
         let next = if self.is_ahead() {
-            self.segment_bytes
+            self.size_of(self.tail.number() + 1)
         } else {
             0
         };
@@ -311,7 +328,8 @@ impl Series {
     pub(super) fn prepared(&mut self, number: u32) {
         self.prepared = self.prepared.max(number);
         self.asked = self.asked.max(number);
-        while self.large.pop_front_if(|it| it.0 <= number).is_some() {}
+        let reached = number.min(self.tail.number());
+        while self.sizes.pop_front_if(|it| it.0 <= reached).is_some() {}
     }
 
     /// Bytes that the files will have which are still to be asked for.
@@ -322,14 +340,20 @@ impl Series {
 
     /// Bytes of zeros that the file of segment `number` is made with.
     pub(super) fn zeroed_bytes(&self, number: u32) -> u64 {
-        let large = self.large.iter().find(|it| it.0 == number);
-        let (first, first_bytes) = self.first;
-        match (self.compacted, large) {
-            (true, _) => 0,
-            (false, Some(large)) => u64::from(large.1),
-            (false, None) if number == first => u64::from(first_bytes),
-            (false, None) => u64::from(self.segment_bytes),
+        if self.compacted {
+            0
+        } else {
+            u64::from(self.size_of(number))
         }
+    }
+
+    fn size_of(&self, number: u32) -> u32 {
+        let unusual = self
+            .sizes
+            .iter()
+            .chain([&self.first])
+            .find(|it| it.0 == number);
+        unusual.map_or(self.segment_bytes, |it| it.1)
     }
 
     /// The first segment gets a file of the usual size.
@@ -338,17 +362,24 @@ impl Series {
         self.capacity = self.segment_bytes;
     }
 
-    /// The first segment found no room: makes do with half of it, where that takes what is to go
-    /// there; true then.
-    pub(super) fn narrow(&mut self, number: u32) -> bool {
-        let half = self.first.1 / 2;
-        let holds = self.tail.number() == number && self.tail.offset() + RESERVED_BYTES <= half;
-        let is_first = !self.compacted && self.first.0 == number;
-        if !is_first || !holds || half < FIRST_SEGMENT_BYTES_MIN {
+    /// Reduces the size of a segment that has no file yet to `bytes`, or to its records so far.
+    /// Returns whether it became smaller.
+    pub(super) fn shrink(&mut self, number: u32, bytes: u32) -> bool {
+        let end = self
+            .ends
+            .iter()
+            .chain([&self.tail])
+            .find(|it| it.number() == number);
+        let bytes = bytes.max(end.map_or(SEGMENT_HEAD_BYTES, |end| end.offset()) + RESERVED_BYTES);
+        if bytes >= self.size_of(number) {
             return false;
         }
-        self.first.1 = half;
-        self.capacity = half;
+        self.sizes.retain(|it| it.0 != number);
+        let at = self.sizes.partition_point(|it| it.0 < number);
+        self.sizes.insert(at, (number, bytes));
+        if number == self.tail.number() {
+            self.capacity = bytes;
+        }
         true
     }
 

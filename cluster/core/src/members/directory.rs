@@ -12,11 +12,12 @@ use super::{
     AdminKey, Administrator, Authority, Cluster, FormerAuthority, KEY_WAS_LOGGED, KEYS_SINCE, Next,
     Node, NodeState, Replicas, Versioned, all_shards, is_own, kind, steps,
 };
+use crate::ids::founding;
 use crate::ids::{NodeId, ReplicaId, ShardId};
 use crate::inbox::Input;
-use crate::lane::{ShardStatus, founding};
 use crate::machine::Malformed;
 use crate::rows::{Change, Precondition, RowKey, Transaction, Write};
+use crate::status::ShardStatus;
 
 /// What the rows say.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -4,7 +4,7 @@
 
 use super::Replicas;
 use crate::ids::{Index, NodeId, ReplicaId, Term};
-use crate::lane::ShardStatus;
+use crate::status::ShardStatus;
 
 /// The first version whose nodes can start a shard empty.
 pub const EMPTY_START_SINCE: u32 = 3;

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Replicas, Versioned};
 use crate::consensus::MemberChange;
 use crate::ids::{NodeId, ReplicaId, ShardId};
-use crate::lane::ShardStatus;
+use crate::status::ShardStatus;
 
 /// Entries that a replica may lack and yet become a voter.
 const LAG_ENTRIES_MAX: u64 = 128;
@@ -125,7 +125,9 @@ fn matched(status: &ShardStatus, id: ReplicaId) -> u64 {
 /// Whether it has the shard's state (one without a past has nothing at all), and nearly all since.
 fn is_ready(status: &ShardStatus, id: ReplicaId) -> bool {
     let matched = matched(status, id);
-    matched > 0 && matched + LAG_ENTRIES_MAX >= status.committed.0
+    matched > 0
+        && matched + LAG_ENTRIES_MAX >= status.committed.0
+        && !status.health.lagging.contains(&id)
 }
 
 fn has_all(status: &ShardStatus, id: ReplicaId) -> bool {
@@ -136,10 +138,10 @@ fn has_all(status: &ShardStatus, id: ReplicaId) -> bool {
 #[must_use]
 pub fn heir(status: &ShardStatus, reachable: &BTreeSet<NodeId>) -> Option<ReplicaId> {
     let others = status.members.voters.iter().copied();
-    let mut able = others.filter(|id| {
+    let able = others.filter(|id| {
         Some(*id) != status.replica && reachable.contains(&id.node()) && has_all(status, *id)
     });
-    able.next()
+    able.min_by_key(|id| status.health.impaired.contains(id))
 }
 
 /// Whether the members are the ones in their row.

@@ -9,8 +9,8 @@ use super::steps::{self, Step};
 use super::*;
 use crate::consensus::{MemberChange, Members};
 use crate::ids::{Index, Term};
-use crate::lane::ShardStatus;
 use crate::rows::{Change, Committed, Rows, Transaction};
+use crate::status::ShardStatus;
 
 const SHARDS: u32 = 8;
 
@@ -194,6 +194,7 @@ fn id(node: u64) -> ReplicaId {
 fn status(voters: &[u64], learners: &[u64], matched: &[(u64, u64)]) -> ShardStatus {
     let ids = |nodes: &[u64]| nodes.iter().map(|node| id(*node)).collect();
     ShardStatus {
+        health: crate::status::ShardHealth::default(),
         shard: ShardId(1),
         replica: Some(id(1)),
         leader: Some((Term(1), NodeId(1))),

@@ -18,6 +18,8 @@ const CHUNK: u8 = 3;
 const PULL_BODIES: u8 = 4;
 const BODIES: u8 = 5;
 const INSTALLED: u8 = 6;
+const PACKED_CHUNK: u8 = 7;
+const NO_SPACE: u8 = 8;
 
 /// A message body that is asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,17 +43,17 @@ pub struct Transfer {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum About {
     /// To the receiver: there is this checkpoint, and the length of its file.
-    Offer {
-        bytes: u64,
-    },
+    Offer { bytes: u64 },
     /// To the sender: the file's bytes from here on.
-    Pull {
-        offset: u64,
-    },
+    Pull { offset: u64 },
     Chunk {
         offset: u64,
         bytes: Bytes,
+        /// The bytes are compressed. Since cluster version 3.
+        is_packed: bool,
     },
+    /// To the sender: the missing bodies do not fit on the disk. Since cluster version 3.
+    NoSpace,
     /// To the sender: these bodies.
     PullBodies(Vec<BodyOf>),
     /// In the order in which they were asked for; `None` where the message is gone.
@@ -60,10 +62,7 @@ pub enum About {
         bodies: Vec<Option<Bytes>>,
     },
     /// To the sender: the state is on the receiver's disk; who takes part in it.
-    Installed {
-        term: Term,
-        members: Members,
-    },
+    Installed { term: Term, members: Members },
 }
 
 impl Transfer {
@@ -84,7 +83,11 @@ impl Transfer {
         head.put_u8(match &self.about {
             About::Offer { .. } => OFFER,
             About::Pull { .. } => PULL,
+            About::Chunk {
+                is_packed: true, ..
+            } => PACKED_CHUNK,
             About::Chunk { .. } => CHUNK,
+            About::NoSpace => NO_SPACE,
             About::PullBodies(_) => PULL_BODIES,
             About::Bodies { .. } => BODIES,
             About::Installed { .. } => INSTALLED,
@@ -95,7 +98,8 @@ impl Transfer {
         match &self.about {
             About::Offer { bytes } => head.put_u64_le(*bytes),
             About::Pull { offset } => head.put_u64_le(*offset),
-            About::Chunk { offset, bytes } => {
+            About::NoSpace => {}
+            About::Chunk { offset, bytes, .. } => {
                 head.put_u64_le(*offset);
                 out.attach(bytes);
             }
@@ -128,7 +132,9 @@ impl Transfer {
             PULL => About::Pull {
                 offset: word(rest)?,
             },
-            CHUNK => About::Chunk {
+            NO_SPACE => About::NoSpace,
+            CHUNK | PACKED_CHUNK => About::Chunk {
+                is_packed: kind == PACKED_CHUNK,
                 offset: word(rest)?,
                 bytes: std::mem::take(rest),
             },

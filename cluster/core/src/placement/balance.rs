@@ -41,7 +41,7 @@ fn wider(
         }
         for to in receivers(facts).filter(|to| !target.copies.contains(to)) {
             let there = target.crowd[facts.nodes[to].zone];
-            if there + 1 >= here {
+            if there + 1 >= here || !load.has_space(to, shard.shard.weight) {
                 continue;
             }
             let leads = shard.leader == shard.on(*from);
@@ -126,6 +126,7 @@ fn fitting(
 ) -> Option<usize> {
     let able =
         (0..targets.len()).filter(|at| may_go(facts, &facts.shards[*at], &targets[*at], from, to));
+    let able = able.filter(|at| load.has_space(to, facts.shards[*at].shard.weight));
     able.min_by_key(|at| {
         let shard = &facts.shards[*at];
         let heavy = load.weight[from].saturating_sub(shard.shard.weight);
@@ -178,8 +179,7 @@ fn swap(
             if apart < gain.saturating_mul(2) {
                 break;
             }
-            let alone = load.copies[heavy] > load.copies[light];
-            if let Some(swap) = best_swap(facts, targets, (heavy, light), apart, alone, gain) {
+            if let Some(swap) = best_swap(facts, targets, load, (heavy, light), apart, gain) {
                 return Some((heavy, light, swap));
             }
         }
@@ -190,20 +190,21 @@ fn swap(
 fn best_swap(
     facts: &Facts<'_>,
     targets: &[Target],
+    load: &Load,
     (heavy, light): (usize, usize),
     apart: u64,
-    alone: bool,
     gain: u64,
 ) -> Option<Swap> {
     let going = |from, to| {
         let able = move |at: &usize| may_go(facts, &facts.shards[*at], &targets[*at], from, to);
         let found = (0..targets.len()).filter(able);
-        found.map(|at| (facts.shards[at].shard.weight, at))
+        let found = found.map(|at| (facts.shards[at].shard.weight, at));
+        found.filter(move |(weight, _)| load.has_space(to, *weight))
     };
     let mut back: Vec<(u64, Option<usize>)> = going(light, heavy)
         .map(|(weight, at)| (weight, Some(at)))
         .collect();
-    if alone {
+    if load.copies[heavy] > load.copies[light] {
         back.push((0, None));
     }
     back.sort_unstable();
@@ -244,7 +245,8 @@ fn may_go(
     from: usize,
     to: usize,
 ) -> bool {
-    if !target.copies.contains(&from) || target.copies.contains(&to) {
+    let fits = facts.nodes[to].space >= Some(shard.shard.weight);
+    if !fits || !target.copies.contains(&from) || target.copies.contains(&to) {
         return false;
     }
     let (here, there) = (facts.nodes[from].zone, facts.nodes[to].zone);

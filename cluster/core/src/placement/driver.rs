@@ -4,11 +4,12 @@
 //!
 //! The caller has the clock, and carries out what is given.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Change, Hold, Known, Options, cluster, gone, layout};
 use crate::ids::{NodeId, ReplicaId, ShardId, Term, Time};
-use crate::lane::ShardStatus;
+use crate::lane::{DiskStatus, ShardStatus};
 use crate::members::steps::{self, Step};
 use crate::members::{Directory, NodeState};
 use crate::rows::Transaction;
@@ -31,6 +32,8 @@ pub struct Report {
     /// The newest version of a cluster that it can serve in.
     pub version: u32,
     pub replicas: Vec<ShardStatus>,
+    /// `None` from a node before version 3.
+    pub disk: Option<DiskStatus>,
 }
 
 /// What nodes say of themselves, or why nothing is heard of them.
@@ -122,8 +125,20 @@ impl Driver {
         now: Time,
     ) -> Steps {
         self.note_down(view, now);
-        let replicas = &view.directory.replicas;
-        let mut steps = steps::all(replicas, view.led, view.reachable, MOVING_MAX);
+        let mut replicas = Cow::Borrowed(&view.directory.replicas);
+        let mut is_impaired = false;
+        for status in view.led.iter().filter(|it| !it.health.impaired.is_empty()) {
+            is_impaired |= status
+                .replica
+                .is_some_and(|me| status.health.impaired.contains(&me));
+            let leader = preferred_leader(view.directory, status, |node| {
+                node == view.node || view.reachable.contains(&node)
+            });
+            if let Some(row) = replicas.to_mut().get_mut(&status.shard) {
+                row.value.voters.sort_by_key(|voter| Some(*voter) != leader);
+            }
+        }
+        let mut steps = steps::all(&replicas, view.led, view.reachable, MOVING_MAX);
         let leads = view.led.iter();
         let leads: BTreeMap<ShardId, Term> = leads
             .filter_map(|status| Some((status.shard, status.leader?.0)))
@@ -136,7 +151,7 @@ impl Driver {
             self.led_since.entry((*shard, *term)).or_insert(now);
         }
         let me = view.directory.nodes.get(&view.node);
-        let rests = me.is_some_and(|me| me.value.state != NodeState::Active);
+        let rests = is_impaired || me.is_some_and(|me| me.value.state != NodeState::Active);
         let mut waits = false;
         steps.retain(|(shard, step)| {
             let Step::TransferLeadership(to) = step else {
@@ -186,6 +201,37 @@ impl Driver {
     }
 }
 
+/// The voter that should lead a shard: the first in its row, unless a disk is full or slow. The row
+/// does not change for that, so the leadership returns when the disk recovers.
+#[must_use]
+pub fn preferred_leader(
+    directory: &Directory,
+    status: &ShardStatus,
+    is_reachable: impl Fn(NodeId) -> bool,
+) -> Option<ReplicaId> {
+    let voters = &directory.replicas.get(&status.shard)?.value.voters;
+    let rank = |voter: &ReplicaId| {
+        let node = directory.nodes.get(&voter.node());
+        let is_active = node.is_some_and(|it| it.value.state == NodeState::Active);
+        let is_able = is_reachable(voter.node()) && !status.health.lagging.contains(voter);
+        let is_impaired = status.health.impaired.contains(voter);
+        let is_first = voters.first() == Some(voter) && !is_impaired;
+        (
+            is_able,
+            is_active,
+            !is_impaired,
+            is_first,
+            status.replica == Some(*voter),
+        )
+    };
+    // Each shard starts at another voter, which spreads the leaderships over equal candidates.
+    let rotated = voters
+        .iter()
+        .cycle()
+        .skip(status.shard.0 as usize % voters.len().max(1));
+    rotated.take(voters.len()).copied().max_by_key(rank)
+}
+
 /// What the rows become next, from what nodes say of themselves.
 #[must_use]
 pub fn plan(
@@ -195,11 +241,7 @@ pub fn plan(
     options: &Options,
     now: Time,
 ) -> Plan {
-    let known = Known {
-        shards: led(replicas(reports)),
-        weights: BTreeMap::new(),
-        down: down.clone(),
-    };
+    let known = Known::new(reports, down.clone());
     let propose = |transaction, purpose| Plan {
         next: Next::Propose(transaction, purpose),
         held: Vec::new(),

@@ -5,6 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Cluster, Node, NodeState, Options, Shard};
 use crate::ids::{NodeId, ReplicaId, ShardId, Time};
 
+/// New replicas leave this fraction of a node's space for messages to publishers.
+const HEADROOM_ONE_IN: u64 = 5;
+/// A shard with fewer bytes is copied in no time.
+const LIGHT_BYTES_MAX: u64 = 16 << 20;
+
 pub(super) struct Facts<'a> {
     pub(super) options: &'a Options,
     /// In the order of their ids; a place in here is what the rest calls a node.
@@ -28,6 +33,8 @@ pub(super) struct NodeFacts {
     /// nobody is known to lead: it needs those until it has none, as it takes its last steps by
     /// them.
     pub(super) lingers: bool,
+    /// Bytes of new replicas that its disk takes. `None`: not even an empty one.
+    pub(super) space: Option<u64>,
 }
 
 impl NodeFacts {
@@ -90,6 +97,7 @@ impl<'a> Facts<'a> {
                 is_removed: true,
                 is_gone: true,
                 receives: false,
+                space: None,
                 lingers: false,
             });
         }
@@ -168,6 +176,10 @@ fn node_facts(node: &Node, zone: usize, options: &Options, now: Time) -> NodeFac
         is_gone: down_millis.is_some_and(|millis| millis >= options.replace_after_millis),
         receives: node.state == NodeState::Active && node.down_since.is_none(),
         lingers: false,
+        space: node.disk.map_or(Some(u64::MAX), |disk| {
+            let headroom = disk.room?.saturating_add(disk.live_bytes) / HEADROOM_ONE_IN;
+            Some(disk.room?.saturating_sub(headroom))
+        }),
     }
 }
 
@@ -195,7 +207,9 @@ impl<'a> ShardFacts<'a> {
             let enough = shard.committed.0.saturating_sub(options.lag_entries_max);
             let node = place(nodes, id.node());
             let leads = shard.leader == Some(id.node()) && role == Role::Voter;
-            let has_all = leads || matched.is_some_and(|matched| matched.0 >= enough);
+            let has_all = leads
+                || matched
+                    .is_some_and(|matched| matched.0 >= enough && !shard.lagging.contains(&id));
             copies.push(Copy {
                 replica: id,
                 node,
@@ -252,7 +266,9 @@ impl<'a> ShardFacts<'a> {
 
     /// Whether its whole log is so short that a copy of it is made in no time.
     pub(super) fn is_light(&self, options: &Options) -> bool {
-        self.leader.is_some() && self.shard.committed.0 <= options.lag_entries_max
+        self.leader.is_some()
+            && self.shard.committed.0 <= options.lag_entries_max
+            && self.shard.weight <= LIGHT_BYTES_MAX
     }
 
     /// Whether a step can be taken at all.

@@ -14,9 +14,9 @@ pub fn nodes_of_zone(cluster: &Cluster, zone: &str) -> Vec<NodeId> {
 /// Shards that have a majority now, and would have none if these nodes went.
 #[must_use]
 pub fn quorum_risk(cluster: &Cluster, lost: &[NodeId]) -> Vec<ShardId> {
+    let is_available = |shard: &Shard| shard.leader.is_some() || decides(cluster, shard, &[]);
     let shards = cluster.shards.iter();
-    let shards =
-        shards.filter(|shard| decides(cluster, shard, &[]) && !decides(cluster, shard, lost));
+    let shards = shards.filter(|shard| is_available(shard) && !decides(cluster, shard, lost));
     shards.map(|shard| shard.id).collect()
 }
 
@@ -33,19 +33,23 @@ pub fn needs_node(cluster: &Cluster, node: NodeId) -> Vec<ShardId> {
         let mut all = sets.into_iter().flatten();
         all.any(|id| id.node() == node)
     };
+    // Only a leader knows which replicas have caught up.
+    let is_critical = |shard: &Shard| shard.leader.is_none() || !decides(cluster, shard, &[node]);
     let shards = cluster.shards.iter();
-    let shards = shards.filter(|shard| votes(shard) && !decides(cluster, shard, &[node]));
+    let shards = shards.filter(|shard| votes(shard) && is_critical(shard));
     shards.map(|shard| shard.id).collect()
 }
 
-/// Whether a shard has a majority of nodes that are alive, without those that are lost.
+/// Whether a shard has a majority of voters that are alive and caught up, without the `lost` nodes.
 fn decides(cluster: &Cluster, shard: &Shard, lost: &[NodeId]) -> bool {
     let alive = |node: NodeId| {
         let known = cluster.nodes.iter().find(|known| known.id == node);
         known.is_some_and(|known| known.down_since.is_none())
     };
     let is_left = |node: NodeId| alive(node) && !lost.contains(&node);
-    shard.members.are_decided_by(|id| is_left(id.node()))
+    shard
+        .members
+        .are_decided_by(|id| is_left(id.node()) && !shard.lagging.contains(&id))
 }
 
 /// Shards with a vote on the node that could not be decided without it: they have no majority with

@@ -3,7 +3,7 @@
 //! What was begun counts as done. Only shards that stand still are moved to spread zones or load.
 
 use super::balance;
-use super::facts::{Facts, NodeFacts, Role, ShardFacts, odd};
+use super::facts::{Copy, Facts, NodeFacts, Role, ShardFacts, odd};
 use super::{Hold, Move, Reason};
 use crate::ids::ShardId;
 
@@ -32,6 +32,9 @@ pub(super) struct Shift {
 pub(super) struct Load {
     pub(super) copies: Vec<usize>,
     pub(super) weight: Vec<u64>,
+    /// Bytes of replicas that each node can still take. A replica that leaves is not credited,
+    /// because its space is freed only later.
+    space: Vec<Option<u64>>,
 }
 
 pub(super) fn all(facts: &Facts<'_>) -> Vec<Target> {
@@ -95,7 +98,9 @@ fn fit(facts: &Facts<'_>, shard: &ShardFacts<'_>, target: &mut Target, load: &mu
     bad.sort_by_key(|node| (facts.nodes[*node].is_alive, *node));
     let good = |target: &Target, bad: &[usize]| target.copies.len() - bad.len();
     while good(target, &bad) < wanted {
-        let Some(node) = roomiest(facts, target, load) else {
+        let fits = |node| !counts || load.has_space(node, weight);
+        let Some(node) = roomiest(facts, target, load, fits) else {
+            target.hold = roomiest(facts, target, load, |_| true).map(|_| Hold::NoDiskSpace);
             break;
         };
         let from = (!bad.is_empty()).then(|| bad.remove(0));
@@ -129,7 +134,8 @@ fn fit(facts: &Facts<'_>, shard: &ShardFacts<'_>, target: &mut Target, load: &mu
         load.take(node, weight, counts);
     }
     let left = bad.iter().find(|node| facts.nodes[**node].is_removed);
-    target.hold = left.map(|node| Hold::NoRoom(facts.nodes[*node].id));
+    let left = left.map(|node| Hold::NoRoom(facts.nodes[*node].id));
+    target.hold = target.hold.or(left);
 }
 
 fn cause(node: &NodeFacts) -> Reason {
@@ -141,9 +147,14 @@ fn cause(node: &NodeFacts) -> Reason {
 }
 
 /// The node that should get one more copy.
-fn roomiest(facts: &Facts<'_>, target: &Target, load: &Load) -> Option<usize> {
+fn roomiest(
+    facts: &Facts<'_>,
+    target: &Target,
+    load: &Load,
+    fits: impl Fn(usize) -> bool,
+) -> Option<usize> {
     let open = (0..facts.nodes.len())
-        .filter(|node| facts.nodes[*node].receives && !target.copies.contains(node));
+        .filter(|node| facts.nodes[*node].receives && !target.copies.contains(node) && fits(*node));
     open.min_by_key(|node| {
         let crowd = target.crowd[facts.nodes[*node].zone];
         (crowd, load.copies[*node], load.weight[*node], *node)
@@ -290,14 +301,27 @@ impl Load {
         let mut load = Self {
             copies: vec![0; facts.nodes.len()],
             weight: vec![0; facts.nodes.len()],
+            space: facts.nodes.iter().map(|node| node.space).collect(),
         };
         for (shard, target) in facts.shards.iter().zip(targets) {
             let counts = shard.shard.id != ShardId::DEFINITIONS;
             for node in &target.copies {
                 load.give(*node, shard.shard.weight, counts);
             }
+            let is_arriving = |copy: &&Copy| copy.role != Role::Voter && !copy.is_caught_up;
+            for copy in shard.copies.iter().filter(is_arriving) {
+                load.spend(copy.node, shard.shard.weight);
+            }
         }
         load
+    }
+
+    pub(super) fn has_space(&self, node: usize, weight: u64) -> bool {
+        self.space[node].is_some_and(|space| weight <= space)
+    }
+
+    fn spend(&mut self, node: usize, weight: u64) {
+        self.space[node] = self.space[node].map(|space| space.saturating_sub(weight));
     }
 
     fn give(&mut self, node: usize, weight: u64, counts: bool) {
@@ -316,6 +340,7 @@ impl Load {
 
     pub(super) fn shift(&mut self, shift: Shift, weight: u64, counts: bool) {
         self.give(shift.to, weight, counts);
+        self.spend(shift.to, weight);
         if let Some(from) = shift.from {
             self.take(from, weight, counts);
         }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use super::driver::{Report, Reports, led, replicas};
 use super::{Cluster, Node, NodeState, Options, Replica, Shard};
 use crate::ids::{Index, NodeId, ReplicaId, ShardId, Time};
-use crate::lane::ShardStatus;
+use crate::lane::{DiskStatus, ShardStatus};
 use crate::members::{self, Directory, Replicas, Wanted, steps};
 
 /// What is known besides the rows.
@@ -16,6 +17,50 @@ pub struct Known {
     pub weights: BTreeMap<ShardId, u64>,
     /// Nodes that are not heard of, and since when.
     pub down: BTreeMap<NodeId, Time>,
+    pub disks: BTreeMap<NodeId, DiskStatus>,
+}
+
+impl Known {
+    /// Combines the reports of one query. Nodes that did not respond count as down since time 0.
+    #[must_use]
+    pub fn of_reports(reports: &Reports) -> Self {
+        let silent = reports.iter().filter(|(_, report)| report.is_err());
+        Self::new(reports, silent.map(|(id, _)| (*id, Time(0))).collect())
+    }
+
+    /// Combines the nodes' reports.
+    #[must_use]
+    pub fn new(reports: &Reports, down: BTreeMap<NodeId, Time>) -> Self {
+        let mut known = Self {
+            shards: led(replicas(reports)),
+            down,
+            ..Self::default()
+        };
+        for (node, report) in reports {
+            let Ok(Report {
+                disk: Some(disk),
+                replicas,
+                ..
+            }) = report
+            else {
+                continue;
+            };
+            known.disks.insert(*node, *disk);
+            // Bodies that queues share are counted repeatedly, so sizes are scaled to the total.
+            let sum: u128 = replicas.iter().map(|it| u128::from(it.health.bytes)).sum();
+            for status in replicas
+                .iter()
+                .filter(|it| known.shards.get(&it.shard) == Some(it))
+            {
+                let share =
+                    u128::from(status.health.bytes) * u128::from(disk.live_bytes) / sum.max(1);
+                known
+                    .weights
+                    .insert(status.shard, status.health.bytes.min(share as u64));
+            }
+        }
+        known
+    }
 }
 
 /// A node that is to leave and that nothing is left on. Of a shard that nobody is known to lead
@@ -48,6 +93,7 @@ pub fn cluster(directory: &Directory, known: &Known, options: &Options, now: Tim
                 members::NodeState::Leaving | members::NodeState::Removed => NodeState::Removed,
             },
             down_since: known.down.get(&id).copied(),
+            disk: known.disks.get(&id).copied(),
         })
         .collect();
     let is_bad = |id: ReplicaId| {
@@ -86,6 +132,7 @@ fn shard(id: ShardId, row: &Replicas, known: &Known, is_bad: impl Fn(ReplicaId) 
             leader: None,
             committed: Index(0),
             weight,
+            lagging: Vec::new(),
             is_busy: false,
         };
     };
@@ -115,6 +162,7 @@ fn shard(id: ShardId, row: &Replicas, known: &Known, is_bad: impl Fn(ReplicaId) 
         leader: status.leader.map(|(_, node)| node),
         committed: status.committed,
         weight,
+        lagging: status.health.lagging.clone(),
         is_busy: !settled && !waits,
     }
 }

@@ -82,7 +82,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         State::new(self.shard(), self.machine().blank())
     }
 
-    /// Takes a peer's state, of a later entry, and gives what was here. The outcomes of this
+    /// Takes a peer's state, of a later entry. The outcomes of this
     /// node's batches that are in the state go to `settled`.
     pub(crate) fn install(
         &mut self,
@@ -90,7 +90,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         members: Members,
         now: Now,
         settled: &mut Vec<(T, Outcome)>,
-    ) -> State<M> {
+    ) {
         if let Some((origin, first)) = self.origin.standing()
             && state.origins().node(origin) == Some(self.origin.node())
         {
@@ -100,7 +100,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             }
         }
         self.installed = Some(members);
-        std::mem::replace(&mut self.state, state)
+        self.state = state;
     }
 
     /// This replica is never hosted again; ids of later ones are larger.
@@ -306,6 +306,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             | PeerMessage::Ask { .. }
             | PeerMessage::DefinitionsLease { .. }
             | PeerMessage::Room { .. }
+            | PeerMessage::Disk(_)
             | PeerMessage::Post { .. }
             | PeerMessage::Relayed(_) => {}
             PeerMessage::Leader { node, term } => {

@@ -24,6 +24,44 @@ pub struct DescribeResponse {
     /// The SHA-256 of the authority's certificate that it shows. None from nodes of the first version.
     #[prost(bytes = "bytes", tag = "3")]
     pub authority: ::prost::bytes::Bytes,
+    /// Absent before version 3.
+    #[prost(message, optional, tag = "8")]
+    pub disk: ::core::option::Option<Disk>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Disk {
+    /// Bytes left for publishes; absent if the disk is full.
+    #[prost(uint64, optional, tag = "1")]
+    pub room: ::core::option::Option<u64>,
+    #[prost(uint64, tag = "2")]
+    pub live_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub sync_micros: u64,
+    #[prost(bool, tag = "4")]
+    pub slow: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Health {
+    /// Replica ids.
+    #[prost(uint64, repeated, tag = "1")]
+    pub lagging: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")]
+    pub impaired: ::prost::alloc::vec::Vec<u64>,
+    #[prost(bool, tag = "3")]
+    pub blocked: bool,
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    #[prost(message, optional, tag = "5")]
+    pub catch_up: ::core::option::Option<CatchUp>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CatchUp {
+    #[prost(uint64, tag = "1")]
+    pub done_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+    #[prost(bool, tag = "3")]
+    pub waits_for_space: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Replica {
@@ -52,6 +90,9 @@ pub struct Replica {
     /// How far the others have the log; of a leader.
     #[prost(message, repeated, tag = "11")]
     pub matched: ::prost::alloc::vec::Vec<Matched>,
+    /// Absent before version 3.
+    #[prost(message, optional, tag = "15")]
+    pub health: ::core::option::Option<Health>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Matched {

@@ -3,25 +3,25 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use lapin::Confirmation;
+use anyhow::{Context as _, Result, ensure};
 use tokio::runtime::Runtime;
 
 use super::{Cluster, survive};
 use crate::Context;
 use crate::Ignored;
+use crate::admin::done;
 use crate::broker::Node;
-use crate::client::{Client, Kind, answer};
+use crate::client::{Client, Kind};
 use crate::flood::{Answers, body, number_of};
 use crate::folder::Folder;
 use crate::full_disk::SmallDisk;
-use crate::system::POLL;
+use crate::http;
 
 const IMAGE_BYTES: u64 = 1 << 30;
 /// Of the disk that is filled.
-const DISK_BYTES: u64 = 160 << 20;
+const DISK_BYTES: u64 = 64 << 20;
 const BODY_BYTES: usize = 16 << 10;
 /// For checkpoints, when the disk is full.
 const LEFT_BYTES: u64 = 1 << 20;
@@ -31,8 +31,6 @@ const MESSAGES_MAX: u64 = 2 * DISK_BYTES / BODY_BYTES as u64;
 const QUEUES: u64 = 12;
 /// Messages under way together.
 const WINDOW: u64 = 32;
-/// For publishing to go on once there is room.
-const ROOM_LIMIT: Duration = Duration::from_secs(60);
 
 /// An ext4 in a file, which can be made to hang.
 struct HangingDisk {
@@ -138,7 +136,6 @@ pub(crate) fn cluster_full_disk(context: &Context, runtime: &Runtime) -> Result<
     let mut disk = None;
     let mut cluster = Cluster::start(context, "cluster-full", |at, node| {
         node.set("WARREN_LOG_SEGMENT_BYTES", "4MiB");
-        // Without a limit there is no alarm: the disk really fills.
         node.set("WARREN_DISK_FREE_LIMIT_ABSOLUTE", "0");
         if at == victim {
             let mounted = SmallDisk::mount(&folder.path().join("disk"), DISK_BYTES)?;
@@ -151,13 +148,18 @@ pub(crate) fn cluster_full_disk(context: &Context, runtime: &Runtime) -> Result<
     for round in 0..context.rounds(1, 3) {
         // Through another node, whose own disk has room.
         let answers = runtime.block_on(fill(&cluster.nodes[0], round))?;
+        let status = done(&cluster.nodes[0], &["cluster", "status"])?;
+        ensure!(status.contains("problem: node 2"), "{status}");
+        let address = cluster.nodes[0].address("http");
+        let (code, text) = http::send(&address, "GET", "/api/health/checks/replication")?;
+        ensure!(code == 503, "{text}");
         // Not even a segment finds room from here on, until something is consumed.
         disk.take_all_but(LEFT_BYTES)?;
         runtime.block_on(declare_meanwhile(&cluster, round))?;
         for running in cluster.running.iter_mut().flatten() {
             running.must_run()?;
         }
-        runtime.block_on(drain_and_go_on(&cluster.nodes[2], round, &answers))?;
+        runtime.block_on(drain(&cluster.nodes[2], round, &answers))?;
         cluster.settle()?;
     }
     cluster.stop()?;
@@ -169,7 +171,7 @@ fn queue(round: u64, number: u64) -> String {
     format!("filling-{round}-{}", number % QUEUES)
 }
 
-/// Publishes until a whole window is refused, by leaders on any node.
+/// Publishes more than the small disk takes. All of it must be confirmed.
 async fn fill(node: &Node, round: u64) -> Result<Answers> {
     let client = Client::connect(&node.uri()).await?;
     for number in 0..QUEUES {
@@ -184,15 +186,12 @@ async fn fill(node: &Node, round: u64) -> Result<Answers> {
             confirms.push((number, client.send(&queue(round, number), &body).await?));
             number += 1;
         }
-        let before = answers.confirmed.len();
         for (number, confirm) in confirms {
             answers.take(number, confirm).await?;
         }
-        if answers.confirmed.len() == before {
-            return Ok(answers);
-        }
     }
-    bail!("a disk of {DISK_BYTES} bytes took {number} messages")
+    ensure!(answers.refused.is_empty(), "refused: {:?}", answers.refused);
+    Ok(answers)
 }
 
 /// Definitions go on with a majority's disks, whichever node is asked.
@@ -207,7 +206,7 @@ async fn declare_meanwhile(cluster: &Cluster, round: u64) -> Result<()> {
     Ok(())
 }
 
-async fn drain_and_go_on(node: &Node, round: u64, answers: &Answers) -> Result<()> {
+async fn drain(node: &Node, round: u64, answers: &Answers) -> Result<()> {
     let client = Client::connect(&node.uri()).await?;
     let mut all = Vec::new();
     for at in 0..QUEUES {
@@ -233,22 +232,5 @@ async fn drain_and_go_on(node: &Node, round: u64, answers: &Answers) -> Result<(
         answers.refused.len(),
         all.len()
     );
-    let begin = Instant::now();
-    for at in 0..QUEUES {
-        let queue = queue(round, at);
-        loop {
-            let confirm = client.send(&queue, &body(0, BODY_BYTES)).await?;
-            match answer("an ack or a nack", confirm).await? {
-                Confirmation::Ack(None) => break,
-                Confirmation::Nack(_) => {
-                    ensure!(begin.elapsed() < ROOM_LIMIT, "no room after draining");
-                    // tidy: allow sleep: between two tries
-                    tokio::time::sleep(POLL).await;
-                }
-                other => bail!("{other:?}"),
-            }
-        }
-        client.drain(&queue, 1, |_, _| Ok(())).await?;
-    }
     client.close().await
 }

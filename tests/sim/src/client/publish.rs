@@ -224,6 +224,7 @@ impl Client {
 
     fn send_message(&mut self, to: (&str, &str), properties: &[u8], key: MessageKey) {
         let filling = match self.rng.below(400) {
+            _ if self.bulky => self.rng.below(12_000),
             0 => self.rng.between(100_000, 300_000),
             1..40 => self.rng.below(8000),
             _ => self.rng.below(64),

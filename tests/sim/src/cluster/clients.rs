@@ -162,7 +162,7 @@ impl Cluster {
 
     fn acts(&mut self, at: usize) {
         let publishes = self.places[at].kind == Kind::Publisher;
-        if publishes && self.backlog > BACKLOG_MAX {
+        if publishes && self.backlog > BACKLOG_MAX && !self.has_small_disks {
             return;
         }
         if let Some(link) = &mut self.places[at].link {
@@ -343,6 +343,7 @@ impl Cluster {
         client.node = session.node().0;
         client.others = others;
         client.hasty = hasty;
+        client.bulky = self.has_small_disks;
         client.draining = self.heals;
         self.places[at].link = Some(Link {
             client,

@@ -446,7 +446,7 @@ impl Cluster {
         }
     }
 
-    fn kill(&mut self, at: usize) {
+    pub(super) fn kill(&mut self, at: usize) {
         if self.hosts[at].node.is_some() {
             self.trace.note("process is killed", self.hosts[at].id.0, 0);
             self.figures.kills += 1;

@@ -61,7 +61,7 @@ impl Cluster {
             host.short_until = 0;
             host.disk.set_stalled(false);
             host.disk.set_failing_sync(false);
-            host.disk.set_bytes_limit(u64::MAX);
+            host.disk.set_bytes_limit(host.disk_bytes);
             (host.stalled_until, host.full_until) = (0, 0);
             host.set_clock_right();
             if let Some(node) = &mut host.node {
@@ -126,8 +126,9 @@ impl Cluster {
         let mut hosts = self.hosts.iter().filter(|host| !host.gone);
         let serves = |host: &Host| {
             let node = host.node.as_ref();
-            node.is_some_and(|node| node.phase() == Phase::Serving)
-                && self.net.reaches_all(host.id, &running)
+            node.is_some_and(|node| {
+                node.phase() == Phase::Serving && node.disk_status().room.is_some()
+            }) && self.net.reaches_all(host.id, &running)
         };
         if !hosts.all(serves) || self.unled().is_some() {
             self.calm_since = None;
@@ -135,9 +136,11 @@ impl Cluster {
         }
         // Nobody is told of a message that found no room: the timer is for that.
         let again_at = self.net.lost_at + 1_000 * self.run_options.lane.resend_after_millis;
-        // A queue that slows its publishers is in the way for as long as they get on.
+        // A queue that slows its publishers is in the way for as long as they get on. So is a
+        // backlog of publishes after a disk alarm.
         let (slows, confirmed) = (self.checker.may_slow(CHANGING), self.checker.confirmed);
-        self.calm_since.take_if(|it| slows && it.1 < confirmed);
+        self.calm_since
+            .take_if(|it| (slows || self.has_small_disks) && it.1 < confirmed);
         let (since, _) = *self.calm_since.get_or_insert((self.now, confirmed));
         if self.now < since.max(again_at) + ANSWERED_MICROS_MAX {
             return;
@@ -176,6 +179,7 @@ impl Cluster {
                 .nodes()
                 .all(|node| node.message_count(&self.shards_of(node)) == 0)
             && self.nodes().all(|node| node.queue_counts().2 == 0)
+            && self.nodes().all(|node| node.disk_status().room.is_some())
             && self.is_settled()
             && self.is_level()
     }

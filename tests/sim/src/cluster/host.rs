@@ -39,6 +39,8 @@ pub(super) struct Host {
     pub(super) short_until: u64,
     pub(super) full_until: u64,
     pub(super) alarm_until: u64,
+    /// The size of its disk while no fault reduces it.
+    pub(super) disk_bytes: u64,
     /// Until when its clock on the wall is off by so many milliseconds more.
     pub(super) wrong_until: u64,
     pub(super) wrong_millis: i64,
@@ -80,6 +82,7 @@ impl Host {
             short_until: 0,
             full_until: 0,
             alarm_until: 0,
+            disk_bytes: u64::MAX,
             wrong_until: 0,
             wrong_millis: 0,
             ends_by: None,
@@ -111,7 +114,7 @@ impl Host {
         self.incarnation += 1;
         self.set_clock_right();
         self.driver = placement_driver();
-        self.disk.set_bytes_limit(u64::MAX);
+        self.disk.set_bytes_limit(self.disk_bytes);
         self.disk.set_stalled(false);
         let node = Node::start(self.options.clone(), &mut self.disk, self.incarnation)?;
         self.node = Some(node);

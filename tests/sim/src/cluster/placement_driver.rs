@@ -26,6 +26,7 @@ pub(super) fn reports<'a>(nodes: impl Iterator<Item = &'a Node>) -> Reports {
     let report = |node: &Node| Report {
         version: CLUSTER_VERSION,
         replicas: node.shards(),
+        disk: Some(node.disk_status()),
     };
     nodes.map(|node| (node.id(), Ok(report(node)))).collect()
 }

@@ -266,6 +266,15 @@ impl Cluster {
             let messages = node.message_count(&self.shards_of(node));
             let queues = node.queue_counts();
             text.push_str(&format!(" queues {queues:?} messages {messages}"));
+            if self.has_small_disks {
+                let (disk, status) = (&host.disk, node.disk_status());
+                let files = disk
+                    .names()
+                    .into_iter()
+                    .map(|it| (it.to_string(), disk.len(it)));
+                let (free, files) = (disk.free_bytes(), Vec::from_iter(files));
+                text.push_str(&format!(" {status:?}, {free} free, {files:?}"));
+            }
             for it in node.shards() {
                 text.push_str(&format!(
                     " [{}: leader {:?} applied {} committed {} voters {:?} learners {:?}]",

@@ -20,7 +20,7 @@ use crate::shard::letters::Letters;
 use crate::shard::unposted::{Unposted, Urgency};
 
 /// The bytes of one batch to every target of a lane, together. A single message may be larger.
-const BATCH_BYTES: usize = 2 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 const BATCH_BYTES_MIN: usize = 32 << 10;
 const BATCH_LETTERS: usize = 2048;
 /// A target that has not answered for this long counts as blocked.

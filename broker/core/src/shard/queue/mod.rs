@@ -619,6 +619,16 @@ impl Queue {
         }
     }
 
+    /// The queue's key with one range of ids for each block that has messages.
+    pub(crate) fn live_ranges(&self) -> impl Iterator<Item = (u64, RangeInclusive<u64>)> {
+        let mut from = 0;
+        std::iter::from_fn(move || {
+            let (first, _) = self.all(from..=u64::MAX).next()?;
+            from = (first + 1).next_multiple_of(blocks::BLOCK_IDS);
+            Some((self.id.0, first..=from - 1))
+        })
+    }
+
     pub(crate) fn live(&self, ids: RangeInclusive<u64>, out: &mut Vec<LiveRef>) {
         let live = self.all(ids);
         out.extend(live.map(|(id, message)| LiveRef {

@@ -422,6 +422,7 @@ impl Cluster for Service {
             shards: shards.into_iter().map(|shard| shard.0).collect(),
             queues,
             queue_count,
+            problems: status::problems(&node, &overview),
         }))
     }
 }

@@ -26,14 +26,12 @@ pub(super) fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStat
     let (mut moving, mut without_leader, mut degraded) = (0, 0, 0);
     for (shard, row) in &directory.replicas {
         let status = led.get(shard);
+        let is_whole = row.value.all().all(|id| is_caught_up(overview, status, id));
+        degraded += u32::from(!is_whole);
         match status {
             None => without_leader += 1,
-            Some(status) if is_settled(directory, status) => settled += 1,
+            Some(status) if is_settled(directory, status) => settled += u32::from(is_whole),
             Some(_) => moving += 1,
-        }
-        let silent = |id: ReplicaId| !matches!(overview.nodes.get(&id.node()), Some(Ok(_)));
-        if row.value.all().any(silent) {
-            degraded += 1;
         }
     }
     let nodes = directory.members().map(|(id, row)| {
@@ -44,6 +42,7 @@ pub(super) fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStat
         let leads = led
             .values()
             .filter(|it| leads(it, id) && is_queues(it.shard));
+        let disk = report.and_then(|report| report.disk);
         proto::NodeStatus {
             id: id.0,
             name: row.name.clone(),
@@ -57,6 +56,9 @@ pub(super) fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStat
             leaders: leads.count() as u32,
             version: report.map_or(0, |report| report.version),
             quorum_critical: !placement::needs_node(&cluster, id).is_empty(),
+            disk_room_bytes: disk.map(|disk| disk.room.unwrap_or(0)),
+            disk_full: disk.is_some_and(|disk| disk.room.is_none()),
+            disk_slow: disk.is_some_and(|disk| disk.is_slow),
         }
     });
     proto::ClusterStatusResponse {
@@ -74,9 +76,31 @@ pub(super) fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStat
             && without_leader == 0
             && degraded == 0
             && layout.is_empty()
+            && layout.held.is_empty()
             && led.values().all(|it| is_led_as_wanted(overview, it)),
         confirm_disks: confirm_disks(led.values()),
+        problems: problems(node, overview),
     }
+}
+
+pub(super) fn problems(node: &Node, overview: &Overview) -> Vec<proto::Problem> {
+    let problems = node
+        .problems(overview)
+        .into_iter()
+        .map(|it| proto::Problem {
+            kind: it.kind.to_owned(),
+            node: it.node.map_or(0, |node| node.0),
+            shards: it.shards.iter().map(|shard| shard.0).collect(),
+            text: it.text,
+        });
+    problems.collect()
+}
+
+fn is_caught_up(overview: &Overview, leader: Option<&ShardStatus>, id: ReplicaId) -> bool {
+    matches!(overview.nodes.get(&id.node()), Some(Ok(_)))
+        && leader.is_some_and(|it| {
+            it.members.all().any(|it| it == id) && !it.health.lagging.contains(&id)
+        })
 }
 
 /// A confirm waits for a majority of a shard's voters: of two replicas one votes, so that a confirm
@@ -96,8 +120,7 @@ fn leads(status: &ShardStatus, id: NodeId) -> bool {
 }
 
 fn is_led_as_wanted(overview: &Overview, status: &ShardStatus) -> bool {
-    let row = overview.directory.replicas.get(&status.shard);
-    let first = row.and_then(|row| row.value.voters.first());
+    let first = placement::driver::preferred_leader(&overview.directory, status, |_| true);
     first.is_none_or(|first| leads(status, first.node()))
 }
 
@@ -147,7 +170,9 @@ pub(super) fn of_shards(overview: &Overview, queues: &BTreeMap<ShardId, u32>) ->
             leader: leader.map_or(0, |(_, node)| node.0),
             term: leader.map_or(0, |(term, _)| term.0),
             replicas: replicas(overview, *shard, &row.value, status),
-            settled: status.is_some_and(|status| is_settled(&overview.directory, status)),
+            settled: status.is_some_and(|status| is_settled(&overview.directory, status))
+                && row.value.all().all(|id| is_caught_up(overview, status, id)),
+            bytes: status.map_or(0, |status| status.health.bytes),
             committed: status.map_or(0, |status| status.committed.0),
             queues: queues.get(shard).copied().unwrap_or(0),
         }
@@ -180,19 +205,24 @@ pub(super) fn replicas(
             (true, true) => "learner",
         }
     };
-    let last = |id: ReplicaId| {
+    let own = |id: ReplicaId| {
         let mut all = overview.replicas();
-        let found = all.find(|it| it.shard == shard && it.replica == Some(id));
-        found.map(|found| found.last)
+        all.find(|it| it.shard == shard && it.replica == Some(id))
     };
     let replicas = ids.into_iter().map(|id| {
-        let last = last(id);
+        let last = own(id).map(|it| it.last);
+        let catch_up = own(id)
+            .and_then(|it| it.health.catch_up)
+            .unwrap_or_default();
         proto::Replica {
             node: id.node().0,
             id: id.0,
             role: role(id).to_owned(),
             last: last.map(|(index, _)| index.0),
             last_term: last.map(|(_, term)| term.0),
+            caught_up: is_caught_up(overview, status, id),
+            catch_up_done_bytes: catch_up.done_bytes,
+            catch_up_total_bytes: catch_up.total_bytes,
         }
     });
     replicas.collect()

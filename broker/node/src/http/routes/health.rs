@@ -34,6 +34,8 @@ pub(super) fn routes() -> Vec<Route> {
             "Fails while this node has a resource alarm", local_alarms),
         Route::get("/api/health/checks/node-is-quorum-critical", Management,
             "Fails if shards would lose their majority with this node", node_is_quorum_critical),
+        Route::get("/api/health/checks/replication", Management,
+            "Fails while a node is down, a replica lags, or a disk is full or slow", replication),
         Route::get("/api/health/checks/ready-to-serve-clients", Nothing,
             "Fails unless this node is in service and has room", ready_to_serve_clients),
     ])
@@ -54,7 +56,12 @@ async fn alarms(Call { broker, .. }: Call) -> Answer {
         .filter(|(it, _)| it.id != broker.home().node)
     {
         let (memory, disk) = (summary.process.memory_alarm, summary.process.disk_alarm);
-        let resources = Alarms { memory, disk }.resources();
+        let resources = Alarms {
+            memory,
+            disk,
+            ..Alarms::default()
+        }
+        .resources();
         raised.extend(resources.map(|it| json!({ "node": node.name, "resource": it })));
     }
     unless_raised(&raised)
@@ -101,7 +108,30 @@ async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
         "reason": CRITICAL,
         "queues": queues,
         "shards": shards,
+        "problems": problems_json(&cluster.problems(&overview)),
     }))
+}
+
+async fn replication(Call { broker, .. }: Call) -> Answer {
+    let Some(cluster) = broker.cluster() else {
+        return ok();
+    };
+    let problems = cluster.problems(&cluster.overview().await);
+    match problems.first() {
+        Some(first) => {
+            failed(json!({ "reason": first.text, "problems": problems_json(&problems) }))
+        }
+        None => ok(),
+    }
+}
+
+fn problems_json(problems: &[placement::Problem]) -> Vec<Value> {
+    let as_json = |it: &placement::Problem| {
+        let shards: Vec<u32> = it.shards.iter().map(|shard| shard.0).collect();
+        let node = it.node.map_or(0, |node| node.0);
+        json!({ "kind": it.kind, "node": node, "shards": shards, "text": it.text })
+    };
+    problems.iter().map(as_json).collect()
 }
 
 /// Whether clients are let in: the node has started, does not stop, is not in maintenance, and has

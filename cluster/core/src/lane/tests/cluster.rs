@@ -1,6 +1,8 @@
 //! Lanes of several nodes with a network that loses, delays, doubles and reorders what they send,
 //! partitions, and disks that lose power: what was answered stays, once, in order, everywhere.
 
+mod disks;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
@@ -98,6 +100,7 @@ pub(super) struct Cluster {
     /// What the state was at each index that some node has applied.
     states: BTreeMap<(ShardId, Index), u64>,
     crashes: u32,
+    sent_bytes: usize,
 }
 
 fn options(node: NodeId, incarnation: u64, founders: &[NodeId], seed: u64) -> Options {
@@ -151,6 +154,7 @@ impl Cluster {
             rows: BTreeMap::new(),
             states: BTreeMap::new(),
             crashes: 0,
+            sent_bytes: 0,
         };
         for at in 0..cluster.nodes.len() {
             cluster.nodes[at].skew = cluster.below(400);
@@ -250,6 +254,7 @@ impl Cluster {
 
     fn post(&mut self, from: NodeId, to: NodeId, class: Class, parts: &[Bytes]) {
         let bytes = Bytes::from(parts.concat());
+        self.sent_bytes += bytes.len();
         let copies = if self.below(100) < self.weather.lost {
             0
         } else if self.below(100) < self.weather.doubled {
@@ -726,43 +731,6 @@ fn batches_are_stored_while_all_disks_are_slow() {
             .for_each(|node| node.slow_micros = 0);
         cluster.settle();
     }
-}
-
-#[test]
-fn a_leader_refuses_for_a_follower_whose_disk_is_full() {
-    let mut cluster = Cluster::new(1, 3);
-    cluster.advance(3_000_000);
-    let full = (leader(&cluster) + 1) % 3;
-    let bytes = |cluster: &mut Cluster, bytes| {
-        let input = Input::FreeDisk { bytes };
-        cluster.nodes[full].inputs.push_back(input);
-        cluster.advance(100_000);
-    };
-    bytes(&mut cluster, 0);
-    for round in 0..9 {
-        cluster.propose(round % 3);
-    }
-    cluster.advance(1_000_000);
-    assert_eq!(cluster.refused, 9);
-    assert!(cluster.stored.is_empty());
-
-    bytes(&mut cluster, u64::MAX);
-    for round in 0..9 {
-        cluster.propose(round % 3);
-    }
-    cluster.advance(1_000_000);
-    assert_eq!(cluster.refused, 9);
-    let stored: usize = cluster.stored.values().map(BTreeSet::len).sum();
-    assert!(stored >= 9);
-
-    // What a node said before it was lost does not count for ever.
-    bytes(&mut cluster, 0);
-    cluster.crash(full);
-    cluster.advance(3_000_000);
-    cluster.propose((full + 1) % 3);
-    cluster.advance(1_000_000);
-    assert_eq!(cluster.refused, 9);
-    cluster.settle();
 }
 
 #[test]

@@ -528,8 +528,8 @@ fn a_joiner_that_was_installed_and_then_gets_the_log_knows_the_members() {
     let replica = &mut lane.queues[at];
     let (mut state, members) = (replica.blank_state(), head.members.clone());
     state.restore(head);
-    let mut before = replica.install(state, members, now, &mut Vec::new());
-    std::mem::swap(replica.machine_mut(), before.machine_mut());
+    std::mem::swap(replica.machine_mut(), state.machine_mut());
+    replica.install(state, members, now, &mut Vec::new());
     pair.mute = false;
     pair.pass(2_000);
     assert_eq!(pair.status(1).applied, pair.status(0).applied);

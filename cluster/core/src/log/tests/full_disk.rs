@@ -17,7 +17,7 @@ fn a_start_on_a_full_disk_makes_do_with_a_smaller_segment() {
     model.append(0, &[publish(1, 1, 100)]);
     model.settle();
     assert_eq!(model.shards[0].persisted, 1);
-    assert_eq!(model.disk.used_bytes(), 2 << 20);
+    assert_eq!(model.disk.used_bytes(), 1 << 20);
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_checkpoint_makes_room_where_no_segment_finds_any() {
         model.settle();
     }
     (0..5).for_each(|_| look(&mut model));
-    assert!(model.log.full);
+    assert!(model.log.room_for_publishes().is_none());
     for id in 1..=last {
         model.append(0, &[settle(1, id)]);
         model.settle();
@@ -88,7 +88,7 @@ fn what_makes_room_finds_more_than_a_segment_of_it() {
         model.settle();
         model.disk.set_bytes_limit(model.disk.used_bytes() + free);
         let published = fill(&mut model, 1, 1000, Log::has_room_for);
-        let last = fill(&mut model, published, 1000, Log::has_room_to_make_room);
+        let last = fill(&mut model, published, 1000, takes_dead_letters);
         let bytes = (last - published) * 1000;
         assert!(bytes > segment * 5 / 4, "{free} free: {bytes}");
     }
@@ -114,7 +114,7 @@ fn what_makes_room_does_not_count_on_a_file_that_may_fail() {
         model.submit();
         assert_eq!(model.log.creating.is_some(), seen > 0);
         let mut last = 2;
-        while model.log.has_room_to_make_room(1000) && last < 1000 {
+        while takes_dead_letters(&model.log, 1000) && last < 1000 {
             last += 1;
             model.append(0, &[publish(1, last, 1000)]);
         }
@@ -242,15 +242,15 @@ fn a_checkpoint_finds_room_whatever_the_size_of_the_disk() {
         let mut model = Model::new(22, 1, options);
         model.disk.set_bytes_limit(limit);
         let last = fill(&mut model, 0, 1000, Log::has_room_for);
-        let last = fill(&mut model, last, 1000, Log::has_room_to_make_room);
+        let last = fill(&mut model, last, 1000, takes_dead_letters);
         // Settles that free nothing, and make the next file due.
         model.append(0, &vec![settle(2, 1); 200]);
-        fill(&mut model, last, 1000, Log::has_room_to_make_room);
+        fill(&mut model, last, 1000, takes_dead_letters);
         let first: Vec<_> = (1..=70).map(|id| settle(1, id)).collect();
         model.append(0, &first);
         (0..5).for_each(|_| look(&mut model));
         assert!(model.checkpoints > 0, "a disk of {limit} bytes");
-        assert!(model.log.has_room_to_make_room(1000), "{limit}");
+        assert!(takes_dead_letters(&model.log, 1000), "{limit}");
         model.check_bodies();
     }
 }
@@ -307,7 +307,7 @@ fn shards_share_the_allowance_of_a_full_disk() {
     let mut allowed = |inline, free| {
         log.estimate_checkpoints((1..=4).map(|id| (ShardId(id), inline)));
         log.set_free_disk(free);
-        log.allowance().map(|it| (it.own, it.shared))
+        log.allowance(false).map(|it| (it.own, it.shared))
     };
     assert_eq!(allowed(5000, 1 << 20), None);
     assert_eq!(allowed(5000, 0), Some((512, 2048)));
@@ -318,7 +318,7 @@ fn shards_share_the_allowance_of_a_full_disk() {
 #[test]
 fn letters_that_are_not_appended_yet_count_as_taken() {
     let mut log = Log::blank(small());
-    let room = |log: &Log| (log.has_room_for(1), log.has_room_to_make_room(1));
+    let room = |log: &Log| (log.has_room_for(1), takes_dead_letters(log, 1));
     log.main.prepared(1);
     log.set_free_disk(1 << 20);
     log.hold_room(2 << 20);
@@ -340,4 +340,8 @@ fn a_checkpoint_that_came_too_early_is_written_again_on_a_full_disk() {
     (0..3).for_each(|_| look(&mut model));
     assert!(!model.log.store.segments.exists(1));
     assert_eq!(model.checkpoints, 2);
+}
+
+fn takes_dead_letters(log: &Log, bytes: usize) -> bool {
+    log.reserve_for(crate::log::ReserveUse::DeadLetters) > bytes as u64
 }

@@ -6,7 +6,8 @@ use super::*;
 use crate::consensus::Members;
 use crate::ids::Index;
 use crate::lane::founding;
-use crate::members::{Authority, Cluster, Founding, Node, Replicas, Versioned};
+use crate::members::fixtures::{founding_rows, node};
+use crate::members::{Authority, Replicas, Versioned};
 use crate::rows::{Rows, Version};
 
 const SHARD: ShardId = ShardId(1);
@@ -20,19 +21,6 @@ struct World {
     driver: Driver,
 }
 
-fn node(number: u64) -> Node {
-    Node {
-        name: number.to_string(),
-        zone: String::new(),
-        addresses: Vec::new(),
-        amqp: Vec::new(),
-        http: Vec::new(),
-        state: NodeState::Active,
-        joined: Time(0),
-        key: Bytes::copy_from_slice(&number.to_le_bytes()),
-    }
-}
-
 impl World {
     /// A cluster of two nodes.
     fn new() -> Self {
@@ -41,23 +29,7 @@ impl World {
             directory: Directory::default(),
             driver: Driver::new(Options::default()),
         };
-        let founding = Founding {
-            cluster: Cluster {
-                id: 1,
-                version: 1,
-                name: String::new(),
-                shards: SHARD.0,
-                founded: Time(0),
-            },
-            authority: Authority {
-                certificate: Bytes::new(),
-                key: Bytes::new(),
-                former: None,
-            },
-            first: FIRST,
-            node: node(1),
-        };
-        world.transact(&founding.transaction());
+        world.transact(&founding_rows(1, SHARD.0));
         let grant = world.directory.put_grant(TOKEN, Bytes::new(), &[]);
         world.transact(&grant);
         let admission = world.directory.admit(&node(2), TOKEN, Bytes::new());
@@ -84,6 +56,7 @@ impl World {
         self.directory.replicas.insert(SHARD, row);
         let entry = Index(5);
         ShardStatus {
+            health: crate::lane::ShardHealth::default(),
             shard: SHARD,
             replica: Some(first),
             leader: Some((Term(1), FIRST)),
@@ -117,6 +90,7 @@ impl World {
             let report = version.map(|version| Report {
                 version,
                 replicas: Vec::new(),
+                disk: None,
             });
             (*node, report.ok_or_else(|| "does not answer".to_owned()))
         };
@@ -197,4 +171,15 @@ fn a_proposal_is_made_again_only_after_a_while() {
     let again = PROPOSE_AGAIN_MILLIS;
     assert_eq!(world.plan(&versions, again - 1), Next::Wait);
     assert!(matches!(world.plan(&versions, again), Next::Propose(..)));
+}
+
+#[test]
+fn leadership_leaves_a_bad_disk_immediately_and_does_not_move_to_one() {
+    for (impaired, now, expected) in [(&[1][..], 0, 1), (&[0], 60_000, 0), (&[0, 1], 60_000, 0)] {
+        let mut world = World::new();
+        let mut led = world.want_second();
+        world.transfers(&led, None, 0);
+        led.health.impaired = impaired.iter().map(|at| led.members.voters[*at]).collect();
+        assert_eq!(world.transfers(&led, None, now), expected, "{impaired:?}");
+    }
 }

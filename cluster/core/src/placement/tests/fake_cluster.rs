@@ -82,6 +82,7 @@ impl FakeCluster {
             fake.present.insert(id);
             fake.known.weights.insert(shard, 100);
             let status = ShardStatus {
+                health: crate::lane::ShardHealth::default(),
                 shard,
                 replica: Some(id),
                 leader: Some((Term(1), id.node())),

@@ -60,6 +60,7 @@ fn directory(wanted: Places<'_>) -> Directory {
 /// Node 2 leads the shard, which has these members.
 fn led(members: Places<'_>) -> Known {
     let status = ShardStatus {
+        health: crate::lane::ShardHealth::default(),
         shard: SHARD,
         replica: Some(ReplicaId::new(NodeId(2), 1)),
         leader: Some((Term(1), NodeId(2))),

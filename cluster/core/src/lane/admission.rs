@@ -1,0 +1,264 @@
+//! Decides whether a batch may enter a log, given the space on the voters' disks.
+//!
+//! Invariants:
+//! - a publish for a blocked shard waits at its own node before it is numbered, so that it keeps
+//!   its order and does not hold up the dead letters that free space;
+//! - publishes that were already in flight use the reserve, and are refused only beyond it;
+//! - a leader appends a batch only if it fits on a majority of disks, because an entry that cannot
+//!   be committed would hold up all settles.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{Course, Lane, queue_at};
+use crate::batch::{Batch, HEADER_BYTES, Header, Kind, Outcome};
+use crate::consensus::{Entry, EntryKind, Message};
+use crate::ids::{Instant, Now, ReplicaId, ShardId};
+use crate::inbox::Outputs;
+use crate::log::ReserveUse;
+use crate::machine::Machine;
+
+/// Publishers are blocked once publishes have waited for this long. A full leader needs less time
+/// to hand its shards over.
+const BLOCK_AFTER_MILLIS: u64 = 2_000;
+/// They are blocked immediately once this fraction of the limit of waiting bytes is used.
+const BLOCK_AT_ONE_IN: usize = 16;
+/// A follower drops entries while this many bytes wait for its disk.
+const PENDING_BYTES_MAX: u64 = 256 << 20;
+
+/// This node's publishes that wait for disk space.
+pub(super) struct Waiting<T> {
+    batches: BTreeMap<ShardId, VecDeque<(Batch, T, Instant)>>,
+    bytes: usize,
+}
+
+/// The input of a node's disk alarm.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskAlarm {
+    /// This node's disk is full.
+    pub is_full: bool,
+    /// This node's publishers must wait, because of this disk or those of other nodes.
+    pub blocks_publishers: bool,
+    /// The free space below which this node's disk is full.
+    pub limit: u64,
+}
+
+impl<T> Default for Waiting<T> {
+    fn default() -> Self {
+        Self {
+            batches: BTreeMap::new(),
+            bytes: 0,
+        }
+    }
+}
+
+/// Whether an entry has publishes or dead letters, rather than commands of the leader.
+pub(super) fn has_messages(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Normal
+        && Header::decode(&entry.data).is_ok_and(|it| it.kind == Kind::Numbered)
+}
+
+impl<M: Machine, T: Copy> Lane<M, T> {
+    #[must_use]
+    pub fn disk_alarm(&self, now: Instant) -> DiskAlarm {
+        let is_full = self.store.log.room_for_publishes().is_none();
+        let mut oldest = self.waiting.batches.values().filter_map(VecDeque::front);
+        let blocks_publishers = oldest
+            .any(|(.., since)| since.plus_millis(BLOCK_AFTER_MILLIS) <= now)
+            || self.waiting.bytes > self.options.unpaid_bytes_limit / BLOCK_AT_ONE_IN
+            || (1..self.queues.len()).all(|at| self.is_blocked(at));
+        DiskAlarm {
+            is_full,
+            blocks_publishers,
+            limit: self.store.log.full_below(),
+        }
+    }
+
+    /// Whether the leader of a logged queue shard accepts no publishes.
+    fn is_blocked(&self, at: usize) -> bool {
+        let is_full = self.store.log.room_for_publishes().is_none();
+        if !is_full && !self.disks.any_is_full() {
+            return false;
+        }
+        let (shard, leader) = (self.queues[at].shard(), self.queues[at].leader());
+        match leader.map(|(_, node)| node) {
+            Some(node) if node == self.options.node => {
+                is_full || self.store.blocked.contains(&shard)
+            }
+            // Without a leader's report the batch could not be stored now anyway.
+            node => {
+                let report = node.and_then(|node| self.disks.peers.get(&node));
+                report.is_none_or(|it| it.blocked.contains(&shard))
+            }
+        }
+    }
+
+    /// Takes a batch of this node. Returns false if it is refused.
+    #[must_use]
+    pub(super) fn propose(&mut self, shard: ShardId, batch: Batch, ticket: T, now: Now) -> bool {
+        if let Some(node) = self.other_host(shard) {
+            return self.propose_to_host(node, batch, ticket, now);
+        }
+        let at = queue_at(shard, &self.options);
+        let Some(at) = at.filter(|_| self.course == Course::Running) else {
+            return false;
+        };
+        let must_wait = !shard.is_unlogged()
+            && (self.waiting.batches.contains_key(&shard) || self.is_blocked(at))
+            && !M::makes_room(batch.payload())
+            && !batch.uses_reserve();
+        if !must_wait {
+            return self.push(at, batch, ticket, now);
+        }
+        if self.waiting.bytes > self.options.unpaid_bytes_limit {
+            return false;
+        }
+        self.waiting.bytes += batch.len();
+        let waiting = self.waiting.batches.entry(shard).or_default();
+        waiting.push_back((batch, ticket, now.mono));
+        true
+    }
+
+    fn push(&mut self, at: usize, batch: Batch, ticket: T, now: Now) -> bool {
+        let replica = &self.queues[at];
+        let shard = replica.shard();
+        // A leader on another node checks the disks itself.
+        let is_remote = replica
+            .leader()
+            .is_some_and(|(_, node)| node != self.options.node);
+        let is_admitted = shard.is_unlogged()
+            || is_remote
+            || (self.keeps_up_with(&batch) && self.admit_batch(at, batch.payload()));
+        self.touched.insert(shard);
+        is_admitted && self.queues[at].push(batch, ticket, now)
+    }
+
+    /// Sends waiting publishes to the shards that are no longer blocked. A lane that stops tries
+    /// the reserve for all of them.
+    pub(super) fn release_waiting(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
+        if self.waiting.batches.is_empty() {
+            return;
+        }
+        let mut all = std::mem::take(&mut self.waiting.batches);
+        all.retain(|shard, batches| {
+            let at = shard.0 as usize;
+            // A little at a time, because the disk may fill up again.
+            let window = self.options.segment_bytes as usize / 64;
+            while (self.course != Course::Running
+                || (!self.is_blocked(at) && self.queues[at].unanswered_bytes() <= window))
+                && let Some((batch, ticket, _)) = batches.pop_front()
+            {
+                self.waiting.bytes -= batch.len();
+                if !self.push(at, batch, ticket, now) {
+                    outputs.done.push((ticket, Outcome::Refused));
+                }
+            }
+            !batches.is_empty()
+        });
+        self.waiting.batches = all;
+    }
+
+    /// Whether the disk has written enough to take more.
+    fn keeps_up_with(&self, batch: &Batch) -> bool {
+        let pending = self.store.log.pending_bytes();
+        let limit = self.options.unpaid_bytes_limit as u64;
+        pending == 0 || pending + batch.len() as u64 <= limit
+    }
+
+    /// Whether another node's entry may enter the shard's log. If so, space is reserved for it.
+    pub(super) fn admit(&mut self, shard: ShardId, entry: &[u8]) -> bool {
+        let has_room = match queue_at(shard, &self.options) {
+            _ if shard.is_unlogged() => !self.scarce,
+            Some(at) => self.admit_batch(at, entry.get(HEADER_BYTES..).unwrap_or_default()),
+            None => self.store.log.admits(ReserveUse::Definitions, entry.len()),
+        };
+        self.course == Course::Running && has_room
+    }
+
+    /// Whether another node's publishes do not fit now. They should wait briefly, because the next
+    /// segment or another leader may take them.
+    pub(super) fn lacks_room_for(&self, shard: ShardId, entry: &[u8]) -> bool {
+        let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
+        self.store.blocked.contains(&shard)
+            && self.queues[shard.0 as usize].leads().is_some()
+            && !payload.is_empty()
+            && !M::makes_room(payload)
+            && !self.fits(shard.0 as usize, ReserveUse::LatePublishes, payload.len())
+    }
+
+    fn admit_batch(&mut self, at: usize, payload: &[u8]) -> bool {
+        let purpose = match M::makes_room(payload) {
+            true => ReserveUse::DeadLetters,
+            false => ReserveUse::LatePublishes,
+        };
+        if !self.fits(at, purpose, payload.len()) {
+            return false;
+        }
+        let is_blocked = self.store.blocked.contains(&self.queues[at].shard());
+        if is_blocked || purpose == ReserveUse::DeadLetters {
+            self.store.log.hold_room(payload.len());
+        }
+        if is_blocked {
+            // Until a voter's next report, the leaders on other nodes may take as much again.
+            let bytes = (payload.len() * self.nodes.len()) as u64;
+            for voter in &self.queues[at].consensus().members().voters {
+                if let Some(disk) = self.disks.peers.get_mut(&voter.node()) {
+                    disk.late_publishes = disk.late_publishes.saturating_sub(bytes);
+                    disk.dead_letters = disk.dead_letters.saturating_sub(bytes);
+                }
+            }
+        }
+        true
+    }
+
+    /// Whether a batch fits on this disk and on those of a majority of the shard's voters.
+    fn fits(&self, at: usize, purpose: ReserveUse, bytes: usize) -> bool {
+        let (log, consensus) = (&self.store.log, self.queues[at].consensus());
+        let own_segment = log.room_wanted(bytes);
+        let is_blocked = self.store.blocked.contains(&self.queues[at].shard());
+        let takes_it =
+            |voter: ReplicaId| {
+                let fits = self.disks.peers.get(&voter.node()).is_none_or(|disk| {
+                    match (disk.room, purpose) {
+                        (Some(room), _) => room >= own_segment,
+                        (None, ReserveUse::DeadLetters) => {
+                            disk.dead_letters > own_segment.max(bytes as u64)
+                        }
+                        (None, _) => disk.late_publishes > own_segment.max(bytes as u64),
+                    }
+                });
+                fits && (!is_blocked || self.is_current(consensus, voter))
+            };
+        let is_ordinary = !is_blocked && own_segment == 0;
+        log.admits(purpose, bytes) && (is_ordinary || consensus.members().are_decided_by(takes_it))
+    }
+
+    /// Whether a follower drops a leader's entries because its disk cannot take them. The leader
+    /// sends them again, and stays the leader as long as its heartbeats are answered.
+    pub(super) fn drops_entries(&mut self, shard: ShardId, message: &Message) -> bool {
+        let (log, entries) = (&self.store.log, message.entries());
+        if entries.is_empty() {
+            return false;
+        }
+        if log.pending_bytes() > PENDING_BYTES_MAX {
+            return true;
+        }
+        let bytes = entries.iter().map(|entry| entry.data.len()).sum();
+        let fits =
+            shard.is_rows() || log.has_room_for(bytes) || self.fits_reserve(shard, message, bytes);
+        if fits {
+            self.store.log.expect_entries(bytes);
+        }
+        !fits
+    }
+
+    fn fits_reserve(&self, shard: ShardId, message: &Message, bytes: usize) -> bool {
+        let entries = message.entries();
+        let purpose = match entries.iter().rfind(|entry| has_messages(entry)) {
+            Some(entry) if entry.index <= message.commit() => ReserveUse::LatePublishes,
+            _ if self.others_suffice(shard) => ReserveUse::Definitions,
+            None if entries[0].index > message.commit() => return true,
+            _ => ReserveUse::Uncommitted,
+        };
+        self.store.log.reserve_for(purpose) >= bytes as u64
+    }
+}

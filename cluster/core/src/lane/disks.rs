@@ -1,0 +1,197 @@
+//! Tracks which nodes have a full or slow disk, and what follows from that for each shard.
+//!
+//! A full disk is treated like a stopped node:
+//! - a shard accepts publishes while its leader and a majority of its voters have space. Otherwise
+//!   the shard is *blocked*, and publishes wait at their nodes ([`super::admission`]);
+//! - a leader sends no messages to a full follower unless it needs that follower for a majority.
+//!   The follower is *paused*: it keeps its reserve, votes, and catches up later.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{DiskStatus, Lane, queue_at};
+use crate::consensus::Consensus;
+use crate::ids::{Instant, NodeId, ReplicaId, ShardId};
+use crate::log::ReserveUse;
+use crate::machine::Machine;
+use crate::members::{self, DISK_REPORTS_SINCE};
+use crate::peer_message::{DiskReport, PeerMessage};
+
+/// How often an unchanged report is repeated, because messages between nodes can be lost.
+const REPORT_MILLIS: u64 = 1_000;
+/// A disk is slow if its syncs take this long, and this many times as long as those of the median
+/// of the other nodes. It stays slow until it is below half of either threshold.
+const SLOW_MICROS: u64 = 40_000;
+const SLOW_FACTOR: u64 = 4;
+
+/// The disks of this node and of the nodes that it is connected to.
+#[derive(Debug, Default)]
+pub(super) struct Disks {
+    pub(super) peers: BTreeMap<NodeId, DiskReport>,
+    /// The number of `peers` with a full disk.
+    full_peers: usize,
+    /// This node's last report.
+    own: DiskReport,
+    report_at: Instant,
+    /// Something has changed that should not wait for the next tick.
+    is_outdated: bool,
+}
+
+impl Disks {
+    pub(super) fn update(&mut self, node: NodeId, report: Option<DiskReport>) {
+        let was_full = self.is_full(node);
+        match report {
+            Some(report) => self.peers.insert(node, report),
+            None => self.peers.remove(&node),
+        };
+        self.full_peers = self.peers.values().filter(|it| it.room.is_none()).count();
+        self.is_outdated |= was_full != self.is_full(node);
+    }
+
+    /// Sends the report to all nodes at the next tick.
+    pub(super) fn report_again(&mut self) {
+        self.report_at = Instant(0);
+    }
+
+    /// Whether another node has a full disk.
+    pub(super) fn any_is_full(&self) -> bool {
+        self.full_peers > 0
+    }
+
+    pub(super) fn is_full(&self, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|it| it.room.is_none())
+    }
+
+    fn is_slow(&self, sync_micros: u64) -> bool {
+        let scaled = sync_micros * if self.own.is_slow { 2 } else { 1 };
+        if scaled < SLOW_MICROS || self.peers.is_empty() {
+            return false;
+        }
+        let mut others: Vec<u64> = self.peers.values().map(|it| it.sync_micros).collect();
+        others.sort_unstable();
+        scaled / SLOW_FACTOR >= others[(others.len() - 1) / 2]
+    }
+}
+
+impl<M: Machine, T: Copy> Lane<M, T> {
+    pub(super) fn cluster_version(&self) -> u32 {
+        members::version_in(self.rows[0].machine())
+    }
+
+    #[must_use]
+    pub fn disk_status(&self) -> DiskStatus {
+        DiskStatus {
+            room: self.store.log.room_for_publishes(),
+            live_bytes: self.store.log.status().live_bytes,
+            sync_micros: self.disks.own.sync_micros,
+            is_slow: self.disks.own.is_slow,
+        }
+    }
+
+    /// Whether a node should not lead shards, because its disk is full or slow.
+    pub(super) fn is_impaired(&self, node: NodeId) -> bool {
+        let own = (node == self.options.node).then_some(&self.disks.own);
+        let report = own.or_else(|| self.disks.peers.get(&node));
+        report.is_some_and(|it| it.room.is_none() || it.is_slow)
+    }
+
+    /// Takes the report of a cluster before version 3, which has only the space for publishes.
+    pub(super) fn take_old_report(&mut self, from: NodeId, room: Option<u64>) {
+        let shards = (1..=self.options.shards).filter(|_| room.is_none());
+        let report = DiskReport {
+            room,
+            dead_letters: u64::MAX,
+            sync_micros: u64::MAX,
+            blocked: shards.map(ShardId).collect(),
+            ..DiskReport::default()
+        };
+        self.disks.update(from, Some(report));
+    }
+
+    /// Whether a voter is connected and stores the entries that it is sent.
+    pub(super) fn is_current(&self, consensus: &Consensus, voter: ReplicaId) -> bool {
+        voter == consensus.replica()
+            || (self.nodes.contains(&voter.node()) && consensus.keeps_up(voter))
+    }
+
+    /// Whether the other voters of a queue shard are a majority with disk space.
+    pub(super) fn others_suffice(&self, shard: ShardId) -> bool {
+        let Some(at) = queue_at(shard, &self.options) else {
+            return false;
+        };
+        let members = self.queues[at].consensus().members();
+        let has_space =
+            |it: ReplicaId| self.nodes.contains(&it.node()) && !self.disks.is_full(it.node());
+        !members.votes(self.queues[at].id()) || members.are_decided_by(has_space)
+    }
+
+    /// Reacts to a disk that has just filled up or has space again.
+    pub(super) fn review_disks_if_changed(&mut self, now: Instant) {
+        let has_room = self.store.log.room_for_publishes().is_some();
+        if self.disks.is_outdated || has_room != self.disks.own.room.is_some() {
+            self.review_disks(now);
+        }
+    }
+
+    /// Decides which shards are blocked and which followers are paused, and reports to the others.
+    pub(super) fn review_disks(&mut self, now: Instant) {
+        self.disks.is_outdated = false;
+        let is_full = self.store.log.room_for_publishes().is_none();
+        let (mut blocked, mut paused) = (BTreeSet::new(), BTreeSet::new());
+        let affected = if is_full || self.disks.any_is_full() {
+            &self.queues[1..]
+        } else {
+            &[]
+        };
+        for replica in affected.iter().filter(|it| it.is_here()) {
+            let (shard, consensus) = (replica.shard(), replica.consensus());
+            let members = consensus.members();
+            let is_current = |it| self.is_current(consensus, it);
+            let lacks_space = |it: ReplicaId| self.disks.is_full(it.node());
+            let full = || members.all().filter(|it| lacks_space(*it));
+            let has_spare = members.are_decided_by(|it| is_current(it) && !lacks_space(it));
+            if is_full || (!has_spare && full().any(|it| members.votes(it))) {
+                blocked.insert(shard);
+            }
+            let has_majority = members.are_decided_by(is_current);
+            let is_spare = |it: &ReplicaId| {
+                has_spare || !members.votes(*it) || (has_majority && !is_current(*it))
+            };
+            paused.extend(full().filter(is_spare).map(|it| (shard, it.node())));
+        }
+        (self.store.blocked, self.store.paused) = (blocked, paused);
+        self.report_disk(now);
+    }
+
+    fn report_disk(&mut self, now: Instant) {
+        let (log, before) = (&self.store.log, &self.disks.own);
+        let (room, sync_micros) = (log.room_for_publishes(), log.typical_sync_micros(now));
+        let reserve = |purpose| room.map_or_else(|| log.reserve_for(purpose), |_| 0);
+        let report = DiskReport {
+            room,
+            late_publishes: reserve(ReserveUse::LatePublishes),
+            dead_letters: reserve(ReserveUse::DeadLetters),
+            sync_micros,
+            is_slow: self.disks.is_slow(sync_micros),
+            blocked: self.store.blocked.clone(),
+        };
+        let essentials = |it: &DiskReport| (it.room.is_some(), it.is_slow, it.dead_letters);
+        let is_news = essentials(&report) != essentials(before) || report.blocked != before.blocked;
+        if is_news || self.disks.report_at <= now {
+            self.disks.report_at = now.plus_millis(REPORT_MILLIS);
+            let message = match self.cluster_version() >= DISK_REPORTS_SINCE {
+                true => PeerMessage::Disk(report.clone()),
+                false => PeerMessage::Room { bytes: room },
+            };
+            for node in &self.nodes {
+                if is_news || room.is_none() {
+                    self.store.mail.send(*node, ShardId::DEFINITIONS, &message);
+                } else {
+                    self.store
+                        .mail
+                        .send_with_idle_beat(*node, ShardId::DEFINITIONS, &message);
+                }
+            }
+        }
+        self.disks.own = report;
+    }
+}

@@ -1,0 +1,369 @@
+//! The phases of installing a peer's checkpoint into one replica.
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use super::CatchUp;
+use super::bodies::{Comparison, Fetched, Missing, repoint};
+use crate::batch::Outcome;
+use crate::ids::{Index, Instant, Now, SegmentId};
+use crate::lane::background::HEAD_PART;
+use crate::lane::offers::Offered;
+use crate::log::checkpoint_file::{MACHINE_PART, Reader, Step};
+use crate::log::{Log, Position, Relocation};
+use crate::machine::{Machine, Malformed};
+use crate::peer_message::{About, Transfer, packing};
+use crate::replica::{Head, Replica, State};
+
+/// A request without a response is repeated after this time.
+const ASK_AGAIN_MILLIS: u64 = 1_000;
+/// After this time without a response, another sender's offer is preferred.
+const PATIENT_MILLIS: u64 = 2_000;
+/// After this time without a response, the install is abandoned.
+const SILENCE_MILLIS_MAX: u64 = 10_000;
+/// How long a sender is asked to keep its entries while the new state is being saved.
+const SAVING_MILLIS_MAX: u64 = 30_000;
+/// No more bodies are requested while this many bytes wait for the disk.
+const PENDING_BYTES_MAX: u64 = 4 << 20;
+
+/// An install in progress.
+pub(in crate::lane) struct Install<M> {
+    /// The offer that requests refer to. Bodies may come from a later offer than the checkpoint.
+    pub(super) source: Offered,
+    /// The last entry of the new state.
+    pub(super) index: Index,
+    /// The last entry of the old state, from the moment that the states are compared.
+    base: Option<Index>,
+    /// [`Log::adopted_losses`] when it began.
+    losses: u64,
+    state: State<M>,
+    head: Option<Head>,
+    pub(super) phase: Phase,
+    fetched: Fetched,
+    asked: Instant,
+    heard: Instant,
+    /// A request is in flight.
+    waits: bool,
+    rate: Rate,
+}
+
+pub(super) enum Phase {
+    Checkpoint {
+        reader: Box<Reader>,
+        rest: BytesMut,
+    },
+    Comparing(Option<Comparison>),
+    Bodies(Missing),
+    /// All bodies have arrived, and must reach the disk.
+    Syncing(Position),
+    /// The replica has the new state, and writes its own checkpoint.
+    Saving {
+        begun: bool,
+    },
+}
+
+/// The result of one step.
+pub(super) enum Verdict {
+    Continue,
+    /// The new state is complete and can replace the old one.
+    Complete,
+    Abandon,
+    /// The missing bodies, of this many bytes, do not fit on the disk.
+    NoSpace(u64),
+}
+
+/// Bytes a second that may come in.
+struct Rate {
+    bytes_per_second: u64,
+    free_at: Instant,
+}
+
+impl Rate {
+    fn spend(&mut self, bytes: u64, now: Instant) {
+        let micros = bytes * 1_000_000 / self.bytes_per_second.max(1);
+        self.free_at = Instant(self.free_at.max(now).0 + micros);
+    }
+}
+
+impl<M: Machine> Install<M> {
+    pub(super) fn new(offer: &Offered, state: State<M>, bytes_per_second: u64, log: &Log) -> Self {
+        Self {
+            source: *offer,
+            index: offer.index,
+            base: None,
+            losses: log.adopted_losses(),
+            state,
+            head: None,
+            phase: Phase::Checkpoint {
+                reader: Box::new(Reader::new(offer.number)),
+                rest: BytesMut::new(),
+            },
+            fetched: Fetched::default(),
+            asked: Instant(0),
+            heard: offer.now,
+            waits: false,
+            rate: Rate {
+                bytes_per_second,
+                free_at: Instant(0),
+            },
+        }
+    }
+
+    /// Handles a response of the sender.
+    pub(super) fn take(
+        &mut self,
+        transfer: Transfer,
+        log: &mut Log,
+        now: Instant,
+    ) -> Result<(), Malformed> {
+        let source = self.source;
+        if (transfer.replica, transfer.index) != (source.replica, source.index) {
+            return Ok(());
+        }
+        match (transfer.about, &mut self.phase) {
+            (
+                About::Chunk {
+                    offset,
+                    mut bytes,
+                    is_packed,
+                },
+                _,
+            ) if transfer.number == source.number => {
+                self.rate.spend(bytes.len() as u64, now);
+                if is_packed {
+                    bytes = packing::unpack(&bytes).map_err(unlike)?;
+                }
+                return self.take_chunk(offset, &bytes, now);
+            }
+            (About::Bodies { first, bodies }, Phase::Bodies(missing))
+                if missing.first() == Some(first) =>
+            {
+                (self.heard, self.waits) = (now, false);
+                let (before, machine) = (self.fetched.bytes, self.state.machine_mut());
+                missing.store(bodies, machine, (log, source.shard), &mut self.fetched);
+                self.rate.spend(self.fetched.bytes - before, now);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn take_chunk(&mut self, at: u64, bytes: &Bytes, now: Instant) -> Result<(), Malformed> {
+        let Phase::Checkpoint { reader, rest, .. } = &mut self.phase else {
+            return Ok(());
+        };
+        if reader.offset() + rest.len() as u64 != at || bytes.is_empty() {
+            return Ok(());
+        }
+        self.heard = now;
+        self.waits = false;
+        rest.extend_from_slice(bytes);
+        loop {
+            let before = reader.offset();
+            let step = reader
+                .step(&rest[..])
+                .map_err(|_| unlike("it is damaged"))?;
+            match step {
+                Step::Need(_) => return Ok(()),
+                Step::Header(header) => {
+                    if (header.shard, header.index) != (self.source.shard, self.index) {
+                        return Err(unlike("it is of another shard or entry"));
+                    }
+                }
+                Step::Part { kind, bytes } if kind == HEAD_PART => {
+                    let head = Head::decode(bytes)?;
+                    if (head.shard, head.applied.0) != (self.source.shard, self.index) {
+                        return Err(unlike("its head is of another shard or entry"));
+                    }
+                    self.head = Some(head);
+                }
+                Step::Part { kind, bytes } if kind == MACHINE_PART => {
+                    self.state.machine_mut().restore(bytes)?;
+                }
+                Step::Part { .. } => return Err(unlike("it has a part of unknown kind")),
+                Step::End => return self.whole(),
+            }
+            rest.advance((reader.offset() - before) as usize);
+        }
+    }
+
+    /// The whole checkpoint has arrived.
+    fn whole(&mut self) -> Result<(), Malformed> {
+        let head = self.head.clone().ok_or_else(|| unlike("it has no head"))?;
+        self.state.restore(head);
+        self.state.machine_mut().restored()?;
+        self.phase = Phase::Comparing(None);
+        Ok(())
+    }
+
+    /// Decides whether the install continues in spite of another offer. Any later state of the
+    /// shard has the same bodies, so a new leader or checkpoint does not restart a long transfer.
+    pub(super) fn survives(&mut self, offer: &Offered) -> bool {
+        let source = self.source;
+        let is_silent = self.waits && self.heard.plus_millis(PATIENT_MILLIS) <= offer.now;
+        let is_deserted = is_silent && source.from != offer.from;
+        if source.shard != offer.shard || offer.index < self.index {
+            // Fetched bodies are worth waiting for the shard's next leader.
+            return !is_deserted || self.fetched.bytes > 0;
+        }
+        if matches!(self.phase, Phase::Checkpoint { .. }) {
+            return (source.from, source.number) == (offer.from, offer.number);
+        }
+        if offer.index > source.index || is_deserted {
+            (self.source, self.waits) = (*offer, false);
+        }
+        true
+    }
+
+    /// Does a bounded amount of work. `may_use_reserve`: the shard needs this replica for a
+    /// majority.
+    pub(super) fn step<T: Copy>(
+        &mut self,
+        replica: &mut Replica<M, T>,
+        log: &mut Log,
+        may_use_reserve: bool,
+        now: Instant,
+    ) -> Verdict {
+        if matches!(self.phase, Phase::Saving { .. }) {
+            return Verdict::Continue;
+        }
+        let (applied, _) = replica.applied();
+        // Entries that the old state applies may release bodies that the new state shares.
+        let follows_log = applied >= self.index || self.base.is_some_and(|base| base != applied);
+        let is_silent = self.waits && self.heard.plus_millis(SILENCE_MILLIS_MAX) <= now;
+        if follows_log || is_silent || self.losses != log.adopted_losses() {
+            return Verdict::Abandon;
+        }
+        let mut has_begun = true;
+        if let Phase::Comparing(comparison) = &mut self.phase {
+            self.base = Some(applied);
+            let (old, new) = (replica.machine_mut(), self.state.machine_mut());
+            let comparison = comparison.get_or_insert_with(|| Comparison::new(old, new));
+            if let Some(missing) = comparison.step(old, new, &mut log.bodies(self.source.shard)) {
+                (self.phase, has_begun) = (Phase::Bodies(missing), false);
+            }
+        }
+        if let Phase::Bodies(missing) = &self.phase {
+            if missing.disk_bytes() > log.room_for_catch_up(may_use_reserve || has_begun) {
+                return Verdict::NoSpace(self.fetched.bytes + missing.bytes());
+            }
+            if missing.first().is_none() {
+                self.phase = Phase::Syncing(log.adopted_tail());
+            }
+        }
+        match self.phase {
+            Phase::Syncing(end) if log.adopted_pending() == 0 || end <= log.adopted_durable() => {
+                Verdict::Complete
+            }
+            _ => Verdict::Continue,
+        }
+    }
+
+    /// Follows a body of the old state that compaction has moved. Returns false if the comparison
+    /// is no longer valid, because a missing body was repaired.
+    pub(super) fn relocate(&mut self, moved: &Relocation) -> bool {
+        if moved.shard != self.source.shard || self.base.is_none() {
+            return true;
+        }
+        repoint(
+            self.state.machine_mut(),
+            (moved.key, moved.id),
+            moved.from,
+            moved.to,
+        );
+        moved.from.segment != SegmentId::NOWHERE
+    }
+
+    /// The request to send now, if any.
+    pub(super) fn request(&mut self, log: &Log, now: Instant) -> Option<About> {
+        let again = self.asked.plus_millis(ASK_AGAIN_MILLIS) <= now;
+        if (self.waits && !again) || now < self.rate.free_at {
+            return None;
+        }
+        let about = match &self.phase {
+            Phase::Checkpoint { reader, rest } => About::Pull {
+                offset: reader.offset() + rest.len() as u64,
+            },
+            Phase::Bodies(missing) if log.adopted_pending() < PENDING_BYTES_MAX => {
+                About::PullBodies(missing.request())
+            }
+            _ => return None,
+        };
+        self.asked = now;
+        if !std::mem::replace(&mut self.waits, true) {
+            self.heard = now;
+        }
+        Some(about)
+    }
+
+    /// Whether the install works on this offer without needing anything from the sender.
+    pub(super) fn works_locally(&self, offer: &Offered) -> bool {
+        let source = &self.source;
+        !matches!(self.phase, Phase::Checkpoint { .. } | Phase::Bodies(_))
+            && (source.shard, source.from, source.index) == (offer.shard, offer.from, offer.index)
+            && offer.now < self.heard.plus_millis(SAVING_MILLIS_MAX)
+    }
+
+    /// When the install needs a step. A completion of the disk causes a step anyway.
+    pub(super) fn deadline(&self, log: &Log) -> Option<Instant> {
+        match self.phase {
+            Phase::Comparing(_) => Some(Instant(0)),
+            Phase::Syncing(_) | Phase::Saving { .. } => None,
+            Phase::Bodies(_) if log.adopted_pending() >= PENDING_BYTES_MAX => None,
+            _ if self.waits => Some(
+                self.asked
+                    .plus_millis(ASK_AGAIN_MILLIS)
+                    .max(self.rate.free_at),
+            ),
+            _ => Some(self.rate.free_at),
+        }
+    }
+
+    pub(super) fn progress(&self) -> CatchUp {
+        let checkpoint = self.source.bytes;
+        let (done_bytes, left) = match &self.phase {
+            Phase::Checkpoint { reader, .. } => {
+                (reader.offset(), checkpoint.saturating_sub(reader.offset()))
+            }
+            Phase::Bodies(missing) => (checkpoint + self.fetched.bytes, missing.bytes()),
+            _ => (checkpoint + self.fetched.bytes, 0),
+        };
+        CatchUp {
+            done_bytes,
+            total_bytes: done_bytes + left,
+            waits_for_space: false,
+        }
+    }
+
+    /// Gives the new state, and all references, to the replica.
+    pub(super) fn replace<T: Copy>(
+        &mut self,
+        replica: &mut Replica<M, T>,
+        log: &mut Log,
+        now: Now,
+        settled: &mut Vec<(T, Outcome)>,
+    ) {
+        let state = std::mem::replace(&mut self.state, replica.blank_state());
+        let members = self.head.take().map(|head| head.members);
+        replica.install(state, members.unwrap_or_default(), now, settled);
+        if log.checkpoint_shard() == Some(self.source.shard) {
+            // It is a checkpoint of the old state.
+            log.checkpoint_abort();
+        }
+        (self.base, self.phase) = (None, Phase::Saving { begun: false });
+    }
+
+    /// Releases the fetched bodies, unless the replica has taken them over.
+    pub(super) fn abandon(self, log: &mut Log) {
+        if !matches!(self.phase, Phase::Saving { .. }) {
+            self.fetched.release(&mut log.bodies(self.source.shard));
+        }
+    }
+}
+
+fn unlike(cause: &'static str) -> Malformed {
+    Malformed {
+        what: "checkpoint of a peer",
+        at: 0,
+        cause,
+    }
+}

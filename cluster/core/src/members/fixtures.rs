@@ -1,0 +1,41 @@
+//! Cluster rows for tests.
+
+use bytes::Bytes;
+
+use super::{Authority, Cluster, Founding, Node, NodeState};
+use crate::ids::{NodeId, Time};
+use crate::rows::Transaction;
+
+pub(crate) fn node(number: u64) -> Node {
+    Node {
+        name: number.to_string(),
+        zone: String::new(),
+        addresses: Vec::new(),
+        amqp: Vec::new(),
+        http: Vec::new(),
+        state: NodeState::Active,
+        joined: Time(0),
+        key: Bytes::copy_from_slice(&number.to_le_bytes()),
+    }
+}
+
+/// The rows of a cluster that node 1 has bootstrapped.
+pub(crate) fn founding_rows(version: u32, shards: u32) -> Transaction {
+    let founding = Founding {
+        cluster: Cluster {
+            id: 1,
+            version,
+            name: String::new(),
+            shards,
+            founded: Time(0),
+        },
+        authority: Authority {
+            certificate: Bytes::new(),
+            key: Bytes::new(),
+            former: None,
+        },
+        first: NodeId(1),
+        node: node(1),
+    };
+    founding.transaction()
+}

@@ -1,0 +1,117 @@
+//! Placement and status with shard sizes, free disk space and lagging replicas.
+
+use crate::consensus::Members;
+use crate::ids::{Index, NodeId, ShardId, Term, Time};
+use crate::lane::{CatchUp, DiskStatus, ShardHealth, ShardStatus, founding};
+use crate::members::{Directory, Replicas, Versioned, fixtures};
+use crate::placement::driver::{Report, Reports};
+use crate::placement::{Hold, Known, Options, cluster, layout, needs_node, problems, quorum_risk};
+use crate::rows::Version;
+
+const MIB: u64 = 1 << 20;
+
+/// Nodes 1 to 3 have three shards of 100 MiB, which node 1 leads. Node 4 has only this free space.
+fn four_nodes(room: Option<u64>) -> (Directory, Reports) {
+    let (mut directory, mut reports, version) = (Directory::default(), Reports::new(), Version(1));
+    let voters = |shard| Vec::from([1, 2, 3].map(|node| founding(shard, NodeId(node))));
+    let shards = [1, 2, 3].map(ShardId);
+    for shard in shards {
+        let value = Replicas {
+            voters: voters(shard),
+            ..Replicas::default()
+        };
+        directory
+            .replicas
+            .insert(shard, Versioned { value, version });
+    }
+    for node in (1..=4).map(NodeId) {
+        let value = fixtures::node(node.0);
+        directory.nodes.insert(node, Versioned { value, version });
+        let replicas = shards.map(|shard| ShardStatus {
+            shard,
+            replica: Some(founding(shard, node)),
+            leader: Some((Term(1), NodeId(1))),
+            members: Members {
+                voters: voters(shard),
+                ..Members::default()
+            },
+            applied: (Index(9), Term(1)),
+            committed: Index(9),
+            last: (Index(9), Term(1)),
+            matched: voters(shard).into_iter().map(|it| (it, Index(9))).collect(),
+            health: ShardHealth {
+                bytes: 100 * MIB,
+                ..ShardHealth::default()
+            },
+        });
+        let (replicas, room, live_bytes) = match node.0 {
+            4 => (Vec::new(), room, 0),
+            _ => (replicas.into(), Some(MIB), 300 * MIB),
+        };
+        let disk = Some(DiskStatus {
+            room,
+            live_bytes,
+            ..DiskStatus::default()
+        });
+        reports.insert(
+            node,
+            Ok(Report {
+                version: 3,
+                replicas,
+                disk,
+            }),
+        );
+    }
+    (directory, reports)
+}
+
+#[test]
+fn a_lost_node_is_replaced_only_as_far_as_the_disks_have_space() {
+    for (room, moves) in [(None, 0), (Some(110), 0), (Some(300), 2), (Some(400), 3)] {
+        let (directory, mut reports) = four_nodes(room.map(|it| it * MIB));
+        reports.insert(NodeId(3), Err(String::new()));
+        let options = Options::default();
+        let now = Time(options.replace_after_millis);
+        let plan = layout(
+            &cluster(&directory, &Known::of_reports(&reports), &options, now),
+            &options,
+            now,
+        );
+        let held = plan.held.iter().filter(|it| it.1 == Hold::NoDiskSpace);
+        assert_eq!((plan.moves.len(), held.count()), (moves, 3 - moves));
+        let kind = problems(&directory, &reports, &options)[0].kind;
+        assert_eq!(kind == "no-space-for-replica", moves < 3);
+    }
+}
+
+#[test]
+fn balancing_does_not_fill_a_small_disk() {
+    for (room, moves) in [(110, 0), (200, 1), (1000, 2)] {
+        let ((directory, reports), options) = (four_nodes(Some(room * MIB)), Options::default());
+        let cluster = cluster(&directory, &Known::of_reports(&reports), &options, Time(0));
+        assert_eq!(layout(&cluster, &options, Time(0)).moves.len(), moves);
+    }
+}
+
+#[test]
+fn a_lagging_replica_is_named_and_does_not_count_towards_a_majority() {
+    let ((directory, mut reports), options) = (four_nodes(Some(MIB)), Options::default());
+    assert_eq!(problems(&directory, &reports, &options), []);
+    for report in reports.values_mut().flatten().take(3) {
+        let health = &mut report.replicas[0].health;
+        health.lagging = vec![founding(ShardId(1), NodeId(3))];
+        health.catch_up = Some(CatchUp {
+            done_bytes: MIB,
+            total_bytes: 5 * MIB,
+            waits_for_space: false,
+        });
+    }
+    let cluster = cluster(&directory, &Known::of_reports(&reports), &options, Time(0));
+    assert_eq!(needs_node(&cluster, NodeId(2)), [ShardId(1)]);
+    assert_eq!(quorum_risk(&cluster, &[NodeId(2)]), [ShardId(1)]);
+    assert_eq!(needs_node(&cluster, NodeId(3)), []);
+    assert_eq!(
+        problems(&directory, &reports, &options)[0].text,
+        "node 3 (3): lags behind in shard 1; shard 1 has copied 1 of 5 MiB"
+    );
+}

@@ -1,0 +1,56 @@
+//! The state of shards and disks as a lane reports it, for operators and for placement.
+
+use crate::consensus::Members;
+use crate::ids::{Index, NodeId, ReplicaId, ShardId, Term};
+
+/// A shard as this node knows it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ShardStatus {
+    pub shard: ShardId,
+    /// This node's replica, if it has one.
+    pub replica: Option<ReplicaId>,
+    pub leader: Option<(Term, NodeId)>,
+    pub members: Members,
+    pub applied: (Index, Term),
+    pub committed: Index,
+    /// Where its log ends.
+    pub last: (Index, Term),
+    /// How far the others have the log; empty unless this node leads.
+    pub matched: Vec<(ReplicaId, Index)>,
+    pub health: ShardHealth,
+}
+
+/// A shard's size, lag and disk problems.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ShardHealth {
+    /// Members that are more than about a second behind; empty unless this node is the leader.
+    pub lagging: Vec<ReplicaId>,
+    /// Members whose disk is full or slow.
+    pub impaired: Vec<ReplicaId>,
+    /// This node is the leader, and publishes wait for disk space.
+    pub is_blocked: bool,
+    /// Bytes of live messages. A body counts once for each queue that has it.
+    pub bytes: u64,
+    /// Set while this node's replica catches up from a checkpoint.
+    pub catch_up: Option<CatchUp>,
+}
+
+/// The progress of a replica that catches up from a checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CatchUp {
+    pub done_bytes: u64,
+    /// Includes the missing bodies once the checkpoint has arrived.
+    pub total_bytes: u64,
+    pub waits_for_space: bool,
+}
+
+/// The state of a node's disk, for status and placement.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskStatus {
+    /// Bytes left for publishes. `None` means that the disk is full.
+    pub room: Option<u64>,
+    /// Bytes of the messages that the node's replicas hold.
+    pub live_bytes: u64,
+    pub sync_micros: u64,
+    pub is_slow: bool,
+}

@@ -1,0 +1,126 @@
+//! Converts a node's report about its replicas and its disk to and from the gRPC form.
+
+use bytes::{Buf, Bytes};
+use warren_cluster_core::consensus::Members;
+use warren_cluster_core::ids::{Index, NodeId, ReplicaId, ShardId, Term};
+use warren_cluster_core::lane::{CatchUp, DiskStatus, ShardHealth, ShardStatus};
+use warren_cluster_core::placement::driver::Report;
+
+use crate::proto::node_v1 as proto;
+
+/// A leader before version 3 reports no lag. Its followers may lack this many entries.
+const OLD_LAG_ENTRIES: u64 = 16;
+
+pub(crate) fn described(status: &ShardStatus) -> Option<proto::Replica> {
+    let (term, leader) = status.leader.unwrap_or((Term(0), NodeId(0)));
+    let mut members = Vec::new();
+    status.members.encode(&mut members);
+    let matched = status.matched.iter().map(|(id, index)| proto::Matched {
+        replica: id.0,
+        index: index.0,
+    });
+    Some(proto::Replica {
+        shard: status.shard.0,
+        replica: status.replica?.0,
+        term: term.0,
+        leader: leader.0,
+        members: members.into(),
+        applied: status.applied.0.0,
+        applied_term: status.applied.1.0,
+        committed: status.committed.0,
+        last: status.last.0.0,
+        last_term: status.last.1.0,
+        matched: matched.collect(),
+        health: Some(described_health(&status.health)),
+    })
+}
+
+fn described_health(health: &ShardHealth) -> proto::Health {
+    proto::Health {
+        lagging: health.lagging.iter().map(|id| id.0).collect(),
+        impaired: health.impaired.iter().map(|id| id.0).collect(),
+        blocked: health.is_blocked,
+        bytes: health.bytes,
+        catch_up: health.catch_up.map(|it| proto::CatchUp {
+            done_bytes: it.done_bytes,
+            total_bytes: it.total_bytes,
+            waits_for_space: it.waits_for_space,
+        }),
+    }
+}
+
+pub(crate) fn described_disk(disk: DiskStatus) -> proto::Disk {
+    proto::Disk {
+        room: disk.room,
+        live_bytes: disk.live_bytes,
+        sync_micros: disk.sync_micros,
+        slow: disk.is_slow,
+    }
+}
+
+fn health_of(replica: &proto::Replica) -> ShardHealth {
+    let Some(health) = &replica.health else {
+        let enough = replica.committed.saturating_sub(OLD_LAG_ENTRIES);
+        let lagging = replica
+            .matched
+            .iter()
+            .filter(|it| it.replica != replica.replica && it.index < enough);
+        return ShardHealth {
+            lagging: lagging.map(|it| ReplicaId(it.replica)).collect(),
+            ..ShardHealth::default()
+        };
+    };
+    ShardHealth {
+        lagging: health.lagging.iter().copied().map(ReplicaId).collect(),
+        impaired: health.impaired.iter().copied().map(ReplicaId).collect(),
+        is_blocked: health.blocked,
+        bytes: health.bytes,
+        catch_up: health.catch_up.map(|it| CatchUp {
+            done_bytes: it.done_bytes,
+            total_bytes: it.total_bytes,
+            waits_for_space: it.waits_for_space,
+        }),
+    }
+}
+
+pub(crate) fn report_of(
+    node: NodeId,
+    response: proto::DescribeResponse,
+) -> Result<Report, &'static str> {
+    let replicas = response.replicas.into_iter().map(|replica| {
+        let id = ReplicaId(replica.replica);
+        if id.node() != node {
+            return Err("a replica of another node");
+        }
+        let health = health_of(&replica);
+        let mut rest: Bytes = replica.members;
+        let members = Members::decode(&mut rest)?;
+        if rest.has_remaining() {
+            return Err("bytes are left over");
+        }
+        let leader = (replica.leader != 0).then_some(NodeId(replica.leader));
+        let matched = replica.matched.iter();
+        let matched = matched.map(|it| (ReplicaId(it.replica), Index(it.index)));
+        Ok(ShardStatus {
+            shard: ShardId(replica.shard),
+            replica: Some(id),
+            leader: leader.map(|leader| (Term(replica.term), leader)),
+            members,
+            applied: (Index(replica.applied), Term(replica.applied_term)),
+            committed: Index(replica.committed),
+            last: (Index(replica.last), Term(replica.last_term)),
+            matched: matched.collect(),
+            health,
+        })
+    });
+    Ok(Report {
+        version: response.version,
+        disk: response.disk.map(|it| DiskStatus {
+            room: it.room,
+            live_bytes: it.live_bytes,
+            sync_micros: it.sync_micros,
+            is_slow: it.slow,
+        }),
+        replicas: replicas.collect::<Result<_, _>>()?,
+    })
+}
