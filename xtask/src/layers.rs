@@ -78,9 +78,15 @@ const LAYERS: &[Layer] = &[
         banned: IMPURE,
     },
     Layer {
+        package: "warren-platform",
+        folder: "cluster/platform",
+        ours: &[],
+        banned: &["anyhow"],
+    },
+    Layer {
         package: "warren-cluster",
         folder: "cluster/node",
-        ours: &["warren-cluster-core"],
+        ours: &["warren-cluster-core", "warren-platform"],
         banned: &["anyhow", "axum", "clap", "lapin", "raft"],
     },
     Layer {
@@ -98,13 +104,14 @@ const LAYERS: &[Layer] = &[
             "warren-cluster",
             "warren-broker-core",
             "warren-perf",
+            "warren-platform",
         ],
         banned: &["lapin", "prometheus", "raft", "rcgen", "sled"],
     },
     Layer {
         package: "warren-perf",
         folder: "broker/perf",
-        ours: &["warren-protocol"],
+        ours: &["warren-platform", "warren-protocol"],
         banned: &["lapin", "raft", "sled", "tonic"],
     },
     Layer {

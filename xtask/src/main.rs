@@ -13,6 +13,7 @@ mod docker;
 mod features;
 mod layers;
 mod measure;
+mod platforms;
 mod released;
 mod run;
 mod sim;
@@ -36,6 +37,7 @@ cargo xtask TASK
   features [--check]    unifies the features of dependencies; run it after changing a dependency
   contracts             fails when a proto file or docs/openapi.json breaks what was published
       --publish         then takes what there is for published (xtask/published.txt)
+  platforms             type-checks the broker for macOS, musl and aarch64 (needs zig)
   deny                  checks dependencies: known faults, licences, sources (deny.toml)
   docker                lints docker/, and checks the command line of each service with `warren`
   sim                   runs the simulator
@@ -83,6 +85,7 @@ fn task(arguments: &mut Arguments) -> Result<()> {
         "features" => arguments.finish().and_then(|()| features::write()),
         "ci" => arguments.finish().and_then(|()| ci::gate()),
         "ci-long" => arguments.finish().and_then(|()| ci::long()),
+        "platforms" => arguments.finish().and_then(|()| platforms::run()),
         "deny" => arguments.finish().and_then(|()| deny::run()),
         "docker" => arguments.finish().and_then(|()| docker::run()),
         "tidy" => arguments.finish().and_then(|()| tidy::run()),

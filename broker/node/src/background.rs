@@ -12,6 +12,7 @@ use std::sync::LazyLock;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
+pub(crate) use warren_platform::Priority as Class;
 
 pub(crate) use self::migration::{continue_on, migrating};
 pub(crate) use self::yielding::{yield_point, yielding};
@@ -25,23 +26,14 @@ thread_local! {
     static CLASS: Cell<Option<Class>> = const { Cell::new(None) };
 }
 
-/// Linux's classes of threads.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Class {
-    Batch,
-    /// A core that nobody wants, and that still counts as free for threads that wake. On a busy
-    /// machine work takes hundreds of times as long: it must be short, and hold locks for moments
-    /// only. Who waits for one leaves its own core to it.
-    Idle,
-}
-
 fn pool(name: &str, class: Class) -> Option<Runtime> {
     let mut builder = Builder::new_current_thread();
     builder.thread_name(name).on_thread_start(move || {
         CLASS.set(Some(class));
-        give_way(class);
+        warren_platform::lower_priority(class);
     });
     // Idle threads take little, and are to keep away from locks.
+    #[cfg(target_env = "gnu")]
     if matches!(class, Class::Batch) {
         builder.on_thread_stop(crate::allocator::leave_heap);
     }
@@ -112,33 +104,6 @@ impl<T: Send> Drop for Freed<T> {
         }
     }
 }
-
-/// A slice that is longer than the usual 3 ms lets a thread that wakes take the processor at once
-/// (Linux 6.12); earlier kernels go by the nice value alone. It is little longer, as a yield may
-/// forfeit all of it. Where neither is allowed the thread stays as it is.
-#[cfg(target_os = "linux")]
-fn give_way(class: Class) {
-    const NICE: i32 = 10;
-    const SLICE_NANOS: u64 = 4_000_000;
-    let attributes = libc::sched_attr {
-        size: size_of::<libc::sched_attr>() as u32,
-        sched_policy: match class {
-            Class::Batch => libc::SCHED_BATCH as u32,
-            Class::Idle => libc::SCHED_IDLE as u32,
-        },
-        sched_flags: 0,
-        sched_nice: NICE,
-        sched_priority: 0,
-        sched_runtime: SLICE_NANOS,
-        sched_deadline: 0,
-        sched_period: 0,
-    };
-    // SAFETY: the call reads `size` bytes of `attributes`, and changes the calling thread alone.
-    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
-}
-
-#[cfg(not(target_os = "linux"))]
-fn give_way(_: Class) {}
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {

@@ -67,7 +67,7 @@ struct Report {
 /// # Errors
 /// When it cannot begin.
 pub(super) fn run(arguments: &Arguments) -> Result<i32> {
-    super::system::raise_descriptor_limit();
+    warren_platform::raise_descriptor_limit();
     let clock = Clock::start();
     let schedule = |rate| Schedule::new(clock.now(), rate, 0, 1);
     let exchange = arguments.bind.as_deref().unwrap_or_default();

@@ -120,7 +120,7 @@ impl Sources {
 /// # Errors
 /// When it cannot begin.
 pub(super) fn run(arguments: &Arguments) -> Result<i32> {
-    let limit = super::system::raise_descriptor_limit();
+    let limit = warren_platform::raise_descriptor_limit();
     if limit < u64::from(arguments.connections) + 50 {
         bail!("this process may open {limit} descriptors only");
     }

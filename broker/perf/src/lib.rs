@@ -27,7 +27,6 @@ mod report;
 mod schedule;
 mod stamp;
 mod stream;
-mod system;
 mod threads;
 mod topology;
 mod traffic;

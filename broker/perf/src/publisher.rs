@@ -22,7 +22,7 @@ use super::context::{CHANNEL, Context, Event, Lead, Phase};
 use super::gauge::Gauge;
 use super::schedule::Schedule;
 use super::stamp::{self, Stamp};
-use super::system::Timer;
+use warren_platform::Timer;
 
 /// Between two attempts to connect again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);

@@ -71,7 +71,7 @@ pub(super) fn run(load: Load, flags: &Traffic) -> Result<i32> {
         Ok(plan) => plan,
         Err(contradiction) => super::refuse(&contradiction),
     };
-    super::system::raise_descriptor_limit();
+    warren_platform::raise_descriptor_limit();
     let report = threads::runtime()?.block_on(async {
         topology::declare(&plan).await?;
         let mut leader = Leader::new(plan, clock, flags)?;

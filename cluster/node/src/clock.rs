@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use warren_cluster_core::ids::{self, Now, Time};
 use warren_cluster_core::timing::BEAT_MILLIS;
+use warren_platform::since_boot;
 
 /// A second, more or less: a number of beats.
 const LOOK_MILLIS: u64 = 7 * BEAT_MILLIS;
@@ -102,19 +103,6 @@ pub(crate) fn wall_ahead(now: Now) -> i64 {
 
 fn instant(since: Duration) -> ids::Instant {
     ids::Instant(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
-}
-
-/// Time since the machine started, with its sleep.
-fn since_boot() -> Duration {
-    let mut time = libc::timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    // SAFETY: the call writes the time into `time`, which is ours.
-    let answer = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
-    assert_eq!(answer, 0, "Linux has had this clock since 2.6.39");
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
 fn wall() -> Time {

@@ -126,14 +126,7 @@ fn patiently<T>(what: FileName, mut call: impl FnMut() -> io::Result<T>) -> io::
 /// segment at once would keep the log's syncs waiting, and who waits for a confirm with them.
 fn breathe(file: &File, offset: u64, len: usize) -> io::Result<()> {
     let began = std::time::Instant::now();
-    let (offset, len) = (offset.cast_signed(), len as libc::off64_t);
-    let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: a descriptor that is open, and numbers. Nothing is promised by it: whoever makes the
-    // file syncs it in the end.
-    let result = unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) };
-    if result != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    warren_platform::write_back(file, offset, len as u64)?;
     std::thread::sleep(began.elapsed().min(ZEROS_PAUSE_MAX));
     Ok(())
 }
@@ -174,7 +167,7 @@ impl Files {
 
     /// What the file system has left for this process, in bytes.
     pub(crate) fn free_bytes(&self) -> io::Result<u64> {
-        free_bytes(&self.directory)
+        warren_platform::free_disk_bytes(&self.directory)
     }
 
     fn opened(&self) -> MutexGuard<'_, Open> {
@@ -515,18 +508,6 @@ fn pwritev(file: &File, buffers: &[Bytes], skip: usize, offset: u64) -> io::Resu
     // call, with its length; `pwritev` only reads through them.
     let written = unsafe { libc::pwritev(file.as_raw_fd(), vectors.as_ptr(), count, offset) };
     usize::try_from(written).map_err(|_| io::Error::last_os_error())
-}
-
-fn free_bytes(directory: &File) -> io::Result<u64> {
-    let mut stat = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: the descriptor is open and `stat` has room for the answer.
-    let answer = unsafe { libc::fstatvfs(directory.as_raw_fd(), stat.as_mut_ptr()) };
-    if answer != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the call succeeded and filled it.
-    let stat = unsafe { stat.assume_init() };
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 #[cfg(test)]

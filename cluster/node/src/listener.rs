@@ -404,8 +404,8 @@ pub(crate) fn tune(tcp: &TcpStream, silence: Option<Duration>) -> std::io::Resul
         .with_interval(KEEPALIVE)
         .with_retries(3);
     socket.set_tcp_keepalive(&keepalive)?;
-    if silence.is_some() {
-        socket.set_tcp_user_timeout(silence)?;
+    if let Some(silence) = silence {
+        warren_platform::set_unacknowledged_timeout(tcp, silence)?;
     }
     Ok(())
 }

@@ -166,6 +166,7 @@ pub(crate) fn long() -> Result<()> {
             Step::new("build the benchmarks", benchmarks),
             Step::new("fmt of the API client", client("fmt").arg("--check")),
             Step::new("clippy of the API client", client_clippy),
+            Step::new("other platforms", own(&["platforms"])),
             fuzz(LONG_FUZZ_MILLIS),
         ];
         runner.stage(&foreground, &simulations(&workspace, LONG_SEEDS))

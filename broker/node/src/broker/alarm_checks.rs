@@ -46,7 +46,7 @@ impl Broker {
             Err(TryLockError::WouldBlock) => return,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
         };
-        let resident = match alarms::resident_memory() {
+        let resident = match warren_platform::memory::resident_bytes() {
             Ok(resident) => resident,
             Err(error) => {
                 tracing::warn!(%error, "cannot measure memory");

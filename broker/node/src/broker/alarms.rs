@@ -141,57 +141,17 @@ impl Intake {
 }
 
 /// Bytes that the allocator holds and nobody uses, worth giving back from here on.
-const WASTE_BYTES: usize = 32 * 1024 * 1024;
+const WASTE_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Whether the allocator keeps much memory that is free: more than [`WASTE_BYTES`] and than an
-/// eighth of what is resident.
-pub(crate) fn is_wasteful(resident: u64) -> bool {
-    #[cfg(target_env = "gnu")]
-    {
-        // SAFETY: mallinfo2 reads the allocator's counters under its own locks.
-        let free = unsafe { libc::mallinfo2() }.fordblks;
-        free > WASTE_BYTES && free as u64 > resident / 8
-    }
-    #[cfg(not(target_env = "gnu"))]
-    {
-        let _ = resident;
-        false
-    }
-}
-
-/// Gives free memory back to the system. Takes milliseconds a gigabyte: not for a runtime's thread.
-pub(crate) fn give_back() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: malloc_trim takes the allocator's own locks; it moves nothing that is in use.
-    unsafe {
-        libc::malloc_trim(0);
-    }
-}
-
-/// Bytes of memory that this process has.
-pub(crate) fn resident_memory() -> std::io::Result<u64> {
-    let statm = std::fs::read_to_string("/proc/self/statm")?;
-    let pages: u64 = statm
-        .split(' ')
-        .nth(1)
-        .and_then(|field| field.parse().ok())
-        .ok_or_else(|| std::io::Error::other("/proc/self/statm has no resident field"))?;
-    // SAFETY: sysconf reads a constant of the system.
-    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    Ok(pages * u64::try_from(page).unwrap_or(4096))
+/// Returns the allocator's free memory to the system, if it is more than [`WASTE_BYTES`] and an
+/// eighth of the resident memory. This is too slow for a thread of the runtime.
+pub(crate) fn give_back(resident: u64) {
+    warren_platform::memory::trim(WASTE_BYTES.max(resident / 8));
 }
 
 /// Free bytes of the disk that holds `folder`; waits for it.
 pub(crate) fn disk_free(folder: &Path) -> std::io::Result<u64> {
-    use std::os::unix::ffi::OsStrExt;
-    let path = std::ffi::CString::new(folder.as_os_str().as_bytes())?;
-    // SAFETY: statvfs is plain old data, for which zeroes are a value.
-    let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path ends with a zero byte and `stat` is ours.
-    if unsafe { libc::statvfs(path.as_ptr(), &raw mut stat) } != 0 {
-        return Err(std::io::Error::last_os_error());
-    }
-    Ok(stat.f_bavail as u64 * stat.f_frsize as u64)
+    warren_platform::free_disk_bytes(std::fs::File::open(folder)?)
 }
 
 #[cfg(test)]
@@ -282,7 +242,6 @@ mod tests {
 
     #[test]
     fn this_process_can_be_measured() {
-        assert!(resident_memory().expect("linux") > 1 << 20);
         disk_free(Path::new("/")).expect("linux");
     }
 }

@@ -516,10 +516,7 @@ fn close_event(text: &str) -> Event {
 /// 64 bits from the operating system's generator.
 pub(crate) fn random() -> u64 {
     let mut bytes = [0; 8];
-    // SAFETY: the buffer is ours and its length is given. The call fills up to 256 bytes whole
-    // once the generator is seeded, and waits for that.
-    let filled = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
-    assert_eq!(filled, 8, "the system has a random number generator");
+    getrandom::getrandom(&mut bytes).expect("the system has a random number generator");
     u64::from_le_bytes(bytes)
 }
 

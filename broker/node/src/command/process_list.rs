@@ -16,6 +16,9 @@ const TOKEN: &str = "warren1.";
 
 /// Once the arguments are parsed: whoever asks for them later gets what others see.
 pub(super) fn hide_secrets() -> io::Result<()> {
+    if !cfg!(target_os = "linux") {
+        return Ok(());
+    }
     let line = fs::read("/proc/self/cmdline")?;
     let masked = masked(&line);
     if masked == line {

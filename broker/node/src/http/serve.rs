@@ -92,7 +92,7 @@ async fn converse(
 ) {
     let tuned = stream
         .set_nodelay(true)
-        .and_then(|()| SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD_MAX)));
+        .and_then(|()| warren_platform::set_unacknowledged_timeout(&stream, UNREAD_MAX));
     if let Err(error) = tuned {
         tracing::debug!(%peer, %error, "connection lost before it began");
         return;

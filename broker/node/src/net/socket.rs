@@ -67,14 +67,7 @@ impl Socket {
 
     /// Whether the kernel has bytes that the client has had no room for. Only Linux tells.
     pub(crate) fn has_unsent(&self) -> bool {
-        let mut bytes: libc::c_int = 0;
-        #[cfg(target_os = "linux")]
-        // SAFETY: the descriptor is open, and the call writes one integer.
-        unsafe {
-            let socket = std::os::fd::AsRawFd::as_raw_fd(self.tcp());
-            libc::ioctl(socket, libc::SIOCOUTQNSD as libc::Ioctl, &raw mut bytes);
-        }
-        bytes > 0
+        warren_platform::has_unsent_bytes(self.tcp())
     }
 
     /// The client's, which has been checked.

@@ -53,25 +53,7 @@ impl Shares {
 
 /// Raises the soft limit on descriptors to the hard one; gives the limit.
 fn raise_limit() -> usize {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
-    // SAFETY: `limit` is ours and of the type that the call fills in.
-    if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
-        return 1024;
-    }
-    let raised = libc::rlimit {
-        rlim_cur: limit.rlim_max,
-        ..limit
-    };
-    // SAFETY: as above; the call only reads it.
-    let in_force = if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) } == 0 {
-        raised.rlim_cur
-    } else {
-        limit.rlim_cur
-    };
-    usize::try_from(in_force).unwrap_or(usize::MAX)
+    usize::try_from(warren_platform::raise_descriptor_limit()).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

@@ -240,7 +240,7 @@ async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
             continue;
         }
         let (began, resident) = (Instant::now(), broker.resident());
-        let trim = move || alarms::is_wasteful(resident).then(alarms::give_back);
+        let trim = move || alarms::give_back(resident);
         // Whatever came of it: alarms are looked at for as long as the node runs.
         let _ = tokio::task::spawn_blocking(trim).await;
         let pause = began.elapsed() * TRIM_TIMES;

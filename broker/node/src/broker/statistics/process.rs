@@ -1,9 +1,8 @@
 //! What the system and the node's parts say of the process.
 
-use std::fs;
-
 use warren_broker_core::shard::census::QueueLevels;
 use warren_cluster::Status;
+use warren_platform::{descriptor_limit, memory::mapped_bytes, open_descriptors};
 
 use super::report::{Listener, Process};
 use crate::broker::Broker;
@@ -32,7 +31,7 @@ pub(super) fn describe(broker: &Broker, status: &Status, sockets: usize, message
         disk_free_limit: limits.disk_free.max(broker.gauges.readings().log.limit),
         disk_alarm: alarms.disk,
         descriptors_used: open_descriptors().unwrap_or(0),
-        descriptors_max: descriptors_max(),
+        descriptors_max: descriptor_limit(),
         sockets_used: sockets as u64,
         sockets_max: broker.clients_max() as u64,
         written_bytes: status.written_bytes,
@@ -50,33 +49,6 @@ pub(super) fn listeners(broker: &Broker) -> Vec<Listener> {
         tls: port.tls.is_some(),
     });
     listeners.collect()
-}
-
-/// Resident pages of mapped files: the program and its libraries.
-fn mapped_bytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|it| it.strip_prefix("RssFile:"))?;
-    let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
-    Some(kibibytes << 10)
-}
-
-/// Since Linux 6.2 the folder's size is the number, which saves listing thousands.
-fn open_descriptors() -> Option<u64> {
-    const FOLDER: &str = "/proc/self/fd";
-    match fs::metadata(FOLDER).ok()?.len() {
-        0 => Some(fs::read_dir(FOLDER).ok()?.count() as u64),
-        count => Some(count),
-    }
-}
-
-fn descriptors_max() -> u64 {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
-    // SAFETY: `limit` is ours and of the type that the call fills in.
-    unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
-    limit.rlim_cur
 }
 
 impl Process {

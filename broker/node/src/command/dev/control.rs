@@ -198,10 +198,10 @@ fn socket(offset: u16) -> String {
 
 /// The folder of this user's sockets, which nobody else may use.
 fn folder() -> anyhow::Result<PathBuf> {
-    let user = std::fs::metadata("/proc/self").context("cannot tell who this is")?;
+    let user = warren_platform::user_id();
     let base = std::env::var_os("XDG_RUNTIME_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    let path = base.join(format!("warren-dev-{}", user.uid()));
-    make(&path, user.uid())?;
+    let path = base.join(format!("warren-dev-{user}"));
+    make(&path, user)?;
     Ok(path)
 }
 
@@ -224,7 +224,7 @@ mod tests {
     fn folder_of(test: &str) -> (PathBuf, u32) {
         let name = format!("warren-control-{test}-{}", std::process::id());
         let folder = std::env::temp_dir().join(name);
-        let user = std::fs::metadata("/proc/self").expect("proc").uid();
+        let user = warren_platform::user_id();
         make(&folder, user).expect("made");
         (folder, user)
     }

@@ -4,9 +4,6 @@ use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The signal of a terminal that is closed, in the mask of ignored ones.
-const HANGUP_BIT: u64 = 1 << (libc::SIGHUP - 1);
-
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -16,8 +13,7 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn new() -> io::Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status")?;
-        let hangup = !ignores_hangup(&status);
+        let hangup = !warren_platform::ignores_signal(libc::SIGHUP);
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
@@ -52,26 +48,5 @@ impl Signals {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
         }
-    }
-}
-
-/// Whether this process was started with the signal ignored, by `/proc/self/status`.
-fn ignores_hangup(status: &str) -> bool {
-    let mut lines = status.lines();
-    let mask = lines.find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & HANGUP_BIT != 0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nohup_is_noticed() {
-        let status = |mask: &str| format!("Name:\twarren\nSigIgn:\t{mask}\nSigCgt:\t1\n");
-        assert!(ignores_hangup(&status("0000000000001001")));
-        assert!(!ignores_hangup(&status("0000000000001000")));
-        assert!(!ignores_hangup(""));
     }
 }

@@ -2,6 +2,7 @@
 
 mod nodes;
 mod strangers;
+#[cfg(target_os = "linux")]
 mod vanished;
 
 use std::collections::VecDeque;

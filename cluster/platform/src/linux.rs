@@ -1,0 +1,124 @@
+//! The Linux implementations.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::time::{
+    ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use crate::{Priority, portable, read_clock};
+
+/// The time since the machine started, including the time for which it was suspended.
+#[must_use]
+pub fn since_boot() -> Duration {
+    read_clock(ClockId::Boottime)
+}
+
+/// Writes a range of a file to its disk and waits for that. The range is not yet durable.
+///
+/// # Errors
+/// If the write fails.
+pub fn write_back(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    let (offset, len) = (offset.cast_signed(), len.cast_signed());
+    let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the call takes an open descriptor and numbers.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } == 0 {
+        return Ok(());
+    }
+    match io::Error::last_os_error() {
+        // Some sandboxes and emulators lack the call.
+        error if error.kind() == io::ErrorKind::Unsupported => portable::write_back(file, 0, 0),
+        error => Err(error),
+    }
+}
+
+/// Ends a TCP connection whose sent bytes stay unacknowledged for `timeout`.
+///
+/// # Errors
+/// If the socket is closed.
+pub fn set_unacknowledged_timeout(socket: impl AsFd, timeout: Duration) -> io::Result<()> {
+    let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+    Ok(rustix::net::sockopt::set_tcp_user_timeout(socket, millis)?)
+}
+
+/// Whether the kernel holds bytes for which the peer of a TCP connection has had no space.
+pub fn has_unsent_bytes(socket: impl AsFd) -> bool {
+    let (socket, mut bytes): (_, libc::c_int) = (socket.as_fd().as_raw_fd(), 0);
+    // SAFETY: the descriptor is open, and the call writes one integer.
+    unsafe { libc::ioctl(socket, libc::SIOCOUTQNSD as libc::Ioctl, &raw mut bytes) };
+    bytes > 0
+}
+
+/// The number of file descriptors that this process has open.
+#[must_use]
+pub fn open_descriptors() -> Option<u64> {
+    // Since Linux 6.2 the directory's size is that number, which saves listing thousands.
+    let size = fs::metadata("/proc/self/fd").map_or(0, |it| it.len());
+    (size > 0)
+        .then_some(size)
+        .or_else(portable::open_descriptors)
+}
+
+/// Lowers the priority of the calling thread, if the system allows that.
+///
+/// Since Linux 6.12, a time slice above the usual 3 ms lets a waking thread take the CPU at once.
+/// The slice is only slightly longer, because a yield may forfeit all of it.
+pub fn lower_priority(priority: Priority) {
+    const NICE: i32 = 10;
+    const SLICE_NANOS: u64 = 4_000_000;
+    let attributes = libc::sched_attr {
+        size: size_of::<libc::sched_attr>() as u32,
+        sched_policy: match priority {
+            Priority::Batch => libc::SCHED_BATCH as u32,
+            Priority::Idle => libc::SCHED_IDLE as u32,
+        },
+        sched_flags: 0,
+        sched_nice: NICE,
+        sched_priority: 0,
+        sched_runtime: SLICE_NANOS,
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+    // SAFETY: the call reads `size` bytes of `attributes`, and changes the calling thread alone.
+    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
+}
+
+/// A timer with the resolution of the kernel's clock.
+#[derive(Debug)]
+pub struct Timer(AsyncFd<OwnedFd>);
+
+impl Timer {
+    /// # Errors
+    /// If the process has no file descriptor left.
+    pub fn new() -> io::Result<Self> {
+        let timer = timerfd_create(
+            TimerfdClockId::Monotonic,
+            TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC,
+        )?;
+        // SAFETY: the descriptor is open and owned, and is never replaced.
+        let timer = unsafe { AsyncFd::register(timer) };
+        Ok(Self(timer.map_err(|error| error.into_parts().1)?))
+    }
+
+    /// Waits for `nanoseconds`. The wait may be cancelled.
+    ///
+    /// # Errors
+    /// If the runtime is shutting down.
+    pub async fn wait(&mut self, nanoseconds: u64) -> io::Result<()> {
+        // Zero would disarm the timer.
+        let time = Duration::from_nanos(nanoseconds.max(1));
+        let setting = Itimerspec {
+            it_interval: Timespec::default(),
+            it_value: time.try_into().map_err(io::Error::other)?,
+        };
+        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &setting)?;
+        let read = |timer: &OwnedFd| Ok(rustix::io::read(timer, &mut [0; 8])?);
+        self.0.async_io(Interest::READABLE, read).await.map(drop)
+    }
+}

@@ -1,0 +1,67 @@
+//! The fallbacks for systems other than Linux.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use rustix::time::ClockId;
+
+use crate::{Priority, read_clock};
+
+/// The time since the machine started. On macOS it includes the time for which the machine slept.
+#[must_use]
+pub fn since_boot() -> Duration {
+    read_clock(ClockId::Monotonic)
+}
+
+/// Writes the whole file to its disk. On macOS this does not flush the disk's cache.
+///
+/// # Errors
+/// If the write fails.
+pub fn write_back(file: &File, _offset: u64, _len: u64) -> io::Result<()> {
+    Ok(rustix::fs::fsync(file)?)
+}
+
+/// POSIX has no such timeout. Keep-alive probes end a dead connection, though later.
+///
+/// # Errors
+/// If the socket is closed.
+pub fn set_unacknowledged_timeout(socket: impl AsFd, _timeout: Duration) -> io::Result<()> {
+    Ok(rustix::net::sockopt::set_socket_keepalive(socket, true)?)
+}
+
+/// POSIX cannot tell whether the kernel holds unsent bytes.
+pub fn has_unsent_bytes(_socket: impl AsFd) -> bool {
+    false
+}
+
+/// The number of file descriptors that this process has open.
+#[must_use]
+pub fn open_descriptors() -> Option<u64> {
+    Some(fs::read_dir("/dev/fd").ok()?.count() as u64)
+}
+
+/// Does nothing, because the nice value of POSIX applies to the whole process.
+pub fn lower_priority(_priority: Priority) {}
+
+/// A timer with a resolution of a millisecond.
+#[derive(Debug)]
+pub struct Timer;
+
+impl Timer {
+    /// # Errors
+    /// Never. The Linux timer can fail.
+    pub fn new() -> io::Result<Self> {
+        Ok(Self)
+    }
+
+    /// Waits for at least `nanoseconds`. The wait may be cancelled.
+    ///
+    /// # Errors
+    /// Never. The Linux timer can fail.
+    pub async fn wait(&mut self, nanoseconds: u64) -> io::Result<()> {
+        tokio::time::sleep(Duration::from_nanos(nanoseconds)).await;
+        Ok(())
+    }
+}
