@@ -223,6 +223,19 @@ pub struct Place {
 }
 
 impl Place {
+    /// Replaces the place of a message that a lagging replica knows to be settled. A leader sees
+    /// it only if the shard was recovered from that replica, and then removes the message.
+    pub const SETTLED: Self = Self {
+        segment: SegmentId::NOWHERE,
+        offset: 1,
+    };
+
+    #[inline]
+    #[must_use]
+    pub fn is_settled(self) -> bool {
+        self == Self::SETTLED
+    }
+
     /// The place `bytes` further on in the same segment.
     #[must_use]
     pub fn plus(self, bytes: u32) -> Self {

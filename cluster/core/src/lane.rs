@@ -370,10 +370,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.queues.iter().all(led) && self.rows.iter().all(led)
     }
 
-    /// Whether the next steps write pieces of a checkpoint: work that nothing else shows.
+    /// Whether the next steps write a checkpoint or measure a segment, which has no output.
     #[must_use]
-    pub fn writes_checkpoint(&self) -> bool {
-        self.store.log.checkpoint_shard().is_some() && self.store.log.checkpoint_is_hungry()
+    pub fn works_without_output(&self) -> bool {
+        let log = &self.store.log;
+        (log.checkpoint_shard().is_some() && log.checkpoint_is_hungry()) || log.is_measuring()
     }
 
     #[must_use]
@@ -501,6 +502,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.store.log.note_applied(rows.chain(queues));
         self.estimate_checkpoints();
         self.review_deferred();
+        self.store
+            .log
+            .allow_aliases(self.cluster_version() >= crate::members::DISK_REPORTS_SINCE);
         self.store.log.set_free_disk(bytes);
     }
 
@@ -628,7 +632,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(at) = queue_at(shard, &self.options) else {
             return Ok(false);
         };
-        self.move_queues(at, now, outputs)
+        self.queues[at].budget = self.budget(at);
+        let more = self.move_queues(at, now, outputs);
+        if let Some(budget) = self.queues[at].budget.take() {
+            self.charge_voters(at, budget.spent);
+        }
+        more
     }
 
     /// Moves a queue shard: what sessions want of its leader goes there, and what its leader wants

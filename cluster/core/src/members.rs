@@ -38,7 +38,7 @@ pub const ADMINS_MAX: usize = 1000;
 /// The version from which on nodes can read [`crate::rows::Write::Leap`].
 pub const LEAPS_SINCE: u32 = 2;
 
-/// The version from which on nodes can read disk reports and compressed checkpoints.
+/// The version from which on nodes can read disk reports, compressed checkpoints and aliases.
 pub const DISK_REPORTS_SINCE: u32 = 3;
 
 /// The first kind of row that is the cluster's own; all above are too.

@@ -63,6 +63,14 @@ pub(crate) struct Turn<'a, E> {
     pub(crate) checkpoint: Option<&'a mut dyn CheckpointWriter>,
 }
 
+/// Limits the batches of its own node that a leader appends while disks are full. Batches beyond it
+/// are refused.
+pub(crate) struct Budget {
+    pub(crate) publishes: u64,
+    pub(crate) dead_letters: u64,
+    pub(crate) spent: u64,
+}
+
 /// An entry that is in the log and not applied yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Appended {
@@ -124,6 +132,7 @@ pub(crate) struct Replica<M: Machine, T> {
     pub(crate) conflict: Option<crate::consensus::Conflict>,
     /// What the last entry took that it has committed as the leader.
     pub(crate) commit_micros: u64,
+    pub(crate) budget: Option<Budget>,
 }
 
 impl<M: Machine, T: Copy> Replica<M, T> {
@@ -132,6 +141,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             conflict: None,
             unknown_origins: BTreeMap::new(),
             commit_micros: 0,
+            budget: None,
             time: EntryTime::default(),
             agreed: state.applied().0,
             state,
@@ -246,6 +256,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             && self.consensus.takes_proposals()
             && let Some(entry) = self.origin.next_entry(now, time, usize::MAX)
         {
+            let entry = self.within_budget(entry, time);
             any |= self.propose_judged(entry, time);
         }
         if self.proposals_are_due(now.mono) {

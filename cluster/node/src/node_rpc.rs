@@ -549,7 +549,9 @@ pub(crate) fn recover_here(
     if status.replica != Some(ReplicaId(request.replica)) {
         return Err("this node has another replica of the shard".to_owned());
     }
-    if status.leader.is_some_and(|(_, node)| node == rpc.me()) {
+    // A leader needs a recovery only if its followers have no disk space to catch up.
+    let may_be_stalled = status.shard != ShardId::DEFINITIONS && !status.health.lagging.is_empty();
+    if status.leader.is_some_and(|(_, node)| node == rpc.me()) && !may_be_stalled {
         return Ok(());
     }
     if status.last != (Index(request.last), Term(request.last_term)) {

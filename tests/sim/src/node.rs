@@ -293,7 +293,7 @@ impl Node {
         let brought = !inputs.is_empty();
 
         self.wants_step = self.lane.step(now, inputs, outputs, &mut ops)?;
-        let comes = !ops.is_empty() || !outputs.is_empty() || self.lane.writes_checkpoint();
+        let comes = !ops.is_empty() || !outputs.is_empty() || self.lane.works_without_output();
         let idle = !brought && !comes && self.wants_step;
         self.idle_turns = if idle { self.idle_turns + 1 } else { 0 };
         for op in ops {

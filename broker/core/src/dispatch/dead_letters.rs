@@ -52,14 +52,14 @@ pub fn route(topology: &Topology, dead: &DeadMessage) -> Input {
             node,
         };
     }
-    let mut cycles = 0;
-    let (head, to) = find(topology, dead, &mut cycles).unwrap_or_default();
+    let mut dropped = 0;
+    let (head, to) = find(topology, dead, &mut dropped).unwrap_or_default();
     Input::Post {
         queue,
         message,
         head,
         to: targets(topology, to),
-        cycles,
+        dropped,
     }
 }
 
@@ -117,19 +117,19 @@ fn with_headers(properties: Properties<'_>, headers: &FieldTable) -> Vec<u8> {
 
 type Found = (Bytes, Vec<(ShardId, Vec<QueueId>)>);
 
-fn find(topology: &Topology, dead: &DeadMessage, cycles: &mut u32) -> Option<Found> {
+fn find(topology: &Topology, dead: &DeadMessage, dropped: &mut u32) -> Option<Found> {
     let queue = topology.queue(dead.queue)?;
     let vhost = topology.vhost(&queue.vhost)?;
     if let Some((own, exchange)) = queue.exchange() {
         return find_passed(topology, vhost, (own, exchange), dead);
     }
     if queue.is_holding() {
-        return find_held(vhost, dead);
+        return find_held(vhost, dead, dropped);
     }
     // The definitions may have another target by now, or none.
     let found = dead.targets.iter();
     let mut found =
-        found.filter_map(|target| find_by(topology, vhost, queue, target, dead, cycles));
+        found.filter_map(|target| find_by(topology, vhost, queue, target, dead, dropped));
     found.find(|(_, to)| !to.is_empty())
 }
 
@@ -139,7 +139,7 @@ fn find_by(
     queue: &Queue,
     target: &DeadLetterTarget,
     dead: &DeadMessage,
-    cycles: &mut u32,
+    dropped: &mut u32,
 ) -> Option<Found> {
     let exchange = vhost.exchange(&target.exchange)?;
     let parts = Parts::decode(&dead.message)?;
@@ -172,7 +172,7 @@ fn find_by(
             Some(headers) => is_cycle(topology, to.queue, headers),
             None => to.queue == dead.queue && dead.reason != DeathReason::Rejected,
         };
-        *cycles += u32::from(is_cycle);
+        *dropped += u32::from(is_cycle);
         !is_cycle
     });
     let head = Parts {
@@ -283,7 +283,7 @@ fn without_hold(properties: Properties<'_>, queues: &[QueueId]) -> Option<Vec<u8
 }
 
 /// Where a message goes that was held until its time: to the queues that have waited for it.
-fn find_held(vhost: &Vhost, dead: &DeadMessage) -> Option<Found> {
+fn find_held(vhost: &Vhost, dead: &DeadMessage, dropped: &mut u32) -> Option<Found> {
     let parts = Parts::decode(&dead.message)?;
     let mut headers = headers(Properties::from_raw(parts.properties));
     let Some(FieldValue::Array(queues)) = headers.remove(HELD_FOR) else {
@@ -295,10 +295,12 @@ fn find_held(vhost: &Vhost, dead: &DeadMessage) -> Option<Found> {
     if !dead.was_letter {
         headers.remove(DEATHS);
     }
+    let named = queues.len();
     let queues = queues
         .iter()
         .filter_map(|name| vhost.queue(name.as_long_str()?));
     let mut to: Vec<Destination> = queues.map(|queue| queue.destination()).collect();
+    *dropped = (named - to.len()) as u32;
     to.sort_unstable();
     to.dedup();
     let properties = with_headers(Properties::from_raw(parts.properties), &headers);

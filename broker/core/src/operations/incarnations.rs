@@ -34,7 +34,8 @@ pub fn has_stood_still(
             continue;
         };
         match topology.incarnation(*node) {
-            Some((_, known)) if !known.fenced && Incarnation(known.incarnation) == incarnation => {
+            // A fenced node keeps serving while it takes a new incarnation.
+            Some((_, known)) if Incarnation(known.incarnation) >= incarnation => {
                 return Some(false);
             }
             Some(_) => starting += 1,

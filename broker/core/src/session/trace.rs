@@ -3,9 +3,13 @@
 //!
 //! Always holds: nobody waits for a copy, and copies are not copied.
 
+use warren_cluster_core::batch::Batch;
 use warren_protocol::{FieldTable, FieldValue, Properties};
 
 use super::common::{Common, Turn};
+use crate::discards::Discard;
+use crate::dispatch::work::Item;
+use crate::event_exchange::NOBODYS;
 use crate::event_exchange::{receivers, text};
 use crate::ids::QueueId;
 use crate::message::{self, Parts};
@@ -13,6 +17,7 @@ use crate::shard::command::encode_enqueue;
 use crate::shard::effect::Delivered;
 use crate::topology::Destination;
 
+const DELIVER: &[u8] = b"deliver.";
 const TRACE: &[u8] = b"amq.rabbitmq.trace";
 
 impl Common {
@@ -49,7 +54,7 @@ impl Common {
         if vhost.is_none_or(|vhost| !vhost.is_traced()) {
             return;
         }
-        let key = [b"deliver.", &*queue.name].concat();
+        let key = [DELIVER, &*queue.name].concat();
         for delivered in messages {
             let parts = Parts::decode(&delivered.message);
             let Some(parts) = parts.filter(|parts| parts.exchange != TRACE) else {
@@ -91,7 +96,21 @@ impl Common {
         };
         for to in receivers(vhost, exchange, &parts, self.random.draw()) {
             let write = |out: &mut _| encode_enqueue(out, &[to.queue], None, &parts);
-            self.publisher.push_copy(to.shard, turn.work, write);
+            if !key.starts_with(DELIVER) {
+                self.publisher.push_copy(to.shard, turn.work, write);
+            } else if self.flow.alarm.is_some() {
+                self.tally().discards[Discard::CopyFailed] += 1;
+            } else {
+                // A copy that waits for disk space must not use the consumer's publish credit,
+                // because its acknowledgements would no longer be read.
+                let mut batch = Batch::new(0);
+                batch.push(write);
+                turn.work.items.push(Item::Propose {
+                    shard: to.shard,
+                    batch,
+                    number: NOBODYS,
+                });
+            }
         }
     }
 }

@@ -203,8 +203,8 @@ pub enum Input {
         message: MessageId,
         head: Bytes,
         to: Vec<(Target, Vec<QueueId>)>,
-        /// The number of queues that were left out because of a dead letter cycle.
-        cycles: u32,
+        /// Copies that are left out because of a cycle or, for a held message, a deleted queue.
+        dropped: u32,
     },
     /// A dead message names a queue that may exist on `node` and is not known here yet.
     LookUp {

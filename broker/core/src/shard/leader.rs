@@ -26,6 +26,7 @@ use super::listing::Listing;
 use super::recall::Recall;
 use super::slots::Slot;
 use super::timetable::Timetable;
+use super::unposted::Urgency;
 
 /// Inputs that a replica keeps while it is about to lead: more than the messages that consumers can
 /// hold and acknowledge one by one meanwhile, as what is lost here is never done.
@@ -657,6 +658,11 @@ impl Shard {
             return;
         };
         let delivery = Delivery::of(&mut slot.delivery, &slot.queue);
+        if slot.queue.has_unposted() {
+            self.leader
+                .forwarding
+                .purge(queue, context.allowance.is_some());
+        }
         // What is damaged nobody will acknowledge.
         delivery.put_back(0..=u64::MAX);
         if delivery.waiting(&slot.queue) == 0 {
@@ -684,7 +690,9 @@ impl Shard {
                 asker,
                 token,
             } => {
-                let dead = self.slots.get(queue).and_then(|slot| slot.queue.dead());
+                let slot = self.slots.get(queue);
+                let slot = slot.filter(|it| self.leader.forwarding.slows(Urgency::of(&it.queue)));
+                let dead = slot.and_then(|slot| slot.queue.dead());
                 let (messages, bytes) = dead.map_or((0, 0), |it| (it.messages.len(), it.bytes));
                 answer(asker, token, Reply::Pending { messages, bytes }, context);
             }

@@ -59,6 +59,7 @@ fn to_json(plan: &proto::RecoverClusterResponse) -> Value {
             "shard": it.shard,
             "node": it.node,
             "empty": it.empty,
+            "missing_bytes": it.missing_bytes,
             "queues": it.queues,
             "queue_count": it.queue_count,
         })
@@ -77,16 +78,21 @@ fn print(plan: &proto::RecoverClusterResponse) -> anyhow::Result<()> {
         names.extend((unnamed > 0).then(|| format!("({unnamed} more)")));
         names.extend((it.shard == 0).then(|| "(definitions)".to_owned()));
         let loss = if it.empty {
-            "ALL MESSAGES"
+            "ALL MESSAGES".to_owned()
+        } else if it.missing_bytes > 0 {
+            format!(
+                "{} MiB OR MORE of this shard",
+                it.missing_bytes.div_ceil(1 << 20)
+            )
         } else {
-            "possibly the latest changes"
+            "possibly the latest changes".to_owned()
         };
         names.into_iter().map(move |name| {
             [
                 name,
                 it.shard.to_string(),
                 it.node.to_string(),
-                loss.to_owned(),
+                loss.clone(),
             ]
         })
     });

@@ -216,6 +216,7 @@ async fn watch_start(broker: Arc<Broker>) {
             return;
         }
         disks.look(&broker).await;
+        broker.check_alarms();
         let is_short = broker.disk_free() < u64::from(broker.config().segment_bytes);
         if is_short && !was_short {
             tracing::warn!("the disk is full: the start may wait until there is room for the log");

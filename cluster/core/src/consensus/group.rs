@@ -293,10 +293,12 @@ impl Group {
     fn heir(&self) -> Option<ReplicaId> {
         let voters = self.members().voters.iter().copied();
         let others = voters.filter(|voter| *voter != self.id());
-        others.max_by_key(|voter| {
-            let late = self.answered_by(*voter).plus_millis(3 * IDLE_BEAT_MILLIS) < self.now;
-            (!late, self.matched(*voter))
-        })
+        others.max_by_key(|voter| (!self.is_silent(*voter), self.matched(*voter)))
+    }
+
+    /// Whether another voter has missed several heartbeats.
+    fn is_silent(&self, voter: ReplicaId) -> bool {
+        self.answered_by(voter).plus_millis(3 * IDLE_BEAT_MILLIS) < self.now
     }
 
     fn step_down(&mut self) {

@@ -16,6 +16,7 @@ use crate::ids::{Instant, Now, ReplicaId, ShardId};
 use crate::inbox::Outputs;
 use crate::log::ReserveUse;
 use crate::machine::Machine;
+use crate::replica::Budget;
 
 /// Publishers are blocked once publishes have waited for this long. A full leader needs less time
 /// to hand its shards over.
@@ -127,7 +128,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             .is_some_and(|(_, node)| node != self.options.node);
         let is_admitted = shard.is_unlogged()
             || is_remote
-            || (self.keeps_up_with(&batch) && self.admit_batch(at, batch.payload()));
+            || (self.keeps_up_with(&batch) && self.fits(at, batch.payload()));
         self.touched.insert(shard);
         is_admitted && self.queues[at].push(batch, ticket, now)
     }
@@ -182,54 +183,84 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             && self.queues[shard.0 as usize].leads().is_some()
             && !payload.is_empty()
             && !M::makes_room(payload)
-            && !self.fits(shard.0 as usize, ReserveUse::LatePublishes, payload.len())
+            && !self.fits(shard.0 as usize, payload)
     }
 
     fn admit_batch(&mut self, at: usize, payload: &[u8]) -> bool {
+        let fits = self.fits(at, payload);
+        if fits {
+            self.store.log.expect_entries(payload.len());
+            self.charge_voters(at, payload.len() as u64);
+        }
+        fits
+    }
+
+    /// Counts bytes against the voters' reserves. Until their next reports, the leaders on other
+    /// nodes may each take as much again.
+    pub(super) fn charge_voters(&mut self, at: usize, bytes: u64) {
+        if bytes == 0 || !self.store.blocked.contains(&self.queues[at].shard()) {
+            return;
+        }
+        let bytes = bytes * self.nodes.len() as u64;
+        for voter in &self.queues[at].consensus().members().voters {
+            if let Some(disk) = self.disks.peers.get_mut(&voter.node()) {
+                disk.late_publishes = disk.late_publishes.saturating_sub(bytes);
+                disk.dead_letters = disk.dead_letters.saturating_sub(bytes);
+            }
+        }
+    }
+
+    /// The bytes of this node's own batches that a leader here may append in this step. They may
+    /// have waited since they were accepted, for example for an election.
+    pub(super) fn budget(&self, at: usize) -> Option<Budget> {
+        self.store
+            .blocked
+            .contains(&self.queues[at].shard())
+            .then(|| Budget {
+                publishes: self.store.log.room_for_accepted(),
+                dead_letters: self.room_with_voters(at, ReserveUse::DeadLetters),
+                spent: 0,
+            })
+    }
+
+    /// Bytes that fit on this disk, and on the disks of a majority of voters that have caught up.
+    fn room_with_voters(&self, at: usize, purpose: ReserveUse) -> u64 {
+        let (log, consensus) = (&self.store.log, self.queues[at].consensus());
+        let room = |voter: ReplicaId| match self.disks.peers.get(&voter.node()) {
+            _ if !self.is_current(consensus, voter) => 0,
+            Some(disk) if disk.room.is_none() => match purpose {
+                ReserveUse::DeadLetters => disk.dead_letters,
+                _ => disk.late_publishes,
+            },
+            _ => u64::MAX,
+        };
+        let members = consensus.members();
+        let candidates = members
+            .all()
+            .map(room)
+            .filter(|bytes| members.are_decided_by(|it| room(it) >= *bytes));
+        let own = log
+            .room_for_publishes()
+            .map_or_else(|| log.reserve_for(purpose), |_| u64::MAX);
+        candidates.max().unwrap_or(0).min(own)
+    }
+
+    /// Whether a batch fits on this disk and on those of a majority of the shard's voters.
+    fn fits(&self, at: usize, payload: &[u8]) -> bool {
+        let (log, replica) = (&self.store.log, &self.queues[at]);
         let purpose = match M::makes_room(payload) {
             true => ReserveUse::DeadLetters,
             false => ReserveUse::LatePublishes,
         };
-        if !self.fits(at, purpose, payload.len()) {
-            return false;
-        }
-        let is_blocked = self.store.blocked.contains(&self.queues[at].shard());
-        if is_blocked || purpose == ReserveUse::DeadLetters {
-            self.store.log.hold_room(payload.len());
-        }
-        if is_blocked {
-            // Until a voter's next report, the leaders on other nodes may take as much again.
-            let bytes = (payload.len() * self.nodes.len()) as u64;
-            for voter in &self.queues[at].consensus().members().voters {
-                if let Some(disk) = self.disks.peers.get_mut(&voter.node()) {
-                    disk.late_publishes = disk.late_publishes.saturating_sub(bytes);
-                    disk.dead_letters = disk.dead_letters.saturating_sub(bytes);
-                }
-            }
-        }
-        true
-    }
-
-    /// Whether a batch fits on this disk and on those of a majority of the shard's voters.
-    fn fits(&self, at: usize, purpose: ReserveUse, bytes: usize) -> bool {
-        let (log, consensus) = (&self.store.log, self.queues[at].consensus());
-        let own_segment = log.room_wanted(bytes);
-        let is_blocked = self.store.blocked.contains(&self.queues[at].shard());
-        let takes_it =
-            |voter: ReplicaId| {
-                let fits = self.disks.peers.get(&voter.node()).is_none_or(|disk| {
-                    match (disk.room, purpose) {
-                        (Some(room), _) => room >= own_segment,
-                        (None, ReserveUse::DeadLetters) => {
-                            disk.dead_letters > own_segment.max(bytes as u64)
-                        }
-                        (None, _) => disk.late_publishes > own_segment.max(bytes as u64),
-                    }
-                });
-                fits && (!is_blocked || self.is_current(consensus, voter))
-            };
-        let is_ordinary = !is_blocked && own_segment == 0;
-        log.admits(purpose, bytes) && (is_ordinary || consensus.members().are_decided_by(takes_it))
+        let own_segment = log.room_wanted(payload.len());
+        let has_a_segment = |voter: ReplicaId| {
+            let disk = self.disks.peers.get(&voter.node());
+            disk.is_none_or(|it| it.room.unwrap_or(it.dead_letters) >= own_segment)
+        };
+        log.admits(purpose, payload.len())
+            && (own_segment == 0 || replica.consensus().members().are_decided_by(has_a_segment))
+            && (!self.store.blocked.contains(&replica.shard())
+                || self.room_with_voters(at, purpose) >= payload.len() as u64)
     }
 
     /// Whether a follower drops a leader's entries because its disk cannot take them. The leader

@@ -22,6 +22,9 @@ const REPORT_MILLIS: u64 = 1_000;
 /// of the other nodes. It stays slow until it is below half of either threshold.
 const SLOW_MICROS: u64 = 40_000;
 const SLOW_FACTOR: u64 = 4;
+/// A node gets no leaderships for this long after its disk was full, because a disk near the limit
+/// crosses it with every checkpoint.
+const RECENTLY_FULL_MILLIS: u64 = 10_000;
 
 /// The disks of this node and of the nodes that it is connected to.
 #[derive(Debug, Default)]
@@ -29,6 +32,8 @@ pub(super) struct Disks {
     pub(super) peers: BTreeMap<NodeId, DiskReport>,
     /// The number of `peers` with a full disk.
     full_peers: usize,
+    /// When nodes, including this one, last had a full disk.
+    recently_full: BTreeMap<NodeId, Instant>,
     /// This node's last report.
     own: DiskReport,
     report_at: Instant,
@@ -61,6 +66,14 @@ impl Disks {
         self.peers.get(&peer).is_some_and(|it| it.room.is_none())
     }
 
+    fn note_full(&mut self, own: Option<NodeId>, now: Instant) {
+        let peers = self.peers.iter().filter(|(_, it)| it.room.is_none());
+        let full = peers.map(|(node, _)| *node).chain(own);
+        self.recently_full.extend(full.map(|node| (node, now)));
+        self.recently_full
+            .retain(|_, at| now < at.plus_millis(RECENTLY_FULL_MILLIS));
+    }
+
     fn is_slow(&self, sync_micros: u64) -> bool {
         let scaled = sync_micros * if self.own.is_slow { 2 } else { 1 };
         if scaled < SLOW_MICROS || self.peers.is_empty() {
@@ -80,7 +93,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     #[must_use]
     pub fn disk_status(&self) -> DiskStatus {
         DiskStatus {
-            room: self.store.log.room_for_publishes(),
+            room: self.store.log.room_with_recycled(),
             live_bytes: self.store.log.status().live_bytes,
             sync_micros: self.disks.own.sync_micros,
             is_slow: self.disks.own.is_slow,
@@ -91,7 +104,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn is_impaired(&self, node: NodeId) -> bool {
         let own = (node == self.options.node).then_some(&self.disks.own);
         let report = own.or_else(|| self.disks.peers.get(&node));
-        report.is_some_and(|it| it.room.is_none() || it.is_slow)
+        self.disks.recently_full.contains_key(&node) || report.is_some_and(|it| it.is_slow)
     }
 
     /// Takes the report of a cluster before version 3, which has only the space for publishes.
@@ -136,19 +149,24 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn review_disks(&mut self, now: Instant) {
         self.disks.is_outdated = false;
         let is_full = self.store.log.room_for_publishes().is_none();
+        self.disks
+            .note_full(is_full.then_some(self.options.node), now);
         let (mut blocked, mut paused) = (BTreeSet::new(), BTreeSet::new());
         let affected = if is_full || self.disks.any_is_full() {
             &self.queues[1..]
         } else {
             &[]
         };
+        // Older nodes need space for a second copy to catch up, so they are never left behind.
+        let may_pause = !affected.is_empty() && self.cluster_version() >= DISK_REPORTS_SINCE;
         for replica in affected.iter().filter(|it| it.is_here()) {
             let (shard, consensus) = (replica.shard(), replica.consensus());
             let members = consensus.members();
             let is_current = |it| self.is_current(consensus, it);
             let lacks_space = |it: ReplicaId| self.disks.is_full(it.node());
             let full = || members.all().filter(|it| lacks_space(*it));
-            let has_spare = members.are_decided_by(|it| is_current(it) && !lacks_space(it));
+            let has_spare =
+                may_pause && members.are_decided_by(|it| is_current(it) && !lacks_space(it));
             if is_full || (!has_spare && full().any(|it| members.votes(it))) {
                 blocked.insert(shard);
             }
@@ -156,7 +174,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             let is_spare = |it: &ReplicaId| {
                 has_spare || !members.votes(*it) || (has_majority && !is_current(*it))
             };
-            paused.extend(full().filter(is_spare).map(|it| (shard, it.node())));
+            paused.extend(
+                full()
+                    .filter(|it| may_pause && is_spare(it))
+                    .map(|it| (shard, it.node())),
+            );
         }
         (self.store.blocked, self.store.paused) = (blocked, paused);
         self.report_disk(now);

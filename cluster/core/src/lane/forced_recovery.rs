@@ -14,6 +14,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if self.installing_shard() == Some(shard) || self.vacating.contains_key(&shard) {
             return Ok(());
         }
+        self.deferred.remove(&shard);
         self.prepare_recovery(shard, recovery.may_start_empty, now)
             .map_err(|cause| Error::Consensus { shard, cause })?;
         if recovery.may_leap {

@@ -1,4 +1,4 @@
-//! Disks that hang or are full, this node's and others' (rule 6), clocks that are wrong, and nodes
+//! Disks that hang (rule 6), clocks that are wrong, and nodes
 //! that lack definitions which others act on.
 //!
 //! Always holds:
@@ -7,12 +7,11 @@
 //!   lacks their definitions, lead queues;
 //! - one whose oldest write has not come back for `STALLED_MICROS` takes no lead, and gives those
 //!   away that a voter with a faster disk can have;
-//! - who is unfit to lead votes like any other;
-//! - a node whose disk is full does not lead the definitions while another voter has room.
+//! - who is unfit to lead votes like any other.
 
 use super::Lane;
 use crate::consensus::Fitness;
-use crate::ids::{Instant, NodeId, ShardId};
+use crate::ids::{Instant, NodeId};
 use crate::machine::Machine;
 use crate::rows::Version;
 
@@ -65,22 +64,5 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Whether another node lacks definitions that this one has had for long.
     pub(super) fn lags(&self, node: NodeId) -> bool {
         self.shared.known(node) < self.definitions_lease.had()
-    }
-
-    /// Whether this node's disk has no room for the definitions, and another voter's has.
-    pub(super) fn definitions_lack_room(&self) -> bool {
-        if self.store.log.room_for_publishes().is_some() {
-            return false;
-        }
-        let voters = self.rows[0].consensus().members().voters.iter();
-        let mut disks = voters.filter_map(|voter| self.disks.peers.get(&voter.node()));
-        disks.any(|disk| disk.room.is_some())
-    }
-
-    /// Whether another node would not keep the lead of the shard, for want of room.
-    pub(super) fn lacks_room(&self, shard: ShardId, node: NodeId) -> bool {
-        shard == ShardId::DEFINITIONS
-            && self.disks.is_full(node)
-            && self.store.log.room_for_publishes().is_some()
     }
 }

@@ -239,7 +239,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     pub(super) fn install_progress(&self, shard: ShardId) -> Option<CatchUp> {
         if self.installing_shard() == Some(shard) {
-            return Some(on_install!(self.installing.as_ref()?, it => it.progress()));
+            let (phase, progress) =
+                on_install!(self.installing.as_ref()?, it => (&it.phase, it.progress()));
+            // A retry counts as waiting until it knows that the bodies fit.
+            let is_undecided = matches!(phase, Phase::Checkpoint { .. } | Phase::Comparing(_));
+            if !is_undecided || !self.deferred.contains_key(&shard) {
+                return Some(progress);
+            }
         }
         self.deferred.get(&shard).map(|deferred| CatchUp {
             done_bytes: 0,

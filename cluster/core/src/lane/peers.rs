@@ -208,7 +208,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let unless = |unfit: bool| if unfit { Fitness::Unfit } else { fitness };
         // Of the definitions it lacks nothing that another voter has to have.
         let for_queues = unless(self.lag.lasts(self.store.known, now.mono));
-        let for_rows = unless(self.definitions_lack_room());
         let mut tick = Tick {
             ticks: (1 + late).min(IDLE_BEAT_MILLIS / TICK_MILLIS),
             fitness,
@@ -219,7 +218,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // What a node that stops leads it leads to the end, but it takes no more.
         let stops = self.course != super::Course::Running;
         for replica in &mut self.rows {
-            tick.fitness = for_rows.max(unless(stops && replica.leads().is_none()));
+            tick.fitness = unless(stops && replica.leads().is_none());
             any |= tick.replica(replica);
         }
         let (nodes, seen, shared) = (&self.nodes, &self.seen, &self.shared);
@@ -383,7 +382,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// cannot do what is asked of a leader.
     pub(super) fn transfer(&mut self, shard: ShardId, to: ReplicaId, now: Now) {
         let node = to.node();
-        if self.clock.is_off(node) || self.lags(node) || self.lacks_room(shard, node) {
+        if self.clock.is_off(node) || self.lags(node) {
             return;
         }
         self.resign(shard, now);

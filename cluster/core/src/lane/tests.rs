@@ -380,7 +380,7 @@ fn transactions_are_answered_with_their_versions() {
 }
 
 #[test]
-fn a_stop_answers_what_is_under_way_and_writes_checkpoints() {
+fn a_stop_answers_what_is_under_way_and_works_without_outputs() {
     let mut bench = Bench::new();
     bench.propose(ShardId(1), 1, &[1]);
     bench.inputs.push_back(Input::Stop);

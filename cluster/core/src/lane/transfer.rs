@@ -112,15 +112,18 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// the last entry that is applied here.
     fn next_receiver(&mut self, shard: ShardId, now: Instant) -> Option<(ReplicaId, Index)> {
         let (disks, delays) = (&self.disks, &self.transfer_delays);
+        let may_pause = (disks.any_is_full() || !delays.is_empty())
+            && self.cluster_version() >= DISK_REPORTS_SINCE;
         let (applied, consensus) =
             with_replica!(self, shard, it => (it.applied().0, it.consensus_mut()))?;
         let wants = consensus.take_snapshot_wants();
-        if wants.is_empty() && !disks.any_is_full() && delays.is_empty() {
+        if wants.is_empty() && !may_pause {
             return None;
         }
         let needs_one = |to: &ReplicaId| {
             let is_below = |index: u64| consensus.matched(*to).is_some_and(|it| it.0 < index);
-            let is_stopped = !shard.is_rows()
+            let is_stopped = may_pause
+                && !shard.is_rows()
                 && (disks.is_full(to.node()) || delays.contains_key(&(shard, to.node())))
                 && is_below(consensus.caught_up_index().0);
             // A replica that has caught up since Raft asked would not respond.
@@ -330,7 +333,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             consensus.offer_snapshot(replica, of);
         }
         if let Some(sending) = self.sending.get_mut(&shard).filter(|it| it.to == replica) {
-            sending.heard = now;
+            // A repeated report is no progress. If Raft's response was lost, a paused follower gets
+            // no entries to respond to, so the transfer must time out and start again.
+            if !sending.installed {
+                sending.heard = now;
+            }
             // What follows on a state that took long to save may be gone: it gets a later one.
             if goes_on {
                 sending.installed = true;

@@ -6,7 +6,10 @@
 //! - one segment is emptied at a time, and what is read and written for it in one step is bounded;
 //! - no segment of copies goes while copies may come to it that nobody refers to yet;
 //! - a copy's record names shard, queue and message: whoever refers to a segment that is gone
-//!   finds the body by them.
+//!   finds the body by them;
+//! - a body that several queues share is copied once per file. The other queues get an *alias*, a
+//!   record with the place and length of that copy. Segments count such a body once per queue, so
+//!   they are measured exactly when space is short.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -35,6 +38,9 @@ const RUNS_A_TURN: usize = 512;
 const BYTES_A_TURN: u64 = 1 << 20;
 /// Copies that wait for the disk, in bytes.
 const WAITING_BYTES_LIMIT: u64 = 4 << 20;
+/// The `entry_kind` of an alias, and the size of its record.
+const ALIAS: u8 = 1;
+const ALIAS_BYTES: u64 = HEAD_BYTES as u64 + 16;
 const READ_BYTES: u32 = 1 << 20;
 /// Who reads, where bodies are wanted to be copied: the definitions have none of their own.
 pub(super) const COPIER: (ShardId, u64) = (ShardId::DEFINITIONS, 0);
@@ -45,6 +51,8 @@ pub(super) struct Copies {
     fresh: Vec<Place>,
     /// Segments or entries may have become sparse since the last look.
     pub(super) look: bool,
+    /// See [`Log::allow_aliases`].
+    uses_aliases: bool,
 }
 
 impl Copies {
@@ -53,6 +61,7 @@ impl Copies {
             victim: None,
             fresh: Vec::new(),
             look: true,
+            uses_aliases: false,
         }
     }
 
@@ -83,6 +92,10 @@ struct Victim {
     first_copy: u32,
     /// The size of all its copies.
     bytes: u64,
+    /// Set if the segment is only measured: the size of the copies so far.
+    measured: Option<u64>,
+    /// The copy of each body so far, by the body's offset and length.
+    copied: BTreeMap<(u32, u32), Place>,
     /// Queues still to be asked, the last first.
     runs: Vec<Run>,
     /// What is to be copied; by offset once all were asked.
@@ -122,6 +135,8 @@ impl Victim {
             bytes: series.copy_bytes(segment.number()),
             runs: series.runs(segment.number()),
             refs: VecDeque::new(),
+            measured: None,
+            copied: BTreeMap::new(),
             asked: false,
             reading: false,
             appended: VecDeque::new(),
@@ -216,13 +231,57 @@ impl Log {
         }
         if self.copies.victim.is_none() {
             self.copies.look = false;
-            self.copies.victim = self.choose_victim();
+            self.copies.victim = self.choose_victim().or_else(|| self.choose_to_measure());
         }
         if let Some(victim) = &mut self.copies.victim
             && !victim.asked
         {
             victim.ask(&mut live);
         }
+    }
+
+    /// Aliases are written only once the node cannot return to a version that does not know them.
+    pub fn allow_aliases(&mut self, is_allowed: bool) {
+        self.copies.uses_aliases = is_allowed;
+    }
+
+    /// An install has ended. Compaction could not find its references before.
+    pub fn reconsider_copies(&mut self) {
+        self.store.compacted.reconsider();
+    }
+
+    /// Whether a segment is being measured, which takes steps but no disk operations.
+    #[must_use]
+    pub fn is_measuring(&self) -> bool {
+        self.copies
+            .victim
+            .as_ref()
+            .is_some_and(|it| it.measured.is_some())
+    }
+
+    fn choose_to_measure(&mut self) -> Option<Victim> {
+        if !self.copies.uses_aliases || !self.is_short_of_space() {
+            return None;
+        }
+        let segment = self.store.segments.unmeasured().map(SegmentId);
+        let segment =
+            segment.or_else(|| self.store.compacted.unmeasured().map(SegmentId::compacted))?;
+        Some(Victim {
+            bytes: 0,
+            measured: Some(0),
+            ..Victim::new(segment, self.store.series(segment), u32::MAX)
+        })
+    }
+
+    /// Appends an alias, if the body has a copy in the file that is being written.
+    fn append_alias(&mut self, victim: &Victim, copy: Copy) -> Option<Place> {
+        let to = *victim.copied.get(&(copy.place.offset, copy.len))?;
+        let payload = [to.segment.0, to.offset, copy.len]
+            .map(u32::to_le_bytes)
+            .concat();
+        let at = self.append_survivor(ALIAS, (copy.shard, copy.key, copy.id), &payload.into());
+        // In another file, no reference would keep the alias.
+        (at.segment == to.segment).then_some(to)
     }
 
     fn choose_victim(&self) -> Option<Victim> {
@@ -250,7 +309,10 @@ impl Log {
             self.store.compacted.look_again();
             let number = victim.segment.number();
             let series = self.store.series(victim.segment);
-            if series.live_count(number) > 0 {
+            if let Some(bytes) = victim.measured {
+                series.set_measured(number, bytes);
+                self.looking = true;
+            } else if series.live_count(number) > 0 {
                 series.give_up(number);
             }
         }
@@ -314,6 +376,12 @@ impl Log {
         if series.live_count(victim.segment.number()) == 0 {
             victim.refs.clear();
         }
+        if let Some(measured) = &mut victim.measured {
+            for Copy { place, len, .. } in victim.refs.drain(..) {
+                let is_first = victim.copied.insert((place.offset, len), place).is_none();
+                *measured += ALIAS_BYTES + if is_first { u64::from(len) } else { 0 };
+            }
+        }
         let mut copied = 0;
         let enough = victim.appended.len() + REFS_A_TURN;
         while copied < BYTES_A_TURN
@@ -336,12 +404,17 @@ impl Log {
             };
             copied += u64::from(copy.len) + u64::from(HEAD_BYTES);
             victim.refs.pop_front();
+            let alias = self.append_alias(victim, copy);
+            let to = alias.unwrap_or_else(|| self.adopt(copy.shard, copy.key, copy.id, &bytes));
+            if self.copies.uses_aliases {
+                victim.copied.insert((copy.place.offset, copy.len), to);
+            }
             let relocation = Relocation {
                 shard: copy.shard,
                 key: copy.key,
                 id: copy.id,
                 from: copy.place,
-                to: self.adopt(copy.shard, copy.key, copy.id, &bytes),
+                to,
             };
             let behind = self.compacted.tail();
             victim.appended.push_back((behind, relocation));
@@ -483,7 +556,18 @@ fn scan(
         };
         let checked = check(at, &chunk, end, |offset, record| {
             let offset = offset + HEAD_BYTES;
-            if record.head.kind == Kind::Survivor {
+            if record.head.kind == Kind::Survivor && record.head.entry_kind == ALIAS {
+                if let [file, offset, len] = record.payload.as_chunks().0
+                    && u32::from_le_bytes(*file) == segment.0
+                {
+                    let offset = u32::from_le_bytes(*offset);
+                    take(
+                        &record.head,
+                        Place { segment, offset },
+                        u32::from_le_bytes(*len),
+                    );
+                }
+            } else if record.head.kind == Kind::Survivor {
                 let place = Place { segment, offset };
                 take(&record.head, place, record.payload.len() as u32);
             }

@@ -212,8 +212,6 @@ pub struct Log {
     /// References of each shard to bodies on disk.
     references: BTreeMap<ShardId, bodies::References>,
     estimate: room::Estimate,
-    /// See [`Log::hold_room`].
-    admitted_bytes: u64,
     /// See [`Log::expect_entries`].
     arriving_bytes: u64,
     /// Segments whose files are too small to be recycled.
@@ -304,7 +302,7 @@ impl Log {
             sync_times: sync_times::SyncTimes::default(),
             references: BTreeMap::new(),
             estimate: room::Estimate::default(),
-            admitted_bytes: 0,
+
             arriving_bytes: 0,
             small_files: BTreeSet::new(),
             full: false,
@@ -359,7 +357,6 @@ impl Log {
         let bytes = u64::from(HEAD_BYTES) + payload.len() as u64;
         *self.appended.entry(shard).or_default() += bytes;
         self.unlooked_bytes += bytes;
-        self.admitted_bytes = self.admitted_bytes.saturating_sub(bytes);
         place
     }
 

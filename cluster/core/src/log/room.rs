@@ -68,7 +68,16 @@ impl Log {
     /// The free space below which the disk counts as full.
     #[must_use]
     pub fn full_below(&self) -> u64 {
-        self.kept_bytes().max(self.free_disk_limit)
+        self.kept_bytes()
+            .saturating_sub(self.recycled_bytes())
+            .max(self.free_disk_limit)
+    }
+
+    /// [`Self::room_for_publishes`] including the segments that wait to be reused.
+    #[must_use]
+    pub fn room_with_recycled(&self) -> Option<u64> {
+        self.room_for_publishes()
+            .map(|_| self.free_disk_bytes.saturating_sub(self.full_below()))
     }
 
     /// Sets the free space that the operator wants publishes to leave.
@@ -127,7 +136,7 @@ impl Log {
             ReserveUse::Definitions => segment / 4,
             ReserveUse::Uncommitted => segment / 8,
         };
-        let mut left = self.available_bytes().saturating_sub(kept);
+        let mut left = self.left_beside(kept);
         if self.main.wants_file().is_some() {
             // The file may find no space. Entries for it would then hold up all settles.
             left = left.min(
@@ -139,6 +148,27 @@ impl Log {
         left.saturating_sub(self.promised_bytes())
     }
 
+    /// Bytes that a leader may still append of its own node's publishes, which it accepted earlier.
+    #[must_use]
+    pub fn room_for_accepted(&self) -> u64 {
+        self.left_beside(u64::from(self.options.segment_bytes) / 2)
+            .saturating_sub(self.promised_bytes())
+    }
+
+    /// The largest entry that leaves `kept` bytes. An entry cannot span two files.
+    fn left_beside(&self, kept: u64) -> u64 {
+        let segment = u64::from(self.options.segment_bytes);
+        let new_file = self
+            .free_disk_bytes
+            .saturating_sub(self.checkpoint_reserve() + segment / 8);
+        let largest = self
+            .main
+            .largest_gap()
+            .max(new_file)
+            .max(self.recycled_bytes().min(segment));
+        self.available_bytes().saturating_sub(kept).min(largest)
+    }
+
     /// Whether a batch of this size fits, if necessary into the reserve.
     #[must_use]
     pub fn admits(&self, purpose: ReserveUse, bytes: usize) -> bool {
@@ -146,20 +176,14 @@ impl Log {
             || self.reserve_for(purpose) > self.room_wanted(bytes).max(bytes as u64)
     }
 
-    /// Room for dead letters that were admitted, held until they are appended: all shards may send
-    /// theirs before the first are.
-    pub fn hold_room(&mut self, bytes: usize) {
-        self.admitted_bytes += bytes as u64;
-    }
-
-    /// A follower appends entries of this size before the step ends.
+    /// Entries of this size will be appended before the step ends.
     pub fn expect_entries(&mut self, bytes: usize) {
         self.arriving_bytes += bytes as u64;
     }
 
     /// Bytes that are to be written, and that the disk does not show yet.
     fn promised_bytes(&self) -> u64 {
-        self.admitted_bytes + self.arriving_bytes + self.main.unasked_bytes()
+        self.arriving_bytes + self.main.unasked_bytes()
     }
 
     /// Bytes that the log can still take, in the files that exist and in those that can be made.
@@ -200,8 +224,6 @@ impl Log {
             self.full = false;
         }
         self.spend(self.compacted.pending_bytes());
-        // A batch that its leader refuses is never appended.
-        self.admitted_bytes /= 2;
         if self.is_short_of_space() && self.has_dead_copies() {
             self.abandon_copies();
         }

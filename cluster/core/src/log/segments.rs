@@ -68,6 +68,9 @@ pub(super) struct Segment {
     live_count: u64,
     /// Its live bodies could not be copied: not tried again.
     stuck: bool,
+    /// `live_bytes` at its last measurement, and the size that its copies had then. The copies are
+    /// smaller if queues share bodies.
+    measured: Option<(u64, u64)>,
     /// Since when little in it lives.
     sparse_since: Option<Instant>,
     /// That has been so for long enough.
@@ -95,6 +98,7 @@ impl Segment {
             live_bytes: 0,
             live_count: 0,
             stuck: false,
+            measured: None,
             sparse_since: None,
             settled: false,
             runs: Runs::default(),
@@ -138,7 +142,9 @@ impl Segment {
     }
 
     fn copy_bytes(&self) -> u64 {
-        self.live_bytes + self.live_count * u64::from(HEAD_BYTES)
+        let unshared = self.live_bytes + self.live_count * u64::from(HEAD_BYTES);
+        let measured = self.measured.filter(|(live, _)| self.live_bytes <= *live);
+        measured.map_or(unshared, |(_, bytes)| bytes.min(unshared))
     }
 
     /// If no segment is `spared`, space is short. Then a gain of a quarter is enough, so that
@@ -423,6 +429,34 @@ impl Segments {
     pub(super) fn copy_bytes(&self, number: u32) -> u64 {
         let at = number.wrapping_sub(self.first) as usize;
         self.table.get(at).map_or(0, Segment::copy_bytes)
+    }
+
+    /// A sealed segment whose references have changed since its last measurement.
+    pub(super) fn unmeasured(&self) -> Option<u32> {
+        // Each measurement visits all references, so it waits until some of the bytes are gone.
+        let is_due = |it: &Segment| {
+            it.measured.is_none_or(|(live, _)| {
+                !(live - live.min(it.used.into()) / 16..=live).contains(&it.live_bytes)
+            })
+        };
+        let mut sealed = self.old(0);
+        sealed
+            .find(|(_, it)| it.live_count > 0 && is_due(it))
+            .map(|(number, _)| number)
+    }
+
+    pub(super) fn set_measured(&mut self, number: u32, copy_bytes: u64) {
+        if let Some(segment) = self.existing(number) {
+            segment.measured = Some((segment.live_bytes, copy_bytes));
+        }
+    }
+
+    /// Forgets measurements and failed attempts, because more references can be found now.
+    pub(super) fn reconsider(&mut self) {
+        for segment in &mut self.table {
+            (segment.stuck, segment.measured) = (false, None);
+        }
+        self.look_again();
     }
 
     /// The first of these segments that only live bodies keep, however many.

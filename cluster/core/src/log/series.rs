@@ -306,6 +306,13 @@ impl Series {
         self.capacity.into()
     }
 
+    /// The most bytes that can still be appended to one file that is there.
+    pub(super) fn largest_gap(&self) -> u64 {
+        let all = self.bytes_ahead();
+        let here = all.min(self.capacity.saturating_sub(self.tail.offset()).into());
+        here.max(all - here)
+    }
+
     /// Bytes that can still be appended to files that are there.
     pub(super) fn bytes_ahead(&self) -> u64 {
         if self.prepared < self.tail.number() {

@@ -94,9 +94,18 @@ impl Log {
     /// Takes in a message body that another node had. It lies where this says, and is on disk
     /// when [`Log::adopted_durable`] has come to [`Log::adopted_tail`].
     pub fn adopt(&mut self, shard: ShardId, key: u64, id: u64, bytes: &Bytes) -> Place {
+        self.append_survivor(0, (shard, key, id), bytes)
+    }
+
+    pub(super) fn append_survivor(
+        &mut self,
+        entry_kind: u8,
+        (shard, key, id): (ShardId, u64, u64),
+        bytes: &Bytes,
+    ) -> Place {
         let head = Head {
             kind: Kind::Survivor,
-            entry_kind: 0,
+            entry_kind,
             shard,
             term: key,
             index: id,

@@ -56,7 +56,13 @@ pub fn diagnose<'a>(
         return Diagnosis::Lost;
     };
     let has_majority = |status: &ShardStatus| {
-        let answers = |id| reachable.iter().any(|it| it.replica == Some(id));
+        // A replica without space for the backlog votes, but cannot help to commit anything.
+        let has_space = |it: &ShardStatus| it.health.catch_up.is_none_or(|it| !it.waits_for_space);
+        let answers = |id| {
+            reachable
+                .iter()
+                .any(|it| it.replica == Some(id) && has_space(it))
+        };
         !status.members.voters.is_empty() && status.members.are_decided_by(answers)
     };
     // A leader keeps its role for a moment after it has lost its majority.

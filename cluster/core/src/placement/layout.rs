@@ -1,6 +1,6 @@
 //! From what is to what should be: which shards' rows change now, and to what.
 
-use super::facts::{Facts, Role, ShardFacts, majority};
+use super::facts::{Copy, Facts, Role, ShardFacts, majority};
 use super::leads::Leads;
 use super::target::Target;
 use super::{Change, Hold, Layout, Reason};
@@ -124,7 +124,15 @@ fn is_safe(facts: &Facts<'_>, shard: &ShardFacts<'_>, target: &Target) -> bool {
     let present: Vec<usize> = shard.voters().map(|at| shard.copies[at].node).collect();
     let shrinks = facts.has_room_for(shard.shard.id).1 < present.len();
     let after = spare(&target.voters);
-    after >= spare(&present) || (shrinks && after.is_some())
+    // A complete replica is not given up in favour of one that is still catching up.
+    let stays = |copy: &Copy| target.copies.contains(&copy.node);
+    let lags = |copy: &Copy| {
+        facts.nodes[copy.node].is_alive && shard.shard.lagging.contains(&copy.replica)
+    };
+    let is_premature = target.moves.is_empty()
+        && shard.copies.iter().any(|it| it.is_caught_up && !stays(it))
+        && shard.copies.iter().any(|it| lags(it) && stays(it));
+    !is_premature && (after >= spare(&present) || (shrinks && after.is_some()))
 }
 
 /// Why copies or votes change though none is made: because of a node that loses some.

@@ -1,6 +1,6 @@
 //! Describes the nodes, disks and replicas that need an operator's attention.
 
-use super::driver::{Report, Reports};
+use super::driver::{Report, Reports, replicas};
 use super::{Hold, Known, Options, cluster, layout};
 use crate::ids::{NodeId, ShardId, Time};
 use crate::members::Directory;
@@ -26,11 +26,22 @@ pub fn problems(directory: &Directory, reports: &Reports, options: &Options) -> 
     let all = directory.replicas.keys().copied();
     let leaderless = all.filter(|shard| !known.shards.contains_key(shard));
     let blocked = known.shards.values().filter(|it| it.health.is_blocked);
+    let stalled = known.shards.values().filter(|status| {
+        !status.members.are_decided_by(|it| {
+            !known.down.contains_key(&it.node()) && !status.health.lagging.contains(&it)
+        })
+    });
     // The layout of the moment at which unreachable nodes are due for replacement.
     let later = Time(options.replace_after_millis);
     let held = layout(&cluster(directory, &known, options, later), options, later).held;
     let held = held.iter().filter(|(_, hold)| *hold == Hold::NoDiskSpace);
-    let of_shards: [(_, Vec<_>, _); 3] = [
+    let of_shards: [(_, Vec<_>, _); 4] = [
+        (
+            "no-majority",
+            stalled.map(|it| it.shard).collect(),
+            "too few replicas are running and caught up; start the nodes that are down or add disk \
+             space. If a node is lost for good, run `warren cluster recover`",
+        ),
         (
             "no-leader",
             leaderless.collect(),
@@ -85,7 +96,12 @@ fn add_node_problems(
             );
             continue;
         };
-        if report.disk.is_some_and(|disk| disk.room.is_none()) {
+        // An older node reports its disk only to the lanes of other nodes.
+        let mut impaired = replicas(reports).flat_map(|it| &it.health.impaired);
+        if report.disk.map_or_else(
+            || impaired.any(|it| it.node() == id),
+            |disk| disk.room.is_none(),
+        ) {
             let text = "the disk is full; consume or purge messages, or add disk space";
             add("disk-full", Vec::new(), text);
         }

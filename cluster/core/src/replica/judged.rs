@@ -61,6 +61,24 @@ impl Judged {
 }
 
 impl<M: Machine, T: Copy> Replica<M, T> {
+    /// The entry, or its refusal if it exceeds the [`super::Budget`].
+    pub(super) fn within_budget(&mut self, entry: Bytes, time: Time) -> Bytes {
+        if let Some(budget) = &mut self.budget
+            && let Ok(header) = Header::decode(&entry)
+            && header.kind == Kind::Numbered
+        {
+            let limit = match M::makes_room(&entry[HEADER_BYTES..]) {
+                true => budget.dead_letters,
+                false => budget.publishes,
+            };
+            if budget.spent + entry.len() as u64 > limit {
+                return refusal(header, time);
+            }
+            budget.spent += entry.len() as u64;
+        }
+        entry
+    }
+
     /// Proposes an entry of a node's stream, or the entry that replaces it if the machine does not
     /// accept it.
     pub(super) fn propose_judged(&mut self, entry: Bytes, time: Time) -> bool {
@@ -107,6 +125,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
         let admission = match header.kind {
             Kind::Refused => Admission::Accept,
+            // The machine must count the previous leader's entries against its limits.
+            _ if self.leads != self.consensus.leads() => Admission::Defer,
             _ => self.admit(header.commands, &entry[HEADER_BYTES..]),
         };
         let is_proposed = match admission {
@@ -172,6 +192,23 @@ mod tests {
         assert!(judge(7, &origins));
         judged.lead(Some(Term(2)));
         assert!(judged.is_next(&batch(7), &origins), "it may be gone");
+    }
+
+    #[test]
+    fn a_new_leader_defers_batches_until_it_has_applied_earlier_entries() {
+        let mut replica = crate::testing::replica();
+        let header = Header {
+            kind: Kind::Numbered,
+            commands: 0,
+            origin: OriginId(4),
+            seq: Seq(1),
+            acked_below: Seq(1),
+            time: Time(0),
+        };
+        replica.leads = None;
+        assert!(!replica.propose_judged(Batch::default().seal(header), Time(0)));
+        replica.leads = replica.consensus.leads();
+        assert!(replica.propose_deferred(Time(0)));
     }
 
     #[test]

@@ -280,6 +280,7 @@ fn a_transient_exchange_lives_until_nobody_serves_the_cluster() {
         has_stood_still(&world.topology, &[THERE], incarnation)
     };
     assert_eq!(stood_still(Some(1)), Some(false), "goes on");
+    assert_eq!(stood_still(Some(0)), Some(false), "is being renewed");
     assert_eq!(stood_still(None), None, "may go on");
     assert_eq!(stood_still(Some(2)), Some(true), "starts, too");
     assert_eq!(has_stood_still(&world.topology, &[], |_| None), Some(true));

@@ -109,3 +109,21 @@ fn retry_cycle_of_full_queues_keeps_moving() {
         4
     );
 }
+
+#[test]
+fn a_purge_discards_the_letters_that_are_parked() {
+    let (mut world, client) = with_full_target();
+    send(&mut world, client, "full", 6000);
+    let queue = warren_protocol::ShortStr::from_static("source");
+    let mut purge = bytes::BytesMut::new();
+    warren_protocol::methods::QueuePurge {
+        queue,
+        nowait: true,
+    }
+    .encode_frame(1, &mut purge);
+    world.bytes(client, &purge);
+    (0..3).for_each(|_| world.wait_ms(1000));
+    let left = levels(&world, "source").dead;
+    assert!(left < 2000, "{left}");
+    assert_eq!(discards(&mut world, client).len(), 1);
+}

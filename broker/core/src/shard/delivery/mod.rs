@@ -447,7 +447,8 @@ impl Delivery {
             let Some(head) = self.head(queue) else {
                 return Next::Nothing;
             };
-            if self.is_over(&head, serve.now.wall) {
+            let is_settled = head.message.place.is_settled();
+            if is_settled || self.is_over(&head, serve.now.wall) {
                 let id = head.id;
                 let Some(room) = self.room.checked_sub(1) else {
                     self.due = Some(serve.now.wall);
@@ -455,7 +456,7 @@ impl Delivery {
                 };
                 self.room = room;
                 let run = (id, id);
-                let reason = Some(DeathReason::Expired);
+                let reason = (!is_settled).then_some(DeathReason::Expired);
                 self.let_go(queue, run, reason, serve, context.bodies);
                 continue;
             }

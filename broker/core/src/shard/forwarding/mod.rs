@@ -40,6 +40,8 @@ const DAMAGED_MILLIS: u64 = 30_000;
 #[derive(Debug, Default)]
 pub(super) struct Forwarding {
     unposted: Unposted,
+    /// Unposted messages that a purge has selected for removal.
+    purged: Unposted,
     /// Messages that the node is routing, oldest first, with the estimated size of a letter.
     routing: VecDeque<(Unsent, u64)>,
     /// Routes that are proposed and not applied, oldest first.
@@ -152,6 +154,32 @@ impl Forwarding {
         self.unposted.hurry(queue);
     }
 
+    /// Discards the queue's unposted messages that cannot move, so that a purge frees their space.
+    /// Letters that are about to arrive are kept.
+    pub(super) fn purge(&mut self, queue: QueueId, is_disk_full: bool) {
+        self.is_due = true;
+        let mut runs = self.take_waiting(queue);
+        if is_disk_full {
+            for urgency in [Urgency::Dead, Urgency::Passing] {
+                runs.extend(
+                    self.unposted
+                        .remove(urgency, queue)
+                        .into_iter()
+                        .flat_map(Runs::all),
+                );
+            }
+        }
+        for run in runs {
+            self.purged.push(Urgency::Dead, queue, run);
+        }
+    }
+
+    /// Whether a queue's pending messages should slow its publishers. The queue of a delayed
+    /// exchange serves many targets, so messages that wait for one full target do not count.
+    pub(super) fn slows(&self, urgency: Urgency) -> bool {
+        urgency != Urgency::Passing || self.unposted.has(urgency)
+    }
+
     /// Removes the queue's messages that are parked, unroutable or corrupt.
     fn take_waiting(&mut self, queue: QueueId) -> Vec<(u64, u64)> {
         let outlets = self.outlets.values_mut();
@@ -166,6 +194,7 @@ impl Forwarding {
         self.is_due = true;
         self.is_routed(queue);
         self.take_waiting(queue);
+        self.purged.remove(Urgency::Dead, queue);
         while let Some((&(_, id), _)) = self.released.range((queue, 0)..=(queue, u64::MAX)).next() {
             self.end_release(queue, id);
         }
@@ -242,6 +271,7 @@ impl Shard {
         self.send_letters(context);
         self.leader.forwarding.release_parked(&self.letters);
         self.request_routes(context);
+        self.discard_purged(context);
         let forwarding = &mut self.leader.forwarding;
         forwarding.is_busy = forwarding.expected + forwarding.moving(&self.letters) > 0;
         if !forwarding.is_busy {
@@ -261,8 +291,8 @@ impl Shard {
                 message,
                 ref head,
                 ref to,
-                cycles,
-            } => self.take_route((queue, message), (head, to), cycles, context),
+                dropped,
+            } => self.take_route((queue, message), (head, to), dropped, context),
             Input::PutOff {
                 queue,
                 message,

@@ -56,6 +56,21 @@ impl Forwarding {
         }
     }
 
+    /// Proposes an empty route, which removes the message.
+    fn discard(&mut self, (queue, id): (QueueId, u64), context: &mut Context<'_, Effect>) {
+        self.end_release(queue, id);
+        self.expected += 1;
+        self.posting.push_back(Posting {
+            message: (queue, MessageId(id)),
+            letters: 1,
+            bytes: 0,
+            released_by: None,
+        });
+        context
+            .proposals
+            .push(|out| command::encode_post(out, queue, MessageId(id), &[], &[]));
+    }
+
     fn next_urgency(&mut self, open: Open) -> Option<Urgency> {
         let can = |urgency| open[urgency as usize] && self.unposted.has(urgency);
         if can(Urgency::Leaving) {
@@ -92,6 +107,17 @@ impl Forwarding {
 }
 
 impl Shard {
+    /// Removes the next purged dead letters.
+    pub(super) fn discard_purged(&mut self, context: &mut Context<'_, Effect>) {
+        let forwarding = &mut self.leader.forwarding;
+        while forwarding.expected < WINDOW / context.busy_shards + 1
+            && let Some(message) = forwarding.purged.next(Urgency::Dead)
+        {
+            forwarding.discard(message, context);
+            self.tally.discards[Discard::Purged] += 1;
+        }
+    }
+
     pub(super) fn request_routes(&mut self, context: &mut Context<'_, Effect>) {
         let forwarding = &self.leader.forwarding;
         if forwarding.paused_until.is_some() || !forwarding.routing.is_empty() {
@@ -144,6 +170,10 @@ impl Shard {
             return true;
         };
         let (place, len) = (message.place, message.len);
+        if place.is_settled() {
+            forwarding.discard((queue, id), context);
+            return true;
+        }
         let Some(bytes) = context.bodies.get(place, len) else {
             if context.bodies.want(queue.0, id, place, len) {
                 // Reads for other queues could evict this body before its next turn.
@@ -155,8 +185,7 @@ impl Shard {
             forwarding.end_release(queue, id);
             if forwarding.hurried.contains(&queue) {
                 self.tally.discards[Discard::Corrupt] += 1;
-                let write = |out: &mut _| command::encode_post(out, queue, MessageId(id), &[], &[]);
-                context.proposals.push(write);
+                forwarding.discard((queue, id), context);
             } else {
                 forwarding.damaged.push((urgency, queue, id));
                 let again = context.now.mono.plus_millis(DAMAGED_MILLIS);
@@ -190,7 +219,7 @@ impl Shard {
         &mut self,
         (queue, message): (QueueId, MessageId),
         (head, to): Route<'_>,
-        cycles: u32,
+        dropped: u32,
         context: &mut Context<'_, Effect>,
     ) {
         let forwarding = &mut self.leader.forwarding;
@@ -220,8 +249,12 @@ impl Shard {
             return;
         }
         let discards = &mut self.tally.discards;
-        discards[Discard::DeadLetterCycle] += u64::from(cycles);
-        discards[Discard::DeadLetterUnroutable] += u64::from(to.is_empty() && cycles == 0);
+        let reason = match Urgency::of(&slot.queue) {
+            Urgency::Passing => Discard::DeadLetterUnroutable,
+            _ => Discard::DeadLetterCycle,
+        };
+        discards[reason] += u64::from(dropped);
+        discards[Discard::DeadLetterUnroutable] += u64::from(to.is_empty() && dropped == 0);
         let bytes = to
             .iter()
             .map(|(_, queues)| head.len() + size_of_val(&**queues));

@@ -83,7 +83,7 @@ fn a_dead_message_goes_where_its_queue_sent_letters_when_it_died() {
     assert_eq!(targets(&mut rig), died, "at another leader");
     for (id, _) in died {
         rig.input(Input::Post {
-            cycles: 0,
+            dropped: 0,
             queue,
             message: MessageId(id),
             head: Bytes::new(),
@@ -106,7 +106,7 @@ fn pass(rig: &mut Rig, millis: u64, untaken: Option<QueueId>) -> (usize, usize) 
                     let is_taken = untaken != Some(dead.queue);
                     asked += 1;
                     rig.input(Input::Post {
-                        cycles: 0,
+                        dropped: 0,
                         queue: dead.queue,
                         message: dead.id,
                         head: Bytes::new(),
@@ -205,7 +205,7 @@ fn a_letter_whose_body_is_damaged_waits_for_another_node() {
         rig.lose(queue, 2);
         for (queue, message) in dead {
             rig.input(Input::Post {
-                cycles: 0,
+                dropped: 0,
                 queue,
                 message,
                 head: Bytes::new(),
@@ -278,7 +278,7 @@ fn what_only_passes_through_its_queue_waits_for_nobodys_dead_letters() {
                 message,
                 head: Bytes::new(),
                 to: Vec::new(),
-                cycles: 0,
+                dropped: 0,
             });
         }
         rig.commit();
@@ -304,7 +304,7 @@ fn posted(rig: &mut Rig, queue: QueueId, deaths: usize) -> usize {
         for (queue, message) in asked(rig) {
             posted += 1;
             rig.input(Input::Post {
-                cycles: 0,
+                dropped: 0,
                 queue,
                 message,
                 head: vec![0; 956].into(),

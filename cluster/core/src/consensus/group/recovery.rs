@@ -22,12 +22,21 @@ pub(super) struct Recovering {
 
 impl Group {
     /// Takes its whole log for agreed on, then becomes the only voter without asking anybody, and
-    /// leads. Before the log says so on disk it has not happened. Nothing while there is a leader.
+    /// leads. Before the log says so on disk it has not happened. Nothing happens while there is
+    /// another leader, or if this replica leads a majority that has caught up.
     pub(in crate::consensus) fn recover(&mut self, term: Term, first: Option<Bytes>) {
+        let committed = self.hard().commit;
+        let can_commit = self.members().are_decided_by(|it| {
+            it == self.id() || (!self.is_silent(it) && self.matched(it) >= Some(committed))
+        });
         let raft = &mut self.node.raft;
         // A learner never forgets its leader.
         let has_heard = raft.election_elapsed < raft.election_timeout();
-        if raft.state == StateRole::Leader || (has_heard && raft.leader_id != raft::INVALID_ID) {
+        let is_working = match raft.state {
+            StateRole::Leader => can_commit,
+            _ => has_heard && raft.leader_id != raft::INVALID_ID,
+        };
+        if is_working {
             return;
         }
         raft.become_follower(term.0.max(raft.term), raft::INVALID_ID);

@@ -80,7 +80,7 @@ impl Comparison {
                 for (body, kept) in paired(old, new, key, ids) {
                     work += 1;
                     if kept.is_none() {
-                        old.relocate(key, body.id, body.place, NOWHERE, log);
+                        old.relocate(key, body.id, body.place, Place::SETTLED, log);
                     }
                 }
             } else if let Some((key, ids)) = self.new_ranges.pop() {

@@ -349,11 +349,15 @@ impl<M: Machine> Install<M> {
             // It is a checkpoint of the old state.
             log.checkpoint_abort();
         }
+        log.reconsider_copies();
         (self.base, self.phase) = (None, Phase::Saving { begun: false });
     }
 
     /// Releases the fetched bodies, unless the replica has taken them over.
     pub(super) fn abandon(self, log: &mut Log) {
+        if self.fetched.bytes > 0 {
+            log.reconsider_copies();
+        }
         if !matches!(self.phase, Phase::Saving { .. }) {
             self.fetched.release(&mut log.bodies(self.source.shard));
         }

@@ -14,6 +14,8 @@ use crate::machine::{ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Mach
 
 const PUT: u8 = 1;
 const DROP: u8 = 2;
+/// Adds a message that shares the body of the previous one.
+pub(super) const SHARE: u8 = 3;
 pub(super) const KEY: u64 = 7;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -124,6 +126,12 @@ impl Machine for Double {
                     let place = meta.place.plus(at);
                     context.bodies.retain(KEY, self.next, place, len);
                     self.kept.insert(self.next, Kept { value, place, len });
+                }
+                SHARE => {
+                    let kept = self.kept[&self.next];
+                    self.next += 1;
+                    context.bodies.retain(KEY, self.next, kept.place, kept.len);
+                    self.kept.insert(self.next, kept);
                 }
                 DROP => {
                     if let Some(kept) = self.kept.remove(&rest.get_u64_le()) {

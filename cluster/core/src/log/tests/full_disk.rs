@@ -321,9 +321,9 @@ fn letters_that_are_not_appended_yet_count_as_taken() {
     let room = |log: &Log| (log.has_room_for(1), takes_dead_letters(log, 1));
     log.main.prepared(1);
     log.set_free_disk(1 << 20);
-    log.hold_room(2 << 20);
+    log.expect_entries(2 << 20);
     assert_eq!(room(&log), (false, false));
-    (0..3).for_each(|_| log.set_free_disk(1 << 20));
+    log.submit(crate::ids::Instant(0), &mut Vec::new());
     assert_eq!(room(&log), (true, true), "as after their leader's refusal");
 }
 

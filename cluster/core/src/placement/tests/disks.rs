@@ -115,3 +115,17 @@ fn a_lagging_replica_is_named_and_does_not_count_towards_a_majority() {
         "node 3 (3): lags behind in shard 1; shard 1 has copied 1 of 5 MiB"
     );
 }
+
+#[test]
+fn a_node_keeps_its_replica_until_the_remaining_ones_have_caught_up() {
+    let ((mut directory, reports), options) = (four_nodes(None), Options::default());
+    directory.nodes.remove(&NodeId(4));
+    let mut cluster = cluster(&directory, &Known::of_reports(&reports), &options, Time(0));
+    cluster.nodes[1].state = crate::placement::NodeState::Removed;
+    cluster.shards[0].lagging = vec![founding(ShardId(1), NodeId(3))];
+    let changes = layout(&cluster, &options, Time(0)).changes;
+    assert!(
+        changes.iter().map(|it| it.shard.0).eq([2, 3]),
+        "{changes:?}"
+    );
+}

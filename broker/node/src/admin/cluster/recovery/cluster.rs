@@ -156,6 +156,10 @@ fn report(broker: &Broker, actions: &[Action<'_>]) -> Vec<proto::ShardRecovery> 
         proto::ShardRecovery {
             shard: action.shard.0,
             node: action.node.0,
+            missing_bytes: action
+                .survivor
+                .and_then(|it| it.health.catch_up)
+                .map_or(0, |it| it.total_bytes),
             empty: action.survivor.is_none(),
             queues,
             queue_count,

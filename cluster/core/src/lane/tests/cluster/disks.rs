@@ -1,7 +1,10 @@
 //! Three nodes with backlogs, and disks that are full or slow.
 
 use super::*;
+use crate::inbox::Recovery;
 use crate::lane::ShardHealth;
+use crate::lane::tests::double::SHARE;
+use crate::members::recovery::{Diagnosis, diagnose};
 use crate::members::{CLUSTER_VERSION, fixtures};
 
 const SHARD: ShardId = ShardId(1);
@@ -42,10 +45,19 @@ impl Cluster {
     }
 
     fn publish(&mut self, at: usize, count: u64) {
+        self.fan_out(at, count, 1);
+    }
+
+    /// Publishes bodies that `queues` messages share.
+    fn fan_out(&mut self, at: usize, count: u64, queues: u64) {
         for first in self.next_value..self.next_value + count {
+            let mut batch = put(&[first], BODY_BYTES);
+            for _ in 1..queues {
+                batch.push(|out| out.extend([SHARE]));
+            }
             self.nodes[at].inputs.push_back(Input::Propose {
                 shard: SHARD,
-                batch: put(&[first], BODY_BYTES),
+                batch,
                 ticket: Ticket::Values {
                     shard: SHARD,
                     first,
@@ -65,7 +77,7 @@ impl Cluster {
             input: Ask::Drop(id),
         });
         self.nodes[at].inputs.extend(inputs);
-        self.run(20_000);
+        self.run(30_000);
     }
 
     fn lane(&self, at: usize) -> &Lane<Double, Ticket> {
@@ -201,5 +213,99 @@ fn a_disk_is_slow_only_in_comparison_with_the_others() {
         }
         cluster.publish(first, 150);
         assert_eq!(cluster.health(first).impaired.len(), impaired, "{millis:?}");
+    }
+}
+
+#[test]
+fn bodies_that_queues_share_are_compacted_and_fetched_once() {
+    let (mut cluster, [first, second, away]) = three();
+    cluster.crash(away);
+    cluster.fan_out(first, 200, 6);
+    for at in [first, second] {
+        let disk = &mut cluster.nodes[at].disk;
+        disk.set_bytes_limit(disk.used_bytes() + 120_000);
+    }
+    cluster.run(1_000);
+    assert!(cluster.health(first).is_blocked);
+    // A quarter of the bodies stay, each with six references.
+    cluster.consume((1..=1200).filter(|id| (id - 1) / 6 % 4 != 0));
+    assert!(!cluster.health(first).is_blocked);
+    // The messages that the copies are named after are gone before the restart.
+    cluster.consume((1..=1200).step_by(24));
+    let left = (1..=200).step_by(4).flat_map(|value| [value; 5]);
+
+    let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
+    lane.consensus(SHARD)
+        .expect("hosted")
+        .compact(Index(u64::MAX));
+    cluster.sent_bytes = 0;
+    cluster.start(away);
+    cluster.run(3_000);
+    assert!(
+        cluster.sent_bytes < 100 * BODY_BYTES as usize,
+        "{}",
+        cluster.sent_bytes
+    );
+    cluster.assert_has(second, left.clone());
+    cluster.assert_has(away, left);
+}
+
+#[test]
+fn a_leader_can_be_recovered_if_its_only_follower_has_no_space() {
+    let (mut cluster, [first, lost, small]) = three();
+    cluster.nodes[small].disk.set_bytes_limit(300_000);
+    cluster.publish(first, 400);
+    cluster.crash(lost);
+    cluster.run(8_000);
+    let [leader, follower] =
+        [first, small].map(|at| cluster.lane(at).status(SHARD).expect("hosted"));
+    let diagnosis = diagnose(&Default::default(), &[&leader, &follower], NodeId(1));
+    assert_eq!(diagnosis, Diagnosis::Minority(&leader));
+    cluster.nodes[first]
+        .inputs
+        .push_back(Input::Recover(Recovery {
+            shard: SHARD,
+            may_leap: false,
+            may_start_empty: false,
+            writes: Vec::new(),
+        }));
+    cluster.run(1_000);
+    cluster.consume(1..=399);
+    assert_eq!(cluster.values(first), [400]);
+}
+
+#[test]
+fn before_version_3_a_full_follower_blocks_publishes_instead_of_falling_behind() {
+    let mut cluster = Cluster::new(1, 3);
+    cluster.run(4_000);
+    let first = leader(&cluster);
+    cluster.nodes[(first + 1) % 3].disk.set_bytes_limit(300_000);
+    cluster.publish(first, 200);
+    let health = cluster.health(first);
+    assert!(health.is_blocked && health.lagging.is_empty(), "{health:?}");
+}
+
+#[test]
+fn repeated_reports_of_one_install_do_not_keep_a_transfer_alive() {
+    let (mut cluster, [first, _, small]) = three();
+    cluster.nodes[small].disk.set_bytes_limit(600_000);
+    cluster.publish(small, 400);
+    let (from, later) = (cluster.nodes[small].id, cluster.now.plus_millis(60_000));
+    let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
+    lane.begin_transfer(SHARD, later);
+    let (_, (index, term), members) = lane.queues[1].standing();
+    let replica = lane.sending[&SHARD].to;
+    for second in 0..=5 {
+        let members = members.clone();
+        let report = crate::peer_message::Transfer {
+            replica,
+            index,
+            number: 0,
+            about: crate::peer_message::About::Installed { term, members },
+        };
+        let now = later.plus_millis(second * 1_000);
+        lane.asked(from, SHARD, report, now);
+        lane.send_transfers(now);
+        assert_eq!(lane.sending.contains_key(&SHARD), second < 5);
     }
 }
