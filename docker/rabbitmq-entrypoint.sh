@@ -4,15 +4,6 @@
 # `rabbitmq` run as that user. Other commands, and all under `user:`, run as they are.
 set -eu
 
-# The value of RABBITMQ_$1 where the node looks for it: the environment, then rabbitmq-env.conf.
-variable() {
-    file=${RABBITMQ_CONF_ENV_FILE:-/etc/rabbitmq/rabbitmq-env.conf}
-    env | sed -n "s/^RABBITMQ_$1=//p" | grep . && return
-    [ -f "$file" ] || return 0
-    sed -nE "s/^\s*(export )?(RABBITMQ_)?$1\s*=\s*[\"']?([^\"'#]*[^\"'#[:space:]]).*/\3/p" "$file" |
-        head -n 1
-}
-
 # A link on the way to a folder, which could lead root out of the volume.
 has_link() {
     case $1 in
@@ -28,10 +19,8 @@ has_link() {
 
 # Warren's folder alone changes hands: a RabbitMQ's data beside it stays fit for going back.
 hand_over() {
-    base=$(variable MNESIA_DIR)
-    base=${base:-$(variable MNESIA_BASE)}
-    base=${base:-/var/lib/rabbitmq/mnesia}
-    data=${WARREN_DATA_DIR:-$base/warren}
+    data=$(gosu rabbitmq rabbitmq-server --print-data-dir) || return
+    base=$(dirname "$data")
     if has_link "$data"; then
         echo "$0: owners are left as they are: there is a symbolic link in $data" >&2
         return

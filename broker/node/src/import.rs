@@ -18,7 +18,8 @@ use tonic::Status;
 use warren_broker_core::interchange::plan::{
     Action, Blocked, Entry, Plan, PlanOptions, Planned, Unit, plan,
 };
-use warren_broker_core::interchange::{Definitions, FILE_BYTES_MAX};
+use warren_broker_core::interchange::{Definitions, FILE_BYTES_MAX, ObjectKind};
+use warren_broker_core::topology::object_limits::NewObjects;
 use warren_cluster_core::rows::{Committed, Write};
 
 use crate::audit::{self, Event};
@@ -80,6 +81,8 @@ pub(crate) enum ImportError {
     NotAllowed(Status),
     #[error("others changed the same definitions {TRIES} times in a row; run the import again")]
     Contended,
+    #[error("cannot import the definitions: {0}")]
+    Limit(String),
     #[error(transparent)]
     Undecided(#[from] Undecided),
 }
@@ -130,6 +133,7 @@ async fn plan_and_commit(
     let mut permit = Some(permit);
     for _ in 0..TRIES {
         let plan = planned(broker, Arc::clone(&definitions), options).await?;
+        check_object_limits(broker, &plan)?;
         let begins = first.is_none();
         let outcome = first.get_or_insert_with(|| counted(&plan));
         outcome.blocked.clone_from(&plan.blocked);
@@ -169,6 +173,23 @@ async fn planned(
         plan(&definitions, &topology, &options)
     });
     planned.await.map_err(|_| ImportError::Refused)
+}
+
+fn check_object_limits(broker: &Broker, plan: &Plan) -> Result<(), ImportError> {
+    let growth = |kind| {
+        let of_kind = || plan.entries.iter().filter(|it| it.kind == kind);
+        let count = |action| of_kind().filter(|it| it.action == action).count();
+        count(Action::Create).saturating_sub(count(Action::Delete))
+    };
+    let new = NewObjects {
+        vhosts: growth(ObjectKind::Vhost),
+        queues: growth(ObjectKind::Queue),
+        exchanges: growth(ObjectKind::Exchange),
+    };
+    broker
+        .topology()
+        .check_object_limits(new)
+        .map_err(ImportError::Limit)
 }
 
 fn counted(plan: &Plan) -> Outcome {

@@ -12,6 +12,7 @@ mod broker;
 mod causes;
 mod command;
 mod config;
+mod control;
 mod definitions;
 mod exclusive_job;
 mod http;

@@ -1,6 +1,8 @@
 //! What compose files and scripts for RabbitMQ set, mount and run: `rabbitmq-server` and the
 //! commands beside it, by links of these names.
 
+pub(crate) mod runtime;
+
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -199,7 +201,8 @@ pub(crate) fn drop_in_loads_definitions_ahead_of_its_first_client(
     context: &Context,
     runtime: &Runtime,
 ) -> Result<()> {
-    let definitions = r#"{"vhosts":[{"name":"/"}],"users":[{"name":"ann","password":"a","tags":""}],
+    // The file does not list its vhost.
+    let definitions = r#"{"users":[{"name":"ann","password":"a","tags":""}],
         "permissions":[{"user":"ann","vhost":"/","configure":".*","write":".*","read":".*"}],
         "queues":[{"name":"orders","vhost":"/","durable":true}]}"#;
     let conf = "\u{feff}listeners.tcp.default = 5672\r\nmanagement.load_definitions = d.json\r\n";
@@ -389,6 +392,7 @@ const CHANGES: &str = r#"set_permissions_globally guest a b c | list_permissions
     clear_parameter vhost-limits limits | list_parameters |
     set_user_limits guest '{"max-channels":3}' | list_user_limits | {"max-channels":3}
     clear_user_limits guest all | list_user_limits --global |
+    alarms | list_queues --local --formatter csv -t -1 name durable | "name","durable" "q","true"
     await_online_nodes 1 | list_queues messages | 1
     purge_queue q | list_queues messages | 0
     wait pid | list_bindings destination_name destination_kind routing_key | q queue q
@@ -417,7 +421,7 @@ pub(crate) fn drop_in_lists_what_each_verb_has_changed(
         let parts: Vec<&str> = line.split('|').map(str::trim).collect();
         service.run(&format!("rabbitmqctl {}", parts[0]), 0)?;
         let listed = service.run(&format!("rabbitmqctl -s {}", parts[1]), 0)?;
-        let listed = listed.trim().replace('\t', " ");
+        let listed = listed.trim().replace(['\t', '\n'], " ");
         ensure!(listed == parts[2], "{line}: {listed:?}");
     }
     let exchanges = service.run("rabbitmqctl list_exchanges --formatter pretty_table", 0)?;

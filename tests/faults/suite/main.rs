@@ -60,6 +60,9 @@ use tokio::runtime::Runtime;
 
 use crate::seed::Seed;
 
+use crate::drop_in::runtime as drop_in_runtime;
+use crate::tls::formats as tls_formats;
+
 /// What every test is given.
 pub(crate) struct Context {
     /// The `warren` under test.
@@ -163,6 +166,10 @@ const TESTS: &[(&str, Test)] = tests![
     drop_in::drop_in_gives_queues_the_default_type_of_their_node,
     drop_in::drop_in_lists_and_closes_connections,
     drop_in::drop_in_opens_nothing_that_rabbitmq_would_not,
+    drop_in_runtime::drop_in_starts_detached_changes_settings_and_shuts_down,
+    drop_in_runtime::drop_in_applies_configured_limits_and_paths,
+    tls_formats::tls_accepts_the_certificates_and_keys_that_openssl_creates,
+    tls_formats::tls_refuses_invalid_chains_and_logs_the_remedy,
     tls::tls_carries_messages_and_is_reloaded_beside_open_connections,
     tls::tls_certificates_that_end_soon_show_in_metric_event_and_check,
     tls::tls_connections_are_listed_with_their_certificate_behind_a_balancer,

@@ -1,5 +1,7 @@
 //! TLS for clients, with OpenSSL's certificates and OpenSSL as the client.
 
+pub(crate) mod formats;
+
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -46,12 +48,16 @@ openssl pkcs8 -topk8 -v2 aes256 -in server.key -out sealed.key -passout pass:bun
 ";
 
 fn node_with_certificates(context: &Context, name: &str) -> Result<Node> {
+    node_with_script(context, name, CERTIFICATES)
+}
+
+fn node_with_script(context: &Context, name: &str, script: &str) -> Result<Node> {
     if !system::runs("openssl", &["version"]) {
         return Err(Ignored("openssl is missing".to_owned()).into());
     }
     let mut node = Node::new(context, name)?;
     let made = Command::new("sh")
-        .args(["-ec", CERTIFICATES])
+        .args(["-ec", script])
         .current_dir(node.folder())
         .output()?;
     ensure!(made.status.success(), "{}", said(&made));

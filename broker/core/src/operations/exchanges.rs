@@ -12,6 +12,7 @@ use crate::exception::{Exception, resource};
 use crate::names::strip_line_breaks;
 use crate::operations::Answer;
 use crate::topology::chooser;
+use crate::topology::object_limits::NewObjects;
 
 impl Step<'_, '_> {
     pub(super) fn declare_exchange(
@@ -63,6 +64,16 @@ impl Step<'_, '_> {
         if let Some(alternate) = row.alternate() {
             self.require(Access::Read, Resource::Exchange(&name))?;
             self.require(Access::Write, Resource::Exchange(alternate))?;
+        }
+        if let Err(cause) = self
+            .scene
+            .topology
+            .check_object_limits(NewObjects::EXCHANGE)
+        {
+            let name = String::from_utf8_lossy(&wanted.name);
+            return Err(Exception::precondition(format!(
+                "cannot declare exchange '{name}': {cause}"
+            )));
         }
         self.create_exchange(&name, &row)
     }

@@ -19,6 +19,7 @@ use crate::server_names;
 use crate::shard::effect::Reply;
 use crate::shard::input::Input;
 use crate::topology::Queue;
+use crate::topology::object_limits::NewObjects;
 
 impl Step<'_, '_> {
     pub(super) fn declare_queue(&mut self, declare: &DeclareQueue) -> Result<Next, Exception> {
@@ -54,6 +55,12 @@ impl Step<'_, '_> {
         }
         let version = self.scene.topology.cluster_version();
         let kind = arguments::check_queue(&self.actor.vhost, default, &wanted, version)?;
+        if let Err(cause) = self.scene.topology.check_object_limits(NewObjects::QUEUE) {
+            let name = String::from_utf8_lossy(&wanted.name);
+            return Err(Exception::precondition(format!(
+                "cannot declare queue '{name}': {cause}"
+            )));
+        }
         if let Some(limit) = vhost.limits().queues_max
             && vhost.queues().len() as u64 >= limit
             && vhost.queues().filter(|queue| !queue.is_own()).count() as u64 >= limit

@@ -10,6 +10,7 @@ use crate::definitions::limits::TEXT_BYTES_MAX;
 use crate::definitions::{
     Gathered, OPTIONS_SINCE, ParameterKey, ParameterRow, PolicyKey, VhostKey, VhostLimits, VhostRow,
 };
+use crate::topology::object_limits::NewObjects;
 use crate::topology::{Topology, Vhost};
 
 /// Makes a vhost.
@@ -27,6 +28,8 @@ pub fn add(
     if topology.vhost(name).is_some() {
         return Err(Refusal::Exists(format!("vhost '{name}' exists already")));
     }
+    let allowed = topology.check_object_limits(NewObjects::VHOST);
+    allowed.map_err(|cause| Refusal::Invalid(format!("cannot create vhost '{name}': {cause}")))?;
     let key = VhostKey { name }.encode();
     Ok(Transaction {
         preconditions: vec![Precondition::Absent(key.clone())],

@@ -35,6 +35,7 @@ const CLOSE: [u8; 4] = [0, 20, 0, 40];
 pub(super) struct Channel {
     pub(super) number: u16,
     pub(super) incarnation: u32,
+    pub(super) permit: Option<super::channel_limit::Permit>,
     pub(super) mode: Mode,
     /// A publish whose content has not all come.
     pub(super) content: Option<Box<Content>>,
@@ -140,6 +141,7 @@ impl Channel {
         Self {
             number,
             incarnation,
+            permit: None,
             mode: Mode::Plain,
             content: None,
             wait: None,

@@ -284,17 +284,21 @@ impl Session {
             );
             return Err(Fault::new(ReplyCode::NotAllowed, text).of((20, 10)));
         }
+        let mut permit = None;
         if let Some(login) = self.common.login.as_deref()
             && login.internal.is_none()
         {
             let of = (&*login.user, self.common.id);
             let open = self.channels.iter().count() as u64;
             let checked = limits::check_channel(turn.env.topology, of, open);
-            checked.map_err(|refusal| Fault::from(refusal).of((20, 10)))?;
+            let limit = self.common.options.channel_limit.as_ref();
+            let checked = checked.and_then(|()| limit.map(|it| it.acquire()).transpose());
+            permit = checked.map_err(|refusal| Fault::from(refusal).of((20, 10)))?;
         }
         self.common.tally().channels_opened += 1;
         let incarnation = self.common.incarnation();
-        let channel = Box::new(Channel::new(number, incarnation));
+        let mut channel = Box::new(Channel::new(number, incarnation));
+        channel.permit = permit;
         self.channels.set(number, Slot::Open(channel));
         self.common.announce("channel.created", turn, |_, headers| {
             headers.with("number", i32::from(number))

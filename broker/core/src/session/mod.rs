@@ -26,6 +26,7 @@ mod acknowledge;
 mod announce;
 mod catch_up;
 mod channel;
+pub mod channel_limit;
 mod channels;
 mod close;
 mod common;

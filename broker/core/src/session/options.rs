@@ -51,6 +51,7 @@ pub struct SessionOptions {
     pub server_properties: OnceLock<Vec<u8>>,
     /// Users that can only connect from this machine.
     pub loopback_users: Vec<String>,
+    pub channel_limit: Option<Arc<super::channel_limit::ChannelLimit>>,
     /// How clients may log in.
     pub mechanisms: Vec<Mechanism>,
     /// Who checks logins; sessions do it by themselves without one.
@@ -87,6 +88,7 @@ impl Default for SessionOptions {
             loopback_users: vec!["guest".to_owned()],
             mechanisms: Mechanism::USUAL.into(),
             authenticator: None,
+            channel_limit: None,
             shares: Arc::default(),
             clock: || 0,
         }

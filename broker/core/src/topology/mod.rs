@@ -40,6 +40,7 @@ mod build;
 pub mod chooser;
 mod effective;
 pub mod headers;
+pub mod object_limits;
 mod policies;
 mod proof;
 pub mod route;
@@ -81,6 +82,7 @@ pub struct Topology {
     password_hashing: HashingAlgorithm,
     /// See [`Topology::set_default_queue_kind`].
     default_queue_kind: QueueKind,
+    object_limits: object_limits::ObjectLimits,
     cluster_version: u32,
     replicated: Version,
     local: Version,
@@ -270,6 +272,7 @@ impl Topology {
             consumer_timeout: CONSUMER_TIMEOUT,
             password_hashing: HashingAlgorithm::default(),
             default_queue_kind: QueueKind::Classic,
+            object_limits: Default::default(),
             cluster_version: 0,
             replicated: Version(0),
             local: Version(0),

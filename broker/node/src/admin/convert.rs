@@ -48,6 +48,7 @@ impl From<ImportError> for Status {
     fn from(error: ImportError) -> Self {
         match error {
             ImportError::NotAllowed(status) => status,
+            ImportError::Limit(_) => Self::invalid_argument(error.to_string()),
             ImportError::Unheard => Self::cancelled(error.to_string()),
             ImportError::Refused => Self::unavailable(error.to_string()),
             ImportError::Undecided(undecided) => undecided.into(),

@@ -1,4 +1,4 @@
-//! The service `Diagnostics`: the node that is asked, and its certificates.
+//! The service `Diagnostics`: the state, settings and certificates of the called node.
 
 use std::sync::Arc;
 
@@ -7,9 +7,13 @@ use tonic::{Request, Response, Status};
 use super::access::who;
 use crate::audit::{Event, describe};
 use crate::broker::Broker;
+use crate::config::log_level;
+use crate::control::{SET_LOG_LEVEL, STOP};
 use crate::proto::admin_v1 as proto;
 use crate::proto::admin_v1::diagnostics_server::Diagnostics;
 use crate::tasks::certificates;
+
+const SETTING_BYTES_MAX: usize = 1024;
 
 pub(super) struct Service {
     pub(super) broker: Arc<Broker>,
@@ -44,6 +48,46 @@ impl Diagnostics for Service {
         }
         Ok(Response::new(description(&self.broker)))
     }
+
+    async fn configure_node(
+        &self,
+        request: Request<proto::ConfigureNodeRequest>,
+    ) -> Result<Response<proto::NodeDescription>, Status> {
+        let who = who(&request)?;
+        let proto::ConfigureNodeRequest { key, value } = request.into_inner();
+        let event = || Event::new("node", "configure").name(self.broker.lane().node());
+        describe(event());
+        if key.len().max(value.len()) > SETTING_BYTES_MAX {
+            return Err(Status::invalid_argument("the key or the value is too long"));
+        }
+        let (broker, setting) = (Arc::clone(&self.broker), (key.clone(), value.clone()));
+        tokio::task::spawn_blocking(move || configure(&broker, &setting.0, &setting.1))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|cause| Status::invalid_argument(format!("{key}: {cause}")))?;
+        // Only an accepted value is known not to be a secret.
+        tracing::info!(key, ?value, %who, "setting changed until the next restart");
+        describe(event().with("setting", key).with("value", value));
+        Ok(Response::new(description(&self.broker)))
+    }
+
+    async fn stop_node(
+        &self,
+        request: Request<proto::StopNodeRequest>,
+    ) -> Result<Response<proto::NodeDescription>, Status> {
+        let who = who(&request)?;
+        describe(Event::new("node", "shutdown").name(self.broker.lane().node()));
+        tracing::info!(%who, "shutdown requested");
+        STOP.notify_one();
+        Ok(Response::new(description(&self.broker)))
+    }
+}
+
+fn configure(broker: &Broker, key: &str, value: &str) -> Result<(), String> {
+    match SET_LOG_LEVEL.get().filter(|_| key == "log.default.level") {
+        Some(set) => set(&log_level(value)?).map_err(|error| error.to_string()),
+        None => broker.set_alarm_threshold(key, value),
+    }
 }
 
 fn description(broker: &Broker) -> proto::NodeDescription {
@@ -65,5 +109,7 @@ fn description(broker: &Broker) -> proto::NodeDescription {
         listeners: listeners.collect(),
         connections: broker.sessions().count() as u64,
         resident_bytes: broker.resident(),
+        memory_limit_bytes: Some(broker.limits().memory),
+        disk_free_limit_bytes: Some(broker.limits().disk_free),
     }
 }

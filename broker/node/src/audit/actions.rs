@@ -21,7 +21,7 @@ const OTHERS: [(&str, &str); 16] = [
     ("message", "get move publish"),
     (
         "node",
-        "add change drain join remove replace resume start stop",
+        "add change configure drain join remove replace resume shutdown start stop",
     ),
     ("queue", "discard purge"),
     ("request", ""),

@@ -1,6 +1,6 @@
 //! Measures memory and disks, and raises and clears the node's alarms.
 
-use std::sync::TryLockError;
+use std::sync::{MutexGuard, TryLockError};
 
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::event_exchange;
@@ -13,6 +13,19 @@ use super::{Broker, NODE, events};
 use crate::lock::lock;
 
 impl Broker {
+    /// Changes an alarm threshold until the node restarts, and checks the alarms against it.
+    /// Waits for the disks.
+    pub(crate) fn set_alarm_threshold(&self, key: &str, value: &str) -> Result<(), String> {
+        if !key.starts_with("vm_memory_high_watermark.") && !key.starts_with("disk_free_limit.") {
+            return Err("this key cannot be changed at run time".to_owned());
+        }
+        lock(&self.alarm_config).set(key, value)?;
+        self.look_at_disks();
+        // A check that is in progress may have read the old threshold.
+        self.update_alarms(&lock(&self.measuring));
+        Ok(())
+    }
+
     /// Measures the disks for [`Self::check_alarms`], and reports the log's disk to the lane.
     /// Waits for both disks.
     pub(crate) fn look_at_disks(&self) {
@@ -41,11 +54,15 @@ impl Broker {
     /// Measures memory, raises and clears alarms, tells the sessions when something changed.
     /// Nothing happens while another thread is at it.
     pub(crate) fn check_alarms(&self) {
-        let _measuring = match self.measuring.try_lock() {
+        let measuring = match self.measuring.try_lock() {
             Ok(measuring) => measuring,
             Err(TryLockError::WouldBlock) => return,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
         };
+        self.update_alarms(&measuring);
+    }
+
+    fn update_alarms(&self, _measuring: &MutexGuard<'_, ()>) {
         let resident = match warren_platform::memory::resident_bytes() {
             Ok(resident) => resident,
             Err(error) => {

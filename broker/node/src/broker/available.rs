@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// wait, above the others it ends one.
 const LIMITS: [&str; 2] = ["memory.max", "memory.high"];
 const LIMITS_V1: [&str; 1] = ["memory.limit_in_bytes"];
+/// This line of `memory.stat` includes the limits of parent groups that a container cannot see.
+const INHERITED_LIMIT: &str = "hierarchical_memory_limit ";
 
 /// Where it is written how much memory there is.
 #[derive(Debug)]
@@ -38,6 +40,14 @@ impl Memory {
         Self::of(Path::new("/"), machine)
     }
 
+    /// An amount that the operator has configured.
+    pub(crate) fn fixed(bytes: u64) -> Self {
+        Self {
+            machine: bytes,
+            limits: Vec::new(),
+        }
+    }
+
     /// That of a system whose files are below `root`.
     fn of(root: &Path, machine: u64) -> Self {
         let read = |path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
@@ -58,7 +68,14 @@ impl Memory {
         let limits = self.limits.iter().map(|(path, last)| {
             let limit = match std::fs::read_to_string(path) {
                 // What is no number is none ("max"), and so is more than the machine has.
-                Ok(text) => text.trim().parse().unwrap_or(NO_LIMIT),
+                Ok(text) => {
+                    let inherited = text.lines().find_map(|it| it.strip_prefix(INHERITED_LIMIT));
+                    inherited
+                        .unwrap_or(&text)
+                        .trim()
+                        .parse()
+                        .unwrap_or(NO_LIMIT)
+                }
                 Err(error) if error.kind() == ErrorKind::NotFound => NO_LIMIT,
                 // Out of file descriptors, for one: what it said last holds.
                 Err(_) => last.load(Ordering::Relaxed),
@@ -117,7 +134,10 @@ impl<'a> Mount<'a> {
             names.iter().map(move |name| folder.join(name))
         };
         let groups = below.unwrap_or_else(|| Path::new("")).ancestors();
-        groups.flat_map(files).collect()
+        // Only of the process's own group, because the kernel sums up all groups below it.
+        let own = groups.take(1).filter(|_| !self.v2);
+        let stat = own.map(|group| at.join(group).join("memory.stat"));
+        groups.flat_map(files).chain(stat).collect()
     }
 }
 
@@ -216,6 +236,14 @@ mod tests {
         assert_eq!(memory.available(), 8 * GIB);
         system.limit("memory/a/memory.limit_in_bytes", 2 * GIB);
         assert_eq!(memory.available(), 2 * GIB);
+    }
+
+    #[test]
+    fn limit_of_an_invisible_v1_parent_applies() {
+        let system = System::new("parent", "4:memory:/\n", V1);
+        let stat = format!("cache 1\nhierarchical_memory_limit {GIB}\ntotal_rss 2\n");
+        system.write("sys/fs/cgroup/memory/memory.stat", &stat);
+        assert_eq!(system.memory().available(), GIB);
     }
 
     #[test]

@@ -39,7 +39,7 @@ use crate::lock::lock;
 const REFUSED_AFTER: Duration = Duration::from_secs(1);
 
 /// Of a name that somebody claims to have, so much is said.
-const NAME_CHARS_MAX: usize = 64;
+const NAME_CHARS_MAX: usize = 255;
 const LEFT: &str = "the client has left before the answer";
 
 /// What this node knows of those who have tried to log in.

@@ -32,6 +32,7 @@ use warren_broker_core::node::{
     self, Destination, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice,
 };
 use warren_broker_core::operations::{NodeIncarnation, leftovers};
+use warren_broker_core::session::channel_limit::ChannelLimit;
 use warren_broker_core::session::event::Event;
 use warren_broker_core::session::room::Room;
 use warren_broker_core::session::{Env, Peer, ReplyDirectory, Session, SessionOptions};
@@ -65,6 +66,8 @@ use crate::ports::Port;
 /// A node's shared state. Made before the lane opens, as it is the lane's sink.
 pub(crate) struct Broker {
     config: Config,
+    /// A copy of `config` with the alarm thresholds that were changed at run time.
+    alarm_config: Mutex<Config>,
     ports: Vec<Port>,
     sessions: Sessions,
     /// Connections of all AMQP ports without a login.
@@ -112,7 +115,10 @@ pub(crate) struct Broker {
 
 impl Broker {
     pub(crate) fn new(config: Config, registry: Registry, ports: Vec<Port>) -> Self {
-        let memory = Memory::new();
+        let memory = config
+            .limits
+            .total_memory_bytes
+            .map_or_else(Memory::new, Memory::fixed);
         let available = memory.available();
         let statistics = Statistics::default();
         let gauges = Gauges::new();
@@ -121,8 +127,10 @@ impl Broker {
         topology.set_consumer_timeout(config.consumer_timeout);
         topology.set_password_hashing(config.password_hashing);
         topology.set_default_queue_kind(config.default_queue_kind);
+        topology.set_object_limits(config.limits.objects);
         let audit = Arc::new(Audit::new(&config));
         Self {
+            alarm_config: Mutex::new(config.clone()),
             ports,
             sessions: Sessions::new(),
             strangers: Arc::default(),
@@ -320,9 +328,11 @@ impl Broker {
     /// A session that knows of the alarms, and whether it is to go.
     fn new_session(&self, id: SessionId, peer: Peer, mailbox: &Mailbox) -> Session {
         let options = self.session_options.get_or_init(|| {
+            // These options last for ever, so a temporary watermark must not affect them.
+            let limits = limits(&self.config, self.available.load(Ordering::Relaxed));
             Arc::new(SessionOptions {
                 authenticator: Some(Arc::<Logins>::clone(&self.logins)),
-                ..session_options(&self.config, &self.cluster_name(), self.limits())
+                ..session_options(&self.config, &self.cluster_name(), limits)
             })
         });
         let mut options = Arc::clone(options);
@@ -375,8 +385,11 @@ impl Broker {
         usize::try_from(share).unwrap_or(usize::MAX).max(least)
     }
 
-    fn limits(&self) -> Limits {
-        limits(&self.config, self.available.load(Ordering::Relaxed))
+    pub(crate) fn limits(&self) -> Limits {
+        limits(
+            &lock(&self.alarm_config),
+            self.available.load(Ordering::Relaxed),
+        )
     }
 
     /// Memory that this process may use: its control groups' limits may have changed.
@@ -530,7 +543,8 @@ fn limits(config: &Config, available: u64) -> Limits {
     let relative = config
         .disk_free_relative
         .map(|it| (it * available as f64) as u64);
-    let disk_free = relative.unwrap_or(config.disk_free_limit);
+    // The cap keeps sums with this limit from overflowing.
+    let disk_free = relative.unwrap_or(config.disk_free_limit).min(1 << 60);
     Limits::new(config.memory_high_watermark, disk_free, available)
 }
 
@@ -552,6 +566,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         consumer_max_per_channel: config.consumer_max_per_channel.unwrap_or(0),
         handshake_timeout_ms: config.handshake_timeout,
         loopback_users: config.loopback_users.clone(),
+        channel_limit: config.limits.channels.map(ChannelLimit::new),
         mechanisms: config.mechanisms.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
         clock: events::now_millis,

@@ -102,7 +102,7 @@ enum Command {
     /// Write man pages.
     Man(help::Man),
     /// Run a node by RabbitMQ's files, variables and defaults.
-    RabbitmqServer(start::Arguments),
+    RabbitmqServer(rabbitmq::server::Arguments),
     /// RabbitMQ's commands. A link to this program by the name of one of them is that command.
     #[command(visible_aliases = ["rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues"])]
     Rabbitmqctl(rabbitmq::Arguments),
@@ -115,7 +115,8 @@ pub(crate) fn run() -> i32 {
         // The parser reads the variables of a verb only where the verb is given.
         words.push("start".into());
     }
-    let command = match CommandLine::try_parse_from(&words).map_err(process_list::without_secrets) {
+    let parsed = CommandLine::try_parse_from(&words);
+    let command = match parsed.map_err(|error| process_list::without_secrets(error, &words)) {
         Ok(line) => line.command,
         Err(error) if error.use_stderr() && rabbitmq::is_meant(&words) => {
             return rabbitmq::misused(&error);
@@ -150,7 +151,7 @@ pub(crate) fn run() -> i32 {
         Some(Command::Backup(arguments)) => backup::run(arguments),
         Some(Command::Audit(arguments)) => audit::run(&arguments),
         Some(Command::Tls(arguments)) => tls::run(arguments),
-        Some(Command::RabbitmqServer(arguments)) => start::run_as_rabbitmq(&arguments),
+        Some(Command::RabbitmqServer(arguments)) => rabbitmq::server::run(&arguments, &words),
         Some(Command::Rabbitmqctl(arguments)) => rabbitmq::run(arguments),
         Some(Command::Health(arguments)) => health::run(&arguments),
         Some(Command::Perf(arguments)) => warren_perf::run(&arguments),

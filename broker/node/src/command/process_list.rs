@@ -3,16 +3,39 @@
 //! They are in the process list until then, and in a shell's history for good: files and variables
 //! are the better way.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// The field of `/proc/self/stat` that says where the arguments are, counted from behind the name.
 const ARGUMENTS_FIELD: usize = 45;
 /// What join tokens begin with.
 const TOKEN: &str = "warren1.";
+/// Flags whose value is a secret.
+const SECRET_FLAGS: [&str; 2] = ["--token", "--erlang-cookie"];
+/// Subcommands of `rabbitmqctl` whose arguments may contain a secret.
+const SECRET_VERBS: [&str; 6] = [
+    "add_user",
+    "authenticate_user",
+    "change_password",
+    "hash_password",
+    "set_global_parameter",
+    "set_parameter",
+];
+/// The same for `warren`. The `user` subcommands take no password, but people try to pass one.
+const SECRET_COMMANDS: [[&str; 2]; 3] =
+    [["parameter", "set"], ["user", "add"], ["user", "password"]];
+
+/// Whether all arguments after these two consecutive words may be secret.
+fn begins_secrets(words: [&[u8]; 2]) -> bool {
+    SECRET_VERBS.map(str::as_bytes).contains(&words[1])
+        || SECRET_COMMANDS
+            .iter()
+            .any(|it| it.map(str::as_bytes) == words)
+}
 
 /// Once the arguments are parsed: whoever asks for them later gets what others see.
 pub(super) fn hide_secrets() -> io::Result<()> {
@@ -44,7 +67,26 @@ pub(super) fn hide_secrets() -> io::Result<()> {
 }
 
 /// The error without a password in the value that it repeats.
-pub(super) fn without_secrets(mut error: clap::Error) -> clap::Error {
+pub(super) fn without_secrets(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let words = Vec::from_iter(words.iter().map(|it| it.as_encoded_bytes()));
+    let has_secret = |it: &[&[u8]]| {
+        begins_secrets([it[0], it[1]]) || SECRET_FLAGS.map(str::as_bytes).contains(&it[0])
+    };
+    if error.use_stderr() && words.windows(2).any(has_secret) {
+        // A password that begins with a dash is parsed as flags, so any part of it may be shown.
+        let repeated = match error.kind() {
+            ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+            _ => ContextKind::InvalidValue,
+        };
+        if error.remove(repeated).is_some() {
+            error.insert(repeated, ContextValue::String("***".to_owned()));
+            let tip = "put `--` before an argument that begins with a dash";
+            error.insert(
+                ContextKind::Suggested,
+                ContextValue::StyledStrs(vec![tip.into()]),
+            );
+        }
+    }
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg] {
         if let Some(ContextValue::String(value)) = error.get(kind) {
             // What is wrong with it may hide where its secret is.
@@ -61,22 +103,20 @@ pub(super) fn without_secrets(mut error: clap::Error) -> clap::Error {
 
 fn masked(line: &[u8]) -> Vec<u8> {
     let mut line = line.to_vec();
-    let (mut is_token, mut is_login) = (false, false);
+    let (mut previous, mut is_secret): (&[u8], _) = (&[], false);
+    let flags = SECRET_FLAGS.map(str::as_bytes);
     for word in line.split_mut(|byte| *byte == 0) {
-        if is_token || is_login {
+        let equals = word.iter().position(|byte| *byte == b'=');
+        if is_secret || flags.contains(&previous) {
             word.fill(b'*');
-        } else if word.starts_with(b"--token=") {
-            word["--token=".len()..].fill(b'*');
+        } else if let Some(at) = equals.filter(|at| flags.contains(&&word[..*at])) {
+            word[at + 1..].fill(b'*');
         } else {
             let uris = word.split_mut(|byte| *byte == b',');
             uris.filter_map(password).for_each(|it| it.fill(b'*'));
         }
-        is_token = word == b"--token";
-        // Behind these commands of `rabbitmqctl`.
-        is_login |= matches!(
-            &*word,
-            b"add_user" | b"change_password" | b"authenticate_user"
-        );
+        is_secret |= begins_secrets([previous, word]);
+        previous = word;
     }
     line
 }
@@ -91,6 +131,32 @@ fn password(uri: &mut [u8]) -> Option<&mut [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn usage_errors_and_the_process_list_show_no_password() {
+        use clap::Parser as _;
+        for line in [
+            "warren rabbitmqctl add_user ann --hunter2",
+            "warren rabbitmqctl change_password ann -thunter2",
+            "warren rabbitmqctl hash_password two hunter2",
+            "warren rabbitmqctl --erlang-cookie --hunter2 status",
+            "warren user add ann hunter2",
+            "warren parameter set name two hunter2",
+        ] {
+            let words = Vec::from_iter(line.split(' ').map(OsString::from));
+            let error = crate::command::CommandLine::try_parse_from(&words).err();
+            let shown = without_secrets(error.expect(line), &words).to_string();
+            assert!(
+                shown.contains("***") && !shown.contains("hunter"),
+                "{shown}"
+            );
+            let listed = masked(line.replace(' ', "\0").as_bytes());
+            assert!(
+                !String::from_utf8_lossy(&listed).contains("hunter"),
+                "{line}"
+            );
+        }
+    }
 
     #[test]
     fn tokens_and_passwords_are_masked_and_nothing_else() {

@@ -1,12 +1,11 @@
 //! `warren start`: reads the configuration, runs a node until it is told to stop.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::builder::NonEmptyStringValueParser;
 
-use crate::config::rabbitmq::image;
 use crate::config::{Config, LogFormat, environment, log_level};
 use crate::definitions::first_user;
 use crate::node::{self, telemetry};
@@ -69,36 +68,45 @@ pub(crate) struct Arguments {
     log_format: Option<LogFormat>,
     /// Check the configuration and exit.
     #[arg(long)]
-    check: bool,
+    pub(super) check: bool,
 }
 
 /// Runs a node; gives the exit code.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<i32> {
-    run_with(Config::default(), arguments)
+    run_with(arguments.load(Config::default())?, arguments)
 }
 
-/// The same where RabbitMQ's files, variables and defaults come first.
-pub(crate) fn run_as_rabbitmq(arguments: &Arguments) -> anyhow::Result<i32> {
-    run_with(image::config(&environment())?, arguments)
+/// Prints the warnings, and reads the files that the configuration names.
+pub(super) fn check(config: &Config, log_file: Option<&Path>) -> anyhow::Result<()> {
+    for note in &config.notes {
+        eprintln!("warren: warning: {note}");
+    }
+    // Only the first start of a cluster's first node looks at it.
+    if config.join.is_empty() && !config.data_dir.join("lane-0").exists() {
+        first_user(config)?;
+    }
+    crate::ports::Port::configured(config)?;
+    node::preload::Preload::read(config)?;
+    log_file.map_or(Ok(()), node::log_file::check)?;
+    motd(config).map(drop)
 }
 
-fn run_with(config: Config, arguments: &Arguments) -> anyhow::Result<i32> {
-    let mut config = config.load(arguments.config.as_deref(), &environment())?;
-    arguments.apply(&mut config);
+fn motd(config: &Config) -> anyhow::Result<String> {
+    let Some(path) = &config.logging.motd_file else {
+        return Ok(String::new());
+    };
+    std::fs::read_to_string(path).with_context(|| format!("motd_file: {}", path.display()))
+}
+
+pub(super) fn run_with(config: Config, arguments: &Arguments) -> anyhow::Result<i32> {
     if arguments.check {
-        for note in &config.notes {
-            eprintln!("warren: warning: {note}");
-        }
-        // Only the first start of a cluster's first node looks at it.
-        if config.join.is_empty() && !config.data_dir.join("lane-0").exists() {
-            first_user(&config)?;
-        }
-        crate::ports::Port::configured(&config)?;
-        node::preload::Preload::read(&config)?;
+        check(&config, config.log_file().as_deref())?;
         println!("configuration ok");
         return Ok(0);
     }
-    telemetry::start(&config.log_level, config.log_format)?;
+    let motd = motd(&config)?;
+    telemetry::start(&config)?;
+    motd.lines().for_each(|line| tracing::info!("{line}"));
     for note in &config.notes {
         tracing::warn!("{note}");
     }
@@ -122,6 +130,13 @@ fn run_with(config: Config, arguments: &Arguments) -> anyhow::Result<i32> {
 }
 
 impl Arguments {
+    /// Applies the configuration file, the `WARREN_*` variables and the flags to `defaults`.
+    pub(super) fn load(&self, defaults: Config) -> anyhow::Result<Config> {
+        let mut config = defaults.load(self.config.as_deref(), &environment())?;
+        self.apply(&mut config);
+        Ok(config)
+    }
+
     fn apply(&self, config: &mut Config) {
         config.bootstrap_expect = self.bootstrap_expect.or(config.bootstrap_expect);
         if let Some(dir) = &self.data_dir {
@@ -144,10 +159,10 @@ impl Arguments {
         }
         self.apply_cluster(config);
         if let Some(level) = &self.log_level {
-            config.log_level.clone_from(level);
+            config.logging.console.level = Some(level.clone());
         }
         if let Some(format) = self.log_format {
-            config.log_format = format;
+            config.logging.console.format = format;
         }
     }
     fn apply_cluster(&self, config: &mut Config) {

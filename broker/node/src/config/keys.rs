@@ -1,10 +1,10 @@
 //! Every key that the configuration knows, once.
 
 use super::values::{
-    LogFormat, MemoryLimit, address, boolean, fraction, hashing, integer, list, listeners,
-    log_level, name, path_prefix, queue_kind, size, text, time_of_day,
+    MemoryLimit, address, boolean, fraction, hashing, integer, list, listeners, name, path,
+    path_prefix, queue_kind, size, text, time_of_day,
 };
-use super::{Config, tls};
+use super::{Config, limits, logging, tls};
 
 type Set = fn(&mut Config, &toml::Value) -> Result<(), String>;
 
@@ -58,9 +58,15 @@ pub(super) fn put<T>(value: Result<T, String>, field: &mut T) -> Result<(), Stri
 
 /// Those with a row of their own in the manual.
 pub(super) fn listed() -> impl Iterator<Item = &'static Key> {
-    [KEYS, tls::AMQP_KEYS, tls::LOGIN_KEYS]
-        .into_iter()
-        .flatten()
+    [
+        KEYS,
+        limits::KEYS,
+        logging::KEYS,
+        tls::AMQP_KEYS,
+        tls::LOGIN_KEYS,
+    ]
+    .into_iter()
+    .flatten()
 }
 
 fn all() -> impl Iterator<Item = &'static Key> {
@@ -75,6 +81,10 @@ const KEYS: &[Key] = &[
     Key {
         name: "warren.data_dir",
         set: |c, v| put(text(v).map(Into::into), &mut c.data_dir),
+    },
+    Key {
+        name: "warren.pid_file",
+        set: |c, v| put(path(v), &mut c.pid_file),
     },
     Key {
         name: "listeners.tcp.default",
@@ -153,7 +163,7 @@ const KEYS: &[Key] = &[
     },
     Key {
         name: "prometheus.return_per_object_metrics",
-        set: |c, v| put(boolean(v), &mut c.per_object_metrics),
+        set: |c, v| put(boolean(v), &mut c.prometheus.per_object),
     },
     Key {
         name: "prometheus.tcp.port",
@@ -170,6 +180,18 @@ const KEYS: &[Key] = &[
     Key {
         name: "distribution.listener.interface",
         set: |c, v| ip(v).map(|ip| c.cluster.set_ip(ip)),
+    },
+    Key {
+        name: "distribution.listener.port_range.min",
+        set: |c, v| clamp_cluster_port(c, v, u16::max),
+    },
+    Key {
+        name: "distribution.listener.port_range.max",
+        set: |c, v| clamp_cluster_port(c, v, u16::min),
+    },
+    Key {
+        name: "prometheus.path",
+        set: |c, v| put(path_prefix(v), &mut c.prometheus.path),
     },
     Key {
         name: "warren.advertise",
@@ -236,6 +258,13 @@ const KEYS: &[Key] = &[
     Key {
         name: "default_vhost",
         set: |c, v| put(text(v), &mut c.default_vhost),
+    },
+    Key {
+        name: "default_user_tags",
+        set: |c, v| match v {
+            toml::Value::Table(tags) => tags.iter().try_for_each(|(name, v)| tag(c, name, v)),
+            _ => put(list(v), &mut c.default_user_tags),
+        },
     },
     Key {
         name: "default_user_tags.administrator",
@@ -396,8 +425,8 @@ const KEYS: &[Key] = &[
     Key {
         name: "disk_free_limit.absolute",
         set: |c, v| {
-            c.disk_free_relative = None;
-            put(size(v), &mut c.disk_free_limit)
+            (c.disk_free_limit, c.disk_free_relative) = (size(v)?, None);
+            Ok(())
         },
     },
     Key {
@@ -489,31 +518,30 @@ const KEYS: &[Key] = &[
         name: "log.recent_bytes",
         set: |c, v| put(size(v), &mut c.recent_bytes),
     },
-    Key {
-        name: "log.console.level",
-        set: |c, v| put(log_level(&text(v)?), &mut c.log_level),
-    },
-    Key {
-        name: "log.console.formatter",
-        set: |c, v| {
-            c.log_format = match v.as_str() {
-                Some("json") => LogFormat::Json,
-                Some("plaintext" | "text") => LogFormat::Text,
-                _ => return Err(format!("{v} is neither 'text' nor 'json'")),
-            };
-            Ok(())
-        },
-    },
 ];
 
 fn port(value: &toml::Value) -> Result<Option<u16>, String> {
     integer(value, 0, u16::MAX.into()).map(|it| Some(it as u16))
 }
 
+fn clamp_cluster_port(
+    config: &mut Config,
+    bound: &toml::Value,
+    clamp: fn(u16, u16) -> u16,
+) -> Result<(), String> {
+    let bound = integer(bound, 1, u16::MAX.into())? as u16;
+    config.cluster.set_port(clamp(config.cluster.port(), bound));
+    Ok(())
+}
+
 fn ip(value: &toml::Value) -> Result<std::net::IpAddr, String> {
     let text = text(value)?;
-    text.trim()
-        .parse()
+    let ip = match text.trim() {
+        "localhost" | "loopback" => "127.0.0.1",
+        "any" => "0.0.0.0",
+        other => other,
+    };
+    ip.parse()
         .map_err(|_| format!("'{text}' is not an IP address"))
 }
 

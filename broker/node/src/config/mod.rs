@@ -5,6 +5,8 @@
 //! refused by name, an unknown variable is warned of.
 
 mod keys;
+pub(crate) mod limits;
+pub(crate) mod logging;
 #[cfg(test)]
 mod page;
 pub(crate) mod rabbitmq;
@@ -38,17 +40,20 @@ impl OptionalListener {
 }
 
 /// What the node runs with. Sizes in bytes, times in milliseconds unless the name says else.
-#[derive(Clone, Debug)]
+///
+/// It contains secrets, so only tests can print it.
+#[derive(Clone)]
+#[cfg_attr(test, derive(Debug))]
 pub(crate) struct Config {
     pub(crate) node_name: String,
     pub(crate) data_dir: PathBuf,
+    pub(crate) pid_file: Option<PathBuf>,
     /// Where a port listens that is given without an address.
     pub(crate) interface: IpAddr,
     pub(crate) amqp: Vec<SocketAddr>,
     pub(crate) http: SocketAddr,
     pub(crate) metrics: SocketAddr,
-    /// `/metrics` answers as `/metrics/per-object` does.
-    pub(crate) per_object_metrics: bool,
+    pub(crate) prometheus: sections::Prometheus,
     pub(crate) cluster: SocketAddr,
     /// Where other nodes reach the cluster port, `host:port`; `None`: where it listens.
     pub(crate) advertise: Option<String>,
@@ -132,8 +137,8 @@ pub(crate) struct Config {
     pub(crate) backup: Backup,
     pub(crate) audit: Audit,
 
-    pub(crate) log_level: String,
-    pub(crate) log_format: LogFormat,
+    pub(crate) limits: limits::Limits,
+    pub(crate) logging: logging::Logging,
 
     /// It is started as `rabbitmq-server`.
     pub(crate) is_drop_in: bool,
@@ -141,16 +146,21 @@ pub(crate) struct Config {
     pub(crate) notes: Vec<String>,
 }
 
+fn local(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}
+
 impl Default for Config {
     fn default() -> Self {
-        let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
         Self {
             node_name: format!("warren@{}", hostname()),
             data_dir: PathBuf::from("./warren-data"),
+            pid_file: None,
             interface: Ipv4Addr::LOCALHOST.into(),
             amqp: vec![local(5672)],
             http: local(15672),
             metrics: local(15692),
+            prometheus: Default::default(),
             cluster: local(25672),
             advertise: None,
             zone: String::new(),
@@ -170,7 +180,6 @@ impl Default for Config {
             http_tls: TlsOptions::new("management.ssl"),
             metrics_tls: TlsOptions::new("prometheus.ssl"),
             ssl_handshake_timeout: 5_000,
-            per_object_metrics: false,
             proxy_protocol: false,
             mechanisms: Mechanism::USUAL.into(),
             certificate_login: CertificateLogin::default(),
@@ -206,8 +215,8 @@ impl Default for Config {
             recent_bytes: 64 * 1024 * 1024,
             backup: Backup::default(),
             audit: Audit::default(),
-            log_level: "info".into(),
-            log_format: LogFormat::Text,
+            limits: Default::default(),
+            logging: Default::default(),
             is_drop_in: false,
             notes: Vec::new(),
         }
@@ -250,7 +259,23 @@ pub(crate) enum Error {
     Several(Vec<Self>),
 }
 
+impl Error {
+    fn malformed(place: &str, cause: &str) -> Self {
+        Self::Malformed {
+            place: place.to_owned(),
+            cause: cause.to_owned(),
+        }
+    }
+}
+
 impl Config {
+    /// Sets one key to a value in the form of `rabbitmq.conf`.
+    pub(crate) fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        keys::find(key)
+            .ok_or("unknown key")?
+            .set(self, &value.into())
+    }
+
     /// Threads that serve connections: by default a core is left to the log (decision 0022).
     pub(crate) fn io_threads(&self, cores: usize) -> usize {
         let default = cores.saturating_sub(1);
@@ -316,7 +341,9 @@ impl Config {
             } else {
                 format!("{prefix}.{name}")
             };
-            if let Some(known) = keys::find(&key) {
+            // `log.file` is both a key and the prefix of other keys.
+            let is_section = key == "log.file" && value.is_table();
+            if let Some(known) = keys::find(&key).filter(|_| !is_section) {
                 known.set(self, value).map_err(|cause| Error::Value {
                     place: place.to_owned(),
                     key,
@@ -406,6 +433,14 @@ pub(crate) fn environment() -> Environment {
 
 /// The machine's name, without its domain.
 pub(crate) fn hostname() -> String {
+    full_hostname()
+        .split('.')
+        .next()
+        .unwrap_or_default()
+        .to_owned()
+}
+
+fn full_hostname() -> String {
     let mut buffer = [0_u8; 256];
     // SAFETY: the buffer is ours and its length is given; gethostname ends the name with a zero
     // when it fits, and the search below bounds the read otherwise.
@@ -415,9 +450,7 @@ pub(crate) fn hostname() -> String {
         .position(|&byte| byte == 0)
         .unwrap_or(buffer.len());
     match std::str::from_utf8(&buffer[..end]) {
-        Ok(name) if status == 0 && !name.is_empty() => {
-            name.split('.').next().unwrap_or(name).to_owned()
-        }
+        Ok(name) if status == 0 && !name.is_empty() => name.to_owned(),
         _ => "localhost".to_owned(),
     }
 }
@@ -571,7 +604,7 @@ mod tests {
             ("info,warren=debug", "info,warren=debug"),
         ] {
             let config = from_text(&format!("log.console.level = {given:?}"));
-            assert_eq!(config.expect("a level").log_level, level);
+            assert_eq!(config.expect("a level").logging.levels()[0], level);
         }
         for wrong in ["inof", "", "warren", "info,warren=inof"] {
             let error = from_text(&format!("log.console.level = '{wrong}'")).expect_err("no level");

@@ -23,6 +23,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "The folder with all data of the node.",
             ),
             (
+                "warren.pid_file",
+                "",
+                "A file that contains the process ID while the node runs.",
+            ),
+            (
                 "warren.io_threads",
                 "",
                 "Threads that serve connections: one less than there are cores unless set.",
@@ -70,6 +75,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "A path in front of its `/api`.",
             ),
             (
+                "management.http.max_body_size",
+                "",
+                "Lowers the maximum size of a request body, in bytes.",
+            ),
+            (
                 "management.cors.allow_origins",
                 "",
                 "Sites whose pages may call it, as a list, or `*`.",
@@ -80,6 +90,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "Seconds for which browsers remember that.",
             ),
             ("prometheus.tcp.port", "15692", "The port of the metrics."),
+            (
+                "prometheus.path",
+                "/metrics",
+                "An additional path for the metrics.",
+            ),
             (
                 "prometheus.return_per_object_metrics",
                 "false",
@@ -99,6 +114,16 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "distribution.listener.interface",
                 "127.0.0.1",
                 "That address without its port.",
+            ),
+            (
+                "distribution.listener.port_range.min",
+                "",
+                "Raises that port to this number.",
+            ),
+            (
+                "distribution.listener.port_range.max",
+                "",
+                "Lowers that port to this number.",
             ),
             (
                 "warren.advertise",
@@ -149,6 +174,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "ssl_options.fail_if_no_peer_cert",
                 "",
                 "`false` lets clients without one in, too.",
+            ),
+            (
+                "ssl_options.depth",
+                "10",
+                "The maximum number of intermediate CAs in a client's chain.",
             ),
             (
                 "ssl_options.versions",
@@ -215,6 +245,17 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "cluster_name",
                 "",
                 "The name that clients and operators see: that of the first node unless set.",
+            ),
+            (
+                "vhost_max",
+                "infinity",
+                "The maximum number of vhosts. Set the same value on all nodes.",
+            ),
+            ("cluster_queue_limit", "infinity", "The same for queues."),
+            (
+                "cluster_exchange_limit",
+                "infinity",
+                "The same for exchanges, including the predeclared ones.",
             ),
             (
                 "warren.zone",
@@ -303,6 +344,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "The vhost that a new node begins with.",
             ),
             (
+                "default_user_tags",
+                "administrator",
+                "The user's tags, as a list.",
+            ),
+            (
                 "default_user_tags.administrator",
                 "true",
                 "The user has this tag.",
@@ -347,6 +393,31 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "Connections of the node. File descriptors limit them, too.",
             ),
             (
+                "ranch_connection_max",
+                "infinity",
+                "The same. The lower limit applies.",
+            ),
+            (
+                "channel_max_per_node",
+                "infinity",
+                "Channels of all connections of the node.",
+            ),
+            (
+                "tcp_listen_options.backlog",
+                "",
+                "The accept backlog of AMQP listeners: 4096 unless set.",
+            ),
+            (
+                "tcp_listen_options.sndbuf",
+                "",
+                "Bytes of an AMQP socket's send buffer: automatic unless set.",
+            ),
+            (
+                "tcp_listen_options.recbuf",
+                "",
+                "The same for the receive buffer.",
+            ),
+            (
                 "max_message_size",
                 "16MiB",
                 "Bytes of the largest message; at most 512 MiB.",
@@ -379,6 +450,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
     (
         "Memory and disk",
         &[
+            (
+                "total_memory_available_override_value",
+                "",
+                "The node's memory: that of the machine or control group unless set.",
+            ),
             (
                 "vm_memory_high_watermark.relative",
                 "0.6",
@@ -455,9 +531,46 @@ const SECTIONS: &[(&str, &[Row])] = &[
         "Log lines",
         &[
             (
+                "log.default.level",
+                "",
+                "`error`, `warn`, `info`, `debug`, `trace` or `none`: `info` unless set.",
+            ),
+            (
+                "log.dir",
+                "",
+                "The directory of the log file. Setting it enables the file `NODE.log`.",
+            ),
+            (
+                "log.file",
+                "",
+                "The name or path of the log file, or `false`.",
+            ),
+            (
+                "log.file.level",
+                "",
+                "The level for the file, if it differs from the default.",
+            ),
+            ("log.file.formatter", "text", "`text` or `json`."),
+            (
+                "log.file.rotation.size",
+                "0",
+                "The size at which the file is rotated; 0: never.",
+            ),
+            (
+                "log.file.rotation.date",
+                "",
+                "When the file is rotated, in UTC: `$D0` daily, `$W0D23` weekly, `$M1D0` monthly.",
+            ),
+            (
+                "log.file.rotation.count",
+                "0",
+                "The number of rotated files that are kept.",
+            ),
+            ("motd_file", "", "A file whose text is logged at the start."),
+            (
                 "log.console.level",
-                "info",
-                "What the node logs: `error`, `warn`, `info`, `debug`, `trace` or `none`.",
+                "",
+                "The level for standard error, if it differs from the default.",
             ),
             (
                 "log.console.formatter",

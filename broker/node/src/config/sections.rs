@@ -21,6 +21,23 @@ impl Default for Cors {
     }
 }
 
+/// `prometheus.*`, except for the listeners.
+#[derive(Clone, Debug)]
+pub(crate) struct Prometheus {
+    pub(crate) path: String,
+    /// `/metrics` responds as `/metrics/per-object` does.
+    pub(crate) per_object: bool,
+}
+
+impl Default for Prometheus {
+    fn default() -> Self {
+        Self {
+            path: "/metrics".into(),
+            per_object: false,
+        }
+    }
+}
+
 /// `load_definitions` and `definitions.*`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Definitions {

@@ -9,10 +9,11 @@ use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 use warren_broker_core::auth::sasl::Mechanism;
 
 use super::keys::{Key, put};
-use super::values::{boolean, integer, list, one_of, text};
+use super::values::{boolean, integer, list, one_of, path, text};
 
 /// What a port shows, and whom it believes.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
+#[cfg_attr(test, derive(Debug))]
 pub(crate) struct TlsOptions {
     /// What its keys begin with.
     pub(crate) section: &'static str,
@@ -22,6 +23,8 @@ pub(crate) struct TlsOptions {
     pub(crate) password: Option<String>,
     pub(crate) verify_peer: bool,
     pub(crate) fail_if_no_peer_cert: Option<bool>,
+    /// The maximum number of intermediate CAs in a client's chain.
+    pub(crate) depth: usize,
     pub(crate) versions: Vec<&'static SupportedProtocolVersion>,
     pub(crate) honor_cipher_order: bool,
     ciphers: Option<Vec<SupportedCipherSuite>>,
@@ -62,6 +65,7 @@ impl TlsOptions {
             password: None,
             verify_peer: false,
             fail_if_no_peer_cert: None,
+            depth: 10,
             versions: vec![&TLS13, &TLS12],
             honor_cipher_order: true,
             ciphers: None,
@@ -91,7 +95,7 @@ macro_rules! section {
     ($section:literal, $of:ident) => {
         section!($section, $of: cacertfile, cacertfile, path; certfile, certfile, path;
             keyfile, keyfile, path; password, password, secret; verify, verify_peer, verify;
-            fail_if_no_peer_cert, fail_if_no_peer_cert, flag;
+            fail_if_no_peer_cert, fail_if_no_peer_cert, flag; depth, depth, depth;
             honor_cipher_order, honor_cipher_order, boolean => versions, ciphers)
     };
     ($section:literal, $of:ident: $($key:ident, $field:ident, $read:ident);*
@@ -169,16 +173,16 @@ pub(super) const LOGIN_KEYS: &[Key] = &[
     },
 ];
 
-fn path(value: &toml::Value) -> Result<Option<PathBuf>, String> {
-    text(value).map(|it| Some(it.into()))
-}
-
 fn secret(value: &toml::Value) -> Result<Option<String>, String> {
     text(value).map(Some)
 }
 
 fn flag(value: &toml::Value) -> Result<Option<bool>, String> {
     boolean(value).map(Some)
+}
+
+fn depth(value: &toml::Value) -> Result<usize, String> {
+    integer(value, 0, 255).map(|it| it as usize)
 }
 
 fn verify(value: &toml::Value) -> Result<bool, String> {
@@ -258,7 +262,7 @@ fn those_of<T: Copy>(
     if !others.is_empty() {
         let others = others.join(", ");
         notes.push(format!(
-            "{key}: Warren has none of these, and passes them over: {others}"
+            "{key}: these values are not supported and are ignored: {others}"
         ));
     }
     Ok(known)

@@ -1,14 +1,16 @@
 //! Values as people write them: sizes with units, addresses, lists.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use warren_broker_core::definitions::{HashingAlgorithm, QueueKind};
 
 /// How log lines look.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub(crate) enum LogFormat {
+    #[default]
     Text,
     Json,
 }
@@ -66,7 +68,7 @@ pub(super) fn integer(value: &toml::Value, low: u64, high: u64) -> Result<u64, S
     }
 }
 
-/// A fraction above 0 and up to `high`.
+/// A number from 0 to `high`.
 pub(super) fn fraction(value: &toml::Value, high: f64) -> Result<f64, String> {
     let number = match value {
         toml::Value::Float(number) => *number,
@@ -77,10 +79,10 @@ pub(super) fn fraction(value: &toml::Value, high: f64) -> Result<f64, String> {
             .map_err(|_| format!("'{text}' is not a number"))?,
         other => return Err(format!("{other} is not a number")),
     };
-    if number > 0.0 && number <= high {
+    if (0.0..=high).contains(&number) {
         Ok(number)
     } else {
-        Err(format!("{number} is not above 0 and up to {high}"))
+        Err(format!("{number} is not between 0 and {high}"))
     }
 }
 
@@ -259,13 +261,17 @@ pub(super) fn address(value: &toml::Value, default: SocketAddr) -> Result<Socket
     if let toml::Value::String(text) = value
         && let Some((ip, port)) = text.trim().rsplit_once(':')
     {
+        let ip = if ip == "localhost" { "127.0.0.1" } else { ip };
         // RabbitMQ has no brackets around addresses of IPv6.
-        let parsed = text
-            .trim()
+        let parsed = format!("{ip}:{port}")
             .parse()
             .or_else(|_| format!("[{ip}]:{port}").parse());
         return parsed.map_err(|_| format!("'{text}' is not IP:PORT"));
     }
     let port = integer(value, 0, u64::from(u16::MAX))?;
     Ok(SocketAddr::new(default.ip(), port as u16))
+}
+
+pub(super) fn path(value: &toml::Value) -> Result<Option<PathBuf>, String> {
+    text(value).map(|it| Some(it.into()))
 }

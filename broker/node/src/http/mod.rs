@@ -36,7 +36,7 @@ use crate::ports::{Port, Service};
 /// Serves `/api`, or `/metrics` without a login, to so many connections at a time.
 pub(crate) async fn serve(broker: Arc<Broker>, port: Port, listener: TcpListener, limit: usize) {
     let router = if port.service == Service::Metrics {
-        crate::prometheus::router()
+        crate::prometheus::router(&broker.config().prometheus.path)
     } else {
         Router::new().fallback(router::answer)
     };

@@ -108,7 +108,9 @@ async fn handle(mut call: Call, incoming: axum::body::Body) -> Answer {
         return Err(Error::bare(StatusCode::NOT_ACCEPTABLE));
     }
     if route.method != Method::GET {
-        call.body = body::receive(incoming, (route.body_limit)(&call.broker)).await?;
+        let configured = call.broker.config().limits.http_body_bytes;
+        let limit = (route.body_limit)(&call.broker).min(configured.unwrap_or(usize::MAX));
+        call.body = body::receive(incoming, limit).await?;
         guard::confirm(&call).await?;
     }
     (route.handler)(call).await

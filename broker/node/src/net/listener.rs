@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use warren_broker_core::session::Peer;
 
 use crate::broker::Broker;
+use crate::config::limits::TcpOptions;
 use crate::net::connection::Connection;
 use crate::net::proxy;
 use crate::net::socket::{self, note_failure};
@@ -27,7 +28,10 @@ const PROBES: u32 = 4;
 
 /// A port that this node has and does not serve yet: whoever connects is refused at once, and so
 /// takes the node for what it is.
-pub(crate) struct Bound(Socket);
+pub(crate) struct Bound {
+    socket: Socket,
+    backlog: i32,
+}
 
 /// Binds `address`; the error names it and the flag that chooses another.
 pub(crate) fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<Bound> {
@@ -45,13 +49,28 @@ pub(crate) fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<Bound> {
         }
         Ok(socket)
     };
-    let bound = bind().map(Bound);
+    let bound = bind().map(|socket| Bound {
+        socket,
+        backlog: BACKLOG,
+    });
     bound.with_context(|| format!("cannot listen on {address} (choose another with {flag})"))
 }
 
 impl Bound {
+    /// Accepted connections inherit the buffer sizes.
+    pub(crate) fn configure(&mut self, options: TcpOptions) -> std::io::Result<()> {
+        self.backlog = options.backlog.map_or(BACKLOG, |it| it as i32);
+        if let Some(bytes) = options.send_buffer_bytes {
+            self.socket.set_send_buffer_size(bytes)?;
+        }
+        if let Some(bytes) = options.receive_buffer_bytes {
+            self.socket.set_recv_buffer_size(bytes)?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn address(&self) -> std::io::Result<SocketAddr> {
-        let address = self.0.local_addr()?.as_socket();
+        let address = self.socket.local_addr()?.as_socket();
         address.ok_or_else(|| std::io::ErrorKind::AddrNotAvailable.into())
     }
 
@@ -60,9 +79,9 @@ impl Bound {
         let address = self.address()?;
         let listen = || {
             // Connections have it from here, and must not keep the port from the next start.
-            self.0.set_reuse_address(true)?;
-            self.0.listen(BACKLOG)?;
-            TcpListener::from_std(self.0.into())
+            self.socket.set_reuse_address(true)?;
+            self.socket.listen(self.backlog)?;
+            TcpListener::from_std(self.socket.into())
         };
         listen().with_context(|| format!("cannot listen on {address}"))
     }
@@ -168,7 +187,11 @@ fn serve(broker: &Arc<Broker>, stream: socket::Socket, peer: SocketAddr, place: 
         tls: matches!(stream, socket::Socket::Tls(_)),
     });
     let login = broker.config().certificate_login;
-    if let Some(user) = stream.certificate().and_then(|it| user_of(it, login)) {
+    let exists = |name: &str| broker.topology().user(name).is_some();
+    if let Some(user) = stream
+        .certificate()
+        .and_then(|it| user_of(it, login, exists))
+    {
         session.certify(user);
     }
     tokio::spawn(Connection::new(
@@ -183,6 +206,25 @@ fn serve(broker: &Arc<Broker>, stream: socket::Socket, peer: SocketAddr, place: 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn connections_inherit_the_configured_buffer_sizes() -> anyhow::Result<()> {
+        let mut bound = bind("127.0.0.1:0".parse()?, "")?;
+        bound.configure(TcpOptions {
+            backlog: Some(1),
+            send_buffer_bytes: Some(20_000),
+            receive_buffer_bytes: Some(20_000),
+        })?;
+        let listener = bound.listen()?;
+        let _client = TcpStream::connect(listener.local_addr()?).await?;
+        let (stream, _) = listener.accept().await?;
+        let socket = SockRef::from(&stream);
+        for bytes in [socket.send_buffer_size()?, socket.recv_buffer_size()?] {
+            // Linux doubles the value.
+            assert!((20_000..=40_000).contains(&bytes), "{bytes}");
+        }
+        Ok(())
+    }
 
     #[tokio::test]
     async fn vanished_clients_are_asked_after() {

@@ -18,7 +18,12 @@ pub(super) struct Listeners(Vec<(Port, Bound)>);
 impl Listeners {
     pub(super) fn bind(config: &Config) -> anyhow::Result<Self> {
         let bound = Port::configured(config)?.into_iter().map(|port| {
-            let bound = listener::bind(port.address, port.names().setting)?;
+            let mut bound = listener::bind(port.address, port.names().setting)?;
+            if port.service == Service::Amqp {
+                bound
+                    .configure(config.limits.tcp)
+                    .context("cannot apply tcp_listen_options")?;
+            }
             let address = bound.address()?;
             Ok((Port { address, ..port }, bound))
         });
@@ -61,6 +66,7 @@ pub(super) fn announce(config: &Config, ports: &[Port]) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))?;
     telemetry::announce(line);
     if config.is_drop_in {
+        super::supervisor::notify_ready();
         // The line that test containers wait for.
         telemetry::announce("Server startup complete".to_owned());
     }

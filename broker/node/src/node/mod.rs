@@ -8,8 +8,10 @@
 pub(crate) mod cluster;
 pub(crate) mod descriptors;
 mod listeners;
+pub(crate) mod log_file;
 mod log_lines;
 pub(crate) mod preload;
+mod supervisor;
 pub(crate) mod telemetry;
 
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use crate::net::listener;
 use crate::ports::Service;
 use crate::tasks::self_check::SelfCheck;
 use crate::tasks::{astray, certificates, cleanup, incarnations};
-use crate::{admin, backup, definitions, http};
+use crate::{admin, backup, control, definitions, http};
 
 /// How often memory and disk are measured; about once a second while there is plenty of both.
 const ALARM_PERIOD: Duration = Duration::from_millis(250);
@@ -54,17 +56,29 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
     // RabbitMQ also ignores SIGHUP, which log rotation scripts and closing terminals send.
     let _hangup = signal(SignalKind::hangup()).context("cannot listen for signals")?;
     let shares = Shares::of_this_process()?;
-    let limit = shares.clients(config.connection_max);
+    let limit = shares
+        .clients(config.connection_max)
+        .min(shares.clients(config.limits.connections));
     let mut listeners = Listeners::bind(&config)?;
+    // After the ports, so that a second start cannot replace the file of a running node.
+    let pid_file = config
+        .pid_file
+        .as_deref()
+        .map(supervisor::PidFile::create)
+        .transpose()?;
     let registry = Registry::default();
     metrics::set_global_recorder(registry.clone()).context("a recorder is set already")?;
 
     let began = tokio::select! {
-        began = start(config, registry, &mut listeners, shares) => began?,
-        // Nothing is served yet: the log is whole without a last checkpoint.
-        () = wait_for(&mut interrupt, &mut terminate) => std::process::exit(0),
+        began = start(config, registry, &mut listeners, shares) => Some(began?),
+        () = control::STOP.notified() => None,
+        () = wait_for(&mut interrupt, &mut terminate) => None,
     };
-    let (broker, backups, cluster) = began;
+    let Some((broker, backups, cluster)) = began else {
+        // Nothing is served yet: the log is whole without a last checkpoint.
+        drop(pid_file);
+        std::process::exit(0);
+    };
     let mut disks = DiskWatch::default();
     disks.look(&broker).await;
     let accepting = serve(&broker, backups, listeners, limit, disks)?;
@@ -73,6 +87,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
 
     let is_member = tokio::select! {
         () = wait_for(&mut interrupt, &mut terminate) => true,
+        () = control::STOP.notified() => true,
         () = cluster.dismissed() => {
             tracing::warn!("this node was removed from its cluster: it stops");
             false
@@ -92,6 +107,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
         broker.audit().record_by(Who::SYSTEM, stopped);
         broker.audit().close().await;
     }
+    drop(pid_file);
     // Tasks of clients that did not close in time must not keep the process.
     std::process::exit(code);
 }

@@ -72,7 +72,8 @@ impl Preload {
         if skips && std::fs::read_to_string(&mark).is_ok_and(|it| it == self.digest) {
             return Ok(());
         }
-        for (path, definitions) in self.files {
+        for (path, mut definitions) in self.files {
+            add_missing_vhosts(&mut definitions, broker);
             let ((listener, steps), definitions) = (mpsc::channel(1), Arc::new(definitions));
             // A node that starts waits for a majority, however long that takes.
             let importing = async move {
@@ -98,10 +99,39 @@ impl Preload {
             let (created, changed) = (outcome.created, outcome.changed);
             tracing::info!(%file, created, changed, "definitions loaded");
         }
+        if broker.config().definitions.path.is_some() && broker.topology().users().next().is_none()
+        {
+            tracing::warn!("no client can log in: add users to the definitions file");
+        }
         if skips && let Err(error) = warren_cluster::files::write(&mark, self.digest.as_bytes()) {
             tracing::warn!(%error, "the definitions will be loaded again at the next start");
         }
         Ok(())
+    }
+}
+
+/// Adds the vhosts that the file uses but neither it nor the cluster has. Such a file usually
+/// relies on the default vhost, which is not created when definitions are loaded.
+fn add_missing_vhosts(definitions: &mut Definitions, broker: &Broker) {
+    let used = definitions
+        .contents
+        .keys()
+        .chain(definitions.vhost_limits.keys())
+        .chain(definitions.permissions.keys().map(|(_, vhost)| vhost))
+        .chain(
+            definitions
+                .topic_permissions
+                .keys()
+                .map(|(_, vhost, _)| vhost),
+        );
+    for vhost in used.filter(|it| broker.topology().vhost(it).is_none()) {
+        definitions.vhosts.entry(vhost.clone()).or_insert_with(|| {
+            tracing::warn!(
+                ?vhost,
+                "creating a vhost that the definitions use but do not list"
+            );
+            Default::default()
+        });
     }
 }
 

@@ -1,62 +1,90 @@
-//! Logs: lines on stderr, as text for people or JSON for machines. A line that cannot be written is
-//! lost, and nothing else with it.
+//! Logging to standard error and to an optional file, as text or JSON. A line that cannot be
+//! written is dropped, without affecting the node or the other output.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, reload};
 
+use super::log_file::LogFile;
 use super::log_lines::LogLines;
-use crate::config::LogFormat;
+use crate::config::{Config, LogFormat};
+use crate::control::SET_LOG_LEVEL;
 
 /// How long the end of the process, or a panic, may wait for whoever reads the log.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(1);
 
-static LINES: LogLines = LogLines::new();
+static CONSOLE: LogLines = LogLines::new();
+static FILE: OnceLock<LogLines> = OnceLock::new();
 
-/// Starts logging. `level` is a level (`info`) or filter directives (`info,warren=debug`).
+fn outputs() -> impl Iterator<Item = &'static LogLines> {
+    [&CONSOLE].into_iter().chain(FILE.get())
+}
+
+/// Starts logging.
 ///
 /// # Errors
-/// A level that does not parse; no thread or descriptor to write with.
-pub(crate) fn start(level: &str, format: LogFormat) -> anyhow::Result<()> {
-    // RabbitMQ's names for levels that tracing calls otherwise.
-    let level = match level {
-        "warning" => "warn",
-        "critical" => "error",
-        "none" => "off",
-        other => other,
-    };
-    let filter = EnvFilter::try_new(level)
-        .map_err(|cause| anyhow::anyhow!("log level '{level}': {cause}"))?;
-    begin_writing().context("cannot write logs")?;
-    let builder = tracing_subscriber::fmt()
-        .with_writer(&LINES)
-        // They would go to stderr by a macro that panics when that fails, too.
-        .log_internal_errors(false)
-        .with_env_filter(filter);
-    match format {
-        LogFormat::Json => builder.json().init(),
-        LogFormat::Text => {
-            builder
-                .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-                .init();
-        }
+/// The log file cannot be opened, or there is no thread or descriptor to write with.
+pub(crate) fn start(config: &Config) -> anyhow::Result<()> {
+    let (logging, stderr) = (&config.logging, std::io::stderr());
+    // A descriptor of its own: a write that hangs does not hold the lock of `std::io::stderr`.
+    spawn_writer(&CONSOLE, File::from(stderr.as_fd().try_clone_to_owned()?))?;
+    if let Some(path) = config.log_file() {
+        let file = LogFile::open(path, logging.rotation)?;
+        spawn_writer(FILE.get_or_init(LogLines::new), file)?;
     }
+    flush_at_the_end().context("cannot write logs")?;
+    let styles = [
+        (logging.console.format, stderr.is_terminal()),
+        (logging.file.format, false),
+    ];
+    let (mut layers, mut filters) = (Vec::new(), Vec::new());
+    for ((lines, level), (format, has_colors)) in outputs().zip(logging.levels()).zip(styles) {
+        let (filter, handle) = reload::Layer::new(EnvFilter::try_new(level)?);
+        let layer = tracing_subscriber::fmt::layer()
+            .with_writer(lines)
+            // They would go to stderr by a macro that panics when that fails, too.
+            .log_internal_errors(false);
+        let layer = match format {
+            LogFormat::Json => layer.json().boxed(),
+            LogFormat::Text => layer.with_ansi(has_colors).boxed(),
+        };
+        layers.push(layer.with_filter(filter));
+        filters.push(handle);
+    }
+    tracing_subscriber::registry().with(layers).init();
+    let set_level = move |level: &str| {
+        filters
+            .iter()
+            .try_for_each(|it| Ok(it.reload(EnvFilter::try_new(level)?)?))
+    };
+    SET_LOG_LEVEL.get_or_init(|| Box::new(set_level));
     Ok(())
 }
 
-fn begin_writing() -> std::io::Result<()> {
-    // A descriptor of its own: a write that hangs does not hold the lock of `std::io::stderr`.
-    let stderr = File::from(std::io::stderr().as_fd().try_clone_to_owned()?);
+fn spawn_writer(
+    lines: &'static LogLines,
+    target: impl Write + Send + 'static,
+) -> anyhow::Result<()> {
     let tell = |lines| tracing::warn!(lines, "log lines are missing: nobody took them in time");
-    let write = move || LINES.write_to(stderr, tell);
-    std::thread::Builder::new()
-        .name("warren-logs".to_owned())
-        .spawn(write)?;
+    let thread = std::thread::Builder::new().name("warren-logs".to_owned());
+    thread
+        .spawn(move || lines.write_to(target, tell))
+        .context("cannot write logs")?;
+    Ok(())
+}
+
+fn put_last_words(line: &str) {
+    outputs().for_each(|it| it.put_last_words(line));
+}
+
+fn flush_at_the_end() -> std::io::Result<()> {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("<unnamed>");
@@ -66,9 +94,9 @@ fn begin_writing() -> std::io::Result<()> {
             BacktraceStatus::Captured => format!("{trace}\n"),
             _ => String::new(),
         };
-        LINES.put_last_words(&format!("\nthread '{name}' {panic}\n{trace}"));
+        put_last_words(&format!("\nthread '{name}' {panic}\n{trace}"));
         // The process may be aborted after this.
-        LINES.flush(LAST_WORDS_WAIT);
+        write_the_rest();
     }));
     // SAFETY: a function that lives as long as the process, and neither unwinds nor exits.
     if unsafe { libc::atexit(write_the_rest) } != 0 {
@@ -79,12 +107,14 @@ fn begin_writing() -> std::io::Result<()> {
 
 /// Runs whoever ends the process: the last lines say why.
 extern "C" fn write_the_rest() {
-    LINES.flush(LAST_WORDS_WAIT);
+    for lines in outputs() {
+        lines.flush(LAST_WORDS_WAIT);
+    }
 }
 
 /// Writes to the log why the node ends, whatever its level.
 pub(crate) fn say_why(error: &anyhow::Error) {
-    LINES.put_last_words(&format!("warren: {}\n", crate::causes::explain(error)));
+    put_last_words(&format!("warren: {}\n", crate::causes::explain(error)));
 }
 
 /// Prints a line for whoever started the node. From a thread of its own: who stopped reading, or

@@ -122,15 +122,26 @@ const CLUSTER_FAMILIES: [(&str, Family); 3] = [
     ("exchange_bindings", totals::exchange_bindings),
 ];
 
-pub(crate) fn router() -> Router<Arc<Broker>> {
-    let at = |endpoint| get(move |broker, query| scrape(endpoint, broker, query));
-    Router::new()
-        .route("/metrics", at(Endpoint::Aggregated))
-        .route("/metrics/", at(Endpoint::Aggregated))
-        .route("/metrics/per-object", at(Endpoint::PerObject))
-        .route("/metrics/detailed", at(Endpoint::Detailed))
-        .route("/metrics/memory-breakdown", at(Endpoint::MemoryBreakdown))
-        .fallback(|| async { (StatusCode::NOT_FOUND, "Unknown Registry") })
+/// Serves the metrics below `path`, and always below `/metrics`.
+pub(crate) fn router(path: &str) -> Router<Arc<Broker>> {
+    let endpoints = [
+        ("", Endpoint::Aggregated),
+        ("/", Endpoint::Aggregated),
+        ("/per-object", Endpoint::PerObject),
+        ("/detailed", Endpoint::Detailed),
+        ("/memory-breakdown", Endpoint::MemoryBreakdown),
+    ];
+    let below = |path| endpoints.map(|(rest, endpoint)| (format!("{path}{rest}"), endpoint));
+    let mut routes = std::collections::BTreeMap::from(below("/metrics"));
+    routes.extend(below(path).into_iter().filter(|(path, _)| !path.is_empty()));
+    let mut router = Router::new();
+    for (path, endpoint) in routes {
+        router = router.route(
+            &path,
+            get(move |broker, query| scrape(endpoint, broker, query)),
+        );
+    }
+    router.fallback(|| async { (StatusCode::NOT_FOUND, "Unknown Registry") })
 }
 
 async fn scrape(
@@ -143,7 +154,7 @@ async fn scrape(
         return (StatusCode::BAD_REQUEST, text).into_response();
     }
     let endpoint = match endpoint {
-        Endpoint::Aggregated if broker.config().per_object_metrics => Endpoint::PerObject,
+        Endpoint::Aggregated if broker.config().prometheus.per_object => Endpoint::PerObject,
         other => other,
     };
     let is_large = matches!(endpoint, Endpoint::PerObject | Endpoint::Detailed);

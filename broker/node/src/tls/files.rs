@@ -4,20 +4,16 @@ use std::fmt;
 use std::io::Read as _;
 use std::path::Path;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
+use anyhow::{Context as _, anyhow, ensure};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use super::encrypted_key;
 use crate::config::text::decode;
 use crate::config::tls::TlsOptions;
 
 /// Ten times a system's bundle of authorities.
 const FILE_BYTES_LIMIT: u64 = 4 << 20;
-const ENCRYPTED: [&str; 2] = [
-    "-----BEGIN ENCRYPTED PRIVATE KEY-----",
-    "-----END ENCRYPTED PRIVATE KEY-----",
-];
 
 #[derive(PartialEq, Eq)]
 pub(super) struct Contents {
@@ -78,32 +74,28 @@ impl File {
     pub(super) fn certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.text.as_bytes()).collect();
         let all = all.ok().filter(|all| !all.is_empty());
-        all.with_context(|| format!("{self} has no certificates in PEM form, or is cut short"))
+        all.with_context(|| {
+            format!(
+                "{self} has no certificates in PEM form, or is truncated; convert a DER file with \
+                 `openssl x509 -inform der -in FILE`, a PKCS #12 file with \
+                 `openssl pkcs12 -nokeys -in FILE`"
+            )
+        })
     }
 
     pub(super) fn key(&self, password: Option<&str>) -> anyhow::Result<PrivateKeyDer<'static>> {
-        const CONVERT: &str = "`openssl pkcs8 -topk8 -v2 aes256` converts it";
-        if self.text.contains("Proc-Type: 4,ENCRYPTED") {
-            bail!("{self} is encrypted in OpenSSL's old way: {CONVERT}");
+        if encrypted_key::is_encrypted(&self.text) {
+            let password =
+                password.with_context(|| format!("{self} is encrypted, and no password is set"))?;
+            return encrypted_key::decrypt(&self.text, password)
+                .with_context(|| format!("cannot decrypt {self}"));
         }
-        let [Some(begin), Some(end)] = ENCRYPTED.map(|line| self.text.find(line)) else {
-            let key = PrivateKeyDer::from_pem_slice(self.text.as_bytes());
-            return key.map_err(|_| anyhow!("{self} has no private key in PEM form"));
-        };
-        let password =
-            password.with_context(|| format!("{self} is encrypted, and no password is set"))?;
-        let pem = self
-            .text
-            .get(begin..end + ENCRYPTED[1].len())
-            .unwrap_or_default();
-        let (_, sealed) =
-            SecretDocument::from_pem(pem).map_err(|error| anyhow!("{self}: {error}"))?;
-        let sealed = EncryptedPrivateKeyInfo::try_from(sealed.as_bytes());
-        let sealed = sealed.map_err(|_| anyhow!("{self} is not encrypted with AES: {CONVERT}"))?;
-        let key = sealed
-            .decrypt(password)
-            .map_err(|_| anyhow!("the password does not open {self}"))?;
-        Ok(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
+        PrivateKeyDer::from_pem_slice(self.text.as_bytes()).map_err(|_| {
+            anyhow!(
+                "{self} has no private key in PEM form; convert a DER file with \
+                 `openssl pkey -inform der -in FILE`"
+            )
+        })
     }
 }
 

@@ -4,18 +4,23 @@
 //! - files that cannot be used change nothing: the port goes on with what it had;
 //! - a reload concerns connections that come, and none that is open.
 
+mod ecdsa;
+mod encrypted_key;
 mod files;
+mod leaf;
+mod refusal;
+mod verifier;
 pub(crate) mod x509;
 
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, bail, ensure};
 use arc_swap::ArcSwap;
-use rustls::crypto::CryptoProvider;
+use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{RootCertStore, ServerConfig};
 
 use self::files::Contents;
 pub(crate) use self::x509::{Expiry, user_of};
@@ -84,13 +89,17 @@ impl Loaded {
         let authorities = contents.authorities.as_ref().map(files::File::certificates);
         let authorities = authorities.transpose()?.unwrap_or_default();
         let key = contents.key.key(options.password.as_deref())?;
-        let key = provider.key_provider.load_private_key(key);
-        let key = key.with_context(|| {
-            format!(
-                "{}: RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519 is wanted",
-                contents.key
-            )
-        })?;
+        let loaded = provider.key_provider.load_private_key(key.clone_key()).ok();
+        let key = loaded
+            .or_else(|| ecdsa::load_p521_key(&key))
+            .with_context(|| {
+                format!(
+                    "{} is not an RSA key of 2048 to 4096 bits, or a P-256, P-384, P-521 or \
+                 Ed25519 key; create a new key with `{}`",
+                    contents.key,
+                    refusal::NEW_KEY
+                )
+            })?;
         // Not by rustls, which reads no certificates of version 1: `openssl x509 -req` makes them.
         let fits = key
             .public_key()
@@ -103,12 +112,10 @@ impl Loaded {
             contents.certificate
         );
         let shown = CertifiedKey::new(x509::chain(&own, &authorities), key);
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(authorities.iter().cloned());
-        let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&options.usable_versions())
             .with_context(|| format!("{0}.versions and {0}.ciphers", options.section))?
-            .with_client_cert_verifier(verifier(options, roots, provider)?)
+            .with_client_cert_verifier(verifier(options, &authorities)?)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));
         config.ignore_client_order = options.honor_cipher_order;
         // A session that is resumed shows no certificate, which may have ended since.
@@ -129,8 +136,7 @@ impl Loaded {
 
 fn verifier(
     options: &TlsOptions,
-    roots: RootCertStore,
-    provider: Arc<CryptoProvider>,
+    authorities: &[CertificateDer<'static>],
 ) -> anyhow::Result<Arc<dyn ClientCertVerifier>> {
     let section = options.section;
     match (options.verify_peer, options.fail_if_no_peer_cert) {
@@ -138,15 +144,9 @@ fn verifier(
             bail!("{section}.fail_if_no_peer_cert wants {section}.verify = verify_peer")
         }
         (false, _) => Ok(WebPkiClientVerifier::no_client_auth()),
-        (true, is_needed) => {
-            let mut builder =
-                WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-            if is_needed == Some(false) {
-                builder = builder.allow_unauthenticated();
-            }
-            builder
-                .build()
-                .with_context(|| format!("verify_peer wants {section}.cacertfile"))
-        }
+        (true, _) => match verifier::Verifier::new(options, authorities) {
+            Some(verifier) => Ok(Arc::new(verifier)),
+            None => bail!("verify_peer needs a CA certificate in {section}.cacertfile"),
+        },
     }
 }

@@ -4,8 +4,11 @@ use std::fmt;
 use std::net::IpAddr;
 
 use rustls::pki_types::CertificateDer;
+use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
+use x509_parser::oid_registry::OID_PKCS1_SHA1WITHRSA;
+use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::AttributeTypeAndValue;
 
@@ -57,10 +60,22 @@ impl fmt::Display for Expiry {
     }
 }
 
-fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     x509_parser::parse_x509_certificate(der)
         .ok()
         .map(|(_, it)| it)
+}
+
+pub(super) fn is_signed_with_sha1(certificate: &X509Certificate<'_>) -> bool {
+    certificate.signature.algorithm == OID_PKCS1_SHA1WITHRSA
+}
+
+/// Whether the key is RSA with fewer than 2048 bits.
+pub(super) fn has_weak_key(certificate: &[u8]) -> bool {
+    parse(certificate).is_some_and(|it| match it.public_key().parsed() {
+        Ok(PublicKey::RSA(key)) => key.modulus.len() < 2048 / 8,
+        _ => false,
+    })
 }
 
 pub(super) fn expiries(certificates: &[CertificateDer<'_>]) -> Vec<Expiry> {
@@ -97,7 +112,7 @@ pub(super) fn chain(
     chain
 }
 
-/// A name as RabbitMQ writes it.
+/// A name in the form of RFC 4514, with non-ASCII characters unescaped.
 fn distinguished(name: &x509_parser::x509::X509Name<'_>) -> Option<String> {
     let parts = name.iter_rdn().map(|part| {
         let attributes: Option<Vec<String>> = part.iter().map(attribute).collect();
@@ -115,23 +130,32 @@ pub(crate) fn describe(certificate: &[u8]) -> Option<[String; 4]> {
     let [from, until] = [validity.not_before, validity.not_after]
         .map(|time| Expiry(time).to_string().replace(' ', "T"));
     Some([
-        distinguished(certificate.subject()).unwrap_or_default(),
-        distinguished(certificate.issuer()).unwrap_or_default(),
+        ascii_escaped(&distinguished(certificate.subject()).unwrap_or_default()),
+        ascii_escaped(&distinguished(certificate.issuer()).unwrap_or_default()),
         certificate.serial.to_string(),
         format!("{from}Z - {until}Z"),
     ])
 }
 
 /// The user that a client's certificate names.
-pub(crate) fn user_of(certificate: &[u8], login: CertificateLogin) -> Option<String> {
+pub(crate) fn user_of(
+    certificate: &[u8],
+    login: CertificateLogin,
+    user_exists: impl Fn(&str) -> bool,
+) -> Option<String> {
     let certificate = parse(certificate)?;
     let subject = certificate.subject();
     let parts: Vec<String> = match login.from {
-        LoginFrom::Subject => vec![distinguished(subject)?],
+        LoginFrom::Subject => {
+            // Released versions of Warren did not escape, and their users must still log in.
+            let name = distinguished(subject)?;
+            match user_exists(&name) {
+                true => vec![name],
+                false => vec![ascii_escaped(&name)],
+            }
+        }
         LoginFrom::CommonName => {
-            let names = subject
-                .iter_common_name()
-                .map(|it| it.as_str().ok().map(String::from));
+            let names = subject.iter_common_name().map(text_of);
             names.collect::<Option<_>>()?
         }
         LoginFrom::SubjectAlternativeName => {
@@ -167,7 +191,38 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let id = attribute.attr_type().to_id_string();
     let known = ATTRIBUTES.iter().find(|(known, _)| *known == id);
     let name = known.map_or(&*id, |(_, name)| name);
-    Some(format!("{name}={}", escaped(attribute.as_str().ok()?)))
+    Some(format!("{name}={}", escaped(&text_of(attribute)?)))
+}
+
+/// Decodes any string type that a name may use.
+fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = attribute.attr_value().data;
+    match (
+        attribute.attr_value().tag(),
+        bytes.as_chunks(),
+        bytes.as_chunks(),
+    ) {
+        // Like OpenSSL and RabbitMQ, read T.61 as Latin-1.
+        (Tag::T61String, ..) => Some(bytes.iter().copied().map(char::from).collect()),
+        (Tag::BmpString, (units, []), _) => {
+            let units = units.iter().copied().map(u16::from_be_bytes);
+            char::decode_utf16(units).map(Result::ok).collect()
+        }
+        (Tag::UniversalString, _, (units, [])) => {
+            let units = units.iter().copied().map(u32::from_be_bytes);
+            units.map(char::from_u32).collect()
+        }
+        _ => attribute.as_str().ok().map(String::from),
+    }
+}
+
+/// RabbitMQ's spelling of a distinguished name: each non-ASCII byte is a hexadecimal escape.
+fn ascii_escaped(name: &str) -> String {
+    let one = |byte: u8| match byte.is_ascii() {
+        true => char::from(byte).to_string(),
+        false => format!("\\{byte:02X}"),
+    };
+    name.bytes().map(one).collect()
 }
 
 /// As RFC 4514 has it: no value can pass for several attributes.

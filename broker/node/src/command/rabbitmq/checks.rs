@@ -33,6 +33,8 @@ pub(super) enum Verb {
         count: usize,
     },
     ClusterStatus,
+    /// List the alarms of all reachable nodes.
+    Alarms,
     CheckAlarms,
     CheckVirtualHosts,
     CheckIfNodeIsQuorumCritical,
@@ -78,12 +80,16 @@ pub(super) enum Check {
     },
 }
 
-async fn running(call: &Call) -> Result<proto::NodeDescription> {
+pub(super) async fn describe(call: &Call) -> Result<proto::NodeDescription> {
     let connection = call.connect().await.context("no node answers")?;
     let answer = DiagnosticsClient::new(connection)
         .describe_node(proto::DescribeNodeRequest {})
         .await?;
-    let node = answer.into_inner();
+    Ok(answer.into_inner())
+}
+
+async fn running(call: &Call) -> Result<proto::NodeDescription> {
+    let node = describe(call).await?;
     ensure!(node.running, "node {} is starting or stopping", node.name);
     Ok(node)
 }
@@ -110,7 +116,7 @@ fn names(
 }
 
 /// `--timeout` ends it.
-async fn until(holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
+pub(super) async fn until(holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
     while !holds().await.unwrap_or(false) {
         tokio::time::sleep(ASK_PERIOD).await;
     }
@@ -137,21 +143,22 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
             });
             show(&facts, call)
         }
-        Verb::CheckAlarms => {
-            for node in cluster_status(call)
-                .await?
-                .nodes
-                .into_iter()
-                .filter(|it| it.reachable)
-            {
-                no_alarms(
-                    &running(&Call {
-                        node: Some(node.name),
-                        ..call.clone()
-                    })
-                    .await?,
-                )?;
+        Verb::Alarms => {
+            let mut alarms = Vec::new();
+            for node in reachable_nodes(call).await? {
+                let alarm = |resource| json!({ "node": node.name, "resource": resource });
+                alarms.extend(node.alarms.iter().map(alarm));
             }
+            match alarms.is_empty() && !out.is_json() {
+                true => out.passed("The cluster reported no alarms"),
+                false => show(&json!({ "alarms": alarms }), call),
+            }
+        }
+        Verb::CheckAlarms => {
+            reachable_nodes(call)
+                .await?
+                .iter()
+                .try_for_each(no_alarms)?;
             out.passed("The cluster reported no alarms")
         }
         Verb::CheckVirtualHosts => {
@@ -181,6 +188,21 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
         }
         Verb::Version => Ok(writeln!(io::stdout(), "{RABBITMQ_VERSION}")?),
     }
+}
+
+async fn reachable_nodes(call: &Call) -> Result<Vec<proto::NodeDescription>> {
+    let mut nodes = Vec::new();
+    for name in names(&cluster_status(call).await?, |it| it.reachable) {
+        let node = Some(name.to_owned());
+        nodes.push(
+            running(&Call {
+                node,
+                ..call.clone()
+            })
+            .await?,
+        );
+    }
+    Ok(nodes)
 }
 
 fn no_alarms(node: &proto::NodeDescription) -> Result<()> {
@@ -271,6 +293,8 @@ fn status(node: &proto::NodeDescription) -> Value {
         "alarms": alarms.collect::<Value>(),
         "listeners": listeners.collect::<Value>(),
         "memory": { "total": { "rss": node.resident_bytes } },
+        "vm_memory_high_watermark_limit": node.memory_limit_bytes,
+        "disk_free_limit": node.disk_free_limit_bytes,
         "totals": { "connection_count": node.connections },
     })
 }

@@ -29,6 +29,9 @@ pub(super) struct Listing {
     /// Those whose leader does not.
     #[arg(long, conflicts_with = "online")]
     offline: bool,
+    /// Only the queues that this node leads.
+    #[arg(long)]
+    local: bool,
 }
 
 #[derive(clap::Args)]
@@ -110,7 +113,7 @@ async fn list_queues(listing: Listing, call: &Call) -> Result<()> {
     // Scripts count on two lines here.
     out.banner(format!("Timeout: {}.0 seconds", call.timeout));
     out.banner(format!("Listing queues for vhost {vhost}"));
-    let mut all = if columns.iter().any(|it| OF_STATISTICS.contains(it)) {
+    let mut all = if listing.local || columns.iter().any(|it| OF_STATISTICS.contains(it)) {
         let request = proto::ListQueueStatusRequest {
             vhost: Some(vhost),
             ..Default::default()
@@ -136,6 +139,10 @@ async fn list_queues(listing: Listing, call: &Call) -> Result<()> {
             None => !listing.online,
         },
     );
+    if listing.local {
+        let node = super::checks::describe(call).await?;
+        all.retain(|it| it.leader == node.name);
+    }
     out.fields(all.iter().map(queue_row), &columns)
 }
 

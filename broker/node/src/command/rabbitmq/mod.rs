@@ -8,6 +8,8 @@ mod contents;
 mod output;
 mod plugins;
 mod policies;
+mod runtime;
+pub(super) mod server;
 mod users;
 mod vhosts;
 
@@ -50,7 +52,9 @@ pub(crate) struct Arguments {
         long,
         global = true,
         value_name = "SECONDS",
-        default_value_t = 300
+        default_value_t = 300,
+        value_parser = seconds,
+        allow_negative_numbers = true
     )]
     timeout: u64,
     #[command(flatten)]
@@ -81,6 +85,8 @@ enum Verb {
     Clients(clients::Verb),
     #[command(flatten)]
     Plugins(plugins::Verb),
+    #[command(flatten)]
+    Runtime(runtime::Verb),
     /// A salted hash, for a definitions file or `add_user --pre-hashed-password`.
     #[command(name = "hash_password")]
     HashPassword { password: Option<String> },
@@ -102,6 +108,13 @@ struct Call {
 #[error("{1}")]
 struct Failure(i32, String);
 
+fn seconds(text: &str) -> Result<u64, std::num::ParseIntError> {
+    match text {
+        "infinity" | "-1" => Ok(u32::MAX.into()),
+        _ => text.parse(),
+    }
+}
+
 fn is_ours(word: &OsString) -> bool {
     word.as_encoded_bytes().starts_with(b"rabbitmq")
 }
@@ -114,6 +127,9 @@ pub(super) fn with_verb(mut words: Vec<OsString>) -> Vec<OsString> {
         .map(OsString::from);
     if let Some(name) = name.filter(is_ours) {
         words.splice(..1, ["warren".into(), name]);
+    }
+    if words.get(1).is_some_and(|it| it == "rabbitmq-server") {
+        server::translate_flags(&mut words);
     }
     words
 }
@@ -188,6 +204,7 @@ async fn dispatch(verb: Verb, call: &Call) -> Result<()> {
         Verb::Policies(verb) => policies::run(verb, call).await,
         Verb::Contents(verb) => contents::run(verb, call).await,
         Verb::Clients(verb) => clients::run(verb, call).await,
+        Verb::Runtime(verb) => runtime::run(verb, call).await,
         Verb::Plugins(verb) => plugins::run(verb, call),
         Verb::HashPassword { password } => users::hash_password(password, call),
         Verb::Other(words) => foreign(words.first().map_or("", String::as_str)),
@@ -198,18 +215,13 @@ async fn dispatch(verb: Verb, call: &Call) -> Result<()> {
 fn foreign(verb: &str) -> Result<()> {
     let instead = match verb {
         "enable_feature_flag" | "force_gc" | "rotate_logs" | "sync_queue" => {
-            eprintln!("'{verb}' is passed over: there is nothing to do for it in Warren");
+            eprintln!("'{verb}' is ignored: there is nothing to do for it in Warren");
             return Ok(());
         }
         "join_cluster" | "stop_app" | "start_app" | "reset" | "force_reset" => {
             "an empty node joins as it starts, by `--join` and a token"
         }
         "forget_cluster_node" => "`warren node remove` takes a node out",
-        "alarms" => "`check_alarms` names them, and fails if there are any",
-        "set_vm_memory_high_watermark" | "set_disk_free_limit" => {
-            "a node reads `vm_memory_high_watermark` and `disk_free_limit` from rabbitmq.conf"
-        }
-        "stop" | "shutdown" => "SIGTERM stops a node in order",
         "grow" | "shrink" | "add_member" | "delete_member" | "quorum_status" => {
             "replicas are placed by themselves, see `warren shard`"
         }

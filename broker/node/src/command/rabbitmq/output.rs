@@ -29,6 +29,7 @@ enum Formatter {
     Table,
     PrettyTable,
     Json,
+    Csv,
 }
 
 /// A column's name, and what a row has there.
@@ -50,7 +51,7 @@ impl Output {
 
     /// Says what is done.
     pub(super) fn banner(&self, text: impl Display) {
-        if !(self.quiet || self.silent || self.is_json()) {
+        if !(self.quiet || self.silent || self.is_json() || self.formatter == Formatter::Csv) {
             // It is done whether or not anybody reads this.
             let _ = writeln!(io::stdout(), "{text} ...");
         }
@@ -116,6 +117,13 @@ impl Output {
                     .load_preset(comfy_table::presets::UTF8_FULL)
                     .set_header(heads);
                 writeln!(out, "{}", table.add_rows(rows.map(cells)))?;
+            }
+            Formatter::Csv => {
+                let quoted = |cell: &String| format!("\"{}\"", cell.replace('"', "\"\""));
+                let heads = Vec::from_iter(heads.iter().map(ToString::to_string));
+                for line in [heads].into_iter().chain(rows.map(cells)) {
+                    writeln!(out, "{}", Vec::from_iter(line.iter().map(quoted)).join(","))?;
+                }
             }
             Formatter::Table => {
                 if !(self.silent || self.no_table_headers) {

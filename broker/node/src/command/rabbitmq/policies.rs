@@ -3,6 +3,7 @@
 use anyhow::Result;
 use clap::Subcommand;
 use serde_json::json;
+use warren_broker_core::definitions::CLUSTER_NAME;
 
 use super::Call;
 use super::output::Column;
@@ -34,6 +35,7 @@ pub(super) enum Verb {
     SetGlobalParameter { name: String, value: String },
     ClearGlobalParameter { name: String },
     ListGlobalParameters,
+    SetClusterName { name: String },
 }
 
 const COLUMNS: [Column<proto::Policy>; 6] = [
@@ -91,6 +93,13 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
         }
         Verb::SetGlobalParameter { name, value } => {
             out.banner(format!("Setting global runtime parameter {name:?}"));
+            let parameter = Some(proto::Parameter { name, value });
+            let request = proto::SetParameterRequest { parameter };
+            parameters.set_parameter(request).await?;
+        }
+        Verb::SetClusterName { name } => {
+            out.banner(format!("Setting cluster name to {name}"));
+            let (name, value) = (CLUSTER_NAME.to_owned(), json!(name).to_string());
             let parameter = Some(proto::Parameter { name, value });
             let request = proto::SetParameterRequest { parameter };
             parameters.set_parameter(request).await?;

@@ -1,11 +1,12 @@
-//! Erlang's terms, as far as `rabbitmq.config`, `advanced.config` and `enabled_plugins` have them.
+//! Translates Erlang application settings into the keys of `rabbitmq.conf`.
 
-use super::{Error, Setting};
+use std::net::IpAddr;
 
-const DEPTH_MAX: usize = 32;
+use super::terms::{self, Term};
+use super::{Error, Setting, is_family};
 
 /// Keys whose name in `rabbitmq.conf` is not their path.
-const NAMES: [(&str, &str); 13] = [
+const NAMES: &[(&str, &str)] = &[
     ("rabbit", ""),
     ("rabbitmq_management", "management"),
     ("rabbitmq_prometheus", "prometheus"),
@@ -15,143 +16,89 @@ const NAMES: [(&str, &str); 13] = [
     ("ssl_listeners", "listeners.ssl"),
     ("management.tcp_config", "management.tcp"),
     ("management.ssl_config", "management.ssl"),
+    ("management.ssl.ssl_opts", "management.ssl"),
+    (
+        "management.cors_allow_origins",
+        "management.cors.allow_origins",
+    ),
+    ("management.cors_max_age", "management.cors.max_age"),
+    (
+        "management.max_http_body_size",
+        "management.http.max_body_size",
+    ),
+    ("prometheus.tcp_config", "prometheus.tcp"),
+    ("prometheus.ssl_config", "prometheus.ssl"),
+    ("prometheus.ssl.ssl_opts", "prometheus.ssl"),
+    ("rabbitmq_event_exchange", "event_exchange"),
+    ("rabbitmq_web_dispatch", "http_dispatch"),
+    ("rabbitmq_trust_store", "trust_store"),
+    (
+        "kernel.inet_dist_use_interface",
+        "distribution.listener.interface",
+    ),
+    (
+        "kernel.inet_dist_listen_min",
+        "distribution.listener.port_range.min",
+    ),
+    (
+        "kernel.inet_dist_listen_max",
+        "distribution.listener.port_range.max",
+    ),
+    ("definitions.local_path", "load_definitions"),
+    ("log.console.enabled", "log.console"),
+    ("log.syslog.enabled", "log.syslog"),
+    ("log.categories", "log"),
+    ("log.file.file", "log.file"),
+    ("log.file.size", "log.file.rotation.size"),
+    ("log.file.date", "log.file.rotation.date"),
+    ("log.file.count", "log.file.rotation.count"),
+    ("log_root", "log.dir"),
+    ("lager.log_root", "log.dir"),
     ("disk_free_limit.mem_relative", "disk_free_limit.relative"),
     ("default_permissions.1", "default_permissions.configure"),
     ("default_permissions.2", "default_permissions.write"),
     ("default_permissions.3", "default_permissions.read"),
 ];
 
-enum Term {
-    /// An atom, a number, a string or a binary.
-    Text(String),
-    List(Vec<Self>),
-    Tuple(Vec<Self>),
-}
-
-struct Reader<'a>(&'a str);
-
-impl Reader<'_> {
-    /// Takes this, if it is what comes behind blanks and comments.
-    fn takes(&mut self, wanted: &str) -> bool {
-        self.0 = self.0.trim_start();
-        while self.0.starts_with('%') {
-            self.0 = self
-                .0
-                .split_once('\n')
-                .map_or("", |(_, rest)| rest)
-                .trim_start();
-        }
-        self.0
-            .strip_prefix(wanted)
-            .map(|rest| self.0 = rest)
-            .is_some()
-    }
-
-    fn is_at_end(&mut self) -> bool {
-        self.takes("") && self.0.is_empty()
-    }
-
-    fn term(&mut self, depth: usize) -> Option<Term> {
-        let depth = depth.checked_sub(1)?;
-        if self.takes("[") {
-            self.items("]", depth).map(Term::List)
-        } else if self.takes("{") {
-            self.items("}", depth).map(Term::Tuple)
-        } else if self.takes("<<") {
-            self.term(depth).filter(|_| self.takes(">>"))
-        } else {
-            self.text().map(Term::Text)
-        }
-    }
-
-    fn items(&mut self, end: &str, depth: usize) -> Option<Vec<Term>> {
-        let mut items = Vec::new();
-        while !self.takes(end) {
-            (items.is_empty() || self.takes(",")).then_some(())?;
-            items.push(self.term(depth)?);
-        }
-        Some(items)
-    }
-
-    fn text(&mut self) -> Option<String> {
-        self.takes("");
-        let mut chars = self.0.chars();
-        let Some(quote @ ('"' | '\'')) = chars.next() else {
-            let end = self
-                .0
-                .find(|c: char| c.is_whitespace() || ",[]{}>".contains(c));
-            let (word, rest) = self.0.split_at(end.unwrap_or(self.0.len()));
-            self.0 = rest;
-            return (!word.is_empty()).then(|| word.to_owned());
-        };
-        let mut text = String::new();
-        loop {
-            match chars.next()? {
-                '\\' => text.push(chars.next()?),
-                c if c == quote => break,
-                c => text.push(c),
-            }
-        }
-        self.0 = chars.as_str();
-        Some(text)
-    }
-
-    fn failed(&self, whole: &str, place: &str) -> Error {
-        let line = whole[..whole.len() - self.0.len()].matches('\n').count() + 1;
-        Error::Malformed {
-            place: format!("{place}, line {line}"),
-            cause: "Erlang's terms are expected".to_owned(),
-        }
-    }
-}
-
-/// The list that a file consists of.
-fn file(text: &str, place: &str) -> Result<Vec<Term>, Error> {
-    let mut reader = Reader(text);
-    if reader.is_at_end() {
-        return Ok(Vec::new());
-    }
-    match reader.term(DEPTH_MAX) {
-        Some(Term::List(items)) if reader.takes(".") && reader.is_at_end() => Ok(items),
-        _ => Err(reader.failed(text, place)),
-    }
-}
-
 /// The names in `[a, b].`
 pub(super) fn names(text: &str, place: &str) -> Result<Vec<String>, Error> {
-    let names = file(text, place)?
-        .into_iter()
-        .filter_map(|term| match term {
-            Term::Text(name) => Some(name),
-            _ => None,
-        });
-    Ok(names.collect())
+    let terms = terms::file(text, place)?;
+    Ok(terms
+        .iter()
+        .filter_map(Term::text)
+        .map(String::from)
+        .collect())
 }
 
-/// Those of `[{rabbit, [{key, value}]}].`
+/// The settings in `[{rabbit, [{key, value}]}].`
 pub(super) fn settings(text: &str, place: &str) -> Result<Vec<Setting>, Error> {
     let mut settings = Vec::new();
-    flatten("", &Term::List(file(text, place)?), place, &mut settings);
+    flatten(
+        "",
+        &Term::List(terms::file(text, place)?),
+        place,
+        &mut settings,
+    );
     Ok(settings)
 }
 
-/// Those of `-rabbit key value` among the flags of Erlang's machine, whose own mean nothing here.
+/// The settings of the form `-APPLICATION KEY VALUE` among the flags of the Erlang VM.
 pub(super) fn flags(text: &str, place: &str) -> Result<Vec<Setting>, Error> {
-    let (mut reader, mut settings) = (Reader(text), Vec::new());
-    let mut application = None;
-    while !reader.is_at_end() {
-        match (reader.term(DEPTH_MAX), &application) {
-            (Some(Term::Text(flag)), _) if flag.starts_with(['-', '+']) => {
-                application = flag.starts_with("-rabbit").then(|| below("", &flag[1..]));
-            }
-            (Some(Term::Text(key)), Some(application)) => {
-                let value = reader
-                    .term(DEPTH_MAX)
-                    .ok_or_else(|| reader.failed(text, place))?;
-                flatten(&below(application, &key), &value, place, &mut settings);
-            }
-            (Some(_), None) => {}
-            _ => return Err(reader.failed(text, place)),
+    let (mut rest, mut application, mut settings) = (text, None, Vec::new());
+    while let Some(word) = rest.split_whitespace().next() {
+        rest = &rest.trim_start()[word.len()..];
+        if ["-config", "-args_file", "-conf", "-conf_advanced"].contains(&word) {
+            let cause = format!("{word} is not supported: use RABBITMQ_CONFIG_FILE");
+            return Err(Error::malformed(place, &cause));
+        } else if let Some(name) = word.strip_prefix(['-', '+']) {
+            let is_known = name.starts_with("rabbit")
+                || ["kernel", "lager", "mnesia", "ra", "ssl"].contains(&name);
+            application = is_known.then(|| below("", name));
+        } else if let Some(application) = &application {
+            let expected = || Error::malformed(place, "`-APPLICATION KEY TERM` is expected");
+            let (value, after) = terms::argument(rest).ok_or_else(expected)?;
+            flatten(&below(application, word), &value, place, &mut settings);
+            rest = after;
         }
     }
     Ok(settings)
@@ -167,35 +114,54 @@ fn below(key: &str, name: &str) -> String {
     renamed.map_or(path, |(_, name)| (*name).to_owned())
 }
 
-fn flatten(key: &str, term: &Term, place: &str, out: &mut Vec<Setting>) {
-    let setting = |key: &str, value: &str| Setting {
-        place: place.to_owned(),
-        key: key.to_owned(),
-        value: value.to_owned(),
+/// The value of a term that is text or an IP address, such as `{127,0,0,1}`.
+fn scalar(term: &Term) -> Option<String> {
+    fn numbers<T: std::str::FromStr, const N: usize>(parts: &[Term]) -> Option<[T; N]> {
+        let all: Option<Vec<T>> = parts.iter().map(|it| it.text()?.parse().ok()).collect();
+        all?.try_into().ok()
+    }
+    let Term::Tuple(parts) = term else {
+        return term.text().map(String::from);
     };
+    let v4 = numbers::<u8, 4>(parts).map(IpAddr::from);
+    let ip = v4.or_else(|| numbers::<u16, 8>(parts).map(IpAddr::from))?;
+    Some(ip.to_string())
+}
+
+fn flatten(key: &str, term: &Term, place: &str, out: &mut Vec<Setting>) {
+    let setting = |key: &str, value: &str| Setting::new(place, key, value);
+    if let Some(value) = scalar(term) {
+        return out.push(setting(key, &value));
+    }
     let items = match term {
-        Term::Text(value) => return out.push(setting(key, value)),
         Term::List(items) => &items[..],
-        Term::Tuple(_) => std::slice::from_ref(term),
+        _ => std::slice::from_ref(term),
     };
     let is_listener = key.starts_with("listeners.");
-    if is_listener || key == "loopback_users" {
+    // A list replaces the list of an earlier file, instead of adding to it.
+    if is_listener {
         out.push(setting(key, "none"));
+    } else if is_family(key)
+        && let Some(names) = items.iter().map(Term::text).collect::<Option<Vec<_>>>()
+    {
+        return out.push(setting(key, &names.join(",")));
+    } else if key == "prometheus.tcp" && items.is_empty() {
+        out.push(setting("prometheus.tcp.listener", "none"));
     }
     for (number, item) in (1..).zip(items) {
         let numbered = below(key, &number.to_string());
-        match item {
-            Term::Text(name) if ["loopback_users", "default_user_tags"].contains(&key) => {
-                out.push(setting(&below(key, name), "true"));
-            }
-            Term::Tuple(parts) => match &parts[..] {
-                [Term::Text(ip), Term::Text(port)] if is_listener => {
-                    out.push(setting(&numbered, &format!("{ip}:{port}")));
-                }
-                [Term::Text(name), value] => flatten(&below(key, name), value, place, out),
-                _ => out.push(setting(&numbered, "a tuple")),
+        let Term::Tuple(parts) = item else {
+            flatten(&numbered, item, place, out);
+            continue;
+        };
+        match &parts[..] {
+            [ip, Term::Text(port), ..] if is_listener => match scalar(ip).unwrap_or_default() {
+                ip if ip == "auto" => out.push(setting(&numbered, port)),
+                ip => out.push(setting(&numbered, &format!("{ip}:{port}"))),
             },
-            _ => flatten(&numbered, item, place, out),
+            [Term::List(nodes), _] if key == "cluster_nodes" && nodes.is_empty() => {}
+            [Term::Text(name), value] => flatten(&below(key, name), value, place, out),
+            _ => out.push(setting(&numbered, "a tuple")),
         }
     }
 }

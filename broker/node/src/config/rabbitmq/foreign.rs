@@ -1,166 +1,182 @@
-//! RabbitMQ's keys that Warren does not have. One is refused where a node without it would let in
-//! whom it should not, or keep messages otherwise than its operator believes.
-
-use super::Setting;
+//! RabbitMQ's keys that Warren does not have.
+//!
+//! A key is refused if ignoring it would weaken access control, or if it names an address, a secret
+//! or a file of a feature that Warren runs. Key patterns are prefixes, unless they end in `$`.
 
 #[derive(Clone, Copy)]
 pub(super) enum Verdict {
-    /// It says what is so anyway.
+    /// The value describes what Warren does anyway.
     Holds,
-    PassedOver(&'static str),
+    /// The whole feature is missing, so nothing would use the value.
+    Inactive(&'static str),
+    /// Ignored, unless the key names an address, a secret or a file.
+    Ignored(&'static str),
     Refused(&'static str),
 }
 
-/// Beginnings of keys, each with the one value that says what is so anyway.
-const HOLDING: [(&str, &str); 15] = [
-    ("auth_backends", "internal"),
-    ("auth_backends", "rabbit_auth_backend_internal"),
-    ("cluster_formation.peer_discovery_backend", "classic_config"),
+/// Key patterns, with the values that describe what Warren does anyway.
+const HOLDING: &[(&str, &str)] = &[
+    ("auth_backends", "internal rabbit_auth_backend_internal"),
+    (
+        "http_dispatch.auth_backends",
+        "internal rabbit_auth_backend_internal",
+    ),
     (
         "cluster_formation.peer_discovery_backend",
-        "rabbit_peer_discovery_classic_config",
+        "classic_config rabbit_peer_discovery_classic_config",
     ),
-    ("definitions.import_backend", "local_filesystem"),
-    ("log.console", "true"),
-    ("log.file", "false"),
-    ("management.listener.ssl", "true"),
-    ("management.listener.ssl", "false"),
+    (
+        "credential_validator.validation_backend",
+        "rabbit_credential_validator_accept_everything",
+    ),
+    (
+        "definitions.import_backend",
+        "local_filesystem local rabbit_definitions_import_local_filesystem",
+    ),
+    ("event_exchange", "/ amqp_0_9_1"),
+    ("exchange_types", "true"),
+    ("queue_types", "true"),
+    ("queue_types.stream", "false"),
+    ("log.console$", "true"),
+    ("log.exchange$", "false"),
+    ("log.syslog$", "false"),
+    ("management.listener.ssl$", "true false"),
     ("management.disable_basic_auth", "false"),
-    ("prometheus.authentication.enabled", "false"),
     ("management.restrictions", "false"),
+    ("prevent_startup_if_node_was_reset", "false"),
+    ("prometheus.authentication.enabled", "false"),
     ("prometheus.tcp.listener", "none"),
-    ("prometheus.path", "/metrics"),
+    ("ssl_options$", "none"),
     ("ssl_options.crl_check", "false"),
+    ("tcp_listen_options.keepalive", "true"),
+    ("tcp_listen_options.nodelay", "true"),
 ];
 
-/// Beginnings of keys, with blanks between them; the first that fits counts.
-pub(super) const TABLE: [(Verdict, &str); 12] = [
+/// Key patterns, separated by spaces. The first match applies.
+pub(super) const TABLE: &[(Verdict, &str)] = &[
     (
-        Verdict::Refused(
-            "not supported: users are Warren's own, checked by password or certificate alone",
-        ),
-        "auth_backends credential_validator default_users management.disable_basic_auth \
-         prometheus.authentication ssl_options.crl trust_store",
+        Verdict::Refused("Warren checks only its own users, by password or certificate"),
+        "auth_backends http_dispatch.auth_backends credential_validator \
+         management.disable_basic_auth prometheus.authentication ssl_options.crl \
+         ssl_options.psk trust_store",
     ),
     (
-        Verdict::Refused("what a user may do over HTTP depends on tags and permissions alone"),
-        "management.restrictions",
+        Verdict::Refused("put certificates and keys into the files that certfile and keyfile name"),
+        "ssl_options.cert$ ssl_options.cacerts ssl_options.key.",
+    ),
+    (
+        Verdict::Refused("only tags and permissions restrict what a user may do"),
+        "management.restrictions queue_types exchange_types",
     ),
     (
         Verdict::Refused(
             "Warren has no peer discovery: remove it, and join by warren.join and a token",
         ),
-        "cluster_formation.peer_discovery_backend cluster_formation.classic_config cluster_nodes",
+        "cluster_formation.peer_discovery_backend cluster_formation.classic_config \
+         cluster_nodes",
     ),
     (
-        Verdict::Refused("set it as a policy or a limit, by a command or in a definitions file"),
-        "default_policies default_limits",
+        Verdict::Refused("create it with a command or in a definitions file"),
+        "default_policies default_limits default_users",
     ),
     (
-        Verdict::Refused("definitions are loaded from local files alone"),
+        Verdict::Refused("definitions are loaded only from local files"),
         "definitions.import_backend definitions.https definitions.tls",
     ),
     (
-        Verdict::PassedOver("Warren has no such limit"),
-        "vhost_max cluster_queue_limit cluster_exchange_limit channel_max_per_node \
-         default_consumer_prefetch ranch_connection_max total_memory_available_override_value",
+        Verdict::Refused("events are published only in the vhost /, for AMQP 0-9-1"),
+        "event_exchange",
     ),
     (
-        Verdict::PassedOver("Warren speaks AMQP 0-9-1 alone"),
-        "mqtt stomp web_mqtt web_stomp stream amqp1_0 session_max link_max anonymous_login",
+        Verdict::Refused("Warren logs only to standard error and log.file"),
+        "log.syslog$",
     ),
     (
-        Verdict::PassedOver("Warren has no such plugin"),
-        "auth_oauth2 auth_ldap auth_http auth_cache federation shovel \
-         message_interceptors rabbitmq_",
+        Verdict::Refused("Warren keeps no such marker file"),
+        "prevent_startup_if_node_was_reset",
     ),
     (
-        Verdict::PassedOver("log lines go to standard error, as log.console.level says"),
-        "log. log_levels",
+        Verdict::Inactive("Warren supports only AMQP 0-9-1"),
+        "mqtt stomp web_mqtt web_stomp stream osiris amqp1_0 session_max link_max \
+         anonymous_login",
     ),
     (
-        Verdict::PassedOver("Warren's TLS has no such choice"),
-        "ssl_options.depth ssl_options.honor_ecc_order ssl_options.reuse_sessions \
-         ssl_options.secure_renegotiate ssl_options.client_renegotiation ssl_options.dh \
-         ssl_options.log_ \
-         ssl_options.hibernate_after ssl_options.bypass_pem_cache ssl_allow_poodle_attack",
+        Verdict::Inactive("Warren does not have the plugin or feature that uses it"),
+        "auth_oauth2 auth_ldap auth_http auth_cache management.oauth management.uaa aws. \
+         amqp_client amqp10_client cluster_formation credentials_obfuscation federation shovel \
+         runtime_parameters tracing. log.syslog. syslog. ssl_options.dh rabbitmq_ \
+         message_interceptors default_consumer_prefetch",
     ),
     (
-        Verdict::PassedOver("Warren's HTTP ports have no such choice"),
+        Verdict::Ignored("Warren's log has no such option"),
+        "log. log_levels lager. sasl.",
+    ),
+    (
+        Verdict::Ignored("Warren's TLS has no such option"),
+        "ssl_options.honor_ecc_order ssl_options.reuse_sessions ssl_options.secure_renegotiate \
+         ssl_options.client_renegotiation ssl_options.log_ ssl_options.hibernate_after \
+         ssl_options.bypass_pem_cache ssl_allow_poodle_attack",
+    ),
+    (
+        Verdict::Ignored("Warren's HTTP listeners have no such option"),
         "management. management_agent prometheus. collect_statistics",
     ),
     (
-        Verdict::PassedOver("it tunes a part of RabbitMQ that Warren does not have"),
-        "background_gc channel_operation_timeout channel_tick classic_queue cluster_formation \
-         cluster_keepalive cluster_partition_handling cluster_tags credit_flow definitions. \
-         delegate_count deprecated_features distribution erlang. hipe_compile initial_frame_max \
-         kernel khepri lazy_queue memory_monitor mirroring mnesia msg_store net_ticktime node_tags \
-         num_acceptors queue_index queue_leader_locator queue_master_locator quorum_ raft. \
-         reverse_dns_lookups socket_writer sysmon_handler tcp_listen_options \
-         vm_memory_calculation_strategy vm_memory_high_watermark_paging_ratio",
+        Verdict::Ignored("it tunes a part of RabbitMQ that Warren does not have"),
+        "aten. background_gc channel_operation_timeout channel_tick classic_queue \
+         cluster_keepalive cluster_partition_handling cluster_tags credit_flow \
+         dead_letter_worker default_worker_pool_size definitions. delegate_count \
+         deprecated_features disk_monitor distribution erlang. fhc_ forced_feature_flags \
+         halt_on_upgrade hipe_ initial_frame_max kernel khepri lazy_queue memory_monitor \
+         message_store metadata_store mirroring mnesia msg_store net_ticktime node_tags \
+         num_acceptors num_ssl_acceptors num_tcp_acceptors os_mon. permit_deprecated product \
+         queue_explicit_gc queue_index queue_leader_locator queue_master_locator quorum_ ra. \
+         raft. reverse_dns_lookups server_properties socket_writer sysmon_handler \
+         tcp_listen_options track_auth_attempt vhost_restart_strategy \
+         vm_memory_calculation_strategy vm_memory_high_watermark_paging_ratio writer_gc",
     ),
 ];
 
+/// The last words of keys that name an address, a secret or a file.
+const RESOURCES: &str = "ip ifaddr interface device netns host port fd url pass password secret \
+                         dir path file certfile cacertfile keyfile";
+
+/// Keys below `management.ssl` and `prometheus.ssl` that tune HTTP, not TLS.
+const HTTP_TUNING: &str = "backlog compress cowboy_opts idle_timeout inactivity_timeout \
+                           max_keepalive request_timeout shutdown_timeout";
+
+fn matches(patterns: &str, key: &str) -> bool {
+    patterns
+        .split(' ')
+        .any(|it| key.starts_with(it) || it.strip_suffix('$') == Some(key))
+}
+
+fn names_resource(key: &str, value: &str) -> bool {
+    let last = key.rsplit(['.', '_']).find(|it| it.parse::<u32>().is_err());
+    let is_switch = ["true", "false", "on", "off", "none", "undefined"].contains(&value);
+    !is_switch && RESOURCES.split(' ').any(|it| Some(it) == last)
+}
+
+/// Returns `None` for an unknown key.
 pub(super) fn judge(key: &str, value: &str) -> Option<Verdict> {
-    // A key of TLS that is misspelt is no more passed over there than here.
+    // A misspelt TLS key of an HTTP listener must not be ignored as an HTTP option.
     let tls = ["management.ssl.", "prometheus.ssl."]
         .iter()
-        .find_map(|it| key.strip_prefix(it));
+        .find_map(|it| key.strip_prefix(it))
+        .filter(|it| !matches(HTTP_TUNING, it));
     let key = tls.map_or_else(|| key.to_owned(), |rest| format!("ssl_options.{rest}"));
-    if HOLDING
-        .iter()
-        .any(|(begin, holds)| key.starts_with(begin) && value == *holds)
-    {
+    let mut holding = HOLDING.iter().filter(|(pattern, _)| matches(pattern, &key));
+    if holding.any(|(_, values)| values.split(' ').any(|it| it == value)) {
         return Some(Verdict::Holds);
     }
-    let found = TABLE
+    match TABLE
         .iter()
-        .find(|(_, all)| all.split(' ').any(|it| key.starts_with(it)));
-    found.map(|(verdict, _)| *verdict)
-}
-
-/// Gives keys of older versions their present names.
-pub(super) fn rename(settings: &mut Vec<Setting>) {
-    let ssl = settings
-        .iter()
-        .rfind(|it| it.key == "management.listener.ssl");
-    let kind = if ssl.is_some_and(|it| it.value == "true") {
-        "ssl"
-    } else {
-        "tcp"
-    };
-    for Setting { key, value, .. } in settings.iter_mut() {
-        *key = match (key.as_str(), key.strip_prefix("management.listener.")) {
-            (_, Some(rest @ ("port" | "ip"))) => format!("management.{kind}.{rest}"),
-            ("disk_free_limit", _) => format!("{key}.absolute"),
-            ("vm_memory_high_watermark", _) => format!("{key}.relative"),
-            _ => key.replace("management.listener.ssl_opts.", "management.ssl."),
-        };
-        match (key.as_str(), value.as_str()) {
-            ("consumer_timeout", "undefined") => "0".clone_into(value),
-            ("channel_max", "0") => "65535".clone_into(value),
-            _ => {}
-        }
-    }
-    if kind == "ssl" {
-        share_certificate(settings);
-    }
-}
-
-/// A management listener of the older form has AMQP's certificate where it has none of its own.
-fn share_certificate(settings: &mut Vec<Setting>) {
-    if settings
-        .iter()
-        .any(|it| it.key == "management.ssl.certfile")
+        .find(|(_, patterns)| matches(patterns, &key))?
+        .0
     {
-        return;
+        Verdict::Ignored(_) if names_resource(&key, value) => Some(Verdict::Refused(
+            "it names an address, a secret or a file that Warren would not use: remove it",
+        )),
+        verdict => Some(verdict),
     }
-    let shared = settings.iter().filter_map(|it| {
-        let name = it.key.strip_prefix("ssl_options.")?;
-        let key = format!("management.ssl.{name}");
-        ["certfile", "keyfile", "password"]
-            .contains(&name)
-            .then(|| Setting { key, ..it.clone() })
-    });
-    settings.extend(Vec::from_iter(shared));
 }

@@ -1,16 +1,19 @@
 //! RabbitMQ's formats, as people write them.
 
+mod files;
+
 use super::*;
 
-fn applied(settings: Result<Vec<Setting>, Error>) -> Result<Config, String> {
+pub(super) fn applied(settings: Result<Vec<Setting>, Error>) -> Result<Config, String> {
     let mut config = Config::default();
     let applied = settings.and_then(|settings| apply(&mut config, settings));
     applied.map(|()| config).map_err(|error| error.to_string())
 }
 
-fn of_conf(text: &str) -> Result<Config, String> {
+pub(super) fn of_conf(text: &str) -> Result<Config, String> {
     let environment = [("WHO".to_owned(), "ann".to_owned())].into();
-    applied(conf::settings(text, "it", &environment))
+    let settings = conf::settings(text, Path::new("it"));
+    applied(settings.and_then(|it| conf::expand(&it, &environment)))
 }
 
 #[test]
@@ -35,7 +38,7 @@ fn lines_are_read_as_rabbitmq_reads_them() {
     let [version, key] = &config.notes[..] else {
         panic!("{:?}", config.notes);
     };
-    assert!(version.starts_with("ssl_options.versions: ") && version.ends_with("over: tlsv1.1"));
+    assert!(version.starts_with("ssl_options.versions: ") && version.ends_with("ignored: tlsv1.1"));
     assert!(key.starts_with("it, line 11: 'hipe_compile'"));
 }
 
@@ -44,11 +47,20 @@ fn what_is_wrong_or_unsafe_to_pass_over_is_refused_by_its_place() {
     for (line, why) in [
         ("default_pass hunter2", "`key = value`"),
         ("default_pass = encrypted:hunter2", "encrypted"),
-        ("default_pass = $(NOBODY)", "NOBODY"),
+        ("default_user = $(NOBODY)", "NOBODY"),
+        ("default_pass = a$(hunter2)", "environment variable"),
+        ("default_pass = $(<hunter2)", "cannot read"),
+        ("default_pass = 'it\\'s#hunter2'", "closing quote"),
+        ("default_pass = '''hunter2", "is missing"),
+        ("log.connection.file = c.log", "would not use"),
+        ("management.http_log_dir = /logs", "would not use"),
+        ("raft.data_dir = /fast", "would not use"),
+        ("log.syslog = true", "standard error"),
+        ("ssl_options.key.RSAPrivateKey = hunter2", "keyfile"),
         ("hartbeat = 1", "did you mean 'heartbeat'"),
         ("management.ssl.verfy = verify_peer", "did you mean"),
-        ("auth_backends.1 = ldap", "Warren's own"),
-        ("ssl_options.crl_check = peer", "Warren's own"),
+        ("auth_backends.1 = ldap", "its own users"),
+        ("ssl_options.crl_check = peer", "its own users"),
         (
             "management.restrictions.operator_policy_changes.disabled = true",
             "tags",
@@ -104,17 +116,19 @@ fn the_manuals_page_lists_what_is_passed_over_or_refused() {
     const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/from-rabbitmq.md");
     const BEGIN: &str =
         "<!-- The rest is written by `WRITE_DOCS=1 cargo test -p warren page`. -->\n";
-    let rows = foreign::TABLE.map(|(verdict, keys)| {
+    let rows = foreign::TABLE.iter().map(|(verdict, keys)| {
         let keys = keys.replace(' ', "`, `");
         match verdict {
             Verdict::Refused(why) => format!("| `{keys}` | refused | {why} |\n"),
-            Verdict::PassedOver(why) => format!("| `{keys}` | passed over | {why} |\n"),
+            Verdict::Inactive(why) | Verdict::Ignored(why) => {
+                format!("| `{keys}` | ignored | {why} |\n")
+            }
             Verdict::Holds => String::new(),
         }
     });
     let table = format!(
-        "\n| keys that begin with | are | as |\n|---|---|---|\n{}",
-        rows.concat()
+        "\n| keys that begin with | are | reason |\n|---|---|---|\n{}",
+        String::from_iter(rows)
     );
     crate::manual::compare(PAGE, BEGIN, &table);
 }
@@ -163,4 +177,44 @@ fn amqp_alone_takes_ipv6_too_unless_it_is_given_an_address() {
     assert_eq!(with("NODE_PORT", "7"), format!("[{any}:7] 0.0.0.0:15672"));
     let given = with("NODE_IP_ADDRESS", "0.0.0.0");
     assert_eq!(given, "[0.0.0.0:5672] 0.0.0.0:15672");
+}
+
+#[test]
+fn conf_supports_references_triple_quotes_and_escaped_dots() {
+    let config = of_conf(
+        "default_user = $( cluster_name )!\ncluster_name = $(WHO)\n\
+         default_pass = '''\nit's\n#1\n''' # c\nloopback_users.a\\.b = true",
+    )
+    .expect("is valid");
+    assert_eq!(config.default_user.as_deref(), Some("ann!"));
+    assert_eq!(config.default_pass.as_deref(), Some("it's\n#1"));
+    assert_eq!(config.loopback_users, ["guest", "a.b"]);
+    let error = of_conf("a = $(b)$(b)\nb = $(a)").expect_err("is a cycle");
+    assert!(error.contains("circular"), "{error}");
+}
+
+#[test]
+fn absolute_limits_override_relative_ones_in_any_order() {
+    let config = of_conf("disk_free_limit.absolute = 7\ndisk_free_limit.relative = 2");
+    let config = config.expect("is valid");
+    assert_eq!(
+        (config.disk_free_limit, config.disk_free_relative),
+        (7, None)
+    );
+}
+
+#[test]
+fn equivalent_erlang_spellings_give_the_same_term() {
+    for (spelling, plain) in [
+        (r#"<<"pä"/utf8>>"#, "pä"),
+        (r#"<<"a" "b", 99>>"#, "abc"),
+        ("<<>>", "''"),
+        ("10% comment\n", "10"),
+        ("1_000, 16#FF", "1000, 255"),
+        (r#""\x41\101\x{41}\s\t\^a""#, "'AAA \t\x01'"),
+        ("#{a=>1, b => 2}", "[{a,1},{b,2}]"),
+    ] {
+        let parse = |text| terms::file(&format!("[{text}]."), "it").expect(text);
+        assert_eq!(parse(spelling), parse(plain));
+    }
 }

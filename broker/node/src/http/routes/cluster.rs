@@ -90,7 +90,7 @@ async fn configuration(call: Call) -> Answer {
         "consumer_timeout": config.consumer_timeout,
         "handshake_timeout": config.handshake_timeout,
         "ssl_handshake_timeout": config.ssl_handshake_timeout,
-        "log.console.level": config.log_level,
+        "log.console.level": config.logging.levels()[0],
         "warren.node_name": config.node_name,
         "warren.data_dir": config.data_dir.to_string_lossy(),
     });
