@@ -26,6 +26,7 @@ mod net;
 mod node;
 mod places;
 mod ports;
+mod printable;
 mod prometheus;
 mod proto;
 mod tasks;

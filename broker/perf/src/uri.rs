@@ -6,13 +6,20 @@ use std::str::FromStr;
 use super::stream::Tls;
 
 /// Where to connect, and as whom.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(super) struct Uri {
     pub(super) address: SocketAddr,
     pub(super) user: String,
     pub(super) password: String,
     pub(super) vhost: String,
     pub(super) tls: Option<Tls>,
+}
+
+/// Omits the password.
+impl std::fmt::Debug for Uri {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}@{}/{}", self.user, self.address, self.vhost)
+    }
 }
 
 impl FromStr for Uri {

@@ -100,6 +100,10 @@ impl Cluster {
                 format!("a name has 1 to {NAME_BYTES_LIMIT} bytes, and no control characters");
             return Err(Refused::Never(text));
         }
+        if is_reserved(name) {
+            let text = format!("the name {name:?} is reserved for a node's own certificate");
+            return Err(Refused::Never(text));
+        }
         let authority = self.registrar.authority(&self.directory());
         let authority = authority.map_err(|why| Refused::Unavailable(why.to_string()))?;
         let now = (self.registrar.wall)();
@@ -181,8 +185,17 @@ fn is_full(directory: &Directory, now: Time) -> bool {
 pub fn title(admin: &Administrator) -> String {
     match admin.node {
         Some(node) => format!("node {node}'s folder"),
+        // Earlier versions accepted such names.
+        None if is_reserved(&admin.name) => format!("person {:?}", admin.name),
         None => admin.name.clone(),
     }
+}
+
+/// Whether a name could be mistaken for the [`title`] of a node's own certificate.
+fn is_reserved(name: &str) -> bool {
+    let mut letters = name.to_ascii_lowercase();
+    letters.retain(|it| it.is_ascii_alphabetic());
+    letters == "nodesfolder"
 }
 
 /// For logs.
@@ -232,4 +245,24 @@ async fn enter(registrar: &Registrar, key: AdminKey, node: NodeId) -> Result<(),
         directory.admins.contains_key(&key)
     });
     entered.await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn person_never_has_the_title_of_a_node() {
+        let admin = |name: &str, node| Administrator {
+            name: name.to_owned(),
+            node,
+            made: Time(0),
+            until: None,
+            revoked: None,
+        };
+        let of_node = title(&admin("", Some(NodeId(1))));
+        assert!(is_reserved(&of_node) && is_reserved(" Node 12’s  folder"));
+        assert_ne!(title(&admin(&of_node, None)), of_node);
+        assert_eq!(title(&admin("node team", None)), "node team");
+    }
 }

@@ -19,6 +19,7 @@ use tonic::codegen::{http, tokio_stream};
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server, Uri};
 use tower::util::MapFutureLayer;
+use tracing::field::DisplayValue;
 
 pub use tonic::service::Routes;
 
@@ -30,11 +31,15 @@ use crate::tls::{Dial, explain};
 const FRAME_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// The maximum size of the headers of a request.
+const HEADERS_BYTES_MAX: u32 = 16 << 10;
 
 /// What one connection may have under way here.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Allowance {
     calls: u32,
+    /// A frame is buffered whole before flow control sees it.
+    frame_bytes: u32,
     stream_bytes: u32,
     connection_bytes: u32,
 }
@@ -43,12 +48,14 @@ impl Allowance {
     /// For nodes and administrators.
     pub(crate) const KNOWN: Self = Self {
         calls: 1024,
+        frame_bytes: FRAME_BYTES,
         stream_bytes: STREAM_WINDOW_BYTES,
         connection_bytes: CONNECTION_WINDOW_BYTES,
     };
     /// For whoever has shown no certificate: what all of them send at once is kept.
     pub(crate) const NOBODY: Self = Self {
         calls: 8,
+        frame_bytes: 16 << 10,
         stream_bytes: 256 << 10,
         connection_bytes: 512 << 10,
     };
@@ -105,6 +112,12 @@ pub struct Contact {
 pub fn caller<T>(request: &tonic::Request<T>) -> Caller {
     let found = request.extensions().get::<Contact>();
     found.map_or(Caller::Nobody, |contact| contact.caller)
+}
+
+/// The caller's address as a field of a log line.
+pub(crate) fn address_field<T>(request: &tonic::Request<T>) -> Option<DisplayValue<SocketAddr>> {
+    let contact = request.extensions().get::<Contact>();
+    contact.map(|contact| tracing::field::display(contact.address))
 }
 
 /// Ends calls that take longer: of services that read strangers' requests, which may never end.
@@ -205,7 +218,8 @@ pub(crate) async fn serve(
     stop: impl Future<Output = ()>,
 ) {
     let served = Server::builder()
-        .max_frame_size(FRAME_BYTES)
+        .max_frame_size(allowance.frame_bytes)
+        .http2_max_header_list_size(HEADERS_BYTES_MAX)
         .initial_stream_window_size(allowance.stream_bytes)
         .initial_connection_window_size(allowance.connection_bytes)
         .max_concurrent_streams(allowance.calls)

@@ -307,7 +307,7 @@ async fn accept(
                 });
             }
             Err(error) => {
-                tracing::error!(%error, "cluster port: cannot accept");
+                crate::warn_throttled!("cluster port: cannot accept", %error);
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

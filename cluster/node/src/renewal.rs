@@ -39,7 +39,14 @@ pub(crate) async fn renew(registrar: Arc<Registrar>, credentials: Arc<Credential
             tracing::warn!(error, "the key of the cluster's authority is not here");
         }
         let now = (registrar.wall)();
-        match on_disk(&files, move |files| files.renew(now)).await {
+        let decided = row.as_ref().filter(|_| found.is_ok()).map(|it| it.version);
+        let renew = move |files: &Files| {
+            if let Some(version) = decided {
+                files.discard_staged(version);
+            }
+            files.renew(now)
+        };
+        match on_disk(&files, renew).await {
             Ok(Some(keys)) => match credentials.replace(&keys) {
                 Ok(()) => tracing::info!("the node's certificate was renewed"),
                 Err(error) => tracing::error!(%error, "the node's new certificate is not shown"),

@@ -98,9 +98,10 @@ impl Cluster {
         let mixed =
             || Refused::NotNow("not until all nodes of the cluster are upgraded".to_owned());
         let transaction = transaction.filter(|_| is_upgraded).ok_or_else(mixed)?;
+        let replaces = before.authority.as_ref().ok_or_else(mixed)?.version;
         registrar
             .signer
-            .stage(next)
+            .stage(next, replaces)
             .await
             .map_err(Refused::Unavailable)?;
         let decided = registrar.transact(transaction, |it| it.authority != before.authority);

@@ -8,6 +8,7 @@
 use std::sync::{Arc, Mutex};
 
 use warren_cluster_core::members::{Authority as AuthorityRow, Directory};
+use warren_cluster_core::rows::Version;
 
 use crate::peers::lock;
 use crate::tls::{Authority, CertificateDer, ClusterId, Files, Key, on_disk};
@@ -67,8 +68,15 @@ impl Signer {
     }
 
     /// Puts the key of the next authority on disk, beside the present one.
-    pub(crate) async fn stage(&self, next: Arc<Authority>) -> Result<(), String> {
-        on_disk(&self.files, move |files| files.stage_authority(&next)).await
+    pub(crate) async fn stage(
+        &self,
+        next: Arc<Authority>,
+        replaces: Version,
+    ) -> Result<(), String> {
+        on_disk(&self.files, move |files| {
+            files.stage_authority(&next, replaces)
+        })
+        .await
     }
 
     /// Keeps the authority's key.
@@ -98,10 +106,35 @@ pub(crate) fn logged(cluster: ClusterId, row: &AuthorityRow) -> Result<Option<Au
 mod tests {
     use bytes::Bytes;
     use warren_cluster_core::members::Versioned;
-    use warren_cluster_core::rows::Version;
 
     use super::*;
     use crate::testing::{Cluster, Folder};
+
+    #[tokio::test]
+    async fn retried_rotation_keeps_each_key_until_its_attempt_is_decided() {
+        let folder = Folder::new("staging");
+        let files = Files::new(folder.path());
+        let [first, retry, later] = [(); 3].map(|()| Arc::new(Cluster::new(7).authority));
+        let signer = Signer::open(files.clone(), first.cluster());
+        let staged = || {
+            [&first, &retry, &later].map(|it| {
+                files
+                    .staged_authority(it.cluster(), it.certificate())
+                    .is_some()
+            })
+        };
+        for (next, replaces) in [(&first, 1), (&retry, 1), (&later, 2)] {
+            signer
+                .stage(Arc::clone(next), Version(replaces))
+                .await
+                .expect("writes");
+        }
+        files.discard_staged(Version(1));
+        assert_eq!(staged(), [true; 3]);
+        signer.take(Arc::clone(&first)).await.expect("writes");
+        files.discard_staged(Version(2));
+        assert_eq!(staged(), [false, false, true]);
+    }
 
     #[tokio::test]
     async fn a_key_in_a_row_is_used_at_once_and_written_when_it_is_taken() {

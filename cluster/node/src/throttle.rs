@@ -9,6 +9,18 @@ use crate::peers::lock;
 const LINES_MAX: u64 = 20;
 const PERIOD: Duration = Duration::from_secs(10);
 
+/// Logs a warning like `tracing::warn!`, with a [`Throttle`] for each call site. The field
+/// `left_out` counts the lines that were suppressed.
+#[macro_export]
+macro_rules! warn_throttled {
+    ($message:literal, $($fields:tt)+) => {{
+        static LINES: $crate::Throttle = $crate::Throttle::new();
+        if let Some(left_out) = LINES.pass(::std::time::Instant::now()) {
+            ::tracing::warn!($($fields)+, left_out, $message);
+        }
+    }};
+}
+
 /// Counts the lines of one kind.
 #[derive(Debug, Default)]
 pub struct Throttle(Mutex<Option<(Instant, u64)>>);

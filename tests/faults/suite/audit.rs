@@ -11,6 +11,7 @@ use tokio::runtime::Runtime;
 use crate::admin::{done, metric, said, verb};
 use crate::broker::Node;
 use crate::client::Client;
+use crate::http::{Api, encoded};
 use crate::{Context, modes};
 
 /// `action name provider` of each line.
@@ -101,6 +102,43 @@ pub(crate) fn audit_records_go_after_the_days_that_are_configured(
         let old = found.iter().filter(|it| it.contains(" old "));
         ensure!(old.count() == records, "{days} days: {found:?}");
         running.stop()?;
+    }
+    Ok(())
+}
+
+pub(crate) fn names_cannot_drive_a_terminal_through_logs_or_exports(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let node = Node::new(context, "printable")?;
+    let running = node.start()?;
+    let (queue, user) = ("q\u{1b}[2J\u{9b}\u{202e} who=boss", "ann\u{202e}");
+    let guest = Api::of(&node).login("guest", "guest");
+    let settings = r#"{"password":"p","tags":"administrator"}"#;
+    guest.must(201, &format!("PUT /api/users/{}", encoded(user)), settings)?;
+    Api::of(&node)
+        .login(user, "p")
+        .must(201, "PUT /api/vhosts/v", "")?;
+    let path = format!("/api/queues/%2F/{}", encoded(queue));
+    guest.must(201, &format!("PUT {path}"), r#"{"durable":true}"#)?;
+    let message = serde_json::json!({
+        "routing_key": queue, "properties": {}, "payload": "", "payload_encoding": "string",
+    });
+    guest.must(
+        200,
+        "POST /api/exchanges/%2F/amq.default/publish",
+        &message.to_string(),
+    )?;
+    let get = r#"{"count":1,"ackmode":"ack_requeue_false","encoding":"auto"}"#;
+    guest.must(200, &format!("POST {path}/get"), get)?;
+    let export = done(&node, &["definitions", "export"])?;
+    ensure!(serde_json::from_str::<Value>(&export)?["queues"][0]["name"] == queue);
+    let records = done(&node, &["audit", "--json"])?;
+    running.stop()?;
+    let log = fs::read_to_string(node.log_path())?;
+    ensure!(log.contains(&format!("queue={queue:?}")), "{log}");
+    for text in [export, records, log] {
+        ensure!(!text.contains(['\u{1b}', '\u{9b}', '\u{202e}']), "{text:?}");
     }
     Ok(())
 }

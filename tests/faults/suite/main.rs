@@ -33,6 +33,7 @@ mod management;
 mod modes;
 mod objects;
 mod operating;
+mod oversized;
 mod perf;
 mod recovery;
 mod refusals;
@@ -139,6 +140,7 @@ const TESTS: &[(&str, Test)] = tests![
     refusals::check_starts_nothing,
     lifecycle::sigterm_tells_clients_and_exits_with_0,
     lifecycle::second_signal_exits_at_once,
+    audit::names_cannot_drive_a_terminal_through_logs_or_exports,
     logs::a_log_that_cannot_be_written_stops_nobody,
     logs::a_log_that_nobody_reads_stops_nobody,
     management::management_answers_as_a_rabbitmq_did,
@@ -177,12 +179,15 @@ const TESTS: &[(&str, Test)] = tests![
     tls::tls_close_notify_is_answered_without_a_close_of_amqp,
     tls::tls_handshakes_that_fail_by_the_thousand_keep_nobody_out,
     tls::a_proxy_header_names_the_client_and_makes_nobody_local,
+    oversized::oversized_input_is_refused_on_every_port_under_a_memory_cap,
+    oversized::refusals_are_logged_with_an_address_and_a_rate_limit,
     strangers::idle_strangers_at_each_port_keep_nobody_out,
     rights::a_consumer_ends_with_its_right_its_password_or_its_user,
     released::data_of_ace249d_opens,
     released::data_of_a58e50cd_opens,
     released::rolling_upgrade_from_ace249d,
     released::rolling_upgrade_from_a58e50cd,
+    released::rolling_upgrade_copes_with_unreadable_rows_and_costly_patterns,
     restart::ready_line_and_node_json_agree,
     restart::restart_keeps_what_is_durable,
     admin::a_first_start_keeps_its_defaults_beside_a_user_who_is_added_at_once,

@@ -39,6 +39,9 @@ pub(crate) fn keeps_apart(node: &Node, key: &str) -> Result<bool> {
     Ok(files_with(node.folder(), key)? == [node.data().join("tls/ca.key")])
 }
 
+/// A secret that is stored with the definitions, but must not be logged.
+const IN_PARAMETER: &str = "P4rameter";
+
 pub(crate) fn planted_secrets_are_nowhere(context: &Context, runtime: &Runtime) -> Result<()> {
     let mut first = Node::new(context, "secrets-1")?;
     let token_file = first.folder().join("token");
@@ -66,6 +69,7 @@ pub(crate) fn planted_secrets_are_nowhere(context: &Context, runtime: &Runtime) 
     let former = authority_key(&first)?;
     let verbs = [
         "cluster rotate-authority",
+        &format!(r#"parameter set link {{"uri":"amqp://ann:{IN_PARAMETER}@host"}}"#),
         "backup create",
         "definitions export",
         "user list --json",
@@ -96,6 +100,7 @@ pub(crate) fn planted_secrets_are_nowhere(context: &Context, runtime: &Runtime) 
         }
     }
     let log = fs::read_to_string(first.log_path())?;
+    ensure!(log.contains("parameter set") && !log.contains(IN_PARAMETER));
     for outcome in ["login", "login refused"] {
         let line = format!("{outcome} user=\"ann\" address=127.0.0.1:");
         ensure!(log.matches(&line).count() >= 3, "of each protocol: {line}");

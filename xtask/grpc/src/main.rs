@@ -13,6 +13,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context as _, Result, bail};
 use prost::Message as _;
 
+/// If a message has one of these fields, its `Debug` output omits all fields.
+const SECRET_FIELDS: [&str; 5] = [
+    "authority_key",
+    "password",
+    "password_hash",
+    "secret",
+    "token",
+];
+
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let (folder, file, described) = match arguments.as_slice() {
@@ -47,14 +56,31 @@ fn generate(folder: &str, file: &str, described: bool) -> Result<String> {
         .find(|found| found.name() == file)
         .map(|found| found.package().to_owned())
         .context("the compiler does not give the file back")?;
+    let messages = bare
+        .file
+        .iter()
+        .filter(|it| it.name() == file)
+        .flat_map(|it| &it.message_type);
+    let secret = messages.filter(|it| it.field.iter().any(|it| SECRET_FIELDS.contains(&it.name())));
+    let secret = Vec::from_iter(secret.map(|it| it.name()));
     let out = Folder::new()?;
     tonic_prost_build::configure()
         .bytes(".")
+        .skip_debug(secret.iter().map(|name| format!(".{package}.{name}")))
         .build_transport(false)
         .out_dir(&out.0)
         .compile_fds(files)?;
     let code = out.0.join(format!("{package}.rs"));
     let mut text = std::fs::read_to_string(&code).with_context(|| format!("{}", code.display()))?;
+    for name in secret {
+        text.push_str(&format!(
+            "impl ::core::fmt::Debug for {name} {{
+                fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {{
+                    f.debug_struct({name:?}).finish_non_exhaustive()
+                }}
+            }}\n"
+        ));
+    }
     if described {
         let bytes = bare.encode_to_vec();
         let literal = bytes.escape_ascii();

@@ -245,8 +245,8 @@ impl AccessCache {
     /// not everybody.
     fn expand(&self, pattern: &str) -> String {
         pattern
-            .replace("{username}", &regex::escape(&self.user))
-            .replace("{vhost}", &regex::escape(&self.vhost))
+            .replace("{username}", &regex_syntax::escape(&self.user))
+            .replace("{vhost}", &regex_syntax::escape(&self.vhost))
     }
 
     /// Looks the permissions up again if any user's have changed, and forgets what it knew if they

@@ -102,6 +102,20 @@ pub(super) const RULES: &[Rule] = &[
     Rule::obeyed("x-cache-ttl", BOTH, expiry),
 ];
 
+/// Whether an argument of this name has a meaning for a queue, an exchange or a binding.
+#[must_use]
+pub fn is_known(name: &str) -> bool {
+    const OF_ROUTING: [&str; 6] = [
+        ALTERNATE_EXCHANGE,
+        "hash-header",
+        "hash-property",
+        "x-delayed-type",
+        "x-match",
+        "x-recent-history-length",
+    ];
+    OF_ROUTING.contains(&name) || RULES.iter().any(|rule| rule.key == name)
+}
+
 impl Rule {
     const fn refused(
         key: &'static str,

@@ -11,6 +11,15 @@ pub const TEXT_BYTES_MAX: usize = 16 << 10;
 /// The most tags of one user or vhost.
 pub const TAGS_MAX: usize = 1000;
 
+/// The maximum estimated size of a new compiled pattern, in bytes.
+pub const PATTERN_COST_MAX: u64 = 2 << 20;
+/// The maximum estimated size of the patterns of all policies of one kind in a vhost.
+pub const POLICIES_COST_MAX: u64 = 32 << 20;
+/// Earlier versions stored patterns without these limits. Such patterns stay in effect up to the
+/// following sizes, and are disabled and reported beyond them.
+pub const STORED_PATTERN_COST_MAX: u64 = 16 << 20;
+pub const STORED_POLICIES_COST_MAX: u64 = 96 << 20;
+
 /// Reads limits that have these names; a negative one is none.
 pub(super) fn read<const N: usize>(limits: &FieldTable, names: [&str; N]) -> [Option<u64>; N] {
     names.map(|name| {

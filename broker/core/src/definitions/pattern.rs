@@ -1,28 +1,52 @@
-//! A permission's pattern: a regular expression as RabbitMQ takes them.
+//! The regular expressions of permissions, policies and list filters.
 //!
-//! Most are matched in time that grows with the name alone. Those that only backtracking can match
-//! (look-around, references to groups) are, for so many steps; then they match nothing, as in
-//! RabbitMQ, whose limit is higher.
+//! Most patterns are matched in linear time. Look-around and backreferences need backtracking. If
+//! a name needs too many backtracking steps, it does not match. RabbitMQ does the same, with a
+//! higher limit.
+//!
+//! Invariant: a pattern is compiled only after its estimated cost has passed a limit.
+
+mod cost;
+#[cfg(test)]
+mod tests;
 
 use std::sync::OnceLock;
 
 use fancy_regex::BytesMode;
-use regex::bytes::{Regex, RegexBuilder};
+use regex_automata::meta::Regex;
+use regex_automata::nfa::thompson::WhichCaptures;
+use regex_automata::util::syntax;
 
+use self::cost::Estimate;
+use super::limits::{PATTERN_COST_MAX, STORED_PATTERN_COST_MAX, TEXT_BYTES_MAX};
+
+/// The cluster version from which all nodes have the tables for Unicode classes and case folding.
+const UNICODE_SINCE: u32 = 3;
 /// The pattern of most permissions.
 const ANYTHING: &str = ".*";
-/// Bytes that a compiled expression may take; larger ones match nothing.
-const COMPILED_BYTES_MAX: usize = 256 * 1024;
-/// Steps of a compiled expression that backtracks.
-const COMPILED_STEPS_MAX: usize = 4096;
-/// How often such an expression may go back for one name.
+/// The maximum size of one automaton. A backtracking expression can have many automata.
+const AUTOMATON_BYTES_MAX: usize = 256 << 10;
+/// The maximum size of the match cache of each automaton in a backtracking expression.
+const PART_CACHE_BYTES_MAX: usize = 8 << 10;
+/// The maximum number of instructions of a backtracking expression.
+const INSTRUCTIONS_MAX: usize = 4096;
+/// The maximum number of backtracking steps per name.
 const BACKTRACKS_MAX: usize = 20_000;
 
-/// A permission's pattern, compiled when it is first needed.
+/// A pattern that is compiled when it is first needed.
 #[derive(Debug)]
 pub struct Pattern {
     source: Box<str>,
-    compiled: OnceLock<Option<Expression>>,
+    /// Whether to save memory at the expense of matching speed.
+    is_compact: bool,
+    estimate: OnceLock<Estimate>,
+    compiled: OnceLock<Option<Compiled>>,
+}
+
+#[derive(Debug)]
+struct Compiled {
+    expression: Expression,
+    is_unicode: bool,
 }
 
 #[derive(Debug)]
@@ -31,39 +55,112 @@ enum Expression {
     Backtracking(Box<fancy_regex::Regex>),
 }
 
+/// Why a new pattern is refused.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum PatternError {
+    #[error("'{0}' is not a regular expression that can be used")]
+    Invalid(String),
+    #[error("the regular expression is longer than {TEXT_BYTES_MAX} bytes")]
+    TooLong,
+    #[error(
+        "the regular expression is too complex: its estimated size exceeds {} MiB; use fewer \
+         look-arounds, groups and Unicode classes, or smaller repetition counts",
+        PATTERN_COST_MAX >> 20
+    )]
+    TooComplex,
+    #[error(
+        "Unicode classes and case-insensitive Unicode matching are not supported until all nodes \
+         of the cluster have been upgraded"
+    )]
+    NeedsUpgrade,
+}
+
 impl Pattern {
-    /// Whether it is an expression at all; one that is not matches nothing.
+    /// Whether `source` is a regular expression within the limits.
     #[must_use]
     pub fn is_valid(source: &str) -> bool {
-        source.is_empty() || source == ANYTHING || compile(source).is_some()
+        Self::new(source).check(UNICODE_SINCE).is_ok()
     }
 
     #[must_use]
     pub fn new(source: &str) -> Self {
         Self {
             source: source.into(),
+            is_compact: false,
+            estimate: OnceLock::new(),
             compiled: OnceLock::new(),
         }
     }
 
-    /// Whether the name matches.
+    /// A policy's pattern. Unlike in a permission, the empty pattern matches every name. It is
+    /// compact because a vhost can have thousands of policies, which are not matched per message.
+    pub(crate) fn of_policy(source: &str) -> Self {
+        Self {
+            is_compact: true,
+            ..Self::new(if source.is_empty() { ANYTHING } else { source })
+        }
+    }
+
+    /// Checks a new pattern without compiling it.
+    ///
+    /// # Errors
+    /// The pattern is too long or too complex.
+    pub fn check_limits(&self) -> Result<(), PatternError> {
+        if self.source.len() > TEXT_BYTES_MAX {
+            return Err(PatternError::TooLong);
+        }
+        if self.cost() > PATTERN_COST_MAX {
+            return Err(PatternError::TooComplex);
+        }
+        Ok(())
+    }
+
+    /// Checks a pattern that is about to be stored in a cluster of this version.
+    pub(crate) fn check(&self, cluster_version: u32) -> Result<(), PatternError> {
+        if self.quick(b"").is_some() {
+            return Ok(());
+        }
+        self.check_limits()?;
+        let source = &*self.source;
+        let invalid = || PatternError::Invalid(source.to_owned());
+        let compiled = self.compiled().ok_or_else(invalid)?;
+        let needs_tables = (compiled.is_unicode || cost::has_flag(source, 'u'))
+            && (cost::count_escapes(source, "pP") > 0 || cost::has_flag(source, 'i'));
+        if needs_tables && cluster_version < UNICODE_SINCE {
+            return Err(PatternError::NeedsUpgrade);
+        }
+        Ok(())
+    }
+
+    /// The estimated size of the compiled pattern, in bytes.
+    pub(crate) fn cost(&self) -> u64 {
+        self.estimate().bytes
+    }
+
+    /// Whether the pattern matches nothing because compiling it would endanger the node.
+    pub(crate) fn is_disabled(&self) -> bool {
+        self.quick(b"").is_none() && self.cost() > STORED_PATTERN_COST_MAX
+    }
+
+    /// Compiles the pattern now, so that its first match does not have to.
+    pub(crate) fn precompile(&self) {
+        if self.quick(b"").is_none() {
+            self.compiled();
+        }
+    }
+
+    /// Whether the name matches. An invalid pattern matches nothing.
     #[must_use]
     pub fn matches(&self, name: &[u8]) -> bool {
-        self.quick(name).unwrap_or_else(|| {
-            let compiled = self.compiled.get().unwrap_or_else(|| {
-                // Outside of the lock: a publisher must not wait for a thread that gives way.
-                let compiled = compile(&self.source);
-                self.compiled.get_or_init(|| compiled)
-            });
-            match compiled {
+        self.quick(name)
+            .unwrap_or_else(|| match self.compiled().map(|it| &it.expression) {
                 Some(Expression::Plain(regex)) => regex.is_match(name),
                 Some(Expression::Backtracking(regex)) => regex.is_match(name).unwrap_or(false),
                 None => false,
-            }
-        })
+            })
     }
 
-    /// The answer of a pattern that needs no expression.
+    /// The result for a pattern that does not need to be compiled.
     pub(crate) fn quick(&self, name: &[u8]) -> Option<bool> {
         match &*self.source {
             "" => Some(name.is_empty()),
@@ -71,35 +168,79 @@ impl Pattern {
             _ => None,
         }
     }
-}
 
-/// Bytes first, as Erlang's `re` without the option `unicode`; what then is not valid, as a class
-/// with letters beyond ASCII, is taken as Unicode.
-fn compile(source: &str) -> Option<Expression> {
-    let plain = |unicode| {
-        let mut builder = RegexBuilder::new(source);
-        builder.unicode(unicode).size_limit(COMPILED_BYTES_MAX);
-        builder.build().ok().map(Expression::Plain)
-    };
-    plain(false)
-        .or_else(|| plain(true))
-        .or_else(|| backtracking(source, BytesMode::Ascii))
-        .or_else(|| backtracking(source, BytesMode::UnicodeBytes))
-}
-
-fn backtracking(source: &str, mode: BytesMode) -> Option<Expression> {
-    // Blanks in RabbitMQ's dialect, hexadecimal digits in this one.
-    if source.contains(r"\h") || source.contains(r"\H") {
-        return None;
+    fn estimate(&self) -> Estimate {
+        *get_or_compute(&self.estimate, || Estimate::of(&self.source))
     }
-    let regex = fancy_regex::RegexBuilder::new(source)
-        .bytes_mode(mode)
-        .backtrack_limit(BACKTRACKS_MAX)
-        .max_prog_size(COMPILED_STEPS_MAX)
-        .delegate_size_limit(COMPILED_BYTES_MAX)
-        .delegate_dfa_size_limit(COMPILED_BYTES_MAX)
-        .delegate_dfa_skip_cache_capacity_check(false)
-        .build();
-    let regex = regex.ok().map(Box::new);
-    regex.map(Expression::Backtracking)
+
+    fn compiled(&self) -> Option<&Compiled> {
+        get_or_compute(&self.compiled, || self.compile()).as_ref()
+    }
+
+    /// Tries bytes first, like Erlang's `re` without the option `unicode`. A pattern that is not
+    /// valid for bytes, such as a class with non-ASCII letters, is compiled for Unicode.
+    fn compile(&self) -> Option<Compiled> {
+        if self.is_disabled() {
+            return None;
+        }
+        let modes: &[bool] = match self.estimate().covers_unicode {
+            true => &[false, true],
+            false => &[false],
+        };
+        [Self::plain, Self::backtracking].iter().find_map(|engine| {
+            modes.iter().find_map(|&is_unicode| {
+                Some(Compiled {
+                    expression: engine(self, is_unicode)?,
+                    is_unicode,
+                })
+            })
+        })
+    }
+
+    fn plain(&self, is_unicode: bool) -> Option<Expression> {
+        let mut config = Regex::config()
+            .utf8_empty(false)
+            .which_captures(WhichCaptures::Implicit)
+            .nfa_size_limit(Some(AUTOMATON_BYTES_MAX));
+        if self.is_compact {
+            config = config
+                .dfa(false)
+                .onepass(false)
+                .auto_prefilter(false)
+                .hybrid_cache_capacity(self.cost() as usize);
+        }
+        let regex = Regex::builder()
+            .configure(config)
+            .syntax(syntax::Config::new().utf8(false).unicode(is_unicode))
+            .build(&self.source);
+        regex.ok().map(Expression::Plain)
+    }
+
+    fn backtracking(&self, is_unicode: bool) -> Option<Expression> {
+        // These mean blanks in RabbitMQ's dialect, but hexadecimal digits in this one.
+        if self.source.contains(r"\h") || self.source.contains(r"\H") {
+            return None;
+        }
+        let mode = match is_unicode {
+            true => BytesMode::UnicodeBytes,
+            false => BytesMode::Ascii,
+        };
+        let regex = fancy_regex::RegexBuilder::new(&self.source)
+            .bytes_mode(mode)
+            .backtrack_limit(BACKTRACKS_MAX)
+            .max_prog_size(INSTRUCTIONS_MAX)
+            .delegate_size_limit(AUTOMATON_BYTES_MAX)
+            .delegate_dfa_size_limit(PART_CACHE_BYTES_MAX)
+            .delegate_dfa_skip_cache_capacity_check(false)
+            .build();
+        regex.ok().map(Box::new).map(Expression::Backtracking)
+    }
+}
+
+/// Computes outside of the cell's lock, so that a publisher never waits for a low-priority thread.
+fn get_or_compute<T>(cell: &OnceLock<T>, compute: impl FnOnce() -> T) -> &T {
+    cell.get().unwrap_or_else(|| {
+        let value = compute();
+        cell.get_or_init(|| value)
+    })
 }

@@ -6,8 +6,7 @@
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::arguments::{CACHE_SIZE_MAX, EXPIRY_MS_MAX, erlang_value};
-use super::limits::TEXT_BYTES_MAX;
-use super::{ApplyTo, Pattern, PolicyKind, PolicyRow, QueueKind};
+use super::{ApplyTo, PolicyKind, PolicyRow, QueueKind};
 
 /// One key.
 struct Setting {
@@ -184,19 +183,6 @@ pub enum SettingError {
     Invalid(String),
     /// Warren does not have this yet.
     Lacking(String),
-}
-
-/// Checks a policy: its pattern, and what it sets.
-///
-/// # Errors
-/// As of [`check`].
-pub fn check_policy(policy: &PolicyRow, of: PolicyKind) -> Result<(), SettingError> {
-    let pattern = &policy.pattern;
-    if pattern.len() > TEXT_BYTES_MAX || !Pattern::is_valid(pattern) {
-        let text = format!("pattern: '{pattern}' is not a regular expression that can be used");
-        return Err(SettingError::Invalid(text));
-    }
-    check(&policy.definition, of)
 }
 
 /// Checks what a policy sets.

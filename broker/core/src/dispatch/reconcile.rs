@@ -12,20 +12,16 @@ use bytes::Bytes;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Change, Transaction, Version};
 
-use crate::definitions::{QueueRow, RowError, Store, Tombstone, kind};
+use crate::definitions::{QueueRow, Store, Tombstone, kind};
 use crate::ids::QueueId;
 use crate::shard::input::{Input, QueueConfig};
 use crate::topology::{Queue, Topology};
 
 /// The inputs that follow from rows of `store` that changed; `topology` has them.
 ///
-/// # Errors
-/// A row that this build cannot read: the first one.
-pub fn reconcile(
-    topology: &Topology,
-    store: Store,
-    changes: &[Change],
-) -> Result<Vec<(ShardId, Input)>, RowError> {
+/// Unreadable rows are skipped, because [`Topology::apply`] reports them.
+#[must_use]
+pub fn reconcile(topology: &Topology, store: Store, changes: &[Change]) -> Vec<(ShardId, Input)> {
     let mut inputs = Vec::new();
     for change in changes {
         let Some(value) = &change.value else {
@@ -33,7 +29,9 @@ pub fn reconcile(
         };
         match change.row.kind {
             kind::QUEUE => {
-                let row = QueueRow::decode(value)?;
+                let Ok(row) = QueueRow::decode(value) else {
+                    continue;
+                };
                 let id = row.id(store, change.version);
                 // Without its vhost it is no queue yet, or none any more.
                 let create = match topology.queue(id) {
@@ -51,14 +49,17 @@ pub fn reconcile(
                 inputs.push((row.shard, create));
             }
             kind::TOMBSTONE => {
-                let queue = Tombstone::decode_key(&change.row.key)?;
-                let tombstone = Tombstone::decode(queue, value)?;
-                inputs.push((tombstone.shard, Input::Drop { queue }));
+                let queue = Tombstone::decode_key(&change.row.key);
+                if let Ok(Tombstone { queue, shard }) =
+                    queue.and_then(|it| Tombstone::decode(it, value))
+                {
+                    inputs.push((shard, Input::Drop { queue }));
+                }
             }
             _ => {}
         }
     }
-    Ok(inputs)
+    inputs
 }
 
 /// A queue as it is to be.

@@ -103,7 +103,8 @@ fn to_json(value: &FieldValue, lossy: &mut bool) -> Value {
 /// What does not fit into a table of AMQP.
 pub(super) fn table(json: &Value) -> Result<FieldTable, WrongValue> {
     let table = match pairs(json) {
-        Some(pairs) => fields(pairs, 0)?,
+        // The outermost table counts as a level, as it does on the wire.
+        Some(pairs) => fields(pairs, 1)?,
         None => return Err(WrongValue::new("it must be an object")),
     };
     let bytes = table.to_bytes().len();

@@ -14,7 +14,7 @@ use crate::event_exchange;
 use crate::ids::SessionId;
 use crate::operations::{incarnations, leftovers};
 use crate::session::event::{Deletion, Event};
-use crate::topology::Topology;
+use crate::topology::{ApplyError, Topology};
 
 /// What connections with exclusive queues are told where the cluster has ruled this node out.
 const RULED_OUT_TEXT: &str = "broker forced connection closure with reason 'node was ruled out'";
@@ -45,19 +45,20 @@ pub(super) fn apply<D: Driver>(
             next.set_cluster_version(version);
         }
         let before = (!is_first && event_exchange::is_heard(&next)).then(|| next.clone());
-        if let Err(error) = next.apply(store, changes) {
-            driver.notice(Notice::UnreadableRow(error.to_string()));
+        if let Err(first) = next.apply(store, changes) {
+            let others = changes
+                .iter()
+                .filter_map(ApplyError::of)
+                .filter(|it| *it != first);
+            for error in std::iter::once(first.clone()).chain(others) {
+                driver.notice(Notice::UnreadableRow(error.to_string()));
+            }
         }
         if let Some(before) = before {
             announce(driver, &before, &next, (store, changes), follow_ups);
         }
-        match reconcile::reconcile(&next, store, changes) {
-            Ok(inputs) => {
-                let inputs = inputs.into_iter();
-                follow_ups.extend(inputs.map(|(shard, input)| Input::Machine { shard, input }));
-            }
-            Err(error) => driver.notice(Notice::UnreadableRow(error.to_string())),
-        }
+        let inputs = reconcile::reconcile(&next, store, changes).into_iter();
+        follow_ups.extend(inputs.map(|(shard, input)| Input::Machine { shard, input }));
     }
     if let Some(version) = restored {
         next.reach(version);

@@ -29,7 +29,7 @@ use warren_protocol::ReplyCode;
 use crate::auth::access::{self, Access, Resource};
 pub use crate::definitions::NodeIncarnation;
 use crate::definitions::changes::QueueShards;
-use crate::definitions::{IncarnationRow, Store};
+use crate::definitions::{IncarnationRow, Store, readable};
 use crate::dispatch::work::{Item, Work};
 use crate::exception::Exception;
 use crate::ids::{QueueId, SessionId, Token};
@@ -182,6 +182,7 @@ impl Control {
         if self.tries > TRIES_MAX {
             return Progress::Done(Err(unavailable()));
         }
+        let earlier = work.items.len();
         let mut step = self.step(scene, work);
         let next = match &self.operation {
             Operation::DeclareQueue(declare) => step.declare_queue(declare),
@@ -198,6 +199,7 @@ impl Control {
             Operation::Bind(bind) => step.bind(bind),
             Operation::Unbind(bind) => step.unbind(bind),
         };
+        let next = withdraw_unreadable(work, earlier).and(next);
         self.tell_of_end(&next, work);
         self.settle(next)
     }
@@ -366,6 +368,18 @@ impl Step<'_, '_> {
         let home = SessionId::of_node(self.scene.home.node);
         self.actor.session.unwrap_or(home)
     }
+}
+
+/// Withdraws the items from index `first` on if one of them would write an unreadable row.
+fn withdraw_unreadable(work: &mut Work, first: usize) -> Result<(), Exception> {
+    let checked = work.items[first..].iter().try_for_each(|item| match item {
+        Item::Transact { transaction, .. } => readable::check(transaction),
+        _ => Ok(()),
+    });
+    checked.map_err(|error| {
+        work.items.truncate(first);
+        Exception::precondition(error.to_string())
+    })
 }
 
 /// Deletes the rows of queues that a session owned, when it ends. `token` is told as often as this

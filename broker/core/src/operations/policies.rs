@@ -5,9 +5,11 @@ use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
 use super::Refusal;
 use super::users::check_name;
+use crate::definitions::limits::POLICIES_COST_MAX;
 use crate::definitions::policy_settings::{self, SettingError};
 use crate::definitions::{
-    HOLDING_QUEUE, OPTIONS_SINCE, PolicyKey, PolicyKind, PolicyRow, VhostKey, changes,
+    HOLDING_QUEUE, OPTIONS_SINCE, Pattern, PatternError, PolicyKey, PolicyKind, PolicyRow,
+    VhostKey, changes,
 };
 use crate::topology::{Topology, Vhost};
 
@@ -22,7 +24,7 @@ pub fn set(
     policy: &PolicyRow,
     shard: ShardId,
 ) -> Result<Transaction, Refusal> {
-    check(topology, key.kind, policy)?;
+    check(topology, key, policy)?;
     check_name("the policy's name", key.name)?;
     let Some(vhost) = topology.vhost(key.vhost) else {
         return Err(Refusal::NotFound(format!("no vhost '{}'", key.vhost)));
@@ -57,17 +59,75 @@ pub fn holding_queue(
 ///
 /// # Errors
 /// Settings and patterns that cannot be used.
-pub fn check(topology: &Topology, kind: PolicyKind, policy: &PolicyRow) -> Result<(), Refusal> {
+fn check(topology: &Topology, key: PolicyKey<'_>, policy: &PolicyRow) -> Result<(), Refusal> {
     if topology.cluster_version() < OPTIONS_SINCE {
         let text = "policies are not supported until all nodes of the cluster have been upgraded";
         return Err(Refusal::Invalid(text.to_owned()));
     }
-    match policy_settings::check_policy(policy, kind) {
+    let vhost = topology.vhost(key.vhost).map(AsRef::as_ref);
+    match Validator::new(vhost, topology.cluster_version()).admit(key.kind, key.name, policy) {
         Ok(()) => Ok(()),
         Err(SettingError::Invalid(text)) => {
             Err(Refusal::Invalid(format!("Validation failed\n\n{text}\n")))
         }
         Err(SettingError::Lacking(text)) => Err(Refusal::Invalid(text)),
+    }
+}
+
+/// Validates new policies of one vhost, and charges their patterns to the vhost's budget.
+pub(crate) struct Validator<'a> {
+    vhost: Option<&'a Vhost>,
+    cluster_version: u32,
+    /// The cost per [`PolicyKind`], so that a policymaker cannot use up the operator's budget.
+    costs: [u64; 2],
+}
+
+impl<'a> Validator<'a> {
+    pub(crate) fn new(vhost: Option<&'a Vhost>, cluster_version: u32) -> Self {
+        let mut costs = [0; 2];
+        let policies = vhost.iter().flat_map(|it| it.policies().iter());
+        for policy in policies.filter(|it| !it.is_disabled) {
+            costs[policy.kind as usize] += policy.pattern.cost();
+        }
+        Self {
+            vhost,
+            cluster_version,
+            costs,
+        }
+    }
+
+    /// Checks a policy that replaces any policy of this kind and name.
+    pub(crate) fn admit(
+        &mut self,
+        kind: PolicyKind,
+        name: &str,
+        policy: &PolicyRow,
+    ) -> Result<(), SettingError> {
+        let present = self.vhost.and_then(|it| it.policies().get(kind, name));
+        let present = present.filter(|it| !it.is_disabled);
+        // A pattern that is already in effect may stay, even if it predates the limits.
+        if present.is_some_and(|it| it.row.pattern == policy.pattern) {
+            return policy_settings::check(&policy.definition, kind);
+        }
+        let pattern = Pattern::of_policy(&policy.pattern);
+        pattern
+            .check(self.cluster_version)
+            .map_err(|error| match error {
+                PatternError::NeedsUpgrade => SettingError::Lacking(format!("pattern: {error}")),
+                _ => SettingError::Invalid(format!("pattern: {error}")),
+            })?;
+        policy_settings::check(&policy.definition, kind)?;
+        let before = self.costs[kind as usize];
+        let after = before + pattern.cost() - present.map_or(0, |it| it.pattern.cost());
+        if after > POLICIES_COST_MAX.max(before) {
+            return Err(SettingError::Invalid(format!(
+                "pattern: the estimated size of all policy patterns of this vhost would exceed {} \
+                 MiB; delete or simplify policies",
+                POLICIES_COST_MAX >> 20
+            )));
+        }
+        self.costs[kind as usize] = after;
+        Ok(())
     }
 }
 

@@ -18,10 +18,16 @@ use crate::topology::{Topology, User};
 const DISCONNECTS_SINCE: u32 = 2;
 
 /// A hashed password.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     hash: Vec<u8>,
     algorithm: HashingAlgorithm,
+}
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Secret").finish_non_exhaustive()
+    }
 }
 
 impl Secret {
@@ -250,7 +256,7 @@ pub fn set_permission(
     vhost: &str,
     permission: &PermissionRow,
 ) -> Result<Transaction, Refusal> {
-    check_patterns(permission)?;
+    check_patterns(topology, permission)?;
     find(topology, user)?;
     if topology.vhost(vhost).is_none() {
         return Err(Refusal::NotFound(format!("no vhost '{vhost}'")));
@@ -297,7 +303,7 @@ pub fn set_topic_permission(
     permission: &TopicPermissionRow,
 ) -> Result<Transaction, Refusal> {
     let (write, read) = (&permission.write, &permission.read);
-    check_expressions([("write", write), ("read", read)])?;
+    check_expressions(topology, [("write", write), ("read", read)])?;
     find(topology, key.user)?;
     if topology.vhost(key.vhost).is_none() {
         return Err(Refusal::NotFound(format!("no vhost '{}'", key.vhost)));
@@ -372,21 +378,25 @@ pub(super) fn checked_tags(tags: &[String]) -> Result<Vec<String>, Refusal> {
     Ok(tags)
 }
 
-fn check_patterns(permission: &PermissionRow) -> Result<(), Refusal> {
+fn check_patterns(topology: &Topology, permission: &PermissionRow) -> Result<(), Refusal> {
     let PermissionRow {
         configure,
         write,
         read,
     } = permission;
-    check_expressions([("configure", configure), ("write", write), ("read", read)])
+    check_expressions(
+        topology,
+        [("configure", configure), ("write", write), ("read", read)],
+    )
 }
 
-fn check_expressions<const N: usize>(patterns: [(&str, &String); N]) -> Result<(), Refusal> {
+fn check_expressions<const N: usize>(
+    topology: &Topology,
+    patterns: [(&str, &String); N],
+) -> Result<(), Refusal> {
     for (what, pattern) in patterns {
-        if pattern.len() > TEXT_BYTES_MAX || !Pattern::is_valid(pattern) {
-            let text = format!("{what}: '{pattern}' is not a regular expression that can be used");
-            return Err(Refusal::Invalid(text));
-        }
+        let checked = Pattern::new(pattern).check(topology.cluster_version());
+        checked.map_err(|error| Refusal::Invalid(format!("{what}: {error}")))?;
     }
     Ok(())
 }

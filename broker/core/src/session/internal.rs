@@ -13,6 +13,7 @@ use super::{Phase, Session};
 use crate::definitions::Store;
 use crate::dispatch::shares::Publishing;
 use crate::exception::Exception;
+use crate::operations::limits;
 use crate::topology::Topology;
 
 /// What an internal session is opened with.
@@ -29,15 +30,24 @@ impl Session {
     /// Opens a new session without a handshake.
     ///
     /// # Errors
-    /// 404 for the vhost.
+    /// 404 if the vhost does not exist, and 530 if the vhost or the user may have no connections.
     pub fn open_internal(
         &mut self,
         login: InternalLogin,
         topology: &Topology,
     ) -> Result<(), Exception> {
-        if topology.vhost(&login.vhost).is_none() {
+        let Some(vhost) = topology.vhost(&login.vhost) else {
             let text = format!("no vhost '{}'", login.vhost);
             return Err(Exception::new(ReplyCode::NotFound, text));
+        };
+        if let Some(user) = &login.user {
+            let of_user = topology
+                .user(user)
+                .and_then(|it| it.row.limits.connections_max);
+            // Operators set a limit of 0 to close a vhost or to lock a user out.
+            if [vhost.limits().connections_max, of_user].contains(&Some(0)) {
+                limits::check_connection(topology, vhost, user)?;
+            }
         }
         let common = &mut self.common;
         // No user has the empty name.

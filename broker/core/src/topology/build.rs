@@ -15,8 +15,8 @@ use warren_cluster_core::rows::{Change, RowKey, Version};
 use super::effective;
 use super::table::{Table, Target};
 use super::{
-    Binding, ByKey, Dangling, Exchange, Grants, HashedName, Indexes, Map, Permission, Queue,
-    QueueByName, Seed, SourceKey, TopicPermission, Topology, User, Vhost,
+    ApplyError, Binding, ByKey, Dangling, Exchange, Grants, HashedName, Indexes, Map, Permission,
+    Queue, QueueByName, Seed, SourceKey, TopicPermission, Topology, User, Vhost,
 };
 use crate::definitions::{
     BindingKey, ConnectionRow, DestinationKind, ExchangeKey, ExchangeRow, IncarnationRow,
@@ -25,15 +25,6 @@ use crate::definitions::{
     TopicPermissionRow, UserKey, UserRow, VhostKey, VhostLimits, VhostRow, kind,
 };
 use crate::names::Name;
-
-/// A row that this version of the program does not understand. All others were applied.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("definitions row of kind {} and version {}: {error}", .row.kind, .version.0)]
-pub struct ApplyError {
-    pub row: RowKey,
-    pub version: Version,
-    pub error: RowError,
-}
 
 /// One change, its store and the serial that it gets.
 struct Step<'a> {
@@ -47,8 +38,7 @@ impl Topology {
     /// Takes over what a store changed, in the order of its versions.
     ///
     /// # Errors
-    /// The first row that cannot be read; the rest is applied all the same. A node that gets it
-    /// must not go on serving: it would not do what was declared.
+    /// The first row that cannot be read; the rest is applied all the same.
     pub fn apply(&mut self, store: Store, changes: &[Change]) -> Result<(), ApplyError> {
         self.serial += 1;
         let mut result = Ok(());
@@ -59,13 +49,9 @@ impl Topology {
                 seed: self.seed,
                 change,
             };
-            if let Err(error) = self.apply_row(&step) {
-                result = result.and(Err(ApplyError {
-                    row: change.row.clone(),
-                    version: change.version,
-                    error,
-                }));
-            }
+            let applied = self.apply_row(&step);
+            let tracked = self.indexes.unreadable.track(store, change, applied);
+            result = result.and(tracked);
             let version = match store {
                 Store::Replicated => &mut self.replicated,
                 Store::Local => &mut self.local,
@@ -435,6 +421,10 @@ impl Vhost {
 
     /// The alternate exchange that a policy gives one of this name.
     fn alternate_by_policy(&self, name: &[u8]) -> Option<Box<[u8]>> {
+        // This runs on the lane, which should not compile or match patterns needlessly.
+        if !self.policies.set_alternates {
+            return None;
+        }
         let takes = |row: &PolicyRow| row.apply_to.takes_exchanges();
         let policy = self.policies.find(PolicyKind::User, name, takes)?;
         let alternate = policy.row.definition.get("alternate-exchange")?;

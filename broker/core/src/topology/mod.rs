@@ -38,6 +38,7 @@ use crate::names::Name;
 
 mod build;
 pub mod chooser;
+mod disabled_patterns;
 mod effective;
 pub mod headers;
 pub mod object_limits;
@@ -46,15 +47,16 @@ mod proof;
 pub mod route;
 mod table;
 mod topic;
+mod unreadable;
 mod usage;
 mod vhost;
 
-pub use build::ApplyError;
 pub use effective::Intake;
 pub use policies::{Policies, Policy};
 pub use proof::Proof;
 pub use route::{RouteBuffer, RouteCache};
 use table::Table;
+pub use unreadable::ApplyError;
 pub use usage::Open;
 use usage::Usage;
 
@@ -116,6 +118,7 @@ struct Indexes {
     owned: OrdSet<(SessionId, QueueId)>,
     tombstones: OrdMap<QueueId, Tombstone>,
     dangling: OrdMap<RowKey, Dangling>,
+    unreadable: unreadable::UnreadableRows,
     incarnations: OrdMap<NodeId, (Version, IncarnationRow)>,
     /// Those of the whole cluster.
     parameters: OrdMap<Arc<str>, (Version, Arc<ParameterRow>)>,
@@ -286,6 +289,7 @@ impl Topology {
                 owned: OrdSet::new(),
                 tombstones: OrdMap::new(),
                 dangling: OrdMap::new(),
+                unreadable: Default::default(),
                 incarnations: OrdMap::new(),
                 parameters: OrdMap::new(),
                 usage: Usage::default(),
@@ -541,11 +545,12 @@ impl Topology {
         self.indexes.tombstones.contains_key(&queue)
     }
 
-    /// Rows that mean nothing, because an end of the binding or the vhost is gone: they can be
-    /// deleted on condition that they are unchanged.
+    /// Rows that mean nothing, because an end of the binding or the vhost is gone, or because no
+    /// version can read them. They can be deleted on condition that they are unchanged.
     pub fn dangling(&self) -> impl Iterator<Item = (Store, &RowKey, Version)> {
         let rows = self.indexes.dangling.iter();
         rows.map(|(row, it)| (it.store, row, it.version))
+            .chain(self.indexes.unreadable.iter())
     }
 
     /// What takes the place of a dangling row when it is deleted, if it is a queue's: the queue's

@@ -6,7 +6,11 @@ use std::sync::Arc;
 use warren_cluster_core::rows::Version;
 
 use super::effective;
+use crate::definitions::limits::STORED_POLICIES_COST_MAX;
 use crate::definitions::{Pattern, PolicyKind, PolicyRow, policy_settings};
+
+/// A stored policy whose pattern costs at most this many bytes is never disabled.
+const SIMPLE_PATTERN_COST_MAX: u64 = 16 << 10;
 
 /// A policy and its pattern.
 #[derive(Debug)]
@@ -15,7 +19,9 @@ pub struct Policy {
     pub name: Box<str>,
     pub version: Version,
     pub row: PolicyRow,
-    pattern: Pattern,
+    pub(crate) pattern: Pattern,
+    /// The policy matches nothing, because its pattern exceeds the limits for stored patterns.
+    pub(crate) is_disabled: bool,
     /// Among equals it comes last: RabbitMQ takes any, and users want one that does something.
     is_idle: bool,
 }
@@ -28,20 +34,18 @@ pub struct Policies {
     pub(super) generation: u32,
     /// Some have settings that publishers go by.
     pub(super) concern_publishers: bool,
+    /// At least one policy sets an alternate exchange.
+    pub(super) set_alternates: bool,
 }
 
 impl Policy {
     fn new(kind: PolicyKind, name: &str, version: Version, row: PolicyRow) -> Self {
-        // For names a permission's empty pattern stands for none; here it matches as any would.
-        let pattern = match &*row.pattern {
-            "" => ".*",
-            pattern => pattern,
-        };
         Self {
             kind,
             name: Box::from(name),
             version,
-            pattern: Pattern::new(pattern),
+            pattern: Pattern::of_policy(&row.pattern),
+            is_disabled: false,
             is_idle: policy_settings::is_idle(&row.definition),
             row,
         }
@@ -73,6 +77,38 @@ impl Policies {
             };
             rank(a).cmp(&rank(b)).then_with(|| a.name.cmp(&b.name))
         });
+        let sets_alternate =
+            |it: &Arc<Policy>| it.row.definition.get("alternate-exchange").is_some();
+        self.set_alternates = self.list.iter().any(sets_alternate);
+        self.disable_costliest(kind);
+    }
+
+    /// Disables the costliest policies of this kind until the rest fit the limit. The result does
+    /// not depend on the order in which the policies arrived, so all nodes agree on it.
+    fn disable_costliest(&mut self, kind: PolicyKind) {
+        let of_kind = self.list.iter_mut().filter(|it| it.kind == kind);
+        let mut costly =
+            Vec::from_iter(of_kind.filter(|it| it.pattern.cost() > SIMPLE_PATTERN_COST_MAX));
+        costly.sort_by_key(|it| it.pattern.cost());
+        let mut total = 0;
+        for policy in costly {
+            total += policy.pattern.cost();
+            let is_disabled = total > STORED_POLICIES_COST_MAX || policy.pattern.is_disabled();
+            if is_disabled != policy.is_disabled {
+                // Replacing the policy also frees its compiled pattern.
+                let fresh = Policy::new(kind, &policy.name, policy.version, policy.row.clone());
+                *policy = Arc::new(Policy {
+                    is_disabled,
+                    ..fresh
+                });
+            }
+        }
+    }
+
+    /// Compiles all patterns now, so that the message path does not have to.
+    pub fn precompile(&self) {
+        let enabled = self.iter().filter(|it| !it.is_disabled);
+        enabled.for_each(|it| it.pattern.precompile());
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Policy>> {
@@ -109,6 +145,8 @@ impl Policies {
         takes: impl Fn(&PolicyRow) -> bool,
     ) -> Option<usize> {
         let mut policies = self.iter();
-        policies.position(|it| it.kind == kind && takes(&it.row) && it.pattern.matches(name))
+        policies.position(|it| {
+            it.kind == kind && !it.is_disabled && takes(&it.row) && it.pattern.matches(name)
+        })
     }
 }

@@ -12,6 +12,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
@@ -20,12 +21,14 @@ use axum::response::Response;
 use tonic::{Code, Status};
 use warren_broker_core::auth::Login;
 use warren_broker_core::auth::identity::{ADMINISTRATOR, Identity, Right};
-use warren_cluster::administration;
+use warren_broker_core::topology::User;
 use warren_cluster::administrators::title;
 use warren_cluster::grpc::{Contact, Routes};
 use warren_cluster::listener::Caller;
+use warren_cluster::{administration, warn_throttled};
 use warren_cluster_core::members::AdminKey;
 
+use super::open_calls;
 use crate::audit::{Call, Event, Via, Who};
 use crate::broker::Broker;
 use crate::broker::logins::Protocol;
@@ -42,6 +45,15 @@ const WITHOUT_LEADER: [&str; 8] = [
     "/warren.admin.v1.Cluster/WatchEvents",
     "/warren.admin.v1.Definitions/Export",
     "/grpc.",
+];
+/// The time in which a small request must arrive.
+const REQUEST_TIME: Duration = Duration::from_secs(30);
+/// Calls whose request is a stream, and therefore has no overall deadline.
+const STREAMED_REQUESTS: [&str; 4] = [
+    "/warren.admin.v1.Definitions/Diff",
+    "/warren.admin.v1.Definitions/Import",
+    "/warren.admin.v1.Messages/GetMessages",
+    "/grpc.reflection.",
 ];
 /// How the names of calls begin that change nothing.
 const READING: [&str; 11] = [
@@ -75,7 +87,8 @@ pub(crate) struct Administrator {
 #[derive(Clone)]
 enum Proof {
     Certificate(AdminKey),
-    User(String),
+    /// The user as it was when its password was verified.
+    User(Arc<User>),
 }
 
 impl Administrator {
@@ -86,15 +99,21 @@ impl Administrator {
     /// Says whether it may go on, in the middle of a call that lasts.
     ///
     /// # Errors
-    /// When its certificate does not count any more, or the user has lost the tag.
+    /// The certificate is no longer valid, or the user's tag or password has changed.
     pub(super) fn check(&self) -> Result<(), Status> {
         match &self.proof {
             Proof::Certificate(key) => certified(&self.broker, *key).map(drop),
-            Proof::User(name) => {
-                let topology = self.broker.topology();
-                let user = topology.user(name);
-                if user.is_some_and(|user| user.row.has_tag(ADMINISTRATOR)) {
-                    return Ok(());
+            Proof::User(at_login) => {
+                let (topology, name) = (self.broker.topology(), &at_login.name);
+                if let Some(user) = topology
+                    .user(name)
+                    .filter(|it| it.row.has_tag(ADMINISTRATOR))
+                {
+                    if user.row.password_hash == at_login.row.password_hash {
+                        return Ok(());
+                    }
+                    let text = format!("the password of user '{name}' has changed");
+                    return Err(Status::unauthenticated(text));
                 }
                 let text = format!("user '{name}' may not administrate any more");
                 Err(Status::permission_denied(text))
@@ -161,14 +180,22 @@ async fn pass(State(broker): State<Arc<Broker>>, mut request: Request, next: Nex
         Ok(administrator) => {
             let who = administrator.audited.clone();
             let call = Call::new(broker.audit(), who, None, path, only_reads(path));
-            request.extensions_mut().insert(administrator);
+            // A change must still report its result if it revokes its own caller's credential.
+            let ends_on_revocation = only_reads(path) || path.ends_with("/Export");
+            if !STREAMED_REQUESTS.iter().any(|it| path.starts_with(it)) {
+                request = request.map(|body| open_calls::with_deadline(body, REQUEST_TIME));
+            }
+            request.extensions_mut().insert(administrator.clone());
             let response = call.run(next.run(request)).await;
             // A call that fails has its status in the head; one that succeeds, behind its answer.
             match Status::from_header_map(response.headers()) {
                 Some(status) if status.code() != Code::Ok => call.failed(status.message()),
                 _ => call.succeeded(),
             }
-            response
+            if !ends_on_revocation {
+                return response;
+            }
+            response.map(|body| open_calls::while_authorised(body, move || administrator.check()))
         }
         Err(status) => status.into_http(),
     }
@@ -220,7 +247,7 @@ async fn administrator(
                 if status.code() == Code::Unavailable {
                     return status;
                 }
-                tracing::warn!(%address, why = status.message(), "admin API: refused");
+                warn_throttled!("admin API: refused", %address, why = status.message());
                 refuse(who.clone(), status)
             })?;
             broker.audit().record_login(who.clone(), Event::login());
@@ -229,7 +256,10 @@ async fn administrator(
         Err(login) => {
             let identity = logged_in(broker, &login, address, path).await?;
             let who = Who::caller(Via::Grpc, &identity, address);
-            (identity.to_string(), Proof::User(login.user), who)
+            let Identity::User(user) = &identity else {
+                return Err(Status::internal("a password login yielded no user"));
+            };
+            (identity.to_string(), Proof::User(Arc::clone(user)), who)
         }
     };
     Ok(Administrator {
@@ -259,7 +289,7 @@ async fn logged_in(
         }
     })?;
     if !identity.may(Right::Administration) {
-        tracing::warn!(%identity, %address, "admin API: not an administrator");
+        warn_throttled!("admin API: not an administrator", %identity, %address);
         let text = format!("{identity} has not the tag '{ADMINISTRATOR}'");
         let who = Who::caller(Via::Grpc, &identity, address);
         Call::new(broker.audit(), who, None, path, false).denied(&text);

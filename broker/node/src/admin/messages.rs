@@ -112,7 +112,7 @@ impl Messages for Service {
         tokio::spawn(audit::inherit(async move {
             let ended = move_all(&mut transfer, &who, &sender).await;
             let (queue, vhost) = (String::from_utf8_lossy(&request.queue), &request.vhost);
-            tracing::info!(%queue, vhost, messages = transfer.moved(), %who, "messages moved");
+            tracing::info!(?queue, vhost, messages = transfer.moved(), %who, "messages moved");
             let event = event.with("messages", transfer.moved());
             broker.audit().record(match &ended {
                 Ok(()) => event,
@@ -177,7 +177,7 @@ async fn get(
     getter.settle(mode).await?;
     let (queue, vhost) = (String::from_utf8_lossy(&options.queue), &options.vhost);
     if mode != AckMode::Requeue && messages > 0 {
-        tracing::info!(%queue, vhost, messages, ?mode, %who, "messages got");
+        tracing::info!(?queue, vhost, messages, ?mode, %who, "messages got");
         let event = Event::new("message", "get").vhost(vhost).name(queue);
         broker.audit().record(
             event

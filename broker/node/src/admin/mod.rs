@@ -13,6 +13,7 @@ mod diagnostics;
 mod figures;
 mod lists;
 mod messages;
+mod open_calls;
 mod parameters;
 mod policies;
 mod queues;

@@ -28,7 +28,7 @@ impl Parameters for Service {
         let row = row.map_err(|cause| Status::invalid_argument(format!("value: {cause}")))?;
         let change = |_: &Topology| parameters::set(&name, &row);
         self.broker.change(change).await?;
-        tracing::info!(?name, value, %who, "parameter set");
+        tracing::info!(?name, %who, "parameter set");
         Ok(Response::new(proto::SetParameterResponse {}))
     }
 

@@ -33,9 +33,8 @@ impl Policies for Service {
         };
         let shard = changes::queue_shard(random(), &*self.broker);
         let change = |topology: &Topology| policies::set(topology, key, &row, shard);
-        self.broker.change(change).await?;
-        let definition = &policy.definition;
-        tracing::info!(?key, pattern = row.pattern, definition, %who, "policy set");
+        self.broker.change_patterns(change).await?;
+        tracing::info!(?key, pattern = row.pattern, %who, "policy set");
         Ok(Response::new(proto::SetPolicyResponse {}))
     }
 

@@ -40,6 +40,8 @@ impl Users for Service {
         } else {
             self.broker.hash_password(password).await?
         };
+        // The caller may have lost its rights while the password waited to be hashed.
+        who.check()?;
         let change = |topology: &Topology| users::add(topology, &name, &secret, &tags);
         self.broker.change(change).await?;
         tracing::info!(user = ?name, ?tags, %who, "user added");
@@ -62,6 +64,8 @@ impl Users for Service {
         } else {
             self.broker.hash_password(password).await?
         };
+        // The caller may have lost its rights while the password waited to be hashed.
+        who.check()?;
         let change =
             |topology: &Topology| users::set_password(topology, &name, &secret, disconnect);
         self.broker.change(change).await?;
@@ -156,7 +160,7 @@ impl Users for Service {
             read,
         };
         let change = |topology: &Topology| users::set_permission(topology, &user, &vhost, &row);
-        self.broker.change(change).await?;
+        self.broker.change_patterns(change).await?;
         tracing::info!(?user, ?vhost, permission = ?row, %who, "permissions set");
         Ok(Response::new(proto::SetPermissionsResponse {}))
     }
@@ -215,7 +219,7 @@ impl Users for Service {
         };
         let key = topic_key(&permission);
         let change = |topology: &Topology| users::set_topic_permission(topology, key, &row);
-        self.broker.change(change).await?;
+        self.broker.change_patterns(change).await?;
         tracing::info!(?permission, %who, "topic permission set");
         Ok(Response::new(proto::SetTopicPermissionResponse {}))
     }

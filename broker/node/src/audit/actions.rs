@@ -7,9 +7,9 @@ const DEFINITIONS: &str = "binding definition exchange operator-policy parameter
 const CHANGES: &str = "create change delete";
 
 /// Other kinds, with their verbs.
-const OTHERS: [(&str, &str); 16] = [
+const OTHERS: [(&str, &str); 17] = [
     ("administrator", "create revoke"),
-    ("audit", "gap"),
+    ("audit", "gap overflow"),
     ("authority", "rotate"),
     ("backup", "create restore"),
     ("certificate", "change reload"),
@@ -27,6 +27,7 @@ const OTHERS: [(&str, &str); 16] = [
     ("request", ""),
     ("shard", "move recover transfer"),
     ("statistics", "reset"),
+    ("user", "read"),
 ];
 
 /// Refuses what is neither a kind nor `kind.verb`, and says what there is.

@@ -23,7 +23,8 @@ impl Dropped {
     pub(super) fn open(folder: &Path) -> (Self, PerTrail<u64>) {
         let (path, mut counts) = (folder.join(NAME), PerTrail::<u64>::default());
         let mut text = line(&counts).into_bytes();
-        let read = File::open(&path).and_then(|file| file.read_exact_at(&mut text, 0));
+        // The file is shorter if a version with fewer trails wrote it.
+        let read = File::open(&path).and_then(|file| file.read_at(&mut text, 0));
         if read.is_ok() {
             let text = String::from_utf8_lossy(&text);
             for (count, number) in counts.iter_mut().zip(text.split_whitespace()) {

@@ -15,11 +15,14 @@ use time::UtcDateTime;
 use warren_cluster_core::ids::NodeId;
 
 use super::record::Trail;
-use super::{Event, Outcome, Via, Who};
+use super::{Event, Outcome, Via, Who, truncate};
+use crate::printable::is_obeyed;
 
 pub(super) const BEGINNING: &[u8] = br#"{"@timestamp":""#;
 pub(super) const TIMESTAMP_BYTES: usize = 24;
 pub(super) const LINE_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of each of `before`, `after` and `details`.
+const STATE_BYTES_MAX: usize = 16 << 10;
 const ECS_VERSION: &str = "8.17.0";
 /// The end of the year 9999.
 const LAST_MILLIS: u64 = 253_402_300_799_999;
@@ -150,12 +153,18 @@ impl Origin {
             self.time = (millis, timestamp(millis));
         }
         let begin = out.len();
+        truncate::limit_structure(&mut event);
         self.line(out, trail, who, &event);
-        if out.len() - begin >= LINE_BYTES_MAX {
-            out.truncate(begin);
-            event.details.clear();
-            let event = event.states(None, None).with("truncated", true);
-            self.line(out, trail, who, &event);
+        // The second step is for a record whose names and reason are full of escapes as well.
+        for (line_bytes, state_bytes) in [
+            (STATE_BYTES_MAX, STATE_BYTES_MAX),
+            (LINE_BYTES_MAX, STATE_BYTES_MAX / 8),
+        ] {
+            if out.len() - begin >= line_bytes {
+                out.truncate(begin);
+                truncate::limit_size(&mut event, state_bytes);
+                self.line(out, trail, who, &event);
+            }
         }
         out.push(b'\n');
     }
@@ -222,7 +231,7 @@ impl Formatter for Printable {
         if fragment.bytes().all(|byte| byte < 0x7f) {
             return out.write_all(fragment.as_bytes());
         }
-        fragment.chars().try_for_each(|it| match it.is_control() {
+        fragment.chars().try_for_each(|it| match is_obeyed(it) {
             true => write!(out, "\\u{:04x}", u32::from(it)),
             false => write!(out, "{it}"),
         })
@@ -273,6 +282,7 @@ fn categorized(event: &Event) -> (&'static str, &'static [&'static str]) {
         (("node", "stop"), _) => ("process", &["end"]),
         (("user" | "administrator", "create"), _) => ("iam", &["user", "creation"]),
         (("user" | "administrator", "delete" | "revoke"), _) => ("iam", &["user", "deletion"]),
+        (("user", "read"), _) => ("iam", &["user", "info"]),
         (_, true) => ("iam", &["user", "change"]),
         ((_, "create"), _) => ("configuration", &["creation"]),
         ((_, "delete" | "revoke"), _) => ("configuration", &["deletion"]),

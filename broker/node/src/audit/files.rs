@@ -12,6 +12,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use metrics::{counter, describe_counter};
 use warren_cluster::files::{make_folder, sync_folder};
 
 pub(super) const DAY_MILLIS: u64 = 86_400_000;
@@ -19,6 +20,7 @@ pub(super) const DAY_MILLIS: u64 = 86_400_000;
 const FILES: u64 = 16;
 /// What a file takes of a disk at least.
 const BLOCK_BYTES: u64 = 4096;
+const EVICTED: &str = "warren_audit_evicted_bytes_total";
 const EXTENSION: &str = ".jsonl";
 
 /// A trail's folder.
@@ -137,10 +139,7 @@ impl Folder {
         if let Some(before) = before
             && let Err(error) = self.trim_to(limit.ceiling(total(&before)))
         {
-            static LINES: warren_cluster::Throttle = warren_cluster::Throttle::new();
-            if let Some(left_out) = LINES.pass(std::time::Instant::now()) {
-                tracing::warn!(%error, left_out, "old audit records cannot be removed");
-            }
+            warren_cluster::warn_throttled!("old audit records cannot be removed", %error);
         }
         Ok(())
     }
@@ -161,6 +160,12 @@ impl Folder {
             }
             remove(&self.path(number))?;
             total -= bytes;
+            let trail = self.0.file_name().unwrap_or_default().display().to_string();
+            describe_counter!(
+                EVICTED,
+                "Bytes of audit records deleted before keep_days had passed."
+            );
+            counter!(EVICTED, "trail" => trail).increment(bytes);
         }
         Ok(())
     }

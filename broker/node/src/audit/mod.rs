@@ -8,6 +8,7 @@
 //! - whoever records waits for no disk: records go through a queue with a limit to one thread;
 //! - each [`Trail`] has its own part of that queue and of the disk, so a flood of one kind of
 //!   records displaces no other;
+//! - a user who is not an administrator can fill only a share of a trail;
 //! - what is dropped is counted, and its trail says so;
 //! - no password, hash, token or key is in a record.
 
@@ -23,8 +24,10 @@ mod reader;
 mod record;
 mod rows;
 pub(crate) mod search;
+mod shares;
 #[cfg(test)]
 mod tests;
+mod truncate;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -153,7 +156,7 @@ impl Audit {
             ("message", "publish") => Trail::Transient,
             // Scripts make such calls by the thousand.
             ("request" | "message" | "connection" | "statistics", _) => Trail::of_objects(&who),
-            ("definitions", "export") => Trail::of_objects(&who),
+            ("definitions", "export") | ("user", "read") => Trail::of_objects(&who),
             _ if who.is_administrator => Trail::Administration,
             _ => Trail::Clients,
         };

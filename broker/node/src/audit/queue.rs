@@ -3,6 +3,7 @@
 //! Always holds: the lock is never held over I/O; entries are in the order of their times, as long
 //! as the clock is; a trail that is beyond its limit loses its own records alone.
 
+use std::collections::BTreeMap;
 use std::mem;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
@@ -12,6 +13,7 @@ use tokio::sync::watch;
 
 use super::record::Trail;
 use super::rows::RowChange;
+use super::shares::Account;
 use super::{Event, Who};
 use crate::lock::lock;
 
@@ -19,6 +21,10 @@ const DROPPED: &str = "warren_audit_records_dropped_total";
 /// Bytes that may wait, for a trail of administrators (an import comes at once) and for another.
 const ADMINISTRATORS_BYTES_LIMIT: usize = 64 << 20;
 const OTHERS_BYTES_LIMIT: usize = 8 << 20;
+/// A trail has a reserve beyond its limit, of which each account can use only a part. One user's
+/// flood therefore does not cause the records of other users to be dropped.
+const RESERVE_BYTES: usize = 8 << 20;
+const RESERVE_BYTES_PER_ACCOUNT: usize = 512 << 10;
 /// What an entry takes beside its texts and rows.
 const ENTRY_BYTES: usize = 512;
 /// How long a record waits for others, so that a busy node wakes the thread seldom.
@@ -40,6 +46,7 @@ pub(super) struct Queue {
 struct State {
     entries: Vec<Entry>,
     bytes: PerTrail<usize>,
+    reserve_used: BTreeMap<(Trail, Account), usize>,
     dropped: PerTrail<u64>,
     /// Batches that were taken.
     taken: u64,
@@ -85,9 +92,9 @@ impl Queue {
     }
 
     pub(super) fn push(&self, trail: Trail, who: Who, content: Content) {
-        let (records, bytes) = match &content {
-            Content::Event(event) => (1, event.weight()),
-            Content::Rows(rows) => (rows.len(), rows.iter().map(RowChange::weight).sum()),
+        let (records, bytes, event) = match &content {
+            Content::Event(event) => (1, event.weight(), Some(&**event)),
+            Content::Rows(rows) => (rows.len(), rows.iter().map(RowChange::weight).sum(), None),
         };
         let limit = if trail.is_administrators() {
             ADMINISTRATORS_BYTES_LIMIT
@@ -95,7 +102,15 @@ impl Queue {
             OTHERS_BYTES_LIMIT
         };
         let mut state = lock(&self.state);
-        if state.bytes[trail as usize] >= limit {
+        let waiting = state.bytes[trail as usize];
+        let mut is_full = waiting >= limit + RESERVE_BYTES;
+        if waiting >= limit && !is_full {
+            let key = (trail, Account::of(&who, event));
+            let used = state.reserve_used.entry(key).or_default();
+            is_full = *used >= RESERVE_BYTES_PER_ACCOUNT;
+            *used += ENTRY_BYTES + bytes;
+        }
+        if is_full {
             state.dropped[trail as usize] += records as u64;
             self.count_dropped(trail, records as u64);
             return;
@@ -135,6 +150,7 @@ impl Queue {
         state.taken += 1;
         state.is_urgent = false;
         state.bytes = PerTrail::default();
+        state.reserve_used.clear();
         Some(Batch {
             number: state.taken,
             time: now_millis(),

@@ -14,7 +14,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 /// Records of one kind, which share a part of the disk. Those that are rarer come first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Trail {
-    /// What administrators do, but for [`Self::Objects`].
+    /// What administrators do, but for [`Self::Objects`]; and changes by policymakers.
     Administration,
     /// What administrators do to queues, exchanges, bindings and messages.
     Objects,
@@ -25,16 +25,19 @@ pub(super) enum Trail {
     Logins,
     /// Failed logins, and what was refused to others than administrators.
     Refusals,
+    /// Records that exceed their user's share of another trail.
+    Overflow,
 }
 
 impl Trail {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::Administration,
         Self::Objects,
         Self::Clients,
         Self::Transient,
         Self::Logins,
         Self::Refusals,
+        Self::Overflow,
     ];
 
     /// Also that of its folder.
@@ -46,10 +49,11 @@ impl Trail {
             Self::Transient => "transient",
             Self::Logins => "logins",
             Self::Refusals => "refusals",
+            Self::Overflow => "overflow",
         }
     }
 
-    /// Whether only administrators can add to it.
+    /// Whether it holds administrators' records, which are synced immediately.
     pub(super) fn is_administrators(self) -> bool {
         self <= Self::Objects
     }

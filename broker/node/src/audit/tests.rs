@@ -13,7 +13,7 @@ use super::reader::{self, PageRequest};
 use super::*;
 use crate::proto::admin_v1::AuditFilter;
 
-const MAX_BYTES: u64 = 7 << 20;
+const MAX_BYTES: u64 = 8 << 20;
 
 /// A log in a folder of its own.
 struct Log {
@@ -111,6 +111,10 @@ fn address() -> SocketAddr {
     "[::ffff:192.0.2.1]:4000".parse().expect("an address")
 }
 
+fn user(name: &str) -> Who {
+    Who::client(Via::Http, Some(name.into()), address())
+}
+
 fn names(records: &[Value]) -> Vec<&str> {
     let names = records.iter().map(|it| it["warren"]["name"].as_str());
     names.map(|name| name.unwrap_or("-")).collect()
@@ -173,29 +177,88 @@ async fn a_call_that_has_stopped_waiting_has_no_known_outcome() {
 }
 
 #[tokio::test]
-async fn states_that_are_too_long_are_left_out() {
+async fn oversized_arguments_do_not_hide_the_effective_ones() {
     let log = Log::unopened().open();
-    let long = Some(json!("x".repeat(ecs::LINE_BYTES_MAX)));
-    let event = Event::new("policy", "create").name("p").states(None, long);
-    log.audit.record_by(Who::SYSTEM, event);
-    log.written().await;
-    let own = &log.all(Trail::Administration)[0]["warren"];
-    assert_eq!((&own["name"], &own["after"]), (&json!("p"), &Value::Null));
-    assert_eq!(own["details"], json!({ "truncated": true }));
+    let paddings = [
+        json!({ "pad": "\u{1}".repeat(12_000) }),
+        json!({ "pad": "x".repeat(40_000) }),
+        json!({ "pad": vec![1; 10_000] }),
+        json!({ "\0": 1 }),
+        (0..60).fold(json!(1), |inner, _| json!({ "a": inner })),
+        Value::from_iter((0..9000).map(|it| (format!("x-{it}"), ""))),
+    ];
+    for mut arguments in paddings {
+        arguments["x-message-ttl"] = 5.into();
+        arguments["alternate-exchange"] = "other".into();
+        let state = Some(json!({ "durable": true, "arguments": arguments }));
+        let event = Event::new("queue", "change").states(state.clone(), state);
+        log.audit.record_by(Who::SYSTEM, event);
+        log.written().await;
+        let own = &log.all(Trail::Administration).pop().expect("has some")["warren"];
+        assert_eq!(own["details"], json!({ "truncated": true }));
+        for state in [&own["before"], &own["after"]] {
+            assert_eq!(state["durable"], true);
+            assert_eq!(state["arguments"]["x-message-ttl"], 5);
+            assert_eq!(state["arguments"]["alternate-exchange"], "other");
+            let text = state.to_string();
+            assert!(text.len() <= 16 << 10 && text.matches('{').count() < 20);
+            assert!(!text.contains(r"\u0000"));
+        }
+    }
 }
 
 #[tokio::test]
-async fn failed_logins_displace_their_own_kind_alone() {
+async fn flood_by_one_user_erases_no_earlier_record_and_no_record_of_others() {
+    let log = Log::unopened().open();
+    let record = |by, kind, name, bytes| {
+        let event = Event::new(kind, "delete").name(name);
+        log.audit
+            .record_by(user(by), event.states(Some("x".repeat(bytes).into()), None));
+    };
+    record("eve", "queue", "before the flood", 1);
+    record("ann", "policy", "copied", 1);
+    for kind in ["exchange", "policy"] {
+        (0..200).for_each(|_| record("eve", kind, "flood", 15_000));
+        record("ann", kind, "during the flood", 1);
+    }
+    record("eve", "queue", "after the flood", 1);
+    log.written().await;
+    let clients = log.all(Trail::Clients);
+    let mut kept = names(&clients);
+    kept.retain(|it| *it != "flood");
+    assert_eq!(
+        kept,
+        [
+            "before the flood",
+            "-",
+            "during the flood",
+            "during the flood"
+        ]
+    );
+    let notice = clients
+        .iter()
+        .find(|it| it["event"]["action"] == "audit.overflow");
+    assert_eq!(notice.expect("is recorded")["user"]["name"], "eve");
+    assert_eq!(names(&log.all(Trail::Administration))[0], "copied");
+    assert_eq!(
+        names(&log.all(Trail::Overflow)).pop(),
+        Some("after the flood")
+    );
+}
+
+#[tokio::test]
+async fn flood_of_failed_logins_displaces_only_overflow_records() {
     let log = Log::unopened().open();
     log.administer(["early"]).await;
     for _ in 0..10 {
         log.guess(1000);
         log.written().await;
     }
-    let (part, bytes) = (log.audit.storage.part_bytes(), log.bytes(Trail::Refusals));
+    let (part, bytes) = (log.audit.storage.part_bytes(), log.bytes(Trail::Overflow));
     assert!((part * 3 / 4..=part).contains(&bytes), "{bytes} of {part}");
-    let newest = log.all(Trail::Refusals).pop().expect("has some");
-    assert_eq!(newest["event"]["sequence"], 10_001);
+    let newest = log.all(Trail::Overflow).pop().expect("has some");
+    assert_eq!(newest["event"]["sequence"], 10_002);
+    assert_eq!(log.all(Trail::Refusals)[0]["event"]["sequence"], 2);
     assert_eq!(names(&log.all(Trail::Administration)), ["early"]);
 }
 
@@ -203,6 +266,10 @@ async fn failed_logins_displace_their_own_kind_alone() {
 async fn what_a_stalled_writer_has_no_room_for_is_a_gap_in_that_trail() {
     let log = Log::unopened();
     log.guess(20_000);
+    log.audit.record_by(
+        user("ann"),
+        Event::new("queue", "delete").name("of ann").failed("403"),
+    );
     let event = Event::new("node", "drain").name("kept");
     log.audit.record_by(Who::SYSTEM, event);
     let log = log.open();
@@ -210,7 +277,9 @@ async fn what_a_stalled_writer_has_no_room_for_is_a_gap_in_that_trail() {
     let gap = log.all(Trail::Refusals).pop().expect("has some");
     assert_eq!(gap["event"]["action"], "audit.gap");
     let number = |value: &Value| value.as_u64().expect("a number");
-    let written = number(&gap["event"]["sequence"]) - 2;
+    assert!(names(&log.all(Trail::Refusals)).contains(&"of ann"));
+    // The other records are the two named ones, the overflow notice and the gap.
+    let written = number(&gap["event"]["sequence"]) - 4;
     assert_eq!(
         written + number(&gap["warren"]["details"]["dropped"]),
         20_000
@@ -281,12 +350,12 @@ async fn a_disk_that_runs_short_is_not_filled_by_strangers() {
     log.audit.set_room(MAX_BYTES - 1);
     log.guess(5000);
     log.written().await;
-    let bytes = log.bytes(Trail::Refusals);
+    let bytes = log.bytes(Trail::Overflow);
     assert!(bytes <= log.audit.storage.part_bytes() / 8, "{bytes}");
     log.audit.set_room(0);
     log.guess(5);
     log.administer(["in an alarm"]).await;
-    assert_eq!(log.bytes(Trail::Refusals), bytes);
+    assert_eq!(log.bytes(Trail::Overflow), bytes);
     assert_eq!(names(&log.all(Trail::Administration)), ["in an alarm"]);
 }
 

@@ -7,13 +7,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use metrics::{Counter, counter, describe_counter};
+
 use super::dropped::Dropped;
 use super::ecs::Origin;
 use super::files::{self, DAY_MILLIS, Folder, Limit};
 use super::queue::{Batch, Content, PerTrail, Queue, now_millis};
 use super::record::Trail;
+use super::shares::{Account, Shares};
 use super::{Event, Storage, Who};
 
+const OVERFLOWED: &str = "warren_audit_records_overflowed_total";
 /// Bytes that are written at a time, unless files are smaller.
 const PIECE_BYTES: u64 = 1 << 20;
 /// How often a gap is tried again that could not be written.
@@ -30,6 +34,8 @@ struct Writer {
     queue: Arc<Queue>,
     storage: Arc<Storage>,
     origin: Origin,
+    shares: Shares,
+    overflowed: PerTrail<Counter>,
     trails: PerTrail<Unwritten>,
 }
 
@@ -46,7 +52,13 @@ struct Unwritten {
 }
 
 pub(super) fn spawn(queue: Arc<Queue>, storage: Arc<Storage>, origin: Origin) -> io::Result<()> {
+    describe_counter!(
+        OVERFLOWED,
+        "Audit records that exceeded their user's share of a trail."
+    );
     let writer = Writer {
+        shares: Shares::new(storage.part_bytes(), storage.keep_days),
+        overflowed: Trail::ALL.map(|trail| counter!(OVERFLOWED, "trail" => trail.name())),
         queue,
         storage,
         origin,
@@ -77,6 +89,7 @@ impl Writer {
             if expired.elapsed() >= EXPIRY_PERIOD {
                 expire(&self.storage, now_millis());
                 expired = Instant::now();
+                self.shares.forget_idle(expired);
             }
         }
     }
@@ -108,14 +121,49 @@ impl Writer {
         }
     }
 
-    fn add(&mut self, at: (u64, Trail), who: &Who, event: Event) {
+    /// Adds a record to its trail, or to the overflow trail if its user's share is used up.
+    fn add(&mut self, (time, mut trail): (u64, Trail), who: &Who, mut event: Event) {
+        if who.is_administrator {
+            self.append((time, trail), who, event);
+            return;
+        }
+        let (mut account, now) = (Account::of(who, Some(&event)), Instant::now());
+        // Policymakers' changes belong in the replicated trail. All policymakers have one
+        // share of it together, so that they cannot displace the administrators' records.
+        if trail == Trail::Clients && matches!(event.action.0, "policy" | "parameter") {
+            let copied = self
+                .shares
+                .bucket(Trail::Administration, Account::Shared, now);
+            if !copied.is_empty() {
+                (trail, account) = (Trail::Administration, Account::Shared);
+            }
+        }
+        let bucket = self.shares.bucket(trail, account.clone(), now);
+        if bucket.is_empty() {
+            let needs_notice = bucket.take_notice(now);
+            self.overflowed[trail as usize].increment(1);
+            self.append((time, Trail::Overflow), who, event);
+            if !needs_notice {
+                return;
+            }
+            event = Event::new("audit", "overflow");
+        }
+        let bytes = self.append((time, trail), who, event);
+        self.shares.bucket(trail, account, now).charge(bytes);
+    }
+
+    /// Returns the size of the record's line.
+    fn append(&mut self, at: (u64, Trail), who: &Who, event: Event) -> usize {
         let piece = PIECE_BYTES.min(self.limit(at.1).file_bytes() / 2);
         let unwritten = &mut self.trails[at.1 as usize];
+        let before = unwritten.lines.len();
         self.origin.write(&mut unwritten.lines, at, who, event);
+        let bytes = unwritten.lines.len() - before;
         unwritten.records += 1;
         if unwritten.lines.len() as u64 >= piece {
             self.store(at.1);
         }
+        bytes
     }
 
     /// Where the disk runs short, nobody but administrators makes the log take more of it.

@@ -25,7 +25,7 @@ use warren_broker_core::auth::{self, Authenticator, Login, LoginError, password}
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::session::event::Event;
 use warren_broker_core::topology::{Topology, User};
-use warren_cluster::network;
+use warren_cluster::{network, warn_throttled};
 
 use self::checks::Checks;
 use self::mistakes::{Fingerprint, Mistakes, Source};
@@ -272,7 +272,7 @@ impl Drop for Attempt<'_> {
                 return;
             }
         };
-        tracing::warn!(?user, %address, ?protocol, %why, "login refused");
+        warn_throttled!("login refused", ?user, %address, ?protocol, %why);
     }
 }
 

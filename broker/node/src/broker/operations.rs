@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::{Semaphore, oneshot};
-use warren_broker_core::definitions::Store;
 use warren_broker_core::definitions::changes::QueueShards;
+use warren_broker_core::definitions::{Store, readable};
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::{SessionId, Token};
@@ -39,6 +39,8 @@ const FRESH_WITHIN: Duration = Duration::from_secs(5);
 /// How long a change is waited for: one that needs a shard without a majority would hold its caller
 /// for ever.
 const DECIDED_WITHIN: Duration = Duration::from_secs(30);
+/// How long a change of patterns waits for other such changes.
+const PATTERNS_WAIT: Duration = Duration::from_secs(10);
 const FRESH_PERIOD: Duration = Duration::from_millis(20);
 
 /// What the node waits for.
@@ -173,17 +175,21 @@ impl Broker {
     }
 
     /// Hands a transaction over, behind those handed over before; what is given waits for its
-    /// outcome: `None` when the lane refused it (stopping, no room in the log).
+    /// outcome: `None` if it would write an unreadable row, or if the lane refused it.
     pub(crate) fn commit(
         &self,
         store: Store,
         transaction: Transaction,
     ) -> impl Future<Output = Option<Committed>> + Send + use<> {
         let (sender, receiver) = oneshot::channel();
-        let token = self.operations.wait(Waiting::Transaction(sender));
-        let mut work = Work::default();
-        work.transact(store.shard(), transaction, Some(token));
-        self.submit(NODE, &mut work);
+        if let Err(error) = readable::check(&transaction) {
+            tracing::error!(%error, "a change of the definitions was refused");
+        } else {
+            let token = self.operations.wait(Waiting::Transaction(sender));
+            let mut work = Work::default();
+            work.transact(store.shard(), transaction, Some(token));
+            self.submit(NODE, &mut work);
+        }
         async move { receiver.await.ok().flatten() }
     }
 
@@ -194,11 +200,26 @@ impl Broker {
     ) -> Result<(), ChangeError> {
         for _ in 0..TRIES_MAX {
             let planned = plan(&self.topology())?;
+            readable::check(&planned).map_err(|error| Refusal::Invalid(error.to_string()))?;
             if self.commit_all(vec![planned]).await? {
                 return Ok(());
             }
         }
         Err(ChangeError::Contended)
+    }
+
+    /// [`Self::change`] for a plan that compiles regular expressions, which must not hold up
+    /// AMQP connections. Only a few such changes run concurrently, because they all check the same
+    /// remaining budget of a vhost.
+    pub(crate) async fn change_patterns(
+        &self,
+        plan: impl Fn(&Topology) -> Result<Transaction, Refusal> + Send + Sync,
+    ) -> Result<(), ChangeError> {
+        static CHANGING: Semaphore = Semaphore::const_new(2);
+        let permit = tokio::time::timeout(PATTERNS_WAIT, CHANGING.acquire()).await;
+        let _permit = permit.map_err(|_| ChangeError::Contended)?;
+        self.change(|topology| tokio::task::block_in_place(|| plan(topology)))
+            .await
     }
 
     /// Deletes until `left` finds nothing that is left to delete.

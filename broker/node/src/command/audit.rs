@@ -73,7 +73,8 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<i32> {
         let answer = audit.search_audit(request).await;
         let mut stream = answer.map_err(refused)?.into_inner();
         let mut file = Output::open(arguments.output.as_deref())?;
-        let mut write = |record: String| file.write((record + "\n").as_bytes());
+        let mut write =
+            |record: String| file.write((output::printable_json(record) + "\n").as_bytes());
         let mut newest = Vec::new();
         let end = loop {
             let Some(message) = stream.message().await.map_err(refused)? else {

@@ -132,11 +132,15 @@ pub(super) async fn export(
             bail!("the node ended its answer before the end of the file");
         };
         match message.part {
-            Some(export_response::Part::Chunk(piece)) => file.write(&piece)?,
+            Some(export_response::Part::Chunk(piece)) => {
+                // A piece consists of whole objects, so it never splits a character.
+                let text = String::from_utf8(piece.into()).context("the export is not UTF-8")?;
+                file.write(output::printable_json(text).as_bytes())?;
+            }
             Some(export_response::Part::Done(done)) => {
                 file.finish()?;
                 for note in done.notes {
-                    eprintln!("note: {note}");
+                    eprintln!("note: {}", output::printable(&note));
                 }
                 return Ok(0);
             }

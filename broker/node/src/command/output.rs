@@ -10,44 +10,13 @@ use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
+pub(crate) use crate::printable::{printable, printable_json};
+
 /// Without a terminal: a line so often.
 const LINE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The exit code of a command that was carried out, with an answer that is not the hoped-for one.
 pub(crate) const EXIT_NO: i32 = 3;
-
-/// Whether a terminal would obey the character: controls, and those that turn text around.
-fn is_obeyed(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
-/// Text with escapes in place of what a terminal would obey.
-pub(crate) fn printable(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for c in text.chars() {
-        match is_obeyed(c) {
-            true => shown.extend(c.escape_default()),
-            false => shown.push(c),
-        }
-    }
-    shown
-}
-
-/// The same for JSON, in whose strings only the controls below a space are escaped already.
-pub(crate) fn printable_json(json: String) -> String {
-    let is_left = |c: char| c > ' ' && is_obeyed(c);
-    if !json.contains(is_left) {
-        return json;
-    }
-    let mut shown = String::with_capacity(json.len());
-    for c in json.chars() {
-        match is_left(c) {
-            true => shown.push_str(&format!("\\u{:04x}", u32::from(c))),
-            false => shown.push(c),
-        }
-    }
-    shown
-}
 
 /// An error with its causes.
 pub(crate) fn error(error: &anyhow::Error) -> String {
@@ -263,6 +232,7 @@ impl Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::printable::is_obeyed;
 
     #[test]
     fn the_last_line_says_that_all_is_done() {

@@ -154,6 +154,10 @@ const KEYS: &[Key] = &[
         set: |c, v| put(path_prefix(v), &mut c.path_prefix),
     },
     Key {
+        name: "warren.management.trusted_proxies",
+        set: |c, v| put(super::values::networks(v), &mut c.trusted_proxies),
+    },
+    Key {
         name: "management.cors.allow_origins",
         set: |c, v| put(list(v), &mut c.cors.origins),
     },

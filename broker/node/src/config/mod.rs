@@ -10,6 +10,7 @@ pub(crate) mod logging;
 #[cfg(test)]
 mod page;
 pub(crate) mod rabbitmq;
+mod redacted;
 mod sections;
 pub(crate) mod text;
 pub(crate) mod tls;
@@ -40,10 +41,7 @@ impl OptionalListener {
 }
 
 /// What the node runs with. Sizes in bytes, times in milliseconds unless the name says else.
-///
-/// It contains secrets, so only tests can print it.
 #[derive(Clone)]
-#[cfg_attr(test, derive(Debug))]
 pub(crate) struct Config {
     pub(crate) node_name: String,
     pub(crate) data_dir: PathBuf,
@@ -75,6 +73,8 @@ pub(crate) struct Config {
     /// In front of the HTTP API's paths: empty, or with a slash ahead and none behind.
     pub(crate) path_prefix: String,
     pub(crate) cors: Cors,
+    /// The HTTP proxies whose `X-Forwarded-For` header is trusted.
+    pub(crate) trusted_proxies: Vec<ipnet::IpNet>,
 
     pub(crate) amqps: Vec<SocketAddr>,
     pub(crate) https: OptionalListener,
@@ -173,6 +173,7 @@ impl Default for Config {
             new_cluster: false,
             path_prefix: String::new(),
             cors: Cors::default(),
+            trusted_proxies: Vec::new(),
             amqps: Vec::new(),
             https: OptionalListener::default(),
             metrics_https: OptionalListener::default(),

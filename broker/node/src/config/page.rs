@@ -80,6 +80,11 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "Lowers the maximum size of a request body, in bytes.",
             ),
             (
+                "warren.management.trusted_proxies",
+                "",
+                "Addresses and networks of the HTTP proxies whose `X-Forwarded-For` is trusted.",
+            ),
+            (
                 "management.cors.allow_origins",
                 "",
                 "Sites whose pages may call it, as a list, or `*`.",

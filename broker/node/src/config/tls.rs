@@ -13,7 +13,6 @@ use super::values::{boolean, integer, list, one_of, path, text};
 
 /// What a port shows, and whom it believes.
 #[derive(Clone)]
-#[cfg_attr(test, derive(Debug))]
 pub(crate) struct TlsOptions {
     /// What its keys begin with.
     pub(crate) section: &'static str,

@@ -231,6 +231,18 @@ pub(super) fn listeners(value: &toml::Value, ip: IpAddr) -> Result<Vec<SocketAdd
     }
 }
 
+/// A list of IP addresses and CIDR networks.
+pub(super) fn networks(value: &toml::Value) -> Result<Vec<ipnet::IpNet>, String> {
+    let network = |text: &String| {
+        let parsed = text
+            .parse::<IpAddr>()
+            .map(Into::into)
+            .or_else(|_| text.parse());
+        parsed.map_err(|_| format!("'{text}' is not an IP address or a network such as 10.0.0.0/8"))
+    };
+    list(value)?.iter().map(network).collect()
+}
+
 /// A list of texts, numbered keys, or one text with commas.
 pub(super) fn list(value: &toml::Value) -> Result<Vec<String>, String> {
     match value {

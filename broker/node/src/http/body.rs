@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_lite::StreamExt as _;
@@ -14,20 +14,21 @@ use super::error::Error;
 /// How long a body may take, and how many bytes earn it another second.
 const TIME_MIN: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: usize = 64 << 10;
-/// Bodies of more bytes need one of [`LARGE`].
-const SMALL_BYTES_MAX: usize = 1 << 20;
 /// Bytes beyond the limit that are read and dropped: many clients look at no answer before they
 /// have sent all.
 const DROPPED_BYTES_MAX: usize = 32 << 20;
 
-/// Places for large bodies.
-static LARGE: Semaphore = Semaphore::const_new(4);
+/// A body needs a permit of each class whose size it exceeds. This bounds the memory of all bodies.
+static SIZE_CLASSES: [(usize, Semaphore); 2] = [
+    (32 << 10, Semaphore::const_new(64)),
+    (1 << 20, Semaphore::const_new(4)),
+];
 
 /// A whole body.
 #[derive(Default)]
 pub(super) struct Received {
     pub(super) bytes: Bytes,
-    _place: Option<SemaphorePermit<'static>>,
+    _permits: Vec<SemaphorePermit<'static>>,
 }
 
 pub(super) async fn receive(body: Body, limit: usize) -> Result<Received, Error> {
@@ -35,15 +36,16 @@ pub(super) async fn receive(body: Body, limit: usize) -> Result<Received, Error>
 }
 
 async fn receive_within(time: Duration, body: Body, limit: usize) -> Result<Received, Error> {
+    let mut is_too_long = body.size_hint().lower() > limit as u64;
     let (began, mut pieces) = (Instant::now(), body.into_data_stream());
-    let (mut kept, mut seen, mut place) = (Vec::new(), 0, None);
+    let (mut kept, mut seen, mut permits) = (Vec::new(), 0, Vec::new());
     while seen <= limit.saturating_add(DROPPED_BYTES_MAX) {
         let earned = Duration::from_secs((seen.min(limit) / BYTES_PER_SECOND_MIN) as u64);
         let deadline = began + time + earned;
         let piece = match timeout_at(deadline, pieces.next()).await {
             Ok(Some(Ok(piece))) => piece,
             Ok(None) => break,
-            Ok(Some(Err(_))) | Err(_) if seen > limit => break,
+            Ok(Some(Err(_))) | Err(_) if is_too_long => break,
             Ok(Some(Err(_))) => return Err(Error::bad_request("the request's body is cut off")),
             Err(_) => {
                 let (status, reason) = (StatusCode::REQUEST_TIMEOUT, "the body comes too slowly");
@@ -51,23 +53,24 @@ async fn receive_within(time: Duration, body: Body, limit: usize) -> Result<Rece
             }
         };
         seen += piece.len();
-        if seen > limit {
-            (kept, place) = (Vec::new(), None);
+        is_too_long |= seen > limit;
+        if is_too_long {
+            (kept, permits) = (Vec::new(), Vec::new());
             continue;
         }
-        if seen > SMALL_BYTES_MAX && place.is_none() {
-            let free = timeout_at(deadline, LARGE.acquire()).await;
+        while let Some((_, class)) = SIZE_CLASSES.get(permits.len()).filter(|it| seen > it.0) {
+            let free = timeout_at(deadline, class.acquire()).await;
             let free = free.ok().and_then(Result::ok);
-            place = Some(free.ok_or_else(|| Error::unavailable("too many large requests"))?);
+            permits.push(free.ok_or_else(|| Error::unavailable("too many large requests"))?);
         }
         kept.extend_from_slice(&piece);
     }
-    if seen > limit {
+    if is_too_long {
         return Err(Error::bad_request("Exceeded HTTP request body size limit"));
     }
     Ok(Received {
         bytes: kept.into(),
-        _place: place,
+        _permits: permits,
     })
 }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, Method};
 use warren_broker_core::auth::identity::{Identity, Right};
@@ -16,10 +17,14 @@ use super::body::Received;
 use super::error::Error;
 use super::fields::Fields;
 use super::route::{Route, parameter};
+use crate::background::yield_point;
 use crate::broker::Broker;
 
 /// What paths call the exchange without a name.
 const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
+/// The time in which a caller's regular expression must have matched all names.
+const FILTER_TIME_MAX: Duration = Duration::from_secs(2);
+const NAMES_PER_TIME_CHECK: usize = 16;
 
 /// Who calls.
 #[derive(Clone, Debug)]
@@ -164,6 +169,14 @@ impl Call {
         self.changed(self.broker.change(plan).await)
     }
 
+    /// [`Self::change`] for a plan that compiles regular expressions.
+    pub(super) async fn change_patterns(
+        &self,
+        plan: impl Fn(&Topology) -> Result<Transaction, Refusal> + Send + Sync,
+    ) -> Result<(), Error> {
+        self.changed(self.broker.change_patterns(plan).await)
+    }
+
     /// Deletes until `left` finds nothing that is left to delete, however long that takes.
     pub(super) async fn delete(
         &self,
@@ -188,11 +201,29 @@ pub(super) fn short(what: &str, name: &[u8]) -> Result<Vec<u8>, Error> {
     check_length(what, name).map(|()| name.to_vec())
 }
 
-/// A caller's regular expression behind `flags`. Its length has a bound, as the time that it takes
-/// to compile grows with that.
-pub(super) fn pattern(what: &str, flags: &str, expression: &str) -> Result<Pattern, Error> {
+/// Keeps the rows whose names match a caller's regular expression, which is prefixed with `flags`.
+/// `what` names the expression in errors. This can take seconds, so it belongs in the background.
+pub(super) fn retain_matching<R>(
+    what: &str,
+    (flags, expression): (&str, &str),
+    rows: &mut Vec<R>,
+    name: impl Fn(&R) -> &[u8],
+) -> Result<(), Error> {
     check_length(what, expression.as_bytes())?;
-    Ok(Pattern::new(&format!("{flags}{expression}")))
+    let refuse = |cause: &dyn fmt::Display| Error::bad_request(format!("{what}: {cause}"));
+    let pattern = Pattern::new(&format!("{flags}{expression}"));
+    pattern.check_limits().map_err(|error| refuse(&error))?;
+    let (began, mut seen, mut is_late) = (Instant::now(), 0, false);
+    rows.retain(|row| {
+        yield_point();
+        seen += 1;
+        is_late |= seen % NAMES_PER_TIME_CHECK == 0 && began.elapsed() > FILTER_TIME_MAX;
+        !is_late && pattern.matches(name(row))
+    });
+    match is_late {
+        true => Err(refuse(&"the expression takes too long")),
+        false => Ok(()),
+    }
 }
 
 fn check_length(what: &str, name: &[u8]) -> Result<(), Error> {

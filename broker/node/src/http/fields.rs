@@ -1,8 +1,12 @@
 //! The JSON object of a request, read as leniently as RabbitMQ does: unknown fields are passed
 //! over, `null` is a missing value, and a wrong type is a 400 that names the field.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde_json::{Map, Value};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
 use warren_broker_core::interchange;
 use warren_protocol::FieldTable;
 
@@ -14,6 +18,19 @@ const PARSED_AT_ONCE_BYTES_MAX: usize = 16 << 10;
 
 /// Values in a body: parsed, each can take a hundred times its bytes.
 const VALUES_MAX: usize = 20_000;
+/// The budget of values that all bodies with more than [`FEW_VALUES`] share while they are in use.
+static PARSED_VALUES: Semaphore = Semaphore::const_new(5 * VALUES_MAX);
+const FEW_VALUES: usize = 100;
+const VALUES_WAIT: Duration = Duration::from_secs(10);
+
+/// Runs `reader` on the body, in the background if the body is long.
+async fn read<T: Send + 'static>(body: &Bytes, reader: fn(&[u8]) -> T) -> Result<T, Error> {
+    if body.len() <= PARSED_AT_ONCE_BYTES_MAX {
+        return Ok(reader(body));
+    }
+    let body = body.clone();
+    blocking(move || reader(&body)).await
+}
 
 /// About how many values a JSON text has.
 fn values(body: &[u8]) -> usize {
@@ -32,25 +49,36 @@ fn values(body: &[u8]) -> usize {
 
 /// A request's object.
 #[derive(Default, Debug)]
-pub(super) struct Fields(Map<String, Value>);
+pub(super) struct Fields {
+    object: Map<String, Value>,
+    _permit: Option<SemaphorePermit<'static>>,
+}
 
 impl Fields {
     pub(super) async fn parse(body: Bytes) -> Result<Self, Error> {
-        if body.len() > PARSED_AT_ONCE_BYTES_MAX {
-            return blocking(move || Self::parse_here(&body)).await?;
-        }
-        Self::parse_here(&body)
-    }
-
-    fn parse_here(body: &[u8]) -> Result<Self, Error> {
-        if values(body) > VALUES_MAX {
+        let count = read(&body, values).await?;
+        if count > VALUES_MAX {
             let reason = format!("the body has more than {VALUES_MAX} values");
             return Err(Error::bad_request(reason));
         }
+        let mut permit = None;
+        if count > FEW_VALUES {
+            let acquired = timeout(VALUES_WAIT, PARSED_VALUES.acquire_many(count as u32)).await;
+            permit = acquired
+                .map_err(|_| Error::unavailable("too many large requests"))?
+                .ok();
+        }
+        Ok(Self {
+            object: read(&body, Self::parse_object).await??,
+            _permit: permit,
+        })
+    }
+
+    fn parse_object(body: &[u8]) -> Result<Map<String, Value>, Error> {
         match serde_json::from_slice(body) {
-            Ok(Value::Object(fields)) => Ok(Self(fields)),
-            Ok(Value::Null) => Ok(Self::default()),
-            Err(_) if body.is_empty() => Ok(Self::default()),
+            Ok(Value::Object(fields)) => Ok(fields),
+            Ok(Value::Null) => Ok(Map::new()),
+            Err(_) if body.is_empty() => Ok(Map::new()),
             Ok(Value::String(_)) => Err(Error::bad_request(
                 "invalid payload: the request body JSON-decoded to a string. Is the input \
                  doubly-JSON-encoded?",
@@ -61,7 +89,7 @@ impl Fields {
 
     /// Refuses a body that lacks one of these keys, and names all that it lacks.
     pub(super) fn require(&self, keys: &[&str]) -> Result<(), Error> {
-        let missing = keys.iter().filter(|key| !self.0.contains_key(**key));
+        let missing = keys.iter().filter(|key| !self.object.contains_key(**key));
         let missing: Vec<_> = missing.map(|it| format!("{{key_missing,{it}}}")).collect();
         if missing.is_empty() {
             return Ok(());
@@ -70,7 +98,7 @@ impl Fields {
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Value> {
-        self.0.get(key).filter(|value| !value.is_null())
+        self.object.get(key).filter(|value| !value.is_null())
     }
 
     pub(super) fn text(&self, key: &str) -> Result<Option<&str>, Error> {

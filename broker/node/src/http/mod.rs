@@ -14,8 +14,10 @@ mod fields;
 mod figures;
 mod flush;
 mod guard;
+mod limits;
 mod list;
 mod openapi;
+mod proxies;
 pub(crate) mod route;
 mod router;
 pub(crate) mod routes;
@@ -40,5 +42,10 @@ pub(crate) async fn serve(broker: Arc<Broker>, port: Port, listener: TcpListener
     } else {
         Router::new().fallback(router::answer)
     };
-    serve::serve(listener, port.tls, router.with_state(broker), limit).await;
+    let server = serve::Server {
+        tls: port.tls,
+        proxies: proxies::TrustedProxies(broker.config().trusted_proxies[..].into()),
+        ..serve::Server::new(router.with_state(broker))
+    };
+    server.serve(listener, limit).await;
 }

@@ -29,18 +29,29 @@ const ERROR: Schema = Schema::Object(
     "Error",
     &[("error", Schema::Text), ("reason", Schema::Text)],
 );
+/// For some invalid values the reason is a list, as in RabbitMQ.
+const BAD_REQUEST: Schema = Schema::Object(
+    "BadRequest",
+    &[("error", Schema::Text), ("reason", Schema::Any)],
+);
+const FAILED_CHECK: Schema = Schema::Object(
+    "FailedCheck",
+    &[("status", Schema::Text), ("reason", Schema::Text)],
+);
 
 /// The named schemas that were referred to so far.
 #[derive(Default)]
 struct Components(Map<String, Value>);
 
-pub(super) fn describe(routes: &[Route]) -> Value {
+pub(super) fn describe(routes: &[Route], path_prefix: &str) -> Value {
     let (mut components, mut paths) = (Components::default(), json!({}));
     for route in routes {
         let method = route.method.as_str().to_lowercase();
         paths[route.path][method] = components.operation(route);
     }
-    let error = content(&components.schema(&ERROR));
+    let [error, bad_request, failed] =
+        [ERROR, BAD_REQUEST, FAILED_CHECK].map(|it| components.schema(&it));
+    let failed = json!({ "oneOf": [failed, error] });
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -48,11 +59,16 @@ pub(super) fn describe(routes: &[Route]) -> Value {
             "description": "RabbitMQ's management HTTP API. Names in paths are percent-encoded.",
             "version": env!("CARGO_PKG_VERSION"),
         },
+        "servers": [{ "url": if path_prefix.is_empty() { "/" } else { path_prefix } }],
         "security": [{ "basic": [] }],
         "paths": paths,
         "components": {
             "schemas": components.0,
-            "responses": { "Error": { "description": "Not done", "content": error } },
+            "responses": {
+                "Error": { "description": "The request failed", "content": content(&error) },
+                "BadRequest": { "description": "Invalid input", "content": content(&bad_request) },
+                "FailedCheck": { "description": "The check failed", "content": content(&failed) },
+            },
             "securitySchemes": { "basic": { "type": "http", "scheme": "basic" } },
         },
     })
@@ -61,6 +77,7 @@ pub(super) fn describe(routes: &[Route]) -> Value {
 impl Components {
     fn operation(&mut self, route: &Route) -> Value {
         let mut operation = json!({
+            "operationId": operation_id(route),
             "summary": route.summary,
             "tags": [route.path.split('/').nth(2)],
             "x-needs": needs(route.needs),
@@ -71,7 +88,20 @@ impl Components {
             operation["parameters"] = parameters.into();
         }
         if let Some(body) = route.takes {
-            operation["requestBody"] = json!({ "content": content(&self.schema(body)) });
+            let media_type = match route.is_form {
+                true => "application/x-www-form-urlencoded",
+                false => "application/json",
+            };
+            operation["requestBody"] = json!({
+                "required": is_required(body),
+                "content": { media_type: { "schema": self.schema(body) } },
+            });
+        }
+        if route.is_health_check() {
+            operation["responses"]["503"] = response("FailedCheck");
+        }
+        if route.method == Method::POST {
+            operation["responses"]["400"] = response("BadRequest");
         }
         if route.needs == Needs::Nothing {
             operation["security"] = json!([]);
@@ -98,7 +128,7 @@ impl Components {
     }
 
     fn responses(&mut self, gives: Gives) -> Value {
-        let mut responses = json!({ "default": { "$ref": "#/components/responses/Error" } });
+        let mut responses = json!({ "default": response("Error") });
         let body = match gives {
             Gives::Status(statuses) => {
                 for status in statuses {
@@ -156,6 +186,28 @@ impl Components {
     }
 }
 
+/// For example `get_queues_by_vhost` for `GET /api/queues/{vhost}`.
+fn operation_id(route: &Route) -> String {
+    let path = route
+        .path
+        .trim_start_matches("/api")
+        .replace('{', "by_")
+        .replace('}', "");
+    route.method.as_str().to_lowercase() + &path.replace(['/', '-', '.'], "_")
+}
+
+/// A missing body counts as an empty object, which suffices if all fields are optional.
+fn is_required(body: &Schema) -> bool {
+    match body {
+        Schema::Object(_, fields) => fields.iter().any(|it| !matches!(it.1, Schema::Optional(_))),
+        _ => true,
+    }
+}
+
+fn response(name: &str) -> Value {
+    json!({ "$ref": format!("#/components/responses/{name}") })
+}
+
 fn content(schema: &Value) -> Value {
     json!({ "application/json": { "schema": schema } })
 }
@@ -182,7 +234,7 @@ mod tests {
 
     #[test]
     fn the_committed_description_is_current() {
-        let made = format!("{:#}\n", describe(routes::all()));
+        let made = format!("{:#}\n", describe(routes::all(), ""));
         if std::env::var_os("WRITE_DOCS").is_some() {
             std::fs::write(FILE, &made).expect("writes");
         }
@@ -191,8 +243,14 @@ mod tests {
     }
 
     #[test]
+    fn operation_ids_are_unique() {
+        let ids = std::collections::BTreeSet::from_iter(routes::all().iter().map(operation_id));
+        assert_eq!(ids.len(), routes::all().len());
+    }
+
+    #[test]
     fn no_route_is_there_twice() {
-        let paths = describe(routes::all())["paths"].take();
+        let paths = describe(routes::all(), "")["paths"].take();
         let paths = paths.as_object().expect("an object").values();
         let methods = paths.filter_map(Value::as_object).map(Map::len);
         assert_eq!(methods.sum::<usize>(), routes::all().len());

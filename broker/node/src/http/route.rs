@@ -69,6 +69,8 @@ pub(crate) struct Route {
     pub(super) summary: &'static str,
     pub(super) query: Vec<&'static (&'static str, Schema)>,
     pub(super) takes: Option<&'static Schema>,
+    /// The body is a URL-encoded form instead of JSON.
+    pub(super) is_form: bool,
     pub(super) gives: Gives,
     pub(super) body_limit: fn(&Broker) -> usize,
     pub(super) without_leader: bool,
@@ -113,6 +115,7 @@ impl Route {
             summary,
             query: Vec::new(),
             takes: None,
+            is_form: false,
             gives,
             body_limit: |_| BODY_BYTES_LIMIT,
             without_leader: false,
@@ -129,6 +132,11 @@ impl Route {
     pub(super) fn takes(mut self, body: &'static Schema) -> Self {
         self.takes = Some(body);
         self
+    }
+
+    pub(super) fn takes_form(mut self, form: &'static Schema) -> Self {
+        self.is_form = true;
+        self.takes(form)
     }
 
     pub(super) fn gives(mut self, body: &'static Schema) -> Self {
@@ -165,6 +173,10 @@ impl Route {
     pub(super) fn without_leader(mut self) -> Self {
         self.without_leader = true;
         self
+    }
+
+    pub(super) fn is_health_check(&self) -> bool {
+        self.path.starts_with("/api/health/")
     }
 
     /// The names of the path's variable segments.

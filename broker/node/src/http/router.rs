@@ -104,7 +104,7 @@ async fn call(
 async fn handle(mut call: Call, incoming: axum::body::Body) -> Answer {
     let route = call.route;
     // Probes of load balancers accept all sorts of things, and read the status alone.
-    if !route.path.starts_with("/api/health/") && !accepts_json(&call.headers) {
+    if !route.is_health_check() && !accepts_json(&call.headers) {
         return Err(Error::bare(StatusCode::NOT_ACCEPTABLE));
     }
     if route.method != Method::GET {

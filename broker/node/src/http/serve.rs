@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::ConnectInfo;
+use axum::response::IntoResponse as _;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -18,10 +19,12 @@ use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 
 use super::flush::{Watched, watching};
+use super::limits;
+use super::proxies::TrustedProxies;
 use super::send_timeout::SendTimeout;
 use crate::background::{continue_on, migrating};
 use crate::net::farewell::Farewell;
-use crate::net::socket::{Socket, note_failure};
+use crate::net::socket::{Socket, note_failure, note_refusal};
 use crate::places::Places;
 use crate::tls::Tls;
 
@@ -36,60 +39,57 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to wait when the system has no descriptor for another connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves up to `limit` connections; further ones wait in the system's queue.
-pub(super) async fn serve(
-    listener: TcpListener,
-    tls: Option<Arc<Tls>>,
-    router: Router,
-    limit: usize,
-) {
-    serve_within(SILENCE_MAX, listener, tls, router, limit).await;
+/// The settings of one port.
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) router: Router,
+    pub(super) tls: Option<Arc<Tls>>,
+    pub(super) proxies: TrustedProxies,
+    pub(super) silence: Duration,
 }
 
-async fn serve_within(
-    silence: Duration,
-    listener: TcpListener,
-    tls: Option<Arc<Tls>>,
-    router: Router,
-    limit: usize,
-) {
-    let places = Arc::new(Semaphore::new(limit));
-    let networks = Arc::<Places>::default();
-    loop {
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else {
-            return;
-        };
-        match listener.accept().await {
-            Ok((stream, peer)) => {
-                // This one has its place already.
-                let own = match networks.take(peer.ip(), places.available_permits() + 1) {
-                    Ok(own) => own,
-                    Err(crowd) => {
-                        tracing::debug!(%peer, why = %crowd, "HTTP: connection refused");
-                        continue;
-                    }
-                };
-                let (router, tls) = (router.clone(), tls.clone());
-                tokio::spawn(async move {
-                    converse(stream, peer, tls.as_deref(), router, silence).await;
-                    drop((place, own));
-                });
+impl Server {
+    pub(super) fn new(router: Router) -> Self {
+        Self {
+            router,
+            tls: None,
+            proxies: TrustedProxies::default(),
+            silence: SILENCE_MAX,
+        }
+    }
+
+    /// Serves up to `limit` connections. Further connections wait in the kernel's backlog.
+    pub(super) async fn serve(self, listener: TcpListener, limit: usize) {
+        let places = Arc::new(Semaphore::new(limit));
+        let networks = Arc::<Places>::default();
+        while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+            let (stream, peer) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    warren_cluster::warn_throttled!("HTTP: cannot accept a connection", %error);
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            // This connection already holds its permit.
+            let free = places.available_permits() + 1;
+            // A trusted proxy carries many clients, so the limit per address does not apply to it.
+            let own = (!self.proxies.contains(peer.ip())).then(|| networks.take(peer.ip(), free));
+            if let Some(Err(crowd)) = &own {
+                note_refusal("http", peer, crowd);
+                continue;
             }
-            Err(error) => {
-                tracing::warn!(%error, "HTTP: cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
+            let server = self.clone();
+            tokio::spawn(async move {
+                converse(stream, peer, server).await;
+                drop((place, own));
+            });
         }
     }
 }
 
-async fn converse(
-    stream: TcpStream,
-    peer: SocketAddr,
-    tls: Option<&Tls>,
-    router: Router,
-    silence: Duration,
-) {
+async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) {
+    let (tls, silence) = (server.tls.as_deref(), server.silence);
     let tuned = stream
         .set_nodelay(true)
         .and_then(|()| warren_platform::set_unacknowledged_timeout(&stream, UNREAD_MAX));
@@ -103,12 +103,16 @@ async fn converse(
     };
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
-        request.extensions_mut().insert(ConnectInfo(peer));
-        let router = router.clone();
+        let client = server.proxies.client(peer, request.headers());
+        request.extensions_mut().insert(ConnectInfo(client));
+        let router = server.router.clone();
         async move {
             // The answer before may have taken the connection elsewhere.
             continue_on(None).await;
-            router.oneshot(request).await
+            match limits::check(request.uri()) {
+                Ok(()) => router.oneshot(request).await,
+                Err(refusal) => Ok(refusal.into_response()),
+            }
         }
     });
     let watched = Watched {
@@ -119,6 +123,8 @@ async fn converse(
     let mut serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(silence)
+        .max_header_size(limits::HEAD_BYTES_MAX)
+        .max_buf_size(limits::HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(watched), service);
     let served = migrating(async move { (watching(&mut serving).await, serving) }).await;
     let Ok((outcome, connection)) = served else {
@@ -153,7 +159,7 @@ mod tests {
     async fn connected(router: Router) -> (TcpStream, tokio::task::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
         let stream = TcpStream::connect(listener.local_addr().expect("bound")).await;
-        let server = tokio::spawn(serve(listener, None, router, 1));
+        let server = tokio::spawn(Server::new(router).serve(listener, 1));
         (stream.expect("connects"), server)
     }
 
@@ -225,7 +231,11 @@ mod tests {
         let asked_by = |ConnectInfo(peer): ConnectInfo<SocketAddr>| async move { peer.to_string() };
         let router = Router::new().route("/", get(asked_by));
         let silence = Duration::from_millis(200);
-        let server = tokio::spawn(serve_within(silence, listener, None, router, 2));
+        let server = Server {
+            silence,
+            ..Server::new(router)
+        };
+        let server = tokio::spawn(server.serve(listener, 2));
 
         let mut silent = TcpStream::connect(address).await.expect("connects");
         let mut slow = TcpStream::connect(address).await.expect("connects");

@@ -1,6 +1,5 @@
 //! Listening sockets, and the limit on how many connections there may be.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +15,7 @@ use crate::broker::Broker;
 use crate::config::limits::TcpOptions;
 use crate::net::connection::Connection;
 use crate::net::proxy;
-use crate::net::socket::{self, note_failure};
+use crate::net::socket::{self, note_failure, note_refusal};
 use crate::places::Place;
 use crate::tls::{Tls, user_of};
 
@@ -89,7 +88,6 @@ impl Bound {
 
 /// Accepts clients for as long as it is polled.
 pub(crate) async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Option<Arc<Tls>>) {
-    let (mut full, mut crowded) = (0_u64, 0_u64);
     loop {
         match listener.accept().await {
             Ok((stream, mut peer)) => {
@@ -97,28 +95,20 @@ pub(crate) async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Opti
                 let limit = broker.clients_max();
                 let free = broker.free_places();
                 if free == 0 {
-                    note_refusal(&mut full, peer, format_args!("the limit is {limit}"));
+                    note_refusal("amqp", peer, &format_args!("the limit is {limit}"));
                     continue;
                 }
                 match broker.strangers.take(peer.ip(), free) {
                     Ok(place) => open(&broker, stream, peer, place, tls.clone()),
-                    Err(crowd) => note_refusal(&mut crowded, peer, format_args!("{crowd}")),
+                    Err(crowd) => note_refusal("amqp", peer, &crowd),
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
+                warren_cluster::warn_throttled!("cannot accept a connection", %error);
                 // Out of descriptors or memory: trying again at once would spin.
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-    }
-}
-
-/// There may be thousands: not each is worth a line.
-fn note_refusal(count: &mut u64, peer: SocketAddr, why: fmt::Arguments<'_>) {
-    *count += 1;
-    if count.is_power_of_two() {
-        tracing::warn!(%peer, count, %why, "connection refused");
     }
 }
 

@@ -4,7 +4,7 @@ mod busy_poll;
 pub(crate) mod connection;
 pub(crate) mod farewell;
 pub(crate) mod listener;
-mod proxy;
+pub(crate) mod proxy;
 mod records;
 mod scratch;
 pub(crate) mod socket;

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, timeout_at};
-use warren_cluster::Throttle;
+use warren_cluster::warn_throttled;
 
 use super::tls_stream::TlsStream;
 use crate::broker::statistics::report;
@@ -105,15 +105,22 @@ impl Socket {
     }
 }
 
+/// Counts and logs a connection for which its port has no capacity.
+pub(crate) fn note_refusal(protocol: &'static str, peer: SocketAddr, why: &dyn std::fmt::Display) {
+    const REFUSED: &str = "warren_connections_refused_total";
+    metrics::describe_counter!(REFUSED, "Connections refused because their port was full.");
+    metrics::counter!(REFUSED, "protocol" => protocol).increment(1);
+    warn_throttled!("connection refused", %peer, protocol, %why);
+}
+
 /// Says why a connection did not get as far as its protocol; not of probes, which only connect.
 pub(crate) fn note_failure(peer: SocketAddr, error: &io::Error) {
-    static LINES: Throttle = Throttle::new();
     let has_left = matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
     );
-    if !has_left && let Some(left_out) = LINES.pass(std::time::Instant::now()) {
-        tracing::warn!(%peer, %error, left_out, "handshake failed");
+    if !has_left {
+        warn_throttled!("handshake failed", %peer, %error);
     }
 }
 

@@ -17,6 +17,7 @@ use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
 use crate::lock::lock;
+use crate::printable::printable_json;
 
 const WAITING_BYTES_MAX: usize = 1 << 20;
 /// Room for errors and panics beyond that.
@@ -112,7 +113,9 @@ pub(super) struct Entry<'a> {
 
 impl Write for Entry<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.lines.put(line, self.bytes_max);
+        // The JSON format escapes only the control characters of ASCII.
+        let text = printable_json(String::from_utf8_lossy(line).into_owned());
+        self.lines.put(text.as_bytes(), self.bytes_max);
         Ok(line.len())
     }
 

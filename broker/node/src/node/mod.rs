@@ -200,6 +200,7 @@ fn serve(
     let alarms = watch_alarms(Arc::clone(broker), disks);
     tokio::spawn(vital("the watch on memory and disk", alarms));
     tokio::spawn(vital("the cleanup", cleanup::serve(Arc::clone(broker))));
+    tokio::spawn(crate::tasks::patterns::report_disabled(Arc::clone(broker)));
     let incarnations = incarnations::watch(Arc::clone(broker));
     tokio::spawn(vital("the watch on incarnations", incarnations));
     Ok(accepting)

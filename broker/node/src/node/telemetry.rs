@@ -9,6 +9,8 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, reload};
 
@@ -16,6 +18,7 @@ use super::log_file::LogFile;
 use super::log_lines::LogLines;
 use crate::config::{Config, LogFormat};
 use crate::control::SET_LOG_LEVEL;
+use crate::printable::printable;
 
 /// How long the end of the process, or a panic, may wait for whoever reads the log.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(1);
@@ -53,7 +56,7 @@ pub(crate) fn start(config: &Config) -> anyhow::Result<()> {
             .log_internal_errors(false);
         let layer = match format {
             LogFormat::Json => layer.json().boxed(),
-            LogFormat::Text => layer.with_ansi(has_colors).boxed(),
+            LogFormat::Text => layer.fmt_fields(PrintableFields).with_ansi(has_colors).boxed(),
         };
         layers.push(layer.with_filter(filter));
         filters.push(handle);
@@ -66,6 +69,17 @@ pub(crate) fn start(config: &Config) -> anyhow::Result<()> {
     };
     SET_LOG_LEVEL.get_or_init(|| Box::new(set_level));
     Ok(())
+}
+
+/// Escapes control characters in all fields, so that no name can forge a line or drive a terminal.
+struct PrintableFields;
+
+impl<'w> FormatFields<'w> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, mut out: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        out.write_str(&printable(&text))
+    }
 }
 
 fn spawn_writer(

@@ -44,8 +44,6 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 const PIECES_WAITING: usize = 4;
 /// How long a reader may take: it keeps a turn meanwhile.
 const READ_TIME_MAX: Duration = Duration::from_secs(60);
-/// Parameters of a query: each object is held against all of them.
-const PARAMETERS_MAX: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Endpoint {
@@ -149,10 +147,6 @@ async fn scrape(
     State(broker): State<Arc<Broker>>,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Response {
-    if query.len() > PARAMETERS_MAX {
-        let text = format!("the query has more than {PARAMETERS_MAX} parameters");
-        return (StatusCode::BAD_REQUEST, text).into_response();
-    }
     let endpoint = match endpoint {
         Endpoint::Aggregated if broker.config().prometheus.per_object => Endpoint::PerObject,
         other => other,

@@ -142,6 +142,8 @@ fn escape(value: &[u8], out: &mut String) {
                 '\\' => out.push_str("\\\\"),
                 '"' => out.push_str("\\\""),
                 '\n' => out.push_str("\\n"),
+                // This character introduces an invalid byte, so a literal one is doubled.
+                '\u{fffd}' => out.push_str("\u{fffd}\u{fffd}"),
                 other => out.push(other),
             }
         }
@@ -154,6 +156,16 @@ fn escape(value: &[u8], out: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn invalid_byte_and_its_spelling_give_different_labels() {
+        let [raw, spelled] = [&b"d\xff"[..], "d\u{fffd}ff".as_bytes()].map(|name| {
+            let mut label = String::new();
+            escape(name, &mut label);
+            label
+        });
+        assert_ne!(raw, spelled);
+    }
 
     #[test]
     fn any_name_stays_one_label() {

@@ -134,6 +134,7 @@ pub struct CreateJoinTokenRequest {
     pub ttl_seconds: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct CreateJoinTokenResponse {
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
@@ -1184,6 +1185,7 @@ pub struct ListTopicPermissionsResponse {
     pub permissions: ::prost::alloc::vec::Vec<TopicPermission>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct AddUserRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -1201,6 +1203,7 @@ pub struct AddUserRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddUserResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct ChangePasswordRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -9075,6 +9078,23 @@ pub mod diagnostics_server {
     pub const SERVICE_NAME: &str = "warren.admin.v1.Diagnostics";
     impl<T> tonic::server::NamedService for DiagnosticsServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+}
+impl ::core::fmt::Debug for CreateJoinTokenResponse {
+    fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+        f.debug_struct("CreateJoinTokenResponse")
+            .finish_non_exhaustive()
+    }
+}
+impl ::core::fmt::Debug for AddUserRequest {
+    fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+        f.debug_struct("AddUserRequest").finish_non_exhaustive()
+    }
+}
+impl ::core::fmt::Debug for ChangePasswordRequest {
+    fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+        f.debug_struct("ChangePasswordRequest")
+            .finish_non_exhaustive()
     }
 }
 /// The encoded descriptors of the file, for reflection.

@@ -10,7 +10,7 @@ use warren_broker_core::node::{Driver as _, NODE, NodeTask};
 use warren_broker_core::operations::cleanups::Cleanups;
 use warren_broker_core::session::event::Event;
 
-use super::incarnations;
+use super::{incarnations, patterns};
 use crate::broker::Broker;
 
 /// Between two looks whether the definitions have come that a sweep waits for.
@@ -40,11 +40,15 @@ pub(crate) async fn serve(broker: Arc<Broker>) {
         let now = broker.now();
         let mut deletions = Vec::new();
         let mut rights = BTreeSet::new();
+        let mut changed_policies = BTreeSet::new();
         for it in broker.node_tasks().take() {
             match it {
                 NodeTask::Renew => incarnations::renew(&broker).await,
                 NodeTask::Cleanup(cleanup) => cleanups.add(cleanup, now),
-                NodeTask::Configure(vhost) => sweep.add(vhost),
+                NodeTask::Configure(vhost) => {
+                    changed_policies.extend(vhost.clone());
+                    sweep.add(vhost);
+                }
                 NodeTask::ConfigureAgain(version) => sweep.repeat_from(version),
                 NodeTask::SendAway(deletion) => deletions.push(deletion),
                 NodeTask::LookAtRights { user, vhost } => {
@@ -60,6 +64,7 @@ pub(crate) async fn serve(broker: Arc<Broker>) {
             let event = Event::OtherRights(Arc::new(rights));
             broker.sessions().put_all(&event);
         }
+        patterns::precompile(&broker, changed_policies).await;
         let mut work = Work::default();
         cleanups.work(now, &broker.topology(), &mut work);
         // A shard passes over definitions that are older than those it has obeyed.

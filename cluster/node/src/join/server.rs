@@ -48,6 +48,7 @@ impl Join for Server {
         &self,
         request: tonic::Request<proto::JoinRequest>,
     ) -> Result<Response<proto::JoinResponse>, Status> {
+        let from = grpc::address_field(&request);
         let message = request.into_inner();
         // For the log: a piece of what a joiner says of itself, for which nobody vouches.
         let name: String = message.name.chars().take(NAME_CHARACTERS_LOGGED).collect();
@@ -58,11 +59,11 @@ impl Join for Server {
         };
         let outcome = match outcome {
             Ok(admitted) => {
-                tracing::info!(node = %admitted.node, ?name, %token, "join: admitted");
+                tracing::info!(node = %admitted.node, ?name, %token, from, "join: admitted");
                 Outcome::Admitted(answer(self.cluster, admitted))
             }
             Err(refusal) => {
-                tracing::warn!(?name, %token, why = %refusal, "join: refused");
+                crate::warn_throttled!("join: refused", from, ?name, %token, why = %refusal);
                 Outcome::Refused(refused(&refusal))
             }
         };
@@ -75,7 +76,7 @@ impl Join for Server {
         request: tonic::Request<proto::RenewRequest>,
     ) -> Result<Response<proto::RenewResponse>, Status> {
         use proto::renew_response::Outcome;
-        let caller = grpc::caller(&request);
+        let (caller, from) = (grpc::caller(&request), grpc::address_field(&request));
         let renewed = match caller {
             Caller::Node(node) => match sign_request(&request.into_inner().certificate_request) {
                 Ok(key) => self.admission.renew(node, key).await,
@@ -86,13 +87,13 @@ impl Join for Server {
         let mut authority_key = String::new();
         let outcome = match renewed {
             Ok((certificate, authority)) => {
-                tracing::info!(?caller, "join: certificate renewed");
+                tracing::info!(from, ?caller, "join: certificate renewed");
                 authority_key = authority.key_to_pem();
                 Outcome::Certificate(Bytes::copy_from_slice(&certificate))
             }
             Err(refusal) => {
                 // The node that asks says so where no other one helps.
-                tracing::debug!(?caller, why = %refusal, "join: certificate not renewed");
+                tracing::debug!(from, ?caller, why = %refusal, "join: certificate not renewed");
                 Outcome::Refused(refused(&refusal))
             }
         };
@@ -108,7 +109,7 @@ impl Join for Server {
         request: tonic::Request<proto::AnnounceRequest>,
     ) -> Result<Response<proto::AnnounceResponse>, Status> {
         use proto::announce_response::Outcome;
-        let caller = grpc::caller(&request);
+        let (caller, from) = (grpc::caller(&request), grpc::address_field(&request));
         let addresses = request.into_inner().addresses;
         let good = check_addresses(&addresses);
         let good = good.map_err(|fault| Refusal::Malformed(fault.to_string()));
@@ -127,7 +128,7 @@ impl Join for Server {
                 Outcome::Known(proto::Known { peers })
             }
             Err(refusal) => {
-                tracing::warn!(?caller, why = %refusal, "join: address not taken");
+                crate::warn_throttled!("join: address not taken", from, ?caller, why = %refusal);
                 Outcome::Refused(refused(&refusal))
             }
         };

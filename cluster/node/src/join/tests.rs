@@ -610,7 +610,7 @@ async fn a_node_is_given_its_next_certificate_and_nobody_elses() {
             Some(proto::renew_response::Outcome::Refused(refused)) => {
                 assert_eq!(refused.reason(), proto::Reason::NotANode);
             }
-            other => panic!("{other:?}"),
+            _ => panic!("the renewal was not refused"),
         }
     }
 }

@@ -15,7 +15,7 @@ use warren_cluster_core::ids::Time;
 
 use super::client::said;
 use super::{CALL_TIMEOUT, MESSAGE_BYTES_LIMIT, OneTimeCode, Pairing, REQUEST_BYTES_LIMIT};
-use crate::grpc::{self, ConnectError, Contact, Routes};
+use crate::grpc::{self, ConnectError, Routes};
 use crate::listener::{Listener, Port};
 use crate::proto::join_v1 as proto;
 use crate::proto::join_v1::await_client::AwaitClient;
@@ -137,14 +137,15 @@ impl Await for Server {
         &self,
         request: tonic::Request<proto::OfferRequest>,
     ) -> Result<Response<proto::OfferResponse>, Status> {
-        let contact = request.extensions().get::<Contact>();
-        let from = contact.map(|contact| tracing::field::display(contact.address));
+        let from = grpc::address_field(&request);
         let proto::OfferRequest { token, code } = request.into_inner();
         // A stranger's token is not even read.
         let taken = match self.check(&code) {
-            Ok(()) => self.take(&token),
+            Ok(()) => self
+                .take(&token)
+                .inspect(|_| tracing::info!(from, "join: an offer was accepted")),
             Err(stranger) => {
-                tracing::warn!(from, why = %stranger, "join: an offer was refused");
+                crate::warn_throttled!("join: an offer was refused", from, why = %stranger);
                 // Only strangers wait: nobody can keep the operator's offer out by guessing.
                 if self.wrong.fetch_add(1, Ordering::Relaxed) >= WRONG_FREE {
                     tokio::time::sleep(WRONG_PAUSE).await;

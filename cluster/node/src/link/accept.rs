@@ -14,7 +14,6 @@ use super::peer::Peer;
 use super::{Class, Links, Shared};
 use crate::astray::Sought;
 use crate::listener::Caller;
-use crate::throttle::Throttle;
 use crate::tls::ClusterId;
 
 /// Bytes that are read ahead of small messages; larger ones go past this buffer.
@@ -69,10 +68,7 @@ pub enum Refusal {
 
 impl Refusal {
     pub(crate) fn log(&self, from: SocketAddr) {
-        static LINES: Throttle = Throttle::new();
-        if let Some(left_out) = LINES.pass(std::time::Instant::now()) {
-            tracing::warn!(%from, why = %self, left_out, "cluster port: refused");
-        }
+        crate::warn_throttled!("cluster port: refused", %from, why = %self);
     }
 }
 

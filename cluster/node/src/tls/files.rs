@@ -12,16 +12,18 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use warren_cluster_core::ids::{NodeId, Time};
+use warren_cluster_core::rows::Version;
 
 use super::authority::Validity;
 use super::verify::{explain_tls, node_signed_by};
-use super::{Authority, ClusterId, Error, Key, Name, NameFault, SignRequest, name_of};
+use super::{Authority, ClusterId, Error, Fingerprint, Key, Name, NameFault, SignRequest, name_of};
 use crate::files;
 
 /// Bytes that a certificate or a key on disk can have; ours have about one thousand.
 const FILE_BYTES_LIMIT: u64 = 64 << 10;
-/// The key of the next authority, until it is `ca.key`.
-const STAGED: &str = "next-ca.key";
+/// The key of a proposed CA is staged as `next-ca-VERSION-FINGERPRINT.key`. `VERSION` is that of
+/// the row that the rotation replaces. Earlier releases used `next-ca.key`.
+const STAGED: &str = "next-ca";
 
 /// What to do about a file of `DATA/tls` that cannot be used.
 const NODE_REMEDY: &str = "restore it from a copy, or start the node without it: the node makes it \
@@ -290,29 +292,59 @@ impl Files {
     pub fn store_authority(&self, authority: &Authority) -> Result<(), Error> {
         write(&self.tls.join("ca.pem"), &pem(authority.certificate()))?;
         write(&self.tls.join("ca.key"), &authority.key_to_pem())?;
-        if self
-            .staged_authority(authority.cluster(), authority.certificate())
-            .is_some()
-        {
-            // One that stays is a second copy of `ca.key`.
-            let _ = fs::remove_file(self.tls.join(STAGED));
+        if let Some((path, _)) = self.find_staged(authority.cluster(), authority.certificate()) {
+            // If this fails, the file is only a second copy of `ca.key`.
+            let _ = fs::remove_file(path);
         }
         Ok(())
     }
 
-    /// Keeps the key of an authority that the rows are about to name.
-    pub(crate) fn stage_authority(&self, authority: &Authority) -> Result<(), Error> {
-        write(&self.tls.join(STAGED), &authority.key_to_pem())
+    /// Stores the key of a CA that is about to be proposed. Each attempt has its own file, because
+    /// an earlier attempt that timed out may still commit.
+    pub(crate) fn stage_authority(
+        &self,
+        authority: &Authority,
+        replaces: Version,
+    ) -> Result<(), Error> {
+        let fingerprint = Fingerprint::of(authority.certificate());
+        let name = format!("{STAGED}-{}-{fingerprint}.key", replaces.0);
+        write(&self.tls.join(name), &authority.key_to_pem())
     }
 
-    /// The authority with this certificate, if its key is the staged one.
+    /// The CA with this certificate, if its key is staged.
     pub(crate) fn staged_authority(
         &self,
         cluster: ClusterId,
         certificate: &[u8],
     ) -> Option<Authority> {
-        let key = read_key(&self.tls.join(STAGED), NODE_REMEDY).ok()??;
-        Authority::new(cluster, certificate.to_vec().into(), key).ok()
+        Some(self.find_staged(cluster, certificate)?.1)
+    }
+
+    /// Deletes the keys of rotations that can no longer commit, because the CA's row has reached
+    /// the version `current`. The key of the current CA must already be in `ca.key`.
+    pub(crate) fn discard_staged(&self, current: Version) {
+        for name in self.staged_names() {
+            let replaces = name.split('-').nth(2).and_then(|it| it.parse().ok());
+            if replaces.is_some_and(|it| Version(it) < current) {
+                // The next renewal check tries again.
+                let _ = fs::remove_file(self.tls.join(name));
+            }
+        }
+    }
+
+    fn find_staged(&self, cluster: ClusterId, certificate: &[u8]) -> Option<(PathBuf, Authority)> {
+        self.staged_names().find_map(|name| {
+            let path = self.tls.join(name);
+            let key = read_key(&path, NODE_REMEDY).ok()??;
+            let authority = Authority::new(cluster, certificate.to_vec().into(), key).ok()?;
+            Some((path, authority))
+        })
+    }
+
+    fn staged_names(&self) -> impl Iterator<Item = String> {
+        let entries = fs::read_dir(&self.tls).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        names.filter(|name| name.starts_with(STAGED) && name.ends_with(".key"))
     }
 
     /// Where this folder holds the authority's key: signs the node's certificate anew if that is

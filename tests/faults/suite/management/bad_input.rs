@@ -215,6 +215,7 @@ pub(crate) fn management_serves_below_a_prefix_and_the_pages_of_allowed_sites(
     let running = node.start()?;
     let api = Api::of(&node).login("guest", "guest");
     api.must(404, "GET /api/whoami", "")?;
+    ensure!(api.get("/mq/api/openapi.json")?["servers"][0]["url"] == "/mq");
     api.must(404, "GET /mqx/api/whoami", "")?;
     for (origin, told, status) in [
         (site, Some(site), 204),

@@ -219,10 +219,15 @@ impl Replay {
         }
         if let Some(line) = step["shape"].as_u64() {
             shapes::compare(&self.shapes[line as usize - 1], &[&answer], "", &mut found);
-            let is_whole = status == 200 && !request.contains("columns=");
-            if is_whole && !self.description.allows(request, &answer) {
-                found.push("is not as the OpenAPI description says".to_owned());
-            }
+        }
+        let (is_whole, has_body) = (
+            !request.contains("columns=")
+                && !request.starts_with("HEAD")
+                && !request.starts_with("OPTIONS"),
+            !step["body"].is_null(),
+        );
+        if is_whole && !self.description.allows(request, has_body, status, &answer) {
+            found.push("is not as the OpenAPI description says".to_owned());
         }
         found
     }

@@ -48,8 +48,14 @@ pub(super) fn compare(shape: &Value, values: &[&Value], place: &str, found: &mut
 pub(super) struct Description(pub(super) Value);
 
 impl Description {
-    /// Whether the 200 to a request is as described.
-    pub(super) fn allows(&self, request: &str, answer: &Value) -> bool {
+    /// Whether the JSON response to a request is as described.
+    pub(super) fn allows(
+        &self,
+        request: &str,
+        has_body: bool,
+        status: u16,
+        answer: &Value,
+    ) -> bool {
         let (method, path) = request.split_once(' ').unwrap_or_default();
         let path = path.split('?').next().unwrap_or_default();
         let given: Vec<_> = path.trim_end_matches('/').split('/').collect();
@@ -60,9 +66,23 @@ impl Description {
             known.split('/').count() == given.len() && known.split('/').zip(&given).all(same)
         });
         let operation = fitting.find_map(|(_, methods)| methods.get(method.to_lowercase()));
-        let schema = "/responses/200/content/application~1json/schema";
-        let schema = operation.and_then(|it| it.pointer(schema));
-        schema.is_some_and(|schema| self.fits(schema, answer))
+        let Some(operation) = operation else {
+            return status >= 400;
+        };
+        if !has_body && status < 400 && operation["requestBody"]["required"] == true {
+            return false;
+        }
+        let responses = &operation["responses"];
+        let response = responses
+            .get(status.to_string())
+            .unwrap_or_else(|| &responses["default"]);
+        let named = response["$ref"]
+            .as_str()
+            .and_then(|name| self.0.pointer(&name[1..]));
+        let schema = named
+            .unwrap_or(response)
+            .pointer("/content/application~1json/schema");
+        answer.is_null() || schema.is_some_and(|schema| self.fits(schema, answer))
     }
 
     fn fits(&self, schema: &Value, value: &Value) -> bool {

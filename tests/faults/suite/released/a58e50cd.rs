@@ -193,3 +193,41 @@ fn await_new_version(node: &Node, quorum_queue: &str) -> Result<()> {
         Ok(cluster_version(node, quorum_queue)? > CLUSTER_VERSION)
     })
 }
+
+pub(crate) fn rolling_upgrade_copes_with_unreadable_rows_and_costly_patterns(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let mut node = Node::new(context, "stored-input")?;
+    node.set_program(&binary_of(RELEASE)?);
+    let (running, api) = (node.start()?, api(&node));
+    api.must(201, "PUT /api/queues/%2F/q", r#"{"durable":true}"#)?;
+    let nested = (0..64).fold(json!(1), |inner, _| json!([inner]));
+    let deep = json!({ "type": "direct", "durable": true, "arguments": { "a": nested } });
+    let declares = ["PUT /api/queues/%2F/deep", "PUT /api/exchanges/%2F/deep"];
+    for request in declares {
+        api.must(201, request, &deep.to_string())?;
+    }
+    for (name, look_aheads) in [("large", 20), ("huge", 200)] {
+        let policy = crate::oversized::costly_policy(look_aheads);
+        api.must(201, &format!("PUT /api/policies/%2F/{name}"), &policy)?;
+    }
+    running.stop()?;
+
+    node.set_program(&context.binary);
+    let running = node.start()?;
+    for request in declares {
+        system::until("the unreadable row is swept", WAIT_LIMIT, || {
+            Ok(api.send(request, r#"{"type":"direct"}"#)?.status == 201)
+        })?;
+    }
+    ensure!(api.get("/api/queues/%2F/q")?["policy"] == "large");
+    system::until("the disabled policy is reported", WAIT_LIMIT, || {
+        Ok(crate::admin::metric(&node, "warren_disabled_patterns").ok() == Some(1.0))
+    })?;
+    api.must(204, "DELETE /api/policies/%2F/huge", "")?;
+    running.stop()?;
+    let log = std::fs::read_to_string(node.log_path())?;
+    ensure!(log.contains("policy 'huge' in vhost '/' has a pattern that is too complex"));
+    Ok(())
+}

@@ -11,13 +11,13 @@ use super::{Action, Planner, UnitPlan};
 use crate::auth::identity::ADMINISTRATOR;
 use crate::auth::password;
 use crate::definitions::{
-    CLUSTER_NAME, ParameterKey, ParameterRow, Pattern, PermissionKey, PermissionRow, Store,
-    TopicPermissionKey, UserKey, UserLimits, UserRow, VhostKey, VhostLimits, VhostRow,
+    CLUSTER_NAME, ParameterKey, ParameterRow, Pattern, PatternError, PermissionKey, PermissionRow,
+    Store, TopicPermissionKey, UserKey, UserLimits, UserRow, VhostKey, VhostLimits, VhostRow,
 };
 use crate::interchange::{Notes, ObjectKind, Secret, Section, UserDefinition, diff};
 use crate::names::Name;
 use crate::splitmix::mix;
-use crate::topology::{Grants, User};
+use crate::topology::{Grants, Topology, User};
 
 /// What pruning takes away of the whole cluster.
 #[derive(Default)]
@@ -330,8 +330,13 @@ impl Planner<'_> {
                     read,
                 } = wanted;
                 let patterns = [("configure", configure), ("write", write), ("read", read)];
-                let name = format!("permission {name}");
-                note_what_matches_nothing(&name, patterns, &mut unit.notes);
+                let label = format!("permission {name}");
+                if let Some(cause) =
+                    check_patterns(self.topology, &label, patterns, &mut unit.notes)
+                {
+                    unit.entry(ObjectKind::Permission, name, Action::Unsupported, cause);
+                    continue;
+                }
             }
             let row = (key, version, value);
             put(unit, ObjectKind::Permission, &name, &changes, row);
@@ -355,7 +360,12 @@ impl Planner<'_> {
             if present.is_none() || !changes.is_empty() {
                 let patterns = [("write", &wanted.write), ("read", &wanted.read)];
                 let name = format!("topic permission '{name}'");
-                note_what_matches_nothing(&name, patterns, &mut unit.notes);
+                // Leaving a topic permission out would allow every routing key.
+                if let Some(cause) = check_patterns(self.topology, &name, patterns, &mut unit.notes)
+                {
+                    unit.notes
+                        .push(format!("{name} may deny every routing key: {cause}"));
+                }
             }
             let key = TopicPermissionKey {
                 user,
@@ -425,20 +435,24 @@ impl Planner<'_> {
     }
 }
 
-/// A pattern that cannot be used denies, and nobody would know why.
-fn note_what_matches_nothing<const N: usize>(
+/// Notes invalid patterns, which deny access. Returns the reason if a pattern exceeds a limit or
+/// needs a newer cluster.
+fn check_patterns<const N: usize>(
+    topology: &Topology,
     name: &str,
     patterns: [(&str, &String); N],
     notes: &mut Notes,
-) {
+) -> Option<String> {
     for (what, pattern) in patterns {
-        if !Pattern::is_valid(pattern) {
-            notes.push(format!(
-                "{name}: {what} matches nothing, as '{pattern}' is not a regular \
-                 expression that can be used"
-            ));
+        match Pattern::new(pattern).check(topology.cluster_version()) {
+            Ok(()) => {}
+            Err(error @ PatternError::Invalid(_)) => {
+                notes.push(format!("{name}: {what} matches nothing, as {error}"));
+            }
+            Err(error) => return Some(format!("{what}: {error}")),
         }
     }
+    None
 }
 
 /// Topic permissions would hold for whoever has the name next.

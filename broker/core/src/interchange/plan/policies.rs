@@ -5,7 +5,7 @@ use warren_cluster_core::ids::ShardId;
 use super::contents::Room;
 use super::global::{delete, put};
 use super::{Action, UnitPlan};
-use crate::definitions::policy_settings::{self, SettingError};
+use crate::definitions::policy_settings::SettingError;
 use crate::definitions::{OPTIONS_SINCE, PolicyKey, PolicyKind, Store};
 use crate::interchange::ObjectKind;
 use crate::interchange::diff;
@@ -15,6 +15,7 @@ use crate::topology::{Policy, Vhost};
 impl Room<'_> {
     pub(super) fn policies(&self, shard: ShardId, unit: &mut UnitPlan) {
         let mut has_holding_queue = false;
+        let mut validator = policies::Validator::new(self.present, self.cluster_version);
         for ((kind, name), wanted) in &self.wanted.policies {
             let object = object_kind(*kind);
             if self.cluster_version < OPTIONS_SINCE {
@@ -22,7 +23,7 @@ impl Room<'_> {
                 unit.entry(object, name, Action::Unsupported, cause);
                 continue;
             }
-            match policy_settings::check_policy(wanted, *kind) {
+            match validator.admit(*kind, name, wanted) {
                 Ok(()) => {}
                 Err(SettingError::Invalid(cause)) => {
                     unit.entry(object, name, Action::Conflict, cause);

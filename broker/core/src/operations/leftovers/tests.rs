@@ -2,10 +2,14 @@
 
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::rows::{Committed, Rows};
-use warren_protocol::FieldTable;
+use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::*;
-use crate::definitions::{ExchangeKind, ExchangeRow, Owner, QueueKind, VhostRow, changes};
+use crate::definitions::{
+    ExchangeKind, ExchangeRow, Owner, ParameterKey, ParameterRow, QueueKind, VhostRow, changes,
+    readable,
+};
+use crate::dispatch::reconcile::reconcile;
 use crate::dispatch::work::Item;
 
 const HOME: NodeIncarnation = NodeIncarnation {
@@ -148,4 +152,57 @@ fn a_binding_whose_source_came_back_is_not_swept() {
     world.write(Write::Put { row, value });
     let swept = world.rows.transact(transaction, &mut Vec::new());
     assert!(matches!(swept, Committed::Conflict { .. }), "{swept:?}");
+}
+
+#[test]
+fn rows_that_are_nested_too_deeply_are_swept_and_free_their_names() {
+    let nested = (0..64).fold(FieldValue::Void, |it, _| FieldValue::Array(vec![it]));
+    let arguments = FieldTable::new().with("a", nested);
+    let good = queue(HOME.node, 2, 7);
+    let deep = QueueRow {
+        arguments: arguments.clone(),
+        ..good.clone()
+    };
+    let binding = BindingKey {
+        vhost: "/",
+        source: b"amq.direct",
+        destination: b"good",
+        destination_kind: DestinationKind::Queue,
+        routing_key: b"",
+        arguments: arguments.clone(),
+    };
+    let key = |name| QueueKey { vhost: "/", name }.encode();
+    let (mut world, mut changes) = (World::new(), Vec::new());
+    for (row, value) in [
+        (key(b"deep"), deep.encode()),
+        (binding.encode(), BindingKey::value()),
+        (
+            ParameterKey::global("p").encode(),
+            ParameterRow { table: arguments }.encode(),
+        ),
+        (key(b"newer format"), vec![200].into()),
+        (key(b"good"), good.encode()),
+    ] {
+        let is_good = row == key(b"good");
+        let transaction = Transaction {
+            preconditions: Vec::new(),
+            writes: vec![Write::Put { row, value }],
+        };
+        assert_eq!(readable::check(&transaction).is_ok(), is_good);
+        world.rows.transact(&transaction, &mut changes);
+    }
+    let applied = world.topology.apply(Store::Replicated, &changes);
+    let error = applied.expect_err("is unreadable").to_string();
+    assert!(error.contains("deep' of kind 6"), "{error}");
+    let created = reconcile(&world.topology, Store::Replicated, &changes);
+    assert_eq!(created.len(), 1, "the readable queue is created");
+
+    let mut work = Work::default();
+    sweep(&world.topology, true, true, &mut work);
+    let [Item::Transact { transaction, .. }] = &work.items[..] else {
+        panic!("one transaction: {:?}", work.items);
+    };
+    assert_eq!(world.run(transaction).len(), 3, "the newer format stays");
+    assert_eq!(world.topology.dangling().count(), 0);
+    world.declare(b"deep", &good);
 }

@@ -92,7 +92,7 @@ impl Cluster for Service {
         &self,
         request: Request<proto::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        let who = who(&request)?;
+        who(&request)?;
         let present_names = request.get_ref().present_names;
         let place = Arc::clone(&self.watchers).try_acquire_owned();
         let place = place.map_err(|_| {
@@ -104,9 +104,8 @@ impl Cluster for Service {
             let _place = &place;
             events::heard(told, present_names)
         });
-        let events = events.map(move |event| who.check().map(|()| event));
         let end = once(Err(Status::unavailable("the node stops")));
-        Ok(Response::new(Box::pin(events.chain(end))))
+        Ok(Response::new(Box::pin(events.map(Ok).chain(end))))
     }
 
     async fn create_join_token(

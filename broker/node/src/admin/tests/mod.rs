@@ -8,6 +8,7 @@ mod backups;
 mod cluster;
 mod events;
 mod files;
+mod http_input;
 mod limits;
 mod matrix;
 mod messages;

@@ -13,6 +13,7 @@ use super::admins::added;
 use super::nodes::eventually;
 use super::*;
 use crate::proto::admin_v1::administrators_client::AdministratorsClient;
+use crate::proto::admin_v1::cluster_client::ClusterClient;
 use crate::proto::admin_v1::users_client::UsersClient;
 
 async fn revoke(node: &Node, who: &str) {
@@ -141,5 +142,40 @@ async fn a_request_that_comes_after_the_revocation_is_refused() {
     let refused = calling.await.expect("ends").map(drop).expect_err("refused");
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
     assert!(node.broker.topology().user("eve").is_none());
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn password_change_ends_open_uploads_and_idle_streams() {
+    let node = Node::start(|_| {}).await;
+    let keys = node.files().node().expect("reads").expect("is there");
+    let dial = user_client(&keys.authority).expect("a client");
+    let channel = node.channel(&dial).await.expect("connects");
+    let request = from_user(proto::WatchEventsRequest::default(), "guest", "guest");
+    let events = ClusterClient::new(channel.clone())
+        .watch_events(request)
+        .await;
+    let mut events = events.expect("is admitted").into_inner();
+    let mut users = UsersClient::new(channel.clone());
+    let late = imported_late(&node, channel, Some(("guest", "guest")), async || {
+        let change = proto::ChangePasswordRequest {
+            name: "guest".to_owned(),
+            password: "new".to_owned(),
+            ..Default::default()
+        };
+        let changed = users
+            .change_password(from_user(change, "guest", "guest"))
+            .await;
+        changed.expect("a user can change its own password");
+    });
+    let refused = late.await.err().expect("is refused");
+    assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
+    assert_eq!(node.broker.topology().vhosts().count(), 1);
+    let mut errors = (&mut events).filter_map(Result::err);
+    let ended = tokio::time::timeout(WITHIN, errors.next()).await;
+    assert_eq!(
+        ended.expect("ends").map(|it| it.code()),
+        Some(Code::Unauthenticated)
+    );
     node.stop().await;
 }

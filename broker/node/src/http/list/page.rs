@@ -1,22 +1,17 @@
 //! The options `page` and `page_size`, and `name` and `use_regex`, which count only beside them.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 
 use super::Row;
 use crate::background::yield_point;
-use crate::http::call::{Call, pattern};
+use crate::http::call::{Call, retain_matching};
 use crate::http::error::Error;
 
 /// Rows of a page.
 const SIZE_DEFAULT: i64 = 100;
 const SIZE_MAX: i64 = 500;
-/// How long an expression may take for all names: one that backtracks can take a while for each.
-const FILTER_TIME_MAX: Duration = Duration::from_secs(2);
-/// Names between two looks at the clock.
-const NAMES_AT_A_TIME: usize = 256;
 
 /// The page that a query wants.
 pub(super) struct Page {
@@ -89,17 +84,6 @@ impl Page {
             });
             return Ok(());
         }
-        let pattern = pattern("name", "(?i)", &self.name)?;
-        let (began, mut seen, mut is_late) = (Instant::now(), 0, false);
-        rows.retain(|row| {
-            yield_point();
-            seen += 1;
-            is_late |= seen % NAMES_AT_A_TIME == 0 && began.elapsed() > FILTER_TIME_MAX;
-            !is_late && pattern.matches(row.name())
-        });
-        match is_late {
-            true => Err(Error::bad_request("name: the expression takes too long")),
-            false => Ok(()),
-        }
+        retain_matching("name", ("(?i)", &self.name), rows, R::name)
     }
 }

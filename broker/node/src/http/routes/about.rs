@@ -25,6 +25,7 @@ const CALLER: Schema = Object(
         ("is_internal_user", Boolean),
     ],
 );
+const LOGIN: Schema = Object("Login", &[("username", Text), ("password", Text)]);
 const SESSION: Schema = Object("Session", &[("user", CALLER), ("token", Map)]);
 
 #[rustfmt::skip]
@@ -34,15 +35,16 @@ pub(super) fn routes() -> Vec<Route> {
         Route::get("/api/version", Nothing, "The RabbitMQ whose API this is", version).gives(&Text),
         Route::get("/api/whoami", Management, "The caller's name and tags", whoami).gives(&CALLER),
         Route::post("/api/login", Nothing, "Checks a form with username and password", login)
-            .gives(&SESSION).body_limit(|_| FORM_BYTES_LIMIT),
+            .takes_form(&LOGIN).gives(&SESSION).body_limit(|_| FORM_BYTES_LIMIT),
         Route::delete("/api/login", Nothing, "Logs out; the node keeps no session", logout)
             .body_limit(|_| FORM_BYTES_LIMIT),
     ]
 }
 
-async fn description(_: Call) -> Answer {
+async fn description(call: Call) -> Answer {
     static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    let describe = || openapi::describe(super::all()).to_string();
+    let prefix = call.broker.config().path_prefix.clone();
+    let describe = move || openapi::describe(super::all(), &prefix).to_string();
     let text = match TEXT.get() {
         Some(text) => text,
         None => blocking(move || TEXT.get_or_init(describe)).await?,

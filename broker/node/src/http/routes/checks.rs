@@ -8,7 +8,7 @@ use warren_broker_core::topology::Queue;
 use super::cluster::members;
 use super::health::{checks, failed, named_queues, ok};
 use crate::http::answer::{Answer, blocking};
-use crate::http::call::{Call, pattern};
+use crate::http::call::{Call, retain_matching};
 use crate::http::error::Error;
 use crate::http::route::Needs::{Management, Nothing};
 use crate::http::route::Route;
@@ -114,13 +114,15 @@ async fn leaderless(call: Call) -> Answer {
     // As in RabbitMQ, a vhost that there is not has no such queue.
     let vhosts = call.vhosts().unwrap_or_default();
     let expression = Some(call.text("pattern")?).filter(|it| !it.is_empty());
-    let pattern = pattern("pattern", "", expression.unwrap_or(".*"))?;
+    let expression = expression.unwrap_or(".*").to_owned();
     let queues: Vec<Value> = blocking(move || {
-        let is_meant =
-            |queue: &&Arc<Queue>| shards.contains(&queue.row.shard) && pattern.matches(&queue.name);
-        named_queues(vhosts.iter().flat_map(|it| it.queues()).filter(is_meant))
+        let all = vhosts.iter().flat_map(|it| it.queues());
+        let mut queues: Vec<&Arc<Queue>> =
+            all.filter(|it| shards.contains(&it.row.shard)).collect();
+        let filtered = retain_matching("pattern", ("", &expression), &mut queues, |it| &it.name);
+        filtered.map(|()| named_queues(queues.into_iter()))
     })
-    .await?;
+    .await??;
     if queues.is_empty() {
         return ok();
     }

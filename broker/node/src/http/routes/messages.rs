@@ -295,7 +295,7 @@ async fn settle(getter: Getter, mode: AckMode, call: &Call) -> Result<(), Error>
     if mode != AckMode::Requeue && messages > 0 {
         let (queue, who) = (String::from_utf8_lossy(call.bytes("queue")), &call.caller);
         let vhost = call.text("vhost")?;
-        tracing::info!(%queue, vhost, messages, ?mode, %who, "messages got");
+        tracing::info!(?queue, vhost, messages, ?mode, %who, "messages got");
         let event = Event::new("message", "get").vhost(vhost).name(queue);
         let event = event
             .with("messages", messages)
@@ -383,6 +383,10 @@ impl From<messages::Error> for Error {
             | Blocked(_)
             | Busy
             | TimedOut => Self::unavailable(error.to_string()),
+            Refused {
+                code: ReplyCode::NotAllowed,
+                text,
+            } => Self::new(StatusCode::UNAUTHORIZED, "not_authorised", text),
             Refused { code, text } => Self::bad_request(format!("{} {text}", code.code())),
             Rejected | Unroutable => {
                 Self::bad_request("Unable to publish message. Check queue limits.")

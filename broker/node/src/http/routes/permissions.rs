@@ -199,7 +199,7 @@ async fn put(call: Call) -> Answer {
     };
     let existed = call.topology().permission(user, vhost).is_some();
     let change = |topology: &Topology| users::set_permission(topology, user, vhost, &row);
-    call.change(change).await?;
+    call.change_patterns(change).await?;
     answer::stored(existed)
 }
 
@@ -226,7 +226,7 @@ async fn put_topic(call: Call) -> Answer {
     let existed = named_topics(&call).is_ok();
     let row = TopicPermissionRow { write, read };
     let change = |topology: &Topology| users::set_topic_permission(topology, key, &row);
-    call.change(change).await?;
+    call.change_patterns(change).await?;
     answer::stored(existed)
 }
 

@@ -109,7 +109,7 @@ async fn put(call: Call, kind: PolicyKind) -> Answer {
     };
     let shard = changes::queue_shard(random(), &*call.broker);
     let change = |topology: &Topology| policies::set(topology, key, &row, shard);
-    call.change(change).await?;
+    call.change_patterns(change).await?;
     answer::stored(vhost.policies().get(kind, key.name).is_some())
 }
 

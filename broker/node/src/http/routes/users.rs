@@ -11,11 +11,13 @@ use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::operations::users::{self, Secret};
 use warren_broker_core::topology::{Topology, User};
 
+use crate::audit::{self, Event};
 use crate::broker::random_salt;
 use crate::http::answer::{self, Answer};
 use crate::http::call::Call;
 use crate::http::error::Error;
 use crate::http::fields::Fields;
+use crate::http::guard;
 use crate::http::list::{Row, list};
 use crate::http::route::Needs::Administrator;
 use crate::http::route::Schema::{Any, List, Map, Object, Optional, Text};
@@ -83,13 +85,20 @@ impl Row for UserRow {
     }
 }
 
+/// Reading users is audited because the response contains password hashes.
+fn read_event() -> Event {
+    Event::new("user", "read")
+}
+
 async fn all(call: Call) -> Answer {
+    audit::describe(read_event());
     let topology = call.topology();
     let rows = move || topology.users().cloned().map(UserRow).collect();
     list(&call, rows).await
 }
 
 async fn without_permissions(call: Call) -> Answer {
+    audit::describe(read_event());
     let topology = call.topology();
     let rows = move || {
         let grants = topology.all_grants();
@@ -102,7 +111,9 @@ async fn without_permissions(call: Call) -> Answer {
 }
 
 async fn one(call: Call) -> Answer {
-    answer::object(&call, &UserRow(call.user()?))
+    let user = call.user()?;
+    audit::describe(read_event().name(&user.name));
+    answer::object(&call, &UserRow(user))
 }
 
 async fn put(call: Call) -> Answer {
@@ -110,6 +121,8 @@ async fn put(call: Call) -> Answer {
     let tags = fields.tags("tags")?;
     let tags = tags.ok_or_else(|| Error::bad_request("tags_not_present"))?;
     let secret = secret(&call, &fields).await?;
+    // The caller may have lost its rights while the password waited to be hashed.
+    guard::confirm(&call).await?;
     let existed = call.user().is_ok();
     let change = |topology: &Topology| users::put(topology, name, &secret, &tags);
     call.change(change).await?;

@@ -1,6 +1,9 @@
 //! Policies of older versions: what they come to for the queues of the file.
 
+use warren_cluster_core::rows::Write;
+
 use super::*;
+use crate::definitions::{PolicyKey, PolicyKind, PolicyRow};
 
 /// A RabbitMQ 3 gave the classic queue no time to live, as `ha-all` held for it.
 #[test]
@@ -64,4 +67,82 @@ fn an_operators_policy_that_only_mirrored_queues_keeps_its_place() {
         world.topology.options(queue).message_ttl
     };
     assert_eq!((lives(b"c"), lives(b"q")), (None, Some(1000)));
+}
+
+/// A pattern that matches every name and costs about 270 KiB per look-ahead.
+fn costly(look_aheads: usize) -> String {
+    "(?!.{2000}a)".repeat(look_aheads)
+}
+
+#[test]
+fn policies_beyond_the_budget_of_their_vhost_are_not_imported() {
+    let policies = Vec::from_iter((0..25).map(|number| {
+        serde_json::json!({
+            "name": format!("p{number}"), "vhost": "/", "pattern": costly(7),
+            "definition": { "message-ttl": 1 },
+        })
+    }));
+    let file = serde_json::json!({ "vhosts": [{ "name": "/" }], "policies": policies });
+    let mut world = World::new();
+    for _ in 0..2 {
+        world.import(&read(&file.to_string()), &OPTIONS);
+        let vhost = world.topology.vhost("/").expect("was created");
+        assert_eq!(vhost.policies().iter().count(), 17);
+    }
+}
+
+#[test]
+fn stored_policies_above_the_budget_stay_in_effect_or_are_reported() {
+    let mut world = World::with(r#"{"vhosts":[{"name":"/"}],"queues":[{"name":"q","vhost":"/"}]}"#);
+    let mut store = |name: &str, look_aheads, priority| {
+        let row = PolicyKey {
+            vhost: "/",
+            kind: PolicyKind::User,
+            name,
+        }
+        .encode();
+        let policy = PolicyRow {
+            pattern: costly(look_aheads),
+            priority,
+            ..PolicyRow::default()
+        };
+        let writes = vec![Write::Put {
+            row,
+            value: policy.encode(),
+        }];
+        world.commit(
+            Store::Replicated,
+            &Transaction {
+                preconditions: Vec::new(),
+                writes,
+            },
+        );
+        let vhost = world.topology.vhost("/").expect("exists");
+        let [applied, _] = vhost.policy_names(vhost.queue(b"q").expect("exists"));
+        assert_eq!(applied, Some("large"));
+        world.topology.disabled_patterns()
+    };
+    assert!(store("large", 20, 1).is_empty());
+    assert_eq!(store("huge", 1100, 2), ["policy 'huge' in vhost '/'"]);
+    assert!(store("huge", 1, 0).is_empty());
+    for number in 0..6 {
+        assert!(store(&format!("p{number}"), 55 - number, 0).is_empty());
+    }
+    assert_eq!(store("last", 49, 0), ["policy 'p0' in vhost '/'"]);
+    assert!(store("last", 1, 0).is_empty());
+}
+
+#[test]
+fn unicode_classes_are_imported_only_after_the_upgrade() {
+    let file = r#"{"vhosts":[{"name":"/"}],"users":[{"name":"u","password_hash":"","tags":""}],
+        "permissions":[{"user":"u","vhost":"/","configure":"","write":"","read":"\\pL"}],
+        "policies":[{"name":"p","vhost":"/","pattern":"\\pL","definition":{"message-ttl":1}}]}"#;
+    let mut world = World::new();
+    for (version, expected) in [(2, 0), (3, 1)] {
+        world.topology.set_cluster_version(version);
+        world.import(&read(file), &OPTIONS);
+        let vhost = world.topology.vhost("/").expect("was created");
+        assert_eq!(vhost.policies().iter().count(), expected);
+        assert_eq!(world.topology.all_grants().count(), expected);
+    }
 }

@@ -1,0 +1,81 @@
+//! The limits of patterns.
+
+use super::*;
+
+fn look_aheads(count: usize) -> String {
+    String::from_iter((0..count).map(|it| format!("(?!.{{{},}}a)", 2000 + it)))
+}
+
+#[test]
+fn ordinary_patterns_are_within_the_limits() {
+    let names = Vec::from_iter((0..300).map(|it| format!(r"service-{it}\.in"))).join("|");
+    for source in [
+        r"^(?!amq\.).*",
+        r"^((?!retry-\d+|dead).)*$",
+        r"(?i)^(?!amq\.)[\w.-]{1,255}$",
+        r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$",
+        r"^(<(?:[^<>]|\g<1>)*>)$",
+        r"(?i)^\p{Greek}+-\w+$",
+        r"(?u:\w)(?-u:\w)",
+        &format!("^({names})$"),
+        &format!("^(?!({names})$)"),
+    ] {
+        assert_eq!(
+            Pattern::of_policy(source).check(UNICODE_SINCE),
+            Ok(()),
+            "{source}"
+        );
+    }
+}
+
+#[test]
+fn costly_patterns_are_refused_and_never_compiled() {
+    let references = (1..9).map(|group| format!("({})", format!(r"\{group}").repeat(20)));
+    for source in [
+        look_aheads(1100),
+        "(?:(?=(?:(?=(?:(?=.).)*+).)*+).)*+c".to_owned(),
+        "(?:(?:(?=a)b?){60000}){60000}".to_owned(),
+        r"((?=a)b?)(\g<1>{999})(\g<2>{999})\g<3>{999}".to_owned(),
+        format!("(){}", String::from_iter(references)),
+        format!("(?!b){}", "(a?)".repeat(1000)),
+        format!("(?i){}", r"\p{Any}".repeat(1000)),
+        format!("(?i){}", "[!-\u{10ffff}]".repeat(1000)),
+        format!(r"(?iu){}\w\W{}", "[a".repeat(100), "]".repeat(100)),
+        r"\pL".repeat(5000),
+    ] {
+        let pattern = Pattern::new(&source);
+        assert!(pattern.is_disabled(), "{source}");
+        assert_eq!(pattern.check(UNICODE_SINCE), Err(PatternError::TooComplex));
+        assert!(pattern.compiled().is_none());
+    }
+}
+
+#[test]
+fn stored_pattern_above_the_limit_for_new_patterns_still_matches() {
+    let pattern = Pattern::new(&look_aheads(10));
+    assert_eq!(pattern.check_limits(), Err(PatternError::TooComplex));
+    assert!(pattern.matches(b"orders"));
+}
+
+#[test]
+fn unicode_tables_are_refused_until_all_nodes_have_them() {
+    for source in [
+        r"\p{Greek}",
+        r"(?!a)[\PN]",
+        "(?i)[Λ]",
+        "(?iu)Λ",
+        r"(?u:\pL)",
+    ] {
+        let pattern = Pattern::new(source);
+        assert_eq!(
+            pattern.check(2),
+            Err(PatternError::NeedsUpgrade),
+            "{source}"
+        );
+        assert_eq!(pattern.check(3), Ok(()), "{source}");
+        assert!(pattern.matches("λ".as_bytes()), "{source}");
+    }
+    for source in ["(?i)bär", r"[äö]\w", r"[ä]\\p"] {
+        assert_eq!(Pattern::new(source).check(2), Ok(()), "{source}");
+    }
+}
