@@ -111,11 +111,15 @@ pub fn ttl(properties: Properties<'_>) -> Option<u64> {
     str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Whether there is an `x-delay` that says nothing.
+/// Whether `x-delay` asks for a delay that cannot be read. False, void and an empty string are how
+/// dynamically typed clients say that there is no delay.
 #[must_use]
 pub fn has_bad_delay(headers: Table<'_>) -> bool {
-    let is_there = matches!(headers.get(DELAY.as_bytes()), Ok(Some(_)));
-    is_there && delay(headers).is_none()
+    match headers.get(DELAY.as_bytes()) {
+        Ok(None | Some(Value::Bool(false) | Value::Void)) | Err(_) => false,
+        Ok(Some(Value::LongStr(text))) if text.as_bytes().is_empty() => false,
+        Ok(Some(_)) => delay(headers).is_none(),
+    }
 }
 
 /// The header `x-delay`: milliseconds that a message is to wait at a delayed exchange. 0 or less

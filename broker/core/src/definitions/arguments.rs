@@ -9,7 +9,8 @@ use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::{
-    ExchangeKind, OPTIONS_SINCE, OwnQueue, QueueKind, deduplication, delayed_type, exchange,
+    ExchangeKind, MIGRATION_SINCE, OPTIONS_SINCE, OwnQueue, QueueKind, deduplication, delayed_type,
+    exchange,
 };
 use crate::definitions::DeclareQueue;
 use crate::exception::{Exception, resource};
@@ -24,6 +25,10 @@ const STREAM_SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
 const NAME_PREFIX_BYTES_MAX: usize = 64;
 
 const QUEUE_TYPE: &str = "x-queue-type";
+/// RabbitMQ exports this for the default type, and tools pass it back.
+const UNDEFINED_TYPE: &str = "undefined";
+pub(super) const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
+const DELIVERY_LIMIT: &str = "x-delivery-limit";
 const NAME_PREFIX: &str = "x-name-prefix";
 const ALTERNATE_EXCHANGE: &str = "alternate-exchange";
 
@@ -40,6 +45,9 @@ pub(super) struct Rule {
     is_supported: bool,
     /// The version of the cluster from which it is.
     since: u32,
+    /// Other queue types ignore the argument instead of refusing it, as some RabbitMQ version from
+    /// 3.8 to 4.2 does. This is never set for a limit or a guarantee.
+    is_tolerated: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -74,27 +82,27 @@ pub(super) const RULES: &[Rule] = &[
     Rule::obeyed("x-dead-letter-strategy", QUORUM, dead_letter_strategy),
     Rule::obeyed("x-max-length", BOTH, not_negative),
     Rule::obeyed("x-max-length-bytes", BOTH, not_negative),
-    Rule::accepted("x-max-in-memory-length", QUORUM, not_negative),
-    Rule::accepted("x-max-in-memory-bytes", QUORUM, not_negative),
+    Rule::accepted("x-max-in-memory-length", QUORUM, not_negative).tolerated(),
+    Rule::accepted("x-max-in-memory-bytes", QUORUM, not_negative).tolerated(),
     Rule::obeyed("x-max-priority", CLASSIC, max_priority),
     Rule::obeyed("x-overflow", BOTH, overflow),
     Rule::accepted("x-queue-mode", CLASSIC, anything),
     Rule::accepted("x-queue-version", CLASSIC, queue_version),
     Rule::obeyed("x-single-active-consumer", BOTH, boolean),
     Rule::accepted(QUEUE_TYPE, BOTH, queue_type),
-    Rule::accepted("x-quorum-initial-group-size", QUORUM, positive),
+    Rule::accepted("x-quorum-initial-group-size", QUORUM, positive).tolerated(),
     Rule::refused("x-max-age", STREAM, max_age),
     Rule::refused("x-stream-max-segment-size-bytes", STREAM, segment_size),
-    Rule::refused("x-stream-filter-size-bytes", STREAM, filter_size),
+    Rule::refused("x-stream-filter-size-bytes", STREAM, filter_size).tolerated(),
     Rule::refused("x-initial-cluster-size", STREAM, positive),
     Rule::accepted("x-queue-leader-locator", BOTH, leader_locator),
-    Rule::obeyed("x-delivery-limit", QUORUM, integer),
-    Rule::obeyed("x-consumer-timeout", QUORUM, not_negative),
-    Rule::accepted("x-consumer-disconnected-timeout", QUORUM, not_negative),
-    Rule::obeyed("x-delayed-retry-type", QUORUM, retry_type),
-    Rule::obeyed("x-delayed-retry-min", QUORUM, not_negative),
-    Rule::obeyed("x-delayed-retry-max", QUORUM, not_negative),
-    Rule::refused("x-member-placement-tag", QUORUM, not_empty),
+    Rule::obeyed(DELIVERY_LIMIT, QUORUM, integer_or_digits),
+    Rule::obeyed(CONSUMER_TIMEOUT, BOTH, consumer_timeout),
+    Rule::accepted("x-consumer-disconnected-timeout", QUORUM, not_negative).tolerated(),
+    Rule::obeyed("x-delayed-retry-type", QUORUM, retry_type).tolerated(),
+    Rule::obeyed("x-delayed-retry-min", QUORUM, not_negative).tolerated(),
+    Rule::obeyed("x-delayed-retry-max", QUORUM, not_negative).tolerated(),
+    Rule::refused("x-member-placement-tag", QUORUM, not_empty).tolerated(),
     // Those of a well-known plugin.
     Rule::obeyed("x-message-deduplication", BOTH, boolean),
     Rule::obeyed("x-deduplication-header", BOTH, not_empty),
@@ -151,6 +159,14 @@ impl Rule {
             check,
             is_supported: true,
             since: 0,
+            is_tolerated: false,
+        }
+    }
+
+    const fn tolerated(self) -> Self {
+        Self {
+            is_tolerated: true,
+            ..self
         }
     }
 
@@ -193,7 +209,8 @@ pub fn check_queue(
     given()
         .filter(|(rule, _)| rule.is_known_to(kind))
         .try_for_each(check)?;
-    if let Some((rule, _)) = given().find(|(rule, _)| !rule.is_known_to(kind)) {
+    if let Some((rule, _)) = given().find(|(rule, _)| !rule.is_known_to(kind) && !rule.is_tolerated)
+    {
         return Err(Exception::precondition(format!(
             "invalid arg '{}' for {name} of queue type rabbit_{}_queue",
             rule.key,
@@ -203,6 +220,7 @@ pub fn check_queue(
     if kind == QueueKind::Quorum {
         check_quorum_properties(&name, wanted)?;
     }
+    let given = || given().filter(|(rule, _)| rule.is_known_to(kind));
     let lacking = given().filter(|(rule, _)| !rule.is_supported);
     let named = lacking.map(|(rule, _)| format!("'{}'", rule.key));
     check_lacking(&named.collect::<Vec<_>>())?;
@@ -212,6 +230,17 @@ pub fn check_queue(
     let mut obeyed = given().filter(|(_, value)| !is_default(value));
     if let Some((rule, _)) = obeyed.find(|(rule, _)| rule.since > cluster_version) {
         check_since(rule.key, rule.since, cluster_version)?;
+    }
+    for key in [DELIVERY_LIMIT, CONSUMER_TIMEOUT] {
+        // An older node would apply the default instead of a number that is given as a string.
+        if wanted
+            .arguments
+            .get(key)
+            .and_then(FieldValue::as_str)
+            .is_some()
+        {
+            check_since(key, MIGRATION_SINCE, cluster_version)?;
+        }
     }
     Ok(kind)
 }
@@ -249,6 +278,7 @@ pub fn queue_kind(default: QueueKind, wanted: &DeclareQueue) -> Result<QueueKind
         .arguments
         .get(QUEUE_TYPE)
         .and_then(FieldValue::as_str)
+        .filter(|kind| *kind != UNDEFINED_TYPE)
     {
         Some("quorum") => Ok(QueueKind::Quorum),
         Some("stream") => Err(Exception::new(
@@ -354,8 +384,12 @@ pub fn check_exchange(
         }
     }
     let longest = OwnQueue::EXCHANGE_BYTES_MAX;
-    if (deduplicates || kind.own_queue().is_some()) && name.len() > longest {
-        let text = format!("the name of such an exchange has at most {longest} bytes");
+    let has_queue = deduplicates || kind.own_queue().is_some();
+    if has_queue && name.len() > longest && cluster_version < MIGRATION_SINCE {
+        let text = format!(
+            "the name of such an exchange has at most {longest} bytes until all nodes of the \
+             cluster have been upgraded"
+        );
         return Err(Exception::precondition(text));
     }
     match arguments.get(ALTERNATE_EXCHANGE) {
@@ -490,8 +524,22 @@ fn one_of(value: &FieldValue, known: &[&str], reason: &str) -> Checked {
     found.then_some(()).ok_or_else(|| reason.to_owned())
 }
 
-fn integer(value: &FieldValue, _: &FieldTable) -> Checked {
-    number(value).map(|_| ())
+/// An integer, or a string that contains one. RabbitMQ 4.2 does not check the type of the delivery
+/// limit and the consumer timeout, and some frameworks send every argument as a string.
+#[must_use]
+pub fn lenient_integer(value: &FieldValue) -> Option<i64> {
+    value.as_i64().or_else(|| value.as_str()?.parse().ok())
+}
+
+fn integer_or_digits(value: &FieldValue, _: &FieldTable) -> Checked {
+    lenient_integer(value)
+        .map(drop)
+        .ok_or_else(|| not_an_integer(value.type_name()))
+}
+
+fn consumer_timeout(value: &FieldValue, arguments: &FieldTable) -> Checked {
+    let number = lenient_integer(value).map(FieldValue::from);
+    not_negative(number.as_ref().unwrap_or(value), arguments)
 }
 
 fn boolean(value: &FieldValue, _: &FieldTable) -> Checked {
@@ -585,7 +633,7 @@ fn anything(_: &FieldValue, _: &FieldTable) -> Checked {
 fn queue_version(value: &FieldValue, arguments: &FieldTable) -> Checked {
     not_negative(value, arguments)?;
     match number(value)? {
-        2 => Ok(()),
+        1 | 2 => Ok(()),
         found => Err(format!("\"unsupported queue version '{found}'\"")),
     }
 }
@@ -595,6 +643,7 @@ fn queue_type(value: &FieldValue, arguments: &FieldTable) -> Checked {
     let found = value.as_long_str().unwrap_or_default();
     match found {
         b"classic" | b"quorum" | b"stream" => Ok(()),
+        _ if found == UNDEFINED_TYPE.as_bytes() => Ok(()),
         _ => {
             let found = String::from_utf8_lossy(found);
             Err(format!("\"unsupported queue type '{found}'\""))
@@ -602,15 +651,20 @@ fn queue_type(value: &FieldValue, arguments: &FieldTable) -> Checked {
     }
 }
 
+pub(super) const LOCATORS: [&str; 5] = [
+    "client-local",
+    "balanced",
+    "random",
+    "least-leaders",
+    "min-masters",
+];
+
 fn leader_locator(value: &FieldValue, _: &FieldTable) -> Checked {
-    const KNOWN: [&str; 5] = [
-        "client-local",
-        "balanced",
-        "random",
-        "least-leaders",
-        "min-masters",
-    ];
-    one_of(value, &KNOWN, "invalid_queue_locator_arg")
+    one_of(value, &LOCATORS, "invalid_queue_locator_arg")
+}
+
+pub(super) fn is_max_age(value: &FieldValue) -> bool {
+    max_age(value, &FieldTable::new()).is_ok()
 }
 
 fn retry_type(value: &FieldValue, _: &FieldTable) -> Checked {

@@ -5,7 +5,7 @@ use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Version, Writ
 
 use warren_protocol::FieldTable;
 
-use super::{ExchangeKey, ExchangeRow, QueueKey, QueueKind, QueueRow, Store, VhostKey};
+use super::{ExchangeKey, ExchangeRow, OwnQueue, QueueKey, QueueKind, QueueRow, Store, VhostKey};
 
 /// An end of a binding.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,7 +92,8 @@ pub fn create_exchange(
     let key = ExchangeKey { vhost, name }.encode();
     let mut transaction = create(vhost, Store::Replicated, key, row.encode());
     if let Some((own, shard)) = row.own_queue().zip(own_queue) {
-        let queue = create_own_queue(vhost, &own.name(name), shard);
+        let row = own_queue_row(shard, OwnQueue::arguments(name));
+        let queue = create_queue(vhost, &own.name(name), Store::Replicated, &row);
         transaction
             .preconditions
             .push(queue.preconditions[0].clone());
@@ -104,7 +105,12 @@ pub fn create_exchange(
 /// The row of a queue of the server's own.
 #[must_use]
 pub fn create_own_queue(vhost: &str, name: &[u8], shard: ShardId) -> Transaction {
-    let queue = QueueRow {
+    let row = own_queue_row(shard, FieldTable::new());
+    create_queue(vhost, name, Store::Replicated, &row)
+}
+
+fn own_queue_row(shard: ShardId, arguments: FieldTable) -> QueueRow {
+    QueueRow {
         kind: QueueKind::Classic,
         durable: true,
         auto_delete: false,
@@ -112,9 +118,8 @@ pub fn create_own_queue(vhost: &str, name: &[u8], shard: ShardId) -> Transaction
         home: None,
         shard,
         created: None,
-        arguments: FieldTable::new(),
-    };
-    create_queue(vhost, name, Store::Replicated, &queue)
+        arguments,
+    }
 }
 
 /// The row of an exchange is written again, if it is still the one of this version: who wants to

@@ -6,7 +6,7 @@
 use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};
 
-use super::arguments::{RULES, erlang_value, queue_kind};
+use super::arguments::{CONSUMER_TIMEOUT, RULES, erlang_value, queue_kind};
 use super::{ExchangeRow, QueueKind, QueueRow};
 use crate::definitions::{DeclareExchange, DeclareQueue};
 use crate::exception::{Exception, resource};
@@ -49,6 +49,8 @@ pub fn check_queue(
         if rule.key == QUEUE_TYPE {
             let wanted = queue_kind(default, wanted)?;
             field(&name, rule.key, present.kind.name(), wanted.name())?;
+        } else if rule.key == CONSUMER_TIMEOUT {
+            // RabbitMQ 4.2 does not compare it, so producers often omit it.
         } else if rule.is_known_to(present.kind) {
             argument(&name, rule.key, &present.arguments, &wanted.arguments)?;
         }

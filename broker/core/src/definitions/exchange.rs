@@ -3,12 +3,18 @@
 //! as a table to the end. Earlier builds let a transient exchange live with the node at which it
 //! was declared: such an incarnation is read and means nothing.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
 use warren_cluster_core::rows::RowKey;
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::codec::{Reader, RowError, Writer};
 use super::{Deduplication, kind};
+
+/// The queue argument with an exchange name that does not fit into the name of its queue.
+const LONG_NAME: &str = "x-exchange";
 
 const VERSION: u8 = 1;
 const DURABLE: u8 = 1;
@@ -53,29 +59,57 @@ pub enum OwnQueue {
 }
 
 impl OwnQueue {
-    /// The longest name that an exchange with such a queue can have: the queue's is made of it.
-    pub const EXCHANGE_BYTES_MAX: usize = u8::MAX as usize - Self::Deduplicates.prefix().len();
+    /// The longest exchange name that fits into the name of its queue.
+    pub const EXCHANGE_BYTES_MAX: usize = u8::MAX as usize - Self::Deduplicates.prefix().len() - 1;
 
     const ALL: [Self; 3] = [Self::Delays, Self::Deduplicates, Self::Remembers];
 
     const fn prefix(self) -> &'static [u8] {
         match self {
-            Self::Delays => b"amq.delayed.",
-            Self::Deduplicates => b"amq.deduplicated.",
-            Self::Remembers => b"amq.history.",
+            Self::Delays => b"amq.delayed",
+            Self::Deduplicates => b"amq.deduplicated",
+            Self::Remembers => b"amq.history",
         }
     }
 
     /// The name of the queue that this exchange has.
     #[must_use]
     pub fn name(self, exchange: &[u8]) -> Vec<u8> {
-        [self.prefix(), exchange].concat()
+        if exchange.len() <= Self::EXCHANGE_BYTES_MAX {
+            return [self.prefix(), b".", exchange].concat();
+        }
+        // The different separator prevents a collision with an exchange that is named like a hash.
+        let hash = URL_SAFE_NO_PAD.encode(Sha256::digest(exchange));
+        [self.prefix(), b":", hash.as_bytes()].concat()
+    }
+
+    /// The arguments of this exchange's queue.
+    pub(super) fn arguments(exchange: &[u8]) -> FieldTable {
+        if exchange.len() <= Self::EXCHANGE_BYTES_MAX {
+            return FieldTable::new();
+        }
+        FieldTable::new().with(LONG_NAME, FieldValue::LongStr(exchange.to_vec()))
+    }
+
+    /// Whether a queue name has the form of an internal queue, including [`HOLDING_QUEUE`].
+    #[must_use]
+    pub fn is_internal_name(queue: &[u8]) -> bool {
+        let has_prefix =
+            |own: Self| matches!(queue.strip_prefix(own.prefix()), Some([b'.' | b':', ..]));
+        queue == HOLDING_QUEUE || Self::ALL.into_iter().any(has_prefix)
     }
 
     /// The exchange that would have a queue of that name.
     #[must_use]
-    pub fn exchange_of(queue: &[u8]) -> Option<(Self, &[u8])> {
-        let is_it = |own: Self| Some((own, queue.strip_prefix(own.prefix())?));
+    pub fn exchange_of<'a>(queue: &'a [u8], arguments: &'a FieldTable) -> Option<(Self, &'a [u8])> {
+        let is_it = |own: Self| match queue.strip_prefix(own.prefix())? {
+            [b'.', exchange @ ..] => Some((own, exchange)),
+            [b':', ..] => {
+                let exchange = arguments.get(LONG_NAME)?.as_long_str()?;
+                (own.name(exchange) == queue).then_some((own, exchange))
+            }
+            _ => None,
+        };
         Self::ALL.into_iter().find_map(is_it)
     }
 }

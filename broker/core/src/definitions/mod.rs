@@ -52,8 +52,8 @@ pub use permission::{PermissionKey, PermissionRow, TopicPermissionKey, TopicPerm
 pub use policy::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
 pub use queue::{Owner, QueueKey, QueueKind, QueueRow};
 pub use queue_options::{
-    DeadLetterTarget, Deduplication, DelayedRetry, LOSSLESS_SINCE, OPTIONS_SINCE, Overflow,
-    QueueOptions,
+    DeadLetterTarget, Deduplication, DelayedRetry, LOSSLESS_SINCE, MIGRATION_SINCE, OPTIONS_SINCE,
+    Overflow, QueueOptions,
 };
 pub use tombstone::Tombstone;
 pub use user::{ARGON_SINCE, HashingAlgorithm, UserKey, UserLimits, UserRow};

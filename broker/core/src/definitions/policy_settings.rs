@@ -1,12 +1,12 @@
 //! What policies can set: the keys, what values they take, and RabbitMQ's texts when they do not.
 //!
-//! Invariant: a key that would do nothing is refused when it is set. What an argument of a queue
-//! does and its key in a policy do are one thing ([`crate::topology`] puts them together).
+//! Invariant: a key is refused if ignoring it would change what happens to messages. A policy key
+//! has the same effect as the queue argument of that name ([`crate::topology`] combines them).
 
 use warren_protocol::table::{FieldTable, FieldValue};
 
-use super::arguments::{CACHE_SIZE_MAX, EXPIRY_MS_MAX, erlang_value};
-use super::{ApplyTo, PolicyKind, PolicyRow, QueueKind};
+use super::arguments::{CACHE_SIZE_MAX, EXPIRY_MS_MAX, LOCATORS, erlang_value, is_max_age};
+use super::{ApplyTo, MIGRATION_SINCE, PolicyKind, PolicyRow, QueueKind};
 
 /// One key.
 struct Setting {
@@ -17,6 +17,8 @@ struct Setting {
     /// What a value is not that it does not take.
     kind: &'static str,
     support: Support,
+    /// The cluster version from which the key can be set.
+    since: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,6 +35,16 @@ pub const SLOW_PUBLISH: &str = "slow-publish";
 
 /// The setting that makes queues hold messages until a time in a header.
 pub const HOLD_UNTIL: &str = "hold-until-header";
+
+/// The setting that makes `basic.nack` count towards the delivery limit.
+pub const COUNTS_NACK: &str = "delivery-limit-counts-nack";
+
+/// A policy with one of these keys applies only to streams.
+const STREAM_KEYS: [&str; 3] = [
+    "max-age",
+    "stream-max-segment-size-bytes",
+    "initial-cluster-size",
+];
 
 const SETTINGS: &[Setting] = &[
     Setting::user("alternate-exchange", text, "alternate exchange name"),
@@ -141,10 +153,31 @@ const SETTINGS: &[Setting] = &[
         support: Support::Accepted,
         ..Setting::both("target-group-size", not_negative, "target group size")
     },
-    Setting::lacking("max-age"),
-    Setting::lacking("stream-max-segment-size-bytes"),
-    Setting::lacking("stream-filter-size-bytes"),
-    Setting::lacking("initial-cluster-size"),
+    Setting {
+        since: MIGRATION_SINCE,
+        ..Setting::both(COUNTS_NACK, |it| it.as_bool().is_some(), "boolean")
+    },
+    Setting::user("max-age", is_max_age, "max age").without_effect(),
+    Setting::user(
+        "stream-max-segment-size-bytes",
+        not_negative,
+        "segment size",
+    )
+    .without_effect(),
+    Setting::user(
+        "stream-filter-size-bytes",
+        |it| within(it, 16, 255),
+        "filter size",
+    )
+    .without_effect(),
+    Setting::user("initial-cluster-size", not_negative, "cluster size").without_effect(),
+    Setting::both("queue-master-locator", master_locator, "master locator").without_effect(),
+    Setting::both("ha-mode", ha_mode, "ha-mode value").without_effect(),
+    Setting::both("ha-params", ha_params, "ha-params value").without_effect(),
+    Setting::both("ha-sync-mode", ha_sync_mode, "ha-sync-mode value").without_effect(),
+    Setting::user("ha-sync-batch-size", positive, "batch size").without_effect(),
+    Setting::user("ha-promote-on-shutdown", ha_promotion, "promotion rule").without_effect(),
+    Setting::user("ha-promote-on-failure", ha_promotion, "promotion rule").without_effect(),
     Setting::lacking("federation-upstream"),
     Setting::lacking("federation-upstream-set"),
     Setting::lacking("member-placement-tag"),
@@ -158,6 +191,7 @@ impl Setting {
             takes,
             kind,
             support: Support::Obeyed,
+            since: 0,
         }
     }
 
@@ -165,6 +199,16 @@ impl Setting {
         Self {
             operator: false,
             ..Self::both(key, takes, kind)
+        }
+    }
+
+    /// A key for mirrored queues or streams. An older node would apply the rest of such a policy to
+    /// the wrong queue types.
+    const fn without_effect(self) -> Self {
+        Self {
+            support: Support::Accepted,
+            since: MIGRATION_SINCE,
+            ..self
         }
     }
 
@@ -183,6 +227,26 @@ pub enum SettingError {
     Invalid(String),
     /// Warren does not have this yet.
     Lacking(String),
+}
+
+/// Checks a policy's settings, and that every node of the cluster understands them.
+///
+/// # Errors
+/// As of [`check`].
+pub fn check_policy(
+    policy: &PolicyRow,
+    of: PolicyKind,
+    cluster_version: u32,
+) -> Result<(), SettingError> {
+    check(&policy.definition, of)?;
+    let mut too_new = SETTINGS.iter().filter(|it| it.since > cluster_version);
+    match too_new.find(|it| policy.definition.get(it.key).is_some()) {
+        Some(Setting { key, .. }) => Err(SettingError::Lacking(format!(
+            "policy setting '{key}' is not supported until all nodes of the cluster have been \
+             upgraded"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Checks what a policy sets.
@@ -244,7 +308,14 @@ pub fn suits(definition: &FieldTable, kind: QueueKind) -> bool {
         ],
         QueueKind::Quorum => &["queue-mode"],
     };
-    foreign.iter().all(|key| definition.get(key).is_none())
+    definition.iter().all(|(key, _)| {
+        let key = key.as_bytes();
+        let is_foreign = foreign
+            .iter()
+            .chain(&STREAM_KEYS)
+            .any(|it| it.as_bytes() == key);
+        !is_foreign && (kind == QueueKind::Classic || !is_of_mirroring(key))
+    })
 }
 
 /// Whether RabbitMQ once had the key, and files still do: it replicated queues.
@@ -296,6 +367,30 @@ fn not_empty(value: &FieldValue) -> bool {
 
 fn one_of(value: &FieldValue, known: &[&str]) -> bool {
     value.as_str().is_some_and(|value| known.contains(&value))
+}
+
+fn ha_mode(value: &FieldValue) -> bool {
+    one_of(value, &["all", "exactly", "nodes"])
+}
+
+fn ha_params(value: &FieldValue) -> bool {
+    positive(value) || value.as_array().is_some_and(|nodes| nodes.iter().all(text))
+}
+
+fn ha_sync_mode(value: &FieldValue) -> bool {
+    one_of(value, &["automatic", "manual"])
+}
+
+fn ha_promotion(value: &FieldValue) -> bool {
+    one_of(value, &["always", "when-synced"])
+}
+
+fn master_locator(value: &FieldValue) -> bool {
+    one_of(value, &LOCATORS)
+}
+
+fn positive(value: &FieldValue) -> bool {
+    within(value, 1, i64::MAX)
 }
 
 fn overflow(value: &FieldValue) -> bool {
@@ -363,6 +458,18 @@ deduplication-header=: <<"">> is not a valid header name
 cache-size=0: 0 is not a valid cache size
 cache-ttl=-1: -1 is not a valid cache TTL
 target-group-size=-1: -1 is not a valid target group size
+delivery-limit-counts-nack=1: 1 is not a valid boolean
+max-age=-1: -1 is not a valid max age
+stream-max-segment-size-bytes=-1: -1 is not a valid segment size
+stream-filter-size-bytes=-1: -1 is not a valid filter size
+initial-cluster-size=-1: -1 is not a valid cluster size
+queue-master-locator=-1: -1 is not a valid master locator
+ha-mode=-1: -1 is not a valid ha-mode value
+ha-params=-1: -1 is not a valid ha-params value
+ha-sync-mode=-1: -1 is not a valid ha-sync-mode value
+ha-sync-batch-size=-1: -1 is not a valid batch size
+ha-promote-on-shutdown=-1: -1 is not a valid promotion rule
+ha-promote-on-failure=-1: -1 is not a valid promotion rule
 "#;
 
     #[test]
@@ -391,6 +498,33 @@ target-group-size=-1: -1 is not a valid target group size
             let definition = FieldTable::new().with(key, 1);
             let found = check(&definition, PolicyKind::User);
             assert_eq!(found, Err(SettingError::Lacking(text)));
+        }
+    }
+
+    #[test]
+    fn keys_of_streams_and_mirroring_need_version_3_and_select_queue_types_as_in_rabbitmq() {
+        for (key, value, expected) in [
+            ("max-age", FieldValue::from("7D"), [false, false]),
+            ("stream-max-segment-size-bytes", 1000.into(), [false, false]),
+            ("initial-cluster-size", 3.into(), [false, false]),
+            ("stream-filter-size-bytes", 32.into(), [true, true]),
+            ("queue-master-locator", "min-masters".into(), [true, false]),
+            ("ha-mode", "exactly".into(), [true, false]),
+            ("ha-params", 2.into(), [true, false]),
+            (COUNTS_NACK, true.into(), [true, true]),
+        ] {
+            let policy = PolicyRow {
+                definition: FieldTable::new().with(key, value).with("max-length", 1),
+                ..PolicyRow::default()
+            };
+            let accepts = |version| check_policy(&policy, PolicyKind::User, version).is_ok();
+            assert_eq!([2, 3].map(accepts), [false, true], "{key}");
+            let kinds = [QueueKind::Classic, QueueKind::Quorum];
+            assert_eq!(
+                kinds.map(|it| suits(&policy.definition, it)),
+                expected,
+                "{key}"
+            );
         }
     }
 

@@ -11,6 +11,9 @@ pub const OPTIONS_SINCE: u32 = 2;
 /// The cluster version from which dead letters respect length limits and slow their publishers,
 /// and from which a stored message keeps its body size and its `BCC` keys.
 pub const LOSSLESS_SINCE: u32 = 3;
+/// The cluster version from which all nodes interpret the policy keys, argument values and long
+/// exchange names of RabbitMQ 3.8 to 4.2 in the same way.
+pub const MIGRATION_SINCE: u32 = 3;
 
 const KIND: u8 = 2;
 const MESSAGE_TTL: u8 = 3;

@@ -49,8 +49,44 @@ pub fn parse(json: &[u8], vhost: Option<&str>) -> Result<Definitions, ParseError
     match (parser.error.take(), read) {
         (Some(error), _) => Err(error),
         (None, Err(error)) => Err(parser.broken(&error)),
-        (None, Ok(())) => Ok(parser.finish()),
+        (None, Ok(())) => Ok(without_mirroring(parser.finish())),
     }
+}
+
+/// Removes the keys of mirrored queues from RabbitMQ's policies. A policy without other keys stays,
+/// so that a lower-priority TTL does not start to apply. Warren's own files are left unchanged,
+/// because a backup must restore exactly the policies that were set.
+fn without_mirroring(mut definitions: Definitions) -> Definitions {
+    if definitions.is_own {
+        return definitions;
+    }
+    let policies = definitions
+        .contents
+        .values_mut()
+        .flat_map(|it| &mut it.policies);
+    for ((kind, name), policy) in policies {
+        let settings = policy
+            .definition
+            .iter()
+            .map(|(key, value)| (key.clone(), value.clone()));
+        let (old, kept): (Vec<_>, Vec<_>) =
+            settings.partition(|(key, _)| policy_settings::is_of_mirroring(key.as_bytes()));
+        let Some((key, _)) = old.first() else {
+            continue;
+        };
+        let mut note = format!(
+            "policy '{name}': '{key}' and the like mean nothing, as all durable queues are \
+             replicated: left out"
+        );
+        if kept.is_empty() {
+            note.push_str("; without them it only keeps those of lower priorities off");
+            *policy = policy_settings::place_of_mirroring(std::mem::take(policy), *kind);
+        } else {
+            policy.definition = kept.into_iter().collect();
+        }
+        definitions.notes.push(note);
+    }
+    definitions
 }
 
 /// What was read so far, and where the reading is.
@@ -363,35 +399,13 @@ impl Parser {
         self.keep_policy(PolicyKind::User, policy, item)
     }
 
-    /// Keeps a policy without what replicated queues once. Where that is all, its place is kept: a
-    /// time to live that another one sets must not begin to hold.
     fn keep_policy(
         &mut self,
         kind: PolicyKind,
-        mut policy: PolicyRow,
+        policy: PolicyRow,
         item: &Item<'_>,
     ) -> Result<(), ParseError> {
         let name = item.name("name")?.to_owned();
-        let settings = policy.definition.iter();
-        let (old, kept): (Vec<_>, Vec<_>) =
-            settings.partition(|(key, _)| policy_settings::is_of_mirroring(key.as_bytes()));
-        if !old.is_empty() {
-            let (key, _) = old[0];
-            let mut note = format!(
-                "policy '{name}': '{key}' and the like mean nothing, as all durable queues are \
-                 replicated: left out"
-            );
-            if kept.is_empty() {
-                note.push_str("; without them it only keeps those of lower priorities off");
-                policy = policy_settings::place_of_mirroring(policy, kind);
-            } else {
-                let kept = kept.into_iter();
-                policy.definition = kept
-                    .map(|(key, value)| (key.clone(), value.clone()))
-                    .collect();
-            }
-            self.definitions.notes.push(note);
-        }
         let policies = &mut self.contents_of(item)?.policies;
         unique(policies, (kind, name), policy, item)
     }

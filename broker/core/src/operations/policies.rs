@@ -107,7 +107,7 @@ impl<'a> Validator<'a> {
         let present = present.filter(|it| !it.is_disabled);
         // A pattern that is already in effect may stay, even if it predates the limits.
         if present.is_some_and(|it| it.row.pattern == policy.pattern) {
-            return policy_settings::check(&policy.definition, kind);
+            return policy_settings::check_policy(policy, kind, self.cluster_version);
         }
         let pattern = Pattern::of_policy(&policy.pattern);
         pattern
@@ -116,7 +116,7 @@ impl<'a> Validator<'a> {
                 PatternError::NeedsUpgrade => SettingError::Lacking(format!("pattern: {error}")),
                 _ => SettingError::Invalid(format!("pattern: {error}")),
             })?;
-        policy_settings::check(&policy.definition, kind)?;
+        policy_settings::check_policy(policy, kind, self.cluster_version)?;
         let before = self.costs[kind as usize];
         let after = before + pattern.cost() - present.map_or(0, |it| it.pattern.cost());
         if after > POLICIES_COST_MAX.max(before) {

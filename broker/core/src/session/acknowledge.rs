@@ -75,6 +75,10 @@ impl Common {
     /// Hands the settling of one message on.
     #[inline]
     pub(super) fn settle(&mut self, entry: &Unacked, verdict: Verdict, turn: &mut Turn<'_, '_>) {
+        let verdict = match verdict {
+            Verdict::Requeue { failed } => self.requeue(entry, failed, turn),
+            other => other,
+        };
         let holder = self.holder(entry.holder);
         // A holder whose queue is gone is gone too: nobody waits for its messages.
         let Some(holding) = self.holders.get_mut(entry.holder) else {

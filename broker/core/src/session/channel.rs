@@ -21,6 +21,7 @@ use super::direct_reply::ReplyConsumer;
 use super::fault::Fault;
 use super::locked::Locked;
 use super::lookup::FoundQueue;
+use super::options::SessionOptions;
 use super::publish::Content;
 use super::tally::Tally;
 use super::transaction::Transaction;
@@ -137,7 +138,7 @@ pub(super) enum Handled {
 }
 
 impl Channel {
-    pub(super) fn new(number: u16, incarnation: u32) -> Self {
+    pub(super) fn new(number: u16, incarnation: u32, options: &SessionOptions) -> Self {
         Self {
             number,
             incarnation,
@@ -153,8 +154,8 @@ impl Channel {
             unacked: UnackedTable::default(),
             consumers: Vec::new(),
             getters: Vec::new(),
-            prefetch: 0,
-            global_prefetch: 0,
+            prefetch: options.default_prefetch,
+            global_prefetch: options.default_global_prefetch,
             gated: Vec::new(),
             reply: None,
             last_queue: ShortString::default(),
@@ -216,7 +217,7 @@ impl Channel {
         common: &mut Common,
         turn: &mut Turn<'_, '_>,
     ) -> Result<Handled, Fault> {
-        if self.must_follow_publishes(method) && !self.has_published(common) {
+        if self.must_follow_publishes(method, common) && !self.has_published(common) {
             self.wait = Some(Box::new(Wait::Publishes));
             return Ok(Handled::Later);
         }
@@ -267,13 +268,19 @@ impl Channel {
     }
 
     /// Methods whose effect must not come before that of the channel's publishes.
-    fn must_follow_publishes(&self, method: &Method<'_>) -> bool {
+    fn must_follow_publishes(&self, method: &Method<'_>, common: &Common) -> bool {
         match method {
             Method::ChannelClose(_)
             | Method::BasicGet(_)
             | Method::QueuePurge(_)
             | Method::QueueDelete(_)
             | Method::ExchangeDelete(_) => true,
+            // RabbitMQ keeps this order only for classic queues.
+            Method::BasicCancel(cancel) => {
+                let number = self.consumer(cancel.consumer_tag, common);
+                let holding = number.and_then(|number| common.holders.get(number));
+                holding.is_some_and(|holding| !holding.counts)
+            }
             Method::QueueDeclare(declare) => declare.passive || !declare.queue.is_empty(),
             _ => false,
         }

@@ -18,6 +18,7 @@ use super::outbox::Outbox;
 use super::pending::SAMPLE_WEIGHT;
 use super::random::Random;
 use super::refusals::Missed;
+use super::requeue::Watched;
 use super::tally::SessionTally;
 use crate::auth;
 use crate::definitions::changes::QueueShards;
@@ -176,6 +177,7 @@ pub(super) struct Common {
     /// The connection counts towards a limit: other nodes are told of it.
     pub(super) is_counted: bool,
     pub(super) tally: Option<Box<SessionTally>>,
+    pub(super) watched: Option<Box<Watched>>,
     next_token: u64,
     next_incarnation: u32,
 }
@@ -214,6 +216,7 @@ impl Common {
             replies_changed: false,
             is_counted: false,
             tally: None,
+            watched: None,
             next_token: 0,
             next_incarnation: 0,
             options,

@@ -51,12 +51,14 @@ impl Channel {
             messages: window.most(self.shared_limit(consume.no_ack)),
             ..window
         };
+        let acks_on_write = consume.no_ack && self.global_prefetch != 0 && !queue.counts;
         let number = common.holders.issue();
         let token = common.token(self.number);
         common.holders.insert(Holding {
             number,
             channel: self.number,
             auto_ack: consume.no_ack,
+            acks_on_write,
             exclusive: consume.exclusive,
             detached: false,
             prefetch: u32::from(self.prefetch),
@@ -75,7 +77,7 @@ impl Channel {
         let attach = Attach {
             holder: common.holder(number),
             queue: queue.id,
-            auto_ack: consume.no_ack,
+            auto_ack: consume.no_ack && !acks_on_write,
             exclusive: consume.exclusive,
             priority,
             prefetch: u32::from(if consume.no_ack { 0 } else { self.prefetch }),
@@ -111,7 +113,7 @@ impl Channel {
     }
 
     /// The number of the consumer with this tag.
-    fn consumer(&self, tag: ShortStr<'_>, common: &Common) -> Option<u32> {
+    pub(super) fn consumer(&self, tag: ShortStr<'_>, common: &Common) -> Option<u32> {
         let has_tag = |number: &&u32| {
             common
                 .holders
@@ -371,6 +373,7 @@ impl Channel {
             number,
             channel: self.number,
             auto_ack: false,
+            acks_on_write: false,
             exclusive: false,
             detached: false,
             prefetch: 0,
@@ -412,7 +415,7 @@ fn priority(arguments: Table<'_>, common: &Common, queue: &[u8]) -> Result<i32, 
     Ok(bounded as i32)
 }
 
-/// `x-consumer-timeout`: as in RabbitMQ it means something on quorum queues alone.
+/// `x-consumer-timeout`: applies to quorum queues, and to classic queues that have a timeout.
 fn timeout(
     arguments: Table<'_>,
     common: &Common,
@@ -431,7 +434,9 @@ fn timeout(
     let topology = turn.env.topology;
     let vhost = topology.vhost(common.vhost_name());
     let queue = vhost.and_then(|vhost| vhost.queue(name));
-    if queue.is_none_or(|queue| queue.row.kind != QueueKind::Quorum) {
+    if queue.is_none_or(|queue| {
+        queue.row.kind != QueueKind::Quorum && topology.options(queue).consumer_timeout.is_none()
+    }) {
         return Ok(None);
     }
     arguments::check_since(key, OPTIONS_SINCE, topology.cluster_version())?;

@@ -47,7 +47,7 @@ impl Channel {
         turn: &mut Turn<'_, '_>,
     ) -> Written {
         let limit = common.options.outbox_bytes;
-        let mut room = self.room(common);
+        let (mut room, holder) = (self.room(common), common.holder(number));
         let Some(holding) = common.holders.get_mut(number) else {
             return Written::All;
         };
@@ -64,7 +64,7 @@ impl Channel {
                 written = Written::OutboxFull;
                 break;
             }
-            if room == 0 && !holding.auto_ack {
+            if room == 0 && (!holding.auto_ack || holding.acks_on_write) {
                 written = Written::Gated;
                 break;
             }
@@ -77,6 +77,9 @@ impl Channel {
                 self.unacked.push(tag, number, delivered.id);
                 holding.outstanding += 1;
                 room -= 1;
+            } else if holding.acks_on_write {
+                let ack = single(queue, holder, delivered.id, Verdict::Ack);
+                common.settles.add(holding.shard, ack, turn.work);
             }
             redelivered += u64::from(delivered.redelivered);
             holding.window = holding.window.saturating_sub(1);
@@ -84,17 +87,9 @@ impl Channel {
             let counted = (holding.counts && delivered.delivery_count > 0)
                 .then(|| with_delivery_count(&delivered));
             let delivered = counted.unwrap_or(delivered);
-            let consumer_tag = holding.tag.as_bytes();
-            let frame_max = common.frame_max;
-            let channel = self.number;
-            write_delivery(
-                &mut common.outbox,
-                frame_max,
-                channel,
-                tag,
-                consumer_tag,
-                &delivered,
-            );
+            let (consumer_tag, channel) = (holding.tag.as_bytes(), self.number);
+            let (outbox, frame_max) = (&mut common.outbox, common.frame_max);
+            write_delivery(outbox, frame_max, channel, tag, consumer_tag, &delivered);
         }
         let count = match holding.auto_ack {
             true => Count::DeliverNoAck,

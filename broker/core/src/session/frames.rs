@@ -297,7 +297,7 @@ impl Session {
         }
         self.common.tally().channels_opened += 1;
         let incarnation = self.common.incarnation();
-        let mut channel = Box::new(Channel::new(number, incarnation));
+        let mut channel = Box::new(Channel::new(number, incarnation, &self.common.options));
         channel.permit = permit;
         self.channels.set(number, Slot::Open(channel));
         self.common.announce("channel.created", turn, |_, headers| {

@@ -17,6 +17,9 @@ pub(super) struct Holding {
     pub(super) number: u32,
     pub(super) channel: u16,
     pub(super) auto_ack: bool,
+    /// A no-ack consumer that a channel-wide prefetch can hold back. The shard keeps each message
+    /// until the session has written it, so that a cancel or a disconnect does not lose it.
+    pub(super) acks_on_write: bool,
     pub(super) exclusive: bool,
     /// The shard has said that no more comes.
     pub(super) detached: bool,

@@ -47,6 +47,7 @@ mod handshake;
 mod heartbeat;
 mod holders;
 mod info;
+mod interceptors;
 mod internal;
 mod locked;
 mod lookup;
@@ -56,6 +57,7 @@ mod pending;
 mod publish;
 mod random;
 mod refusals;
+mod requeue;
 pub mod rights;
 pub mod room;
 mod routing;
@@ -73,6 +75,7 @@ use warren_cluster_core::ids::Instant;
 
 pub use common::{Env, ReplyDirectory};
 pub use info::{ChannelInfo, ConsumerInfo, SessionInfo, State};
+pub use interceptors::Interceptors;
 pub use internal::InternalLogin;
 pub use options::{Peer, SessionOptions};
 

@@ -10,6 +10,7 @@ use warren_protocol::limits::{
 use crate::auth::Authenticator;
 use crate::auth::sasl::Mechanism;
 use crate::dispatch::shares::Shares;
+use crate::session::Interceptors;
 use crate::session::room::Room;
 use crate::shard::input::Window;
 
@@ -30,6 +31,14 @@ pub struct SessionOptions {
     pub max_message_size: u64,
     /// 0 is no limit.
     pub consumer_max_per_channel: u32,
+    /// The prefetch count of consumers on a channel without `basic.qos`. 0 is no limit.
+    pub default_prefetch: u16,
+    /// The shared prefetch count of a channel without `basic.qos`. 0 is no limit.
+    pub default_global_prefetch: u16,
+    /// Whether `basic.nack` counts towards the delivery limit, unless a policy decides that.
+    pub counts_nack: bool,
+    /// `None` if no interceptor is enabled.
+    pub interceptors: Option<Interceptors>,
     /// Publishes without an outcome, beyond which nothing is read.
     pub in_flight_bytes_max: usize,
     /// Frames that wait for an operation of their channel, beyond which nothing is read.
@@ -72,6 +81,10 @@ impl Default for SessionOptions {
             close_timeout_ms: 10_000,
             max_message_size: 16 * 1024 * 1024,
             consumer_max_per_channel: 0,
+            default_prefetch: 0,
+            default_global_prefetch: 0,
+            counts_nack: false,
+            interceptors: None,
             in_flight_bytes_max: 4 * 1024 * 1024,
             held_bytes_max: 1024 * 1024,
             content_bytes_max: 256 * 1024 * 1024,

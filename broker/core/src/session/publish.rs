@@ -303,7 +303,7 @@ impl Channel {
             Property::ReplyTo.flag() | Property::Expiration.flag() | Property::UserId.flag();
         let rewritten;
         let mut properties = properties;
-        if properties.flags() & LOOKED_AT != 0 {
+        if properties.flags() & LOOKED_AT != 0 || common.options.interceptors.is_some() {
             rewritten = match self.looked_at(properties, common, turn) {
                 Ok(rewritten) => rewritten,
                 Err(fault) => {
@@ -322,8 +322,8 @@ impl Channel {
         self.route_and_store(publish, properties, body, common, turn)
     }
 
-    /// Checks the properties that mean something to the broker; gives all of them anew when the
-    /// address for replies takes the place of its name.
+    /// Checks the properties that mean something to the broker; returns new properties if direct
+    /// reply-to or an interceptor changes them.
     fn looked_at(
         &self,
         properties: Properties<'_>,
@@ -341,7 +341,10 @@ impl Channel {
         }
         check_expiration(properties)?;
         check_user(properties, common, turn)?;
-        Ok(rewritten)
+        let properties = rewritten
+            .as_deref()
+            .map_or(properties, Properties::from_raw);
+        Ok(common.intercept(properties).or(rewritten))
     }
 
     /// The number of a publish that somebody asks the outcome of.

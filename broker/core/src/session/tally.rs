@@ -200,6 +200,8 @@ pub struct SessionTally {
     pub channels_closed: u64,
     pub queues_declared: u64,
     pub discards: Discards,
+    /// A queue with a message that the client keeps requeueing without a limit.
+    pub looping: Option<QueueId>,
 }
 
 impl Channel {
@@ -276,7 +278,10 @@ impl Common {
     pub(super) fn count_undelivered(&mut self, channel: Option<u16>) {
         let lost = self.deliveries.iter().map(|pending| match pending {
             Pending::Messages { number, messages } => {
-                let holding = self.holders.get(*number).filter(|it| it.auto_ack);
+                let holding = self
+                    .holders
+                    .get(*number)
+                    .filter(|it| it.auto_ack && !it.acks_on_write);
                 let holding = holding.filter(|it| channel.is_none_or(|of| of == it.channel));
                 holding.map_or(0, |_| messages.len() as u64)
             }

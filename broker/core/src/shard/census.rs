@@ -7,6 +7,7 @@ use crate::discards::{Discard, Discards};
 use crate::ids::{Holder, QueueId};
 
 use super::Shard;
+use super::leader::Leader;
 use super::queue::Queue;
 use super::queue::dead::DeathReason;
 use super::queue::reference::MessageRef;
@@ -33,6 +34,19 @@ pub struct QueueLevels {
     pub has_capacity: bool,
     /// The one that is given messages, where there is to be but one.
     pub active: Option<Holder>,
+    /// The `timestamp` property of the oldest message, or 0.
+    pub head_timestamp: u64,
+    pub attempts: Attempts,
+    /// When the statistics collector last saw a change, in seconds since 1970, or 0.
+    pub changed_at: u64,
+}
+
+/// Uses of a queue that did not change it, since its leader was elected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Attempts {
+    /// Publishes that were refused because the queue was full.
+    pub refused: u64,
+    pub empty_gets: u64,
 }
 
 impl QueueLevels {
@@ -163,10 +177,14 @@ impl Shard {
     /// message or have a consumer. Gives where to go on.
     pub fn census(&self, from: u32, slots: u32, into: &mut Vec<QueueLevels>) -> Option<u32> {
         let end = from.saturating_add(slots).min(self.slots.end());
-        let used = |slot: &&Slot| slot.queue.next > 1 || slot.delivery.is_some();
+        let used = |slot: &&Slot| {
+            slot.queue.next > 1
+                || slot.delivery.is_some()
+                || self.leader.attempts.contains_key(&slot.queue.id)
+        };
         let found = (from..end).filter_map(|at| self.slots.at(at));
         let open = found.filter(used).filter(|it| !it.queue.closed);
-        into.extend(open.map(|slot| levels(self.options.shard, slot)));
+        into.extend(open.map(|slot| levels(self.options.shard, slot, &self.leader)));
         (end < self.slots.end()).then_some(end)
     }
 
@@ -182,7 +200,7 @@ impl Shard {
     }
 }
 
-fn levels(shard: ShardId, slot: &Slot) -> QueueLevels {
+fn levels(shard: ShardId, slot: &Slot, leader: &Leader) -> QueueLevels {
     let (queue, delivery) = (&slot.queue, slot.delivery.as_deref());
     let all = queue.messages.len();
     let ready = delivery.map_or(all, |it| it.waiting(queue));
@@ -200,5 +218,12 @@ fn levels(shard: ShardId, slot: &Slot) -> QueueLevels {
         consumers: delivery.map_or(0, |it| it.consumers()),
         has_capacity: delivery.is_some_and(|it| it.wants()),
         active: queue.active(),
+        head_timestamp: leader
+            .heads
+            .timestamp(queue.id)
+            .filter(|_| all > 0)
+            .unwrap_or(0),
+        attempts: leader.attempts.get(&queue.id).copied().unwrap_or_default(),
+        changed_at: 0,
     }
 }

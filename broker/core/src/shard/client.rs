@@ -305,6 +305,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 | Input::Post { .. }
                 | Input::PutOff { .. }
                 | Input::LookUp { .. }
+                | Input::ReadHeads(_)
                 | Input::Forwarded { .. }
         )
     }
@@ -317,6 +318,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Post { .. }
             | Input::PutOff { .. }
             | Input::LookUp { .. }
+            | Input::ReadHeads(_)
             | Input::Forwarded { .. }
             | Input::Claim(_) => {}
             Input::Attach(attach) => {
@@ -577,6 +579,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Post { .. }
             | Input::PutOff { .. }
             | Input::LookUp { .. }
+            | Input::ReadHeads(_)
             | Input::Forwarded { .. }
             | Input::Gone { .. }
             | Input::Credit { .. }

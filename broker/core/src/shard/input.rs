@@ -218,6 +218,8 @@ pub enum Input {
         message: MessageId,
         millis: u64,
     },
+    /// Reads the timestamps of the oldest messages, for statistics. It never leaves the node.
+    ReadHeads(Vec<QueueId>),
     /// What came of a batch of dead letters.
     Forwarded {
         batch: u32,
@@ -272,6 +274,7 @@ impl Input {
             | Self::Post { .. }
             | Self::PutOff { .. }
             | Self::LookUp { .. }
+            | Self::ReadHeads(_)
             | Self::Forwarded { .. }
             | Self::Claim(_) => None,
         }
@@ -286,6 +289,7 @@ impl Input {
             | Self::Post { .. }
             | Self::PutOff { .. }
             | Self::LookUp { .. }
+            | Self::ReadHeads(_)
             | Self::Forwarded { .. }
             | Self::Claim(_) => None,
             Self::Attach(attach) => Some(attach.holder.session),

@@ -15,12 +15,14 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::delivery::{Counter, Delivery, RESERVE_AHEAD, ServeContext, Sessions};
 
 use super::Shard;
+use super::census::Attempts;
 use super::claims::Barrier;
 use super::command::{self, Create};
 use super::configure::Reconfiguring;
 use super::effect::{Effect, Refusal, Reply};
 use super::forwarding::Forwarding;
 use super::full::{LetIn, Reserved, TurnedAway};
+use super::heads::Heads;
 use super::input::{Attach, Input, QueueConfig, Settle, Verdict};
 use super::listing::Listing;
 use super::recall::Recall;
@@ -64,6 +66,8 @@ pub(super) struct Leader {
     pub(super) recalls: Vec<Recall>,
     /// One for each operator who waits for it.
     pub(super) listings: Vec<Listing>,
+    pub(super) heads: Heads,
+    pub(super) attempts: BTreeMap<QueueId, Attempts>,
     pub(super) let_in: LetIn,
     pub(super) reserved: Reserved,
     pub(super) turned_away: TurnedAway,
@@ -238,6 +242,7 @@ impl Shard {
                     Input::Post { .. }
                         | Input::PutOff { .. }
                         | Input::LookUp { .. }
+                        | Input::ReadHeads(_)
                         | Input::Forwarded { .. }
                 )
             };
@@ -377,6 +382,7 @@ impl Shard {
             } => self.ask_purge(queue, asker, token, context),
             Input::List { .. } | Input::Discard { .. } => self.ask_for_messages(input, context),
             Input::Count { .. } | Input::CountPending { .. } => self.answer_count(&input, context),
+            Input::ReadHeads(queues) => self.read_heads(&queues, context),
             Input::Recall { .. } => self.recall(input, context),
             Input::SessionGone { session } => self.session_gone(session, true, context),
             Input::Post { .. }
@@ -639,6 +645,9 @@ impl Shard {
         if delivery.is_closing() {
             answer(holder.session, token, Reply::NoQueue, context);
             return;
+        }
+        if delivery.ready(&slot.queue) == 0 {
+            self.leader.attempts.entry(queue).or_default().empty_gets += 1;
         }
         delivery.get(holder, auto_ack, token, queue, &mut self.leader.sessions);
         self.leader.activate(at, delivery);

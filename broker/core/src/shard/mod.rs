@@ -20,6 +20,7 @@ pub mod effect;
 mod forwarding;
 mod full;
 mod gone;
+mod heads;
 pub mod input;
 mod leader;
 mod letters;
@@ -218,7 +219,10 @@ impl Machine for Shard {
         self.cease_to_lead();
     }
 
-    fn resume(&mut self, key: u64, _context: &mut Context<'_, Effect>) {
+    fn resume(&mut self, key: u64, context: &mut Context<'_, Effect>) {
+        if let Some(slot) = self.slots.get(QueueId(key)) {
+            self.leader.heads.resume(&slot.queue, context.bodies);
+        }
         self.leader.forwarding.is_due = true;
         if let Some(slot) = self.slots.find(QueueId(key))
             && let Some(delivery) = self

@@ -92,6 +92,8 @@ impl Leader {
         self.unused.set(queue, None);
         self.rounds.set((queue, None), None);
         self.rests.set(queue, None);
+        self.heads.forget(queue);
+        self.attempts.remove(&queue);
     }
 
     /// Messages are out: where consumers have a time for each, it is counted from here on.

@@ -70,6 +70,7 @@ pub fn encode_input(input: &Input, out: &mut Parts) {
         | Input::Post { .. }
         | Input::PutOff { .. }
         | Input::LookUp { .. }
+        | Input::ReadHeads(_)
         | Input::Forwarded { .. } => {
             unreachable!("a leader makes and drops its queues, and posts letters, by its own rows")
         }

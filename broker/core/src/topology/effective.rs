@@ -12,7 +12,9 @@ use warren_protocol::table::{FieldTable, FieldValue, Table};
 use super::{Queue, Topology, Vhost};
 use crate::definitions::{
     DeadLetterTarget, Deduplication, DelayedRetry, OPTIONS_SINCE, Overflow, OwnQueue, PolicyKind,
-    PolicyRow, QueueKind, QueueOptions, deduplication, history_length,
+    PolicyRow, QueueKind, QueueOptions,
+    arguments::lenient_integer,
+    deduplication, history_length,
     policy_settings::{self, SLOW_PUBLISH},
 };
 use crate::message;
@@ -109,7 +111,7 @@ impl Topology {
             },
             consumer_timeout: match queue.row.kind {
                 QueueKind::Quorum => sources.consumer_timeout(self.consumer_timeout),
-                QueueKind::Classic => None,
+                QueueKind::Classic => sources.consumer_timeout(0),
             },
             delayed_retry: match queue.row.kind {
                 QueueKind::Quorum => sources.delayed_retry(),
@@ -172,15 +174,9 @@ impl Vhost {
     /// different policies each find their own.
     #[must_use]
     pub fn intake(&self, queue: &Queue, headers: Option<Table<'_>>) -> Intake {
-        let known = queue.known.load(Ordering::Relaxed);
-        let generation = self.policies.generation;
-        if known == UNKNOWN || known >> u32::BITS != u64::from(generation) {
-            let positions = self.policies_of(queue);
-            let sources = Sources::at(Some(self), queue, positions);
-            let known = sources.known(generation, positions);
-            queue.known.store(known, Ordering::Relaxed);
-            return sources.intake(headers);
-        }
+        let Some(known) = self.cached(queue) else {
+            return self.match_and_cache(queue).intake(headers);
+        };
         if known & HAS_MORE == 0 {
             return Intake {
                 refuses: known & REFUSES != 0,
@@ -188,11 +184,34 @@ impl Vhost {
                 ..Intake::default()
             };
         }
-        let positions = [FLAG_BITS + POSITION_BITS, FLAG_BITS].map(|shift| {
-            let position = known >> shift & ((1 << POSITION_BITS) - 1);
-            (position as usize).checked_sub(1)
-        });
-        Sources::at(Some(self), queue, positions).intake(headers)
+        Sources::at(Some(self), queue, positions_in(known)).intake(headers)
+    }
+
+    /// Whether `basic.nack` counts towards the queue's delivery limit, if a policy decides that.
+    #[must_use]
+    pub fn counts_nack(&self, queue: &Queue) -> Option<bool> {
+        let sources = match self.cached(queue) {
+            Some(known) => Sources::at(Some(self), queue, positions_in(known)),
+            None => self.match_and_cache(queue),
+        };
+        let mut policies = [sources.operator, sources.user].into_iter().flatten();
+        policies.find_map(|it| it.get(policy_settings::COUNTS_NACK)?.as_bool())
+    }
+
+    /// The queue's cached word, unless the policies have changed since it was computed.
+    #[inline]
+    fn cached(&self, queue: &Queue) -> Option<u64> {
+        let known = queue.known.load(Ordering::Relaxed);
+        let is_current = known >> u32::BITS == u64::from(self.policies.generation);
+        (known != UNKNOWN && is_current).then_some(known)
+    }
+
+    fn match_and_cache<'a>(&'a self, queue: &'a Queue) -> Sources<'a> {
+        let positions = self.policies_of(queue);
+        let sources = Sources::at(Some(self), queue, positions);
+        let known = sources.known(self.policies.generation, positions);
+        queue.known.store(known, Ordering::Relaxed);
+        sources
     }
 
     /// Where the policies stand that hold for the queue: the users' and the operators'.
@@ -208,6 +227,14 @@ impl Vhost {
         let kinds = [PolicyKind::User, PolicyKind::Operator];
         kinds.map(|kind| self.policies.position(kind, &queue.name, takes))
     }
+}
+
+/// The positions of the user policy and the operator policy in a queue's cached word.
+fn positions_in(known: u64) -> [Option<usize>; 2] {
+    [FLAG_BITS + POSITION_BITS, FLAG_BITS].map(|shift| {
+        let position = known >> shift & ((1 << POSITION_BITS) - 1);
+        (position as usize).checked_sub(1)
+    })
 }
 
 /// Whether a value of `overflow` makes a queue refuse, or slow its publishers.
@@ -308,7 +335,7 @@ impl<'a> Sources<'a> {
         let said = policies
             .filter_map(|it| it.get(key))
             .chain(self.argument(key));
-        let numbers = said.filter_map(FieldValue::as_i64);
+        let numbers = said.filter_map(lenient_integer);
         numbers.filter_map(|it| u64::try_from(it).ok()).min()
     }
 
@@ -323,7 +350,7 @@ impl<'a> Sources<'a> {
         let policies = [self.user, self.operator].into_iter().flatten();
         let said = policies.filter_map(|it| it.get("delivery-limit"));
         let numbers = said.chain(self.argument("delivery-limit"));
-        let numbers = numbers.filter_map(FieldValue::as_i64);
+        let numbers = numbers.filter_map(lenient_integer);
         let limit = numbers.reduce(|one, other| {
             let is_unlimited = one < 0 || other < 0;
             if is_unlimited {

@@ -619,7 +619,7 @@ impl Queue {
     #[must_use]
     pub fn exchange(&self) -> Option<(OwnQueue, &[u8])> {
         let is_own = self.row.durable && !self.row.is_exclusive();
-        OwnQueue::exchange_of(&self.name).filter(|_| is_own)
+        OwnQueue::exchange_of(&self.name, &self.row.arguments).filter(|_| is_own)
     }
 
     /// Whether the server has made it.

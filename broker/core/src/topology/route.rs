@@ -14,7 +14,7 @@ use warren_protocol::{Properties, ReplyCode};
 
 use super::table::{Table, Target};
 use super::{Destination, Exchange, Queue, Vhost};
-use crate::definitions::{Deduplication, OwnQueue};
+use crate::definitions::{Deduplication, HOLDING_QUEUE, OwnQueue};
 use crate::exception::{Exception, resource};
 use crate::{message, splitmix};
 
@@ -242,6 +242,12 @@ impl Vhost {
         let goes = !(message.has_passed && is_first) && message.goes_into(own, exchange);
         let queue = self.own_queue(exchange).filter(|_| goes)?;
         Some((own, queue.destination()))
+    }
+
+    /// The internal queues, which RabbitMQ's lists and totals do not include.
+    pub fn own_queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
+        let of_exchanges = self.exchanges().filter_map(|it| self.own_queue(it));
+        of_exchanges.chain(self.queue(HOLDING_QUEUE))
     }
 
     /// The queue that the exchange has for its own, if it has one.

@@ -35,7 +35,9 @@ use warren_broker_core::operations::{NodeIncarnation, leftovers};
 use warren_broker_core::session::channel_limit::ChannelLimit;
 use warren_broker_core::session::event::Event;
 use warren_broker_core::session::room::Room;
-use warren_broker_core::session::{Env, Peer, ReplyDirectory, Session, SessionOptions};
+use warren_broker_core::session::{
+    Env, Interceptors, Peer, ReplyDirectory, Session, SessionOptions,
+};
 use warren_broker_core::shard::Shard;
 use warren_broker_core::topology::Topology;
 use warren_cluster::cluster::Cluster;
@@ -554,7 +556,19 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
     // Two of the largest messages in any case.
     let own_min = config.max_message_size as usize * 2;
     let own = |max: usize| part(OWN_PARTS).min(max).max(own_min);
+    let (timestamp, routing_node) = (
+        config.channels.timestamp_interceptor,
+        config.channels.routing_node_interceptor,
+    );
     SessionOptions {
+        interceptors: timestamp.or(routing_node).map(|_| Interceptors {
+            timestamp,
+            routing_node,
+            node_name: config.node_name.clone(),
+        }),
+        default_prefetch: config.channels.default_consumer_prefetch,
+        default_global_prefetch: config.channels.default_global_prefetch,
+        counts_nack: config.channels.delivery_limit_counts_nack,
         room: Arc::new(Room::new(part(ROOM_PARTS))),
         content_bytes_max: own(defaults.content_bytes_max),
         transaction_bytes_max: own(defaults.transaction_bytes_max),
@@ -563,7 +577,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         channel_max: config.channel_max,
         heartbeat: config.heartbeat_secs,
         max_message_size: config.max_message_size,
-        consumer_max_per_channel: config.consumer_max_per_channel.unwrap_or(0),
+        consumer_max_per_channel: config.channels.consumer_max_per_channel.unwrap_or(0),
         handshake_timeout_ms: config.handshake_timeout,
         loopback_users: config.loopback_users.clone(),
         channel_limit: config.limits.channels.map(ChannelLimit::new),

@@ -375,7 +375,7 @@ const KEYS: &[Key] = &[
     Key {
         name: "consumer_max_per_channel",
         set: |c, v| {
-            c.consumer_max_per_channel = match v.as_str() {
+            c.channels.consumer_max_per_channel = match v.as_str() {
                 Some("infinity") => None,
                 _ => Some(integer(v, 1, u64::from(u32::MAX))? as u32),
             };
@@ -388,6 +388,41 @@ const KEYS: &[Key] = &[
             put(
                 integer(v, 0, i64::MAX.unsigned_abs()),
                 &mut c.consumer_timeout,
+            )
+        },
+    },
+    Key {
+        name: "default_consumer_prefetch",
+        set: |c, v| {
+            put(
+                integer(v, 0, 65_535).map(|n| n as u16),
+                &mut c.channels.default_consumer_prefetch,
+            )
+        },
+    },
+    Key {
+        name: "warren.default_global_prefetch",
+        set: |c, v| {
+            put(
+                integer(v, 0, 65_535).map(|n| n as u16),
+                &mut c.channels.default_global_prefetch,
+            )
+        },
+    },
+    Key {
+        name: "warren.delivery_limit_counts_nack",
+        set: |c, v| put(boolean(v), &mut c.channels.delivery_limit_counts_nack),
+    },
+    Key {
+        name: "message_interceptors.incoming.set_header_timestamp.overwrite",
+        set: |c, v| put(boolean(v).map(Some), &mut c.channels.timestamp_interceptor),
+    },
+    Key {
+        name: "message_interceptors.incoming.set_header_routing_node.overwrite",
+        set: |c, v| {
+            put(
+                boolean(v).map(Some),
+                &mut c.channels.routing_node_interceptor,
             )
         },
     },

@@ -106,9 +106,9 @@ pub(crate) struct Config {
     /// `None`: as many as descriptors allow.
     pub(crate) connection_max: Option<usize>,
     pub(crate) max_message_size: u64,
-    pub(crate) consumer_max_per_channel: Option<u32>,
     /// Of quorum queues where nothing else is said; 0: none.
     pub(crate) consumer_timeout: u64,
+    pub(crate) channels: sections::Channels,
     pub(crate) handshake_timeout: u64,
     pub(crate) cluster_name: Option<String>,
 
@@ -198,8 +198,8 @@ impl Default for Config {
             channel_max: 2047,
             connection_max: None,
             max_message_size: 16 * 1024 * 1024,
-            consumer_max_per_channel: None,
             consumer_timeout: warren_broker_core::topology::CONSUMER_TIMEOUT,
+            channels: sections::Channels::default(),
             handshake_timeout: 10_000,
             cluster_name: None,
             io_threads: None,

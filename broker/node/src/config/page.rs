@@ -440,6 +440,34 @@ const SECTIONS: &[(&str, &[Row])] = &[
                  leads the queue counts: give all nodes the same.",
             ),
             (
+                "default_consumer_prefetch",
+                "0",
+                "The prefetch count of consumers on a channel without `basic.qos`; 0: no limit.",
+            ),
+            (
+                "warren.default_global_prefetch",
+                "0",
+                "The channel-wide prefetch count of a channel without `basic.qos`; 0: no limit.",
+            ),
+            (
+                "warren.delivery_limit_counts_nack",
+                "false",
+                "Count `basic.nack` towards the delivery limit, as RabbitMQ did before 4.3. The \
+                 policy key `delivery-limit-counts-nack` overrides it. Give all nodes the same.",
+            ),
+            (
+                "message_interceptors.incoming.set_header_timestamp.overwrite",
+                "",
+                "If set, published messages get the `timestamp` property and the \
+                 `timestamp_in_ms` header. `false` keeps the values that a publisher has set.",
+            ),
+            (
+                "message_interceptors.incoming.set_header_routing_node.overwrite",
+                "",
+                "If set, published messages get the `x-routed-by` header with the name of the \
+                 node. `false` keeps the value that a publisher has set.",
+            ),
+            (
                 "default_queue_type",
                 "classic",
                 "`classic` or `quorum`: the type of a durable queue that is declared without one, \

@@ -82,3 +82,15 @@ impl Default for Audit {
         }
     }
 }
+
+/// How AMQP channels consume and publish.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Channels {
+    pub(crate) consumer_max_per_channel: Option<u32>,
+    pub(crate) default_consumer_prefetch: u16,
+    pub(crate) default_global_prefetch: u16,
+    pub(crate) delivery_limit_counts_nack: bool,
+    /// An interceptor is enabled if it is `Some`. The value says whether it overwrites.
+    pub(crate) timestamp_interceptor: Option<bool>,
+    pub(crate) routing_node_interceptor: Option<bool>,
+}

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderMap, Method};
 use warren_broker_core::auth::identity::{Identity, Right};
 use warren_broker_core::definitions::Pattern;
+use warren_broker_core::definitions::limits::TEXT_BYTES_MAX;
 use warren_broker_core::interchange::NAME_BYTES_MAX;
 use warren_broker_core::operations::{Actor, Answer, Operation, Refusal};
 use warren_broker_core::topology::{Topology, User, Vhost};
@@ -209,7 +210,11 @@ pub(super) fn retain_matching<R>(
     rows: &mut Vec<R>,
     name: impl Fn(&R) -> &[u8],
 ) -> Result<(), Error> {
-    check_length(what, expression.as_bytes())?;
+    if expression.len() > TEXT_BYTES_MAX {
+        return Err(Error::bad_request(format!(
+            "{what}: the regular expression is longer than {TEXT_BYTES_MAX} bytes"
+        )));
+    }
     let refuse = |cause: &dyn fmt::Display| Error::bad_request(format!("{what}: {cause}"));
     let pattern = Pattern::new(&format!("{flags}{expression}"));
     pattern.check_limits().map_err(|error| refuse(&error))?;

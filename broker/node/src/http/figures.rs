@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
+use time::OffsetDateTime;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use warren_broker_core::session::tally::{Count, Traffic};
@@ -15,7 +16,7 @@ use super::call::Call;
 use super::error::Error;
 use super::route::Schema::{self, Boolean, Integer};
 use crate::broker::events;
-use crate::broker::statistics::history::{Figure, Key, Past, Range, SAMPLES_MAX};
+use crate::broker::statistics::history::{Figure, Key, PERIOD_MILLIS, Past, Range, SAMPLES_MAX};
 use crate::broker::statistics::{Parts, Subject, View};
 
 /// The options of a query that [`Figures::of`] reads.
@@ -290,6 +291,25 @@ impl MessageStats<'_> {
     fn fields(&self) -> impl Iterator<Item = &'static Field> {
         let is_used = |group: &&Group| group.iter().any(|(_, counts)| self.value(counts) > 0);
         self.groups.iter().filter(is_used).flat_map(|it| it.iter())
+    }
+
+    /// Writes `idle_since` unless the object was used in the last period. `used_at` is in seconds.
+    pub(super) fn write_idle_since<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        used_at: u64,
+    ) -> Result<(), M::Error> {
+        let is_old =
+            (1..events::now_millis().saturating_sub(PERIOD_MILLIS) / 1000).contains(&used_at);
+        // A requeue loop does not change a queue's length.
+        let is_idle = is_old && self.key("redeliver_details.rate") == 0.0;
+        let time = OffsetDateTime::from_unix_timestamp(used_at.cast_signed());
+        let Some(time) = time.ok().filter(|_| is_idle) else {
+            return Ok(());
+        };
+        let (date, (hour, minute, second)) = (time.date(), time.to_hms());
+        let text = format_args!("{date}T{hour:02}:{minute:02}:{second:02}.000+00:00");
+        map.serialize_entry("idle_since", &text)
     }
 
     /// Writes the field `message_stats`, unless nothing has happened.

@@ -22,6 +22,7 @@ use crate::broker::Broker;
 /// In the order of the header `Allow`.
 const METHODS: [Method; 4] = [Method::GET, Method::PUT, Method::POST, Method::DELETE];
 
+const NO_CLI: &str = "Warren does not include rabbitmqadmin. Install it separately.";
 const NO_PAGE: &str = "Warren has no web page. api/openapi.json describes its HTTP API.\n";
 
 /// Answers any request to the API's port.
@@ -52,6 +53,9 @@ async fn route(broker: Arc<Broker>, peer: SocketAddr, request: Request) -> Respo
         Some(route) => call(broker, peer, route, segments, request).await,
         // Health checks of containers ask for the web page.
         None if path == Some("/") && method == Method::GET => Ok(NO_PAGE.into_response()),
+        None if path == Some("/cli/rabbitmqadmin") => {
+            Err(Error::new(StatusCode::NOT_FOUND, "not_found", NO_CLI))
+        }
         None if routes.is_empty() => Err(Error::not_found()),
         None if method == Method::OPTIONS => Ok(StatusCode::OK.into_response()),
         None => Err(Error::bare(StatusCode::METHOD_NOT_ALLOWED)),
@@ -151,7 +155,15 @@ fn accepts_json(headers: &HeaderMap) -> bool {
     let accept = headers.get(header::ACCEPT).and_then(|it| it.to_str().ok());
     let is_json = |range: &str| {
         let kind = range.split(';').next().unwrap_or_default().trim();
-        let fitting = ["application/json", "application/*", "*/*", "*", ""];
+        // Exporters that ask for BERT choose their parser by the content type of the response.
+        let fitting = [
+            "application/json",
+            "application/bert",
+            "application/*",
+            "*/*",
+            "*",
+            "",
+        ];
         fitting.iter().any(|it| kind.eq_ignore_ascii_case(it))
     };
     accept.is_none_or(|accept| accept.split(',').any(is_json))

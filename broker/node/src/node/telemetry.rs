@@ -56,7 +56,10 @@ pub(crate) fn start(config: &Config) -> anyhow::Result<()> {
             .log_internal_errors(false);
         let layer = match format {
             LogFormat::Json => layer.json().boxed(),
-            LogFormat::Text => layer.fmt_fields(PrintableFields).with_ansi(has_colors).boxed(),
+            LogFormat::Text => layer
+                .fmt_fields(PrintableFields)
+                .with_ansi(has_colors)
+                .boxed(),
         };
         layers.push(layer.with_filter(filter));
         filters.push(handle);

@@ -199,4 +199,11 @@ fn messages(scrape: &Scrape, text: &mut Text<'_>) {
         "Dead letters and due delayed messages that have not reached their target queues.",
     ));
     text.sample(&[], scrape.snapshot.pending_letters);
+    text.one(
+        gauge(
+            "messages_delayed",
+            "Delayed and held messages that are not due yet.",
+        ),
+        scrape.queue_sums().delayed,
+    );
 }

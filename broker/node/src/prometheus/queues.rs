@@ -1,8 +1,9 @@
 //! RabbitMQ's metrics of queues: those that this node leads, and what its clients got from any.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
 
-use warren_broker_core::definitions::QueueKind;
+use warren_broker_core::definitions::{OwnQueue, QueueKind};
 use warren_broker_core::session::tally::{Count, Traffic};
 use warren_broker_core::shard::census::QueueLevels;
 use warren_broker_core::topology::Queue;
@@ -72,7 +73,9 @@ fn labels(queue: &Queue) -> [(&'static str, &[u8]); 2] {
 
 impl Scrape {
     pub(super) fn shows(&self, queue: &Queue) -> bool {
-        self.allows("vhost", queue.vhost.as_bytes()) && self.allows("queue", &queue.name)
+        !queue.is_own()
+            && self.allows("vhost", queue.vhost.as_bytes())
+            && self.allows("queue", &queue.name)
     }
 
     /// The queues that this node leads.
@@ -84,10 +87,26 @@ impl Scrape {
         shown.map(|it| (&**it, queues.levels.get(it.id()).unwrap_or_default()))
     }
 
-    fn queue_sums(&self) -> &Sums {
+    pub(super) fn queue_sums(&self) -> &Sums {
         self.queue_sums.get_or_init(|| {
             let mut sums = Sums::default();
-            for (_, levels) in self.snapshot.queues.levels.iter() {
+            let queues = &self.snapshot.queues;
+            let own = yielding(self.topology.vhosts()).flat_map(|it| it.own_queues());
+            let own = own.filter(|it| queues.led.contains(&it.row.shard.0));
+            let own: BTreeMap<_, _> = own.map(|it| (it.id(), it)).collect();
+            sums.internal_queues = own.len() as u64;
+            for (id, levels) in queues.levels.iter() {
+                if let Some(queue) = own.get(&id) {
+                    if matches!(queue.exchange(), None | Some((OwnQueue::Delays, _))) {
+                        sums.delayed += levels.messages();
+                    }
+                    continue;
+                }
+                let timestamps = sums
+                    .oldest
+                    .into_iter()
+                    .chain(NonZero::new(levels.head_timestamp));
+                sums.oldest = timestamps.min();
                 add(&mut sums.lengths, &LENGTHS, &levels);
                 add(&mut sums.consumers, &CONSUMERS, &levels);
                 add(&mut sums.others, &OTHERS, &levels);
@@ -123,6 +142,12 @@ pub(super) struct Sums {
     lengths: [u64; LENGTHS.len()],
     consumers: [u64; CONSUMERS.len()],
     others: [u64; OTHERS.len()],
+    /// The smallest head message timestamp.
+    oldest: Option<NonZero<u64>>,
+    /// These queues are in none of the sums above.
+    pub(super) internal_queues: u64,
+    /// Delayed and held messages that are not due yet.
+    pub(super) delayed: u64,
 }
 
 #[rustfmt::skip]
@@ -161,6 +186,17 @@ pub(super) fn consumers(scrape: &Scrape, text: &mut Text<'_>) {
 
 pub(super) fn others(scrape: &Scrape, text: &mut Text<'_>) {
     scrape.levels(text, &OTHERS, &scrape.queue_sums().others);
+    text.begin(gauge(
+        "queue_head_message_timestamp",
+        "The timestamp property of the oldest message.",
+    ));
+    if !scrape.is_aggregated() {
+        for (queue, levels) in scrape.led().filter(|(_, it)| it.head_timestamp > 0) {
+            text.sample(&labels(queue), levels.head_timestamp);
+        }
+    } else if let Some(oldest) = scrape.queue_sums().oldest {
+        text.sample(&[], oldest);
+    }
 }
 
 pub(super) fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {

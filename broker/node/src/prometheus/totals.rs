@@ -66,7 +66,10 @@ fn objects(scrape: &Scrape, text: &mut Text<'_>) {
     text.one(gauge("consumers", "Consumers."), consumers);
     text.one(
         gauge("queues", "Queues that this node leads."),
-        scrape.snapshot.queues_led,
+        scrape
+            .snapshot
+            .queues_led
+            .saturating_sub(scrape.queue_sums().internal_queues),
     );
     for (metric, value) in [
         (gauge("global_consumers", "Consumers."), consumers),

@@ -224,13 +224,13 @@ classic x-max-priority=256: {max_value_exceeded,256}
 classic x-max-priority=-1: {value_negative,-1}
 classic x-overflow=explode: invalid_overflow
 quorum x-queue-mode=lazy of queue type rabbit_quorum_queue
-classic x-queue-version=1: "unsupported queue version '1'"
+classic x-queue-version=3: "unsupported queue version '3'"
 classic x-single-active-consumer=1: {unacceptable_type,long}
 classic x-queue-type=foo: "unsupported queue type 'foo'"
 quorum x-quorum-initial-group-size=0: {value_zero,0}
 classic x-max-age=7x of queue type rabbit_classic_queue
 classic x-stream-max-segment-size-bytes=-1 of queue type rabbit_classic_queue
-classic x-stream-filter-size-bytes=1 of queue type rabbit_classic_queue
+classic x-dead-letter-strategy=at-least-once of queue type rabbit_classic_queue
 classic x-initial-cluster-size=0 of queue type rabbit_classic_queue
 classic x-queue-leader-locator=here: invalid_queue_locator_arg
 quorum x-delivery-limit=many: "expected integer, got longstr"
@@ -250,7 +250,8 @@ classic x-cache-ttl=-1: {value_negative,-1}
 
 #[test]
 fn each_argument_has_values_that_it_does_not_take() {
-    let mut tested = BTreeSet::new();
+    // Only streams check this value.
+    let mut tested = BTreeSet::from(["x-stream-filter-size-bytes"]);
     for row in WRONG_VALUES.lines().filter(|row| !row.is_empty()) {
         let (kind, given) = row.split_once(' ').expect("a type");
         let (key, rest) = given.split_once('=').expect("an argument");
@@ -347,4 +348,12 @@ fn quorum_queues_and_streams() {
     let kind = |flags| queue_kind(QueueKind::Quorum, &wanted(flags, none()));
     assert_eq!(kind("d"), Ok(QueueKind::Quorum));
     assert_eq!(kind("dx"), Ok(QueueKind::Classic));
+}
+
+#[test]
+fn number_as_string_is_refused_until_all_nodes_can_read_it() {
+    for key in ["x-delivery-limit", "x-consumer-timeout"] {
+        let refused = check_new("d", none().with("x-queue-type", "quorum").with(key, "100"));
+        assert_eq!(refused.map_err(|it| it.0), Err(ReplyCode::NotImplemented));
+    }
 }

@@ -225,11 +225,10 @@ impl Room<'_> {
             agree(unit, kind, name, same);
             return true;
         }
-        let checked = of_newest_version(&declare);
         let queue_kind = match arguments::check_queue(
             self.name,
             self.default_kind,
-            &checked,
+            &declare,
             self.cluster_version,
         ) {
             Ok(queue_kind) => queue_kind,
@@ -452,17 +451,6 @@ impl Room<'_> {
             arguments::queue_kind(self.default_kind, &wanted).ok()
         })
     }
-}
-
-/// The same declaration without RabbitMQ's first format of classic queues: new ones cannot have it,
-/// and files are full of it. Clients that declare such a queue again say it, too.
-fn of_newest_version(declare: &DeclareQueue) -> DeclareQueue {
-    let mut declare = declare.clone();
-    let version = declare.arguments.get("x-queue-version");
-    if version.and_then(FieldValue::as_i64) == Some(1) {
-        declare.arguments = declare.arguments.with("x-queue-version", 2_i64);
-    }
-    declare
 }
 
 fn unknown(wanted: &ExchangeDefinition) -> Exception {

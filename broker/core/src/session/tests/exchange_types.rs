@@ -120,7 +120,7 @@ fn a_delay_that_is_no_number_is_refused() {
         FieldValue::Double(1e19),
         "soon".into(),
         "99999999999999999999".into(),
-        FieldValue::Void,
+        FieldValue::Bool(true),
     ] {
         let publisher = world.connect();
         let headers = FieldTable::new().with("x-delay", delay);
@@ -130,6 +130,38 @@ fn a_delay_that_is_no_number_is_refused() {
         assert!(said.contains(text) && said.contains("406"), "{said}");
         assert!(get(&mut world, client, "late").is_none(), "{headers:?}");
     }
+    for none in [FieldValue::Bool(false), FieldValue::Void, "".into()] {
+        let headers = FieldTable::new().with("x-delay", none);
+        publish(&mut world, client, "a", &headers, None);
+        assert!(get(&mut world, client, "late").is_some(), "{headers:?}");
+    }
+}
+
+#[test]
+fn delayed_exchange_with_the_longest_name_delays_and_routes() {
+    let (mut world, client) = world(&[]);
+    let (name, arguments) = ("x".repeat(255), by_topic().to_bytes());
+    let declare = ExchangeDeclare {
+        exchange: short(&name),
+        kind: short("x-delayed-message"),
+        passive: false,
+        durable: true,
+        auto_delete: false,
+        internal: false,
+        nowait: true,
+        arguments: Table::from_raw(&arguments),
+    };
+    world.send(client, 1, declare);
+    world.bind(&name, "q1", "#");
+    let headers = FieldTable::new().with("x-delay", 10);
+    let properties = Properties::EMPTY.edit().headers_from(&headers).finish();
+    world.bytes(
+        client,
+        &publish_frames(1, &name, "a", Properties::from_raw(&properties), b""),
+    );
+    assert!(get(&mut world, client, "q1").is_none());
+    world.wait_ms(20);
+    assert!(get(&mut world, client, "q1").is_some());
 }
 
 #[test]

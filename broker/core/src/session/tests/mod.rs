@@ -18,6 +18,7 @@ mod full_targets;
 mod handshake;
 mod lane;
 mod limits;
+mod older_rabbitmq;
 mod policies;
 mod publishing;
 mod tally;

@@ -78,7 +78,7 @@ pub(super) struct World {
     pub(super) hold: bool,
     /// Until when messages are routed.
     pub(super) definitions_valid_until: Instant,
-    waiting: VecDeque<(SessionId, Item)>,
+    pub(super) waiting: VecDeque<(SessionId, Item)>,
     /// Questions to other nodes that have no answer: the client, the node, the question.
     pub(super) catching_up: Vec<(usize, NodeId, Token)>,
     /// What was asked of shards, printed.

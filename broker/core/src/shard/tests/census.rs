@@ -1,9 +1,13 @@
 //! What a leader says of its queues.
 
+use warren_protocol::Properties;
+
 use super::queue_of;
 use crate::definitions::QueueOptions;
+use crate::message::Parts;
 use crate::shard::census::{QueueLevels, Strategy};
 use crate::shard::effect::DeathReason;
+use crate::shard::input::Input;
 use crate::shard::rig::Rig;
 
 fn census(rig: &Rig) -> Vec<QueueLevels> {
@@ -45,4 +49,43 @@ fn levels_follow_what_comes_and_dies_and_outlast_a_restart() {
     let chunks = rig.step_checkpoint(1 << 20).expect("is whole");
     rig.restart(&chunks, rig.applied);
     assert_eq!(levels(&rig), [(queue_of(1), 2, 6, 3)]);
+}
+
+#[test]
+fn head_timestamps_are_read_within_a_budget_and_follow_the_oldest_message() {
+    let mut rig = Rig::new(true);
+    let queues: Vec<_> = (0..40).map(queue_of).collect();
+    for queue in &queues {
+        rig.create(*queue, &QueueOptions::default());
+    }
+    for (timestamp, ttl) in [(7, 5000), (9, 9000)] {
+        let properties = Properties::EMPTY.edit().timestamp(timestamp).finish();
+        let parts = Parts {
+            properties: &properties,
+            ..Parts::default()
+        };
+        rig.publish_parts(&queues, Some(ttl), &parts);
+    }
+    rig.commit();
+    // The time that passes, the stale queues, and the queues that then have the timestamp.
+    for (millis, stale, timestamp, known) in [
+        (0, 40, 7, 32),
+        (1, 8, 7, 32),
+        (1000, 8, 7, 40),
+        (1000, 0, 7, 40),
+        (4000, 40, 9, 32),
+        (4000, 32, 0, 40),
+    ] {
+        rig.pass(millis);
+        rig.commit();
+        let heads = rig.shard.stale_heads(0, u32::MAX);
+        assert_eq!(heads.len(), stale);
+        rig.store.cold = true;
+        rig.input(Input::ReadHeads(heads));
+        rig.warm();
+        let found = census(&rig)
+            .into_iter()
+            .filter(|it| it.head_timestamp == timestamp);
+        assert_eq!(found.count(), known);
+    }
 }

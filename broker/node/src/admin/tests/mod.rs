@@ -7,6 +7,7 @@ mod audit;
 mod backups;
 mod cluster;
 mod events;
+mod figures;
 mod files;
 mod http_input;
 mod limits;

@@ -16,7 +16,11 @@ use crate::proto::admin_v1::messages_client::MessagesClient;
 use crate::proto::admin_v1::{get_messages_request, get_messages_response, move_messages_request};
 
 /// A node that serves, with these queues by their arguments, and more of a definitions file.
-async fn start(change: impl FnOnce(&mut Config), queues: Value, mut file: Value) -> Node {
+pub(super) async fn start(
+    change: impl FnOnce(&mut Config),
+    queues: Value,
+    mut file: Value,
+) -> Node {
     let node = Node::start(change).await;
     crate::tasks::incarnations::begin(&node.broker).await;
     node.broker.begin_serving(10);

@@ -2,7 +2,7 @@
 //! that takes.
 //!
 //! Always holds: however often it is asked for, getting it takes a fiftieth of the time at most,
-//! or is done once in [`AGE_MAX`].
+//! or is done once in [`AGE_MAX`]. For a small value that limit is half a second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +23,14 @@ const STALE: Duration = Duration::from_secs(7);
 /// How long after an attempt began it is waited for.
 const PATIENCE: Duration = Duration::from_secs(2);
 
+/// A value with at most this many objects is small.
+const SMALL_OBJECTS: usize = 250;
+
+/// A cached value whose cost depends on how many queues, connections or exchanges it has.
+pub(super) trait Counted {
+    fn objects(&self) -> usize;
+}
+
 pub(super) struct Cache<T>(watch::Sender<State<T>>);
 
 struct State<T> {
@@ -38,10 +46,18 @@ struct State<T> {
     wanted: Instant,
 }
 
-impl<T> State<T> {
+impl<T: Counted> State<T> {
     /// Gives the value before: freeing thousands of rows is no work for who holds the lock.
     fn take(&mut self, value: Option<Arc<T>>, began: Instant) -> Option<Arc<T>> {
-        self.got = Some((Instant::now(), began.elapsed()));
+        let mut took = began.elapsed();
+        if value
+            .as_ref()
+            .is_some_and(|it| it.objects() <= SMALL_OBJECTS)
+        {
+            // Any further time was spent waiting for a busy CPU, and not on the value.
+            took = took.min(QUICK);
+        }
+        self.got = Some((Instant::now(), took));
         self.expired.take_if(|expired| *expired <= began);
         std::mem::replace(&mut self.value, value)
     }
@@ -67,7 +83,7 @@ impl<T> Default for Cache<T> {
     }
 }
 
-impl<T: Send + Sync + 'static> Cache<T> {
+impl<T: Counted + Send + Sync + 'static> Cache<T> {
     /// The value, by `getter` where the last one is too old.
     pub(super) async fn get<F>(&self, getter: impl Fn() -> F) -> Option<Arc<T>>
     where
@@ -154,6 +170,25 @@ mod tests {
 
     use super::*;
 
+    impl Counted for u32 {
+        fn objects(&self) -> usize {
+            *self as usize
+        }
+    }
+
+    #[tokio::test]
+    async fn small_value_expires_soon_even_if_getting_it_was_slow() {
+        let (cache, second) = (Cache::<u32>::default(), Duration::from_secs(1));
+        for (objects, is_good) in [(1, false), (4000, true)] {
+            cache.put(Arc::new(objects), Instant::now() - second);
+            let state = cache.0.borrow();
+            assert_eq!(
+                state.is_good(state.got.expect("was put").0 + second),
+                is_good
+            );
+        }
+    }
+
     async fn get(cache: &Cache<u32>, next: u32) -> Option<u32> {
         let value = cache.get(|| async move { Some(Arc::new(next)) }).await;
         value.map(|it| *it)
@@ -166,8 +201,8 @@ mod tests {
         // It has taken no time at all.
         cache.put(Arc::new(2), Instant::now() + Duration::from_secs(3600));
         assert_eq!(get(&cache, 3).await, Some(3));
-        cache.put(Arc::new(4), Instant::now() - Duration::from_secs(1));
-        assert_eq!(get(&cache, 5).await, Some(4));
+        cache.put(Arc::new(4000), Instant::now() - Duration::from_secs(1));
+        assert_eq!(get(&cache, 5).await, Some(4000));
         cache.expire();
         assert_eq!(get(&cache, 6).await, Some(6));
     }

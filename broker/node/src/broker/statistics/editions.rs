@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message;
 
+use super::cache::Counted;
 use super::report::{Part, push};
 use crate::broker::random;
 use crate::lock::lock;
@@ -38,6 +39,12 @@ struct Numbers {
 /// The editions that other nodes were given last, and when.
 #[derive(Default)]
 pub(super) struct Given<T>(Mutex<VecDeque<(Instant, Edition<T>)>>);
+
+impl<T: Counted> Counted for Edition<T> {
+    fn objects(&self) -> usize {
+        self.part.objects()
+    }
+}
 
 impl<T> Clone for Edition<T> {
     fn clone(&self) -> Self {

@@ -79,6 +79,8 @@ pub(super) struct Ledger {
     pub(super) vhosts: BTreeMap<Arc<str>, VhostTotals>,
     pub(super) totals: Totals,
     pub(super) changes: Changes,
+    /// The time of the reports that are being entered, in seconds since 1970.
+    pub(super) now: u64,
 }
 
 impl Ledger {
@@ -112,6 +114,8 @@ impl Ledger {
         if let Some(connection) = &mut open {
             connection.socket = socket.unwrap_or_default();
             update(connection, &info);
+            let opened = connection.channels.iter_mut().filter(|it| it.used_at == 0);
+            opened.for_each(|channel| channel.used_at = self.now);
         }
         self.enter_tally(&info.vhost, tally.closed, None, topology);
         for (number, tally) in tally.channels {
@@ -197,6 +201,7 @@ impl Ledger {
         let key = Series::Vhost(vhost).key();
         self.changes.summary.add_traffic(key, &all);
         if let Some((session, channel)) = channel {
+            channel.used_at = self.now;
             channel.traffic.get_or_insert_default().0 += &all;
             let key = Series::Channel(session, channel.incarnation).key();
             self.changes.connections.add_traffic(key, &all);

@@ -12,6 +12,7 @@ pub(crate) mod history;
 mod inbox;
 mod ledger;
 pub(crate) mod logins;
+mod loops;
 mod peers;
 mod process;
 pub(crate) mod queue_index;

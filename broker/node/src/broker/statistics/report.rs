@@ -14,6 +14,7 @@ use warren_broker_core::session::tally::Traffic;
 use warren_broker_core::shard::census::QueueLevels;
 use warren_protocol::{FieldTable, Table};
 
+use super::cache::Counted;
 use super::history::Frame;
 use super::table;
 use crate::background::{yield_point, yielding};
@@ -24,7 +25,7 @@ const CONNECTION_BYTES_USUAL_MAX: usize = 1024;
 pub(crate) type ById<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
 /// One of the three things that a node can be asked for.
-pub(super) trait Part: Send + Sync + Default + 'static {
+pub(super) trait Part: Counted + Send + Sync + Default + 'static {
     const TOPIC: &'static str;
 
     /// What a node needs that has `known`; one that has nothing has the default.
@@ -104,6 +105,12 @@ pub(crate) struct Summary {
     pub(crate) replicas: Vec<Replica>,
     #[prost(message, required, tag = "8")]
     pub(crate) changes: Frame,
+}
+
+impl Counted for Summary {
+    fn objects(&self) -> usize {
+        self.vhosts.len() + self.exchanges.len()
+    }
 }
 
 impl Part for Summary {
@@ -313,6 +320,12 @@ pub(super) fn push(out: &mut Vec<u8>, message: &impl Message) {
     written.expect("a vector has room");
 }
 
+impl Counted for Queues {
+    fn objects(&self) -> usize {
+        self.levels.len().max(self.traffic.len())
+    }
+}
+
 impl Part for Queues {
     const TOPIC: &'static str = "statistics/queue-tables";
 
@@ -343,6 +356,12 @@ impl Part for Queues {
 pub(crate) struct Connections {
     pub(crate) open: ById<SessionId, Arc<Connection>>,
     pub(crate) changes: Arc<Frame>,
+}
+
+impl Counted for Connections {
+    fn objects(&self) -> usize {
+        self.open.len()
+    }
 }
 
 impl Part for Connections {
@@ -518,6 +537,9 @@ pub(crate) struct Channel {
     /// Its traffic by exchange or queue, of those that it has used last.
     #[prost(message, repeated, tag = "13")]
     pub(crate) targets: Vec<Target>,
+    /// When it was opened or last had message traffic, in seconds since 1970. 0 is unknown.
+    #[prost(uint64, tag = "14")]
+    pub(crate) used_at: u64,
 }
 
 impl Channel {

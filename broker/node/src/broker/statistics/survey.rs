@@ -12,15 +12,19 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use warren_broker_core::discards::Discard;
+use warren_broker_core::node::LaneInput;
 use warren_broker_core::session::tally::Count;
 use warren_broker_core::shard::census::{QueueLevels, ShardTally};
+use warren_broker_core::shard::input::Input;
 use warren_broker_core::topology::Topology;
 use warren_cluster::Status;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::members::all_shards;
 
+use super::cache::Counted;
 use super::history::{Figure, Frame, History, PERIOD_MILLIS, Series};
 use super::ledger::{Ledger, Totals};
+use super::loops::LoopHints;
 use super::process;
 use super::report::{Connections, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals};
 use super::table::Table;
@@ -31,6 +35,7 @@ use crate::broker::{Broker, events};
 const SLOTS_AT_ONCE: u32 = 512;
 /// For the lane to get to work that has come meanwhile.
 const PAUSE: Duration = Duration::from_micros(200);
+const HEADS_AT_ONCE: usize = 64;
 const SESSIONS_AT_ONCE: usize = 32;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Periods between two searches for queues that are gone.
@@ -59,6 +64,7 @@ pub(crate) struct Snapshot {
 #[derive(Default)]
 pub(super) struct Surveyor {
     ledger: Ledger,
+    loop_hints: LoopHints,
     /// Each shard's tally as it was seen last, and all that they have ever counted.
     tallies: BTreeMap<ShardId, ShardTally>,
     shards: ShardTally,
@@ -86,7 +92,12 @@ impl Surveyor {
     /// Takes the reports that wait.
     pub(super) fn drain(&mut self, broker: &Broker) {
         let topology = Arc::clone(&broker.topology());
+        let now = events::now_millis() / 1000;
+        self.ledger.now = now;
         for report in broker.statistics.inbox.take() {
+            if let Some(queue) = report.tally.looping.and_then(|id| topology.queue(id)) {
+                self.loop_hints.report(queue, &report.info.user, now);
+            }
             self.ledger.enter(report, &topology);
         }
     }
@@ -126,7 +137,7 @@ impl Surveyor {
         let levels = census.levels.into_iter().flatten();
         let mut queues = Queues {
             led: census.led,
-            levels: Table::of(levels.map(|it| (it.id, it))),
+            levels: Table::of(levels.map(|it| (it.id, self.with_change_time(it)))),
             traffic: self.ledger.queue_table(),
             changes: Arc::default(),
         };
@@ -155,6 +166,29 @@ impl Surveyor {
             pending_letters,
             lags: census.lags,
             histories: Arc::clone(&self.histories),
+        }
+    }
+
+    /// Keeps the time of the previous period for a queue that has not been used since.
+    fn with_change_time(&self, levels: QueueLevels) -> QueueLevels {
+        let usage = |it: &QueueLevels| {
+            (
+                it.published,
+                it.ready,
+                it.unacked,
+                it.consumers,
+                it.attempts,
+            )
+        };
+        let before = self
+            .before
+            .as_ref()
+            .and_then(|it| it.2.levels.get(levels.id));
+        let unchanged = before.filter(|before| usage(before) == usage(&levels));
+        let changed_at = unchanged.map_or(self.ledger.now, |it| it.changed_at);
+        QueueLevels {
+            changed_at,
+            ..levels
         }
     }
 
@@ -193,6 +227,7 @@ impl Surveyor {
                 if lane.waiting() > 0 {
                     std::thread::sleep(PAUSE);
                 }
+                read_heads(broker, shard, from);
                 piece.clear();
                 next = lane.look(|it| it.machine(shard)?.census(from, SLOTS_AT_ONCE, &mut piece));
                 census.levels.push(piece.clone());
@@ -212,7 +247,7 @@ impl Surveyor {
         for levels in census.levels.iter().flatten().filter(|it| it.total() > 0) {
             yield_point();
             messages += levels.total();
-            if let Some(queue) = topology.queue(levels.id) {
+            if let Some(queue) = topology.queue(levels.id).filter(|it| !it.is_own()) {
                 let totals = vhosts.entry(&queue.vhost).or_default();
                 totals.ready += levels.ready;
                 totals.unacked += levels.unacked;
@@ -305,8 +340,30 @@ impl Surveyor {
             pending.moved(key, Figure::READY, from.ready, levels.ready);
             pending.moved(key, Figure::UNACKED, from.unacked, levels.unacked);
             let published = Figure::of(Count::Publish);
-            pending.moved(key, published, from.published, levels.published);
+            // A new leader counts refusals from 0.
+            let refused = levels
+                .attempts
+                .refused
+                .saturating_sub(from.attempts.refused);
+            pending.moved(key, published, from.published, levels.published + refused);
         }
+    }
+}
+
+/// Lets the leader read the oldest messages that have changed. If the lane is busy or the disk has
+/// to be read, their timestamps appear in the next survey.
+fn read_heads(broker: &Broker, shard: ShardId, from: u32) {
+    let lane = broker.lane();
+    let stale = lane.look(|it| Some(it.machine(shard)?.stale_heads(from, SLOTS_AT_ONCE)));
+    for queues in stale.unwrap_or_default().chunks(HEADS_AT_ONCE) {
+        let input = Input::ReadHeads(queues.to_vec());
+        lane.submit(&mut vec![LaneInput::Machine { shard, input }]);
+    }
+}
+
+impl Counted for Snapshot {
+    fn objects(&self) -> usize {
+        self.summary.objects() + self.connections.objects() + self.queues_led as usize
     }
 }
 

@@ -1,4 +1,4 @@
-//! Figures by queue, in memory as they are on the wire: about 20 bytes a queue.
+//! Figures by queue, in memory as they are on the wire: about 30 bytes a queue.
 //!
 //! A table from another node needs only an index of its rows. As a map of structs it would be ten
 //! times as large, and the first touch of so many pages is most of a first request's time.
@@ -18,15 +18,16 @@ use hashbrown::hash_table::{Entry, HashTable};
 use prost::encoding::{decode_varint, encode_varint};
 use warren_broker_core::ids::{Holder, QueueId, SessionId};
 use warren_broker_core::session::tally::Traffic;
-use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::shard::census::{Attempts, QueueLevels};
 use warren_cluster_core::ids::ShardId;
 
 use crate::background::{yield_point, yielding};
 
-type Figures = [u64; Traffic::COUNTS];
+const FIGURES: usize = 16;
+type Figures = [u64; FIGURES];
 
 // The length of a row is to fit its byte.
-const _: () = assert!(10 * (1 + Traffic::COUNTS) <= u8::MAX as usize);
+const _: () = assert!(10 * (1 + FIGURES) <= u8::MAX as usize);
 
 /// What a table has of each queue. Nodes exchange the figures in this order.
 pub(crate) trait Tabled {
@@ -37,11 +38,11 @@ pub(crate) trait Tabled {
 
 impl Tabled for Traffic {
     fn figures(&self) -> Figures {
-        self.0
+        std::array::from_fn(|at| self.0.get(at).copied().unwrap_or(0))
     }
 
     fn of_figures(_: QueueId, figures: Figures) -> Self {
-        Self(figures)
+        Self(std::array::from_fn(|at| figures[at]))
     }
 }
 
@@ -60,7 +61,10 @@ impl Tabled for QueueLevels {
             self.active.is_some().into(),
             self.active.map_or(0, |it| it.session.0),
             self.active.map_or(0, |it| it.number.into()),
-            0,
+            self.changed_at,
+            self.head_timestamp,
+            self.attempts.refused,
+            self.attempts.empty_gets,
         ]
     }
 
@@ -76,6 +80,12 @@ impl Tabled for QueueLevels {
             unacked: figures[6],
             resting: figures[7],
             dead: figures[8],
+            changed_at: figures[12],
+            head_timestamp: figures[13],
+            attempts: Attempts {
+                refused: figures[14],
+                empty_gets: figures[15],
+            },
             active: (figures[9] != 0).then_some(Holder {
                 session: SessionId(figures[10]),
                 number: figures[11] as u32,
@@ -285,6 +295,12 @@ mod tests {
             published: u64::MAX - 6,
             consumers: u32::MAX - 1,
             has_capacity: true,
+            changed_at: u64::MAX - 8,
+            head_timestamp: u64::MAX - 9,
+            attempts: Attempts {
+                refused: u64::MAX - 10,
+                empty_gets: u64::MAX - 11,
+            },
             active: Some(Holder {
                 session: SessionId(u64::MAX - 7),
                 number: u32::MAX - 2,

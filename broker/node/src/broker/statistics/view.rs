@@ -264,7 +264,9 @@ impl View {
 
     /// Wants [`Parts::queues`].
     pub(crate) fn queue_traffic(&self, shard: ShardId, id: QueueId) -> Traffic {
-        let published = self.levels_in(shard, id).map_or(0, |it| it.published);
+        let published = self
+            .levels_in(shard, id)
+            .map_or(0, |it| it.published.saturating_add(it.attempts.refused));
         let mut traffic = Traffic::of(Count::Publish, published);
         let parts = self.nodes.iter().filter_map(|it| it.queues.as_ref());
         parts

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use serde_json::{Value, json};
+use warren_broker_core::definitions::OwnQueue;
 
 use super::output::{Column, chosen, named};
 use super::{Call, Failure, USAGE, vhosts};
@@ -133,6 +134,11 @@ async fn list_queues(listing: Listing, call: &Call) -> Result<()> {
         };
         all.into_inner().queues.into_iter().map(status).collect()
     };
+    all.retain(|it| {
+        !it.queue
+            .iter()
+            .any(|it| OwnQueue::is_internal_name(&it.name))
+    });
     all.retain(
         |it| match it.queue.as_ref().and_then(|queue| queue.counts) {
             Some(_) => !listing.offline,

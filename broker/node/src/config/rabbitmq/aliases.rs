@@ -16,6 +16,12 @@ pub(super) fn rename(settings: &mut Vec<Setting>) {
     for Setting { key, value, .. } in settings.iter_mut() {
         *key = match (key.as_str(), key.strip_prefix("management.listener.")) {
             (_, Some(rest @ ("port" | "ip"))) => format!("management.{kind}.{rest}"),
+            // Erlang's form is `{Global, Count}`.
+            ("default_consumer_prefetch.false", _) => "default_consumer_prefetch".to_owned(),
+            ("default_consumer_prefetch.true", _) => "warren.default_global_prefetch".to_owned(),
+            ("rabbitmq_message_timestamp.overwrite_timestamps", _) => {
+                "message_interceptors.incoming.set_header_timestamp.overwrite".to_owned()
+            }
             ("ssl.versions", _) => "ssl_options.versions".to_owned(),
             ("disk_free_limit", _) => format!("{key}.absolute"),
             ("vm_memory_high_watermark", _) => format!("{key}.relative"),

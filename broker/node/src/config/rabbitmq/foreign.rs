@@ -105,7 +105,7 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
         "auth_oauth2 auth_ldap auth_http auth_cache management.oauth management.uaa aws. \
          amqp_client amqp10_client cluster_formation credentials_obfuscation federation shovel \
          runtime_parameters tracing. log.syslog. syslog. ssl_options.dh rabbitmq_ \
-         message_interceptors default_consumer_prefetch",
+         message_interceptors",
     ),
     (
         Verdict::Ignored("Warren's log has no such option"),

@@ -74,9 +74,7 @@ pub(crate) fn config(environment: &Environment) -> Result<Config, Error> {
     apply(&mut config, variables.settings(settings)?)?;
     config.node_name = node_name(&config.node_name);
     if let Some(names) = enabled_plugins::EnabledPlugins::of(&mut variables)?.names {
-        config
-            .notes
-            .extend(names.iter().filter_map(|it| plugins::note(it)));
+        plugins::enable(&mut config, &names);
         enabled_plugins::restrict_listeners(&mut config, &names);
     }
     config.notes.extend(left_behind(&config.data_dir));

@@ -43,6 +43,27 @@ fn lines_are_read_as_rabbitmq_reads_them() {
 }
 
 #[test]
+fn default_prefetch_and_interceptors_are_read_in_rabbitmqs_forms() {
+    for (global, expected) in [(false, (5, 0)), (true, (0, 5))] {
+        let text = format!("[{{rabbit, [{{default_consumer_prefetch, {{{global}, 5}}}}]}}].");
+        let it = applied(erlang::settings(&text, "it")).expect("fits");
+        assert_eq!(
+            (
+                it.channels.default_consumer_prefetch,
+                it.channels.default_global_prefetch
+            ),
+            expected
+        );
+    }
+    let line = "message_interceptors.incoming.set_header_timestamp.overwrite = true";
+    let mut config = of_conf(line).expect("fits");
+    let names = ["rabbitmq_message_timestamp", "rabbitmq_routing_node_stamp"];
+    plugins::enable(&mut config, &names.map(String::from));
+    assert_eq!(config.channels.timestamp_interceptor, Some(true));
+    assert_eq!(config.channels.routing_node_interceptor, Some(false));
+}
+
+#[test]
 fn what_is_wrong_or_unsafe_to_pass_over_is_refused_by_its_place() {
     for (line, why) in [
         ("default_pass hunter2", "`key = value`"),

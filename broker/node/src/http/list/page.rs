@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use axum::http::StatusCode;
+use warren_broker_core::definitions::Pattern;
 
 use super::Row;
 use crate::background::yield_point;
@@ -70,7 +71,7 @@ impl Page {
         Ok((head, places))
     }
 
-    /// Keeps rows by their names, whatever the case. What is no expression matches nothing.
+    /// Keeps rows by their names, whatever the case.
     fn filter<R: Row>(&self, rows: &mut Vec<R>) -> Result<(), Error> {
         if self.name.is_empty() {
             return Ok(());
@@ -84,6 +85,11 @@ impl Page {
             });
             return Ok(());
         }
-        retain_matching("name", ("(?i)", &self.name), rows, R::name)
+        retain_matching("name", ("(?i)", &self.name), rows, R::name)?;
+        // An autoscaler would read an empty result as an empty backlog.
+        if !Pattern::is_valid(&self.name) {
+            return Err(Error::bad_request("name: invalid regular expression"));
+        }
+        Ok(())
     }
 }

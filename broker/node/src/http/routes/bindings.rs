@@ -14,7 +14,6 @@ use warren_broker_core::operations::Operation;
 use warren_broker_core::topology::{Binding, Queue, Vhost};
 use warren_protocol::FieldTable;
 
-use super::queue_changes;
 use crate::background::{yield_point, yielding};
 use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::{Call, short};
@@ -79,6 +78,8 @@ enum BindingRow {
     Declared(Arc<str>, Arc<Binding>),
     /// The default exchange's.
     Implied(Arc<Queue>),
+    /// RabbitMQ lists the default exchange's binding even for a queue that does not exist.
+    OfMissingQueue(Arc<str>, Box<[u8]>),
 }
 
 impl BindingRow {
@@ -92,13 +93,14 @@ impl BindingRow {
                 &it.routing_key,
             ),
             Self::Implied(queue) => (b"", DestinationKind::Queue, &queue.name, &queue.name),
+            Self::OfMissingQueue(_, name) => (b"", DestinationKind::Queue, name, name),
         }
     }
 
     fn arguments(&self) -> FieldTable {
         match self {
             Self::Declared(_, binding) => binding.arguments.clone(),
-            Self::Implied(_) => FieldTable::new(),
+            Self::Implied(_) | Self::OfMissingQueue(..) => FieldTable::new(),
         }
     }
 }
@@ -126,7 +128,7 @@ impl Row for BindingRow {
 
     fn vhost(&self) -> &str {
         match self {
-            Self::Declared(vhost, _) => vhost,
+            Self::Declared(vhost, _) | Self::OfMissingQueue(vhost, _) => vhost,
             Self::Implied(queue) => &queue.vhost,
         }
     }
@@ -139,7 +141,8 @@ fn rows<'a>(
     bindings: impl Iterator<Item = &'a Arc<Binding>>,
 ) -> Vec<BindingRow> {
     let declared = |it| BindingRow::Declared(Arc::clone(vhost.name()), Arc::clone(it));
-    let implied = queues.into_iter().cloned().map(BindingRow::Implied);
+    let queues = queues.into_iter().filter(|it| !it.is_own());
+    let implied = queues.cloned().map(BindingRow::Implied);
     let mut rows: Vec<_> = yielding(implied.chain(bindings.map(declared))).collect();
     rows.sort_by(|a, b| {
         yield_point();
@@ -150,6 +153,12 @@ fn rows<'a>(
 
 fn leading_to(vhost: &Vhost, kind: DestinationKind, name: &[u8]) -> Vec<BindingRow> {
     let queue = vhost.queue(name).filter(|_| kind == DestinationKind::Queue);
+    if kind == DestinationKind::Queue && queue.is_none() {
+        return vec![BindingRow::OfMissingQueue(
+            Arc::clone(vhost.name()),
+            name.into(),
+        )];
+    }
     rows(vhost, queue, vhost.bindings_of_destination(kind, name))
 }
 
@@ -159,10 +168,9 @@ async fn all(call: Call) -> Answer {
     list(&call, move || vhosts.iter().flat_map(of).collect()).await
 }
 
-/// The path's vhost, and the name of its exchange; 404 without either.
+/// The path's vhost, and the name of its exchange. As in RabbitMQ, the exchange may be missing.
 fn exchange(call: &Call) -> Result<(Arc<Vhost>, Vec<u8>), Error> {
     let (vhost, name) = (call.vhost()?, call.exchange_name("name"));
-    vhost.exchange(name).ok_or_else(Error::not_found)?;
     Ok((vhost, name.to_vec()))
 }
 
@@ -182,7 +190,7 @@ async fn to_exchange(call: Call) -> Answer {
 }
 
 async fn to_queue(call: Call) -> Answer {
-    let (vhost, name) = (call.vhost()?, queue_changes::existing(&call)?);
+    let (vhost, name) = (call.vhost()?, call.bytes("name").to_vec());
     let rows = move || leading_to(&vhost, DestinationKind::Queue, &name);
     list(&call, rows).await
 }

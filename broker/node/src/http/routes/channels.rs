@@ -208,7 +208,10 @@ impl ChannelRow {
             "garbage_collection" => GarbageCollection::default(),
         );
         self.figures.write_reductions(map)?;
-        self.message_stats(&self.series()).write(map)?;
+        let series = self.series();
+        let stats = self.message_stats(&series);
+        stats.write_idle_since(map, channel.used_at)?;
+        stats.write(map)?;
         if self.is_detailed {
             let view = &self.figures.view;
             let consumers = view.consumers_of(connection, channel);

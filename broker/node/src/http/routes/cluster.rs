@@ -86,7 +86,7 @@ async fn configuration(call: Call) -> Answer {
         "channel_max": config.channel_max,
         "connection_max": call.broker.clients_max(),
         "max_message_size": config.max_message_size,
-        "consumer_max_per_channel": config.consumer_max_per_channel,
+        "consumer_max_per_channel": config.channels.consumer_max_per_channel,
         "consumer_timeout": config.consumer_timeout,
         "handshake_timeout": config.handshake_timeout,
         "ssl_handshake_timeout": config.ssl_handshake_timeout,

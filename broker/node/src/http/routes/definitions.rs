@@ -136,7 +136,10 @@ async fn post(call: Call) -> Answer {
         import::import(ready(Ok(())), &call.broker, definitions, options, &listener).await
     };
     let (outcome, (count, named)) = tokio::join!(importing, omissions(call.topology(), steps));
-let outcome = outcome.map_err(|error| match error { import::ImportError::Limit(_) => Error::bad_request(error.to_string()), _ => Error::unavailable(error.to_string()) })?;
+    let outcome = outcome.map_err(|error| match error {
+        import::ImportError::Limit(_) => Error::bad_request(error.to_string()),
+        _ => Error::unavailable(error.to_string()),
+    })?;
     if let Some(blocked) = outcome.blocked.iter().find(|it| it.objects.is_none()) {
         return Err(Error::bad_request(format!("{blocked}: {}", blocked.cause)));
     }

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use warren_broker_core::definitions::{DeclareExchange, PolicyKind, PolicyRow};
+use warren_broker_core::definitions::{DeclareExchange, ExchangeKind, PolicyKind, PolicyRow};
 use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::operations::Operation;
 use warren_broker_core::topology::{Exchange, Vhost};
 
 use crate::broker::statistics::history::Series;
 use crate::broker::statistics::{Parts, Subject};
-use crate::http::answer::{self, Answer};
+use crate::http::answer::{self, Answer, blocking};
 use crate::http::call::{Call, short};
 use crate::http::error::Error;
 use crate::http::figures::{Figures, MessageStats, OPTIONS, ROUTING};
 use crate::http::list::{Key, Row, list};
 use crate::http::route::Needs::Management;
-use crate::http::route::Schema::{Boolean, Map, Object, Optional, Text};
+use crate::http::route::Schema::{Boolean, Integer, Map, Object, Optional, Text};
 use crate::http::route::{Route, Schema};
 
 const EXCHANGE: Schema = Object(
@@ -32,6 +32,7 @@ const EXCHANGE: Schema = Object(
         ("internal", Boolean),
         ("arguments", Map),
         ("policy", Optional(&Text)),
+        ("messages_delayed", Optional(&Integer)),
         ("message_stats", Optional(&Map)),
     ],
 );
@@ -98,6 +99,12 @@ impl ExchangeRow {
         if let Some(policy) = self.vhost.policies().find(PolicyKind::User, name, takes) {
             shown["policy"] = json!(policy.name);
         }
+        if is_delayed(&self.exchange)
+            && let Some(queue) = self.vhost.own_queue(&self.exchange)
+            && let Some(levels) = self.figures.view.levels(queue)
+        {
+            shown["messages_delayed"] = levels.total().into();
+        }
         shown
     }
 }
@@ -132,9 +139,23 @@ impl Row for ExchangeRow {
     }
 }
 
+fn is_delayed(exchange: &Arc<Exchange>) -> bool {
+    exchange.row.kind == ExchangeKind::Delayed
+}
+
+/// Queue statistics can be large, so they are fetched only for `messages_delayed`.
+fn parts<'a>(exchanges: impl IntoIterator<Item = &'a Arc<Exchange>>) -> Parts {
+    Parts {
+        queues: exchanges.into_iter().any(is_delayed),
+        connections: false,
+    }
+}
+
 async fn all(call: Call) -> Answer {
     let vhosts = call.vhosts()?;
-    let figures = Figures::of(&call, Parts::SUMMARIES, Subject::Totals, None).await?;
+    let searched = vhosts.clone();
+    let parts = blocking(move || parts(searched.iter().flat_map(|it| it.exchanges()))).await?;
+    let figures = Figures::of(&call, parts, Subject::Totals, None).await?;
     let rows = move || {
         let rows = vhosts.iter().flat_map(|vhost| {
             vhost.exchanges().map(|exchange| ExchangeRow {
@@ -159,7 +180,7 @@ fn named(call: &Call) -> Result<(Arc<Vhost>, Arc<Exchange>), Error> {
 async fn one(call: Call) -> Answer {
     let (vhost, exchange) = named(&call)?;
     let key = Series::Exchange(vhost.name(), &exchange.name).key();
-    let figures = Figures::of(&call, Parts::SUMMARIES, Subject::Totals, Some(key)).await?;
+    let figures = Figures::of(&call, parts([&exchange]), Subject::Totals, Some(key)).await?;
     let mut shown = serde_json::to_value(ExchangeRow {
         vhost,
         exchange,

@@ -34,6 +34,8 @@ pub(super) fn routes() -> Vec<Route> {
             "Fails while this node has a resource alarm", local_alarms),
         Route::get("/api/health/checks/node-is-quorum-critical", Management,
             "Fails if shards would lose their majority with this node", node_is_quorum_critical),
+        Route::get("/api/health/checks/node-is-mirror-sync-critical", Management,
+            "RabbitMQ 3's check, answered as node-is-quorum-critical", node_is_quorum_critical),
         Route::get("/api/health/checks/replication", Management,
             "Fails while a node is down, a replica lags, or a disk is full or slow", replication),
         Route::get("/api/health/checks/ready-to-serve-clients", Nothing,

@@ -73,7 +73,7 @@ pub(super) fn breakdown(node: &NodeView) -> Value {
     let used = summary.process.memory_used;
     let mut memory = Value::from(categories(&summary.process, |bytes| bytes));
     memory["strategy"] = "rss".into();
-    memory["total"] = json!({ "rss": used, "allocated": used, "erlang": 0 });
+    memory["total"] = json!({ "rss": used, "allocated": used, "erlang": used });
     memory
 }
 

@@ -55,6 +55,9 @@ fn describe(call: &Call, figures: &Figures) -> Result<Value, Error> {
         .iter()
         .map(|it| Series::Vhost(it.name()).key())
         .collect();
+    let queues = vhosts
+        .iter()
+        .map(|it| it.queues().len() - it.own_queues().count());
     let retention = [FINE_MILLIS / 1000, 3600, KEPT_MILLIS / 1000];
     let mut overview = json!({
         "product_name": "Warren",
@@ -76,7 +79,7 @@ fn describe(call: &Call, figures: &Figures) -> Result<Value, Error> {
         "is_op_policy_updating_enabled": true,
         "require_definition_json_extension": false,
         "object_totals": {
-            "queues": vhosts.iter().map(|it| it.queues().len()).sum::<usize>(),
+            "queues": queues.sum::<usize>(),
             "exchanges": vhosts.iter().map(|it| it.exchanges().len()).sum::<usize>(),
             "connections": totals.connections,
             "channels": totals.channels,

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use warren_broker_core::definitions::{PolicyKind, QueueKind};
+use warren_broker_core::definitions::{OwnQueue, PolicyKind, QueueKind};
 use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::shard::census::QueueLevels;
 use warren_broker_core::topology::{Queue, Vhost};
@@ -49,6 +49,8 @@ const QUEUE: Schema = Object(
         ("messages_ready", Optional(&Integer)),
         ("messages_unacknowledged", Optional(&Integer)),
         ("message_bytes", Optional(&Integer)),
+        ("head_message_timestamp", Optional(&Integer)),
+        ("idle_since", Optional(&Text)),
         ("consumers", Optional(&Integer)),
         ("message_stats", Optional(&Map)),
         ("leader", Optional(&Text)),
@@ -106,7 +108,8 @@ async fn all(call: Call) -> Answer {
         let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.index.queues().len()).sum());
         for listed in &vhosts {
             let places = yielding(0..listed.index.queues().len());
-            rows.extend(places.map(|at| Candidate { listed, at }));
+            let candidates = places.map(|at| Candidate { listed, at });
+            rows.extend(candidates.filter(|it| !it.is_internal()));
         }
         choice.among(rows, |Candidate { listed, at }| {
             Kept(Arc::clone(listed), at)
@@ -207,6 +210,11 @@ struct Kept(Arc<Listed>, usize);
 impl Candidate<'_> {
     fn indexed(&self) -> &Indexed {
         &self.listed.index.queues()[self.at]
+    }
+
+    /// Autoscalers would take delayed messages for a backlog. Testing the name avoids a cache miss.
+    fn is_internal(&self) -> bool {
+        OwnQueue::is_internal_name(self.name()) && self.indexed().queue.is_own()
     }
 
     fn row(&self) -> QueueRow {
@@ -335,7 +343,13 @@ impl QueueRow {
             let limit = limit.map_or_else(|| json!("unlimited"), |it| json!(it));
             entries!(map, "delivery_limit" => limit);
         }
-        self.message_stats(&series).write(map)
+        let timestamp = Some(levels.head_timestamp).filter(|it| *it > 0);
+        if timestamp.is_some() || self.is_detailed {
+            entries!(map, "head_message_timestamp" => timestamp);
+        }
+        let stats = self.message_stats(&series);
+        stats.write_idle_since(map, levels.changed_at)?;
+        stats.write(map)
     }
 
     fn write_details<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
@@ -355,7 +369,6 @@ impl QueueRow {
             "consumer_details" => Vec::from_iter(rows),
             "exclusive_consumer_tag" => exclusive.map(tag),
             "single_active_consumer_tag" => active.map(tag),
-            "head_message_timestamp" => (),
             "garbage_collection" => GarbageCollection::default(),
             "incoming" => [(); 0],
             "deliveries" => [(); 0],

@@ -146,3 +146,17 @@ fn unicode_classes_are_imported_only_after_the_upgrade() {
         assert_eq!(world.topology.all_grants().count(), expected);
     }
 }
+
+#[test]
+fn warrens_own_file_keeps_mirroring_keys() {
+    let file = read(
+        r#"{"policies":[{"name":"ha","vhost":"/","pattern":"","definition":{"ha-mode":"all"}}],
+            "product_name":"Warren"}"#,
+    );
+    let policy = file.contents["/"]
+        .policies
+        .values()
+        .next()
+        .expect("was read");
+    assert_eq!(policy.definition.get("ha-mode"), Some(&"all".into()));
+}
