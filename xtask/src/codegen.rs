@@ -36,7 +36,7 @@ pub(crate) const GRPC: &[(&str, &str, &str, bool)] = &[
     (
         "broker/node/proto",
         "warren/admin/v1/admin.proto",
-        "broker/node/src/proto/admin_v1.rs",
+        "broker/api/src/admin_v1.rs",
         true,
     ),
 ];

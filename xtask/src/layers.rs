@@ -64,6 +64,9 @@ const IMPURE: &[&str] = &[
     "x509-parser",
 ];
 
+/// Libraries that belong in the cluster crates or in tests.
+const NOT_IN_THE_BROKER: &[&str] = &["lapin", "prometheus", "raft", "rcgen", "sled"];
+
 const LAYERS: &[Layer] = &[
     Layer {
         package: "warren-protocol",
@@ -96,17 +99,106 @@ const LAYERS: &[Layer] = &[
         banned: IMPURE,
     },
     Layer {
-        package: "warren",
-        folder: "broker/node",
+        package: "warren-api",
+        folder: "broker/api",
+        ours: &[],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
+        package: "warren-config",
+        folder: "broker/config",
+        ours: &["warren-protocol", "warren-broker-core", "warren-api"],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
+        package: "warren-runtime",
+        folder: "broker/runtime",
         ours: &[
+            "warren-api",
+            "warren-config",
+            "warren-platform",
             "warren-protocol",
             "warren-cluster-core",
             "warren-cluster",
             "warren-broker-core",
-            "warren-perf",
-            "warren-platform",
         ],
-        banned: &["lapin", "prometheus", "raft", "rcgen", "sled"],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
+        package: "warren-net",
+        folder: "broker/net",
+        ours: &[
+            "warren-config",
+            "warren-runtime",
+            "warren-platform",
+            "warren-protocol",
+            "warren-cluster-core",
+            "warren-cluster",
+            "warren-broker-core",
+        ],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
+        package: "warren-http",
+        folder: "broker/http",
+        ours: &[
+            "warren-config",
+            "warren-runtime",
+            "warren-net",
+            "warren-platform",
+            "warren-protocol",
+            "warren-cluster-core",
+            "warren-cluster",
+            "warren-broker-core",
+        ],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
+        package: "warren-admin",
+        folder: "broker/admin",
+        ours: &[
+            "warren-api",
+            "warren-config",
+            "warren-runtime",
+            "warren-protocol",
+            "warren-cluster-core",
+            "warren-cluster",
+            "warren-broker-core",
+        ],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
+        package: "warren-cli",
+        folder: "broker/cli",
+        ours: &[
+            "warren-api",
+            "warren-config",
+            "warren-platform",
+            "warren-protocol",
+            "warren-cluster",
+            "warren-broker-core",
+            "warren-perf",
+        ],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
+        package: "warren",
+        folder: "broker/node",
+        ours: &[
+            "warren-config",
+            "warren-runtime",
+            "warren-net",
+            "warren-http",
+            "warren-admin",
+            "warren-cli",
+            "warren-platform",
+            "warren-cluster-core",
+            "warren-cluster",
+            "warren-broker-core",
+            "warren-api",
+            "warren-protocol",
+        ],
+        banned: NOT_IN_THE_BROKER,
     },
     Layer {
         package: "warren-perf",

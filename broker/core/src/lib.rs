@@ -15,6 +15,7 @@ pub mod message;
 pub mod names;
 pub mod node;
 pub mod operations;
+pub mod printable;
 mod server_names;
 pub mod session;
 pub mod shard;

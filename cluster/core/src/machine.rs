@@ -332,7 +332,7 @@ pub trait Machine {
     fn live_ranges(&self) -> Vec<(u64, std::ops::RangeInclusive<u64>)> {
         let mut ranges = Vec::new();
         self.retain_all(&mut Visitor(|key, it: LiveRef| {
-            ranges.push((key, it.id..=it.id))
+            ranges.push((key, it.id..=it.id));
         }));
         ranges
     }

@@ -65,7 +65,7 @@ fn check_steps(workspace: &Workspace, names: &[String]) -> Result<Vec<Step>> {
     }
     let mut steps = vec![fmt(), tidy()];
     if names.is_empty() {
-        let unit = test().args(["--workspace", "--lib", "--bins"]);
+        let unit = test().args(["--workspace", "--lib", "--bins", "--test", "admin"]);
         let protocol = test().args(["-p", "warren-protocol", "--test", "*"]);
         steps.extend([
             clippy(&["--workspace"]),

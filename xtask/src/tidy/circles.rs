@@ -8,7 +8,11 @@ use super::source::Source;
 use super::tokens;
 
 /// The packages that it holds for.
-const PACKAGES: &[&str] = &["broker/core/src/", "broker/node/src/", "cluster/core/src/"];
+const PACKAGES: &[&str] = &[
+    "broker/core/src/",
+    "broker/runtime/src/",
+    "cluster/core/src/",
+];
 
 /// For each folder or file at the top of a package the others that it uses, each with a place.
 type Uses<'a> = BTreeMap<String, BTreeMap<String, (&'a Source, usize)>>;

@@ -188,32 +188,22 @@ const BANS: &[Ban] = &[
         name: None,
         words: &[Word::Crate("rcgen"), Word::Crate("x509_parser")],
         within: &[],
-        except: &["cluster/node/src/tls/", "broker/node/src/tls/x509.rs"],
+        except: &["cluster/node/src/tls/", "broker/runtime/src/tls/x509.rs"],
         tests: Tests::Included,
         why: "certificates are made in cluster/node/src/tls, and read there and in tls/x509.rs",
     },
     Ban {
         name: None,
         words: &[Word::Path("TcpStream"), Word::Path("TcpSocket")],
-        within: &["broker/node/src/"],
+        within: &["broker/"],
         except: &[
-            "broker/node/src/net/",
-            "broker/node/src/http/serve.rs",
-            "broker/node/src/command/health.rs",
+            "broker/perf/",
+            "broker/net/src/",
+            "broker/http/src/serve.rs",
+            "broker/cli/src/health.rs",
         ],
         tests: Tests::Exempt,
-        why: "sockets are in net/, http/serve.rs and command/health.rs alone",
-    },
-    Ban {
-        name: None,
-        words: &[Word::Path("crate::node"), Word::Path("super::super::node")],
-        within: &["broker/node/src/command/"],
-        except: &[
-            "broker/node/src/command/start.rs",
-            "broker/node/src/command/dev.rs",
-        ],
-        tests: Tests::Included,
-        why: "client verbs share no code paths with the server",
+        why: "sockets are in the net and perf crates, http/src/serve.rs and cli/src/health.rs only",
     },
     Ban {
         name: Some("sleep"),
@@ -424,27 +414,15 @@ mod tests {
     }
 
     #[test]
-    fn sockets_and_the_node_stay_in_their_files() {
+    fn sockets_stay_in_their_files() {
         bans(
             "broker/node/src/node/mod.rs",
             "use tokio::net::TcpStream;",
             "TcpStream",
         );
-        takes("broker/node/src/http/mod.rs", "TcpListener::bind(a)");
-        takes(
-            "broker/node/src/net/connection.rs",
-            "use tokio::net::TcpStream;",
-        );
-        takes(
-            "broker/node/src/command/health.rs",
-            "use tokio::net::TcpStream;",
-        );
-        bans(
-            "broker/node/src/command/cluster.rs",
-            "use crate::node::Node;",
-            "crate::node",
-        );
-        takes("broker/node/src/command/start.rs", "use crate::node::Node;");
+        takes("broker/http/src/lib.rs", "TcpListener::bind(a)");
+        takes("broker/net/src/connection.rs", "use tokio::net::TcpStream;");
+        takes("broker/cli/src/health.rs", "use tokio::net::TcpStream;");
     }
 
     #[test]

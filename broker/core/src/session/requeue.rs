@@ -69,7 +69,7 @@ impl Common {
                     message,
                     requeues: 1,
                     until,
-                }))
+                }));
             }
         }
     }

@@ -20,10 +20,10 @@ use warren_cluster::token::{JoinToken, is_address};
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::members::{CLUSTER_VERSION, KINDS_FIRST, NodeState};
 
-use crate::broker::{Broker, statistics};
-use crate::config::Config;
 use crate::node::telemetry;
-use crate::tasks::{astray, bootstrap};
+use warren_config::Config;
+use warren_runtime::broker::{Broker, statistics};
+use warren_runtime::tasks::{astray, bootstrap};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one address may take to let this node in.
@@ -43,12 +43,8 @@ const _: () = assert!(
 
 /// Takes the cluster port, and makes a blank folder a member if the configuration asks for it.
 /// Gives the port, at which nothing is served yet, and which will have so many `connections`.
-pub(crate) async fn prepare(
-    config: &Config,
-    now: Time,
-    connections: usize,
-) -> anyhow::Result<Listener> {
-    let socket = crate::net::listener::bind(config.cluster, "--cluster-addr")?;
+pub async fn prepare(config: &Config, now: Time, connections: usize) -> anyhow::Result<Listener> {
+    let socket = warren_net::listener::bind(config.cluster, "--cluster-addr")?;
     let place = membership(&config.data_dir)?;
     let asks = !config.join.is_empty() || config.has_join_token();
     astray::check(config, place.is_none() && !asks && !config.await_join)?;
@@ -85,7 +81,7 @@ pub(crate) async fn prepare(
 }
 
 fn bind(address: SocketAddr) -> anyhow::Result<Listener> {
-    let socket = crate::net::listener::bind(address, "--cluster-addr")?.listen()?;
+    let socket = warren_net::listener::bind(address, "--cluster-addr")?.listen()?;
     Ok(Listener::new(socket)?)
 }
 
@@ -201,7 +197,7 @@ async fn wait_to_be_offered(
 fn advertised(config: &Config, at: SocketAddr) -> anyhow::Result<Vec<String>> {
     let address = match &config.advertise {
         Some(address) => address.clone(),
-        None if at.ip().is_unspecified() => format!("{}:{}", crate::config::hostname(), at.port()),
+        None if at.ip().is_unspecified() => format!("{}:{}", warren_config::hostname(), at.port()),
         None => at.to_string(),
     };
     if !is_address(&address) {
@@ -212,7 +208,7 @@ fn advertised(config: &Config, at: SocketAddr) -> anyhow::Result<Vec<String>> {
 
 /// Opens the port for other nodes and for `routes`; a blank folder founds its cluster. Returns
 /// when the node has the definitions.
-pub(crate) async fn start(
+pub async fn start(
     broker: &Arc<Broker>,
     listener: Listener,
     amqp: SocketAddr,

@@ -8,9 +8,9 @@ use tokio::net::TcpListener;
 use warren_cluster::files;
 
 use super::telemetry;
-use crate::config::Config;
-use crate::net::listener::{self, Bound};
-use crate::ports::{Port, Service};
+use warren_config::Config;
+use warren_net::listener::{self, Bound};
+use warren_runtime::ports::{Port, Service};
 
 /// Those that are not served yet.
 pub(super) struct Listeners(Vec<(Port, Bound)>);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::config::logging::Rotation;
+use warren_config::logging::Rotation;
 
 pub(super) struct LogFile {
     path: PathBuf,
@@ -98,7 +98,7 @@ impl Write for LogFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::logging::Schedule;
+    use warren_config::logging::Schedule;
 
     #[test]
     fn file_is_rotated_by_size_and_schedule_and_reopened_after_a_move() -> anyhow::Result<()> {

@@ -16,8 +16,8 @@ use std::time::Duration;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::lock::lock;
-use crate::printable::printable_json;
+use warren_broker_core::printable::printable_json;
+use warren_runtime::lock::lock;
 
 const WAITING_BYTES_MAX: usize = 1 << 20;
 /// Room for errors and panics beyond that.

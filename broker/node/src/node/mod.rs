@@ -5,7 +5,7 @@
 //! line. Order of a stop: leads are handed over, no new clients, 320 to those there are, lanes
 //! write their checkpoints, links end, exit.
 
-pub(crate) mod cluster;
+pub mod cluster;
 pub(crate) mod descriptors;
 mod listeners;
 pub(crate) mod log_file;
@@ -26,16 +26,18 @@ use warren_cluster_core::ids::Time;
 
 use self::descriptors::Shares;
 use self::listeners::Listeners;
-use crate::audit::{Event, Who, on_behalf_of};
-use crate::backup::Backups;
-use crate::broker::{Broker, alarms, events};
-use crate::config::Config;
-use crate::metrics::Registry;
-use crate::net::listener;
-use crate::ports::Service;
-use crate::tasks::self_check::SelfCheck;
-use crate::tasks::{astray, certificates, cleanup, incarnations};
-use crate::{admin, backup, control, definitions, http};
+use warren_config::Config;
+use warren_net::listener;
+use warren_runtime::audit::{Event, Who, on_behalf_of};
+use warren_runtime::backup;
+use warren_runtime::backup::Backups;
+use warren_runtime::broker::{Broker, alarms, events};
+use warren_runtime::control;
+use warren_runtime::definitions;
+use warren_runtime::metrics::Registry;
+use warren_runtime::ports::Service;
+use warren_runtime::tasks::self_check::SelfCheck;
+use warren_runtime::tasks::{astray, certificates, cleanup, incarnations};
 
 /// How often memory and disk are measured; about once a second while there is plenty of both.
 const ALARM_PERIOD: Duration = Duration::from_millis(250);
@@ -144,7 +146,12 @@ async fn start(
         let open = listeners.open(service)?;
         let limit = share / open.len();
         for (port, listener) in open {
-            tokio::spawn(http::serve(Arc::clone(&broker), port, listener, limit));
+            tokio::spawn(warren_http::serve(
+                Arc::clone(&broker),
+                port,
+                listener,
+                limit,
+            ));
         }
     }
     tokio::spawn(vital(
@@ -152,7 +159,7 @@ async fn start(
         certificates::watch(Arc::clone(&broker)),
     ));
     let backups = Arc::new(Backups::new(Arc::clone(&broker), broker.lane().cluster()));
-    let routes = admin::routes(&broker, &backups)?;
+    let routes = warren_admin::routes(&broker, &backups)?;
     let cluster = cluster::start(&broker, port, amqp, http, routes).await?;
     tokio::spawn(events::follow(Arc::clone(&broker), Arc::clone(&cluster)));
     tokio::spawn(astray::watch(Arc::clone(&broker), Arc::clone(&cluster)));
@@ -200,7 +207,9 @@ fn serve(
     let alarms = watch_alarms(Arc::clone(broker), disks);
     tokio::spawn(vital("the watch on memory and disk", alarms));
     tokio::spawn(vital("the cleanup", cleanup::serve(Arc::clone(broker))));
-    tokio::spawn(crate::tasks::patterns::report_disabled(Arc::clone(broker)));
+    tokio::spawn(warren_runtime::tasks::patterns::report_disabled(
+        Arc::clone(broker),
+    ));
     let incarnations = incarnations::watch(Arc::clone(broker));
     tokio::spawn(vital("the watch on incarnations", incarnations));
     Ok(accepting)
@@ -279,12 +288,16 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
     // Half of the time is for clients, the rest for the checkpoints.
     let clients_until = tokio::time::Instant::now() + within / 2;
     // Gets come first: the stop closes the sessions through which they settle.
-    http::routes::refuse_gets();
-    poll_until(http::routes::gets_have_ended, clients_until - within / 4).await;
+    warren_http::routes::refuse_gets();
+    poll_until(
+        warren_http::routes::gets_have_ended,
+        clients_until - within / 4,
+    )
+    .await;
     broker.begin_stop();
-    let is_done = || broker.sessions().count() == 0 && http::routes::gets_have_ended();
+    let is_done = || broker.sessions().count() == 0 && warren_http::routes::gets_have_ended();
     poll_until(is_done, clients_until).await;
-    if !http::routes::gets_have_ended() {
+    if !warren_http::routes::gets_have_ended() {
         tracing::warn!("a get over HTTP is cut off ahead of its closing bracket");
     }
     if !is_member {

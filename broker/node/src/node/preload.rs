@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 use warren_broker_core::interchange::plan::Action;
 use warren_broker_core::interchange::{Definitions, parse};
 
-use crate::broker::Broker;
-use crate::config::{Config, rabbitmq};
-use crate::import::{ImportError, ImportOptions, Step, import};
+use warren_config::{Config, rabbitmq};
+use warren_runtime::broker::Broker;
+use warren_runtime::import::{ImportError, ImportOptions, Step, import};
 
 const OPTIONS: ImportOptions = ImportOptions {
     dry_run: false,

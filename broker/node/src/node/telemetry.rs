@@ -16,9 +16,9 @@ use tracing_subscriber::{EnvFilter, reload};
 
 use super::log_file::LogFile;
 use super::log_lines::LogLines;
-use crate::config::{Config, LogFormat};
-use crate::control::SET_LOG_LEVEL;
-use crate::printable::printable;
+use warren_broker_core::printable::printable;
+use warren_config::{Config, LogFormat};
+use warren_runtime::control::SET_LOG_LEVEL;
 
 /// How long the end of the process, or a panic, may wait for whoever reads the log.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(1);
@@ -131,7 +131,7 @@ extern "C" fn write_the_rest() {
 
 /// Writes to the log why the node ends, whatever its level.
 pub(crate) fn say_why(error: &anyhow::Error) {
-    put_last_words(&format!("warren: {}\n", crate::causes::explain(error)));
+    put_last_words(&format!("warren: {}\n", warren_cli::causes::explain(error)));
 }
 
 /// Prints a line for whoever started the node. From a thread of its own: who stopped reading, or

@@ -162,7 +162,7 @@ fn take_out<M: Machine, T: Copy>(
     log.give_up(replica.shard());
     let mut refs = Vec::new();
     state.machine().retain_all(&mut Visitor(|_, body: LiveRef| {
-        refs.push((body.place, body.len))
+        refs.push((body.place, body.len));
     }));
     Some(Held { refs, begun: false })
 }

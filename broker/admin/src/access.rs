@@ -1,0 +1,315 @@
+//! Who may administrate: whoever shows an administrator's certificate that the cluster knows, and
+//! users with the tag `administrator`.
+//!
+//! Invariants:
+//! - no service is asked anything before its caller is known, call by call: what is taken back
+//!   counts on open connections;
+//! - the caller is looked at again when the request has come whole, and before a long upload has
+//!   any effect: whoever opens a call and waits gains nothing;
+//! - a node that may lack definitions, and so revocations, answers only [`WITHOUT_LEADER`];
+//! - a node's certificate says nothing about administration.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::http::HeaderMap;
+use axum::middleware::Next;
+use axum::response::Response;
+use tonic::{Code, Status};
+use warren_broker_core::auth::Login;
+use warren_broker_core::auth::identity::{ADMINISTRATOR, Identity, Right};
+use warren_broker_core::topology::User;
+use warren_cluster::administrators::title;
+use warren_cluster::grpc::{Contact, Routes};
+use warren_cluster::listener::Caller;
+use warren_cluster::{administration, warn_throttled};
+use warren_cluster_core::members::AdminKey;
+
+use super::open_calls;
+use warren_runtime::audit::{Call, Event, Via, Who};
+use warren_runtime::basic_auth::credentials;
+use warren_runtime::broker::Broker;
+use warren_runtime::broker::logins::Protocol;
+
+/// What an operator needs where no majority is left, by the beginnings of calls' names: to see what
+/// there is, to save it, and to go on with it.
+const WITHOUT_LEADER: [&str; 8] = [
+    "/warren.admin.v1.Diagnostics/",
+    "/warren.admin.v1.Cluster/ClusterStatus",
+    "/warren.admin.v1.Cluster/ListShards",
+    "/warren.admin.v1.Cluster/RecoverCluster",
+    "/warren.admin.v1.Cluster/RecoverShard",
+    "/warren.admin.v1.Cluster/WatchEvents",
+    "/warren.admin.v1.Definitions/Export",
+    "/grpc.",
+];
+/// The time in which a small request must arrive.
+const REQUEST_TIME: Duration = Duration::from_secs(30);
+/// Calls whose request is a stream, and therefore has no overall deadline.
+const STREAMED_REQUESTS: [&str; 4] = [
+    "/warren.admin.v1.Definitions/Diff",
+    "/warren.admin.v1.Definitions/Import",
+    "/warren.admin.v1.Messages/GetMessages",
+    "/grpc.reflection.",
+];
+/// How the names of calls begin that change nothing.
+const READING: [&str; 11] = [
+    "ClusterStatus",
+    "Describe",
+    "Diff",
+    "GetAuthority",
+    "GetOverview",
+    "List",
+    "Predict",
+    "Search",
+    "Show",
+    "Verify",
+    "Watch",
+];
+
+/// Who calls. In the extensions of every request that a service sees.
+#[derive(Clone)]
+pub(crate) struct Administrator {
+    /// A user, or the holder of a certificate.
+    name: String,
+    address: SocketAddr,
+    proof: Proof,
+    audited: Who,
+    /// The call does nothing that wants a leader of the definitions.
+    without_leader: bool,
+    broker: Arc<Broker>,
+}
+
+/// By what somebody administrates.
+#[derive(Clone)]
+enum Proof {
+    Certificate(AdminKey),
+    /// The user as it was when its password was verified.
+    User(Arc<User>),
+}
+
+impl Administrator {
+    pub(super) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Says whether it may go on, in the middle of a call that lasts.
+    ///
+    /// # Errors
+    /// The certificate is no longer valid, or the user's tag or password has changed.
+    pub(super) fn check(&self) -> Result<(), Status> {
+        match &self.proof {
+            Proof::Certificate(key) => certified(&self.broker, *key).map(drop),
+            Proof::User(at_login) => {
+                let (topology, name) = (self.broker.topology(), &at_login.name);
+                if let Some(user) = topology
+                    .user(name)
+                    .filter(|it| it.row.has_tag(ADMINISTRATOR))
+                {
+                    if user.row.password_hash == at_login.row.password_hash {
+                        return Ok(());
+                    }
+                    let text = format!("the password of user '{name}' has changed");
+                    return Err(Status::unauthenticated(text));
+                }
+                let text = format!("user '{name}' may not administrate any more");
+                Err(Status::permission_denied(text))
+            }
+        }
+    }
+
+    /// [`Self::check`] by fresh definitions, before something has an effect that was asked for a
+    /// while ago.
+    ///
+    /// # Errors
+    /// As there, and when they cannot be had.
+    pub(super) async fn confirm(&self) -> Result<(), Status> {
+        fresh(&self.broker).await?;
+        self.check()
+    }
+}
+
+/// For logs, and for those who are told who is at work.
+impl fmt::Display for Administrator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} from {}", self.name, self.address)
+    }
+}
+
+/// Who makes this call, whose request has come by now.
+///
+/// # Errors
+/// When that may not administrate any more.
+pub(super) fn who<T>(request: &tonic::Request<T>) -> Result<Administrator, Status> {
+    let found = request.extensions().get::<Administrator>().cloned();
+    let found = found.ok_or_else(|| Status::internal("the call came past the guard"))?;
+    if !found.without_leader && found.broker.lane().is_behind() {
+        return Err(stale());
+    }
+    found.check()?;
+    Ok(found)
+}
+
+/// Waits until this node has all definitions, and with them all revocations.
+async fn fresh(broker: &Broker) -> Result<(), Status> {
+    let is_fresh = broker.await_fresh_definitions().await;
+    is_fresh.then_some(()).ok_or_else(stale)
+}
+
+fn stale() -> Status {
+    Status::unavailable(
+        "this node hears from no leader of the definitions, and cannot tell who may administrate: \
+         ask another node; `warren cluster status`, `warren cluster recover` and `warren shard` \
+         work here, too",
+    )
+}
+
+/// Lets administrators alone in.
+pub(super) fn guarded(routes: Routes, broker: &Arc<Broker>) -> Routes {
+    let layer = axum::middleware::from_fn_with_state(Arc::clone(broker), pass);
+    Routes::from(routes.into_axum_router().layer(layer))
+}
+
+async fn pass(State(broker): State<Arc<Broker>>, mut request: Request, next: Next) -> Response {
+    let contact = request.extensions().get::<Contact>().copied();
+    let path = request.uri().path();
+    match administrator(&broker, contact, request.headers(), path).await {
+        Ok(administrator) => {
+            let who = administrator.audited.clone();
+            let call = Call::new(broker.audit(), who, None, path, only_reads(path));
+            // A change must still report its result if it revokes its own caller's credential.
+            let ends_on_revocation = only_reads(path) || path.ends_with("/Export");
+            if !STREAMED_REQUESTS.iter().any(|it| path.starts_with(it)) {
+                request = request.map(|body| open_calls::with_deadline(body, REQUEST_TIME));
+            }
+            request.extensions_mut().insert(administrator.clone());
+            let response = call.run(next.run(request)).await;
+            // A call that fails has its status in the head; one that succeeds, behind its answer.
+            match Status::from_header_map(response.headers()) {
+                Some(status) if status.code() != Code::Ok => call.failed(status.message()),
+                _ => call.succeeded(),
+            }
+            if !ends_on_revocation {
+                return response;
+            }
+            response.map(|body| open_calls::while_authorised(body, move || administrator.check()))
+        }
+        Err(status) => status.into_http(),
+    }
+}
+
+/// Whether the call is known to change nothing. All others are in the audit log.
+fn only_reads(path: &str) -> bool {
+    let method = path.rsplit('/').next().unwrap_or_default();
+    path.starts_with("/grpc.") || READING.iter().any(|verb| method.starts_with(verb))
+}
+
+async fn administrator(
+    broker: &Arc<Broker>,
+    contact: Option<Contact>,
+    headers: &HeaderMap,
+    path: &str,
+) -> Result<Administrator, Status> {
+    let without_leader = WITHOUT_LEADER.iter().any(|it| path.starts_with(it));
+    let Some(Contact { caller, address }) = contact else {
+        return Err(Status::unauthenticated("the call came from nowhere"));
+    };
+    let refuse = |who: Who, status: Status| {
+        let login = Event::login().failed(status.message());
+        broker.audit().record_login(who, login);
+        status
+    };
+    let stranger = || Who::client(Via::Grpc, None, address);
+    let shown = match (caller, credentials(headers)) {
+        (Caller::Admin(key), _) => Ok(key),
+        (Caller::Node(_) | Caller::Nobody, Some(login)) => Err(login),
+        (Caller::Node(_), None) => {
+            let text = "a node's certificate is no administrator's";
+            return Err(refuse(stranger(), Status::unauthenticated(text)));
+        }
+        (Caller::Nobody, None) => {
+            let text = "an administrator's certificate or a user's password is needed";
+            return Err(refuse(stranger(), Status::unauthenticated(text)));
+        }
+    };
+    if !without_leader {
+        fresh(broker).await?;
+    }
+    let (name, proof, audited) = match shown {
+        Ok(key) => {
+            let who = Who::caller(Via::Grpc, &Identity::Operator, address);
+            let who = who.with_certificate(key, holder(broker, key));
+            let name = certified(broker, key).map_err(|status| {
+                // A node that cannot tell yet has refused nobody.
+                if status.code() == Code::Unavailable {
+                    return status;
+                }
+                warn_throttled!("admin API: refused", %address, why = status.message());
+                refuse(who.clone(), status)
+            })?;
+            broker.audit().record_login(who.clone(), Event::login());
+            (name, Proof::Certificate(key), who)
+        }
+        Err(login) => {
+            let identity = logged_in(broker, &login, address, path).await?;
+            let who = Who::caller(Via::Grpc, &identity, address);
+            let Identity::User(user) = &identity else {
+                return Err(Status::internal("a password login yielded no user"));
+            };
+            (identity.to_string(), Proof::User(Arc::clone(user)), who)
+        }
+    };
+    Ok(Administrator {
+        name,
+        address,
+        proof,
+        audited,
+        without_leader,
+        broker: Arc::clone(broker),
+    })
+}
+
+/// A user who has the tag.
+async fn logged_in(
+    broker: &Broker,
+    login: &Login,
+    address: SocketAddr,
+    path: &str,
+) -> Result<Identity, Status> {
+    let identity = broker.identify(Protocol::Grpc, login, address).await;
+    let identity = identity.map_err(|error| {
+        if error.is_for_now() {
+            Status::resource_exhausted(error.to_string())
+        } else {
+            // One answer for whatever was wrong.
+            Status::unauthenticated("wrong user or password")
+        }
+    })?;
+    if !identity.may(Right::Administration) {
+        warn_throttled!("admin API: not an administrator", %identity, %address);
+        let text = format!("{identity} has not the tag '{ADMINISTRATOR}'");
+        let who = Who::caller(Via::Grpc, &identity, address);
+        Call::new(broker.audit(), who, None, path, false).denied(&text);
+        return Err(Status::permission_denied(text));
+    }
+    Ok(identity)
+}
+
+/// Whose the certificate is or was, as `warren admin list` says it.
+fn holder(broker: &Broker, key: AdminKey) -> Option<String> {
+    let directory = broker.cluster()?.directory();
+    Some(title(&directory.admins.get(&key)?.value))
+}
+
+/// What the holder of a certificate is called.
+fn certified(broker: &Broker, key: AdminKey) -> Result<String, Status> {
+    let cluster = broker.cluster();
+    let cluster = cluster.ok_or_else(|| Status::unavailable("the node is starting"))?;
+    cluster.administrator(key).map_err(|why| match why {
+        administration::Refused::Unavailable(_) => Status::unavailable(why.to_string()),
+        why => Status::unauthenticated(why.to_string()),
+    })
+}

@@ -1,0 +1,105 @@
+//! The service `Administrators`: personal certificates, made for keys that stay with their owners.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tonic::{Request, Response, Status};
+use warren_cluster::administrators::{Revoked, title};
+use warren_cluster::cluster::Cluster as Node;
+use warren_cluster::tls::SignRequest;
+
+use super::access::who;
+use super::cluster::refused;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::administrators_server::Administrators;
+use warren_runtime::audit::{Event, describe};
+use warren_runtime::broker::Broker;
+
+/// How long a certificate is good for when nobody says, and at the most.
+const LIFE_SECONDS: u64 = 30 * 24 * 3600;
+const LIFE_SECONDS_MAX: u64 = 366 * 24 * 3600;
+
+pub(super) struct Service {
+    pub(super) broker: Arc<Broker>,
+}
+
+impl Service {
+    fn node(&self) -> Result<Arc<Node>, Status> {
+        let node = self.broker.cluster();
+        node.ok_or_else(|| Status::unavailable("the node is starting"))
+    }
+}
+
+#[tonic::async_trait]
+impl Administrators for Service {
+    async fn add_administrator(
+        &self,
+        request: Request<proto::AddAdministratorRequest>,
+    ) -> Result<Response<proto::AddAdministratorResponse>, Status> {
+        let who = who(&request)?;
+        let proto::AddAdministratorRequest {
+            name,
+            certificate_request,
+            ttl_seconds,
+        } = request.into_inner();
+        let seconds = match ttl_seconds {
+            0 => LIFE_SECONDS,
+            seconds => seconds,
+        };
+        let event = Event::new("administrator", "create")
+            .name(&name)
+            .with("seconds", seconds);
+        describe(event.clone());
+        if seconds > LIFE_SECONDS_MAX {
+            let text = format!("a certificate is for {LIFE_SECONDS_MAX} seconds at most");
+            return Err(Status::invalid_argument(text));
+        }
+        let asked = SignRequest::parse(&certificate_request);
+        let asked = asked.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let life = Duration::from_secs(seconds);
+        let added = self.node()?.add_administrator(&name, &asked, life).await;
+        let added = added.map_err(|why| refused(&why))?;
+        describe(event.with("id", added.key.to_string()));
+        tracing::info!(%who, ?name, id = %added.key, seconds, "an administrator was added");
+        Ok(Response::new(proto::AddAdministratorResponse {
+            id: added.key.to_string(),
+            certificate: Bytes::copy_from_slice(&added.certificate),
+            authority: Bytes::copy_from_slice(&added.authority),
+        }))
+    }
+
+    async fn list_administrators(
+        &self,
+        request: Request<proto::ListAdministratorsRequest>,
+    ) -> Result<Response<proto::ListAdministratorsResponse>, Status> {
+        who(&request)?;
+        let known = self.node()?.administrators().into_iter();
+        let known = known.map(|(key, admin)| proto::Administrator {
+            id: key.to_string(),
+            name: title(&admin),
+            made_ms: admin.made.0,
+            until_ms: admin.until.unwrap_or_default().0,
+            revoked_ms: admin.revoked.unwrap_or_default().0,
+        });
+        Ok(Response::new(proto::ListAdministratorsResponse {
+            administrators: known.collect(),
+        }))
+    }
+
+    async fn revoke_administrator(
+        &self,
+        request: Request<proto::RevokeAdministratorRequest>,
+    ) -> Result<Response<proto::RevokeAdministratorResponse>, Status> {
+        let who = who(&request)?;
+        let administrator = request.into_inner().administrator;
+        describe(Event::new("administrator", "revoke").name(&administrator));
+        let revoked = self.node()?.revoke_administrator(&administrator).await;
+        let Revoked { keys, warning } = revoked.map_err(|why| refused(&why))?;
+        tracing::warn!(%who, ?administrator, keys, warning, "an administrator was revoked");
+        let warning = warning.unwrap_or_default().to_owned();
+        Ok(Response::new(proto::RevokeAdministratorResponse {
+            warning,
+        }))
+    }
+}

@@ -1,0 +1,139 @@
+//! The service `Audit`: searches of the audit log of all nodes.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, mpsc};
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+use warren_cluster::cluster::Cluster;
+
+use super::access::{Administrator, who};
+use super::definitions::Answers;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::audit_server::Audit;
+use warren_runtime::audit::search::Search;
+use warren_runtime::broker::Broker;
+
+/// Searches that this node makes at a time.
+const SEARCHES_LIMIT: usize = 4;
+/// Bytes of records that are sent at a time, more or less.
+const MESSAGE_BYTES: usize = 256 << 10;
+/// How long a caller may take to read that.
+const READ_WAIT: Duration = Duration::from_secs(60);
+/// Bytes of a filter's text: no record has a longer one.
+const TEXT_BYTES_MAX: usize = 1024;
+
+pub(super) struct Service {
+    broker: Arc<Broker>,
+    searches: Arc<Semaphore>,
+}
+
+impl Service {
+    pub(super) fn new(broker: Arc<Broker>) -> Self {
+        let searches = Arc::new(Semaphore::new(SEARCHES_LIMIT));
+        Self { broker, searches }
+    }
+}
+
+type Sender = mpsc::Sender<Result<proto::SearchAuditResponse, Status>>;
+
+#[tonic::async_trait]
+impl Audit for Service {
+    type SearchAuditStream = Answers<proto::SearchAuditResponse>;
+
+    async fn search_audit(
+        &self,
+        request: Request<proto::SearchAuditRequest>,
+    ) -> Result<Response<Self::SearchAuditStream>, Status> {
+        let who = who(&request)?;
+        let mut wanted = request.into_inner();
+        let filter = checked(wanted.filter.take().unwrap_or_default())?;
+        let cluster = self.broker.cluster();
+        let cluster = cluster.ok_or_else(|| Status::unavailable("the node is starting"))?;
+        let Ok(place) = Arc::clone(&self.searches).try_acquire_owned() else {
+            return Err(Status::resource_exhausted("too many searches at a time"));
+        };
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let _place = place;
+            let searching = async {
+                let search = Search::begin(Arc::clone(&cluster), filter, wanted.newest_first).await;
+                send(search, wanted.limit, (&who, &cluster), &sender).await
+            };
+            tokio::select! {
+                () = sender.closed() => {}
+                searched = searching => {
+                    // Where that has no room, the lack of an end says that it was cut short.
+                    if let Err(status) = searched {
+                        let _ = sender.try_send(Err(status));
+                    }
+                }
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+    }
+}
+
+/// The filter, with its address as records spell it.
+fn checked(mut filter: proto::AuditFilter) -> Result<proto::AuditFilter, Status> {
+    let texts = [&filter.user, &filter.action, &filter.vhost, &filter.object];
+    if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX) {
+        let text = format!("what is searched for has {TEXT_BYTES_MAX} bytes at most");
+        return Err(Status::invalid_argument(text));
+    }
+    if !["", "success", "failure", "unknown"].contains(&filter.outcome.as_str()) {
+        let text = "an outcome is success, failure or unknown";
+        return Err(Status::invalid_argument(text));
+    }
+    if !filter.action.is_empty() {
+        warren_runtime::audit::actions::check(&filter.action).map_err(Status::invalid_argument)?;
+    }
+    if !filter.address.is_empty() {
+        let address = filter.address.parse::<IpAddr>();
+        let address = address.map_err(|_| Status::invalid_argument("that is no IP address"))?;
+        filter.address = address.to_canonical().to_string();
+    }
+    Ok(filter)
+}
+
+async fn send(
+    mut search: Search,
+    limit: u64,
+    (who, cluster): (&Administrator, &Cluster),
+    sender: &Sender,
+) -> Result<(), Status> {
+    let send = async |records, end| {
+        who.check()?;
+        let message = Ok(proto::SearchAuditResponse { records, end });
+        let sent = sender.send_timeout(message, READ_WAIT).await;
+        sent.map_err(|_| Status::deadline_exceeded("the records are not read"))
+    };
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    for _ in 0..if limit == 0 { u64::MAX } else { limit } {
+        let Some(record) = search.next().await else {
+            break;
+        };
+        bytes += record.len();
+        records.push(record);
+        if bytes >= MESSAGE_BYTES {
+            send(std::mem::take(&mut records), None).await?;
+            bytes = 0;
+        }
+    }
+    let directory = cluster.directory();
+    let missing = search.missing.into_iter().map(|(node, cause)| {
+        let name = directory.nodes.get(&node).map(|row| row.value.name.clone());
+        proto::MissingNode {
+            node: node.0,
+            name: name.unwrap_or_default(),
+            cause,
+        }
+    });
+    let end = proto::SearchEnd {
+        missing: missing.collect(),
+        damaged_lines: search.damaged,
+    };
+    send(records, Some(end)).await
+}

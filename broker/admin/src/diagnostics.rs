@@ -1,0 +1,115 @@
+//! The service `Diagnostics`: the state, settings and certificates of the called node.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+
+use super::access::who;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::diagnostics_server::Diagnostics;
+use warren_config::log_level;
+use warren_runtime::audit::{Event, describe};
+use warren_runtime::broker::Broker;
+use warren_runtime::control::{SET_LOG_LEVEL, STOP};
+use warren_runtime::tasks::certificates;
+
+const SETTING_BYTES_MAX: usize = 1024;
+
+pub(super) struct Service {
+    pub(super) broker: Arc<Broker>,
+}
+
+#[tonic::async_trait]
+impl Diagnostics for Service {
+    async fn describe_node(
+        &self,
+        request: Request<proto::DescribeNodeRequest>,
+    ) -> Result<Response<proto::NodeDescription>, Status> {
+        who(&request)?;
+        Ok(Response::new(description(&self.broker)))
+    }
+
+    async fn reload_certificates(
+        &self,
+        request: Request<proto::ReloadCertificatesRequest>,
+    ) -> Result<Response<proto::NodeDescription>, Status> {
+        who(&request)?;
+        describe(Event::new("certificate", "reload"));
+        let mut failed = Vec::new();
+        for (protocol, tls) in certificates::all(&self.broker) {
+            failed.extend(
+                certificates::reload(&self.broker, protocol, &tls)
+                    .await
+                    .err(),
+            );
+        }
+        if !failed.is_empty() {
+            return Err(Status::failed_precondition(failed.join("; ")));
+        }
+        Ok(Response::new(description(&self.broker)))
+    }
+
+    async fn configure_node(
+        &self,
+        request: Request<proto::ConfigureNodeRequest>,
+    ) -> Result<Response<proto::NodeDescription>, Status> {
+        let who = who(&request)?;
+        let proto::ConfigureNodeRequest { key, value } = request.into_inner();
+        let event = || Event::new("node", "configure").name(self.broker.lane().node());
+        describe(event());
+        if key.len().max(value.len()) > SETTING_BYTES_MAX {
+            return Err(Status::invalid_argument("the key or the value is too long"));
+        }
+        let (broker, setting) = (Arc::clone(&self.broker), (key.clone(), value.clone()));
+        tokio::task::spawn_blocking(move || configure(&broker, &setting.0, &setting.1))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|cause| Status::invalid_argument(format!("{key}: {cause}")))?;
+        // Only an accepted value is known not to be a secret.
+        tracing::info!(key, ?value, %who, "setting changed until the next restart");
+        describe(event().with("setting", key).with("value", value));
+        Ok(Response::new(description(&self.broker)))
+    }
+
+    async fn stop_node(
+        &self,
+        request: Request<proto::StopNodeRequest>,
+    ) -> Result<Response<proto::NodeDescription>, Status> {
+        let who = who(&request)?;
+        describe(Event::new("node", "shutdown").name(self.broker.lane().node()));
+        tracing::info!(%who, "shutdown requested");
+        STOP.notify_one();
+        Ok(Response::new(description(&self.broker)))
+    }
+}
+
+fn configure(broker: &Broker, key: &str, value: &str) -> Result<(), String> {
+    match SET_LOG_LEVEL.get().filter(|_| key == "log.default.level") {
+        Some(set) => set(&log_level(value)?).map_err(|error| error.to_string()),
+        None => broker.set_alarm_threshold(key, value),
+    }
+}
+
+fn description(broker: &Broker) -> proto::NodeDescription {
+    let listeners = broker.open_ports().map(|port| proto::Listener {
+        protocol: port.names().protocol.to_owned(),
+        address: port.address.to_string(),
+        certificate_expiry: port
+            .tls
+            .as_ref()
+            .and_then(|tls| Some(tls.loaded().expiry()?.timestamp())),
+    });
+    proto::NodeDescription {
+        name: broker.config().node_name.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        pid: std::process::id(),
+        running: broker.is_running(),
+        serving: broker.serves(),
+        alarms: broker.alarms().resources().map(String::from).collect(),
+        listeners: listeners.collect(),
+        connections: broker.sessions().count() as u64,
+        resident_bytes: broker.resident(),
+        memory_limit_bytes: Some(broker.limits().memory),
+        disk_free_limit_bytes: Some(broker.limits().disk_free),
+    }
+}

@@ -1,0 +1,115 @@
+//! The service `Policies`: requests as operations, and back.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use warren_broker_core::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow, changes};
+use warren_broker_core::interchange;
+use warren_broker_core::operations::policies;
+use warren_broker_core::topology::{Policy, Topology, Vhost};
+
+use super::access::who;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::policies_server::Policies;
+use warren_runtime::broker::{Broker, random};
+
+pub(super) struct Service {
+    pub(super) broker: Arc<Broker>,
+}
+
+#[tonic::async_trait]
+impl Policies for Service {
+    async fn set_policy(
+        &self,
+        request: Request<proto::SetPolicyRequest>,
+    ) -> Result<Response<proto::SetPolicyResponse>, Status> {
+        let who = who(&request)?;
+        let policy = request.into_inner().policy.unwrap_or_default();
+        let row = row(&policy)?;
+        let key = PolicyKey {
+            vhost: &policy.vhost,
+            kind: kind(policy.operator),
+            name: &policy.name,
+        };
+        let shard = changes::queue_shard(random(), &*self.broker);
+        let change = |topology: &Topology| policies::set(topology, key, &row, shard);
+        self.broker.change_patterns(change).await?;
+        tracing::info!(?key, pattern = row.pattern, %who, "policy set");
+        Ok(Response::new(proto::SetPolicyResponse {}))
+    }
+
+    async fn clear_policy(
+        &self,
+        request: Request<proto::ClearPolicyRequest>,
+    ) -> Result<Response<proto::ClearPolicyResponse>, Status> {
+        let who = who(&request)?;
+        let proto::ClearPolicyRequest {
+            vhost,
+            name,
+            operator,
+        } = request.into_inner();
+        let key = PolicyKey {
+            vhost: &vhost,
+            kind: kind(operator),
+            name: &name,
+        };
+        let change = |topology: &Topology| policies::clear(topology, key);
+        self.broker.change(change).await?;
+        tracing::info!(?key, %who, "policy cleared");
+        Ok(Response::new(proto::ClearPolicyResponse {}))
+    }
+
+    async fn list_policies(
+        &self,
+        request: Request<proto::ListPoliciesRequest>,
+    ) -> Result<Response<proto::ListPoliciesResponse>, Status> {
+        who(&request)?;
+        let wanted = request.into_inner().vhost;
+        let topology = self.broker.topology();
+        let is_wanted = |vhost: &&Arc<Vhost>| wanted.is_empty() || **vhost.name() == *wanted;
+        let mut vhosts: Vec<_> = topology.vhosts().filter(is_wanted).collect();
+        if vhosts.is_empty() && !wanted.is_empty() {
+            return Err(Status::not_found(format!("no vhost '{wanted}'")));
+        }
+        vhosts.sort_unstable_by(|a, b| a.name().cmp(b.name()));
+        let policies = vhosts.iter().flat_map(|vhost| {
+            let policies = vhost.policies().iter();
+            policies.map(|policy| shown(vhost, policy))
+        });
+        let policies = policies.collect();
+        Ok(Response::new(proto::ListPoliciesResponse { policies }))
+    }
+}
+
+fn kind(operator: bool) -> PolicyKind {
+    if operator {
+        PolicyKind::Operator
+    } else {
+        PolicyKind::User
+    }
+}
+
+fn row(policy: &proto::Policy) -> Result<PolicyRow, Status> {
+    let apply_to = ApplyTo::parse(&policy.apply_to).map_err(Status::invalid_argument)?;
+    let definition = interchange::definition_from_json(&policy.definition);
+    let definition =
+        definition.map_err(|cause| Status::invalid_argument(format!("definition: {cause}")))?;
+    Ok(PolicyRow {
+        pattern: policy.pattern.clone(),
+        apply_to,
+        priority: policy.priority,
+        definition,
+    })
+}
+
+fn shown(vhost: &Vhost, policy: &Policy) -> proto::Policy {
+    proto::Policy {
+        vhost: vhost.name().to_string(),
+        name: policy.name.to_string(),
+        operator: policy.kind == PolicyKind::Operator,
+        pattern: policy.row.pattern.clone(),
+        apply_to: policy.row.apply_to.name().to_owned(),
+        priority: policy.row.priority,
+        definition: interchange::arguments_text(&policy.row.definition),
+    }
+}

@@ -1,0 +1,247 @@
+//! The service `Statistics`: the cluster's view, filtered, sorted and sent in pages.
+//!
+//! A list is chosen, and each page made when the caller can take it, on threads that serve nobody.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_lite::stream;
+use tokio::sync::Semaphore;
+use tokio::task::JoinError;
+use tonic::{Request, Response, Status};
+use warren_broker_core::topology::{Queue, Vhost};
+use warren_cluster_core::ids::NodeId;
+
+use super::access::who;
+use super::definitions::Answers;
+use super::figures;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::statistics_server::{Statistics, StatisticsServer};
+use warren_runtime::background::{self, Freed};
+use warren_runtime::broker::Broker;
+use warren_runtime::broker::statistics::report::Connection;
+use warren_runtime::broker::statistics::{Parts, View};
+
+/// Lists that are made or read at a time.
+const LISTS_MAX: usize = 16;
+/// Rows of a page; a connection has as many as channels, and one more.
+const PAGE_ROWS: usize = 256;
+/// What clients are told where the caller gives no reason.
+const REASON: &str = "Closed by an administrator";
+
+pub(super) struct Service {
+    broker: Arc<Broker>,
+    lists: Arc<Semaphore>,
+}
+
+pub(super) fn server(broker: &Arc<Broker>) -> StatisticsServer<Service> {
+    let service = Service {
+        broker: Arc::clone(broker),
+        lists: Arc::new(Semaphore::new(LISTS_MAX)),
+    };
+    StatisticsServer::new(service).max_decoding_message_size(super::MESSAGE_BYTES_LIMIT)
+}
+
+impl Service {
+    /// Streams what `choose` finds in the view, as `page` takes it.
+    async fn list<T: Send + 'static, P: Send + 'static>(
+        &self,
+        view: impl Future<Output = Arc<View>>,
+        vhost: Option<String>,
+        choose: impl FnOnce(&View) -> Vec<T> + Send + 'static,
+        page: fn(&View, &mut std::vec::IntoIter<T>) -> P,
+    ) -> Result<Response<Answers<P>>, Status> {
+        if let Some(name) = vhost.filter(|name| self.broker.topology().vhost(name).is_none()) {
+            return Err(Status::not_found(format!("no vhost '{name}'")));
+        }
+        let place = Arc::clone(&self.lists).try_acquire_owned();
+        let place = place.map_err(|_| Status::resource_exhausted("many lists are being read"))?;
+        let view = view.await;
+        // The place goes with the work, which goes on without its caller.
+        let choose = move || (Freed::new((choose(&view).into_iter(), view)), place);
+        let left = background::spawn(choose).await.map_err(stops)?;
+        let pages = stream::try_unfold(left, move |mut left| async move {
+            let next = background::spawn(move || {
+                let (rows, view) = &mut *left.0;
+                let page = (rows.len() > 0).then(|| page(view, rows))?;
+                Some((page, left))
+            });
+            next.await.map_err(stops)
+        });
+        Ok(Response::new(Box::pin(pages)))
+    }
+}
+
+#[tonic::async_trait]
+impl Statistics for Service {
+    async fn get_overview(
+        &self,
+        request: Request<proto::GetOverviewRequest>,
+    ) -> Result<Response<proto::Overview>, Status> {
+        who(&request)?;
+        let view = self.broker.view(Parts::SUMMARIES).await;
+        Ok(Response::new(figures::overview(
+            &view,
+            self.broker.cluster_name(),
+        )))
+    }
+
+    type ListQueueStatusStream = Answers<proto::ListQueueStatusResponse>;
+
+    async fn list_queue_status(
+        &self,
+        request: Request<proto::ListQueueStatusRequest>,
+    ) -> Result<Response<Self::ListQueueStatusStream>, Status> {
+        who(&request)?;
+        let request = request.into_inner();
+        let vhost = request.vhost.clone();
+        let choose = move |view: &View| queues(view, &request);
+        self.list(
+            self.broker.view(Parts::QUEUES),
+            vhost,
+            choose,
+            |view, rows| {
+                let rows = rows.take(PAGE_ROWS);
+                let queues = rows.map(|(vhost, queue)| figures::queue(view, &vhost, &queue));
+                proto::ListQueueStatusResponse {
+                    queues: queues.collect(),
+                }
+            },
+        )
+        .await
+    }
+
+    type ListConnectionsStream = Answers<proto::ListConnectionsResponse>;
+
+    async fn list_connections(
+        &self,
+        request: Request<proto::ListConnectionsRequest>,
+    ) -> Result<Response<Self::ListConnectionsStream>, Status> {
+        who(&request)?;
+        let (request, me) = (request.into_inner(), self.broker.home().node);
+        let vhost = request.vhost.clone();
+        // Who only watches asks again and again; others may act on the list.
+        let is_watching = request.by_traffic;
+        let view = async move {
+            match is_watching {
+                true => self.broker.view(Parts::ALL).await,
+                false => self.broker.fresh_view(Parts::ALL).await,
+            }
+        };
+        let choose = move |view: &View| connections(view, &request, me);
+        self.list(view, vhost, choose, |view, rows| {
+            let (mut connections, mut size) = (Vec::new(), 0);
+            while size < PAGE_ROWS
+                && let Some(connection) = rows.next()
+            {
+                size += 1 + connection.channels.len();
+                connections.extend(figures::connection(view, &connection));
+            }
+            proto::ListConnectionsResponse { connections }
+        })
+        .await
+    }
+
+    async fn close_connections(
+        &self,
+        request: Request<proto::CloseConnectionsRequest>,
+    ) -> Result<Response<proto::CloseConnectionsResponse>, Status> {
+        let who = who(&request)?;
+        let proto::CloseConnectionsRequest { ids, reason } = request.into_inner();
+        let reason = if reason.is_empty() { REASON } else { &reason };
+        let ids = BTreeSet::from_iter(ids);
+        let view = self.broker.fresh_view(Parts::CONNECTIONS).await;
+        let are_all = view.has_all_connections();
+        let finding = background::spawn(move || {
+            let known = view
+                .connections()
+                .filter(|(_, it)| ids.contains(&it.session));
+            Vec::from_iter(known.map(|(_, it)| it.id()))
+        });
+        let sessions = finding.await.map_err(stops)?;
+        let closed = sessions.len() as u64;
+        let told = self.broker.close_connections(&sessions, reason).await;
+        told.map_err(Status::unavailable)?;
+        tracing::info!(closed, reason, %who, "connections closed");
+        are_all.map_err(Status::unavailable)?;
+        Ok(Response::new(proto::CloseConnectionsResponse { closed }))
+    }
+}
+
+fn stops(_: JoinError) -> Status {
+    Status::unavailable("the node stops")
+}
+
+fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhost>, Arc<Queue>)> {
+    let mut found: Vec<(Arc<Vhost>, Arc<Queue>)> = Vec::new();
+    for vhost in view.topology.vhosts() {
+        if request
+            .vhost
+            .as_deref()
+            .is_none_or(|name| name == &**vhost.name())
+        {
+            let with_vhost = |queue: &Arc<Queue>| (Arc::clone(vhost), Arc::clone(queue));
+            match &request.name {
+                Some(name) => found.extend(vhost.queue(name).map(with_vhost)),
+                None => found.extend(vhost.queues().map(with_vhost)),
+            }
+        }
+    }
+    found.sort_unstable_by(|a, b| (a.0.name(), &*a.1.name).cmp(&(b.0.name(), &*b.1.name)));
+    let order = request.order();
+    if order != proto::QueueOrder::Unspecified {
+        found.sort_by_cached_key(|(_, queue)| {
+            let rates = figures::queue_rates(view, queue);
+            let messages = view.levels(queue).map_or(0, |it| it.total());
+            Reverse(match order {
+                proto::QueueOrder::PublishRate => (rank(rates.publish), messages),
+                proto::QueueOrder::DeliverRate => (rank(rates.deliver), messages),
+                _ => (messages, rank(rates.publish + rates.deliver)),
+            })
+        });
+    }
+    found.truncate(request.limit.map_or(usize::MAX, |it| it as usize));
+    found
+}
+
+fn connections(
+    view: &View,
+    request: &proto::ListConnectionsRequest,
+    me: NodeId,
+) -> Vec<Arc<Connection>> {
+    let is_named = |it: &Connection, name: &str| {
+        it.name == name
+            || it
+                .name
+                .split_once(" -> ")
+                .is_some_and(|(peer, _)| peer == name)
+    };
+    let consumes = |it: &Connection, name: &[u8]| {
+        let queue = view
+            .topology
+            .vhost(&it.vhost)
+            .and_then(|vhost| vhost.queue(name));
+        let mut consumers = it.channels.iter().flat_map(|channel| &channel.consumers);
+        queue.is_some_and(|queue| consumers.any(|it| it.queue == queue.id().0))
+    };
+    let found = view.connections().filter(|(node, it)| {
+        (!request.local || node.id == me)
+            && request.vhost.as_ref().is_none_or(|name| *name == it.vhost)
+            && request.user.as_ref().is_none_or(|name| *name == it.user)
+            && request.name.as_ref().is_none_or(|name| is_named(it, name))
+            && request.queue.as_ref().is_none_or(|name| consumes(it, name))
+    });
+    let mut found: Vec<_> = found.map(|(_, it)| Arc::clone(it)).collect();
+    found.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    if request.by_traffic {
+        found.sort_by_cached_key(|it| Reverse(rank(figures::byte_rates(view, it).iter().sum())));
+    }
+    found.truncate(request.limit.map_or(usize::MAX, |it| it as usize));
+    found
+}
+
+/// A rate as something that can be sorted.
+fn rank(rate: f64) -> u64 {
+    (rate * 1000.0) as u64
+}

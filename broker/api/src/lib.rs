@@ -1,0 +1,4 @@
+//! Generated gRPC code; the sources are in `proto/`.
+
+#[allow(clippy::all, unreachable_pub, unused_qualifications)]
+pub mod admin_v1;

@@ -1,0 +1,186 @@
+//! `warren admin`: people with an administrator's certificate of their own.
+
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use clap::Subcommand;
+use serde_json::json;
+use warren_cluster::files;
+use warren_cluster::tls::{AdminKeys, CertificateDer, Files, Key, Name, name_of};
+
+use super::client::{self, Connection, Target, refused};
+use super::cluster::seconds;
+use super::output::{self, EXIT_NO};
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::administrators_client::AdministratorsClient;
+
+/// People with an administrator's certificate.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Make a certificate for a person. Its key is made here, and stays here.
+    Add {
+        /// For the log, and for those who list administrators.
+        name: String,
+        /// How long it is good for: 12h, 30d.
+        #[arg(long, default_value = "30d", value_parser = seconds)]
+        ttl: u64,
+        /// Where it goes: `--data-dir DIR` uses it from then on.
+        #[arg(long, value_name = "DIR")]
+        output: PathBuf,
+    },
+    /// List them, and the nodes' folders that have one.
+    List,
+    /// Let an administrator do nothing more, on open connections neither.
+    Revoke {
+        /// A name, for all that have it, or an ID.
+        administrator: String,
+    },
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
+    let Arguments { target, verb } = arguments;
+    client::run(async {
+        let mut admins = AdministratorsClient::new(target.connect().await?);
+        match verb {
+            Verb::Add { name, ttl, output } => add(&mut admins, name, ttl, output).await?,
+            Verb::List => list(&mut admins, target.json).await?,
+            Verb::Revoke { administrator } => {
+                let request = proto::RevokeAdministratorRequest { administrator };
+                let revoked = admins.revoke_administrator(request).await;
+                let warning = revoked.map_err(refused)?.into_inner().warning;
+                if !warning.is_empty() {
+                    eprintln!("revoked; {warning}");
+                    return Ok(EXIT_NO);
+                }
+            }
+        }
+        Ok(0)
+    })
+}
+
+async fn add(
+    admins: &mut AdministratorsClient<Connection>,
+    name: String,
+    ttl_seconds: u64,
+    output: PathBuf,
+) -> anyhow::Result<()> {
+    let key = Key::generate()?;
+    let request = proto::AddAdministratorRequest {
+        name,
+        certificate_request: key.sign_request()?.into(),
+        ttl_seconds,
+    };
+    // First: the cluster is to know no administrator whose key could not be kept.
+    let folder = make_folder(&output)?;
+    let added = admins.add_administrator(request).await;
+    let added = added.map_err(refused).inspect_err(|_| {
+        // One that stays is named by the next attempt.
+        let _ = std::fs::remove_dir(&folder);
+    })?;
+    let added = added.into_inner();
+    if let Err(error) = store(&output, &added, key) {
+        let administrator = added.id.clone();
+        let request = proto::RevokeAdministratorRequest { administrator };
+        let what = match admins.revoke_administrator(request).await {
+            Ok(_) => "is revoked",
+            Err(_) => "is to be revoked (`warren admin revoke`)",
+        };
+        return Err(error.context(format!("{} has no key, and {what}", added.id)));
+    }
+    println!("{} is in {}", added.id, folder.display());
+    Ok(())
+}
+
+/// Makes the empty folder that an administrator's files go into.
+fn make_folder(output: &Path) -> anyhow::Result<PathBuf> {
+    let folder = output.join("admin");
+    anyhow::ensure!(
+        !folder.exists(),
+        "{} is there already: choose another folder",
+        folder.display()
+    );
+    files::make_folder(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    Ok(folder)
+}
+
+fn store(output: &Path, added: &proto::AddAdministratorResponse, key: Key) -> anyhow::Result<()> {
+    let certificate = CertificateDer::from(added.certificate.to_vec());
+    let Name::Admin { cluster } = name_of(&certificate)? else {
+        anyhow::bail!("the node answers with a certificate that is no administrator's");
+    };
+    Files::new(output).store_admin(&AdminKeys {
+        cluster,
+        authority: CertificateDer::from(added.authority.to_vec()),
+        certificate,
+        key,
+    })?;
+    Ok(())
+}
+
+async fn list(admins: &mut AdministratorsClient<Connection>, is_json: bool) -> anyhow::Result<()> {
+    let answer = admins.list_administrators(proto::ListAdministratorsRequest {});
+    let known = answer.await.map_err(refused)?.into_inner().administrators;
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    let now = since.map_or(0, |since| since.as_millis() as u64);
+    let as_json = |admin: &proto::Administrator| {
+        json!({
+            "id": admin.id,
+            "name": admin.name,
+            "made_ms": admin.made_ms,
+            "until_ms": admin.until_ms,
+            "revoked_ms": admin.revoked_ms,
+        })
+    };
+    output::list(known, is_json, as_json, ["ID", "NAME", "GOOD"], |admin| {
+        let good = match (admin.revoked_ms, admin.until_ms) {
+            (0, 0) => "while the node is a member".to_owned(),
+            (0, until) => good_for(until.saturating_sub(now)),
+            _ => "no: revoked".to_owned(),
+        };
+        [admin.id, admin.name, good]
+    })?;
+    Ok(())
+}
+
+/// Whether a certificate is good that has so many milliseconds left, and for how long.
+fn good_for(millis: u64) -> String {
+    match millis.div_ceil(60_000) {
+        0 => "no: expired".to_owned(),
+        1 => "for a minute".to_owned(),
+        minutes @ ..120 => format!("for {minutes} minutes"),
+        minutes => format!("for {} hours", minutes / 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_left_of_a_certificate_is_never_said_to_be_nothing() {
+        let said = [0, 1, 299_000, 86_400_000].map(good_for);
+        let expected = [
+            "no: expired",
+            "for a minute",
+            "for 5 minutes",
+            "for 24 hours",
+        ];
+        assert_eq!(said, expected);
+    }
+
+    #[test]
+    fn a_folder_that_cannot_be_made_is_named() {
+        let refused = make_folder(Path::new("/dev/null/ann")).expect_err("no folder");
+        assert_eq!(refused.to_string(), "cannot make /dev/null/ann/admin");
+    }
+}

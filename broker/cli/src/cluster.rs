@@ -1,0 +1,477 @@
+//! `warren cluster`: the cluster as a whole.
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::client::{self, Connection, Target, refused};
+use super::output::{self, EXIT_NO};
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::cluster_client::ClusterClient;
+
+/// The cluster as a whole.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Nodes and shards, and whether all is where it belongs.
+    Status,
+    /// What happens on all nodes from here on, a line each, until interrupted.
+    Events,
+    /// Make a token that lets nodes join.
+    Token {
+        /// How many nodes.
+        #[arg(long, default_value_t = 1)]
+        uses: u32,
+        /// How long: 90s, 15m, 1h, 7d.
+        #[arg(long, default_value = "1h", value_parser = seconds)]
+        ttl: u64,
+    },
+    /// List the tokens that let nodes join.
+    Tokens,
+    /// Withdraw a token: it lets nobody join any more.
+    TokenRevoke {
+        /// As `warren cluster tokens` has it.
+        id: String,
+    },
+    /// Print the certificate that clients know the cluster by: the content of `ca.pem`.
+    Authority,
+    /// Give the cluster another certificate authority, without a pause. Join tokens are withdrawn.
+    RotateAuthority,
+    /// Even out replicas and leaders now. Done by itself, too.
+    Rebalance {
+        /// Show what would be moved.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Recover from the permanent loss of nodes. Without --confirm it only shows the affected
+    /// queues, and exits with 3 if there is something to do.
+    Recover(super::recover::Arguments),
+    /// Say which queues would lose their majority if nodes went. Exits with 3 when some would.
+    #[command(alias = "loss")]
+    QuorumCheck {
+        /// Of these nodes.
+        #[arg(required_unless_present = "zone")]
+        nodes: Vec<NodeName>,
+        /// Of all nodes of a zone.
+        #[arg(long, conflicts_with = "nodes")]
+        zone: Option<String>,
+    },
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
+    let Arguments { target, verb } = arguments;
+    client::run(async {
+        let is_json = target.json;
+        let mut cluster = connect(&target).await?;
+        match verb {
+            Verb::Status => status(&mut cluster, is_json).await,
+            Verb::Events => events(&mut cluster, is_json).await,
+            Verb::Token { uses, ttl } => token(&mut cluster, uses, ttl, is_json).await,
+            Verb::Tokens => tokens(&mut cluster, is_json).await,
+            Verb::TokenRevoke { id } => {
+                let request = proto::RevokeJoinTokenRequest { id };
+                cluster.revoke_join_token(request).await.map_err(refused)?;
+                Ok(0)
+            }
+            Verb::Authority => {
+                let answer = cluster.get_authority(proto::GetAuthorityRequest {}).await;
+                let answer = answer.map_err(refused)?.into_inner();
+                authority(&answer, answer.certificate.trim_end(), is_json)
+            }
+            Verb::RotateAuthority => {
+                let answer = cluster.rotate_authority(proto::RotateAuthorityRequest {});
+                let answer = answer.await.map_err(refused)?.into_inner();
+                let text = format!(
+                    "the cluster's authority is {}: replace copies of ca.pem by what `warren \
+                     cluster authority` prints",
+                    answer.fingerprint
+                );
+                authority(&answer, &text, is_json)
+            }
+            Verb::Rebalance { dry_run } => rebalance(&mut cluster, dry_run, is_json).await,
+            Verb::Recover(arguments) => arguments.run(&mut cluster, is_json).await,
+            Verb::QuorumCheck { nodes, zone } => {
+                let zone = zone.unwrap_or_default();
+                let mut numbers = Vec::with_capacity(nodes.len());
+                for node in nodes {
+                    numbers.push(node.number(&mut cluster).await?);
+                }
+                let request = proto::PredictLossRequest {
+                    nodes: numbers,
+                    zone,
+                };
+                loss(&mut cluster, request, is_json).await
+            }
+        }
+    })
+}
+
+fn authority(answer: &proto::Authority, text: &str, is_json: bool) -> anyhow::Result<i32> {
+    warn(&answer.warning);
+    if is_json {
+        output::json(&json!({
+            "certificate": answer.certificate,
+            "fingerprint": answer.fingerprint,
+            "pending_nodes": answer.pending_nodes,
+        }))?;
+        return Ok(0);
+    }
+    println!("{text}");
+    for node in &answer.pending_nodes {
+        eprintln!("node {node} does not answer, or has a former authority: it follows by itself");
+    }
+    Ok(0)
+}
+
+fn warn(warning: &str) {
+    if !warning.is_empty() {
+        eprintln!("warning: {warning}");
+    }
+}
+
+pub(super) async fn connect(target: &Target) -> anyhow::Result<ClusterClient<Connection>> {
+    Ok(ClusterClient::new(target.connect().await?)
+        .max_decoding_message_size(client::ANSWER_BYTES_MAX))
+}
+
+/// A node as operators call it: by its number, or by its name, as `warren cluster status` has them.
+#[derive(Clone, Debug)]
+pub(super) struct NodeName(String);
+
+impl From<String> for NodeName {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl NodeName {
+    /// The node's number; asks the cluster where this is a name.
+    pub(super) async fn number(
+        &self,
+        cluster: &mut ClusterClient<Connection>,
+    ) -> anyhow::Result<u64> {
+        if let Ok(number) = self.0.parse() {
+            return Ok(number);
+        }
+        let answer = cluster.cluster_status(proto::ClusterStatusRequest {}).await;
+        find(&self.0, &answer.map_err(refused)?.into_inner().nodes)
+    }
+}
+
+/// The number of the only node with this name: one that was lost and the one in its place may share
+/// it.
+fn find(name: &str, nodes: &[proto::NodeStatus]) -> anyhow::Result<u64> {
+    let named = nodes.iter().filter(|node| node.name == name);
+    let numbers: Vec<u64> = named.map(|node| node.id).collect();
+    match numbers[..] {
+        [number] => Ok(number),
+        [] => {
+            let known = nodes
+                .iter()
+                .map(|node| format!("{} ({})", node.id, node.name));
+            let known = known.collect::<Vec<_>>().join(", ");
+            anyhow::bail!("no node is called '{name}'; there are {known}")
+        }
+        _ => anyhow::bail!("nodes {numbers:?} are all called '{name}': give the number"),
+    }
+}
+
+/// `90s`, `15m`, `1h`, `7d`, or seconds.
+pub(super) fn seconds(text: &str) -> Result<u64, String> {
+    let (number, unit) = match text.find(|c: char| !c.is_ascii_digit()) {
+        Some(at) => text.split_at(at),
+        None => (text, "s"),
+    };
+    let unit = match unit {
+        "s" => 1,
+        "m" => 60,
+        "h" => 3600,
+        "d" => 24 * 3600,
+        _ => return Err("a number with s, m, h or d is expected".to_owned()),
+    };
+    let number: u64 = number.parse().map_err(|_| "no number".to_owned())?;
+    let seconds = number.checked_mul(unit).filter(|it| *it > 0);
+    seconds.ok_or_else(|| "out of range".to_owned())
+}
+
+pub(super) fn state_name(state: i32) -> &'static str {
+    match proto::NodeState::try_from(state) {
+        Ok(proto::NodeState::Active) => "active",
+        Ok(proto::NodeState::Draining) => "draining",
+        Ok(proto::NodeState::Leaving) => "leaving",
+        Ok(proto::NodeState::Removed) => "removed",
+        Ok(proto::NodeState::Unspecified) | Err(_) => "unknown",
+    }
+}
+
+pub(super) fn node_json(node: &proto::NodeStatus) -> Value {
+    json!({
+        "id": node.id,
+        "name": node.name,
+        "zone": node.zone,
+        "state": state_name(node.state),
+        "reachable": node.reachable,
+        "addresses": node.addresses,
+        "amqp": node.amqp,
+        "http": node.http,
+        "replicas": node.replicas,
+        "leaders": node.leaders,
+        "version": node.version,
+        "quorum_critical": node.quorum_critical,
+        "disk_room_bytes": node.disk_room_bytes,
+        "disk_full": node.disk_full,
+        "disk_slow": node.disk_slow,
+    })
+}
+
+async fn status(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow::Result<i32> {
+    let answer = cluster.cluster_status(proto::ClusterStatusRequest {}).await;
+    let status = answer.map_err(refused)?.into_inner();
+    if is_json {
+        let nodes: Vec<Value> = status.nodes.iter().map(node_json).collect();
+        output::json(&json!({
+            "name": status.name,
+            "id": status.id,
+            "version": status.version,
+            "shards": status.shards,
+            "answered_by": status.answered_by,
+            "nodes": nodes,
+            "shards_settled": status.shards_settled,
+            "shards_moving": status.shards_moving,
+            "shards_without_leader": status.shards_without_leader,
+            "shards_degraded": status.shards_degraded,
+            "settled": status.settled,
+            "confirm_disks": status.confirm_disks,
+            "problems": problems_json(&status.problems),
+        }))?;
+        return Ok(0);
+    }
+    let rows = status.nodes.into_iter().map(|node| {
+        let there = if node.reachable { "yes" } else { "NO" };
+        let critical = if node.quorum_critical { "yes" } else { "no" };
+        [
+            node.id.to_string(),
+            node.name,
+            node.zone,
+            state_name(node.state).to_owned(),
+            there.to_owned(),
+            node.replicas.to_string(),
+            node.leaders.to_string(),
+            critical.to_owned(),
+            node.amqp.join(", "),
+        ]
+    });
+    let head = [
+        "NODE", "NAME", "ZONE", "STATE", "ANSWERS", "REPLICAS", "LEADS", "CRITICAL", "AMQP",
+    ];
+    output::table(head, rows)?;
+    println!();
+    println!(
+        "cluster {} ({}), version {}",
+        status.name, status.id, status.version
+    );
+    println!(
+        "{} queue shards and the definitions: {} in place, {} on their way, {} without a leader, \
+         {} with a replica missing or lagging",
+        status.shards,
+        status.shards_settled,
+        status.shards_moving,
+        status.shards_without_leader,
+        status.shards_degraded
+    );
+    if status.confirm_disks > 0 {
+        println!(
+            "a confirmed message is on the disks of {} or more nodes",
+            status.confirm_disks
+        );
+    }
+    print_problems(&status.problems);
+    Ok(0)
+}
+
+fn problems_json(problems: &[proto::Problem]) -> Vec<Value> {
+    let as_json = |it: &proto::Problem| {
+        json!({
+            "kind": it.kind,
+            "node": it.node,
+            "shards": it.shards,
+            "text": it.text,
+        })
+    };
+    problems.iter().map(as_json).collect()
+}
+
+fn print_problems(problems: &[proto::Problem]) {
+    for problem in problems {
+        println!("problem: {}", output::printable(&problem.text));
+    }
+}
+
+async fn events(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow::Result<i32> {
+    let answer = cluster
+        .watch_events(proto::WatchEventsRequest {
+            present_names: true,
+        })
+        .await;
+    let mut events = answer.map_err(refused)?.into_inner();
+    // For scripts that wait before they act: earlier events are not told.
+    eprintln!("watching the cluster's events");
+    while let Some(event) = events.message().await.map_err(refused)? {
+        if is_json {
+            let line = json!({
+                "time_millis": event.time_millis,
+                "kind": event.kind,
+                "node": event.node,
+                "shard": event.shard,
+                "text": event.text,
+                "told_by": event.told_by,
+            });
+            println!("{line}");
+        } else {
+            let millis = event.time_millis % 1000;
+            let seconds = event.time_millis / 1000 % 86400;
+            let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+            println!(
+                "{hours:02}:{minutes:02}:{seconds:02}.{millis:03} {:13} node {}: {}",
+                event.kind, event.told_by, event.text
+            );
+        }
+    }
+    Ok(0)
+}
+
+async fn token(
+    cluster: &mut ClusterClient<Connection>,
+    uses: u32,
+    ttl_seconds: u64,
+    is_json: bool,
+) -> anyhow::Result<i32> {
+    let request = proto::CreateJoinTokenRequest { uses, ttl_seconds };
+    let answer = cluster.create_join_token(request).await;
+    let proto::CreateJoinTokenResponse { token, id, warning } =
+        answer.map_err(refused)?.into_inner();
+    warn(&warning);
+    if is_json {
+        output::json(&json!({ "token": token, "id": id }))?;
+    } else {
+        println!("{token}");
+    }
+    Ok(0)
+}
+
+async fn tokens(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow::Result<i32> {
+    let answer = cluster.list_join_tokens(proto::ListJoinTokensRequest {});
+    let tokens = answer.await.map_err(refused)?.into_inner().tokens;
+    let as_json = |token: &proto::JoinToken| {
+        json!({
+            "id": token.id,
+            "uses_left": token.uses_left,
+            "seconds_left": token.seconds_left,
+        })
+    };
+    let head = ["ID", "NODES", "MINUTES LEFT"];
+    output::list(tokens, is_json, as_json, head, |token| {
+        let minutes = token.seconds_left.div_ceil(60).to_string();
+        [token.id, token.uses_left.to_string(), minutes]
+    })?;
+    Ok(0)
+}
+
+async fn rebalance(
+    cluster: &mut ClusterClient<Connection>,
+    dry_run: bool,
+    is_json: bool,
+) -> anyhow::Result<i32> {
+    let answer = cluster.rebalance(proto::RebalanceRequest { dry_run }).await;
+    let plan = answer.map_err(refused)?.into_inner();
+    if is_json {
+        output::json(&json!({ "moves": plan.moves, "held": plan.held }))?;
+        return Ok(0);
+    }
+    plan.moves.iter().for_each(|line| println!("{line}"));
+    plan.held.iter().for_each(|line| println!("cannot: {line}"));
+    if plan.moves.is_empty() && plan.held.is_empty() {
+        println!("all is where it belongs");
+    }
+    Ok(0)
+}
+
+async fn loss(
+    cluster: &mut ClusterClient<Connection>,
+    request: proto::PredictLossRequest,
+    is_json: bool,
+) -> anyhow::Result<i32> {
+    let answer = cluster.predict_loss(request).await;
+    let loss = answer.map_err(refused)?.into_inner();
+    let code = if loss.shards.is_empty() { 0 } else { EXIT_NO };
+    if is_json {
+        output::json(&json!({
+            "shards": loss.shards,
+            "queues": loss.queues,
+            "queue_count": loss.queue_count,
+            "problems": problems_json(&loss.problems),
+        }))?;
+        return Ok(code);
+    }
+    // Scripts read the queues from standard output.
+    for problem in &loss.problems {
+        warn(&output::printable(&problem.text));
+    }
+    if loss.shards.is_empty() {
+        println!("every shard keeps its majority");
+        return Ok(code);
+    }
+    let shards = loss.shards.len();
+    println!(
+        "{shards} shards with {} queues would lose their majority",
+        loss.queue_count
+    );
+    loss.queues.iter().for_each(|queue| println!("{queue}"));
+    Ok(code)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_a_node_where_only_one_has_it() {
+        let node = |id, name: &str| proto::NodeStatus {
+            id,
+            name: name.to_owned(),
+            ..Default::default()
+        };
+        let nodes = [node(1, "n1"), node(2, "n3"), node(3, "n2"), node(4, "n2")];
+        assert_eq!(find("n3", &nodes).ok(), Some(2));
+        let refused = |name| find(name, &nodes).expect_err("refused").to_string();
+        assert_eq!(
+            refused("n2"),
+            "nodes [3, 4] are all called 'n2': give the number"
+        );
+        let none = "no node is called 'n4'; there are 1 (n1), 2 (n3), 3 (n2), 4 (n2)";
+        assert_eq!(refused("n4"), none);
+    }
+
+    #[test]
+    fn times_have_units() {
+        for (text, wanted) in [
+            ("90", 90),
+            ("90s", 90),
+            ("15m", 900),
+            ("1h", 3600),
+            ("7d", 604_800),
+        ] {
+            assert_eq!(seconds(text), Ok(wanted), "{text}");
+        }
+        for text in ["", "h", "1w", "-1s", "0", "99999999999999999999d"] {
+            assert!(seconds(text).is_err(), "{text}");
+        }
+    }
+}

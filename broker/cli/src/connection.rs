@@ -1,0 +1,211 @@
+//! `warren connection`, `channel` and `consumer`: the clients of all nodes.
+
+use std::io::{self, Write as _};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Subcommand;
+use serde_json::json;
+
+use super::client::{self, Target, refused};
+use super::output;
+use super::statistics::{Statistics, channels, consumers};
+use super::tables::{self, Details};
+use warren_api::admin_v1 as proto;
+
+/// What the three commands take.
+#[derive(clap::Args)]
+pub(crate) struct Arguments<Verb: Subcommand> {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+/// Which connections: those of which all holds that is given.
+#[derive(clap::Args)]
+pub(crate) struct Filter {
+    /// The client's HOST:PORT, or the connection's whole name.
+    connection: Option<String>,
+    /// Those to this vhost.
+    #[arg(long, value_name = "NAME")]
+    vhost: Option<String>,
+    /// Those of this user.
+    #[arg(long, value_name = "NAME")]
+    of_user: Option<String>,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Connections {
+    /// List connections.
+    List(Filter),
+    /// Show a connection with its channels and consumers.
+    Show {
+        /// The client's HOST:PORT, or the connection's whole name.
+        connection: String,
+    },
+    /// Close connections. What their consumers hold goes back to its queues.
+    #[command(group = clap::ArgGroup::new("which").required(true).multiple(true)
+        .args(["connection", "vhost", "of_user"]))]
+    Close {
+        #[command(flatten)]
+        filter: Filter,
+        /// What the clients are told.
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Channels {
+    /// List channels.
+    List(Filter),
+    /// Show a channel with its consumers.
+    Show {
+        /// The client's HOST:PORT, or the connection's whole name.
+        connection: String,
+        number: u32,
+    },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Consumers {
+    /// List consumers.
+    List(ConsumerFilter),
+    /// Show each consumer that has a tag.
+    Show {
+        /// The consumer tag, which clients on different channels may share.
+        tag: String,
+        #[command(flatten)]
+        filter: ConsumerFilter,
+    },
+}
+
+#[derive(clap::Args)]
+pub(crate) struct ConsumerFilter {
+    #[command(flatten)]
+    filter: Filter,
+    /// Those of this queue.
+    #[arg(long, value_name = "NAME")]
+    queue: Option<String>,
+}
+
+impl Filter {
+    fn request(self) -> proto::ListConnectionsRequest {
+        proto::ListConnectionsRequest {
+            name: self.connection,
+            vhost: self.vhost,
+            user: self.of_user,
+            ..Default::default()
+        }
+    }
+}
+
+/// The connection of this name, as a list of one.
+async fn named(statistics: &mut Statistics, name: String) -> Result<[proto::ClientConnection; 1]> {
+    let request = proto::ListConnectionsRequest {
+        name: Some(name.clone()),
+        ..Default::default()
+    };
+    let found = statistics.connections(request).await.map_err(refused)?;
+    ensure!(!found.is_empty(), "no connection '{name}'");
+    let one = found.try_into().ok();
+    one.with_context(|| {
+        format!("several connections are '{name}': `list --json` has their whole names")
+    })
+}
+
+/// Runs a verb with the service and whether JSON is wanted.
+fn with<Verb: Subcommand>(
+    arguments: Arguments<Verb>,
+    work: impl AsyncFnOnce(Verb, Statistics, bool) -> Result<()>,
+) -> Result<i32> {
+    let Arguments { target, verb } = arguments;
+    client::run(async {
+        work(verb, Statistics::new(target.connect().await?), target.json).await?;
+        Ok(0)
+    })
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments<Connections>) -> Result<i32> {
+    with(
+        arguments,
+        async |verb, mut statistics, is_json| match verb {
+            Connections::List(filter) => {
+                let found = statistics.connections(filter.request()).await;
+                Ok(tables::list(&found.map_err(refused)?, is_json)?)
+            }
+            Connections::Show { connection } => {
+                let found = named(&mut statistics, connection).await?;
+                let channels = channels(&found);
+                let details = Details::of(&found[0]).with("channel_details", &channels);
+                Ok(details
+                    .with("consumer_details", &consumers(&channels, None))
+                    .print(is_json)?)
+            }
+            Connections::Close { filter, reason } => {
+                let name = filter.connection.clone();
+                let found = statistics.connections(filter.request()).await;
+                let found = found.map_err(refused)?;
+                if let Some(name) = name {
+                    ensure!(!found.is_empty(), "no connection '{name}'");
+                }
+                let closed = statistics.close(&found, &reason.unwrap_or_default()).await;
+                let closed = closed.map_err(refused)?;
+                Ok(match is_json {
+                    true => output::json(&json!({ "connections": closed })),
+                    false => writeln!(io::stdout(), "{closed} connections closed"),
+                }?)
+            }
+        },
+    )
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run_channels(arguments: Arguments<Channels>) -> Result<i32> {
+    with(
+        arguments,
+        async |verb, mut statistics, is_json| match verb {
+            Channels::List(filter) => {
+                let found = statistics.connections(filter.request()).await;
+                Ok(tables::list(&channels(&found.map_err(refused)?), is_json)?)
+            }
+            Channels::Show { connection, number } => {
+                let found = named(&mut statistics, connection).await?;
+                let channel = channels(&found)
+                    .into_iter()
+                    .find(|it| it.channel.number == number);
+                let channel =
+                    channel.with_context(|| format!("the connection has no channel {number}"))?;
+                let details =
+                    Details::of(&channel).with("consumer_details", &consumers(&[channel], None));
+                Ok(details.print(is_json)?)
+            }
+        },
+    )
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run_consumers(arguments: Arguments<Consumers>) -> Result<i32> {
+    with(arguments, async |verb, mut statistics, is_json| {
+        let (tag, ConsumerFilter { filter, queue }) = match verb {
+            Consumers::List(filter) => (None, filter),
+            Consumers::Show { tag, filter } => (Some(tag), filter),
+        };
+        let request = proto::ListConnectionsRequest {
+            queue: queue.clone().map(Into::into),
+            ..filter.request()
+        };
+        let found = statistics.connections(request).await.map_err(refused)?;
+        let mut found = consumers(&channels(&found), queue.as_deref());
+        let Some(tag) = tag else {
+            return Ok(tables::list(&found, is_json)?);
+        };
+        found.retain(|it| it.consumer.tag == tag);
+        ensure!(
+            !found.is_empty(),
+            "no consumer '{tag}' among those asked for"
+        );
+        Ok(tables::show_each(&found, is_json)?)
+    })
+}

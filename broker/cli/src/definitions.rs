@@ -1,0 +1,299 @@
+//! `warren definitions`: files in RabbitMQ's JSON, out, in, and compared.
+
+use std::io::{self, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use clap::Subcommand;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+use warren_cluster::files::NewFile;
+
+use super::client::{self, Connection, Target, open, refused};
+use super::import;
+use super::output::{self, EXIT_NO};
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::definitions_client::DefinitionsClient;
+use warren_api::admin_v1::{diff_request, export_response, import_request};
+
+/// Bytes of a file that travel in one message, and messages that wait.
+const CHUNK_BYTES: usize = 1 << 20;
+const WAITING_LIMIT: usize = 4;
+
+/// Definitions files, in RabbitMQ's JSON.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Write a file.
+    Export {
+        /// Of this vhost alone.
+        #[arg(long, value_name = "NAME")]
+        vhost: Option<String>,
+        /// Where to (default: standard output).
+        #[arg(long, short, value_name = "FILE")]
+        output: Option<PathBuf>,
+        /// With internal exchanges, which RabbitMQ's files lack.
+        #[arg(long)]
+        internal: bool,
+    },
+    /// Read a file in, as far as it can be: what is left out is listed, with the reason. Exits with
+    /// 3 when something is that the file asks for.
+    Import {
+        /// The file, or - for standard input.
+        file: PathBuf,
+        /// Where the items of a file of a single vhost belong.
+        #[arg(long, value_name = "NAME")]
+        vhost: Option<String>,
+        /// Say what would be done, and change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        /// Delete what the file could have and has not.
+        #[arg(long)]
+        prune: bool,
+        /// Take each vhost's contents, and users with vhosts and permissions, as a whole or not at
+        /// all; more than some 10,000 objects of one vhost in parts.
+        #[arg(long)]
+        strict: bool,
+    },
+    /// Say how a file differs from what is there. Exits with 3 when it does.
+    Diff {
+        /// The file, or - for standard input.
+        file: PathBuf,
+        /// Where the items of a file of a single vhost belong.
+        #[arg(long, value_name = "NAME")]
+        vhost: Option<String>,
+    },
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
+    let Arguments { target, verb } = arguments;
+    client::run(async {
+        match verb {
+            Verb::Export {
+                vhost,
+                output,
+                internal,
+            } => {
+                let request = proto::ExportRequest {
+                    vhost: vhost.unwrap_or_default(),
+                    internal_exchanges: internal,
+                };
+                export(&target, request, output.as_deref()).await
+            }
+            Verb::Import {
+                file,
+                vhost,
+                dry_run,
+                prune,
+                strict,
+            } => {
+                let options = proto::ImportOptions {
+                    dry_run,
+                    prune,
+                    strict,
+                    vhost: vhost.unwrap_or_default(),
+                };
+                import(&target, &file, options).await
+            }
+            Verb::Diff { file, vhost } => {
+                let vhost = vhost.unwrap_or_default();
+                diff(&target, &file, proto::DiffOptions { vhost }).await
+            }
+        }
+    })
+}
+
+async fn connect(target: &Target) -> anyhow::Result<DefinitionsClient<Connection>> {
+    Ok(DefinitionsClient::new(target.connect().await?)
+        .max_decoding_message_size(client::ANSWER_BYTES_MAX))
+}
+
+pub(super) async fn export(
+    target: &Target,
+    request: proto::ExportRequest,
+    output: Option<&Path>,
+) -> anyhow::Result<i32> {
+    let mut definitions = connect(target).await?;
+    let answer = definitions.export(request).await;
+    let mut stream = answer.map_err(refused)?.into_inner();
+    let mut file = Output::open(output)?;
+    loop {
+        let Some(message) = stream.message().await.map_err(refused)? else {
+            bail!("the node ended its answer before the end of the file");
+        };
+        match message.part {
+            Some(export_response::Part::Chunk(piece)) => {
+                // A piece consists of whole objects, so it never splits a character.
+                let text = String::from_utf8(piece.into()).context("the export is not UTF-8")?;
+                file.write(output::printable_json(text).as_bytes())?;
+            }
+            Some(export_response::Part::Done(done)) => {
+                file.finish()?;
+                for note in done.notes {
+                    eprintln!("note: {}", output::printable(&note));
+                }
+                return Ok(0);
+            }
+            None => {}
+        }
+    }
+}
+
+/// Where an export goes. A file has its name when it is whole, and not before.
+pub(super) enum Output {
+    Stdout(BufWriter<io::Stdout>),
+    File(PathBuf, BufWriter<NewFile>),
+}
+
+impl Output {
+    pub(super) fn open(path: Option<&Path>) -> anyhow::Result<Self> {
+        let Some(path) = path else {
+            return Ok(Self::Stdout(BufWriter::new(io::stdout())));
+        };
+        let file = NewFile::create(path);
+        let file = file.with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(Self::File(path.to_owned(), BufWriter::new(file)))
+    }
+
+    pub(super) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+        Ok(match self {
+            Self::Stdout(out) => out.write_all(bytes),
+            Self::File(_, file) => file.write_all(bytes),
+        }?)
+    }
+
+    pub(super) fn finish(self) -> anyhow::Result<()> {
+        match self {
+            Self::Stdout(mut out) => Ok(out.flush()?),
+            Self::File(path, file) => {
+                let file = file.into_inner().map_err(io::IntoInnerError::into_error);
+                let published = file.and_then(NewFile::publish);
+                published.with_context(|| format!("cannot write {}", path.display()))
+            }
+        }
+    }
+}
+
+pub(super) async fn import(
+    target: &Target,
+    file: &Path,
+    options: proto::ImportOptions,
+) -> anyhow::Result<i32> {
+    let source = open(file)?;
+    let mut definitions = connect(target).await?;
+    let dry_run = options.dry_run;
+    let message = |part| proto::ImportRequest { part: Some(part) };
+    let first = message(import_request::Part::Options(options));
+    let chunk = move |chunk| message(import_request::Part::Chunk(chunk));
+    let (stream, read) = sent(source, first, chunk);
+    let answer = definitions.import(stream).await;
+    whole(&read)?;
+    import::show("import", answer, dry_run, target.json).await
+}
+
+async fn diff(target: &Target, file: &Path, options: proto::DiffOptions) -> anyhow::Result<i32> {
+    let source = open(file)?;
+    let mut definitions = connect(target).await?;
+    let message = |part| proto::DiffRequest { part: Some(part) };
+    let first = message(diff_request::Part::Options(options));
+    let chunk = move |chunk| message(diff_request::Part::Chunk(chunk));
+    let (stream, read) = sent(source, first, chunk);
+    let answer = definitions.diff(stream).await;
+    whole(&read)?;
+    let mut stream = answer.map_err(refused)?.into_inner();
+    let mut differences = Vec::new();
+    while let Some(message) = stream.message().await.map_err(refused)? {
+        differences.extend(message.differences);
+    }
+    let code = if differences.is_empty() { 0 } else { EXIT_NO };
+    if target.json {
+        output::json(&differences.iter().map(as_json).collect())?;
+    } else {
+        print(&differences)?;
+    }
+    Ok(code)
+}
+
+/// The pieces of a file as messages behind a first one; and what went wrong while it was read.
+fn sent<T: Send + 'static>(
+    mut source: Box<dyn Read + Send>,
+    first: T,
+    chunk: impl Fn(Bytes) -> T + Send + 'static,
+) -> (ReceiverStream<T>, std::sync::mpsc::Receiver<io::Error>) {
+    let (sender, receiver) = mpsc::channel(WAITING_LIMIT);
+    let (fault, faults) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || {
+        let mut next = Ok(Some(first));
+        // Ends when the node wants no more, too.
+        while let Ok(Some(message)) = next {
+            if sender.blocking_send(message).is_err() {
+                return;
+            }
+            next = piece(&mut source).map(|piece| piece.map(&chunk));
+        }
+        if let Err(error) = next {
+            let _ = fault.send(error);
+        }
+    });
+    (ReceiverStream::new(receiver), faults)
+}
+
+/// The next piece; none at the end.
+fn piece(source: &mut dyn Read) -> io::Result<Option<Bytes>> {
+    let mut piece = Vec::new();
+    let count = source.take(CHUNK_BYTES as u64).read_to_end(&mut piece)?;
+    Ok((count > 0).then(|| piece.into()))
+}
+
+/// Fails when the file could not be read to its end. What was sent of it has no end that a parser
+/// takes, so nothing was done with it.
+fn whole(faults: &std::sync::mpsc::Receiver<io::Error>) -> anyhow::Result<()> {
+    match faults.try_recv() {
+        Ok(error) => Err(error).context("cannot read the file"),
+        Err(_) => Ok(()),
+    }
+}
+
+fn sign(change: proto::Change) -> (&'static str, &'static str) {
+    match change {
+        proto::Change::Added => ("+", "added"),
+        proto::Change::Removed => ("-", "removed"),
+        proto::Change::Changed => ("~", "changed"),
+        proto::Change::Unspecified => ("?", "?"),
+    }
+}
+
+fn print(differences: &[proto::Difference]) -> io::Result<()> {
+    let mut out = BufWriter::new(io::stdout().lock());
+    for difference in differences {
+        let (sign, _) = sign(difference.change());
+        let kind = &difference.kind;
+        let name = import::named(kind, &difference.vhost, &difference.name);
+        write!(out, "{sign} {kind} {name}")?;
+        if !difference.fields.is_empty() {
+            write!(out, ": {}", difference.fields.join(", "))?;
+        }
+        writeln!(out)?;
+    }
+    out.flush()
+}
+
+fn as_json(difference: &proto::Difference) -> Value {
+    json!({
+        "change": sign(difference.change()).1,
+        "kind": difference.kind,
+        "vhost": difference.vhost,
+        "name": difference.name,
+        "fields": difference.fields,
+    })
+}

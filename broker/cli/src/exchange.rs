@@ -1,0 +1,148 @@
+//! `warren exchange` and `warren binding`: how messages are routed in a vhost.
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Subcommand;
+
+use super::client::{self, Connection, Target, refused};
+use super::tables::{self, Details};
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::vhosts_client::VhostsClient;
+
+/// What both commands take.
+#[derive(clap::Args)]
+pub(crate) struct Arguments<Verb: Subcommand> {
+    #[command(flatten)]
+    target: Target,
+    #[arg(long, value_name = "NAME", default_value = "/", global = true)]
+    vhost: String,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Exchanges {
+    /// List the exchanges of a vhost.
+    List,
+    /// Show an exchange with the bindings from and to it.
+    Show { name: String },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Bindings {
+    /// List the bindings of a vhost.
+    List {
+        /// Those from this exchange.
+        #[arg(long, value_name = "NAME")]
+        source: Option<String>,
+        /// Those to a queue or exchange of this name.
+        #[arg(long, value_name = "NAME")]
+        destination: Option<String>,
+    },
+    /// Show each binding from an exchange to a queue or exchange.
+    Show {
+        /// The exchange; '' is the default one.
+        source: String,
+        /// The queue or exchange.
+        destination: String,
+        /// Those with this routing key.
+        #[arg(long, value_name = "KEY")]
+        routing_key: Option<String>,
+    },
+}
+
+fn vhosts(connection: Connection) -> VhostsClient<Connection> {
+    VhostsClient::new(connection).max_decoding_message_size(client::ANSWER_BYTES_MAX)
+}
+
+/// Those of a vhost of which this holds.
+pub(super) async fn bindings(
+    connection: Connection,
+    vhost: String,
+    holds: impl Fn(&proto::Binding) -> bool,
+) -> Result<Vec<proto::Binding>> {
+    let answer = vhosts(connection)
+        .list_bindings(proto::ListContentsRequest { vhost })
+        .await;
+    let mut bindings = answer.map_err(refused)?.into_inner().bindings;
+    bindings.retain(holds);
+    Ok(bindings)
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments<Exchanges>) -> Result<i32> {
+    let Arguments {
+        target,
+        vhost,
+        verb,
+    } = arguments;
+    client::run(async {
+        let connection = target.connect().await?;
+        let request = proto::ListContentsRequest {
+            vhost: vhost.clone(),
+        };
+        let answer = vhosts(connection.clone()).list_exchanges(request).await;
+        let all = answer.map_err(refused)?.into_inner().exchanges;
+        match verb {
+            Exchanges::List => tables::list(&all, target.json)?,
+            Exchanges::Show { name } => {
+                let found = all.iter().find(|it| it.name == name);
+                let found =
+                    found.with_context(|| format!("no exchange '{name}' in vhost '{vhost}'"))?;
+                let touches = |it: &proto::Binding| {
+                    it.source == name || it.to_exchange && it.destination == name
+                };
+                let bindings = bindings(connection, vhost, touches).await?;
+                Details::of(found)
+                    .with("bindings", &bindings)
+                    .print(target.json)?;
+            }
+        }
+        Ok(0)
+    })
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run_bindings(arguments: Arguments<Bindings>) -> Result<i32> {
+    let Arguments {
+        target,
+        vhost,
+        verb,
+    } = arguments;
+    let fits = |wanted: &Option<String>, name: &[u8]| {
+        wanted.as_ref().is_none_or(|it| it.as_bytes() == name)
+    };
+    client::run(async {
+        let connection = target.connect().await?;
+        match verb {
+            Bindings::List {
+                source,
+                destination,
+            } => {
+                let is_meant = |it: &proto::Binding| {
+                    fits(&source, &it.source) && fits(&destination, &it.destination)
+                };
+                tables::list(&bindings(connection, vhost, is_meant).await?, target.json)?;
+            }
+            Bindings::Show {
+                source,
+                destination,
+                routing_key,
+            } => {
+                let is_meant = |it: &proto::Binding| {
+                    it.source == source
+                        && it.destination == destination
+                        && fits(&routing_key, &it.routing_key)
+                };
+                let found = bindings(connection, vhost.clone(), is_meant).await?;
+                let key = routing_key.map(|key| format!(" with routing key '{key}'"));
+                ensure!(
+                    !found.is_empty(),
+                    "no binding from '{source}' to '{destination}'{} in vhost '{vhost}'",
+                    key.unwrap_or_default()
+                );
+                tables::show_each(&found, target.json)?;
+            }
+        }
+        Ok(0)
+    })
+}

@@ -1,0 +1,260 @@
+//! What client verbs print: tables for people, JSON for programs, progress while something runs.
+//!
+//! Invariant: names come from clients, so no control character of theirs reaches a terminal.
+
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal, Write};
+use std::time::{Duration, Instant};
+
+use comfy_table::{ContentArrangement, Table, presets};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::Value;
+
+pub(crate) use warren_broker_core::printable::{printable, printable_json};
+
+/// Without a terminal: a line so often.
+const LINE_PERIOD: Duration = Duration::from_secs(2);
+
+/// The exit code of a command that was carried out, with an answer that is not the hoped-for one.
+pub(crate) const EXIT_NO: i32 = 3;
+
+/// An error with its causes.
+pub(crate) fn error(error: &anyhow::Error) -> String {
+    let text = crate::causes::explain(error);
+    let lines: Vec<String> = text.lines().map(printable).collect();
+    lines.join("\n")
+}
+
+/// A name of AMQP, which may be any bytes.
+pub(crate) fn lossy(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}
+
+/// A value of JSON as one cell, whatever tabs and line breaks it has.
+pub(crate) fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => printable(text),
+        Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(cell)).join(", ")),
+        other => printable_json(other.to_string()),
+    }
+}
+
+/// Prints a line for each fact.
+pub(crate) fn facts(facts: &[(&str, String)]) -> io::Result<()> {
+    let width = facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+    let mut out = io::stdout().lock();
+    for (name, value) in facts {
+        let line = format!("{name:width$}  {}", printable(value));
+        writeln!(out, "{}", line.trim_end())?;
+    }
+    Ok(())
+}
+
+/// Prints rows under a head.
+pub(crate) fn table<const N: usize>(
+    head: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> io::Result<()> {
+    lines(table_lines(head, rows))
+}
+
+pub(crate) fn lines(lines: Vec<String>) -> io::Result<()> {
+    let mut out = io::BufWriter::new(io::stdout().lock());
+    for line in lines {
+        writeln!(out, "{line}")?;
+    }
+    out.flush()
+}
+
+/// Rows under a head, in columns.
+pub(crate) fn table_lines<const N: usize>(
+    head: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> Vec<String> {
+    let mut table = Table::new();
+    table
+        .load_preset(presets::NOTHING)
+        .set_content_arrangement(ContentArrangement::Disabled)
+        .set_header(head);
+    table.add_rows(rows.into_iter().map(|row| row.map(|cell| printable(&cell))));
+    // Each line has a space in front; more of them are an empty cell.
+    let trimmed = |line: String| {
+        line.strip_prefix(' ')
+            .unwrap_or(&line)
+            .trim_end()
+            .to_owned()
+    };
+    table.lines().map(trimmed).collect()
+}
+
+/// Prints what was found: as a list in JSON, or as a table.
+pub(crate) fn list<T, const N: usize>(
+    found: Vec<T>,
+    is_json: bool,
+    as_json: impl Fn(&T) -> Value,
+    head: [&str; N],
+    as_row: impl Fn(T) -> [String; N],
+) -> io::Result<()> {
+    if is_json {
+        json(&found.iter().map(as_json).collect())
+    } else {
+        table(head, found.into_iter().map(as_row))
+    }
+}
+
+/// Limits that there are, by name.
+pub(crate) fn limits<const N: usize>(
+    limits: [(&'static str, Option<u64>); N],
+) -> BTreeMap<&'static str, u64> {
+    let limits = limits.into_iter();
+    limits
+        .filter_map(|(name, limit)| Some((name, limit?)))
+        .collect()
+}
+
+/// The same for a table.
+pub(crate) fn limits_text(limits: &BTreeMap<&str, u64>) -> String {
+    let limits = limits.iter().map(|(name, limit)| format!("{name} {limit}"));
+    limits.collect::<Vec<_>>().join(", ")
+}
+
+/// A length of time in its largest unit.
+pub(crate) fn duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}
+
+/// Prints JSON.
+pub(crate) fn json(value: &Value) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    writeln!(out, "{}", printable_json(format!("{value:#}")))?;
+    out.flush()
+}
+
+/// Prints a list in JSON item by item, a line for each.
+#[derive(Default)]
+pub(crate) struct JsonList {
+    is_begun: bool,
+}
+
+impl JsonList {
+    pub(crate) fn push(&mut self, item: &Value) -> io::Result<()> {
+        let lead = if self.is_begun { ',' } else { '[' };
+        self.is_begun = true;
+        writeln!(io::stdout(), "{lead}{}", printable_json(item.to_string()))
+    }
+
+    pub(crate) fn finish(self) -> io::Result<()> {
+        writeln!(io::stdout(), "{}", if self.is_begun { "]" } else { "[]" })
+    }
+}
+
+/// Shows on standard error how far something is.
+pub(crate) struct Progress {
+    what: &'static str,
+    unit: &'static str,
+    bar: Option<ProgressBar>,
+    said: Option<Instant>,
+    /// What was done of how much: as it was said last, and by now.
+    at: Option<(u32, u32)>,
+    newest: Option<(u32, u32)>,
+}
+
+impl Progress {
+    pub(crate) fn new(what: &'static str) -> Self {
+        Self::counting(what, "parts")
+    }
+
+    pub(crate) fn counting(what: &'static str, unit: &'static str) -> Self {
+        let bar = io::stderr().is_terminal().then(|| {
+            let style = ProgressStyle::with_template("{msg} [{bar:40}] {pos}/{len} {elapsed}");
+            let bar = ProgressBar::new(0).with_message(what);
+            match style {
+                Ok(style) => bar.with_style(style.progress_chars("=> ")),
+                Err(_) => bar,
+            }
+        });
+        Self {
+            what,
+            unit,
+            bar,
+            said: None,
+            at: None,
+            newest: None,
+        }
+    }
+
+    pub(crate) fn set(&mut self, done: u32, total: u32) {
+        self.newest = Some((done, total));
+        if let Some(bar) = &self.bar {
+            bar.set_length(u64::from(total));
+            bar.set_position(u64::from(done));
+            return;
+        }
+        // What stands still is said seldom.
+        let period = if self.at == Some((done, total)) {
+            10 * LINE_PERIOD
+        } else {
+            LINE_PERIOD
+        };
+        if total == 0 {
+            // How much there is to do may not be known yet.
+            return;
+        }
+        let is_due = self.said.is_none_or(|said| said.elapsed() >= period);
+        if is_due {
+            self.said = Some(Instant::now());
+            self.at = Some((done, total));
+            eprintln!("{}: {done} of {total} {}", self.what, self.unit);
+        }
+    }
+
+    /// How far it is, unless the last line says so.
+    fn unsaid(&self) -> Option<(u32, u32)> {
+        self.newest.filter(|newest| self.at != Some(*newest))
+    }
+
+    pub(crate) fn finish(self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        } else if let Some((done, total)) = self.unsaid() {
+            eprintln!("{}: {done} of {total} {}", self.what, self.unit);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use warren_broker_core::printable::is_obeyed;
+
+    #[test]
+    fn the_last_line_says_that_all_is_done() {
+        let mut progress = Progress::new("remove");
+        progress.bar = None;
+        progress.set(0, 7);
+        assert_eq!(progress.unsaid(), None);
+        progress.said = Some(Instant::now() + LINE_PERIOD);
+        progress.set(7, 7);
+        assert_eq!(progress.unsaid(), Some((7, 7)));
+    }
+
+    #[test]
+    fn names_put_no_control_character_on_a_terminal() {
+        let name = "é\x1b[2J\n\u{9b}\u{202e}";
+        let lines = table_lines(["A", "B"], [[String::new(), name.to_owned()]]);
+        assert_eq!(lines, ["A  B", r"   é\u{1b}[2J\n\u{9b}\u{202e}"]);
+        let json = printable_json(Value::from(name).to_string());
+        assert!(!json.contains(is_obeyed), "{json:?}");
+        assert_eq!(
+            serde_json::from_str::<String>(&json).expect("is JSON"),
+            name
+        );
+    }
+}

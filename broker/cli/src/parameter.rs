@@ -1,0 +1,64 @@
+//! `warren parameter`: notes about the whole cluster.
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::client::{self, Target, refused};
+use super::output;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::parameters_client::ParametersClient;
+
+/// Parameters of the whole cluster.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Set a parameter, in place of the one of that name.
+    Set {
+        name: String,
+        /// As JSON: 5, '"text"' or '{"a": 1}'.
+        value: String,
+    },
+    /// Take a parameter away.
+    Clear { name: String },
+    /// List the parameters.
+    List,
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
+    let Arguments { target, verb } = arguments;
+    client::run(async {
+        let mut parameters = ParametersClient::new(target.connect().await?)
+            .max_decoding_message_size(client::ANSWER_BYTES_MAX);
+        match verb {
+            Verb::Set { name, value } => {
+                let parameter = Some(proto::Parameter { name, value });
+                let request = proto::SetParameterRequest { parameter };
+                parameters.set_parameter(request).await.map_err(refused)?;
+            }
+            Verb::Clear { name } => {
+                let request = proto::ClearParameterRequest { name };
+                parameters.clear_parameter(request).await.map_err(refused)?;
+            }
+            Verb::List => {
+                let request = proto::ListParametersRequest {};
+                let answer = parameters.list_parameters(request).await;
+                let found = answer.map_err(refused)?.into_inner().parameters;
+                let as_json = |parameter: &proto::Parameter| {
+                    let value: Value = serde_json::from_str(&parameter.value).unwrap_or_default();
+                    json!({ "name": parameter.name, "value": value })
+                };
+                let as_row = |parameter: proto::Parameter| [parameter.name, parameter.value];
+                output::list(found, target.json, as_json, ["NAME", "VALUE"], as_row)?;
+            }
+        }
+        Ok(0)
+    })
+}

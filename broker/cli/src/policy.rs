@@ -1,0 +1,148 @@
+//! `warren policy`: options for queues and exchanges by their names.
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::client::{self, Connection, Target, refused};
+use super::output;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::policies_client::PoliciesClient;
+
+/// Policies.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Set a policy, in place of the one of that name.
+    Set {
+        name: String,
+        /// A regular expression, for names of which any part matches.
+        pattern: String,
+        /// What it sets, as JSON: '{"message-ttl": 60000}'.
+        definition: String,
+        #[arg(long, value_name = "VHOST", default_value = "/")]
+        vhost: String,
+        /// Of those that match a name, the one with the highest holds.
+        #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+        priority: i64,
+        /// all, queues, classic_queues, quorum_queues, streams or exchanges.
+        #[arg(long, value_name = "WHAT", default_value = "all")]
+        apply_to: String,
+        /// An operator's policy, which holds beside those of the users.
+        #[arg(long)]
+        operator: bool,
+    },
+    /// Take a policy away.
+    Clear {
+        name: String,
+        #[arg(long, value_name = "VHOST", default_value = "/")]
+        vhost: String,
+        /// An operator's policy.
+        #[arg(long)]
+        operator: bool,
+    },
+    /// List the policies of all vhosts, or of one.
+    List {
+        #[arg(long, value_name = "VHOST", default_value = "")]
+        vhost: String,
+    },
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
+    let Arguments { target, verb } = arguments;
+    client::run(async {
+        let mut policies = PoliciesClient::new(target.connect().await?)
+            .max_decoding_message_size(client::ANSWER_BYTES_MAX);
+        match verb {
+            Verb::Set {
+                name,
+                pattern,
+                definition,
+                vhost,
+                priority,
+                apply_to,
+                operator,
+            } => {
+                let policy = Some(proto::Policy {
+                    vhost,
+                    name,
+                    operator,
+                    pattern,
+                    apply_to,
+                    priority,
+                    definition,
+                });
+                let request = proto::SetPolicyRequest { policy };
+                policies.set_policy(request).await.map_err(refused)?;
+            }
+            Verb::Clear {
+                name,
+                vhost,
+                operator,
+            } => {
+                let request = proto::ClearPolicyRequest {
+                    vhost,
+                    name,
+                    operator,
+                };
+                policies.clear_policy(request).await.map_err(refused)?;
+            }
+            Verb::List { vhost } => list(&mut policies, vhost, target.json).await?,
+        }
+        Ok(0)
+    })
+}
+
+async fn list(
+    policies: &mut PoliciesClient<Connection>,
+    vhost: String,
+    is_json: bool,
+) -> anyhow::Result<()> {
+    let answer = policies
+        .list_policies(proto::ListPoliciesRequest { vhost })
+        .await;
+    let found = answer.map_err(refused)?.into_inner().policies;
+    let as_json = |policy: &proto::Policy| {
+        let definition: Value = serde_json::from_str(&policy.definition).unwrap_or_default();
+        json!({
+            "vhost": policy.vhost,
+            "name": policy.name,
+            "operator": policy.operator,
+            "pattern": policy.pattern,
+            "apply-to": policy.apply_to,
+            "priority": policy.priority,
+            "definition": definition,
+        })
+    };
+    let as_row = |policy: proto::Policy| {
+        let name = if policy.operator {
+            format!("{} (operator)", policy.name)
+        } else {
+            policy.name
+        };
+        [
+            policy.vhost,
+            name,
+            policy.pattern,
+            policy.apply_to,
+            policy.priority.to_string(),
+            policy.definition,
+        ]
+    };
+    let head = [
+        "VHOST",
+        "NAME",
+        "PATTERN",
+        "APPLY TO",
+        "PRIORITY",
+        "DEFINITION",
+    ];
+    Ok(output::list(found, is_json, as_json, head, as_row)?)
+}

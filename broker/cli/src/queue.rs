@@ -1,0 +1,300 @@
+//! `warren queue`: queues as operators see them.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::client::{self, Connection, Target, refused};
+use super::exchange::bindings;
+use super::output::{self, lossy};
+use super::statistics::{Statistics, channels, consumers};
+use super::tables::{self, Details};
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::queues_client::QueuesClient;
+
+/// Messages that one request discards.
+const DISCARDED_AT_ONCE: usize = 1000;
+
+/// Queues.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+/// The largest come first.
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(super) enum Order {
+    /// By vhost and name.
+    Name,
+    /// Ready and unacknowledged ones.
+    Messages,
+    /// Messages a second that come.
+    In,
+    /// Messages a second that are delivered.
+    Out,
+}
+
+impl Order {
+    pub(super) fn proto(self) -> proto::QueueOrder {
+        match self {
+            Self::Name => proto::QueueOrder::Unspecified,
+            Self::Messages => proto::QueueOrder::Messages,
+            Self::In => proto::QueueOrder::PublishRate,
+            Self::Out => proto::QueueOrder::DeliverRate,
+        }
+    }
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    #[command(flatten)]
+    Look(Look),
+    #[command(flatten)]
+    Contents(Contents),
+}
+
+#[derive(Subcommand)]
+enum Look {
+    /// List queues with their messages and rates.
+    List {
+        /// Of this vhost alone.
+        #[arg(long, value_name = "NAME")]
+        vhost: Option<String>,
+        #[arg(long, default_value = "name")]
+        sort: Order,
+        /// The first so many.
+        #[arg(long, value_name = "COUNT")]
+        limit: Option<u32>,
+    },
+    /// Show a queue with its bindings and consumers.
+    Show {
+        name: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+    },
+}
+
+#[derive(Subcommand)]
+enum Contents {
+    /// Delete a queue's messages that are ready; those that a consumer has stay.
+    Purge {
+        name: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+    },
+    /// List messages that wait in a queue, the oldest first. They stay there.
+    Messages {
+        name: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+        /// So many at most.
+        #[arg(long, value_name = "COUNT", default_value_t = 100)]
+        limit: u32,
+        /// Begin with the message of this id, or the next one.
+        #[arg(long, value_name = "ID", default_value_t = 0)]
+        from: u64,
+    },
+    /// Delete single messages, by the ids that `messages` lists; not those that a consumer has.
+    /// They do not become dead letters.
+    Discard {
+        name: String,
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<u64>,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+    },
+    /// Delete a queue with its messages. Its consumers are cancelled.
+    Delete {
+        name: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+        /// Only if it has no messages.
+        #[arg(long)]
+        if_empty: bool,
+        /// Only if it has no consumers.
+        #[arg(long)]
+        if_unused: bool,
+    },
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
+    let Arguments { target, verb } = arguments;
+    match verb {
+        Verb::Look(verb) => client::run(look(verb, &target)).map(|()| 0),
+        Verb::Contents(verb) => contents(verb, &target),
+    }
+}
+
+async fn look(verb: Look, target: &Target) -> anyhow::Result<()> {
+    let connection = target.connect().await?;
+    let mut statistics = Statistics::new(connection.clone());
+    match verb {
+        Look::List { vhost, sort, limit } => {
+            let request = proto::ListQueueStatusRequest {
+                vhost,
+                name: None,
+                order: sort.proto().into(),
+                limit,
+            };
+            let found = statistics.queues(request).await.map_err(refused)?;
+            Ok(tables::list(&found, target.json)?)
+        }
+        Look::Show { name, vhost } => {
+            let found = statistics.queues(proto::ListQueueStatusRequest {
+                vhost: Some(vhost.clone()),
+                name: Some(name.clone().into()),
+                ..Default::default()
+            });
+            let found = found.await.map_err(refused)?.pop();
+            let found = found.with_context(|| format!("no queue '{name}' in vhost '{vhost}'"))?;
+            let connections = statistics.connections(proto::ListConnectionsRequest {
+                vhost: Some(vhost.clone()),
+                queue: Some(name.clone().into()),
+                ..Default::default()
+            });
+            let connections = connections.await.map_err(refused)?;
+            let consumers = consumers(&channels(&connections), Some(&name));
+            let bindings = bindings(connection, vhost, |it| {
+                !it.to_exchange && it.destination == name
+            });
+            let details = Details::of(&found).with("bindings", &bindings.await?);
+            Ok(details
+                .with("consumer_details", &consumers)
+                .print(target.json)?)
+        }
+    }
+}
+
+fn contents(verb: Contents, target: &Target) -> anyhow::Result<i32> {
+    client::run(async {
+        let mut queues = QueuesClient::new(target.connect().await?)
+            .max_decoding_message_size(client::ANSWER_BYTES_MAX);
+        let messages = match verb {
+            Contents::Purge { name, vhost } => {
+                let name = name.into_bytes().into();
+                let request = proto::PurgeQueueRequest { vhost, name };
+                let answer = queues.purge_queue(request).await.map_err(refused)?;
+                answer.into_inner().messages
+            }
+            Contents::Delete {
+                name,
+                vhost,
+                if_empty,
+                if_unused,
+            } => {
+                let request = proto::DeleteQueueRequest {
+                    vhost,
+                    name: name.into_bytes().into(),
+                    if_empty,
+                    if_unused,
+                };
+                let answer = queues.delete_queue(request).await.map_err(refused)?;
+                if answer.get_ref().was_missing {
+                    eprintln!("warren: warning: there was no such queue");
+                }
+                answer.into_inner().messages
+            }
+            Contents::Discard { name, ids, vhost } => {
+                discard(&mut queues, name, &ids, &vhost).await?
+            }
+            Contents::Messages {
+                name,
+                vhost,
+                limit,
+                from,
+            } => {
+                let request = proto::ListMessagesRequest {
+                    vhost,
+                    name: name.into_bytes().into(),
+                    from,
+                    limit,
+                };
+                let found = messages(&mut queues, request).await?;
+                let head = ["ID", "DUE IN", "EXCHANGE", "ROUTING KEY", "BYTES"];
+                output::list(found, target.json, as_json, head, as_row)?;
+                return Ok(0);
+            }
+        };
+        if target.json {
+            output::json(&json!({ "messages": messages }))?;
+        } else {
+            println!("{messages} messages deleted");
+        }
+        Ok(0)
+    })
+}
+
+/// Gives how many of them were there.
+async fn discard(
+    queues: &mut QueuesClient<Connection>,
+    name: String,
+    ids: &[u64],
+    vhost: &str,
+) -> anyhow::Result<u64> {
+    let name = Bytes::from(name);
+    let mut messages = 0;
+    for ids in ids.chunks(DISCARDED_AT_ONCE) {
+        let request = proto::DiscardMessagesRequest {
+            vhost: vhost.to_owned(),
+            name: name.clone(),
+            ids: ids.to_vec(),
+        };
+        let answer = queues.discard_messages(request).await.map_err(refused)?;
+        messages += answer.into_inner().messages;
+    }
+    Ok(messages)
+}
+
+/// Asks for one page after the other until there are as many as the first request says.
+async fn messages(
+    queues: &mut QueuesClient<Connection>,
+    mut request: proto::ListMessagesRequest,
+) -> anyhow::Result<Vec<proto::QueuedMessage>> {
+    let mut found = Vec::new();
+    while request.limit > 0 {
+        let answer = queues.list_messages(request.clone()).await;
+        let page = answer.map_err(refused)?.into_inner();
+        let count = u32::try_from(page.messages.len())?;
+        found.extend(page.messages);
+        if page.next == 0 {
+            break;
+        }
+        request.from = page.next;
+        request.limit = request.limit.saturating_sub(count);
+    }
+    Ok(found)
+}
+
+fn as_json(message: &proto::QueuedMessage) -> Value {
+    json!({
+        "id": message.id,
+        "due_ms": message.due_ms,
+        "exchange": message.exchange.as_deref().map(lossy),
+        "routing_key": message.routing_key.as_deref().map(lossy),
+        "bytes": message.bytes,
+    })
+}
+
+/// How long it is until then.
+fn until(millis: u64) -> String {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    output::duration(Duration::from_millis(millis).saturating_sub(now))
+}
+
+fn as_row(message: proto::QueuedMessage) -> [String; 5] {
+    let name = |name: Option<Bytes>| name.map_or_else(|| "?".to_owned(), |name| lossy(&name));
+    [
+        message.id.to_string(),
+        message.due_ms.map(until).unwrap_or_default(),
+        name(message.exchange),
+        name(message.routing_key),
+        message.bytes.to_string(),
+    ]
+}

@@ -1,0 +1,185 @@
+//! Connections, channels and consumers. Their columns are fields of what `warren` prints as JSON.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::output::named;
+use super::{Call, DATA_ERROR, Failure};
+use crate::statistics::{self, Channel, Consumer, Statistics, connection_json};
+use warren_api::admin_v1 as proto;
+
+#[derive(Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(super) enum Verb {
+    ListConnections {
+        columns: Vec<String>,
+    },
+    ListChannels {
+        columns: Vec<String>,
+    },
+    ListConsumers {
+        columns: Vec<String>,
+    },
+    CloseConnection {
+        /// What `list_connections` has as pid, or as name.
+        connection: String,
+        explanation: String,
+    },
+    CloseAllConnections {
+        explanation: String,
+        /// Those of the node, in place of those of the vhost at all nodes.
+        #[arg(long)]
+        global: bool,
+        /// So many at most; 0 for all.
+        #[arg(long, default_value_t = 0)]
+        limit: u32,
+        #[arg(
+            long = "per-connection-delay",
+            value_name = "MILLISECONDS",
+            default_value_t = 0
+        )]
+        per_connection_delay: u64,
+    },
+    CloseAllUserConnections {
+        user: String,
+        explanation: String,
+    },
+}
+
+const CONNECTIONS: [&str; 4] = ["user", "peer_host", "peer_port", "state"];
+const CHANNELS: [&str; 4] = ["pid", "user", "consumer_count", "messages_unacknowledged"];
+const CONSUMERS: [&str; 7] = [
+    "queue_name",
+    "channel_pid",
+    "consumer_tag",
+    "ack_required",
+    "prefetch_count",
+    "active",
+    "arguments",
+];
+
+/// In the form of an Erlang process's, by which scripts pass connections from verb to verb. The
+/// connection itself has the number 0.
+fn pid(connection: &proto::ClientConnection, channel: u32) -> String {
+    format!("<{}.0.{}.{channel}>", connection.node, connection.id)
+}
+
+fn connection_row(it: &proto::ClientConnection) -> Value {
+    let mut row = connection_json(it);
+    row["pid"] = pid(it, 0).into();
+    row["protocol"] = "{0,9,1}".into();
+    row
+}
+
+fn channel_row(it: &Channel<'_>) -> Value {
+    let mut row = it.json();
+    row["pid"] = pid(it.connection, it.channel.number).into();
+    row["connection"] = pid(it.connection, 0).into();
+    row
+}
+
+fn consumer_row(it: &Consumer<'_>) -> Value {
+    let mut row = it.json();
+    row["channel_pid"] = pid(it.of.connection, it.of.channel.number).into();
+    row["activity_status"] = if it.consumer.active { "up" } else { "waiting" }.into();
+    row["arguments"] = match it.consumer.priority {
+        0 => json!([]),
+        priority => json!({ "x-priority": priority }),
+    };
+    row
+}
+
+pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
+    let out = &call.output;
+    // A row of nothing has all columns.
+    let (connection, channel) = (&Default::default(), &Default::default());
+    let consumer = &Default::default();
+    let of = Channel {
+        connection,
+        channel,
+    };
+    let mut request = proto::ListConnectionsRequest::default();
+    let mut statistics = Statistics::new(call.connect().await?);
+    match verb {
+        Verb::ListConnections { columns } => {
+            let columns = named(&columns, &connection_row(connection), &CONNECTIONS)?;
+            out.banner("Listing connections");
+            let all = statistics.connections(request).await?;
+            out.fields(all.iter().map(connection_row), &columns)
+        }
+        Verb::ListChannels { columns } => {
+            let columns = named(&columns, &channel_row(&of), &CHANNELS)?;
+            out.banner("Listing channels");
+            let all = statistics.connections(request).await?;
+            out.fields(statistics::channels(&all).iter().map(channel_row), &columns)
+        }
+        Verb::ListConsumers { columns } => {
+            let columns = named(
+                &columns,
+                &consumer_row(&Consumer { of, consumer }),
+                &CONSUMERS,
+            )?;
+            out.banner(format!("Listing consumers in vhost {}", call.vhost()));
+            request.vhost = Some(call.vhost());
+            let all = statistics.connections(request).await?;
+            let consumers = statistics::consumers(&statistics::channels(&all), None);
+            out.fields(consumers.iter().map(consumer_row), &columns)
+        }
+        Verb::CloseConnection {
+            connection,
+            explanation,
+        } => {
+            out.banner(format!(
+                "Closing connection {connection}, reason: {explanation}"
+            ));
+            close(statistics, &connection, &explanation).await
+        }
+        Verb::CloseAllConnections {
+            explanation,
+            global,
+            limit,
+            per_connection_delay,
+        } => {
+            out.banner(format!("Closing connections, reason: {explanation}"));
+            (request.local, request.vhost) = (global, (!global).then(|| call.vhost()));
+            request.limit = Some(limit).filter(|it| *it > 0);
+            let delay = Duration::from_millis(per_connection_delay);
+            close_all(statistics, request, &explanation, delay, call).await
+        }
+        Verb::CloseAllUserConnections { user, explanation } => {
+            out.banner(format!(
+                "Closing connections of user '{user}', reason: {explanation}"
+            ));
+            request.user = Some(user);
+            close_all(statistics, request, &explanation, Duration::ZERO, call).await
+        }
+    }
+}
+
+async fn close(mut statistics: Statistics, connection: &str, reason: &str) -> Result<()> {
+    let mut all = statistics.connections(Default::default()).await?;
+    all.retain(|it| it.name == connection || pid(it, 0) == connection);
+    match statistics.close(&all, reason).await? {
+        0 => Err(Failure(DATA_ERROR, format!("no connection '{connection}'")).into()),
+        _ => Ok(()),
+    }
+}
+
+async fn close_all(
+    mut statistics: Statistics,
+    request: proto::ListConnectionsRequest,
+    reason: &str,
+    delay: Duration,
+    call: &Call,
+) -> Result<()> {
+    let all = statistics.connections(request).await?;
+    let mut closed = 0;
+    for some in all.chunks(if delay.is_zero() { usize::MAX } else { 1 }) {
+        closed += statistics.close(some, reason).await?;
+        tokio::time::sleep(delay).await;
+    }
+    call.output.passed(format!("Closed {closed} connections"))
+}

@@ -1,0 +1,287 @@
+//! `rabbitmqctl` and its relatives, over the admin API: their words, output and exit codes.
+//!
+//! They are one command here: each of the names takes the verbs of all.
+
+mod checks;
+mod clients;
+mod contents;
+mod output;
+mod plugins;
+mod policies;
+mod runtime;
+pub(super) mod server;
+mod users;
+mod vhosts;
+
+use std::ffi::OsString;
+use std::io::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Subcommand;
+use clap::builder::NonEmptyStringValueParser;
+use tonic::{Code, Status};
+
+use self::output::Output;
+use super::client::{self, Connection, Target};
+use warren_api::admin_v1 as proto;
+use warren_config::rabbitmq::image;
+
+/// Exit codes.
+const USAGE: i32 = 64;
+const DATA_ERROR: i32 = 65;
+const NO_USER: i32 = 67;
+const UNAVAILABLE: i32 = 69;
+const SOFTWARE: i32 = 70;
+const TIMED_OUT: i32 = 75;
+
+/// Flags that every verb takes.
+#[derive(clap::Args)]
+#[command(args_override_self = true)]
+pub(crate) struct Arguments {
+    /// The node to ask, by its name (default: the one on this machine).
+    #[arg(short, long, global = true)]
+    node: Option<String>,
+    /// The vhost (default: /).
+    #[arg(short = 'p', long, global = true, value_parser = NonEmptyStringValueParser::new())]
+    vhost: Option<String>,
+    /// How long it may take.
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_name = "SECONDS",
+        default_value_t = 300,
+        value_parser = seconds,
+        allow_negative_numbers = true
+    )]
+    timeout: u64,
+    #[command(flatten)]
+    output: Output,
+    #[arg(short, long, global = true, hide = true)]
+    longnames: bool,
+    #[arg(long, global = true, hide = true)]
+    erlang_cookie: Option<String>,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    #[command(flatten)]
+    Checks(checks::Verb),
+    #[command(flatten)]
+    Users(users::Verb),
+    #[command(flatten)]
+    Permissions(users::Permissions),
+    #[command(flatten)]
+    Vhosts(vhosts::Verb),
+    #[command(flatten)]
+    Policies(policies::Verb),
+    #[command(flatten)]
+    Contents(contents::Verb),
+    #[command(flatten)]
+    Clients(clients::Verb),
+    #[command(flatten)]
+    Plugins(plugins::Verb),
+    #[command(flatten)]
+    Runtime(runtime::Verb),
+    /// A salted hash, for a definitions file or `add_user --pre-hashed-password`.
+    #[command(name = "hash_password")]
+    HashPassword { password: Option<String> },
+    #[command(external_subcommand)]
+    Other(Vec<String>),
+}
+
+/// What a verb works with.
+#[derive(Clone)]
+struct Call {
+    node: Option<String>,
+    vhost: Option<String>,
+    timeout: u64,
+    output: Output,
+}
+
+/// An error with an exit code of its own.
+#[derive(Debug, thiserror::Error)]
+#[error("{1}")]
+struct Failure(i32, String);
+
+fn seconds(text: &str) -> Result<u64, std::num::ParseIntError> {
+    match text {
+        "infinity" | "-1" => Ok(u32::MAX.into()),
+        _ => text.parse(),
+    }
+}
+
+fn is_ours(word: &OsString) -> bool {
+    word.as_encoded_bytes().starts_with(b"rabbitmq")
+}
+
+/// A command line on which the program's name, if it is one of RabbitMQ's, is the verb.
+pub(super) fn with_verb(mut words: Vec<OsString>) -> Vec<OsString> {
+    let name = words
+        .first()
+        .and_then(|it| Path::new(it).file_name())
+        .map(OsString::from);
+    if let Some(name) = name.filter(is_ours) {
+        words.splice(..1, ["warren".into(), name]);
+    }
+    if words.get(1).is_some_and(|it| it == "rabbitmq-server") {
+        server::translate_flags(&mut words);
+    }
+    words
+}
+
+pub(super) fn is_meant(words: &[OsString]) -> bool {
+    words.get(1).is_some_and(is_ours)
+}
+
+pub(super) fn misused(error: &clap::Error) -> i32 {
+    // The exit code says it, too.
+    let _ = error.print();
+    USAGE
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> Result<i32> {
+    let Arguments {
+        node,
+        vhost,
+        timeout,
+        output,
+        verb,
+        ..
+    } = arguments;
+    let call = Call {
+        node,
+        vhost,
+        timeout,
+        output,
+    };
+    let done = client::run(async {
+        let done = tokio::time::timeout(Duration::from_secs(timeout), dispatch(verb, &call)).await;
+        done.map_err(|_| Failure(TIMED_OUT, format!("no result within {timeout} s")))?
+    });
+    let error = match done {
+        Err(error) if !super::is_broken_pipe(&error) => error,
+        _ => return Ok(0),
+    };
+    let (code, error) = match error.downcast::<Status>() {
+        Ok(status) => (code_of(&status), client::refused(status)),
+        Err(error) => (
+            error
+                .downcast_ref()
+                .map_or(UNAVAILABLE, |it: &Failure| it.0),
+            error,
+        ),
+    };
+    // The exit code says it, too.
+    let _ = writeln!(
+        std::io::stderr(),
+        "Error:\n{}",
+        super::output::error(&error)
+    );
+    Ok(code)
+}
+
+fn code_of(status: &Status) -> i32 {
+    match status.code() {
+        Code::NotFound if status.message().starts_with("no user") => NO_USER,
+        Code::NotFound => DATA_ERROR,
+        Code::AlreadyExists | Code::InvalidArgument => SOFTWARE,
+        _ => UNAVAILABLE,
+    }
+}
+
+async fn dispatch(verb: Verb, call: &Call) -> Result<()> {
+    match verb {
+        Verb::Checks(verb) => checks::run(verb, call).await,
+        Verb::Users(verb) => users::run(verb, call).await,
+        Verb::Permissions(verb) => users::permissions(verb, call).await,
+        Verb::Vhosts(verb) => vhosts::run(verb, call).await,
+        Verb::Policies(verb) => policies::run(verb, call).await,
+        Verb::Contents(verb) => contents::run(verb, call).await,
+        Verb::Clients(verb) => clients::run(verb, call).await,
+        Verb::Runtime(verb) => runtime::run(verb, call).await,
+        Verb::Plugins(verb) => plugins::run(verb, call),
+        Verb::HashPassword { password } => users::hash_password(password, call),
+        Verb::Other(words) => foreign(words.first().map_or("", String::as_str)),
+    }
+}
+
+/// A verb that Warren does not have.
+fn foreign(verb: &str) -> Result<()> {
+    let instead = match verb {
+        "enable_feature_flag" | "force_gc" | "rotate_logs" | "sync_queue" => {
+            eprintln!("'{verb}' is ignored: there is nothing to do for it in Warren");
+            return Ok(());
+        }
+        "join_cluster" | "stop_app" | "start_app" | "reset" | "force_reset" => {
+            "an empty node joins as it starts, by `--join` and a token"
+        }
+        "forget_cluster_node" => "`warren node remove` takes a node out",
+        "grow" | "shrink" | "add_member" | "delete_member" | "quorum_status" => {
+            "replicas are placed by themselves, see `warren shard`"
+        }
+        _ => "`rabbitmqctl help` lists what there is",
+    };
+    Err(Failure(USAGE, format!("Warren has no command '{verb}': {instead}")).into())
+}
+
+impl Call {
+    fn vhost(&self) -> String {
+        self.vhost.as_deref().unwrap_or("/").to_owned()
+    }
+
+    async fn target(&self) -> Result<Target> {
+        let folder = image::data_dir(&warren_config::environment());
+        let here = Target::of_folder(folder.clone(), None);
+        let Some(name) = &self.node else {
+            return Ok(here);
+        };
+        let mut cluster = super::cluster::connect(&here).await?;
+        let status = cluster
+            .cluster_status(proto::ClusterStatusRequest {})
+            .await?
+            .into_inner();
+        // The last one: a node that has replaced another may have its name.
+        let node = status
+            .nodes
+            .into_iter()
+            .rfind(|it| it.name == *name || it.name == image::node_name(name));
+        let node = node.with_context(|| format!("no node of this cluster is called '{name}'"))?;
+        let is_other = node.id != status.answered_by;
+        Ok(Target::of_folder(
+            folder,
+            node.addresses.into_iter().find(|_| is_other),
+        ))
+    }
+
+    async fn connect(&self) -> Result<Connection> {
+        self.target().await?.connect().await
+    }
+}
+
+/// An outcome in which this refusal is as good as a success: scripts run more than once.
+fn or_already<T>(outcome: Result<T, Status>, is_so: impl Fn(&Status) -> bool) -> Result<()> {
+    match outcome {
+        Err(status) if !is_so(&status) => Err(status.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Sets limits by JSON like `{"max-connections": 5}`, in which a negative number is no limit.
+fn set_limits(text: &str, mut limits: [(&str, &mut Option<u64>); 2]) -> Result<()> {
+    let wrong = |why: String| Failure(DATA_ERROR, format!("limits: {why}"));
+    let given: std::collections::BTreeMap<String, i64> =
+        serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;
+    for (name, value) in given {
+        let known = limits.iter_mut().find(|(known, _)| *known == name);
+        *known
+            .ok_or_else(|| wrong(format!("there is no '{name}'")))?
+            .1 = value.try_into().ok();
+    }
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! Output as scripts know it: a line that says what is done, then columns with tabs between them.
+
+use std::fmt::Display;
+use std::io::{self, BufWriter, Write as _};
+
+use anyhow::Result;
+use serde_json::Value;
+
+use super::{Failure, USAGE};
+use crate::output::{cell, printable_json};
+
+#[derive(Clone, clap::Args)]
+pub(super) struct Output {
+    /// Leave out the line that says what is done.
+    #[arg(short, long, global = true)]
+    quiet: bool,
+    /// Leave out that line, and the heads of columns.
+    #[arg(short, long, global = true)]
+    silent: bool,
+    #[arg(long, global = true)]
+    no_table_headers: bool,
+    #[arg(long, global = true, default_value = "table")]
+    formatter: Formatter,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[value(rename_all = "snake_case")]
+enum Formatter {
+    Table,
+    PrettyTable,
+    Json,
+    Csv,
+}
+
+/// A column's name, and what a row has there.
+pub(super) type Column<T> = (&'static str, fn(&T) -> Value);
+
+/// Of a user or a vhost, by name.
+pub(super) type Limits = [(&'static str, Option<u64>); 2];
+
+/// As JSON; `None` where there is none.
+pub(super) fn limits_text(limits: Limits) -> Option<String> {
+    let limits = crate::output::limits(limits);
+    (!limits.is_empty()).then(|| serde_json::json!(limits).to_string())
+}
+
+impl Output {
+    pub(super) fn is_json(&self) -> bool {
+        self.formatter == Formatter::Json
+    }
+
+    /// Says what is done.
+    pub(super) fn banner(&self, text: impl Display) {
+        if !(self.quiet || self.silent || self.is_json() || self.formatter == Formatter::Csv) {
+            // It is done whether or not anybody reads this.
+            let _ = writeln!(io::stdout(), "{text} ...");
+        }
+    }
+
+    /// Says what a check has found.
+    pub(super) fn passed(&self, text: impl Display) -> Result<()> {
+        if self.is_json() {
+            writeln!(io::stdout(), r#"{{"result":"ok"}}"#)?;
+        } else if !self.silent {
+            writeln!(io::stdout(), "{text}")?;
+        }
+        Ok(())
+    }
+
+    /// As JSON whatever the formatter, which is what tools read.
+    pub(super) fn limits(&self, limits: Limits) -> Result<()> {
+        self.banner("Listing limits");
+        let limits = serde_json::json!(crate::output::limits(limits));
+        Ok(writeln!(io::stdout(), "{limits}")?)
+    }
+
+    /// A row for each user or vhost that has limits.
+    pub(super) fn all_limits(
+        &self,
+        of: &str,
+        all: impl Iterator<Item = (String, Limits)>,
+    ) -> Result<()> {
+        self.banner(format!("Listing limits for all {of}s"));
+        let row = |(name, limits)| {
+            let limits = limits_text(limits)?;
+            Some(serde_json::json!({ of: name, "limits": limits }))
+        };
+        let rows = Vec::from_iter(all.filter_map(row));
+        self.fields(rows.into_iter(), &[of, "limits"])
+    }
+
+    pub(super) fn table<T>(&self, rows: &[T], columns: &[Column<T>]) -> Result<()> {
+        let heads: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
+        let object = |row| columns.iter().map(|(name, of)| (*name, of(row))).collect();
+        self.fields(rows.iter().map(object), &heads)
+    }
+
+    /// A table of objects, with these of their fields as columns.
+    pub(super) fn fields(
+        &self,
+        rows: impl ExactSizeIterator<Item = Value>,
+        heads: &[&str],
+    ) -> Result<()> {
+        let mut out = BufWriter::new(io::stdout().lock());
+        let cells = |row: Value| Vec::from_iter(heads.iter().map(|name| cell(&row[name])));
+        match self.formatter {
+            Formatter::Json => {
+                let object =
+                    |row: Value| Value::from_iter(heads.iter().map(|it| (*it, row[it].clone())));
+                let objects: Vec<String> = rows.map(|row| format!("{}\n", object(row))).collect();
+                writeln!(out, "[\n{}]", printable_json(objects.join(",")))?;
+            }
+            _ if rows.len() == 0 => {}
+            Formatter::PrettyTable => {
+                let mut table = comfy_table::Table::new();
+                table
+                    .load_preset(comfy_table::presets::UTF8_FULL)
+                    .set_header(heads);
+                writeln!(out, "{}", table.add_rows(rows.map(cells)))?;
+            }
+            Formatter::Csv => {
+                let quoted = |cell: &String| format!("\"{}\"", cell.replace('"', "\"\""));
+                let heads = Vec::from_iter(heads.iter().map(ToString::to_string));
+                for line in [heads].into_iter().chain(rows.map(cells)) {
+                    writeln!(out, "{}", Vec::from_iter(line.iter().map(quoted)).join(","))?;
+                }
+            }
+            Formatter::Table => {
+                if !(self.silent || self.no_table_headers) {
+                    writeln!(out, "{}", heads.join("\t"))?;
+                }
+                for row in rows {
+                    writeln!(out, "{}", cells(row).join("\t"))?;
+                }
+            }
+        }
+        Ok(out.flush()?)
+    }
+}
+
+/// The columns that are asked for; the first `usual` ones where none is.
+pub(super) fn chosen<T>(
+    asked: &[String],
+    all: &[Column<T>],
+    usual: usize,
+) -> Result<Vec<Column<T>>, Failure> {
+    let known: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
+    let names = among(asked, &known, &known[..usual])?;
+    let column = |name| all.iter().find(|(known, _)| *known == name).copied();
+    Ok(names.into_iter().filter_map(column).collect())
+}
+
+/// The same of rows that have the fields of this one.
+pub(super) fn named<'a>(
+    asked: &'a [String],
+    row: &Value,
+    usual: &[&'a str],
+) -> Result<Vec<&'a str>, Failure> {
+    let fields = row.as_object().into_iter().flatten();
+    among(
+        asked,
+        &Vec::from_iter(fields.map(|(name, _)| name.as_str())),
+        usual,
+    )
+}
+
+fn among<'a>(
+    asked: &'a [String],
+    known: &[&str],
+    usual: &[&'a str],
+) -> Result<Vec<&'a str>, Failure> {
+    let names = asked.iter().flat_map(|it| it.split(','));
+    let names: Vec<&str> = names.filter(|it| !it.is_empty()).collect();
+    if let Some(name) = names.iter().find(|name| !known.contains(name)) {
+        let text = format!("there is no column '{name}', but: {}", known.join(", "));
+        return Err(Failure(USAGE, text));
+    }
+    Ok(if names.is_empty() {
+        usual.to_vec()
+    } else {
+        names
+    })
+}

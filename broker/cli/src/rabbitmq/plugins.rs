@@ -1,0 +1,173 @@
+//! `rabbitmq-plugins`, and feature flags. Built-in plugins are always on. The `enabled_plugins`
+//! file decides only whether the HTTP listeners are reachable from other machines.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Subcommand;
+use serde_json::json;
+use warren_broker_core::definitions::Pattern;
+
+use super::output::named;
+use super::{Call, Failure, SOFTWARE, UNAVAILABLE, USAGE};
+use warren_config::environment;
+use warren_config::rabbitmq::enabled_plugins::{EnabledPlugins, LISTENING, listeners};
+use warren_config::rabbitmq::plugins::{BUILT_IN, FEATURE_FLAGS, note};
+
+#[derive(clap::Args)]
+pub(super) struct Names {
+    #[arg(required = true)]
+    names: Vec<String>,
+    /// The change is meant for the next start of the node.
+    #[arg(long)]
+    offline: bool,
+    #[arg(long, hide = true)]
+    online: bool,
+}
+
+#[derive(clap::Args)]
+pub(super) struct Listing {
+    /// A regular expression.
+    #[arg(default_value = ".*")]
+    pattern: String,
+    #[arg(short, long)]
+    minimal: bool,
+    /// Those that `enabled_plugins` names.
+    #[arg(short = 'E', long)]
+    enabled: bool,
+    #[arg(short = 'e', long, hide = true)]
+    implicitly_enabled: bool,
+}
+
+#[derive(Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(super) enum Verb {
+    /// Succeed if Warren has what these plugins do.
+    Enable(Names),
+    /// The same, and replace the list of enabled plugins.
+    Set(Names),
+    /// Succeed if these plugins are built in.
+    IsEnabled(Names),
+    /// Remove plugins from the list. Most built-in plugins cannot be disabled.
+    Disable(Names),
+    /// The plugins that are built in.
+    List(Listing),
+    ListFeatureFlags {
+        columns: Vec<String>,
+    },
+}
+
+pub(super) fn run(verb: Verb, call: &Call) -> Result<()> {
+    let out = &call.output;
+    match verb {
+        Verb::Enable(Names { names, .. }) => {
+            require(&names, SOFTWARE)?;
+            update(call, |list| list.extend(names))
+        }
+        Verb::Set(Names { names, .. }) => {
+            require(&names, SOFTWARE)?;
+            update(call, |list| *list = names)
+        }
+        Verb::IsEnabled(Names { names, .. }) => {
+            require(&names, UNAVAILABLE)?;
+            out.passed(format!("Enabled: {}", names.join(", ")))
+        }
+        Verb::Disable(Names { names, offline, .. }) => {
+            for name in names.iter().filter(|it| is_built_in(it)) {
+                let cause = match LISTENING.contains(&name.as_str()) {
+                    true if offline => continue,
+                    true => "can be disabled only with --offline and a restart",
+                    false => "is built in, and stays on",
+                };
+                bail!(Failure(SOFTWARE, format!("{name} {cause}")));
+            }
+            update(call, |list| list.retain(|it| !names.contains(it)))
+        }
+        Verb::List(listing) => list(&listing, call),
+        Verb::ListFeatureFlags { columns } => {
+            let row = |(name, description)| {
+                json!({
+                    "name": name, "state": "enabled", "stability": "required", "desc": description,
+                })
+            };
+            let columns = named(&columns, &row(("", "")), &["name", "state"])?;
+            out.banner("Listing feature flags");
+            out.fields(FEATURE_FLAGS.into_iter().map(row), &columns)
+        }
+    }
+}
+
+/// Changes the list of enabled plugins. The file is written only if the change affects a listener,
+/// because it is often mounted read-only.
+fn update(call: &Call, change: impl FnOnce(&mut Vec<String>)) -> Result<()> {
+    let EnabledPlugins { names, file } = EnabledPlugins::read(&environment())?;
+    let mut names = names.unwrap_or_else(|| LISTENING.map(String::from).into());
+    let before = listeners(&names);
+    change(&mut names);
+    if listeners(&names) == before {
+        return call.output.passed("Plugin configuration unchanged.");
+    }
+    names.sort_unstable();
+    names.dedup();
+    let file = file.context("RABBITMQ_ENABLED_PLUGINS is set: change that variable instead")?;
+    let write = || {
+        let is_new = !file.exists();
+        fs::write(&file, format!("[{}].\n", names.join(",")))?;
+        // Root often runs this command, and the node's user must be able to read the file.
+        match is_new {
+            true => fs::set_permissions(&file, fs::Permissions::from_mode(0o644)),
+            false => Ok(()),
+        }
+    };
+    write().with_context(|| format!("cannot write {}", file.display()))?;
+    eprintln!("The addresses of the HTTP listeners change at the next start of the node.");
+    call.output.passed("Plugin configuration changed.")
+}
+
+fn is_built_in(name: &str) -> bool {
+    BUILT_IN.contains(&name)
+}
+
+/// Fails with `code` at a plugin that Warren has nothing like.
+fn require(names: &[String], code: i32) -> Result<()> {
+    for name in names {
+        match note(name) {
+            Some(note) if is_built_in(name) => eprintln!("{note}"),
+            Some(note) => bail!(Failure(code, note)),
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Tools disable what is explicitly enabled and was not asked for: the others count as implicit.
+fn list(listing: &Listing, call: &Call) -> Result<()> {
+    let explicit = EnabledPlugins::read(&environment())?
+        .names
+        .unwrap_or_default();
+    let invalid = format!("'{}' is no regular expression", listing.pattern);
+    ensure!(Pattern::is_valid(&listing.pattern), Failure(USAGE, invalid));
+    let pattern = Pattern::new(&listing.pattern);
+    let names = BUILT_IN.iter().filter(|it| pattern.matches(it.as_bytes()));
+    let marked = names.map(|name| (name, explicit.iter().any(|it| it == name)));
+    let shown = marked.filter(|(_, is_explicit)| *is_explicit || !listing.enabled);
+    if call.output.is_json() {
+        let all = shown.map(|(name, is_explicit)| {
+            let enabled = if is_explicit { "enabled" } else { "implicit" };
+            json!({ "name": name, "enabled": enabled, "running": true })
+        });
+        let all = json!({ "plugins": Vec::from_iter(all) });
+        return Ok(crate::output::json(&all)?);
+    }
+    for (name, is_explicit) in shown {
+        let mark = match (listing.minimal, is_explicit) {
+            (true, _) => "",
+            (false, true) => "[E*] ",
+            (false, false) => "[e*] ",
+        };
+        writeln!(io::stdout(), "{mark}{name}")?;
+    }
+    Ok(())
+}

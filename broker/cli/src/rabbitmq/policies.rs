@@ -1,0 +1,119 @@
+//! Policies and global parameters.
+
+use anyhow::Result;
+use clap::Subcommand;
+use serde_json::json;
+use warren_broker_core::definitions::CLUSTER_NAME;
+
+use super::Call;
+use super::output::Column;
+use crate::client::ANSWER_BYTES_MAX;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::parameters_client::ParametersClient;
+use warren_api::admin_v1::policies_client::PoliciesClient;
+
+#[derive(clap::Args)]
+pub(super) struct Policy {
+    name: String,
+    pattern: String,
+    definition: String,
+    #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+    priority: i64,
+    #[arg(long)]
+    apply_to: Option<String>,
+}
+
+#[derive(Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(super) enum Verb {
+    SetPolicy(Policy),
+    SetOperatorPolicy(Policy),
+    ClearPolicy { name: String },
+    ClearOperatorPolicy { name: String },
+    ListPolicies,
+    ListOperatorPolicies,
+    SetGlobalParameter { name: String, value: String },
+    ClearGlobalParameter { name: String },
+    ListGlobalParameters,
+    SetClusterName { name: String },
+}
+
+const COLUMNS: [Column<proto::Policy>; 6] = [
+    ("vhost", |it| json!(it.vhost)),
+    ("name", |it| json!(it.name)),
+    ("pattern", |it| json!(it.pattern)),
+    ("apply-to", |it| json!(it.apply_to)),
+    ("definition", |it| json!(it.definition)),
+    ("priority", |it| json!(it.priority)),
+];
+const PARAMETERS: [Column<proto::Parameter>; 2] = [
+    ("name", |it| json!(it.name)),
+    ("value", |it| json!(it.value)),
+];
+
+pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
+    let (connection, out, vhost) = (call.connect().await?, &call.output, call.vhost());
+    let mut parameters = ParametersClient::new(connection.clone());
+    let mut policies = PoliciesClient::new(connection).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let operator = matches!(
+        verb,
+        Verb::SetOperatorPolicy(_) | Verb::ClearOperatorPolicy { .. } | Verb::ListOperatorPolicies
+    );
+    match verb {
+        Verb::SetPolicy(it) | Verb::SetOperatorPolicy(it) => {
+            out.banner(format!("Setting policy {:?} for vhost {vhost:?}", it.name));
+            let policy = Some(proto::Policy {
+                vhost,
+                operator,
+                name: it.name,
+                pattern: it.pattern,
+                apply_to: it.apply_to.unwrap_or_default(),
+                priority: it.priority,
+                definition: it.definition,
+            });
+            policies
+                .set_policy(proto::SetPolicyRequest { policy })
+                .await?;
+        }
+        Verb::ClearPolicy { name } | Verb::ClearOperatorPolicy { name } => {
+            out.banner(format!("Clearing policy {name:?} on vhost {vhost:?}"));
+            let request = proto::ClearPolicyRequest {
+                vhost,
+                name,
+                operator,
+            };
+            policies.clear_policy(request).await?;
+        }
+        Verb::ListPolicies | Verb::ListOperatorPolicies => {
+            out.banner(format!("Listing policies for vhost {vhost:?}"));
+            let request = proto::ListPoliciesRequest { vhost };
+            let mut all = policies.list_policies(request).await?.into_inner().policies;
+            all.retain(|it| it.operator == operator);
+            out.table(&all, &COLUMNS)?;
+        }
+        Verb::SetGlobalParameter { name, value } => {
+            out.banner(format!("Setting global runtime parameter {name:?}"));
+            let parameter = Some(proto::Parameter { name, value });
+            let request = proto::SetParameterRequest { parameter };
+            parameters.set_parameter(request).await?;
+        }
+        Verb::SetClusterName { name } => {
+            out.banner(format!("Setting cluster name to {name}"));
+            let (name, value) = (CLUSTER_NAME.to_owned(), json!(name).to_string());
+            let parameter = Some(proto::Parameter { name, value });
+            let request = proto::SetParameterRequest { parameter };
+            parameters.set_parameter(request).await?;
+        }
+        Verb::ClearGlobalParameter { name } => {
+            out.banner(format!("Clearing global runtime parameter {name:?}"));
+            let request = proto::ClearParameterRequest { name };
+            parameters.clear_parameter(request).await?;
+        }
+        Verb::ListGlobalParameters => {
+            out.banner("Listing global runtime parameters");
+            let all = parameters.list_parameters(proto::ListParametersRequest {});
+            out.table(&all.await?.get_ref().parameters, &PARAMETERS)?;
+        }
+    }
+    Ok(())
+}

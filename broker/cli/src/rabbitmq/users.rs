@@ -1,0 +1,440 @@
+//! Users and their permissions.
+
+use std::io::{self, Write as _};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Subcommand;
+use serde_json::json;
+use tonic::{Code, Status};
+use warren_broker_core::auth::password;
+use warren_broker_core::definitions::HashingAlgorithm;
+
+use super::output::{Column, Limits};
+use super::{Call, DATA_ERROR, Failure, NO_USER, or_already, set_limits};
+use crate::client::{ANSWER_BYTES_MAX, Connection, new_password};
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::users_client::UsersClient;
+
+#[derive(clap::Args)]
+pub(super) struct Login {
+    name: String,
+    /// Else a line of standard input, or one that is asked for.
+    password: Option<String>,
+}
+
+#[derive(Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(super) enum Verb {
+    AddUser {
+        #[command(flatten)]
+        login: Login,
+        /// The password is what `hash_password` has made of one.
+        #[arg(long = "pre-hashed-password")]
+        pre_hashed_password: bool,
+    },
+    AuthenticateUser(Login),
+    ChangePassword(Login),
+    ClearPassword {
+        name: String,
+    },
+    DeleteUser {
+        name: String,
+    },
+    SetUserTags {
+        name: String,
+        tags: Vec<String>,
+    },
+    SetUserLimits {
+        name: String,
+        definition: String,
+    },
+    ClearUserLimits {
+        name: String,
+        limit: String,
+    },
+    ListUsers,
+    ListUserLimits {
+        #[arg(long, default_value = "guest")]
+        user: String,
+        /// Of all users.
+        #[arg(long, conflicts_with = "user")]
+        global: bool,
+    },
+}
+
+#[derive(clap::Args)]
+pub(super) struct Patterns {
+    user: String,
+    configure: String,
+    write: String,
+    read: String,
+}
+
+#[derive(Subcommand)]
+pub(super) enum Permissions {
+    #[command(name = "set_permissions")]
+    Set(Patterns),
+    #[command(name = "set_permissions_globally")]
+    SetGlobally(Patterns),
+    #[command(name = "clear_permissions")]
+    Clear { user: String },
+    #[command(name = "list_permissions")]
+    List,
+    #[command(name = "list_user_permissions")]
+    ListOfUser { user: String },
+    #[command(name = "set_topic_permissions")]
+    SetTopic {
+        user: String,
+        exchange: String,
+        write: String,
+        read: String,
+    },
+    #[command(name = "clear_topic_permissions")]
+    ClearTopic {
+        user: String,
+        exchange: Option<String>,
+    },
+    #[command(name = "list_topic_permissions")]
+    ListTopic,
+    #[command(name = "list_user_topic_permissions")]
+    ListTopicOfUser { user: String },
+}
+
+type Client = UsersClient<Connection>;
+
+async fn connect(call: &Call) -> Result<Client> {
+    Ok(UsersClient::new(call.connect().await?).max_decoding_message_size(ANSWER_BYTES_MAX))
+}
+
+impl Login {
+    fn read(self) -> Result<(String, String)> {
+        Ok((self.name, self.password.map_or_else(new_password, Ok)?))
+    }
+}
+
+pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
+    let (mut users, out) = (connect(call).await?, &call.output);
+    let mut change = proto::ChangePasswordRequest::default();
+    match verb {
+        Verb::AddUser {
+            login,
+            pre_hashed_password,
+        } => add(&mut users, login, pre_hashed_password, call).await?,
+        Verb::AuthenticateUser(login) => authenticate(login, call).await?,
+        Verb::ChangePassword(login) => {
+            (change.name, change.password) = login.read()?;
+            out.banner(format!("Changing password for user {:?}", change.name));
+            users.change_password(change).await?;
+        }
+        Verb::ClearPassword { name } => {
+            out.banner(format!("Clearing password for user {name:?}"));
+            (change.name, change.clear) = (name, true);
+            users.change_password(change).await?;
+        }
+        Verb::DeleteUser { name } => {
+            out.banner(format!("Deleting user {name:?}"));
+            let deleted = users.delete_user(proto::DeleteUserRequest { name }).await;
+            or_already(deleted, |it| it.code() == Code::NotFound)?;
+        }
+        Verb::SetUserTags { name, mut tags } => {
+            tags.retain(|it| !it.is_empty());
+            out.banner(format!(
+                "Setting tags for user {name:?} to [{}]",
+                tags.join(", ")
+            ));
+            users.set_tags(proto::SetTagsRequest { name, tags }).await?;
+        }
+        Verb::SetUserLimits { name, definition } => limit(&mut users, name, &definition).await?,
+        Verb::ClearUserLimits { name, limit: which } => {
+            let none = match which.as_str() {
+                "all" => json!({ "max-connections": -1, "max-channels": -1 }),
+                _ => json!({ which: -1 }),
+            };
+            limit(&mut users, name, &none.to_string()).await?;
+        }
+        Verb::ListUserLimits { global: true, .. } => {
+            let all = users.list_users(proto::ListUsersRequest {}).await?;
+            let all = all.into_inner().users.into_iter();
+            out.all_limits("user", all.map(|it| (it.name, limits(it.limits))))?;
+        }
+        Verb::ListUserLimits { user, .. } => {
+            out.limits(limits(Some(limits_of(&mut users, &user).await?)))?;
+        }
+        Verb::ListUsers => {
+            out.banner("Listing users");
+            let all = users.list_users(proto::ListUsersRequest {}).await?;
+            out.table(
+                &all.get_ref().users,
+                &[("user", |it| json!(it.name)), ("tags", |it| json!(it.tags))],
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn limits(limits: Option<proto::UserLimits>) -> Limits {
+    let it = limits.unwrap_or_default();
+    [
+        ("max-connections", it.max_connections),
+        ("max-channels", it.max_channels),
+    ]
+}
+
+/// By the algorithm that RabbitMQ takes where a definitions file names none. It asks no node.
+pub(super) fn hash_password(password: Option<String>, call: &Call) -> Result<()> {
+    let password = password.map_or_else(new_password, Ok)?;
+    let empty = Failure(DATA_ERROR, "the password is empty".to_owned());
+    ensure!(!password.is_empty(), empty);
+    let hash = password::hash_new(
+        HashingAlgorithm::default(),
+        random_salt()?,
+        password.as_bytes(),
+    );
+    call.output.banner("Hashing the password");
+    Ok(writeln!(io::stdout(), "{}", password::to_base64(&hash))?)
+}
+
+async fn add(users: &mut Client, login: Login, is_hashed: bool, call: &Call) -> Result<()> {
+    let (name, secret) = login.read()?;
+    let (password, password_hash) = match is_hashed {
+        true => (String::new(), secret),
+        false => (secret, String::new()),
+    };
+    call.output.banner(format!("Adding user {name:?}"));
+    let exists = Status::already_exists(format!("User {name:?} already exists"));
+    let request = proto::AddUserRequest {
+        name,
+        // A node that knows no hashes refuses the empty password.
+        without_password: password.is_empty() && password_hash.is_empty(),
+        password,
+        password_hash,
+        tags: Vec::new(),
+    };
+    let added = users.add_user(request).await;
+    added.map_err(|it| {
+        if it.code() == exists.code() {
+            exists
+        } else {
+            it
+        }
+    })?;
+    Ok(())
+}
+
+async fn authenticate(login: Login, call: &Call) -> Result<()> {
+    let (name, password) = login.read()?;
+    call.output.banner(format!("Authenticating user {name:?}"));
+    let failed = Failure(DATA_ERROR, format!("failed to authenticate user {name:?}"));
+    let connection = call
+        .target()
+        .await?
+        .as_user(name, password)
+        .connect()
+        .await?;
+    let mut node = proto::diagnostics_client::DiagnosticsClient::new(connection);
+    match node.describe_node(proto::DescribeNodeRequest {}).await {
+        Err(status) if status.code() == Code::Unauthenticated => return Err(failed.into()),
+        // The password was right where it is the tag that is missing.
+        outcome => or_already(outcome, |it| it.code() == Code::PermissionDenied)?,
+    }
+    call.output.passed("Success")
+}
+
+async fn limits_of(users: &mut Client, name: &str) -> Result<proto::UserLimits> {
+    let all = users
+        .list_users(proto::ListUsersRequest {})
+        .await?
+        .into_inner()
+        .users;
+    let user = all.into_iter().find(|it| it.name == name);
+    let user = user.with_context(|| Failure(NO_USER, format!("no user '{name}'")))?;
+    Ok(user.limits.unwrap_or_default())
+}
+
+/// Limits that `definition` does not name stay.
+async fn limit(users: &mut Client, name: String, definition: &str) -> Result<()> {
+    let mut limits = limits_of(users, &name).await?;
+    set_limits(
+        definition,
+        [
+            ("max-connections", &mut limits.max_connections),
+            ("max-channels", &mut limits.max_channels),
+        ],
+    )?;
+    let limits = Some(limits);
+    users
+        .set_user_limits(proto::SetUserLimitsRequest { name, limits })
+        .await?;
+    Ok(())
+}
+
+pub(super) async fn permissions(verb: Permissions, call: &Call) -> Result<()> {
+    let (mut users, out, vhost) = (connect(call).await?, &call.output, call.vhost());
+    match verb {
+        // To the admin API's lists an empty name is every user.
+        Permissions::Clear { user }
+        | Permissions::ClearTopic { user, .. }
+        | Permissions::ListOfUser { user }
+        | Permissions::ListTopicOfUser { user }
+            if user.is_empty() =>
+        {
+            return Err(Failure(NO_USER, "the user's name is empty".to_owned()).into());
+        }
+        Permissions::Set(patterns) => permit(&mut users, &patterns, vhost, call).await?,
+        Permissions::SetGlobally(patterns) => {
+            for vhost in super::vhosts::all(call).await? {
+                permit(&mut users, &patterns, vhost.name, call).await?;
+            }
+        }
+        Permissions::Clear { user } => clear(&mut users, user, call).await?,
+        Permissions::SetTopic {
+            user,
+            exchange,
+            write,
+            read,
+        } => {
+            out.banner(format!(
+                "Setting topic permissions on {exchange:?} for user {user:?} in vhost {vhost:?}"
+            ));
+            let permission = Some(proto::TopicPermission {
+                user,
+                vhost,
+                exchange,
+                write,
+                read,
+            });
+            users
+                .set_topic_permission(proto::SetTopicPermissionRequest { permission })
+                .await?;
+        }
+        Permissions::ClearTopic { user, exchange } => {
+            clear_topics(&mut users, user, exchange, call).await?;
+        }
+        Permissions::List => list(&mut users, String::new(), vhost, call).await?,
+        Permissions::ListOfUser { user } => list(&mut users, user, String::new(), call).await?,
+        Permissions::ListTopic => list_topics(&mut users, String::new(), vhost, call).await?,
+        Permissions::ListTopicOfUser { user } => {
+            list_topics(&mut users, user, String::new(), call).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn permit(users: &mut Client, patterns: &Patterns, vhost: String, call: &Call) -> Result<()> {
+    let user = patterns.user.clone();
+    call.output.banner(format!(
+        "Setting permissions for user {user:?} in vhost {vhost:?}"
+    ));
+    let permission = Some(proto::Permission {
+        user,
+        vhost,
+        configure: patterns.configure.clone(),
+        write: patterns.write.clone(),
+        read: patterns.read.clone(),
+    });
+    users
+        .set_permissions(proto::SetPermissionsRequest { permission })
+        .await?;
+    Ok(())
+}
+
+async fn clear(users: &mut Client, user: String, call: &Call) -> Result<()> {
+    let vhost = call.vhost();
+    call.output.banner(format!(
+        "Clearing permissions for user {user:?} in vhost {vhost:?}"
+    ));
+    let listed = users.list_permissions(proto::ListPermissionsRequest { user, vhost });
+    for proto::Permission { user, vhost, .. } in listed.await?.into_inner().permissions {
+        users
+            .clear_permissions(proto::ClearPermissionsRequest { user, vhost })
+            .await?;
+    }
+    Ok(())
+}
+
+async fn clear_topics(
+    users: &mut Client,
+    user: String,
+    only: Option<String>,
+    call: &Call,
+) -> Result<()> {
+    let vhost = call.vhost();
+    call.output.banner(format!(
+        "Clearing topic permissions for user {user:?} in vhost {vhost:?}"
+    ));
+    let request = proto::ListTopicPermissionsRequest { user, vhost };
+    for it in users
+        .list_topic_permissions(request)
+        .await?
+        .into_inner()
+        .permissions
+    {
+        if only.as_ref().is_none_or(|only| *only == it.exchange) {
+            let request = proto::ClearTopicPermissionRequest {
+                user: it.user,
+                vhost: it.vhost,
+                exchange: it.exchange,
+            };
+            users.clear_topic_permission(request).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Says what is listed; gives the columns without the one that is the same in all rows.
+fn columns<T>(
+    what: &str,
+    user: &str,
+    vhost: &str,
+    all: &[Column<T>],
+    call: &Call,
+) -> Vec<Column<T>> {
+    let (same, name) = if user.is_empty() {
+        ("vhost", vhost)
+    } else {
+        ("user", user)
+    };
+    call.output
+        .banner(format!("Listing {what} for {same} {name:?}"));
+    all.iter()
+        .filter(|(name, _)| *name != same)
+        .copied()
+        .collect()
+}
+
+async fn list(users: &mut Client, user: String, vhost: String, call: &Call) -> Result<()> {
+    const ALL: [Column<proto::Permission>; 5] = [
+        ("user", |it| json!(it.user)),
+        ("vhost", |it| json!(it.vhost)),
+        ("configure", |it| json!(it.configure)),
+        ("write", |it| json!(it.write)),
+        ("read", |it| json!(it.read)),
+    ];
+    let columns = columns("permissions", &user, &vhost, &ALL, call);
+    let all = users
+        .list_permissions(proto::ListPermissionsRequest { user, vhost })
+        .await?;
+    call.output.table(&all.get_ref().permissions, &columns)
+}
+
+async fn list_topics(users: &mut Client, user: String, vhost: String, call: &Call) -> Result<()> {
+    const ALL: [Column<proto::TopicPermission>; 5] = [
+        ("user", |it| json!(it.user)),
+        ("vhost", |it| json!(it.vhost)),
+        ("exchange", |it| json!(it.exchange)),
+        ("write", |it| json!(it.write)),
+        ("read", |it| json!(it.read)),
+    ];
+    let columns = columns("topic permissions", &user, &vhost, &ALL, call);
+    let all = users
+        .list_topic_permissions(proto::ListTopicPermissionsRequest { user, vhost })
+        .await?;
+    call.output.table(&all.get_ref().permissions, &columns)
+}
+
+fn random_salt() -> Result<password::Random> {
+    let mut salt = password::Random::default();
+    getrandom::getrandom(&mut salt)
+        .map_err(|error| anyhow::anyhow!("cannot generate a salt: {error}"))?;
+    Ok(salt)
+}

@@ -1,0 +1,227 @@
+//! Vhosts, their limits, and definitions files.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use clap::Subcommand;
+use serde_json::json;
+use tonic::Code;
+use warren_broker_core::definitions::QueueKind;
+
+use super::output::{Column, Limits, chosen, limits_text};
+use super::{Call, DATA_ERROR, Failure, SOFTWARE, or_already, set_limits};
+use crate::client::{ANSWER_BYTES_MAX, Connection};
+use crate::definitions;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::vhosts_client::VhostsClient;
+
+#[derive(clap::Args)]
+pub(super) struct Metadata {
+    name: String,
+    #[arg(long)]
+    description: Option<String>,
+    #[arg(long, value_delimiter = ',')]
+    tags: Option<Vec<String>>,
+    #[arg(long)]
+    default_queue_type: Option<String>,
+}
+
+#[derive(clap::Args)]
+pub(super) struct Parameter {
+    component: String,
+    name: String,
+}
+
+#[derive(Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(super) enum Verb {
+    AddVhost(Metadata),
+    UpdateVhostMetadata(Metadata),
+    DeleteVhost {
+        name: String,
+    },
+    ListVhosts {
+        columns: Vec<String>,
+    },
+    SetVhostLimits {
+        definition: String,
+    },
+    ClearVhostLimits,
+    ListVhostLimits {
+        /// Of all vhosts.
+        #[arg(long)]
+        global: bool,
+    },
+    /// The limits of the vhost: there is no other kind.
+    ListParameters,
+    SetParameter {
+        #[command(flatten)]
+        parameter: Parameter,
+        value: String,
+    },
+    ClearParameter(Parameter),
+    TraceOn,
+    TraceOff,
+    ExportDefinitions {
+        file: PathBuf,
+    },
+    ImportDefinitions {
+        #[arg(default_value = "-")]
+        file: PathBuf,
+    },
+}
+
+const COLUMNS: [Column<proto::Vhost>; 5] = [
+    ("name", |it| json!(it.name)),
+    ("description", |it| json!(it.description)),
+    ("tags", |it| json!(it.tags)),
+    ("default_queue_type", |it| json!(it.default_queue_type)),
+    ("tracing", |it| json!(it.tracing)),
+];
+
+pub(super) async fn connect(call: &Call) -> Result<VhostsClient<Connection>> {
+    Ok(VhostsClient::new(call.connect().await?).max_decoding_message_size(ANSWER_BYTES_MAX))
+}
+
+/// Each with the default queue type that holds in it.
+pub(super) async fn all(call: &Call) -> Result<Vec<proto::Vhost>> {
+    let answer = connect(call)
+        .await?
+        .list_vhosts(proto::ListVhostsRequest {})
+        .await?;
+    let mut answer = answer.into_inner();
+    let default = match answer.default_queue_type.as_str() {
+        "" => QueueKind::Classic.name(),
+        kind => kind,
+    };
+    for vhost in &mut answer.vhosts {
+        if vhost.default_queue_type.is_empty() {
+            default.clone_into(&mut vhost.default_queue_type);
+        }
+    }
+    Ok(answer.vhosts)
+}
+
+pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
+    let out = &call.output;
+    match verb {
+        Verb::AddVhost(it) => {
+            out.banner(format!("Adding vhost {:?}", it.name));
+            let vhost = Some(proto::Vhost {
+                name: it.name,
+                description: it.description.unwrap_or_default(),
+                tags: it.tags.unwrap_or_default(),
+                default_queue_type: it.default_queue_type.unwrap_or_default(),
+                ..proto::Vhost::default()
+            });
+            let added = connect(call)
+                .await?
+                .add_vhost(proto::AddVhostRequest { vhost })
+                .await;
+            or_already(added, |it| it.code() == Code::AlreadyExists)?;
+        }
+        Verb::UpdateVhostMetadata(it) => {
+            out.banner(format!("Updating metadata of vhost {:?}", it.name));
+            let request = proto::ChangeVhostRequest {
+                name: it.name,
+                description: it.description,
+                tags: it.tags.map(|tags| proto::VhostTags { tags }),
+                default_queue_type: it.default_queue_type,
+            };
+            connect(call).await?.change_vhost(request).await?;
+        }
+        Verb::DeleteVhost { name } => {
+            out.banner(format!("Deleting vhost {name:?}"));
+            let request = proto::DeleteVhostRequest { name };
+            connect(call).await?.delete_vhost(request).await?;
+        }
+        Verb::ListVhosts { columns } => {
+            out.banner("Listing vhosts");
+            out.table(&all(call).await?, &chosen(&columns, &COLUMNS, 1)?)?;
+        }
+        Verb::SetVhostLimits { definition } => limit(&definition, call).await?,
+        Verb::ClearVhostLimits => limit("{}", call).await?,
+        Verb::ListVhostLimits { global: true } => {
+            let all = all(call).await?.into_iter();
+            out.all_limits("vhost", all.map(|it| (it.name, limits(it.limits))))?;
+        }
+        Verb::ListVhostLimits { .. } => out.limits(own_limits(call).await?)?,
+        Verb::ListParameters => list_parameters(call).await?,
+        Verb::SetParameter { parameter, value } => parameter.set(&value, call).await?,
+        Verb::ClearParameter(parameter) => parameter.set("{}", call).await?,
+        Verb::TraceOn | Verb::TraceOff => {
+            let (name, tracing) = (call.vhost(), matches!(verb, Verb::TraceOn));
+            let request = proto::SetVhostTracingRequest { name, tracing };
+            connect(call).await?.set_vhost_tracing(request).await?;
+        }
+        Verb::ExportDefinitions { file } => {
+            let file = Some(&*file).filter(|it| *it != Path::new("-"));
+            definitions::export(&call.target().await?, Default::default(), file).await?;
+        }
+        Verb::ImportDefinitions { file } => {
+            let code =
+                definitions::import(&call.target().await?, &file, Default::default()).await?;
+            ensure!(
+                code == 0,
+                Failure(DATA_ERROR, "some of it was left out".to_owned())
+            );
+        }
+    }
+    Ok(())
+}
+
+fn limits(limits: Option<proto::VhostLimits>) -> Limits {
+    let it = limits.unwrap_or_default();
+    [
+        ("max-connections", it.max_connections),
+        ("max-queues", it.max_queues),
+    ]
+}
+
+async fn own_limits(call: &Call) -> Result<Limits> {
+    let name = call.vhost();
+    let vhost = all(call).await?.into_iter().find(|it| it.name == name);
+    let vhost = vhost.ok_or_else(|| Failure(DATA_ERROR, format!("no vhost '{name}'")))?;
+    Ok(limits(vhost.limits))
+}
+
+async fn list_parameters(call: &Call) -> Result<()> {
+    let (out, vhost) = (&call.output, call.vhost());
+    out.banner(format!("Listing runtime parameters for vhost {vhost:?}"));
+    let row = |value| json!({ "component": "vhost-limits", "name": "limits", "value": value });
+    let row = limits_text(own_limits(call).await?).map(row);
+    out.fields(row.into_iter(), &["component", "name", "value"])
+}
+
+impl Parameter {
+    async fn set(self, value: &str, call: &Call) -> Result<()> {
+        let Self { component, name } = self;
+        let refusal = format!(
+            "parameter '{name}' of '{component}' is not supported: Warren has 'limits' of \
+             'vhost-limits' alone"
+        );
+        let is_known = (&*component, &*name) == ("vhost-limits", "limits");
+        ensure!(is_known, Failure(SOFTWARE, refusal));
+        limit(value, call).await
+    }
+}
+
+async fn limit(definition: &str, call: &Call) -> Result<()> {
+    let (name, mut limits) = (call.vhost(), proto::VhostLimits::default());
+    call.output.banner(format!(
+        "Setting vhost limits to \"{definition}\" for vhost {name:?}"
+    ));
+    set_limits(
+        definition,
+        [
+            ("max-connections", &mut limits.max_connections),
+            ("max-queues", &mut limits.max_queues),
+        ],
+    )?;
+    let request = proto::SetVhostLimitsRequest {
+        name,
+        limits: Some(limits),
+    };
+    connect(call).await?.set_vhost_limits(request).await?;
+    Ok(())
+}

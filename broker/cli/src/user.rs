@@ -1,0 +1,343 @@
+//! `warren user`: who may log in, and what they may do.
+
+use clap::Subcommand;
+use serde_json::json;
+
+use super::client::{self, Connection, Target, refused};
+use super::output;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::users_client::UsersClient;
+
+/// Users and their permissions.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Add a user. The password is asked for, or is a line of standard input.
+    Add {
+        name: String,
+        /// A tag, such as administrator; may be given more than once.
+        #[arg(long = "tag", value_name = "TAG")]
+        tags: Vec<String>,
+    },
+    /// Give a user another password. It is asked for, or is a line of standard input.
+    Password {
+        name: String,
+        /// Close the connections of who logged in with the password before.
+        #[arg(long)]
+        disconnect: bool,
+    },
+    /// Delete a user, with all permissions.
+    Delete { name: String },
+    /// List the users.
+    List,
+    /// Set a user's tags, in place of those that there are.
+    Tags { name: String, tags: Vec<String> },
+    /// Set a user's limits, in place of those that there are. What is not given has none.
+    Limits {
+        name: String,
+        #[arg(long, value_name = "NUMBER")]
+        max_connections: Option<u64>,
+        /// In all connections together.
+        #[arg(long, value_name = "NUMBER")]
+        max_channels: Option<u64>,
+    },
+    /// What users may do.
+    #[command(subcommand)]
+    Permissions(Permissions),
+    /// Which routing keys users may use at topic exchanges.
+    #[command(subcommand)]
+    TopicPermissions(TopicPermissions),
+}
+
+#[derive(Subcommand)]
+enum Permissions {
+    /// Set what a user may do in a vhost: expressions that names must match.
+    Set {
+        name: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+        #[arg(long, value_name = "REGEX", default_value = "")]
+        configure: String,
+        #[arg(long, value_name = "REGEX", default_value = "")]
+        write: String,
+        #[arg(long, value_name = "REGEX", default_value = "")]
+        read: String,
+    },
+    /// Take away what a user may do in a vhost.
+    Clear {
+        name: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+    },
+    /// List permissions.
+    List {
+        /// Of this user alone.
+        name: Option<String>,
+        /// In this vhost alone.
+        #[arg(long, value_name = "NAME")]
+        vhost: Option<String>,
+    },
+}
+
+#[derive(Subcommand)]
+enum TopicPermissions {
+    /// Set which routing keys a user may use at a topic exchange: expressions that they must
+    /// match. {username} and {vhost} in them stand for the connection's own.
+    Set {
+        name: String,
+        exchange: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+        #[arg(long, value_name = "REGEX", default_value = "")]
+        write: String,
+        #[arg(long, value_name = "REGEX", default_value = "")]
+        read: String,
+    },
+    /// Allow all routing keys there again.
+    Clear {
+        name: String,
+        exchange: String,
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+    },
+    /// List topic permissions.
+    List {
+        /// Of this user alone.
+        name: Option<String>,
+        /// In this vhost alone.
+        #[arg(long, value_name = "NAME")]
+        vhost: Option<String>,
+    },
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
+    let Arguments { target, verb } = arguments;
+    client::run(async {
+        let is_json = target.json;
+        match verb {
+            Verb::Add { name, tags } => {
+                let password = client::new_password()?;
+                let request = proto::AddUserRequest {
+                    without_password: false,
+                    name,
+                    password,
+                    tags,
+                    password_hash: String::new(),
+                };
+                let mut users = connect(&target).await?;
+                users.add_user(request).await.map_err(refused)?;
+            }
+            Verb::Password { name, disconnect } => {
+                let password = client::new_password()?;
+                let request = proto::ChangePasswordRequest {
+                    clear: false,
+                    name,
+                    password,
+                    disconnect,
+                };
+                let mut users = connect(&target).await?;
+                users.change_password(request).await.map_err(refused)?;
+            }
+            Verb::Delete { name } => {
+                let request = proto::DeleteUserRequest { name };
+                let mut users = connect(&target).await?;
+                users.delete_user(request).await.map_err(refused)?;
+            }
+            Verb::List => list(&mut connect(&target).await?, is_json).await?,
+            Verb::Tags { name, tags } => {
+                let request = proto::SetTagsRequest { name, tags };
+                let mut users = connect(&target).await?;
+                users.set_tags(request).await.map_err(refused)?;
+            }
+            Verb::Limits {
+                name,
+                max_connections,
+                max_channels,
+            } => {
+                let limits = Some(proto::UserLimits {
+                    max_connections,
+                    max_channels,
+                });
+                let request = proto::SetUserLimitsRequest { name, limits };
+                let mut users = connect(&target).await?;
+                users.set_user_limits(request).await.map_err(refused)?;
+            }
+            Verb::Permissions(verb) => {
+                let mut users = connect(&target).await?;
+                permissions(&mut users, verb, is_json).await?;
+            }
+            Verb::TopicPermissions(verb) => {
+                let mut users = connect(&target).await?;
+                topic_permissions(&mut users, verb, is_json).await?;
+            }
+        }
+        Ok(0)
+    })
+}
+
+async fn connect(target: &Target) -> anyhow::Result<UsersClient<Connection>> {
+    Ok(UsersClient::new(target.connect().await?)
+        .max_decoding_message_size(client::ANSWER_BYTES_MAX))
+}
+
+async fn list(users: &mut UsersClient<Connection>, is_json: bool) -> anyhow::Result<()> {
+    let answer = users.list_users(proto::ListUsersRequest {}).await;
+    let found = answer.map_err(refused)?.into_inner().users;
+    let limits = |user: &proto::User| {
+        let limits = user.limits.unwrap_or_default();
+        output::limits([
+            ("max-connections", limits.max_connections),
+            ("max-channels", limits.max_channels),
+        ])
+    };
+    let as_json = |user: &proto::User| {
+        json!({
+            "name": user.name,
+            "tags": user.tags,
+            "has_password": user.has_password,
+            "limits": limits(user),
+        })
+    };
+    let as_row = |user: proto::User| {
+        let password = if user.has_password { "yes" } else { "no" };
+        let limits = output::limits_text(&limits(&user));
+        [user.name, user.tags.join(", "), password.to_owned(), limits]
+    };
+    let head = ["NAME", "TAGS", "PASSWORD", "LIMITS"];
+    Ok(output::list(found, is_json, as_json, head, as_row)?)
+}
+
+async fn permissions(
+    users: &mut UsersClient<Connection>,
+    verb: Permissions,
+    is_json: bool,
+) -> anyhow::Result<()> {
+    let (name, vhost) = match verb {
+        Permissions::Set {
+            name,
+            vhost,
+            configure,
+            write,
+            read,
+        } => {
+            let permission = Some(proto::Permission {
+                user: name,
+                vhost,
+                configure,
+                write,
+                read,
+            });
+            let request = proto::SetPermissionsRequest { permission };
+            users.set_permissions(request).await.map_err(refused)?;
+            return Ok(());
+        }
+        Permissions::Clear { name, vhost } => {
+            let request = proto::ClearPermissionsRequest { user: name, vhost };
+            users.clear_permissions(request).await.map_err(refused)?;
+            return Ok(());
+        }
+        Permissions::List { name, vhost } => (name, vhost),
+    };
+    let request = proto::ListPermissionsRequest {
+        user: name.unwrap_or_default(),
+        vhost: vhost.unwrap_or_default(),
+    };
+    let answer = users.list_permissions(request).await;
+    let found = answer.map_err(refused)?.into_inner().permissions;
+    let as_json = |permission: &proto::Permission| {
+        json!({
+            "user": permission.user,
+            "vhost": permission.vhost,
+            "configure": permission.configure,
+            "write": permission.write,
+            "read": permission.read,
+        })
+    };
+    let as_row = |permission: proto::Permission| {
+        [
+            permission.user,
+            permission.vhost,
+            permission.configure,
+            permission.write,
+            permission.read,
+        ]
+    };
+    let head = ["USER", "VHOST", "CONFIGURE", "WRITE", "READ"];
+    Ok(output::list(found, is_json, as_json, head, as_row)?)
+}
+
+async fn topic_permissions(
+    users: &mut UsersClient<Connection>,
+    verb: TopicPermissions,
+    is_json: bool,
+) -> anyhow::Result<()> {
+    let (name, vhost) = match verb {
+        TopicPermissions::Set {
+            name,
+            exchange,
+            vhost,
+            write,
+            read,
+        } => {
+            let permission = Some(proto::TopicPermission {
+                user: name,
+                vhost,
+                exchange,
+                write,
+                read,
+            });
+            let request = proto::SetTopicPermissionRequest { permission };
+            users.set_topic_permission(request).await.map_err(refused)?;
+            return Ok(());
+        }
+        TopicPermissions::Clear {
+            name,
+            exchange,
+            vhost,
+        } => {
+            let request = proto::ClearTopicPermissionRequest {
+                user: name,
+                vhost,
+                exchange,
+            };
+            let answer = users.clear_topic_permission(request).await;
+            answer.map_err(refused)?;
+            return Ok(());
+        }
+        TopicPermissions::List { name, vhost } => (name, vhost),
+    };
+    let request = proto::ListTopicPermissionsRequest {
+        user: name.unwrap_or_default(),
+        vhost: vhost.unwrap_or_default(),
+    };
+    let answer = users.list_topic_permissions(request).await;
+    let found = answer.map_err(refused)?.into_inner().permissions;
+    let as_json = |permission: &proto::TopicPermission| {
+        json!({
+            "user": permission.user,
+            "vhost": permission.vhost,
+            "exchange": permission.exchange,
+            "write": permission.write,
+            "read": permission.read,
+        })
+    };
+    let as_row = |permission: proto::TopicPermission| {
+        [
+            permission.user,
+            permission.vhost,
+            permission.exchange,
+            permission.write,
+            permission.read,
+        ]
+    };
+    let head = ["USER", "VHOST", "EXCHANGE", "WRITE", "READ"];
+    Ok(output::list(found, is_json, as_json, head, as_row)?)
+}

@@ -1,0 +1,186 @@
+//! `warren vhost`: namespaces of exchanges and queues.
+
+use std::collections::BTreeMap;
+
+use clap::Subcommand;
+use serde_json::json;
+
+use super::client::{self, Connection, Target, refused};
+use super::output;
+use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::vhosts_client::VhostsClient;
+
+/// Vhosts.
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Add a vhost. Nobody may do anything in it yet: see `warren user permissions set`.
+    Add {
+        name: String,
+        #[arg(long, value_name = "TEXT", default_value = "")]
+        description: String,
+        /// A tag; may be given more than once.
+        #[arg(long = "tag", value_name = "TAG")]
+        tags: Vec<String>,
+        /// Of queues that are declared without x-queue-type: classic or quorum.
+        #[arg(long, value_name = "TYPE", default_value = "")]
+        default_queue_type: String,
+    },
+    /// Change a vhost. What is not given stays as it is, and so do the queues that there are.
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    Set {
+        name: String,
+        #[arg(long, value_name = "TEXT", group = "change")]
+        description: Option<String>,
+        /// A tag, in place of those that there are; may be given more than once, or empty for none.
+        #[arg(long = "tag", value_name = "TAG", group = "change")]
+        tags: Vec<String>,
+        /// Of queues that are declared without x-queue-type: classic or quorum.
+        #[arg(long, value_name = "TYPE", group = "change")]
+        default_queue_type: Option<String>,
+    },
+    /// Delete a vhost with all its queues and messages. Connections to it are closed.
+    Delete { name: String },
+    /// Set a vhost's limits, in place of those that there are. What is not given has none.
+    Limits {
+        name: String,
+        #[arg(long, value_name = "NUMBER")]
+        max_connections: Option<u64>,
+        #[arg(long, value_name = "NUMBER")]
+        max_queues: Option<u64>,
+    },
+    /// Send copies of all that is published and delivered to the exchange amq.rabbitmq.trace.
+    Trace {
+        name: String,
+        #[arg(value_parser = ["on", "off"])]
+        state: String,
+    },
+    /// List the vhosts.
+    List,
+}
+
+/// Does it; gives the exit code.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
+    let Arguments { target, verb } = arguments;
+    client::run(async {
+        let mut vhosts = VhostsClient::new(target.connect().await?)
+            .max_decoding_message_size(client::ANSWER_BYTES_MAX);
+        match verb {
+            Verb::Add {
+                name,
+                description,
+                tags,
+                default_queue_type,
+            } => {
+                let vhost = Some(proto::Vhost {
+                    name,
+                    description,
+                    tags,
+                    default_queue_type,
+                    limits: None,
+                    tracing: false,
+                });
+                let request = proto::AddVhostRequest { vhost };
+                vhosts.add_vhost(request).await.map_err(refused)?;
+            }
+            Verb::Set {
+                name,
+                description,
+                mut tags,
+                default_queue_type,
+            } => {
+                let are_given = !tags.is_empty();
+                tags.retain(|tag| !tag.is_empty());
+                let request = proto::ChangeVhostRequest {
+                    name,
+                    description,
+                    tags: are_given.then_some(proto::VhostTags { tags }),
+                    default_queue_type,
+                };
+                vhosts.change_vhost(request).await.map_err(refused)?;
+            }
+            Verb::Delete { name } => {
+                let request = proto::DeleteVhostRequest { name };
+                vhosts.delete_vhost(request).await.map_err(refused)?;
+            }
+            Verb::Limits {
+                name,
+                max_connections,
+                max_queues,
+            } => {
+                let limits = Some(proto::VhostLimits {
+                    max_connections,
+                    max_queues,
+                });
+                let request = proto::SetVhostLimitsRequest { name, limits };
+                vhosts.set_vhost_limits(request).await.map_err(refused)?;
+            }
+            Verb::Trace { name, state } => {
+                let tracing = state == "on";
+                let request = proto::SetVhostTracingRequest { name, tracing };
+                vhosts.set_vhost_tracing(request).await.map_err(refused)?;
+            }
+            Verb::List => list(&mut vhosts, target.json).await?,
+        }
+        Ok(0)
+    })
+}
+
+async fn list(vhosts: &mut VhostsClient<Connection>, is_json: bool) -> anyhow::Result<()> {
+    let answer = vhosts.list_vhosts(proto::ListVhostsRequest {}).await;
+    let found = answer.map_err(refused)?.into_inner().vhosts;
+    let as_json = |vhost: &proto::Vhost| {
+        json!({
+            "name": vhost.name,
+            "description": vhost.description,
+            "tags": vhost.tags,
+            "default_queue_type": vhost.default_queue_type,
+            "limits": limits(vhost),
+            "tracing": vhost.tracing,
+        })
+    };
+    let as_row = |vhost: proto::Vhost| {
+        let limits = output::limits_text(&limits(&vhost));
+        [
+            vhost.name,
+            vhost.tags.join(", "),
+            vhost.default_queue_type,
+            limits,
+            vhost.description,
+        ]
+    };
+    let head = ["NAME", "TAGS", "QUEUE TYPE", "LIMITS", "DESCRIPTION"];
+    Ok(output::list(found, is_json, as_json, head, as_row)?)
+}
+
+fn limits(vhost: &proto::Vhost) -> BTreeMap<&'static str, u64> {
+    let limits = vhost.limits.unwrap_or_default();
+    output::limits([
+        ("max-connections", limits.max_connections),
+        ("max-queues", limits.max_queues),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_says_what_it_changes() {
+        let parse = |flags: &[&str]| {
+            let vhost = Verb::augment_subcommands(clap::Command::new("vhost"));
+            let words = ["vhost", "set", "shop"].iter().chain(flags);
+            vhost.try_get_matches_from(words).is_ok()
+        };
+        assert!(!parse(&[]));
+        assert!(parse(&["--default-queue-type", "quorum"]));
+        assert!(parse(&["--tag", "", "--description", "Sales"]));
+    }
+}

@@ -1,0 +1,96 @@
+//! A node that is started as `rabbitmq-server`: RabbitMQ's places, variables and defaults.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use socket2::{Domain, Socket, Type};
+
+use super::variables::Variables;
+use super::{Config, Environment, Error, apply, enabled_plugins, plugins, settings_in};
+use crate::hostname;
+
+impl Config {
+    /// Where AMQP listens when a port alone is given. RabbitMQ has IPv6 there, too, and many
+    /// clients take `localhost` for `::1`.
+    pub(crate) fn amqp_interface(&self) -> IpAddr {
+        match self.is_drop_in && has_dual_stack() {
+            true => Ipv6Addr::UNSPECIFIED.into(),
+            false => self.interface,
+        }
+    }
+}
+
+/// Whether IPv6 is on, which it is not in most containers, and its sockets take IPv4, too.
+fn has_dual_stack() -> bool {
+    let loopback = SocketAddr::from((Ipv6Addr::LOCALHOST, 0)).into();
+    Socket::new(Domain::IPV6, Type::STREAM, None).is_ok_and(|socket| {
+        socket.only_v6().is_ok_and(|only| !only) && socket.bind(&loopback).is_ok()
+    })
+}
+
+/// Where the node has its data, for the commands beside it.
+pub fn data_dir(environment: &Environment) -> PathBuf {
+    let own = environment
+        .get("WARREN_DATA_DIR")
+        .filter(|it| !it.is_empty());
+    // A command must find the node even if the configuration has been broken since its start.
+    let configured = || match config(environment) {
+        Ok(config) => config.data_dir,
+        Err(_) => Variables::with_file(environment)
+            .unwrap_or_else(|_| Variables::new(environment))
+            .data_dir(),
+    };
+    own.map_or_else(configured, PathBuf::from)
+}
+
+/// A node's whole name, of one that may lack the machine's.
+pub fn node_name(name: &str) -> String {
+    if name.contains('@') {
+        name.to_owned()
+    } else {
+        format!("{name}@{}", hostname())
+    }
+}
+
+/// What RabbitMQ's files and variables say.
+///
+/// # Errors
+/// Where one of them is wrong, or asks for what it is not safe to pass over.
+pub fn config(environment: &Environment) -> Result<Config, Error> {
+    let mut variables = Variables::with_file(environment)?;
+    let interface = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+    let mut config = Config {
+        node_name: "rabbit".to_owned(),
+        data_dir: variables.data_dir(),
+        interface,
+        is_drop_in: true,
+        ..Config::default()
+    };
+    for address in [&mut config.http, &mut config.metrics, &mut config.cluster] {
+        address.set_ip(interface);
+    }
+    config.amqp = vec![(config.amqp_interface(), config.amqp[0].port()).into()];
+    let settings = settings_in(variables.files(&mut config.notes)?, &variables.all)?;
+    apply(&mut config, variables.settings(settings)?)?;
+    config.node_name = node_name(&config.node_name);
+    if let Some(names) = enabled_plugins::EnabledPlugins::of(&mut variables)?.names {
+        plugins::enable(&mut config, &names);
+        enabled_plugins::restrict_listeners(&mut config, &names);
+    }
+    config.notes.extend(left_behind(&config.data_dir));
+    config.notes.extend(variables.unused()?);
+    Ok(config)
+}
+
+/// A word about a RabbitMQ's data in the same volume: its queues would seem to be lost.
+fn left_behind(data: &Path) -> Option<String> {
+    let mut beside = std::fs::read_dir(data.parent()?)
+        .ok()?
+        .flatten()
+        .map(|it| it.path());
+    let folder = beside.find(|it| it.join("msg_stores").is_dir())?;
+    Some(format!(
+        "{} has a RabbitMQ's users, queues and messages: they are left alone, and not read",
+        folder.display()
+    ))
+}

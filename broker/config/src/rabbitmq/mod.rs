@@ -1,0 +1,267 @@
+//! RabbitMQ's configuration: `rabbitmq.conf`, Erlang terms, and the variables of its image.
+//!
+//! All of them become [`Setting`]s under the keys of `rabbitmq.conf`, of which the last one counts.
+//! Invariants: each is applied, named in a warning, or refused; and no error repeats a secret.
+
+mod aliases;
+mod conf;
+pub mod enabled_plugins;
+mod env_file;
+mod erlang;
+mod foreign;
+#[cfg(test)]
+mod fuzz;
+pub mod health_checks;
+pub mod image;
+pub mod payload;
+pub mod plugins;
+mod terms;
+#[cfg(test)]
+mod tests;
+mod variables;
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use self::foreign::Verdict;
+use super::{Config, Error, keys, text};
+
+pub type Environment = BTreeMap<String, String>;
+
+const FILE_BYTES_MAX: usize = 4 << 20;
+
+/// The RabbitMQ version that Warren reports to tools.
+pub const RABBITMQ_VERSION: &str = "4.3.0";
+
+/// Keys that have numbered or named ones below them, by their ends.
+const FAMILIES: &[&str] = &[
+    "default_user_tags",
+    "management.cors.allow_origins",
+    "listeners.tcp",
+    "listeners.ssl",
+    "loopback_users",
+    "auth_mechanisms",
+    ".versions",
+    ".ciphers",
+];
+
+/// A key with its value, and where they stand.
+#[derive(Clone)]
+struct Setting {
+    place: String,
+    key: String,
+    value: String,
+    /// The value is written in a `.conf` file, so it may contain references.
+    is_conf_text: bool,
+}
+
+fn is_family(key: &str) -> bool {
+    FAMILIES.iter().any(|it| key.ends_with(it))
+}
+
+fn read(path: &Path) -> Result<String, Error> {
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path);
+    let cause = match file.and_then(|it| it.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
+    {
+        Ok(..=FILE_BYTES_MAX) => return Ok(text::decode(&bytes)),
+        Ok(_) => io::Error::other(format!("it is larger than {FILE_BYTES_MAX} bytes")),
+        Err(cause) => cause,
+    };
+    Err(Error::Read {
+        path: path.to_owned(),
+        cause,
+    })
+}
+
+/// True also if the path cannot be examined, so that reading it stops the start with the cause.
+fn exists(path: &Path) -> bool {
+    path.try_exists().unwrap_or(true)
+}
+
+/// The files that match a wildcard pattern, sorted. A path without wildcards is returned as it is.
+fn matching(path: &Path) -> Result<Vec<PathBuf>, Error> {
+    let pattern = path.to_string_lossy();
+    if exists(path) || !pattern.contains(['*', '?', '[', '{']) {
+        return Ok(vec![path.to_owned()]);
+    }
+    let failed = |cause: &str| Error::malformed(&pattern, cause);
+    if pattern.contains('{') {
+        return Err(failed("only the wildcards *, ? and [...] are supported"));
+    }
+    let found = glob::glob(&pattern).map_err(|error| failed(error.msg))?;
+    found
+        .map(|it| it.map_err(|error| failed(&error.to_string())))
+        .collect()
+}
+
+/// The file, or those of a folder that end so, by their names.
+pub fn files(path: &Path, extension: &str) -> Result<Vec<PathBuf>, Error> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let listed = std::fs::read_dir(path).and_then(|all| all.map(|it| Ok(it?.path())).collect());
+    let mut files: Vec<PathBuf> = listed.map_err(|cause| Error::Read {
+        path: path.to_owned(),
+        cause,
+    })?;
+    files.retain(|it| it.extension().is_some_and(|it| it == extension));
+    files.sort_unstable();
+    Ok(files)
+}
+
+/// Reads files, and directories such as `conf.d`.
+fn settings_in(
+    paths: impl IntoIterator<Item: AsRef<Path>>,
+    environment: &Environment,
+) -> Result<Vec<Setting>, Error> {
+    let mut settings = Vec::new();
+    for path in paths {
+        for file in files(path.as_ref(), "conf")? {
+            let text = read(&file)?;
+            let is_erlang = file.extension().is_some_and(|it| it == "config")
+                || text.trim_start().starts_with(['[', '%']);
+            settings.extend(match is_erlang {
+                true => erlang::settings(&text, &file.display().to_string())?,
+                false => conf::settings(&text, &file)?,
+            });
+        }
+    }
+    conf::expand(&settings, environment)
+}
+
+/// Whether it is a key of RabbitMQ that Warren does not have.
+pub(super) fn is_foreign(key: &str) -> bool {
+    foreign::judge(key, "").is_some()
+}
+
+/// Applies files, and folders like `conf.d`.
+pub(super) fn apply_files<'a>(
+    config: &mut Config,
+    paths: impl Iterator<Item = &'a Path>,
+    environment: &Environment,
+) -> Result<(), Error> {
+    apply(config, settings_in(paths, environment)?)
+}
+
+fn apply(config: &mut Config, mut settings: Vec<Setting>) -> Result<(), Error> {
+    aliases::rename(&mut settings);
+    let mut families: BTreeMap<&str, toml::Table> = BTreeMap::new();
+    let mut refusals = Vec::new();
+    if config.is_drop_in
+        && settings
+            .iter()
+            .any(|it| it.key.starts_with("default_user_tags"))
+    {
+        // In RabbitMQ the listed tags replace `administrator`.
+        config.default_user_tags.clear();
+    }
+    let members = settings.iter().enumerate();
+    let last_members =
+        BTreeMap::from_iter(members.filter_map(|(index, it)| Some((it.member()?.0, index))));
+    for (index, setting) in settings.iter().enumerate() {
+        let mut value = toml::Value::String(setting.value.clone());
+        let member = setting.member();
+        let name = member.map_or(&*setting.key, |(family, _)| family);
+        let Some(known) = keys::find(name) else {
+            refusals.extend(judge_foreign(config, setting).err());
+            continue;
+        };
+        if let Some((family, member)) = member {
+            let members = families.entry(family).or_default();
+            members.insert(member.to_owned(), value);
+            // A list is checked as a whole, at its last member.
+            if last_members[family] != index {
+                continue;
+            }
+            value = std::mem::take(members).into();
+        } else {
+            families.remove(name);
+        }
+        let refused = known.set(config, &value).err();
+        refusals.extend(refused.map(|cause| setting.refused(cause)));
+    }
+    if !refusals.is_empty() {
+        return Err(Error::Several(refusals));
+    }
+    complete(config, &settings);
+    Ok(())
+}
+
+/// What RabbitMQ makes of keys that are not there.
+fn complete(config: &mut Config, settings: &[Setting]) {
+    if settings
+        .iter()
+        .any(|it| it.key == "default_user" || it.key == "default_pass")
+    {
+        for part in [&mut config.default_user, &mut config.default_pass] {
+            part.get_or_insert_with(|| "guest".to_owned());
+        }
+    }
+    // It has no port without TLS then. Ours is for health checks on the machine.
+    let value = |key: String| Some(&*settings.iter().rfind(|it| it.key == key)?.value);
+    for (section, plain) in [
+        ("management", &mut config.http),
+        ("prometheus", &mut config.metrics),
+    ] {
+        let has = |key| value(format!("{section}.{key}")).is_some();
+        let is_off = value(format!("{section}.tcp.listener")) == Some("none");
+        if is_off || (has("ssl.port") && !has("tcp.port") && !has("tcp.ip")) {
+            plain.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+    }
+}
+
+fn judge_foreign(config: &mut Config, setting: &Setting) -> Result<(), Error> {
+    let Setting {
+        place, key, value, ..
+    } = setting;
+    match foreign::judge(key, value) {
+        Some(Verdict::Holds) => {}
+        Some(Verdict::Inactive(why) | Verdict::Ignored(why)) => config
+            .notes
+            .push(format!("{place}: '{key}' is ignored: {why}")),
+        Some(Verdict::Refused(why)) => return Err(setting.refused(why.to_owned())),
+        None => {
+            return Err(Error::Unknown {
+                place: place.clone(),
+                key: key.clone(),
+                hint: keys::hint(key),
+            });
+        }
+    }
+    Ok(())
+}
+
+impl Setting {
+    fn new(place: &str, key: &str, value: &str) -> Self {
+        Self {
+            place: place.to_owned(),
+            key: key.to_owned(),
+            value: value.to_owned(),
+            is_conf_text: false,
+        }
+    }
+
+    fn is_secret(&self) -> bool {
+        let words = ["pass", "secret", "token", "key", "cookie", "uri", "url"];
+        words.iter().any(|it| self.key.contains(it))
+    }
+
+    /// The family and the member's name, which may contain dots.
+    fn member(&self) -> Option<(&str, &str)> {
+        let mut dots = self.key.match_indices('.').map(|(at, _)| at);
+        let at = dots.find(|at| is_family(&self.key[..*at]))?;
+        Some((&self.key[..at], &self.key[at + 1..]))
+    }
+
+    fn refused(&self, cause: String) -> Error {
+        Error::Value {
+            place: self.place.clone(),
+            key: self.key.clone(),
+            cause,
+        }
+    }
+}

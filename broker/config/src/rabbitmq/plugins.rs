@@ -1,0 +1,89 @@
+//! RabbitMQ's plugins and feature flags: what Warren has of them is always on.
+
+use crate::Config;
+
+/// Plugins that RabbitMQ 3.12 replaced with message interceptors.
+const TIMESTAMP: &str = "rabbitmq_message_timestamp";
+const ROUTING_NODE: &str = "rabbitmq_routing_node_stamp";
+
+/// In whole or in part.
+pub const BUILT_IN: [&str; 11] = [
+    "rabbitmq_auth_mechanism_ssl",
+    "rabbitmq_consistent_hash_exchange",
+    "rabbitmq_delayed_message_exchange",
+    "rabbitmq_event_exchange",
+    "rabbitmq_management",
+    "rabbitmq_management_agent",
+    "rabbitmq_message_deduplication",
+    "rabbitmq_prometheus",
+    "rabbitmq_random_exchange",
+    "rabbitmq_recent_history_exchange",
+    "rabbitmq_web_dispatch",
+];
+
+const INTERNAL: &str = "An internal change of RabbitMQ; listed for tools that require it";
+
+/// Names and descriptions: all flags of RabbitMQ except those of streams.
+pub const FEATURE_FLAGS: [(&str, &str); 23] = [
+    ("classic_mirrored_queue_version", INTERNAL),
+    ("classic_queue_type_delivery_support", INTERNAL),
+    ("detailed_queues_endpoint", "Queues with all their fields"),
+    ("direct_exchange_routing_v2", INTERNAL),
+    ("drop_unroutable_metric", "Unroutable messages are counted"),
+    ("empty_basic_get_metric", "Gets of nothing are counted"),
+    ("feature_flags_v2", INTERNAL),
+    ("implicit_default_bindings", "Queues are bound by name"),
+    ("khepri_db", "Definitions are replicated by Raft"),
+    ("listener_records_in_ets", INTERNAL),
+    ("maintenance_mode_status", "Nodes can be drained"),
+    ("message_containers", INTERNAL),
+    ("message_containers_deaths_v2", INTERNAL),
+    ("quorum_queue", "Queues of the type quorum"),
+    (
+        "quorum_queue_non_voters",
+        "New replicas vote after catching up",
+    ),
+    (
+        "rabbit_exchange_type_local_random",
+        "The x-local-random exchange",
+    ),
+    ("rabbitmq_4.0.0", "Compatible with RabbitMQ 4.0"),
+    ("rabbitmq_4.1.0", "Compatible with RabbitMQ 4.1"),
+    ("rabbitmq_4.2.0", "Compatible with RabbitMQ 4.2"),
+    ("rabbitmq_4.3.0", "Compatible with RabbitMQ 4.3"),
+    ("tracking_records_in_ets", INTERNAL),
+    ("user_limits", "Limits of a user's connections and channels"),
+    ("virtual_host_metadata", "Descriptions and tags of vhosts"),
+];
+
+/// Applies the `enabled_plugins` file.
+pub(super) fn enable(config: &mut Config, names: &[String]) {
+    for name in names {
+        match name.as_str() {
+            TIMESTAMP => _ = config.channels.timestamp_interceptor.get_or_insert(false),
+            ROUTING_NODE => {
+                _ = config
+                    .channels
+                    .routing_node_interceptor
+                    .get_or_insert(false);
+            }
+            _ => config.notes.extend(note(name)),
+        }
+    }
+}
+
+/// What somebody has to know who enables it.
+pub fn note(name: &str) -> Option<String> {
+    if name == "rabbitmq_management" {
+        return Some(format!(
+            "of {name} Warren has the HTTP API, and no web page"
+        ));
+    }
+    if [TIMESTAMP, ROUTING_NODE].contains(&name) {
+        return Some(format!(
+            "to enable {name}, list it in the enabled_plugins file or set its \
+             message_interceptors.incoming key, and restart the node"
+        ));
+    }
+    (!BUILT_IN.contains(&name)).then(|| format!("Warren has nothing like {name}"))
+}

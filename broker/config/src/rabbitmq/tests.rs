@@ -1,0 +1,241 @@
+//! RabbitMQ's formats, as people write them.
+
+mod files;
+
+use super::*;
+
+pub(super) fn applied(settings: Result<Vec<Setting>, Error>) -> Result<Config, String> {
+    let mut config = Config::default();
+    let applied = settings.and_then(|settings| apply(&mut config, settings));
+    applied.map(|()| config).map_err(|error| error.to_string())
+}
+
+pub(super) fn of_conf(text: &str) -> Result<Config, String> {
+    let environment = [("WHO".to_owned(), "ann".to_owned())].into();
+    let settings = conf::settings(text, Path::new("it"));
+    applied(settings.and_then(|it| conf::expand(&it, &environment)))
+}
+
+#[test]
+fn lines_are_read_as_rabbitmq_reads_them() {
+    let config = of_conf(
+        "## all\n  heartbeat   = 5 # s\nheartbeat=7\ndefault_user = $(WHO)-1\n\
+         default_pass = 'a#b' # c\n\
+         listeners.tcp.2 = :::2\nlisteners.tcp.default = 1\nloopback_users.guest = false\n\
+         ssl_options.versions.1 = tlsv1.1\nssl_options.versions.2 = tlsv1.2\nhipe_compile = false",
+    )
+    .expect("fits");
+    assert_eq!(config.heartbeat_secs, 7);
+    assert_eq!(
+        config.default_user.zip(config.default_pass),
+        Some(("ann-1".into(), "a#b".into()))
+    );
+    assert_eq!(format!("{:?}", config.amqp), "[127.0.0.1:1, [::]:2]");
+    assert_eq!(
+        (config.loopback_users.len(), config.amqp_tls.versions.len()),
+        (0, 1)
+    );
+    let [version, key] = &config.notes[..] else {
+        panic!("{:?}", config.notes);
+    };
+    assert!(version.starts_with("ssl_options.versions: ") && version.ends_with("ignored: tlsv1.1"));
+    assert!(key.starts_with("it, line 11: 'hipe_compile'"));
+}
+
+#[test]
+fn default_prefetch_and_interceptors_are_read_in_rabbitmqs_forms() {
+    for (global, expected) in [(false, (5, 0)), (true, (0, 5))] {
+        let text = format!("[{{rabbit, [{{default_consumer_prefetch, {{{global}, 5}}}}]}}].");
+        let it = applied(erlang::settings(&text, "it")).expect("fits");
+        assert_eq!(
+            (
+                it.channels.default_consumer_prefetch,
+                it.channels.default_global_prefetch
+            ),
+            expected
+        );
+    }
+    let line = "message_interceptors.incoming.set_header_timestamp.overwrite = true";
+    let mut config = of_conf(line).expect("fits");
+    let names = ["rabbitmq_message_timestamp", "rabbitmq_routing_node_stamp"];
+    plugins::enable(&mut config, &names.map(String::from));
+    assert_eq!(config.channels.timestamp_interceptor, Some(true));
+    assert_eq!(config.channels.routing_node_interceptor, Some(false));
+}
+
+#[test]
+fn what_is_wrong_or_unsafe_to_pass_over_is_refused_by_its_place() {
+    for (line, why) in [
+        ("default_pass hunter2", "`key = value`"),
+        ("default_pass = encrypted:hunter2", "encrypted"),
+        ("default_user = $(NOBODY)", "NOBODY"),
+        ("default_pass = a$(hunter2)", "environment variable"),
+        ("default_pass = $(<hunter2)", "cannot read"),
+        ("default_pass = 'it\\'s#hunter2'", "closing quote"),
+        ("default_pass = '''hunter2", "is missing"),
+        ("log.connection.file = c.log", "would not use"),
+        ("management.http_log_dir = /logs", "would not use"),
+        ("raft.data_dir = /fast", "would not use"),
+        ("log.syslog = true", "standard error"),
+        ("ssl_options.key.RSAPrivateKey = hunter2", "keyfile"),
+        ("hartbeat = 1", "did you mean 'heartbeat'"),
+        ("management.ssl.verfy = verify_peer", "did you mean"),
+        ("auth_backends.1 = ldap", "its own users"),
+        ("ssl_options.crl_check = peer", "its own users"),
+        (
+            "management.restrictions.operator_policy_changes.disabled = true",
+            "tags",
+        ),
+        ("ssl_options.versions.1 = tlsv1", "none of tlsv1.3"),
+        (
+            "cluster_formation.classic_config.nodes.1 = rabbit@a",
+            "warren.join",
+        ),
+    ] {
+        let error = of_conf(&format!("auth_backends.1 = internal\n{line}")).expect_err(line);
+        assert!(
+            error.starts_with("it, line 2: ") && error.contains(why),
+            "{error}"
+        );
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn all_keys_that_are_refused_are_named_at_once() {
+    let text = "hartbeat = 1\nheartbeat = 1\nauth_backends.1 = ldap\nchannel_max = many";
+    let error = of_conf(text).expect_err("is refused");
+    let places = Vec::from_iter(error.lines().filter_map(|it| it.split(':').next()));
+    assert_eq!(places, ["it, line 1", "it, line 3", "it, line 4"]);
+}
+
+#[test]
+fn erlangs_terms_and_flags_say_what_lines_say() {
+    let lines = "loopback_users = none\nlisteners.tcp.1 = 127.0.0.2:7\ndefault_pass = a\"b\n\
+                 disk_free_limit.relative = 1.5\nload_definitions = /d.json\n\
+                 management.ssl.port = 9";
+    let terms = r#"% old
+        [{rabbit, [{loopback_users, []}, {tcp_listeners, [{"127.0.0.2", 7}]}, % more
+                   {default_pass, <<"a\"b">>}, {disk_free_limit, {mem_relative, 1.5}}]},
+         {rabbitmq_management, [{load_definitions, "/d.json"},
+                                {listener, [{port, 9}, {ssl, true}]}]}]."#;
+    let flags = r#"+S 2:2 -rabbit loopback_users [] tcp_listeners [{"127.0.0.2",7}] -setcookie x
+        -rabbit default_pass <<"a\"b">> disk_free_limit {mem_relative,1.5}
+        -rabbitmq_management load_definitions "/d.json" ssl_config [{port,9}]"#;
+    let expected = format!("{:?}", of_conf(lines).expect("fits"));
+    for settings in [erlang::settings(terms, "it"), erlang::flags(flags, "it")] {
+        assert_eq!(format!("{:?}", applied(settings).expect("fits")), expected);
+    }
+    for end in 20..terms.len() {
+        assert!(erlang::settings(&terms[..end], "it").is_err(), "{end}");
+    }
+    assert!(erlang::names(&"[".repeat(1 << 20), "it").is_err());
+}
+
+#[test]
+fn the_manuals_page_lists_what_is_passed_over_or_refused() {
+    const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/from-rabbitmq.md");
+    const BEGIN: &str =
+        "<!-- The rest is written by `WRITE_DOCS=1 cargo test -p warren-config`. -->\n";
+    let rows = foreign::TABLE.iter().map(|(verdict, keys)| {
+        let keys = keys.replace(' ', "`, `");
+        match verdict {
+            Verdict::Refused(why) => format!("| `{keys}` | refused | {why} |\n"),
+            Verdict::Inactive(why) | Verdict::Ignored(why) => {
+                format!("| `{keys}` | ignored | {why} |\n")
+            }
+            Verdict::Holds => String::new(),
+        }
+    });
+    let table = format!(
+        "\n| keys that begin with | are | reason |\n|---|---|---|\n{}",
+        String::from_iter(rows)
+    );
+    crate::manual::compare(PAGE, BEGIN, &table);
+}
+
+#[test]
+fn an_older_management_listener_without_a_certificate_has_that_of_amqp() {
+    let text = "ssl_options.certfile = c.pem\nssl_options.keyfile = k.pem\n\
+                management.listener.port = 15671\nmanagement.listener.ssl = true\n";
+    let certificate = |text: &str| of_conf(text).expect("fits").http_tls.certfile;
+    assert_eq!(certificate(text), Some("c.pem".into()));
+    let own = format!("{text}management.listener.ssl_opts.certfile = own.pem");
+    assert_eq!(certificate(&own), Some("own.pem".into()));
+}
+
+#[test]
+fn a_port_that_rabbitmq_would_not_open_is_for_this_machine_alone() {
+    for (text, is_local) in [
+        (
+            "prometheus.tcp.ip = 0.0.0.0\nprometheus.ssl.port = 1",
+            false,
+        ),
+        (
+            "prometheus.tcp.ip = 0.0.0.0\nprometheus.tcp.listener = none",
+            true,
+        ),
+    ] {
+        let metrics = of_conf(text).expect("fits").metrics;
+        assert_eq!(metrics.ip().is_loopback(), is_local, "{text}");
+    }
+}
+
+#[test]
+fn amqp_alone_takes_ipv6_too_unless_it_is_given_an_address() {
+    let with = |name: &str, value: &str| {
+        let places = ["CONF_ENV_FILE", "CONFIG_FILES", "ADVANCED_CONFIG_FILE"];
+        let all = places.map(|it| (it, "/dev/null")).into_iter();
+        let all = all.chain([("CONFIG_FILE", "/dev/null"), (name, value)]);
+        let all = all.map(|(name, value)| (format!("RABBITMQ_{name}"), value.to_owned()));
+        let config = image::config(&all.collect()).expect("fits");
+        format!("{:?} {}", config.amqp, config.http)
+    };
+    let is_separate = std::fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|it| it == b"1\n");
+    let has_both = std::net::TcpListener::bind("[::1]:0").is_ok() && !is_separate;
+    let any = if has_both { "[::]" } else { "0.0.0.0" };
+    assert_eq!(with("NODENAME", "a"), format!("[{any}:5672] 0.0.0.0:15672"));
+    assert_eq!(with("NODE_PORT", "7"), format!("[{any}:7] 0.0.0.0:15672"));
+    let given = with("NODE_IP_ADDRESS", "0.0.0.0");
+    assert_eq!(given, "[0.0.0.0:5672] 0.0.0.0:15672");
+}
+
+#[test]
+fn conf_supports_references_triple_quotes_and_escaped_dots() {
+    let config = of_conf(
+        "default_user = $( cluster_name )!\ncluster_name = $(WHO)\n\
+         default_pass = '''\nit's\n#1\n''' # c\nloopback_users.a\\.b = true",
+    )
+    .expect("is valid");
+    assert_eq!(config.default_user.as_deref(), Some("ann!"));
+    assert_eq!(config.default_pass.as_deref(), Some("it's\n#1"));
+    assert_eq!(config.loopback_users, ["guest", "a.b"]);
+    let error = of_conf("a = $(b)$(b)\nb = $(a)").expect_err("is a cycle");
+    assert!(error.contains("circular"), "{error}");
+}
+
+#[test]
+fn absolute_limits_override_relative_ones_in_any_order() {
+    let config = of_conf("disk_free_limit.absolute = 7\ndisk_free_limit.relative = 2");
+    let config = config.expect("is valid");
+    assert_eq!(
+        (config.disk_free_limit, config.disk_free_relative),
+        (7, None)
+    );
+}
+
+#[test]
+fn equivalent_erlang_spellings_give_the_same_term() {
+    for (spelling, plain) in [
+        (r#"<<"pä"/utf8>>"#, "pä"),
+        (r#"<<"a" "b", 99>>"#, "abc"),
+        ("<<>>", "''"),
+        ("10% comment\n", "10"),
+        ("1_000, 16#FF", "1000, 255"),
+        (r#""\x41\101\x{41}\s\t\^a""#, "'AAA \t\x01'"),
+        ("#{a=>1, b => 2}", "[{a,1},{b,2}]"),
+    ] {
+        let parse = |text| terms::file(&format!("[{text}]."), "it").expect(text);
+        assert_eq!(parse(spelling), parse(plain));
+    }
+}

@@ -1,0 +1,194 @@
+//! The `RABBITMQ_` variables of the environment and of `rabbitmq-env.conf`.
+
+use std::path::{Path, PathBuf};
+
+use super::{Environment, Error, Setting, env_file, erlang, exists, matching, read};
+use crate::full_hostname;
+
+/// Variables, without `RABBITMQ_`, and their keys. With `_FILE` they name a file with the value.
+const KEYS: &[(&str, &str)] = &[
+    ("DEFAULT_USER", "default_user"),
+    ("DEFAULT_PASS", "default_pass"),
+    ("DEFAULT_VHOST", "default_vhost"),
+    ("NODENAME", "warren.node_name"),
+    ("DIST_PORT", "warren.cluster_addr"),
+    ("PID_FILE", "warren.pid_file"),
+    ("LOG_BASE", "log.dir"),
+    ("LOGS", "log.file"),
+    ("MOTD_FILE", "motd_file"),
+];
+
+pub(super) struct Variables {
+    /// The variables that have not been read yet, without `RABBITMQ_`.
+    unread: Environment,
+    /// All variables under their full names.
+    pub(super) all: Environment,
+}
+
+fn place(name: &str) -> String {
+    format!("environment variable RABBITMQ_{name}")
+}
+
+fn prefixed(variables: &Environment) -> impl Iterator<Item = (String, String)> {
+    let set = variables.iter().filter(|(_, value)| !value.is_empty());
+    set.filter_map(|(name, value)| Some((name.strip_prefix("RABBITMQ_")?.into(), value.clone())))
+}
+
+impl Variables {
+    pub(super) fn new(environment: &Environment) -> Self {
+        Self {
+            unread: prefixed(environment).collect(),
+            all: environment.clone(),
+        }
+    }
+
+    /// The environment overrides the file, and within the file `RABBITMQ_NAME` overrides `NAME`.
+    pub(super) fn with_file(environment: &Environment) -> Result<Self, Error> {
+        let mut variables = Self::new(environment);
+        let path = variables.path("CONF_ENV_FILE", "/etc/rabbitmq/rabbitmq-env.conf");
+        if !exists(&path) {
+            // A named file that is missing remains unread, which causes a warning.
+            return Ok(Self::new(environment));
+        }
+        let (text, file) = (read(&path)?, path.display().to_string());
+        let assigned = env_file::variables(&text, &file, environment, &full_hostname())?;
+        let short = assigned.clone().into_iter();
+        let short =
+            short.filter(|(name, value)| !name.starts_with("RABBITMQ_") && !value.is_empty());
+        for (name, value) in prefixed(&assigned).chain(short) {
+            variables.unread.entry(name).or_insert(value);
+        }
+        variables.all = assigned.into_iter().chain(variables.all).collect();
+        Ok(variables)
+    }
+
+    pub(super) fn take(&mut self, name: &str) -> Option<String> {
+        self.unread.remove(name)
+    }
+
+    pub(super) fn path(&mut self, name: &str, default: &str) -> PathBuf {
+        self.take(name).as_deref().unwrap_or(default).into()
+    }
+
+    /// The data directory, which is below both of the directories that people mount.
+    pub(super) fn data_dir(&mut self) -> PathBuf {
+        let base = self.path("MNESIA_BASE", "/var/lib/rabbitmq/mnesia");
+        self.take("MNESIA_DIR")
+            .map_or(base, PathBuf::from)
+            .join("warren")
+    }
+
+    /// The configuration files and directories. Later ones override earlier ones.
+    pub(super) fn files(&mut self, warnings: &mut Vec<String>) -> Result<Vec<PathBuf>, Error> {
+        let mut files = Vec::new();
+        for (name, default) in [
+            ("CONFIG_FILE", "/etc/rabbitmq/rabbitmq"),
+            ("CONFIG_FILES", "/etc/rabbitmq/conf.d"),
+            ("ADVANCED_CONFIG_FILE", "/etc/rabbitmq/advanced.config"),
+        ] {
+            let is_named = self.unread.contains_key(name);
+            let path = self.path(name, default);
+            let found = if name == "CONFIG_FILES" {
+                Vec::from_iter(matching(&path)?.into_iter().filter(|it| exists(it)))
+            } else {
+                let spellings = ["", "conf", "config"].map(|it| path.with_added_extension(it));
+                Vec::from_iter(spellings.into_iter().find(|it| exists(it)))
+            };
+            if name == "CONFIG_FILE" && (is_named || !found.is_empty()) {
+                // This also refuses the directory that Docker mounts in place of a missing file.
+                read(found.first().unwrap_or(&path))?;
+            } else if is_named && found.is_empty() {
+                warnings.push(format!(
+                    "{}: no file matches {}",
+                    place(name),
+                    path.display()
+                ));
+            }
+            files.extend(found);
+        }
+        Ok(files)
+    }
+
+    /// Appends the settings of the variables to the `settings` of the files.
+    pub(super) fn settings(&mut self, mut settings: Vec<Setting>) -> Result<Vec<Setting>, Error> {
+        for name in ["ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS"] {
+            let flags = self.all.get(name).map_or("", String::as_str);
+            settings.extend(erlang::flags(
+                flags,
+                &format!("environment variable {name}"),
+            )?);
+        }
+        for name in [
+            "SERVER_ERL_ARGS",
+            "SERVER_ADDITIONAL_ERL_ARGS",
+            "SERVER_START_ARGS",
+        ] {
+            settings.extend(erlang::flags(
+                &self.take(name).unwrap_or_default(),
+                &place(name),
+            )?);
+        }
+        let has_listeners = settings
+            .iter()
+            .any(|it| it.key.starts_with("listeners.tcp"));
+        let mut set =
+            |name, key, value: &str| settings.push(Setting::new(&place(name), key, value));
+        for &(name, key) in KEYS {
+            if let Some(file) = self.take(&format!("{name}_FILE")) {
+                set(name, key, read(Path::new(&file))?.trim_end_matches('\n'));
+            }
+            if let Some(value) = self.take(name) {
+                set(name, key, &value);
+            }
+        }
+        if let Some(value) = self.take("VM_MEMORY_HIGH_WATERMARK") {
+            let (key, value) = watermark(value);
+            set("VM_MEMORY_HIGH_WATERMARK", key, &value);
+        }
+        // Listeners in a file override these two variables, which then cause a warning.
+        if !has_listeners {
+            let port = self.take("NODE_PORT");
+            match (
+                self.take("NODE_IP_ADDRESS").filter(|it| it != "auto"),
+                port.as_deref(),
+            ) {
+                (Some(ip), port) => {
+                    let address = format!("{ip}:{}", port.unwrap_or("5672"));
+                    set("NODE_IP_ADDRESS", "listeners.tcp", &address);
+                }
+                (None, Some(port)) => set("NODE_PORT", "listeners.tcp", port),
+                (None, None) => {}
+            }
+        }
+        Ok(settings)
+    }
+
+    /// Returns a warning for each unread variable, or an error if ignoring one is unsafe.
+    pub(super) fn unused(self) -> Result<Vec<String>, Error> {
+        let warnings = self.unread.keys().map(|name| {
+            let refused = |cause| Err(Error::malformed(&place(name), cause));
+            let hint = match name.as_str() {
+                _ if name.contains("SSL_") && name.ends_with("FILE") => {
+                    return refused("TLS is set up by ssl_options in rabbitmq.conf");
+                }
+                "QUORUM_DIR" => return refused("all data is stored below RABBITMQ_MNESIA_BASE"),
+                "CONF_ENV_FILE" => ": the file does not exist",
+                "LOAD_DEFINITIONS" => ": the key load_definitions loads a file",
+                "NODE_IP_ADDRESS" | "NODE_PORT" => ": listeners.tcp overrides it",
+                _ => ", unless a file refers to it",
+            };
+            Ok(format!("{} is ignored{hint}", place(name)))
+        });
+        warnings.collect()
+    }
+}
+
+/// The image of RabbitMQ 3.8 accepts `0.4`, `40%` or a size.
+fn watermark(value: String) -> (&'static str, String) {
+    const RELATIVE: &str = "vm_memory_high_watermark.relative";
+    match value.strip_suffix('%').map(str::parse::<f64>) {
+        Some(Ok(percent)) => (RELATIVE, (percent / 100.0).to_string()),
+        _ if value.contains('.') => (RELATIVE, value),
+        _ => ("vm_memory_high_watermark.absolute", value),
+    }
+}

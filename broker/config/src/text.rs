@@ -1,0 +1,35 @@
+//! Text files as editors save them.
+
+/// UTF-8 or UTF-16 with a byte order mark, else UTF-8, else Latin-1; each line ends with `\n`.
+pub fn decode(bytes: &[u8]) -> String {
+    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+        String::from_utf16_lossy(&units)
+    };
+    let text = match bytes {
+        [0xFF, 0xFE, rest @ ..] => wide(rest, u16::from_le_bytes),
+        [0xFE, 0xFF, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xEF, 0xBB, 0xBF, rest @ ..] | rest => match std::str::from_utf8(rest) {
+            Ok(text) => text.to_owned(),
+            Err(_) => rest.iter().copied().map(char::from).collect(),
+        },
+    };
+    text.replace("\r\n", "\n").replace('\r', "\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_ways_to_save_a_line_read_alike() {
+        let saved: [&[u8]; 5] = [
+            b"\xC3\xA9\n",
+            b"\xEF\xBB\xBF\xC3\xA9\r\n",
+            b"\xE9\r",
+            b"\xFF\xFE\xE9\0\n\0",
+            b"\xFE\xFF\0\xE9\0\n",
+        ];
+        assert_eq!(saved.map(decode), ["\u{e9}\n"; 5]);
+    }
+}

@@ -1,0 +1,317 @@
+//! Values as people write them: sizes with units, addresses, lists.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
+use warren_broker_core::definitions::{HashingAlgorithm, QueueKind};
+
+/// How log lines look.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
+pub enum LogFormat {
+    #[default]
+    Text,
+    Json,
+}
+
+/// `vm_memory_high_watermark`: above it publishers wait.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum MemoryLimit {
+    /// A share of the smaller of the machine's memory and the control group's limit.
+    Relative(f64),
+    /// Bytes.
+    Absolute(u64),
+}
+
+/// A minute of every day, in UTC.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TimeOfDay {
+    /// Since midnight.
+    pub minutes: u32,
+}
+
+/// `HH:MM`, or `off`.
+pub(super) fn time_of_day(value: &toml::Value) -> Result<Option<TimeOfDay>, String> {
+    let text = text(value)?;
+    if text == "off" {
+        return Ok(None);
+    }
+    let wrong = || format!("'{text}' is neither HH:MM nor 'off'");
+    let (hours, minutes) = text.split_once(':').ok_or_else(wrong)?;
+    let number = |digits: &str, limit: u32| {
+        let two = digits.len() == 2 && digits.bytes().all(|byte| byte.is_ascii_digit());
+        let number = digits.parse::<u32>().ok();
+        let number = number.filter(|number| two && *number < limit);
+        number.ok_or_else(wrong)
+    };
+    let minutes = number(hours, 24)? * 60 + number(minutes, 60)?;
+    Ok(Some(TimeOfDay { minutes }))
+}
+
+/// A whole number within `low..=high`, also when written as text.
+pub(super) fn integer(value: &toml::Value, low: u64, high: u64) -> Result<u64, String> {
+    let number = match value {
+        toml::Value::Integer(number) => {
+            u64::try_from(*number).map_err(|_| format!("{number} is negative"))?
+        }
+        toml::Value::String(text) => text
+            .trim()
+            .parse()
+            .map_err(|_| format!("'{text}' is not a whole number"))?,
+        other => return Err(format!("{other} is not a whole number")),
+    };
+    if (low..=high).contains(&number) {
+        Ok(number)
+    } else {
+        Err(format!("{number} is not between {low} and {high}"))
+    }
+}
+
+/// A number from 0 to `high`.
+pub(super) fn fraction(value: &toml::Value, high: f64) -> Result<f64, String> {
+    let number = match value {
+        toml::Value::Float(number) => *number,
+        toml::Value::Integer(number) => *number as f64,
+        toml::Value::String(text) => text
+            .trim()
+            .parse()
+            .map_err(|_| format!("'{text}' is not a number"))?,
+        other => return Err(format!("{other} is not a number")),
+    };
+    if (0.0..=high).contains(&number) {
+        Ok(number)
+    } else {
+        Err(format!("{number} is not between 0 and {high}"))
+    }
+}
+
+/// Bytes: a number, or text with a unit as RabbitMQ takes them since 3.13: `k`, `M`, `G` mean
+/// powers of ten, as `kB`, `MB`, `GB` do; `Ki`, `KiB` and so on mean powers of two.
+pub(super) fn size(value: &toml::Value) -> Result<u64, String> {
+    let toml::Value::String(text) = value else {
+        return integer(value, 0, u64::MAX);
+    };
+    let trimmed = text.trim();
+    let digits = trimmed
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(trimmed.len());
+    let unit: u64 = match trimmed[digits..].trim().to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "k" | "kb" => 1_000,
+        "m" | "mb" => 1_000_000,
+        "g" | "gb" => 1_000_000_000,
+        "t" | "tb" => 1_000_000_000_000,
+        "p" | "pb" => 1_000_000_000_000_000,
+        "ki" | "kib" => 1 << 10,
+        "mi" | "mib" => 1 << 20,
+        "gi" | "gib" => 1 << 30,
+        "ti" | "tib" => 1 << 40,
+        "pi" | "pib" => 1 << 50,
+        fraction if fraction.starts_with(['.', ',']) => {
+            return Err(format!("'{text}' is no whole number: take a smaller unit"));
+        }
+        other => {
+            return Err(format!(
+                "'{other}' is not a unit (try kB, MB, GB, KiB, MiB, GiB)"
+            ));
+        }
+    };
+    let number: u64 = trimmed[..digits]
+        .parse()
+        .map_err(|_| format!("'{text}' is not a size"))?;
+    number
+        .checked_mul(unit)
+        .ok_or_else(|| format!("'{text}' is too large"))
+}
+
+pub(super) fn text(value: &toml::Value) -> Result<String, String> {
+    match value {
+        toml::Value::String(text) => Ok(text.clone()),
+        // It may be a password.
+        other => {
+            let found = other.type_str();
+            Err(format!(
+                "text belongs here, not {found}: put it into quotes"
+            ))
+        }
+    }
+}
+
+/// What the node logs: a level, by RabbitMQ's name for it or ours, or filter directives. A single
+/// word that is no level would pass for a directive that silences all else, errors too.
+pub fn log_level(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    if text.contains(['=', ',', '[', ':']) {
+        let parsed = EnvFilter::try_new(text);
+        return match parsed {
+            Ok(_) => Ok(with_current_targets(text)),
+            Err(error) => Err(format!("'{text}': {error}")),
+        };
+    }
+    let lower = text.to_ascii_lowercase();
+    let level = match lower.as_str() {
+        "notice" | "warning" => "warn",
+        "critical" | "alert" | "emergency" => "error",
+        "none" => "off",
+        other => other,
+    };
+    if level.is_empty() || level.parse::<LevelFilter>().is_err() {
+        return Err(format!(
+            "'{text}' is no level (error, warn, info, debug, trace or none)"
+        ));
+    }
+    Ok(level.to_owned())
+}
+
+/// Translates the log targets of 0.2.0, in which all modules were in the crate `warren`.
+fn with_current_targets(filter: &str) -> String {
+    let translate = |directive: &str| {
+        let Some(path) = directive.trim_start().strip_prefix("warren::") else {
+            return directive.to_owned();
+        };
+        match path.split([':', '=', '[']).next() {
+            Some("node" | "start") => directive.to_owned(),
+            Some("admin" | "config" | "http" | "net") => format!("warren_{path}"),
+            Some("prometheus") => format!("warren_http::{path}"),
+            _ => format!("warren_runtime::{path}"),
+        }
+    };
+    Vec::from_iter(filter.split(',').map(translate)).join(",")
+}
+
+/// Text that people and files are named by.
+pub(super) fn name(value: &toml::Value) -> Result<String, String> {
+    let text = text(value)?;
+    if text.trim().is_empty() {
+        return Err("a name has at least one character: leave the key out for the default".into());
+    }
+    Ok(text)
+}
+
+pub(super) fn boolean(value: &toml::Value) -> Result<bool, String> {
+    match value {
+        toml::Value::Boolean(flag) => Ok(*flag),
+        toml::Value::String(text) if text == "true" => Ok(true),
+        toml::Value::String(text) if text == "false" => Ok(false),
+        other => Err(format!("{other} is neither true nor false")),
+    }
+}
+
+/// How new passwords are hashed, by the name that definitions files have for it.
+pub(super) fn hashing(value: &toml::Value) -> Result<HashingAlgorithm, String> {
+    let text = text(value)?;
+    let algorithm = HashingAlgorithm::from_name(text.trim());
+    // It is there for old files alone.
+    let algorithm = algorithm.filter(|algorithm| *algorithm != HashingAlgorithm::Md5);
+    algorithm.ok_or_else(|| format!("'{text}' is no way to hash new passwords"))
+}
+
+pub(super) fn queue_kind(value: &toml::Value) -> Result<QueueKind, String> {
+    let all = [
+        ("classic", QueueKind::Classic),
+        ("quorum", QueueKind::Quorum),
+        ("rabbit_classic_queue", QueueKind::Classic),
+        ("rabbit_quorum_queue", QueueKind::Quorum),
+    ];
+    one_of(value, &all)
+}
+
+/// The choice with this name.
+pub(super) fn one_of<T: Copy>(value: &toml::Value, all: &[(&str, T)]) -> Result<T, String> {
+    let text = text(value)?;
+    let found = all
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
+    found.map(|(_, it)| *it).ok_or_else(|| {
+        let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
+        format!("'{text}' is none of {}", names.join(", "))
+    })
+}
+
+/// The values of `key.1`, `key.2` and so on by their numbers, behind those with names.
+fn numbered(table: &toml::Table) -> impl Iterator<Item = &toml::Value> {
+    let mut entries: Vec<_> = table.iter().collect();
+    entries.sort_by_key(|(name, _)| name.parse::<u64>().ok());
+    entries.into_iter().map(|(_, value)| value)
+}
+
+/// Addresses by any names, or `none`.
+pub(super) fn listeners(value: &toml::Value, ip: IpAddr) -> Result<Vec<SocketAddr>, String> {
+    match value {
+        toml::Value::Table(all) => numbered(all)
+            .map(|it| address(it, (ip, 0).into()))
+            .collect(),
+        toml::Value::String(text) if text == "none" => Ok(Vec::new()),
+        one => Ok(vec![address(one, (ip, 0).into())?]),
+    }
+}
+
+/// A list of IP addresses and CIDR networks.
+pub(super) fn networks(value: &toml::Value) -> Result<Vec<ipnet::IpNet>, String> {
+    let network = |text: &String| {
+        let parsed = text
+            .parse::<IpAddr>()
+            .map(Into::into)
+            .or_else(|_| text.parse());
+        parsed.map_err(|_| format!("'{text}' is not an IP address or a network such as 10.0.0.0/8"))
+    };
+    list(value)?.iter().map(network).collect()
+}
+
+/// A list of texts, numbered keys, or one text with commas.
+pub(super) fn list(value: &toml::Value) -> Result<Vec<String>, String> {
+    match value {
+        toml::Value::Array(items) => items.iter().map(text).collect(),
+        toml::Value::Table(items) => numbered(items).map(text).collect(),
+        toml::Value::String(all) => Ok(all
+            .split(',')
+            .map(|item| item.trim().to_owned())
+            .filter(|item| !item.is_empty())
+            .collect()),
+        other => Err(format!("{other} is not a list")),
+    }
+}
+
+/// A path with a slash ahead and none behind, or nothing.
+pub(super) fn path_prefix(value: &toml::Value) -> Result<String, String> {
+    let text = text(value)?;
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/-._~".contains(it);
+    match text.trim_matches('/') {
+        "" => Ok(String::new()),
+        path if path.chars().all(is_plain) => Ok(format!("/{path}")),
+        _ => Err(format!("'{text}' has more than letters, digits and /-._~")),
+    }
+}
+
+/// A port alone (bound to `host` of the default) or IP:PORT.
+pub(super) fn address(value: &toml::Value, default: SocketAddr) -> Result<SocketAddr, String> {
+    if let toml::Value::String(text) = value
+        && let Some((ip, port)) = text.trim().rsplit_once(':')
+    {
+        let ip = if ip == "localhost" { "127.0.0.1" } else { ip };
+        // RabbitMQ has no brackets around addresses of IPv6.
+        let parsed = format!("{ip}:{port}")
+            .parse()
+            .or_else(|_| format!("[{ip}]:{port}").parse());
+        return parsed.map_err(|_| format!("'{text}' is not IP:PORT"));
+    }
+    let port = integer(value, 0, u64::from(u16::MAX))?;
+    Ok(SocketAddr::new(default.ip(), port as u16))
+}
+
+pub(super) fn path(value: &toml::Value) -> Result<Option<PathBuf>, String> {
+    text(value).map(|it| Some(it.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_filters_of_released_versions_select_the_same_modules() {
+        let filter = log_level("warn,warren::http=debug,warren::tls::files=off,warren::node=info");
+        let expected = "warn,warren_http=debug,warren_runtime::tls::files=off,warren::node=info";
+        assert_eq!(filter.as_deref(), Ok(expected));
+    }
+}

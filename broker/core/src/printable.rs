@@ -1,0 +1,34 @@
+//! Escapes characters that a terminal would interpret, in text that clients have chosen.
+
+/// Whether a terminal would obey the character: controls, and those that turn text around.
+pub fn is_obeyed(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Text with escapes in place of what a terminal would obey.
+pub fn printable(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        match is_obeyed(c) {
+            true => shown.extend(c.escape_default()),
+            false => shown.push(c),
+        }
+    }
+    shown
+}
+
+/// The same for JSON, in whose strings only the controls below a space are escaped already.
+pub fn printable_json(json: String) -> String {
+    let is_left = |c: char| c > ' ' && is_obeyed(c);
+    if !json.contains(is_left) {
+        return json;
+    }
+    let mut shown = String::with_capacity(json.len());
+    for c in json.chars() {
+        match is_left(c) {
+            true => shown.push_str(&format!("\\u{:04x}", u32::from(c))),
+            false => shown.push(c),
+        }
+    }
+    shown
+}

@@ -1,0 +1,39 @@
+//! Requests in the audit log: their handlers work in the caller's name.
+
+use axum::http::{Method, StatusCode};
+
+use super::answer::Answer;
+use super::call::Call;
+use warren_runtime::audit::{self, Audit, Via, Who};
+
+/// The record of a request whose caller has logged in; a login that fails has its own.
+pub(super) fn begin<'a>(log: &'a Audit, call: &Call, path: &str) -> Option<audit::Call<'a>> {
+    let identity = call.caller.identity.as_ref()?;
+    let who = Who::caller(Via::Http, identity, call.caller.address);
+    let method = &call.route.method;
+    let path = match call.segment("password") {
+        Some(_) => call.route.path,
+        None => path,
+    };
+    let only_reads = method == Method::GET;
+    Some(audit::Call::new(
+        log,
+        who,
+        Some(method.as_str()),
+        path,
+        only_reads,
+    ))
+}
+
+/// The reason is the status alone: an error's text may quote the request's body.
+pub(super) fn end(record: audit::Call<'_>, answer: &Answer) {
+    let status = match answer {
+        Ok(response) => response.status(),
+        Err(error) => error.status(),
+    };
+    match status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => record.denied(status),
+        _ if status.as_u16() >= 400 => record.failed(status),
+        _ => record.succeeded(),
+    }
+}

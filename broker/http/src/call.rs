@@ -1,0 +1,242 @@
+//! What a handler is given: who calls, and the request's path, query and body.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::http::{HeaderMap, Method};
+use warren_broker_core::auth::identity::{Identity, Right};
+use warren_broker_core::definitions::Pattern;
+use warren_broker_core::definitions::limits::TEXT_BYTES_MAX;
+use warren_broker_core::interchange::NAME_BYTES_MAX;
+use warren_broker_core::operations::{Actor, Answer, Operation, Refusal};
+use warren_broker_core::topology::{Topology, User, Vhost};
+use warren_cluster_core::rows::Transaction;
+
+use super::body::Received;
+use super::error::Error;
+use super::fields::Fields;
+use super::route::{Route, parameter};
+use warren_runtime::background::yield_point;
+use warren_runtime::broker::Broker;
+
+/// What paths call the exchange without a name.
+const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
+/// The time in which a caller's regular expression must have matched all names.
+const FILTER_TIME_MAX: Duration = Duration::from_secs(2);
+const NAMES_PER_TIME_CHECK: usize = 16;
+
+/// Who calls.
+#[derive(Clone, Debug)]
+pub(super) struct Caller {
+    /// `None` where the route asks for no credentials.
+    pub(super) identity: Option<Identity>,
+    pub(super) address: SocketAddr,
+}
+
+/// A request that the guard has let in, with its whole body.
+pub(crate) struct Call {
+    pub(super) broker: Arc<Broker>,
+    pub(super) caller: Caller,
+    pub(super) route: &'static Route,
+    /// Of the path, decoded.
+    pub(super) segments: Vec<Vec<u8>>,
+    pub(super) query: Vec<(String, String)>,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Received,
+}
+
+impl Caller {
+    pub(super) fn anonymous(address: SocketAddr) -> Self {
+        Self {
+            identity: None,
+            address,
+        }
+    }
+
+    /// The user's name; empty without a login, which no user's is.
+    pub(super) fn name(&self) -> &str {
+        let user = self.identity.as_ref().and_then(Identity::user);
+        user.map_or("", |name| name)
+    }
+
+    pub(super) fn may(&self, right: Right) -> bool {
+        self.identity.as_ref().is_some_and(|it| it.may(right))
+    }
+
+    /// Whether it may know what there is in the vhost.
+    pub(super) fn may_see(&self, topology: &Topology, vhost: &str) -> bool {
+        let identity = self.identity.as_ref();
+        identity.is_some_and(|it| it.may_see(topology, vhost))
+    }
+}
+
+/// For logs, and for those who are told who is at work.
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "user '{}' from {}", self.name(), self.address)
+    }
+}
+
+impl Call {
+    /// The segment of the path that the route calls `{name}`, if it has one.
+    pub(super) fn segment(&self, name: &str) -> Option<&[u8]> {
+        let mut segments = self.route.path.split('/').zip(&self.segments);
+        let found = segments.find(|(segment, _)| parameter(segment) == Some(name));
+        found.map(|(_, given)| given.as_slice())
+    }
+
+    /// A segment that may hold any bytes, as the names of queues do.
+    pub(super) fn bytes(&self, name: &str) -> &[u8] {
+        self.segment(name).unwrap_or_default()
+    }
+
+    /// A segment that is text, as the names of users and vhosts are.
+    pub(super) fn text(&self, name: &str) -> Result<&str, Error> {
+        let text = str::from_utf8(self.bytes(name));
+        text.map_err(|_| Error::bad_request(format!("the {name} in the path is not UTF-8")))
+    }
+
+    /// A segment that names an exchange.
+    pub(super) fn exchange_name(&self, name: &str) -> &[u8] {
+        match self.bytes(name) {
+            DEFAULT_EXCHANGE => b"",
+            name => name,
+        }
+    }
+
+    /// The path's `{vhost}`, or 404 in the words that RabbitMQ has for the method.
+    pub(super) fn vhost(&self) -> Result<Arc<Vhost>, Error> {
+        let vhost = self.broker.topology().vhost(self.text("vhost")?).cloned();
+        vhost.ok_or_else(|| match self.route.method {
+            Method::PUT | Method::POST => Error::missing("vhost_not_found"),
+            _ => Error::not_found(),
+        })
+    }
+
+    /// The path's `{user}`, or 404.
+    pub(super) fn user(&self) -> Result<Arc<User>, Error> {
+        let user = self.broker.topology().user(self.text("user")?).cloned();
+        user.ok_or_else(Error::not_found)
+    }
+
+    /// The newest topology, to be kept for as long as the answer needs it.
+    pub(super) fn topology(&self) -> Arc<Topology> {
+        Arc::clone(&self.broker.topology())
+    }
+
+    /// The vhosts that a list is of: the path's `{vhost}`, else all that the caller may see.
+    pub(super) fn vhosts(&self) -> Result<Vec<Arc<Vhost>>, Error> {
+        if self.segment("vhost").is_some() {
+            return Ok(vec![self.vhost()?]);
+        }
+        let topology = self.broker.topology();
+        let is_seen = |vhost: &&Arc<Vhost>| self.caller.may_see(&topology, vhost.name());
+        Ok(topology.vhosts().filter(is_seen).cloned().collect())
+    }
+
+    /// An option of the query.
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
+        let found = self.query.iter().find(|(key, _)| key == name);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    /// Whether an option of the query is `true`; anything else is taken for `false`.
+    pub(super) fn flag(&self, name: &str) -> bool {
+        self.option(name) == Some("true")
+    }
+
+    /// The body as a JSON object.
+    pub(super) async fn fields(&self) -> Result<Fields, Error> {
+        Fields::parse(self.body.bytes.clone()).await
+    }
+
+    /// Carries an operation out in the path's `{vhost}`, with the caller's permissions.
+    pub(super) async fn run(&self, operation: Operation) -> Result<Answer, Error> {
+        let actor = Actor {
+            user: Some(self.caller.name().into()),
+            vhost: Arc::clone(self.vhost()?.name()),
+            session: None,
+        };
+        self.changed(self.broker.run(operation, actor).await?)
+    }
+
+    /// Commits what `plan` makes of the topology.
+    pub(super) async fn change(
+        &self,
+        plan: impl Fn(&Topology) -> Result<Transaction, Refusal> + Send + Sync,
+    ) -> Result<(), Error> {
+        self.changed(self.broker.change(plan).await)
+    }
+
+    /// [`Self::change`] for a plan that compiles regular expressions.
+    pub(super) async fn change_patterns(
+        &self,
+        plan: impl Fn(&Topology) -> Result<Transaction, Refusal> + Send + Sync,
+    ) -> Result<(), Error> {
+        self.changed(self.broker.change_patterns(plan).await)
+    }
+
+    /// Deletes until `left` finds nothing that is left to delete, however long that takes.
+    pub(super) async fn delete(
+        &self,
+        left: impl Fn(&Topology) -> Vec<Transaction> + Send + Sync,
+    ) -> Result<(), Error> {
+        self.changed(self.broker.delete(left).await)
+    }
+
+    fn changed<T>(&self, outcome: Result<T, impl Into<Error>>) -> Result<T, Error> {
+        outcome.inspect(|_| self.log()).map_err(Into::into)
+    }
+
+    fn log(&self) {
+        let path = self.segments.join(&b'/');
+        let (method, path) = (&self.route.method, String::from_utf8_lossy(&path));
+        tracing::info!(%method, ?path, who = %self.caller, "changed over HTTP");
+    }
+}
+
+/// A name or key, if AMQP can carry it.
+pub(super) fn short(what: &str, name: &[u8]) -> Result<Vec<u8>, Error> {
+    check_length(what, name).map(|()| name.to_vec())
+}
+
+/// Keeps the rows whose names match a caller's regular expression, which is prefixed with `flags`.
+/// `what` names the expression in errors. This can take seconds, so it belongs in the background.
+pub(super) fn retain_matching<R>(
+    what: &str,
+    (flags, expression): (&str, &str),
+    rows: &mut Vec<R>,
+    name: impl Fn(&R) -> &[u8],
+) -> Result<(), Error> {
+    if expression.len() > TEXT_BYTES_MAX {
+        return Err(Error::bad_request(format!(
+            "{what}: the regular expression is longer than {TEXT_BYTES_MAX} bytes"
+        )));
+    }
+    let refuse = |cause: &dyn fmt::Display| Error::bad_request(format!("{what}: {cause}"));
+    let pattern = Pattern::new(&format!("{flags}{expression}"));
+    pattern.check_limits().map_err(|error| refuse(&error))?;
+    let (began, mut seen, mut is_late) = (Instant::now(), 0, false);
+    rows.retain(|row| {
+        yield_point();
+        seen += 1;
+        is_late |= seen % NAMES_PER_TIME_CHECK == 0 && began.elapsed() > FILTER_TIME_MAX;
+        !is_late && pattern.matches(name(row))
+    });
+    match is_late {
+        true => Err(refuse(&"the expression takes too long")),
+        false => Ok(()),
+    }
+}
+
+fn check_length(what: &str, name: &[u8]) -> Result<(), Error> {
+    if name.len() > NAME_BYTES_MAX {
+        let bytes = name.len();
+        return Err(Error::bad_request(format!(
+            "{what} should be less than {NAME_BYTES_MAX} bytes, actually was {bytes}"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,69 @@
+//! Requests from pages of other sites: those of `management.cors.allow_origins` may read answers,
+//! and no other may change anything with the credentials that a browser remembers.
+
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+
+use super::error::Error;
+use warren_config::Config;
+
+/// The request's `Origin`, if the configuration allows it by name or by `*`.
+fn allowed<'a>(config: &Config, request: &'a HeaderMap) -> Option<&'a HeaderValue> {
+    let origin = request.get(header::ORIGIN)?;
+    let mut origins = config.cors.origins.iter();
+    origins
+        .any(|it| it == "*" || origin == it)
+        .then_some(origin)
+}
+
+/// Whether the configuration has the request's `Origin` by its name.
+fn is_named(config: &Config, request: &HeaderMap) -> bool {
+    let origin = request.get(header::ORIGIN);
+    origin.is_some_and(|origin| config.cors.origins.iter().any(|it| origin == it))
+}
+
+/// Whether a page of another site has made the request. Browsers say so over HTTPS alone; over
+/// plain HTTP there is only the `Origin`.
+fn is_foreign(request: &HeaderMap) -> bool {
+    if let Some(site) = request.get("sec-fetch-site") {
+        return site != "same-origin" && site != "none";
+    }
+    request.get(header::ORIGIN).is_some_and(|origin| {
+        let from = origin.to_str().ok().and_then(|it| it.split_once("://"));
+        let host = request.get(header::HOST).and_then(|it| it.to_str().ok());
+        from.is_none_or(|(_, from)| Some(from) != host)
+    })
+}
+
+/// Refuses a POST that a browser sends for another site. It asks ahead for other methods, and for
+/// requests with credentials that the page has put in itself, which are never forms.
+pub(super) fn check(config: &Config, method: &Method, request: &HeaderMap) -> Result<(), Error> {
+    let kind = request.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let was_asked = kind.is_some_and(|kind| kind.starts_with(b"application/json"));
+    let may = is_named(config, request) || (was_asked && allowed(config, request).is_some());
+    if method != Method::POST || !is_foreign(request) || may {
+        return Ok(());
+    }
+    let reason = "the request comes from a site that is not in management.cors.allow_origins";
+    Err(Error::new(StatusCode::FORBIDDEN, "forbidden", reason))
+}
+
+/// What the answer to a request tells a browser. `*` does not let pages use remembered credentials.
+pub(super) fn headers(config: &Config, method: &Method, request: &HeaderMap) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    let Some(origin) = allowed(config, request) else {
+        return headers;
+    };
+    headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+    if is_named(config, request) {
+        let yes = HeaderValue::from_static("true");
+        headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, yes);
+    }
+    if method == Method::OPTIONS {
+        let methods = HeaderValue::from_static("HEAD, GET, PUT, POST, DELETE, OPTIONS");
+        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
+        headers.insert(header::ACCESS_CONTROL_MAX_AGE, config.cors.max_age.into());
+        let asked = request.get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
+        headers.extend(asked.map(|it| (header::ACCESS_CONTROL_ALLOW_HEADERS, it)));
+    }
+    headers
+}

@@ -1,0 +1,142 @@
+//! Errors in RabbitMQ's form, `{"error": .., "reason": ..}`, and what becomes one.
+
+use std::borrow::Cow;
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+use tokio::task::JoinError;
+use warren_broker_core::exception::Exception;
+use warren_broker_core::operations::Refusal;
+use warren_protocol::ReplyCode;
+
+use warren_runtime::broker::operations::{ChangeError, Undecided};
+
+type Reason = Cow<'static, str>;
+
+/// The `error` of a 401 that asks for credentials. RabbitMQ sends either a body or the challenge;
+/// the released version sent both, and its callers may read either.
+pub(super) const NO_LOGIN: &str = "not_authorized";
+
+/// Why a request is not done.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Error {
+    status: StatusCode,
+    /// `error` and `reason`.
+    body: Option<(&'static str, Value)>,
+}
+
+impl Error {
+    pub(super) fn new(status: StatusCode, error: &'static str, reason: impl Into<Reason>) -> Self {
+        let body = Some((error, reason.into().into()));
+        Self { status, body }
+    }
+
+    /// One without a body.
+    pub(super) fn bare(status: StatusCode) -> Self {
+        Self { status, body: None }
+    }
+
+    pub(super) fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    pub(super) fn bad_request(reason: impl Into<Reason>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "bad_request", reason)
+    }
+
+    /// A 400 whose reason is no string, as RabbitMQ gives it for some values.
+    pub(super) fn bad_value(reason: Value) -> Self {
+        let (status, body) = (StatusCode::BAD_REQUEST, Some(("bad_request", reason)));
+        Self { status, body }
+    }
+
+    /// What the path names is not there.
+    pub(super) fn not_found() -> Self {
+        Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")
+    }
+
+    /// Something that a change needs is not there.
+    pub(super) fn missing(reason: impl Into<Reason>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, "not_found", reason)
+    }
+
+    /// The caller is known, and lacks a right.
+    pub(super) fn not_authorised(reason: &'static str) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
+    }
+
+    /// It may work later, or at another node.
+    pub(super) fn unavailable(reason: impl Into<Reason>) -> Self {
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        Self::new(status, "Service Unavailable", reason)
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        match self.body {
+            Some((error, reason)) => {
+                let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
+                let asks = (error == NO_LOGIN).then_some([(header::WWW_AUTHENTICATE, challenge)]);
+                let body = json!({ "error": error, "reason": reason });
+                (self.status, asks, Json(body)).into_response()
+            }
+            None => self.status.into_response(),
+        }
+    }
+}
+
+impl From<Exception> for Error {
+    fn from(exception: Exception) -> Self {
+        match exception.code {
+            ReplyCode::NotFound => Self::missing(exception.text),
+            ReplyCode::AccessRefused | ReplyCode::NotAllowed => {
+                Self::not_authorised("Access refused.")
+            }
+            ReplyCode::InternalError => Self::unavailable(exception.text),
+            _ => Self::bad_request(exception.text),
+        }
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::NotFound(_) => Self::not_found(),
+            Refusal::Invalid(_) | Refusal::Exists(_) => Self::bad_request(refusal.to_string()),
+        }
+    }
+}
+
+impl From<ChangeError> for Error {
+    fn from(error: ChangeError) -> Self {
+        match error {
+            ChangeError::Refused(refusal) => refusal.into(),
+            ChangeError::Unavailable | ChangeError::Contended | ChangeError::Undecided(_) => {
+                Self::unavailable(error.to_string())
+            }
+        }
+    }
+}
+
+impl From<Undecided> for Error {
+    fn from(error: Undecided) -> Self {
+        Self::unavailable(error.to_string())
+    }
+}
+
+impl From<JoinError> for Error {
+    fn from(error: JoinError) -> Self {
+        tracing::error!(%error, "HTTP: a request was cut short");
+        Self::unavailable("the request was cut short: the node is stopping, or see its log")
+    }
+}
+
+impl From<serde_json::Error> for Error {
+    fn from(error: serde_json::Error) -> Self {
+        tracing::error!(%error, "HTTP: an answer cannot be written");
+        Self::bare(StatusCode::INTERNAL_SERVER_ERROR)
+    }
+}

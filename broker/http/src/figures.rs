@@ -1,0 +1,375 @@
+//! Figures as RabbitMQ's API shows them: `publish` with `publish_details`, which has the rate, and
+//! samples where the query asks for them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use serde::ser::SerializeMap;
+use serde::{Serialize, Serializer};
+use time::OffsetDateTime;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+use warren_broker_core::session::tally::{Count, Traffic};
+
+use super::call::Call;
+use super::error::Error;
+use super::route::Schema::{self, Boolean, Integer};
+use warren_runtime::broker::events;
+use warren_runtime::broker::statistics::history::{
+    Figure, Key, PERIOD_MILLIS, Past, Range, SAMPLES_MAX,
+};
+use warren_runtime::broker::statistics::{Parts, Subject, View};
+
+/// The options of a query that [`Figures::of`] reads.
+pub(super) const OPTIONS: [(&str, Schema); 10] = [
+    ("disable_stats", Boolean),
+    ("enable_queue_totals", Boolean),
+    ("lengths_age", Integer),
+    ("lengths_incr", Integer),
+    ("msg_rates_age", Integer),
+    ("msg_rates_incr", Integer),
+    ("data_rates_age", Integer),
+    ("data_rates_incr", Integer),
+    ("node_stats_age", Integer),
+    ("node_stats_incr", Integer),
+];
+
+/// Figures whose samples are asked for together.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Family {
+    Lengths,
+    Messages,
+    Data,
+    Node,
+}
+
+const FAMILIES: [&str; 4] = ["lengths", "msg_rates", "data_rates", "node_stats"];
+
+/// A figure's name, and that of its details.
+pub(super) type Names = (&'static str, &'static str);
+
+macro_rules! names {
+    ($name:literal) => {
+        ($name, concat!($name, "_details"))
+    };
+}
+pub(super) use names;
+
+/// A field of `message_stats`, which is the sum of these counts.
+type Field = (Names, &'static [Count]);
+/// Fields that are there together, once one of them is not 0.
+pub(super) type Group = &'static [Field];
+
+pub(super) const PUBLISHES: Group = &[
+    (names!("publish"), &[Count::Publish]),
+    (names!("confirm"), &[Count::Confirm]),
+    (names!("return_unroutable"), &[Count::ReturnUnroutable]),
+    (names!("drop_unroutable"), &[Count::DropUnroutable]),
+];
+pub(super) const ENQUEUES: Group = &[(names!("publish"), &[Count::Publish])];
+pub(super) const ROUTING: Group = &[
+    (names!("publish_in"), &[Count::Publish]),
+    (names!("publish_out"), &[Count::Routed]),
+];
+pub(super) const DELIVERIES: Group = &[
+    (names!("ack"), &[Count::Ack]),
+    (names!("deliver"), &[Count::Deliver]),
+    (names!("deliver_no_ack"), &[Count::DeliverNoAck]),
+    (names!("get"), &[Count::Get]),
+    (names!("get_no_ack"), &[Count::GetNoAck]),
+    (names!("get_empty"), &[Count::GetEmpty]),
+    (names!("redeliver"), &[Count::Redeliver]),
+    (
+        names!("deliver_get"),
+        &[
+            Count::Deliver,
+            Count::DeliverNoAck,
+            Count::Get,
+            Count::GetNoAck,
+        ],
+    ),
+];
+
+/// The lengths of queues, and what each is the sum of.
+pub(super) const LENGTHS: [(Names, &[Figure]); 3] = [
+    (names!("messages"), &[Figure::READY, Figure::UNACKED]),
+    (names!("messages_ready"), &[Figure::READY]),
+    (names!("messages_unacknowledged"), &[Figure::UNACKED]),
+];
+
+/// Requests that hold the samples of all objects at once, and how long another one waits.
+static PASTS: Semaphore = Semaphore::const_new(8);
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The cluster's statistics, and which of them a request wants.
+pub(super) struct Figures {
+    pub(super) view: Arc<View>,
+    /// False with `disable_stats`.
+    pub(super) are_wanted: bool,
+    /// `enable_queue_totals`.
+    pub(super) has_totals: bool,
+    subject: Subject,
+    ranges: [Option<Range>; FAMILIES.len()],
+    past: Past,
+    _turn: Option<SemaphorePermit<'static>>,
+    now: u64,
+}
+
+impl Figures {
+    /// `key`: the one series that is shown, if there is but one.
+    pub(super) async fn of(
+        call: &Call,
+        parts: Parts,
+        subject: Subject,
+        key: Option<Key>,
+    ) -> Result<Arc<Self>, Error> {
+        let mut ranges = [None; FAMILIES.len()];
+        for (found, family) in ranges.iter_mut().zip(FAMILIES) {
+            *found = range(call, family)?;
+        }
+        let has_all_pasts = key.is_none() && ranges.iter().any(Option::is_some);
+        let turn = timeout(TURN_TIMEOUT, PASTS.acquire_many(u32::from(has_all_pasts))).await;
+        let turn = turn.map_err(|_| Error::unavailable("too many lists with samples"))?;
+        let view = call.broker.view(parts).await;
+        let ages = ranges.iter().flatten();
+        let past = match ages.map(|it| it.age_millis + it.step_millis).max() {
+            Some(age) => call.broker.past(subject, age, key).await,
+            None => Past::default(),
+        };
+        Ok(Arc::new(Self {
+            view,
+            are_wanted: !call.flag("disable_stats"),
+            has_totals: call.flag("enable_queue_totals"),
+            subject,
+            ranges,
+            past,
+            _turn: turn.ok(),
+            now: events::now_millis(),
+        }))
+    }
+
+    /// How fast the sum of `figures` over `keys` changes, a second.
+    pub(super) fn rate(&self, keys: &[Key], figures: &[Figure]) -> f64 {
+        let rates = keys
+            .iter()
+            .map(|key| self.view.rate(self.subject, *key, figures));
+        let rate = rates.fold(0.0, |sum, rate| sum + rate);
+        (rate * 10.0).round() / 10.0 + 0.0
+    }
+
+    /// Writes the sum of `figures` over `keys`, which is `value` now, and its details.
+    pub(super) fn write<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        (family, names): (Family, Names),
+        (keys, figures): (&[Key], &[Figure]),
+        value: u64,
+    ) -> Result<(), M::Error> {
+        let range = self.ranges[family as usize];
+        let samples = range.map(|it| self.past.samples((keys, figures), value, self.now, it));
+        let details = Details {
+            rate: self.rate(keys, figures),
+            samples: samples.unwrap_or_default(),
+        };
+        map.serialize_entry(names.0, &value)?;
+        map.serialize_entry(names.1, &details)
+    }
+
+    pub(super) fn write_lengths<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        keys: &[Key],
+        (ready, unacked, dead): (u64, u64, u64),
+    ) -> Result<(), M::Error> {
+        let values = [
+            ready.saturating_add(unacked).saturating_add(dead),
+            ready,
+            unacked,
+        ];
+        for ((names, figures), value) in LENGTHS.into_iter().zip(values) {
+            self.write(map, (Family::Lengths, names), (keys, figures), value)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn write_bytes<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        key: Key,
+        (received, sent): (u64, u64),
+    ) -> Result<(), M::Error> {
+        for (names, figure, value) in [
+            (names!("recv_oct"), Figure::RECEIVED_BYTES, received),
+            (names!("send_oct"), Figure::SENT_BYTES, sent),
+        ] {
+            self.write(map, (Family::Data, names), (&[key], &[figure]), value)?;
+        }
+        Ok(())
+    }
+
+    /// The work that Erlang's machine has done for something: none.
+    pub(super) fn write_reductions<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+        self.write(map, (Family::Messages, names!("reductions")), (&[], &[]), 0)
+    }
+
+    pub(super) fn message_stats<'a>(
+        &'a self,
+        keys: &'a [Key],
+        traffic: Traffic,
+        groups: &'static [Group],
+    ) -> MessageStats<'a> {
+        MessageStats {
+            figures: self,
+            keys,
+            traffic,
+            groups,
+        }
+    }
+}
+
+/// As in RabbitMQ, what is no number is passed over.
+fn range(call: &Call, family: &str) -> Result<Option<Range>, Error> {
+    let number = |end: &str| call.option(&format!("{family}_{end}"))?.parse::<i32>().ok();
+    let Some((age, step)) = number("age").zip(number("incr")) else {
+        return Ok(None);
+    };
+    if age <= 0 || step <= 0 || i64::from(age) > i64::from(step) * SAMPLES_MAX.cast_signed() {
+        let reason = format!("Invalid range parameters: age {age}, incr {step}");
+        return Err(Error::new(
+            StatusCode::BAD_REQUEST,
+            "invalid_range_parameters",
+            reason,
+        ));
+    }
+    Ok(Some(Range {
+        age_millis: u64::from(age.unsigned_abs()) * 1000,
+        step_millis: u64::from(step.unsigned_abs()) * 1000,
+    }))
+}
+
+struct Details {
+    rate: f64,
+    /// Times and values, the newest first.
+    samples: Vec<(u64, u64)>,
+}
+
+#[derive(Serialize)]
+struct Sample {
+    sample: u64,
+    timestamp: u64,
+}
+
+impl Serialize for Details {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("rate", &self.rate)?;
+        if let (Some(newest), Some(oldest)) = (self.samples.first(), self.samples.last()) {
+            let samples = self.samples.iter();
+            let samples = samples.map(|&(timestamp, sample)| Sample { sample, timestamp });
+            map.serialize_entry("samples", &samples.collect::<Vec<_>>())?;
+            let seconds = (newest.0 - oldest.0).max(1) as f64 / 1000.0;
+            map.serialize_entry("avg_rate", &((newest.1 as f64 - oldest.1 as f64) / seconds))?;
+            let sum: f64 = self.samples.iter().map(|(_, value)| *value as f64).sum();
+            map.serialize_entry("avg", &(sum / self.samples.len() as f64))?;
+        }
+        map.end()
+    }
+}
+
+pub(super) struct MessageStats<'a> {
+    figures: &'a Figures,
+    keys: &'a [Key],
+    traffic: Traffic,
+    groups: &'static [Group],
+}
+
+impl MessageStats<'_> {
+    fn value(&self, counts: &[Count]) -> u64 {
+        let values = counts.iter().map(|count| self.traffic[*count]);
+        values.fold(0, u64::saturating_add)
+    }
+
+    fn fields(&self) -> impl Iterator<Item = &'static Field> {
+        let is_used = |group: &&Group| group.iter().any(|(_, counts)| self.value(counts) > 0);
+        self.groups.iter().filter(is_used).flat_map(|it| it.iter())
+    }
+
+    /// Writes `idle_since` unless the object was used in the last period. `used_at` is in seconds.
+    pub(super) fn write_idle_since<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        used_at: u64,
+    ) -> Result<(), M::Error> {
+        let is_old =
+            (1..events::now_millis().saturating_sub(PERIOD_MILLIS) / 1000).contains(&used_at);
+        // A requeue loop does not change a queue's length.
+        let is_idle = is_old && self.key("redeliver_details.rate") == 0.0;
+        let time = OffsetDateTime::from_unix_timestamp(used_at.cast_signed());
+        let Some(time) = time.ok().filter(|_| is_idle) else {
+            return Ok(());
+        };
+        let (date, (hour, minute, second)) = (time.date(), time.to_hms());
+        let text = format_args!("{date}T{hour:02}:{minute:02}:{second:02}.000+00:00");
+        map.serialize_entry("idle_since", &text)
+    }
+
+    /// Writes the field `message_stats`, unless nothing has happened.
+    pub(super) fn write<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+        match self.fields().next() {
+            Some(_) => map.serialize_entry("message_stats", self),
+            None => Ok(()),
+        }
+    }
+
+    /// What a list is sorted by: `publish`, or `publish_details.rate`.
+    pub(super) fn key(&self, field: &str) -> f64 {
+        let details = field.strip_suffix(".rate");
+        for ((name, of_details), counts) in self.groups.iter().copied().flatten() {
+            if field == *name {
+                return self.value(counts) as f64;
+            } else if details == Some(of_details) {
+                return self
+                    .figures
+                    .rate(self.keys, &figures_of(counts)[..counts.len()]);
+            }
+        }
+        0.0
+    }
+}
+
+/// No field is the sum of more.
+fn figures_of(counts: &[Count]) -> [Figure; 4] {
+    std::array::from_fn(|at| Figure::of(counts[at.min(counts.len() - 1)]))
+}
+
+impl Serialize for MessageStats<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        for (names, counts) in self.fields() {
+            let source = (self.keys, &figures_of(counts)[..counts.len()]);
+            let name = (Family::Messages, *names);
+            self.figures
+                .write(&mut map, name, source, self.value(counts))?;
+        }
+        map.end()
+    }
+}
+
+/// What RabbitMQ says of an Erlang process's garbage collection: there is none.
+#[derive(Serialize, Default)]
+pub(super) struct GarbageCollection {
+    fullsweep_after: u8,
+    max_heap_size: u8,
+    min_bin_vheap_size: u8,
+    min_heap_size: u8,
+    minor_gcs: u8,
+}
+
+/// Writes fields that are plain values: `entries!(map, "name" => value, ..)`.
+macro_rules! entries {
+    ($map:expr, $($name:expr => $value:expr),+ $(,)?) => {
+        $($map.serialize_entry($name, &$value)?;)+
+    };
+}
+pub(super) use entries;

@@ -1,0 +1,49 @@
+//! HTTP: RabbitMQ's management API, and the metrics for Prometheus.
+//!
+//! [`routes`] has the table of all that the API serves. The router, the guard, the OpenAPI
+//! description and the manual's table of access are made of it. Bodies and statuses are RabbitMQ's.
+
+mod answer;
+mod audited;
+mod body;
+mod call;
+mod columns;
+mod cors;
+mod error;
+mod fields;
+mod figures;
+mod flush;
+mod guard;
+mod limits;
+mod list;
+mod openapi;
+pub(crate) mod prometheus;
+mod proxies;
+pub mod route;
+mod router;
+pub mod routes;
+mod send_timeout;
+mod serve;
+
+use std::sync::Arc;
+
+use axum::Router;
+use tokio::net::TcpListener;
+
+use warren_runtime::broker::Broker;
+use warren_runtime::ports::{Port, Service};
+
+/// Serves `/api`, or `/metrics` without a login, to so many connections at a time.
+pub async fn serve(broker: Arc<Broker>, port: Port, listener: TcpListener, limit: usize) {
+    let router = if port.service == Service::Metrics {
+        prometheus::router(&broker.config().prometheus.path)
+    } else {
+        Router::new().fallback(router::answer)
+    };
+    let server = serve::Server {
+        tls: port.tls,
+        proxies: proxies::TrustedProxies(broker.config().trusted_proxies[..].into()),
+        ..serve::Server::new(router.with_state(broker))
+    };
+    server.serve(listener, limit).await;
+}

@@ -1,0 +1,290 @@
+//! Metrics for Prometheus, under RabbitMQ's paths, names and labels, of this node alone.
+//!
+//! Always holds:
+//! - a scrape reads a snapshot, and is written in pieces on a thread that serves nobody; a large
+//!   one is sent by such a thread, too, while its reader keeps up;
+//! - `/metrics` has as many series with a million queues as with none.
+
+mod clients;
+mod node;
+mod own;
+mod queues;
+mod text;
+mod totals;
+
+use std::cell::OnceCell;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use futures_lite::{StreamExt as _, stream};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Instant, timeout_at};
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+use warren_broker_core::topology::Topology;
+use warren_cluster::link::LinkStatus;
+use warren_cluster::{Leads, Status};
+
+use self::text::Text;
+use warren_runtime::background::{self, Class, continue_on};
+use warren_runtime::broker::Broker;
+use warren_runtime::broker::statistics::Snapshot;
+
+/// Scrapes with a series for each object that are written at once, and how long another one waits.
+static LARGE_SCRAPES: Semaphore = Semaphore::const_new(4);
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+const PIECES_WAITING: usize = 4;
+/// How long a reader may take: it keeps a turn meanwhile.
+const READ_TIME_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Endpoint {
+    Aggregated,
+    PerObject,
+    Detailed,
+    MemoryBreakdown,
+}
+
+/// What a scrape is written from.
+struct Scrape {
+    endpoint: Endpoint,
+    broker: Arc<Broker>,
+    topology: Arc<Topology>,
+    snapshot: Arc<Snapshot>,
+    live: Live,
+    /// Of `/metrics/detailed`.
+    query: Vec<(String, String)>,
+    /// Sums, each of one pass for all families: these passes are nearly all of `/metrics`' work.
+    queue_sums: OnceCell<queues::Sums>,
+    client_sums: OnceCell<clients::Sums>,
+}
+
+/// What stands behind locks of the message path, which no thread may hold that gives way.
+struct Live {
+    status: Status,
+    leads: Leads,
+    links: Vec<LinkStatus>,
+    connections: usize,
+}
+
+type Family = fn(&Scrape, &mut Text<'_>);
+
+/// A gauge of each queue, connection or channel: its name, its help and its value.
+type Level<T> = (&'static str, &'static str, fn(&T) -> u64);
+
+#[inline]
+fn add<T, const N: usize>(sums: &mut [u64; N], levels: &[Level<T>; N], object: &T) {
+    for (sum, (_, _, read)) in sums.iter_mut().zip(levels) {
+        *sum = sum.saturating_add(read(object));
+    }
+}
+
+/// RabbitMQ's groups of metrics that have a meaning here.
+const FAMILIES: [(&str, Family); 19] = [
+    ("connection_churn_metrics", node::churn),
+    ("node_coarse_metrics", node::usage),
+    ("node_metrics", node::limits),
+    ("node_persister_metrics", node::disk),
+    ("auth_attempt_metrics", node::logins),
+    ("ra_metrics", node::raft),
+    ("queue_coarse_metrics", queues::lengths),
+    ("queue_consumer_count", queues::consumers),
+    ("queue_metrics", queues::others),
+    ("queue_delivery_metrics", queues::deliveries),
+    ("channel_queue_exchange_metrics", queues::published),
+    (
+        "queue_exchange_metrics",
+        queues::published_through_exchanges,
+    ),
+    ("exchange_metrics", clients::exchanges),
+    ("connection_coarse_metrics", clients::bytes),
+    ("connection_metrics", clients::connections),
+    ("channel_metrics", clients::channels),
+    ("channel_exchange_metrics", clients::channel_publishes),
+    ("channel_queue_metrics", clients::channel_deliveries),
+    ("queue_info", queues::info),
+];
+
+/// Those that are the same at all nodes, and only there when they are asked for.
+const CLUSTER_FAMILIES: [(&str, Family); 3] = [
+    ("vhost_status", totals::vhost_status),
+    ("exchange_names", totals::exchange_names),
+    ("exchange_bindings", totals::exchange_bindings),
+];
+
+/// Serves the metrics below `path`, and always below `/metrics`.
+pub(crate) fn router(path: &str) -> Router<Arc<Broker>> {
+    let endpoints = [
+        ("", Endpoint::Aggregated),
+        ("/", Endpoint::Aggregated),
+        ("/per-object", Endpoint::PerObject),
+        ("/detailed", Endpoint::Detailed),
+        ("/memory-breakdown", Endpoint::MemoryBreakdown),
+    ];
+    let below = |path| endpoints.map(|(rest, endpoint)| (format!("{path}{rest}"), endpoint));
+    let mut routes = std::collections::BTreeMap::from(below("/metrics"));
+    routes.extend(below(path).into_iter().filter(|(path, _)| !path.is_empty()));
+    let mut router = Router::new();
+    for (path, endpoint) in routes {
+        router = router.route(
+            &path,
+            get(move |broker, query| scrape(endpoint, broker, query)),
+        );
+    }
+    router.fallback(|| async { (StatusCode::NOT_FOUND, "Unknown Registry") })
+}
+
+async fn scrape(
+    endpoint: Endpoint,
+    State(broker): State<Arc<Broker>>,
+    Query(query): Query<Vec<(String, String)>>,
+) -> Response {
+    let endpoint = match endpoint {
+        Endpoint::Aggregated if broker.config().prometheus.per_object => Endpoint::PerObject,
+        other => other,
+    };
+    let is_large = matches!(endpoint, Endpoint::PerObject | Endpoint::Detailed);
+    let turn = LARGE_SCRAPES.acquire_many(u32::from(is_large));
+    let Ok(turn) = tokio::time::timeout(TURN_TIMEOUT, turn).await else {
+        let text = "too many scrapes with a series for each object are under way";
+        return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
+    };
+    let watched = Arc::clone(&broker);
+    let Ok(live) = tokio::task::spawn_blocking(move || Live::of(&watched)).await else {
+        return (StatusCode::SERVICE_UNAVAILABLE, "the node stops").into_response();
+    };
+    let scrape = Scrape {
+        endpoint,
+        live,
+        snapshot: broker.snapshot().await,
+        topology: Arc::clone(&broker.topology()),
+        broker,
+        query: if endpoint == Endpoint::Detailed {
+            query
+        } else {
+            Vec::new()
+        },
+        queue_sums: OnceCell::new(),
+        client_sums: OnceCell::new(),
+    };
+    let body = streamed(is_large.then_some(Class::Batch), move |text| {
+        let _turn = turn;
+        scrape.write(text);
+    });
+    let content_type = "text/plain; version=0.0.4; charset=utf-8";
+    ([(header::CONTENT_TYPE, content_type)], body).into_response()
+}
+
+/// What `write` writes in the background; its connection goes to `place` meanwhile. A part ends
+/// with an error: it would look like the whole.
+fn streamed(place: Option<Class>, write: impl FnOnce(&mut Text<'_>) + Send + 'static) -> Body {
+    let (sender, pieces) = mpsc::channel(PIECES_WAITING);
+    let (runtime, end) = (Handle::current(), Instant::now() + READ_TIME_MAX);
+    let is_whole = background::spawn(move || {
+        let mut send = |piece| {
+            let sent = runtime.block_on(timeout_at(end, sender.send(piece)));
+            matches!(sent, Ok(Ok(())))
+        };
+        let mut text = Text::new(&mut send);
+        write(&mut text);
+        text.flush();
+        Instant::now() < end
+    });
+    let pieces = ReceiverStream::new(pieces).then(move |piece| async move {
+        continue_on(place).await;
+        Ok(piece)
+    });
+    let last = stream::once_future(async {
+        continue_on(None).await;
+        match is_whole.await {
+            Ok(true) => Ok(Bytes::new()),
+            _ => Err(io::Error::other("a scrape was cut short")),
+        }
+    });
+    Body::from_stream(pieces.chain(last))
+}
+
+impl Live {
+    fn of(broker: &Broker) -> Self {
+        Self {
+            status: broker.lane().status(),
+            leads: broker.lane().leads(),
+            links: broker.cluster().map(|it| it.links()).unwrap_or_default(),
+            connections: broker.sessions().count(),
+        }
+    }
+}
+
+impl Scrape {
+    fn write(&self, text: &mut Text<'_>) {
+        node::identity(self, text);
+        match self.endpoint {
+            Endpoint::MemoryBreakdown => node::memory(self, text),
+            Endpoint::Detailed => {
+                for (prefix, families) in [
+                    ("rabbitmq_detailed_", &FAMILIES[..]),
+                    ("rabbitmq_cluster_", &CLUSTER_FAMILIES),
+                ] {
+                    text.prefix = prefix;
+                    let wanted = families.iter().filter(|(name, _)| self.wants(name));
+                    wanted.for_each(|(_, family)| family(self, text));
+                }
+            }
+            Endpoint::Aggregated | Endpoint::PerObject => {
+                FAMILIES.iter().for_each(|(_, family)| family(self, text));
+                totals::write(self, text);
+                own::write(self, text);
+            }
+        }
+    }
+
+    fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let named = self.query.iter().filter(move |(key, _)| key == name);
+        named.map(|(_, value)| value.as_str())
+    }
+
+    /// Some families bring others along, as in RabbitMQ.
+    fn wants(&self, family: &str) -> bool {
+        let with: &[&str] = match family {
+            "queue_consumer_count" => &["queue_metrics"],
+            "queue_info" => &[
+                "queue_coarse_metrics",
+                "queue_consumer_count",
+                "queue_metrics",
+            ],
+            _ => &[],
+        };
+        let mut asked = self.values("family");
+        asked.any(|it| it == family || with.contains(&it))
+    }
+
+    /// Whether the query's parameter `name` has this value, or is not there.
+    fn allows(&self, name: &str, value: &[u8]) -> bool {
+        let mut values = self.values(name).peekable();
+        values.peek().is_none() || values.any(|it| it.as_bytes() == value)
+    }
+
+    fn is_aggregated(&self) -> bool {
+        self.endpoint == Endpoint::Aggregated
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_scrape_whose_writer_fails_does_not_end_well() {
+        let read = |body| axum::body::to_bytes(body, usize::MAX);
+        assert!(read(streamed(None, |_| {})).await.is_ok());
+        assert!(read(streamed(None, |_| panic!("a fault"))).await.is_err());
+    }
+}

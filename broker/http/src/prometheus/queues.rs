@@ -1,0 +1,268 @@
+//! RabbitMQ's metrics of queues: those that this node leads, and what its clients got from any.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
+
+use warren_broker_core::definitions::{OwnQueue, QueueKind};
+use warren_broker_core::session::tally::{Count, Traffic};
+use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::topology::Queue;
+
+use super::text::{Text, counter, gauge};
+use super::{Level, Scrape, add};
+use warren_runtime::background::yielding;
+
+/// Metrics of deliveries: their names for queues and for channels, their help and their count.
+pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
+    (
+        ["queue_get_ack_total", "channel_get_ack_total"],
+        "Messages got, to be acknowledged.",
+        Count::Get,
+    ),
+    (
+        ["queue_get_total", "channel_get_total"],
+        "Messages got with auto-ack.",
+        Count::GetNoAck,
+    ),
+    (
+        ["queue_get_empty_total", "channel_get_empty_total"],
+        "Gets that found nothing.",
+        Count::GetEmpty,
+    ),
+    (
+        [
+            "queue_messages_delivered_ack_total",
+            "channel_messages_delivered_ack_total",
+        ],
+        "Messages delivered, to be acknowledged.",
+        Count::Deliver,
+    ),
+    (
+        [
+            "queue_messages_delivered_total",
+            "channel_messages_delivered_total",
+        ],
+        "Messages delivered with auto-ack.",
+        Count::DeliverNoAck,
+    ),
+    (
+        [
+            "queue_messages_redelivered_total",
+            "channel_messages_redelivered_total",
+        ],
+        "Messages that went out marked as redelivered.",
+        Count::Redeliver,
+    ),
+    (
+        ["queue_messages_acked_total", "channel_messages_acked_total"],
+        "Messages acknowledged.",
+        Count::Ack,
+    ),
+];
+
+pub(super) fn type_label(kind: QueueKind) -> (&'static str, &'static [u8]) {
+    match kind {
+        QueueKind::Classic => ("queue_type", b"rabbit_classic_queue"),
+        QueueKind::Quorum => ("queue_type", b"rabbit_quorum_queue"),
+    }
+}
+
+fn labels(queue: &Queue) -> [(&'static str, &[u8]); 2] {
+    [("vhost", queue.vhost.as_bytes()), ("queue", &queue.name)]
+}
+
+impl Scrape {
+    pub(super) fn shows(&self, queue: &Queue) -> bool {
+        !queue.is_own()
+            && self.allows("vhost", queue.vhost.as_bytes())
+            && self.allows("queue", &queue.name)
+    }
+
+    /// The queues that this node leads.
+    fn led(&self) -> impl Iterator<Item = (&Queue, QueueLevels)> {
+        let queues = &self.snapshot.queues;
+        let led: BTreeSet<u32> = queues.led.iter().copied().collect();
+        let all = yielding(self.topology.queues());
+        let shown = all.filter(move |it| led.contains(&it.row.shard.0) && self.shows(it));
+        shown.map(|it| (&**it, queues.levels.get(it.id()).unwrap_or_default()))
+    }
+
+    pub(super) fn queue_sums(&self) -> &Sums {
+        self.queue_sums.get_or_init(|| {
+            let mut sums = Sums::default();
+            let queues = &self.snapshot.queues;
+            let own = yielding(self.topology.vhosts()).flat_map(|it| it.own_queues());
+            let own = own.filter(|it| queues.led.contains(&it.row.shard.0));
+            let own: BTreeMap<_, _> = own.map(|it| (it.id(), it)).collect();
+            sums.internal_queues = own.len() as u64;
+            for (id, levels) in queues.levels.iter() {
+                if let Some(queue) = own.get(&id) {
+                    if matches!(queue.exchange(), None | Some((OwnQueue::Delays, _))) {
+                        sums.delayed += levels.messages();
+                    }
+                    continue;
+                }
+                let timestamps = sums
+                    .oldest
+                    .into_iter()
+                    .chain(NonZero::new(levels.head_timestamp));
+                sums.oldest = timestamps.min();
+                add(&mut sums.lengths, &LENGTHS, &levels);
+                add(&mut sums.consumers, &CONSUMERS, &levels);
+                add(&mut sums.others, &OTHERS, &levels);
+            }
+            sums
+        })
+    }
+
+    fn levels(&self, text: &mut Text<'_>, gauges: &[Level<QueueLevels>], sums: &[u64]) {
+        for ((name, help, read), sum) in gauges.iter().zip(sums) {
+            text.begin(gauge(name, help));
+            if self.is_aggregated() {
+                text.sample(&[], *sum);
+                continue;
+            }
+            for (queue, levels) in self.led() {
+                text.sample(&labels(queue), read(&levels));
+            }
+        }
+    }
+
+    /// What the node's clients have got from all queues that there ever were.
+    pub(super) fn delivered(&self) -> Traffic {
+        let [mut classic, quorum] = self.snapshot.totals.delivered;
+        classic += &quorum;
+        classic
+    }
+}
+
+/// The levels of all queues that this node leads.
+#[derive(Default)]
+pub(super) struct Sums {
+    lengths: [u64; LENGTHS.len()],
+    consumers: [u64; CONSUMERS.len()],
+    others: [u64; OTHERS.len()],
+    /// The smallest head message timestamp.
+    oldest: Option<NonZero<u64>>,
+    /// These queues are in none of the sums above.
+    pub(super) internal_queues: u64,
+    /// Delayed and held messages that are not due yet.
+    pub(super) delayed: u64,
+}
+
+#[rustfmt::skip]
+const LENGTHS: [Level<QueueLevels>; 3] = [
+    ("queue_messages_ready", "Messages that wait for a consumer.", |it| it.ready),
+    ("queue_messages_unacked", "Messages that consumers hold.", |it| it.unacked),
+    ("queue_messages", "Ready, unacknowledged and pending dead letters.", QueueLevels::total),
+];
+const CONSUMERS: [Level<QueueLevels>; 1] = [("queue_consumers", "Consumers of the queue.", |it| {
+    it.consumers.into()
+})];
+const CAPACITY: &str = "1 while a consumer could take a message.";
+#[rustfmt::skip]
+const OTHERS: [Level<QueueLevels>; 12] = [
+    ("queue_consumer_capacity", CAPACITY, |it| it.has_capacity.into()),
+    ("queue_consumer_utilisation", CAPACITY, |it| it.has_capacity.into()),
+    ("queue_messages_bytes", "Bytes of the messages.", |it| it.bytes),
+    ("queue_messages_ready_bytes", "Bytes of those that wait.", |it| it.bytes - it.unacked_bytes()),
+    ("queue_messages_unacked_bytes", "Bytes of those that are held.", QueueLevels::unacked_bytes),
+    ("queue_messages_persistent", "Messages on disk.", |it| it.on_disk(it.messages())),
+    ("queue_messages_persistent_bytes", "Bytes of those on disk.", |it| it.on_disk(it.bytes)),
+    ("queue_messages_ram", "Messages that are in memory alone.", |it| it.in_memory(it.messages())),
+    ("queue_messages_ready_ram", "Those of them that wait.", |it| it.in_memory(it.ready)),
+    ("queue_messages_unacked_ram", "Those of them that are held.", |it| it.in_memory(it.unacked)),
+    ("queue_messages_ram_bytes", "Bytes of those in memory alone.", |it| it.in_memory(it.bytes)),
+    ("queue_process_memory_bytes", "Memory that the messages take.", QueueLevels::memory),
+];
+
+pub(super) fn lengths(scrape: &Scrape, text: &mut Text<'_>) {
+    scrape.levels(text, &LENGTHS, &scrape.queue_sums().lengths);
+}
+
+pub(super) fn consumers(scrape: &Scrape, text: &mut Text<'_>) {
+    scrape.levels(text, &CONSUMERS, &scrape.queue_sums().consumers);
+}
+
+pub(super) fn others(scrape: &Scrape, text: &mut Text<'_>) {
+    scrape.levels(text, &OTHERS, &scrape.queue_sums().others);
+    text.begin(gauge(
+        "queue_head_message_timestamp",
+        "The timestamp property of the oldest message.",
+    ));
+    if !scrape.is_aggregated() {
+        for (queue, levels) in scrape.led().filter(|(_, it)| it.head_timestamp > 0) {
+            text.sample(&labels(queue), levels.head_timestamp);
+        }
+    } else if let Some(oldest) = scrape.queue_sums().oldest {
+        text.sample(&[], oldest);
+    }
+}
+
+pub(super) fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {
+    for ([name, _], help, count) in DELIVERIES {
+        text.begin(counter(name, help));
+        if scrape.is_aggregated() {
+            text.sample(&[], scrape.delivered()[count]);
+            continue;
+        }
+        for (id, traffic) in scrape.snapshot.queues.traffic.iter() {
+            if let Some(queue) = scrape.topology.queue(id).filter(|it| scrape.shows(it)) {
+                text.sample(&labels(queue), traffic[count]);
+            }
+        }
+    }
+}
+
+pub(super) fn published(scrape: &Scrape, text: &mut Text<'_>) {
+    enqueued(
+        scrape,
+        text,
+        "queue_messages_published_total",
+        "queue_vhost",
+    );
+}
+
+pub(super) fn published_through_exchanges(scrape: &Scrape, text: &mut Text<'_>) {
+    enqueued(
+        scrape,
+        text,
+        "queue_exchange_messages_published_total",
+        "vhost",
+    );
+}
+
+/// By which channel and exchange a message came into a queue is not counted. `vhost` is a label.
+fn enqueued(scrape: &Scrape, text: &mut Text<'_>, name: &'static str, vhost: &'static str) {
+    text.begin(counter(name, "Messages put into the queue."));
+    if scrape.is_aggregated() {
+        return text.sample(&[], scrape.snapshot.totals.published[Count::Routed]);
+    }
+    for (queue, levels) in scrape.led() {
+        let labels = [(vhost, queue.vhost.as_bytes()), ("queue", &queue.name)];
+        text.sample(&labels, levels.published);
+    }
+}
+
+pub(super) fn info(scrape: &Scrape, text: &mut Text<'_>) {
+    if scrape.is_aggregated() {
+        return;
+    }
+    text.begin(gauge(
+        "queue_info",
+        "The queues that this node has a replica of.",
+    ));
+    let led: BTreeSet<u32> = scrape.snapshot.queues.led.iter().copied().collect();
+    let replicas = scrape.snapshot.summary.replicas.iter();
+    let hosted: BTreeSet<u32> = replicas.map(|it| it.shard).collect();
+    for queue in yielding(scrape.topology.queues()).filter(|it| scrape.shows(it)) {
+        let membership = match queue.row.shard.0 {
+            shard if led.contains(&shard) => "leader",
+            shard if hosted.contains(&shard) => "follower",
+            _ => continue,
+        };
+        let [vhost, name] = labels(queue);
+        let membership = ("membership", membership.as_bytes());
+        text.sample(&[vhost, name, type_label(queue.row.kind), membership], 1);
+    }
+}

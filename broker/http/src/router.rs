@@ -1,0 +1,202 @@
+//! A request's way: its route, the guard, the body, the handler, and the headers of every answer.
+//!
+//! Paths are matched segment by segment after decoding, as RabbitMQ does: a segment may be empty or
+//! hold any bytes, and a slash at the end means nothing. The router of axum can do none of these.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use percent_encoding::percent_decode_str;
+
+use super::answer::Answer;
+use super::audited;
+use super::call::{Call, Caller};
+use super::error::Error;
+use super::route::{Route, parameter};
+use super::{body, cors, guard, routes};
+use warren_runtime::broker::Broker;
+
+/// In the order of the header `Allow`.
+const METHODS: [Method; 4] = [Method::GET, Method::PUT, Method::POST, Method::DELETE];
+
+const NO_CLI: &str = "Warren does not include rabbitmqadmin. Install it separately.";
+const NO_PAGE: &str = "Warren has no web page. api/openapi.json describes its HTTP API.\n";
+
+/// Answers any request to the API's port.
+pub(super) async fn answer(
+    State(broker): State<Arc<Broker>>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    request: Request,
+) -> Response {
+    let for_browsers = cors::headers(broker.config(), request.method(), request.headers());
+    let mut response = route(broker, peer, request).await;
+    response.headers_mut().extend(for_browsers);
+    response
+}
+
+async fn route(broker: Arc<Broker>, peer: SocketAddr, request: Request) -> Response {
+    let path = request.uri().path();
+    let path = path.strip_prefix(&broker.config().path_prefix);
+    let Some(segments) = segments(path.unwrap_or_default()) else {
+        let wrong = Error::bad_request("the path has a '%' without two hexadecimal digits");
+        return with_headers(wrong.into_response(), &[], false);
+    };
+    let routes = matching(&segments);
+    let method = match request.method() {
+        &Method::HEAD => Method::GET,
+        method => method.clone(),
+    };
+    let response = match routes.iter().find(|route| route.method == method) {
+        Some(route) => call(broker, peer, route, segments, request).await,
+        // Health checks of containers ask for the web page.
+        None if path == Some("/") && method == Method::GET => Ok(NO_PAGE.into_response()),
+        None if path == Some("/cli/rabbitmqadmin") => {
+            Err(Error::new(StatusCode::NOT_FOUND, "not_found", NO_CLI))
+        }
+        None if routes.is_empty() => Err(Error::not_found()),
+        None if method == Method::OPTIONS => Ok(StatusCode::OK.into_response()),
+        None => Err(Error::bare(StatusCode::METHOD_NOT_ALLOWED)),
+    };
+    let is_read = method == Method::GET && response.is_ok();
+    with_headers(response.into_response(), &routes, is_read)
+}
+
+async fn call(
+    broker: Arc<Broker>,
+    peer: SocketAddr,
+    route: &'static Route,
+    segments: Vec<Vec<u8>>,
+    request: Request,
+) -> Answer {
+    let (head, incoming) = request.into_parts();
+    cors::check(broker.config(), &head.method, &head.headers)?;
+    let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let mut call = Call {
+        broker,
+        caller: Caller::anonymous(peer),
+        route,
+        segments,
+        query: query.into_owned().collect(),
+        headers: head.headers,
+        body: body::Received::default(),
+    };
+    let admitted = guard::admit(&mut call).await;
+    let recorded = async move {
+        let broker = Arc::clone(&call.broker);
+        let record = audited::begin(broker.audit(), &call, head.uri.path());
+        let handled = async {
+            admitted?;
+            handle(call, incoming).await
+        };
+        let Some(record) = record else {
+            return handled.await;
+        };
+        let answer = record.run(handled).await;
+        audited::end(record, &answer);
+        answer
+    };
+    match route.method {
+        Method::GET => recorded.await,
+        // A change goes to its end and into the audit log, whatever becomes of the connection.
+        _ => tokio::spawn(recorded).await?,
+    }
+}
+
+async fn handle(mut call: Call, incoming: axum::body::Body) -> Answer {
+    let route = call.route;
+    // Probes of load balancers accept all sorts of things, and read the status alone.
+    if !route.is_health_check() && !accepts_json(&call.headers) {
+        return Err(Error::bare(StatusCode::NOT_ACCEPTABLE));
+    }
+    if route.method != Method::GET {
+        let configured = call.broker.config().limits.http_body_bytes;
+        let limit = (route.body_limit)(&call.broker).min(configured.unwrap_or(usize::MAX));
+        call.body = body::receive(incoming, limit).await?;
+        guard::confirm(&call).await?;
+    }
+    (route.handler)(call).await
+}
+
+/// The decoded segments of a path; `None` where an escape is broken.
+fn segments(path: &str) -> Option<Vec<Vec<u8>>> {
+    let is_escape = |rest: &str| {
+        let digits = rest.as_bytes().first_chunk::<2>();
+        digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
+    };
+    let segments = path.strip_suffix('/').unwrap_or(path).split('/');
+    let decoded = segments.map(|segment| percent_decode_str(segment).collect());
+    let is_valid = path.split('%').skip(1).all(is_escape);
+    is_valid.then(|| decoded.collect())
+}
+
+/// The routes of a path. A word goes ahead of a variable in the same place.
+fn matching(segments: &[Vec<u8>]) -> Vec<&'static Route> {
+    let fits = |route: &&Route| {
+        let mut given = segments.iter();
+        let mut fits = |wanted: &str| {
+            let given = given.next();
+            given.is_some_and(|given| parameter(wanted).is_some() || wanted.as_bytes() == given)
+        };
+        route.path.split('/').all(&mut fits) && given.next().is_none()
+    };
+    let mut found: Vec<_> = routes::all().iter().filter(fits).collect();
+    found.sort_by_cached_key(|route| {
+        let segments = route.path.split('/');
+        let variables = segments.map(|segment| parameter(segment).is_some());
+        variables.collect::<Vec<_>>()
+    });
+    found
+}
+
+fn accepts_json(headers: &HeaderMap) -> bool {
+    let accept = headers.get(header::ACCEPT).and_then(|it| it.to_str().ok());
+    let is_json = |range: &str| {
+        let kind = range.split(';').next().unwrap_or_default().trim();
+        // Exporters that ask for BERT choose their parser by the content type of the response.
+        let fitting = [
+            "application/json",
+            "application/bert",
+            "application/*",
+            "*/*",
+            "*",
+            "",
+        ];
+        fitting.iter().any(|it| kind.eq_ignore_ascii_case(it))
+    };
+    accept.is_none_or(|accept| accept.split(',').any(is_json))
+}
+
+fn with_headers(mut response: Response, routes: &[&Route], is_read: bool) -> Response {
+    let caching = match is_read {
+        true => "no-cache",
+        false => "public, max-age=0, must-revalidate",
+    };
+    let headers = response.headers_mut();
+    for (name, value) in [
+        (header::CACHE_CONTROL, caching),
+        (
+            header::CONTENT_SECURITY_POLICY,
+            "script-src 'self'; object-src 'self'",
+        ),
+        (header::VARY, "accept, accept-encoding, origin"),
+        // Names are the users' own text: no browser is to take an answer for a page.
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    headers.extend(allowed(routes).map(|methods| (header::ALLOW, methods)));
+    response
+}
+
+fn allowed(routes: &[&Route]) -> Option<HeaderValue> {
+    let has = |method: &&Method| routes.iter().any(|route| route.method == *method);
+    let methods = METHODS;
+    let head = has(&&Method::GET).then_some("HEAD");
+    let own = methods.iter().filter(has).map(Method::as_str);
+    let all: Vec<&str> = head.into_iter().chain(own).chain(["OPTIONS"]).collect();
+    let value = HeaderValue::try_from(all.join(", ")).ok();
+    value.filter(|_| !routes.is_empty())
+}

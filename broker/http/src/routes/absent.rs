@@ -1,0 +1,104 @@
+//! Routes of RabbitMQ's plugins for streams, shovels, federation and trace files. Warren has none
+//! of these: lists are empty, single objects are not found, and nothing can be made.
+
+use axum::http::Method;
+use serde_json::Value;
+
+use crate::answer::Answer;
+use crate::call::Call;
+use crate::error::Error;
+use crate::list::list;
+use crate::route::Needs::{self, Administrator, Management, Monitoring, Policymaker};
+use crate::route::Route;
+use crate::route::Schema::Map;
+
+const PAGES: [&str; 2] = ["/api/stream/connections", "/api/stream/connections/{vhost}"];
+
+#[rustfmt::skip]
+const LISTS: [(Needs, &[&str]); 3] = [
+    (Management, &[
+        "/api/extensions",
+        "/api/stream/publishers",
+        "/api/stream/publishers/{vhost}",
+        "/api/stream/publishers/{vhost}/{stream}",
+        "/api/stream/consumers",
+        "/api/stream/consumers/{vhost}",
+    ]),
+    (Monitoring, &[
+        "/api/shovels",
+        "/api/shovels/{vhost}",
+        "/api/federation-links",
+        "/api/federation-links/{vhost}",
+        "/api/federation-links/state/down",
+        "/api/federation-links/{vhost}/state/down",
+    ]),
+    (Administrator, &[
+        "/api/traces",
+        "/api/traces/{vhost}",
+        "/api/traces/node/{node}",
+        "/api/traces/node/{node}/{vhost}",
+        "/api/trace-files",
+        "/api/trace-files/node/{node}",
+    ]),
+];
+
+#[rustfmt::skip]
+const OBJECTS: [(Method, Needs, &str); 17] = [
+    (Method::GET, Management, "/api/stream/connections/{vhost}/{name}"),
+    (Method::DELETE, Management, "/api/stream/connections/{vhost}/{name}"),
+    (Method::GET, Management, "/api/stream/connections/{vhost}/{name}/publishers"),
+    (Method::GET, Management, "/api/stream/connections/{vhost}/{name}/consumers"),
+    (Method::GET, Management, "/api/stream/{vhost}/{stream}/tracking"),
+    (Method::GET, Monitoring, "/api/shovels/vhost/{vhost}/{name}"),
+    (Method::DELETE, Policymaker, "/api/shovels/vhost/{vhost}/{name}"),
+    (Method::DELETE, Policymaker, "/api/shovels/vhost/{vhost}/{name}/restart"),
+    (Method::DELETE, Policymaker, "/api/federation-links/vhost/{vhost}/{id}/{node}/restart"),
+    (Method::GET, Administrator, "/api/traces/{vhost}/{name}"),
+    (Method::DELETE, Administrator, "/api/traces/{vhost}/{name}"),
+    (Method::GET, Administrator, "/api/traces/node/{node}/{vhost}/{name}"),
+    (Method::DELETE, Administrator, "/api/traces/node/{node}/{vhost}/{name}"),
+    (Method::GET, Administrator, "/api/trace-files/{name}"),
+    (Method::DELETE, Administrator, "/api/trace-files/{name}"),
+    (Method::GET, Administrator, "/api/trace-files/node/{node}/{name}"),
+    (Method::DELETE, Administrator, "/api/trace-files/node/{node}/{name}"),
+];
+
+#[rustfmt::skip]
+pub(super) fn routes() -> Vec<Route> {
+    let (empty, missing) = ("Empty: Warren has none", "Not found: Warren has none");
+    let refused = "Refused: Warren has none";
+    let mut routes = Vec::from(PAGES.map(|it| Route::get(it, Management, empty, none).pages(&Map)));
+    for (needs, paths) in LISTS {
+        routes.extend(paths.iter().map(|path| Route::get(path, needs, empty, none).lists(&Map)));
+    }
+    routes.extend(OBJECTS.map(|(method, needs, path)| match method {
+        Method::GET => Route::get(path, needs, missing, not_found),
+        _ => Route::delete(path, needs, missing, not_found),
+    }));
+    routes.extend([
+        Route::put("/api/stream/super-streams/{vhost}/{name}", Management, refused, no_streams),
+        Route::put("/api/traces/{vhost}/{name}", Administrator, refused, no_traces),
+        Route::put("/api/traces/node/{node}/{vhost}/{name}", Administrator, refused, no_traces),
+    ]);
+    routes
+}
+
+async fn none(call: Call) -> Answer {
+    call.vhosts()?;
+    list(&call, Vec::<Value>::new).await
+}
+
+async fn not_found(_: Call) -> Answer {
+    Err(Error::not_found())
+}
+
+async fn no_streams(_: Call) -> Answer {
+    Err(Error::bad_request("streams are not supported"))
+}
+
+async fn no_traces(_: Call) -> Answer {
+    Err(Error::bad_request(
+        "traces into files are not supported: set `tracing` of the vhost, and bind a queue to \
+         amq.rabbitmq.trace",
+    ))
+}

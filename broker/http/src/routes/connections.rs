@@ -1,0 +1,318 @@
+//! Connections of all nodes. Without the tag `monitoring` a user sees their own alone.
+
+use std::sync::Arc;
+
+use serde::ser::SerializeMap;
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+use warren_broker_core::auth::identity::Right;
+use warren_broker_core::interchange::table_to_json;
+
+use crate::answer::{self, Answer, blocking};
+use crate::call::{Call, Caller};
+use crate::error::Error;
+use crate::figures::{Figures, GarbageCollection, OPTIONS, entries};
+use crate::list::{Key, Row, list, list_chosen};
+use crate::route::Needs::{Management, OwnOr};
+use crate::route::Schema::{Boolean, Integer, Map, Object, Optional, Text};
+use crate::route::{Route, Schema};
+use warren_runtime::background::Freed;
+use warren_runtime::broker::statistics::history::{Figure, Series};
+use warren_runtime::broker::statistics::report::{Connection, Tls};
+use warren_runtime::broker::statistics::{Parts, Subject, View};
+
+const CONNECTION: Schema = Object(
+    "Connection",
+    &[
+        ("name", Text),
+        ("node", Text),
+        ("vhost", Text),
+        ("user", Text),
+        ("user_provided_name", Optional(&Text)),
+        ("client_properties", Map),
+        ("protocol", Text),
+        ("auth_mechanism", Text),
+        ("host", Text),
+        ("port", Integer),
+        ("peer_host", Text),
+        ("peer_port", Integer),
+        ("ssl", Boolean),
+        ("connected_at", Integer),
+        ("state", Optional(&Text)),
+        ("channels", Optional(&Integer)),
+        ("recv_oct", Optional(&Integer)),
+        ("send_oct", Optional(&Integer)),
+    ],
+);
+const BRIEF: Schema = Object(
+    "UserConnection",
+    &[
+        ("name", Text),
+        ("node", Text),
+        ("vhost", Text),
+        ("user", Text),
+    ],
+);
+
+#[rustfmt::skip]
+pub(super) fn routes() -> Vec<Route> {
+    let shown = |route: Route| route.query(&OPTIONS).without_leader();
+    vec![
+        shown(Route::get("/api/connections", Management, "Open connections", all)
+            .pages(&CONNECTION)),
+        shown(Route::get("/api/vhosts/{vhost}/connections", Management, "Those in a vhost", all)
+            .pages(&CONNECTION)),
+        Route::get("/api/connections/username/{user}", OwnOr(Right::Monitoring),
+            "Those of a user", of_user).lists(&BRIEF).without_leader(),
+        Route::delete("/api/connections/username/{user}", OwnOr(Right::Administration),
+            "Closes them; X-Reason says why", close_of_user),
+        shown(Route::get("/api/connections/{name}", Management, "One connection", one)
+            .gives(&CONNECTION)),
+        Route::delete("/api/connections/{name}", Management,
+            "Closes it; X-Reason says why. Another user's wants an administrator", close_one),
+        Route::get("/api/connections/{name}/sessions", Management,
+            "Refused: sessions are AMQP 1.0's", sessions),
+    ]
+}
+
+/// The connections that a list is of: the caller's own or all, in the path's vhost if it has one.
+pub(super) fn visible(call: &Call) -> Result<impl Fn(&Connection) -> bool + use<>, Error> {
+    let vhost = call.segment("vhost").map(|_| call.vhost()).transpose()?;
+    let own = (!call.caller.may(Right::Monitoring)).then(|| call.caller.name().to_owned());
+    Ok(move |connection: &Connection| {
+        vhost
+            .as_ref()
+            .is_none_or(|it| **it.name() == connection.vhost)
+            && own.as_ref().is_none_or(|it| *it == connection.user)
+    })
+}
+
+/// The connection of this name, which is the caller's unless the caller has the right.
+pub(super) fn find(
+    caller: &Caller,
+    view: &View,
+    name: &[u8],
+    right: Right,
+) -> Result<Arc<Connection>, Error> {
+    let found = view
+        .connections()
+        .find(|(_, it)| it.name.as_bytes() == name);
+    let (_, connection) = found.ok_or_else(Error::not_found)?;
+    if connection.user != caller.name() && !caller.may(right) {
+        return Err(Error::not_authorised(
+            "User not authorised to access object",
+        ));
+    }
+    Ok(Arc::clone(connection))
+}
+
+/// The same for the path's name, in the background: there may be thousands to look at.
+pub(super) async fn named(
+    call: &Call,
+    view: &Arc<View>,
+    right: Right,
+) -> Result<Arc<Connection>, Error> {
+    let (caller, name) = (call.caller.clone(), call.bytes("name").to_vec());
+    let view = Arc::clone(view);
+    blocking(move || find(&caller, &view, &name, right)).await?
+}
+
+pub(super) async fn figures(call: &Call) -> Result<Arc<Figures>, Error> {
+    Figures::of(call, Parts::CONNECTIONS, Subject::Connections, None).await
+}
+
+async fn all(call: Call) -> Answer {
+    let (is_visible, figures) = (visible(&call)?, figures(&call).await?);
+    list_chosen(&call, move |choice| {
+        let visible = figures.view.connections().filter(|(_, it)| is_visible(it));
+        let rows = visible.map(|(_, connection)| ConnectionRow {
+            figures: &figures,
+            connection,
+        });
+        choice.among(rows.collect(), |row| {
+            Kept(Arc::clone(&figures), Arc::clone(row.connection))
+        })
+    })
+    .await
+}
+
+async fn one(call: Call) -> Answer {
+    let figures = figures(&call).await?;
+    let connection = named(&call, &figures.view, Right::Monitoring).await?;
+    blocking(move || answer::object(&call, &Kept(figures, connection))).await?
+}
+
+async fn of_user(call: Call) -> Answer {
+    let (view, user) = (
+        call.broker.view(Parts::CONNECTIONS).await,
+        call.text("user")?.to_owned(),
+    );
+    list(&call, move || {
+        let own = view.connections().filter(|(_, it)| it.user == user);
+        let rows = own.map(|(node, it)| {
+            json!({ "name": it.name, "node": node.name, "vhost": it.vhost, "user": it.user })
+        });
+        rows.collect()
+    })
+    .await
+}
+
+async fn close_one(call: Call) -> Answer {
+    let view = Freed::new(call.broker.fresh_view(Parts::CONNECTIONS).await);
+    let found = named(&call, &view, Right::Administration).await;
+    if found.is_err() {
+        view.has_all_connections().map_err(Error::unavailable)?;
+    }
+    close(&call, &[found?]).await
+}
+
+async fn close_of_user(call: Call) -> Answer {
+    let (view, user) = (
+        call.broker.fresh_view(Parts::CONNECTIONS).await,
+        call.text("user")?.to_owned(),
+    );
+    let are_all = view.has_all_connections();
+    let finding = blocking(move || {
+        let own = view.connections().filter(|(_, it)| it.user == user);
+        Vec::from_iter(own.map(|(_, it)| Arc::clone(it)))
+    });
+    let answer = close(&call, &finding.await?).await?;
+    are_all.map_err(Error::unavailable)?;
+    Ok(answer)
+}
+
+async fn close(call: &Call, connections: &[Arc<Connection>]) -> Answer {
+    let reason = call.headers.get("x-reason");
+    let reason = reason.map(|it| String::from_utf8_lossy(it.as_bytes()));
+    let reason = reason.as_deref().unwrap_or("Closed via management plugin");
+    let sessions: Vec<_> = connections.iter().map(|it| it.id()).collect();
+    let closed = call.broker.close_connections(&sessions, reason).await;
+    closed.map_err(Error::unavailable)?;
+    answer::done()
+}
+
+async fn sessions(call: Call) -> Answer {
+    let view = call.broker.view(Parts::CONNECTIONS).await;
+    named(&call, &view, Right::Monitoring).await?;
+    Err(Error::bad_request("connection does not use AMQP 1.0"))
+}
+
+/// What channels and exclusive queues say of their connection.
+pub(super) fn ends(connection: &Connection) -> Value {
+    let [(host, port), _] = connection.ends();
+    json!({ "name": connection.name, "peer_host": host, "peer_port": port })
+}
+
+/// References alone: counting them would write to every connection for a page of few.
+struct ConnectionRow<'a> {
+    figures: &'a Figures,
+    connection: &'a Arc<Connection>,
+}
+
+/// A row that was chosen.
+struct Kept(Arc<Figures>, Arc<Connection>);
+
+impl Serialize for Kept {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(figures, connection) = self;
+        let row = ConnectionRow {
+            figures,
+            connection,
+        };
+        row.serialize(serializer)
+    }
+}
+
+impl ConnectionRow<'_> {
+    fn write_tls<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+        let plain = Tls::default();
+        let tls = self.connection.tls.as_deref().unwrap_or(&plain);
+        let hash = tls.cipher.rsplit('_').next().unwrap_or_default();
+        entries!(map,
+            "ssl" => self.connection.tls.is_some(),
+            "ssl_protocol" => tls.protocol,
+            "ssl_cipher" => tls.cipher,
+            "ssl_hash" => hash.to_ascii_lowercase(),
+            "ssl_key_exchange" => tls.key_exchange,
+            "peer_cert_subject" => tls.subject,
+            "peer_cert_issuer" => tls.issuer,
+            "peer_cert_serial_number" => tls.serial_number,
+            "peer_cert_validity" => tls.validity,
+        );
+        Ok(())
+    }
+}
+
+impl Serialize for ConnectionRow<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (mut map, connection) = (serializer.serialize_map(None)?, &self.connection);
+        let [(peer_host, peer_port), (host, port)] = connection.ends();
+        entries!(map,
+            "name" => connection.name,
+            "node" => self.figures.view.node_name(connection.id().node()),
+            "vhost" => connection.vhost,
+            "user" => connection.user,
+            "user_who_performed_action" => connection.user,
+            "client_properties" => table_to_json(&connection.client_properties()),
+            "protocol" => "AMQP 0-9-1",
+            "type" => "network",
+            "auth_mechanism" => connection.mechanism,
+            "host" => host,
+            "port" => port,
+            "peer_host" => peer_host,
+            "peer_port" => peer_port,
+            "connected_at" => connection.connected_at,
+            "frame_max" => connection.frame_max,
+            "channel_max" => connection.channel_max,
+            "timeout" => connection.heartbeat,
+        );
+        if let Some(name) = connection.user_provided_name() {
+            entries!(map, "user_provided_name" => String::from_utf8_lossy(name));
+        }
+        self.write_tls(&mut map)?;
+        if self.figures.are_wanted {
+            let socket = &connection.socket;
+            entries!(map,
+                "state" => connection.state,
+                "channels" => connection.channels.len(),
+                "recv_cnt" => socket.reads,
+                "send_cnt" => socket.writes,
+                "send_pend" => socket.pending_bytes,
+                "garbage_collection" => GarbageCollection::default(),
+            );
+            let key = Series::Connection(connection.id()).key();
+            let bytes = (socket.received_bytes, socket.sent_bytes);
+            self.figures.write_bytes(&mut map, key, bytes)?;
+            self.figures.write_reductions(&mut map)?;
+        }
+        map.end()
+    }
+}
+
+impl Row for ConnectionRow<'_> {
+    fn name(&self) -> &[u8] {
+        self.connection.name.as_bytes()
+    }
+
+    fn vhost(&self) -> &str {
+        &self.connection.vhost
+    }
+
+    fn key(&self, field: &str) -> Option<Key<'_>> {
+        let connection = &self.connection;
+        let series = || [Series::Connection(connection.id()).key()];
+        let rate = |figure| Key::Number(self.figures.rate(&series(), &[figure]));
+        Some(match field {
+            "user" => connection.user.as_str().into(),
+            "state" => connection.state.as_str().into(),
+            "node" => self.figures.view.node_name(connection.id().node()).into(),
+            "channels" => (connection.channels.len() as u64).into(),
+            "connected_at" => connection.connected_at.into(),
+            "recv_oct" => connection.socket.received_bytes.into(),
+            "send_oct" => connection.socket.sent_bytes.into(),
+            "recv_oct_details.rate" => rate(Figure::RECEIVED_BYTES),
+            "send_oct_details.rate" => rate(Figure::SENT_BYTES),
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,176 @@
+//! `/api/health/checks/...`: 200 and `ok`, or 503 and what is wrong.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::IntoResponse as _;
+use serde_json::{Value, json};
+use warren_broker_core::topology::Queue;
+use warren_cluster_core::placement;
+
+use crate::answer::Answer;
+use crate::call::Call;
+use crate::route::Needs::{Management, Nothing};
+use crate::route::{Route, Schema};
+use warren_runtime::broker::Broker;
+use warren_runtime::broker::alarms::Alarms;
+use warren_runtime::broker::statistics::Parts;
+
+/// RabbitMQ's words.
+const CRITICAL: &str =
+    "There are quorum queues that would lose their quorum if the target node is shut down";
+/// Queues that one answer names.
+const QUEUES_MAX: usize = 1000;
+
+const HEALTH: Schema = Schema::Object("Health", &[("status", Schema::Text)]);
+
+#[rustfmt::skip]
+pub(super) fn routes() -> Vec<Route> {
+    checks([
+        Route::get("/api/health/checks/alarms", Management,
+            "Fails while any node has a resource alarm", alarms),
+        Route::get("/api/health/checks/local-alarms", Management,
+            "Fails while this node has a resource alarm", local_alarms),
+        Route::get("/api/health/checks/node-is-quorum-critical", Management,
+            "Fails if shards would lose their majority with this node", node_is_quorum_critical),
+        Route::get("/api/health/checks/node-is-mirror-sync-critical", Management,
+            "RabbitMQ 3's check, answered as node-is-quorum-critical", node_is_quorum_critical),
+        Route::get("/api/health/checks/replication", Management,
+            "Fails while a node is down, a replica lags, or a disk is full or slow", replication),
+        Route::get("/api/health/checks/ready-to-serve-clients", Nothing,
+            "Fails unless this node is in service and has room", ready_to_serve_clients),
+    ])
+}
+
+/// What all checks have in common: they are asked most when a cluster is unwell.
+pub(super) fn checks(routes: impl IntoIterator<Item = Route>) -> Vec<Route> {
+    let check = |route: Route| route.gives(&HEALTH).without_leader();
+    routes.into_iter().map(check).collect()
+}
+
+/// This node's alarms as they are now, and the others' as they have reported them.
+async fn alarms(Call { broker, .. }: Call) -> Answer {
+    let view = broker.view(Parts::SUMMARIES).await;
+    let mut raised = own_alarms(&broker);
+    for (node, summary) in view
+        .summaries()
+        .filter(|(it, _)| it.id != broker.home().node)
+    {
+        let (memory, disk) = (summary.process.memory_alarm, summary.process.disk_alarm);
+        let resources = Alarms {
+            memory,
+            disk,
+            ..Alarms::default()
+        }
+        .resources();
+        raised.extend(resources.map(|it| json!({ "node": node.name, "resource": it })));
+    }
+    unless_raised(&raised)
+}
+
+async fn local_alarms(Call { broker, .. }: Call) -> Answer {
+    unless_raised(&own_alarms(&broker))
+}
+
+fn own_alarms(broker: &Broker) -> Vec<Value> {
+    let (node, resources) = (&broker.config().node_name, broker.alarms().resources());
+    resources
+        .map(|it| json!({ "node": node, "resource": it }))
+        .collect()
+}
+
+fn unless_raised(alarms: &[Value]) -> Answer {
+    if alarms.is_empty() {
+        return ok();
+    }
+    failed(json!({ "reason": "resource alarm(s) in effect", "alarms": alarms }))
+}
+
+/// Whether shards would lose their majority if this node went: an orchestrator must not stop it
+/// then. A cluster of one is not critical: there is nothing to wait for.
+async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
+    let Some(cluster) = broker.cluster() else {
+        return ok();
+    };
+    let overview = cluster.overview().await;
+    let placed = cluster.placed(&overview);
+    let critical = placement::needs_node(&placed, cluster.node());
+    if critical.is_empty() {
+        return ok();
+    }
+    let topology = broker.topology();
+    let queues = topology
+        .queues()
+        .filter(|it| critical.contains(&it.row.shard))
+        .filter(|it| caller.may_see(&topology, &it.vhost));
+    let queues = named_queues(queues);
+    let shards: Vec<u32> = critical.iter().map(|shard| shard.0).collect();
+    failed(json!({
+        "reason": CRITICAL,
+        "queues": queues,
+        "shards": shards,
+        "problems": problems_json(&cluster.problems(&overview)),
+    }))
+}
+
+async fn replication(Call { broker, .. }: Call) -> Answer {
+    let Some(cluster) = broker.cluster() else {
+        return ok();
+    };
+    let problems = cluster.problems(&cluster.overview().await);
+    match problems.first() {
+        Some(first) => {
+            failed(json!({ "reason": first.text, "problems": problems_json(&problems) }))
+        }
+        None => ok(),
+    }
+}
+
+fn problems_json(problems: &[placement::Problem]) -> Vec<Value> {
+    let as_json = |it: &placement::Problem| {
+        let shards: Vec<u32> = it.shards.iter().map(|shard| shard.0).collect();
+        let node = it.node.map_or(0, |node| node.0);
+        json!({ "kind": it.kind, "node": node, "shards": shards, "text": it.text })
+    };
+    problems.iter().map(as_json).collect()
+}
+
+/// Whether clients are let in: the node has started, does not stop, is not in maintenance, and has
+/// room for one more.
+async fn ready_to_serve_clients(Call { broker, .. }: Call) -> Answer {
+    let serves = broker.serves();
+    if serves && !broker.is_full() {
+        return ok();
+    }
+    let reason = if serves {
+        "the node has as many connections as connection_max or its file descriptors allow"
+    } else {
+        "the node is starting, stopping or in maintenance mode"
+    };
+    failed(json!({ "reason": reason }))
+}
+
+/// The first of the queues that a check has failed for.
+pub(super) fn named_queues<'a>(queues: impl Iterator<Item = &'a Arc<Queue>>) -> Vec<Value> {
+    let named = queues.take(QUEUES_MAX).map(|queue| {
+        let name = String::from_utf8_lossy(&queue.name);
+        json!({
+            "readable_name": format!("queue '{name}' in vhost '{}'", queue.vhost),
+            "name": name,
+            "virtual_host": &*queue.vhost,
+            "type": "quorum",
+        })
+    });
+    named.collect()
+}
+
+pub(super) fn ok() -> Answer {
+    Ok(Json(json!({ "status": "ok" })).into_response())
+}
+
+pub(super) fn failed(body: Value) -> Answer {
+    let mut body = body;
+    body["status"] = "failed".into();
+    Ok((StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response())
+}

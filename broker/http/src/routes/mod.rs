@@ -1,0 +1,65 @@
+//! The table of routes. Each module has a family of them, with their handlers.
+
+mod about;
+mod absent;
+mod bindings;
+mod channels;
+mod checks;
+mod cluster;
+mod connections;
+mod definitions;
+mod exchanges;
+mod features;
+mod health;
+mod limits;
+mod listeners;
+mod messages;
+mod node_memory;
+mod nodes;
+mod overview;
+mod parameters;
+mod permissions;
+mod policies;
+mod queue_changes;
+mod queue_lists;
+mod users;
+mod vhosts;
+
+use std::sync::LazyLock;
+
+pub use self::messages::{gets_have_ended, refuse_gets};
+use super::route::Route;
+
+/// All that the API serves, in the manual's order.
+pub fn all() -> &'static [Route] {
+    static ALL: LazyLock<Vec<Route>> = LazyLock::new(|| {
+        let families = [
+            about::routes,
+            overview::routes,
+            nodes::routes,
+            node_memory::routes,
+            connections::routes,
+            channels::routes,
+            queue_lists::routes,
+            health::routes,
+            listeners::routes,
+            messages::routes,
+            checks::routes,
+            cluster::routes,
+            vhosts::routes,
+            users::routes,
+            permissions::routes,
+            limits::routes,
+            policies::routes,
+            parameters::routes,
+            exchanges::routes,
+            queue_changes::routes,
+            bindings::routes,
+            definitions::routes,
+            features::routes,
+            absent::routes,
+        ];
+        families.iter().flat_map(|routes| routes()).collect()
+    });
+    &ALL
+}

@@ -1,0 +1,199 @@
+//! Runtime parameters: the cluster's own, its name among them, and of vhosts their limits, which is
+//! the only component that Warren has.
+
+use serde_json::{Value, json};
+use warren_broker_core::auth::identity::Right;
+use warren_broker_core::definitions::{CLUSTER_NAME, ParameterKey, ParameterRow, VhostLimits};
+use warren_broker_core::interchange::{self, table_to_json};
+use warren_broker_core::operations::{limits, parameters};
+use warren_broker_core::topology::{Topology, Vhost};
+
+use crate::answer::{self, Answer};
+use crate::call::Call;
+use crate::error::Error;
+use crate::guard;
+use crate::list::list;
+use crate::route::Needs::{Administrator, Management, Policymaker};
+use crate::route::Schema::{Any, Object, Text};
+use crate::route::{Route, Schema};
+
+const PARAMETER: Schema = Object(
+    "Parameter",
+    &[
+        ("vhost", Text),
+        ("component", Text),
+        ("name", Text),
+        ("value", Any),
+    ],
+);
+const GLOBAL: Schema = Object("GlobalParameter", &[("name", Text), ("value", Any)]);
+const VALUE: Schema = Object("ParameterValue", &[("value", Any)]);
+const NAME: Schema = Object("ClusterName", &[("name", Text)]);
+
+#[rustfmt::skip]
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get("/api/parameters", Policymaker, "Parameters of vhosts", all).lists(&PARAMETER),
+        Route::get("/api/parameters/{component}", Policymaker,
+            "The parameters of a component", all).lists(&PARAMETER),
+        Route::get("/api/parameters/{component}/{vhost}", Policymaker,
+            "The parameters of a component in a vhost", all).lists(&PARAMETER),
+        Route::get("/api/parameters/{component}/{vhost}/{name}", Policymaker,
+            "One parameter", one).gives(&PARAMETER),
+        Route::put("/api/parameters/{component}/{vhost}/{name}", Policymaker,
+            "Sets vhost-limits, for administrators; other components are refused", put)
+            .takes(&VALUE),
+        Route::delete("/api/parameters/{component}/{vhost}/{name}", Policymaker,
+            "Deletes vhost-limits, for administrators", delete),
+        Route::get("/api/global-parameters", Policymaker,
+            "Parameters of the cluster", globals).lists(&GLOBAL),
+        Route::get("/api/global-parameters/{name}", Policymaker,
+            "One parameter of the cluster", global).gives(&GLOBAL),
+        Route::put("/api/global-parameters/{name}", Policymaker,
+            "Sets a parameter of the cluster", put_global).takes(&VALUE),
+        Route::delete("/api/global-parameters/{name}", Policymaker,
+            "Deletes a parameter of the cluster", delete_global),
+        Route::get("/api/cluster-name", Management, "The cluster's name", cluster_name)
+            .gives(&NAME).without_leader(),
+        Route::put("/api/cluster-name", Administrator, "Renames the cluster", rename).takes(&NAME),
+    ]
+}
+
+/// Whether the path, as far as it goes, names the limits.
+fn names_limits(call: &Call) -> bool {
+    let key = ParameterKey::limits("");
+    let is = |name, wanted: &str| call.segment(name).is_none_or(|it| it == wanted.as_bytes());
+    is("component", key.component) && is("name", key.name)
+}
+
+fn shown(vhost: &Vhost) -> Option<Value> {
+    let (key, limits) = (ParameterKey::limits(vhost.name()), vhost.limits());
+    let value = table_to_json(&limits.to_table());
+    let shown =
+        json!({ "vhost": key.vhost, "component": key.component, "name": key.name, "value": value });
+    (limits != VhostLimits::default()).then_some(shown)
+}
+
+async fn all(call: Call) -> Answer {
+    let mut vhosts = call.vhosts()?;
+    if !names_limits(&call) {
+        vhosts.clear();
+    }
+    let rows = move || vhosts.iter().filter_map(|vhost| shown(vhost)).collect();
+    list(&call, rows).await
+}
+
+fn named(call: &Call) -> Result<Value, Error> {
+    let found = shown(&*call.vhost()?).filter(|_| names_limits(call));
+    found.ok_or_else(Error::not_found)
+}
+
+async fn one(call: Call) -> Answer {
+    answer::object(&call, &named(&call)?)
+}
+
+async fn put(call: Call) -> Answer {
+    let (vhost, fields) = (call.vhost()?, call.fields().await?);
+    fields.require(&["value"])?;
+    if !names_limits(&call) {
+        let (component, name) = (call.text("component")?, call.text("name")?);
+        return Err(Error::bad_request(format!(
+            "parameter '{name}' of component '{component}' is not supported: Warren has 'limits' \
+             of 'vhost-limits' alone"
+        )));
+    }
+    let value = fields.table("value")?;
+    for (name, limit) in value.iter() {
+        let name = String::from_utf8_lossy(name.as_bytes());
+        if !VhostLimits::NAMES.contains(&&*name) || limit.as_i64().is_none() {
+            let names = VhostLimits::NAMES.join(" and ");
+            let reason = format!("value.{name}: there are {names}, which are numbers");
+            return Err(Error::bad_request(reason));
+        }
+    }
+    set_limits(&call, VhostLimits::of_table(&value)).await?;
+    answer::stored(shown(&vhost).is_some())
+}
+
+async fn delete(call: Call) -> Answer {
+    named(&call)?;
+    set_limits(&call, VhostLimits::default()).await?;
+    answer::done()
+}
+
+/// Limits are there to hold policymakers, too.
+async fn set_limits(call: &Call, wanted: VhostLimits) -> Result<(), Error> {
+    guard::require_of(call, Right::Administration)?;
+    let vhost = call.text("vhost")?;
+    let change = |topology: &Topology| limits::set_of_vhost(topology, vhost, wanted);
+    call.change(change).await
+}
+
+/// The cluster's name is among them, whether or not it was set as one.
+fn global_value(call: &Call, name: &str) -> Option<Value> {
+    if name == CLUSTER_NAME {
+        return Some(call.broker.cluster_name().into());
+    }
+    let topology = call.topology();
+    let (_, row) = topology.global_parameter(name)?;
+    Some(interchange::parameter_to_json(row))
+}
+
+async fn globals(call: Call) -> Answer {
+    let (topology, cluster) = (call.topology(), call.broker.cluster_name());
+    let rows = move || {
+        let others = topology.global_parameters();
+        let others = others.filter(|(name, _)| ***name != *CLUSTER_NAME);
+        let others = others.map(|(name, row)| (&**name, interchange::parameter_to_json(row)));
+        let all = others.chain([(CLUSTER_NAME, cluster.into())]);
+        let rows = all.map(|(name, value)| json!({ "name": name, "value": value }));
+        rows.collect()
+    };
+    list(&call, rows).await
+}
+
+async fn global(call: Call) -> Answer {
+    let name = call.text("name")?;
+    let value = global_value(&call, name).ok_or_else(Error::not_found)?;
+    answer::object(&call, &json!({ "name": name, "value": value }))
+}
+
+/// The path's `{name}`, if the caller may change that parameter.
+fn changeable(call: &Call) -> Result<&str, Error> {
+    let name = call.text("name")?;
+    if name == CLUSTER_NAME {
+        guard::require_of(call, Right::Administration)?;
+    }
+    Ok(name)
+}
+
+async fn put_global(call: Call) -> Answer {
+    let (name, fields) = (changeable(&call)?, call.fields().await?);
+    fields.require(&["value"])?;
+    let value = fields.get("value").unwrap_or(&Value::Null);
+    let row = interchange::parameter_from_json(&value.to_string());
+    let row = row.map_err(|cause| Error::bad_request(format!("value: {cause}")))?;
+    let existed = global_value(&call, name).is_some();
+    call.change(|_: &Topology| parameters::set(name, &row))
+        .await?;
+    answer::stored(existed)
+}
+
+async fn delete_global(call: Call) -> Answer {
+    let name = changeable(&call)?;
+    let change = |topology: &Topology| parameters::clear(topology, name);
+    call.change(change).await?;
+    answer::done()
+}
+
+async fn cluster_name(call: Call) -> Answer {
+    answer::object(&call, &json!({ "name": call.broker.cluster_name() }))
+}
+
+async fn rename(call: Call) -> Answer {
+    let [name] = call.fields().await?.required_texts(["name"])?;
+    let row = ParameterRow::new(name.as_str());
+    let change = |_: &Topology| parameters::set(CLUSTER_NAME, &row);
+    call.change(change).await?;
+    answer::done()
+}

@@ -1,0 +1,254 @@
+//! Who is served over HTTP: so many connections at a time, and none that is silent or slow.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::ConnectInfo;
+use axum::response::IntoResponse as _;
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tower::ServiceExt as _;
+
+use super::flush::{Watched, watching};
+use super::limits;
+use super::proxies::TrustedProxies;
+use super::send_timeout::SendTimeout;
+use warren_net::farewell::Farewell;
+use warren_net::socket::{Socket, note_failure, note_refusal};
+use warren_runtime::background::{continue_on, migrating};
+use warren_runtime::places::Places;
+use warren_runtime::tls::Tls;
+
+/// The head of a request must be here within this, of the first one and after each answer: a
+/// little more than the ten seconds that often lie between two scrapes.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
+/// How long a client may leave an answer unread.
+const UNREAD_MAX: Duration = Duration::from_secs(30);
+/// The time for a stretch of an answer. The kernel tells of room only when a third of its buffer
+/// is free, which may be more than a megabyte.
+const SEND_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long to wait when the system has no descriptor for another connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The settings of one port.
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) router: Router,
+    pub(super) tls: Option<Arc<Tls>>,
+    pub(super) proxies: TrustedProxies,
+    pub(super) silence: Duration,
+}
+
+impl Server {
+    pub(super) fn new(router: Router) -> Self {
+        Self {
+            router,
+            tls: None,
+            proxies: TrustedProxies::default(),
+            silence: SILENCE_MAX,
+        }
+    }
+
+    /// Serves up to `limit` connections. Further connections wait in the kernel's backlog.
+    pub(super) async fn serve(self, listener: TcpListener, limit: usize) {
+        let places = Arc::new(Semaphore::new(limit));
+        let networks = Arc::<Places>::default();
+        while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+            let (stream, peer) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    warren_cluster::warn_throttled!("HTTP: cannot accept a connection", %error);
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            // This connection already holds its permit.
+            let free = places.available_permits() + 1;
+            // A trusted proxy carries many clients, so the limit per address does not apply to it.
+            let own = (!self.proxies.contains(peer.ip())).then(|| networks.take(peer.ip(), free));
+            if let Some(Err(crowd)) = &own {
+                note_refusal("http", peer, crowd);
+                continue;
+            }
+            let server = self.clone();
+            tokio::spawn(async move {
+                converse(stream, peer, server).await;
+                drop((place, own));
+            });
+        }
+    }
+}
+
+async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) {
+    let (tls, silence) = (server.tls.as_deref(), server.silence);
+    let tuned = stream
+        .set_nodelay(true)
+        .and_then(|()| warren_platform::set_unacknowledged_timeout(&stream, UNREAD_MAX));
+    if let Err(error) = tuned {
+        tracing::debug!(%peer, %error, "connection lost before it began");
+        return;
+    }
+    let stream = match Socket::accept(stream, tls, tokio::time::Instant::now() + silence).await {
+        Ok(stream) => stream,
+        Err(error) => return note_failure(peer, &error),
+    };
+    let service = service_fn(move |request: Request<Incoming>| {
+        let mut request = request.map(Body::new);
+        let client = server.proxies.client(peer, request.headers());
+        request.extensions_mut().insert(ConnectInfo(client));
+        let router = server.router.clone();
+        async move {
+            // The answer before may have taken the connection elsewhere.
+            continue_on(None).await;
+            match limits::check(request.uri()) {
+                Ok(()) => router.oneshot(request).await,
+                Err(refusal) => Ok(refusal.into_response()),
+            }
+        }
+    });
+    let watched = Watched {
+        socket: stream,
+        has_unsent: Socket::has_unsent,
+        timeout: SendTimeout::new(SEND_TIMEOUT),
+    };
+    let mut serving = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(silence)
+        .max_header_size(limits::HEAD_BYTES_MAX)
+        .max_buf_size(limits::HEAD_BYTES_MAX)
+        .serve_connection(TokioIo::new(watched), service);
+    let served = migrating(async move { (watching(&mut serving).await, serving) }).await;
+    let Ok((outcome, connection)) = served else {
+        return;
+    };
+    let watched = connection.into_parts().io.into_inner();
+    if let Err(error) = outcome {
+        tracing::debug!(%peer, %error, "HTTP connection ended");
+        // A body has broken off. HTTP/1.0 would take an orderly close for its end.
+        if error.is_user() || watched.timeout.has_expired() {
+            let _ = SockRef::from(watched.socket.tcp()).set_linger(Some(Duration::ZERO));
+        }
+        // A head that cannot be read has had hyper's own answer.
+        if !error.is_parse() {
+            return;
+        }
+    }
+    // A client that is refused in the middle of its upload reads why only once it has sent all.
+    let mut farewell = Farewell::lingering(watched.socket, UNREAD_MAX);
+    std::future::poll_fn(|cx| farewell.poll(cx)).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use futures_lite::stream;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use warren_runtime::background::Class;
+
+    async fn connected(router: Router) -> (TcpStream, tokio::task::JoinHandle<()>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
+        let stream = TcpStream::connect(listener.local_addr().expect("bound")).await;
+        let server = tokio::spawn(Server::new(router).serve(listener, 1));
+        (stream.expect("connects"), server)
+    }
+
+    async fn ask(stream: &mut TcpStream) -> String {
+        let request = b"GET / HTTP/1.1\r\nhost: here\r\nconnection: close\r\n\r\n";
+        stream.write_all(request).await.expect("sent");
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.expect("answered");
+        answer
+    }
+
+    #[tokio::test]
+    async fn the_request_after_an_answer_from_the_background_is_not_handled_there() {
+        let here = || format!("<{}>", std::thread::current().name().unwrap_or_default());
+        let aside = async move || {
+            Body::from_stream(stream::once_future(async move {
+                continue_on(Some(Class::Batch)).await;
+                std::io::Result::Ok(here())
+            }))
+        };
+        let router = Router::new().route("/", get(async move || here()));
+        let (mut stream, server) = connected(router.route("/aside", get(aside))).await;
+        let first = stream.write_all(b"GET /aside HTTP/1.1\r\nhost: here\r\n\r\n");
+        first.await.expect("sent");
+        let both = tokio::time::timeout(UNREAD_MAX, ask(&mut stream)).await;
+        let both = both.expect("are answered");
+        assert!(both.contains("<background>"), "{both}");
+        assert!(both.ends_with(&here()), "{both}");
+        server.abort();
+    }
+
+    #[tokio::test]
+    async fn a_body_that_breaks_off_resets_its_connection() {
+        let pieces = || [Ok("a part"), Err(std::io::Error::other("cut"))];
+        let broken = async move || Body::from_stream(stream::iter(pieces()));
+        let (mut stream, server) = connected(Router::new().route("/", get(broken))).await;
+        let request = stream.write_all(b"GET / HTTP/1.0\r\n\r\n");
+        request.await.expect("sent");
+        let read = stream.read_to_end(&mut Vec::new()).await;
+        let reset = std::io::ErrorKind::ConnectionReset;
+        assert_eq!(read.map_err(|it| it.kind()), Err(reset));
+        server.abort();
+    }
+
+    #[tokio::test]
+    async fn who_is_refused_during_an_upload_can_finish_it_and_read_why() {
+        for (header, status) in [
+            ("host: here", "HTTP/1.1 404"),
+            ("no header", "HTTP/1.1 400"),
+        ] {
+            let (mut stream, server) = connected(Router::new()).await;
+            SockRef::from(&stream)
+                .set_send_buffer_size(64 << 10)
+                .expect("is set");
+            let head = format!("PUT / HTTP/1.1\r\n{header}\r\ncontent-length: 1000000\r\n\r\n");
+            let request = [head.as_bytes(), &vec![0; 1_000_000]].concat();
+            stream.write_all(&request).await.expect("is not reset");
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).await.expect("answered");
+            assert!(answer.starts_with(status), "{answer}");
+            server.abort();
+        }
+    }
+
+    #[tokio::test]
+    async fn silent_connections_make_room_for_others() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
+        let address = listener.local_addr().expect("bound");
+        let asked_by = |ConnectInfo(peer): ConnectInfo<SocketAddr>| async move { peer.to_string() };
+        let router = Router::new().route("/", get(asked_by));
+        let silence = Duration::from_millis(200);
+        let server = Server {
+            silence,
+            ..Server::new(router)
+        };
+        let server = tokio::spawn(server.serve(listener, 2));
+
+        let mut silent = TcpStream::connect(address).await.expect("connects");
+        let mut slow = TcpStream::connect(address).await.expect("connects");
+        slow.write_all(b"GET / HTT").await.expect("sent");
+        let mut third = TcpStream::connect(address).await.expect("connects");
+        let own = third.local_addr().expect("bound").to_string();
+        let answer = ask(&mut third).await;
+        assert!(answer.ends_with(&own), "{answer}");
+        // Both were let go: whatever is said to the slow one, it is the last.
+        for stream in [&mut silent, &mut slow] {
+            let mut rest = Vec::new();
+            stream.read_to_end(&mut rest).await.expect("closed");
+        }
+        server.abort();
+    }
+}

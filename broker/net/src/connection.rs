@@ -1,0 +1,489 @@
+//! The loop of one client connection: read, step the session, hand over its work, write.
+//!
+//! - The read buffer belongs to the thread, not to the connection: an idle connection holds
+//!   none. What a frame cut in two leaves over is kept in a small buffer of its own.
+//! - Nothing is read while the session does not want to (back-pressure is not reading).
+//! - A turn is bounded; a busy connection goes to the end of the runtime's queue after it.
+//! - A connection counts as one until its socket is closed.
+//! - Surveys know of a change before the client can; of heartbeats only now and then.
+
+use std::future::Future;
+use std::io::IoSlice;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
+use tokio::time::Sleep;
+use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::session::event::Event;
+use warren_broker_core::session::{Env, Session, State};
+use warren_cluster_core::ids::Instant;
+use warren_protocol::frame::HEARTBEAT;
+
+use crate::busy_poll::BusyPoll;
+use crate::farewell::Farewell;
+use crate::scratch;
+use crate::socket::Socket;
+use warren_runtime::audit::{Via, Who};
+use warren_runtime::broker::sessions::Mailbox;
+use warren_runtime::broker::statistics::report::SocketCounts;
+use warren_runtime::broker::statistics::{Endpoint, SessionReport};
+use warren_runtime::broker::{Broker, events};
+use warren_runtime::places::Place;
+
+/// Bytes read at once; a thread has one such buffer.
+const READ_BYTES: usize = 256 * 1024;
+/// The same during an alarm, when what is read of a publish is memory that waits for its end;
+/// and before the login, when a stranger is not to choose how long a turn takes.
+const SHORT_READ_BYTES: usize = 16 * 1024;
+/// Slices of one vectored write.
+const SLICES: usize = 64;
+/// Rounds of read, step and write before others get their turn.
+const ROUNDS: usize = 8;
+/// Bytes that a turn reads, more or less. Far fewer messages than a consumer's turn can write: what
+/// one publisher sends and one consumer takes then goes out as fast as it comes in.
+const TURN_READ_BYTES: usize = READ_BYTES;
+/// The same with TLS, which takes some of a full read for itself.
+const TLS_TURN_READ_BYTES: usize = READ_BYTES / 4 * 3;
+/// Heartbeats, in and out, for one report. Each report is a new row at every node that is watched,
+/// and most connections of a large node do nothing else.
+const HEARTBEATS_PER_REPORT: u64 = 16;
+
+/// One client's connection, from accept to close.
+pub struct Connection {
+    broker: Arc<Broker>,
+    /// `None` once the connection has ended.
+    stream: Option<Socket>,
+    session: Session,
+    mailbox: Arc<Mailbox>,
+    /// Held by a client that has not logged in.
+    place: Option<Place>,
+    /// Bytes that are not a whole frame yet, or that the session did not want to take yet.
+    leftover: Vec<u8>,
+    /// The session left bytes in `leftover` that it may take without new ones.
+    stalled: bool,
+    /// Bytes read in this turn.
+    turn_read: usize,
+    /// Since when the lane was overdue at the last look: what was to be done about it is done.
+    overdue: Option<Instant>,
+    events: Vec<Event>,
+    work: Work,
+    timer: Option<Pin<Box<Sleep>>>,
+    timer_at: Option<Instant>,
+    busy_poll: BusyPoll,
+    end: Option<End>,
+    farewell: Option<Box<Farewell>>,
+    counts: SocketCounts,
+    /// Milliseconds since 1970.
+    connected_at: u64,
+    /// Statistics have its endpoint.
+    is_listed: bool,
+    /// The mailbox knows of a change since the last report.
+    is_changed: bool,
+}
+
+/// Why a connection's task ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum End {
+    /// The session said so and all was written.
+    Finished,
+    /// The client has closed its connection, and then the socket.
+    Left,
+    /// The client closed its end or the socket failed.
+    Lost,
+}
+
+/// What a step came to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Some,
+    None,
+}
+
+impl Connection {
+    pub fn new(
+        broker: Arc<Broker>,
+        stream: Socket,
+        session: Session,
+        mailbox: Arc<Mailbox>,
+        place: Place,
+    ) -> Self {
+        let mut connection = Self {
+            broker,
+            stream: Some(stream),
+            session,
+            mailbox,
+            place: Some(place),
+            leftover: Vec::new(),
+            stalled: false,
+            turn_read: 0,
+            overdue: None,
+            events: Vec::new(),
+            work: Work::default(),
+            timer: None,
+            timer_at: None,
+            busy_poll: BusyPoll::default(),
+            end: None,
+            farewell: None,
+            counts: SocketCounts::default(),
+            connected_at: events::now_millis(),
+            is_listed: false,
+            is_changed: false,
+        };
+        // An alarm that is on holds whatever comes with the first bytes.
+        connection.take_events();
+        connection
+    }
+
+    fn with_env<R>(
+        &mut self,
+        step: impl FnOnce(&mut Session, Instant, &Env<'_>, &mut Work) -> R,
+    ) -> R {
+        let now = self.broker.now();
+        let definitions_valid_until = self.broker.lane().definitions_valid_until();
+        let topology = self.broker.topology();
+        let env = self.broker.env(&topology, definitions_valid_until);
+        step(&mut self.session, now, &env, &mut self.work)
+    }
+
+    fn mark_changed(&mut self) {
+        if !std::mem::replace(&mut self.is_changed, true) {
+            self.mailbox.mark_changed();
+        }
+    }
+
+    /// Bytes that have come, or are to go. The id keeps apart connections that began together.
+    fn mark_traffic(&mut self, is_heartbeat: bool) {
+        let count = (self.counts.reads + self.counts.writes).wrapping_add(self.session.id().0);
+        if !is_heartbeat || count.is_multiple_of(HEARTBEATS_PER_REPORT) {
+            self.mark_changed();
+        }
+    }
+
+    fn read(&mut self, cx: &mut Context<'_>) -> Progress {
+        if self.stalled && self.session.wants_read() {
+            self.stalled = false;
+            let bytes = std::mem::take(&mut self.leftover);
+            self.feed(&bytes);
+            return Progress::Some;
+        }
+        if !self.session.wants_read() || self.stalled {
+            self.notice_end(cx);
+            return Progress::None;
+        }
+        self.read_some(cx)
+    }
+
+    /// A client that has left before its login was checked makes room for others.
+    fn notice_end(&mut self, cx: &mut Context<'_>) {
+        let is_checked = self.place.is_some() && !self.session.is_finished();
+        let stream = self.stream.as_ref().filter(|_| is_checked);
+        let mut next = [0];
+        let peeked = stream.map(|stream| stream.tcp().poll_peek(cx, &mut ReadBuf::new(&mut next)));
+        if let Some(Poll::Ready(Ok(0) | Err(_))) = peeked {
+            self.end = Some(End::Lost);
+        }
+    }
+
+    /// Reads once and feeds the session.
+    ///
+    /// A read that does not fill the buffer has emptied the socket: what `poll_read` concludes from
+    /// that saves the call that would find nothing.
+    fn read_some(&mut self, cx: &mut Context<'_>) -> Progress {
+        scratch::with(|buffer| {
+            let kept = self.leftover.len();
+            let room = READ_BYTES.max(kept + READ_BYTES / 2);
+            if buffer.len() < room {
+                buffer.resize(room, 0);
+            }
+            buffer[..kept].copy_from_slice(&self.leftover);
+            let Some(stream) = &mut self.stream else {
+                return Progress::None;
+            };
+            let end = if self.session.is_alarmed() || self.place.is_some() {
+                kept + SHORT_READ_BYTES
+            } else {
+                room
+            };
+            let mut input = ReadBuf::new(&mut buffer[kept..end]);
+            let count = match Pin::new(stream).poll_read(cx, &mut input) {
+                Poll::Pending => return Progress::None,
+                Poll::Ready(Ok(())) => input.filled().len(),
+                Poll::Ready(Err(_)) => 0,
+            };
+            if count == 0 {
+                let left = self.session.is_leaving();
+                self.end = Some(if left { End::Left } else { End::Lost });
+                return Progress::None;
+            }
+            self.turn_read += count;
+            self.counts.received_bytes += count as u64;
+            self.feed(&buffer[..kept + count]);
+            self.counts.reads += 1;
+            self.broker.came_in(count);
+            Progress::Some
+        })
+    }
+
+    fn feed(&mut self, bytes: &[u8]) {
+        self.mark_traffic(bytes == HEARTBEAT);
+        let used =
+            self.with_env(|session, now, env, work| session.handle_bytes(now, env, bytes, work));
+        self.leftover.clear();
+        self.leftover.extend_from_slice(&bytes[used..]);
+        if self.leftover.is_empty() && self.leftover.capacity() > 1024 {
+            self.leftover = Vec::new();
+        }
+        self.stalled = !self.leftover.is_empty() && !self.session.wants_read();
+        self.hand_over();
+    }
+
+    fn hand_over(&mut self) {
+        // Before the work, as a request may be answered before this returns.
+        if let Some(consumers) = self.session.take_reply_consumers() {
+            self.mailbox.set_replies(consumers);
+        }
+        if let Some(login) = self.session.take_login() {
+            let peer = self.session.info().peer;
+            let from = SocketAddr::new(peer.address, peer.port);
+            self.broker.check_login(self.session.id(), *login, from);
+        }
+        if self.place.is_some() && self.session.is_let_in() {
+            self.place = None;
+        }
+        if !self.work.items.is_empty() {
+            self.mark_changed();
+            let session = &self.session;
+            let who = || {
+                let (peer, user) = session.client();
+                let from = SocketAddr::new(peer.address, peer.port);
+                Who::client(Via::Amqp, user.cloned(), from)
+            };
+            self.broker.submit_for(who, session.id(), &mut self.work);
+        }
+    }
+
+    fn take_events(&mut self) -> Progress {
+        self.mailbox.take(&mut self.events);
+        if self.events.is_empty() {
+            return Progress::None;
+        }
+        self.mark_changed();
+        let mut events = std::mem::take(&mut self.events);
+        self.with_env(|session, now, env, work| {
+            for event in events.drain(..) {
+                session.handle_event(now, env, event, work);
+            }
+        });
+        if events.capacity() <= 64 {
+            self.events = events;
+        }
+        self.hand_over();
+        Progress::Some
+    }
+
+    fn write(&mut self, cx: &mut Context<'_>) -> Progress {
+        let mut progress = Progress::None;
+        loop {
+            self.with_env(Session::pump);
+            // No other frame that is sent alone is so short, but the rest of one may be.
+            if let bytes @ 1.. = self.session.outbox().len() {
+                self.mark_traffic(bytes == HEARTBEAT.len() && self.counts.pending_bytes == 0);
+            }
+            let Some(stream) = &mut self.stream else {
+                break;
+            };
+            if self.session.outbox().is_empty() {
+                // TLS keeps what the socket had no room for.
+                if let Poll::Ready(Err(_)) = Pin::new(stream).poll_flush(cx) {
+                    self.end.get_or_insert(End::Lost);
+                }
+                break;
+            }
+            let mut slices = [IoSlice::new(&[]); SLICES];
+            let filled = self.session.outbox().fill(&mut slices);
+            match Pin::new(stream).poll_write_vectored(cx, &slices[..filled]) {
+                Poll::Pending => break,
+                Poll::Ready(Ok(count @ 1..)) => {
+                    self.session.outbox().advance(count);
+                    self.counts.sent_bytes += count as u64;
+                    self.counts.writes += 1;
+                    progress = Progress::Some;
+                }
+                Poll::Ready(_) => {
+                    self.end = Some(End::Lost);
+                    break;
+                }
+            }
+        }
+        self.hand_over();
+        progress
+    }
+
+    fn check_timer(&mut self, cx: &mut Context<'_>) -> Progress {
+        let wanted = self.session.timeout();
+        if wanted != self.timer_at {
+            self.timer_at = wanted;
+            match wanted {
+                None => self.timer = None,
+                Some(at) => {
+                    let deadline = self.broker.tokio_instant(at);
+                    match &mut self.timer {
+                        Some(timer) => timer.as_mut().reset(deadline),
+                        None => self.timer = Some(Box::pin(tokio::time::sleep_until(deadline))),
+                    }
+                }
+            }
+        }
+        let Some(timer) = &mut self.timer else {
+            return Progress::None;
+        };
+        if timer.as_mut().poll(cx).is_pending() {
+            return Progress::None;
+        }
+        self.timer_at = None;
+        self.timer = None;
+        if self.session.has_timed_work() {
+            self.mark_changed();
+        }
+        self.with_env(Session::handle_timeout);
+        self.hand_over();
+        Progress::Some
+    }
+
+    /// The socket's end: nothing more is said, and what the session held goes back.
+    fn release(&mut self) {
+        self.log_end();
+        let stream = self.stream.take();
+        // Clients that end TLS in order wait for this side to do so.
+        let owes_an_end = match &stream {
+            Some(Socket::Tls(tls)) => self.end == Some(End::Left) || tls.is_closed_by_peer(),
+            _ => false,
+        };
+        if self.end == Some(End::Finished) || owes_an_end {
+            self.farewell = stream.map(Farewell::begin).map(Box::new);
+        }
+        self.timer = None;
+        self.leftover = Vec::new();
+        self.with_env(Session::handle_disconnect);
+        self.hand_over();
+        let mut report = SessionReport::of(&mut self.session);
+        report.socket = Some(self.counts);
+        self.broker.report_last(report, self.is_listed);
+    }
+
+    /// Answers a survey. The end of a connection is told once, when its socket goes.
+    fn report(&mut self) {
+        self.is_changed = false;
+        let mut report = SessionReport::of(&mut self.session);
+        if report.info.state == State::Closed {
+            report.info.state = State::Closing;
+        }
+        self.counts.pending_bytes = self.session.outbox().len() as u64;
+        report.socket = Some(self.counts);
+        match &self.stream {
+            // Without a user a report is entered nowhere.
+            None => report.info.user = Arc::default(),
+            Some(stream) if !self.is_listed && self.session.is_let_in() => {
+                self.is_listed = true;
+                let unknown = SocketAddr::from(([0; 4], 0));
+                report.endpoint = Some(Box::new(Endpoint {
+                    local: stream.tcp().local_addr().unwrap_or(unknown),
+                    connected_at: self.connected_at,
+                    tls: stream.describe_tls(),
+                }));
+            }
+            Some(_) => {}
+        }
+        self.broker.report(report);
+    }
+
+    fn log_end(&self) {
+        let info = self.session.info();
+        let (address, port) = (info.peer.address, info.peer.port);
+        let lost = self.end == Some(End::Lost);
+        tracing::debug!(%address, port, user = %info.user, lost, "connection ended");
+    }
+
+    /// One round of everything; false when nothing moved.
+    fn round(&mut self, cx: &mut Context<'_>) -> bool {
+        // The process wakes, and this task comes before the lane, which would have said so.
+        let overdue = self.broker.lane().overdue_since();
+        if overdue != self.overdue {
+            self.overdue = overdue;
+            if overdue.is_some() {
+                self.mailbox.take_back();
+            }
+        }
+        let mut progress = self.read(cx) == Progress::Some;
+        progress |= self.take_events() == Progress::Some;
+        progress |= self.check_timer(cx) == Progress::Some;
+        progress |= self.write(cx) == Progress::Some;
+        if self.session.is_finished() && self.session.outbox().is_empty() {
+            self.end = Some(End::Finished);
+        }
+        progress
+    }
+
+    /// Waits for the client to close its end, and for what the session has begun and must bring to
+    /// its end.
+    fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.farewell
+            .take_if(|farewell| farewell.poll(cx).is_ready());
+        loop {
+            self.take_events();
+            if self.session.is_over() && self.farewell.is_none() {
+                self.broker.session_closed(self.session.id());
+                return Poll::Ready(());
+            }
+            if self.mailbox.sleep(cx.waker()) {
+                return Poll::Pending;
+            }
+        }
+    }
+}
+
+impl Future for Connection {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let this = &mut *self;
+        if this.mailbox.begin_turn() {
+            this.report();
+        }
+        if this.end.is_some() {
+            return this.poll_over(cx);
+        }
+        this.turn_read = 0;
+        for _ in 0..ROUNDS {
+            let progress = this.round(cx);
+            if this.end.is_some() {
+                this.release();
+                return this.poll_over(cx);
+            }
+            if progress {
+                this.busy_poll.moved(this.broker.now());
+            } else if this.busy_poll.stays(this.broker.now()) {
+                return come_back(cx);
+            } else if this.mailbox.sleep(cx.waker()) {
+                return Poll::Pending;
+            }
+            let enough = match this.stream {
+                Some(Socket::Tls(_)) => TLS_TURN_READ_BYTES,
+                _ => TURN_READ_BYTES,
+            };
+            if this.turn_read >= enough {
+                break;
+            }
+        }
+        come_back(cx)
+    }
+}
+
+/// The task is polled again after all that are ready, and after the runtime has asked the system
+/// for new events: waking itself would keep other sockets waiting for dozens of turns.
+fn come_back(cx: &mut Context<'_>) -> Poll<()> {
+    std::pin::pin!(tokio::task::yield_now()).poll(cx)
+}

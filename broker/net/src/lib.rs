@@ -1,0 +1,11 @@
+//! Clients' connections: the port, and a task for each socket.
+
+mod busy_poll;
+pub mod connection;
+pub mod farewell;
+pub mod listener;
+pub mod proxy;
+mod records;
+mod scratch;
+pub mod socket;
+mod tls_stream;

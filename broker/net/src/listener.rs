@@ -1,0 +1,251 @@
+//! Listening sockets, and the limit on how many connections there may be.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::Context;
+use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, timeout_at};
+use warren_broker_core::session::Peer;
+
+use crate::connection::Connection;
+use crate::proxy;
+use crate::socket::{self, note_failure, note_refusal};
+use warren_config::limits::TcpOptions;
+use warren_runtime::broker::Broker;
+use warren_runtime::places::Place;
+use warren_runtime::tls::{Tls, user_of};
+
+const BACKLOG: i32 = 4096;
+/// A client that says nothing for so long is asked whether it is there, so often.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+const PROBE_PERIOD: Duration = Duration::from_secs(15);
+const PROBES: u32 = 4;
+
+/// A port that this node has and does not serve yet: whoever connects is refused at once, and so
+/// takes the node for what it is.
+pub struct Bound {
+    socket: Socket,
+    backlog: i32,
+}
+
+/// Binds `address`; the error names it and the flag that chooses another.
+pub fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<Bound> {
+    let bind = || -> std::io::Result<Socket> {
+        let domain = Domain::for_address(address);
+        let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
+        socket.set_nonblocking(true)?;
+        let address = address.into();
+        // Connections of an earlier start keep the port for a minute from all who do not share it.
+        // Shared for longer, another node that starts could bind it, too.
+        if socket.bind(&address).is_err() {
+            socket.set_reuse_address(true)?;
+            socket.bind(&address)?;
+            socket.set_reuse_address(false)?;
+        }
+        Ok(socket)
+    };
+    let bound = bind().map(|socket| Bound {
+        socket,
+        backlog: BACKLOG,
+    });
+    bound.with_context(|| format!("cannot listen on {address} (choose another with {flag})"))
+}
+
+impl Bound {
+    /// Accepted connections inherit the buffer sizes.
+    pub fn configure(&mut self, options: TcpOptions) -> std::io::Result<()> {
+        self.backlog = options.backlog.map_or(BACKLOG, |it| it as i32);
+        if let Some(bytes) = options.send_buffer_bytes {
+            self.socket.set_send_buffer_size(bytes)?;
+        }
+        if let Some(bytes) = options.receive_buffer_bytes {
+            self.socket.set_recv_buffer_size(bytes)?;
+        }
+        Ok(())
+    }
+
+    pub fn address(&self) -> std::io::Result<SocketAddr> {
+        let address = self.socket.local_addr()?.as_socket();
+        address.ok_or_else(|| std::io::ErrorKind::AddrNotAvailable.into())
+    }
+
+    /// Opens the port.
+    pub fn listen(self) -> anyhow::Result<TcpListener> {
+        let address = self.address()?;
+        let listen = || {
+            // Connections have it from here, and must not keep the port from the next start.
+            self.socket.set_reuse_address(true)?;
+            self.socket.listen(self.backlog)?;
+            TcpListener::from_std(self.socket.into())
+        };
+        listen().with_context(|| format!("cannot listen on {address}"))
+    }
+}
+
+/// Accepts clients for as long as it is polled.
+pub async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Option<Arc<Tls>>) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, mut peer)) => {
+                peer.set_ip(peer.ip().to_canonical());
+                let limit = broker.clients_max();
+                let free = broker.free_places();
+                if free == 0 {
+                    note_refusal("amqp", peer, &format_args!("the limit is {limit}"));
+                    continue;
+                }
+                match broker.strangers.take(peer.ip(), free) {
+                    Ok(place) => open(&broker, stream, peer, place, tls.clone()),
+                    Err(crowd) => note_refusal("amqp", peer, &crowd),
+                }
+            }
+            Err(error) => {
+                warren_cluster::warn_throttled!("cannot accept a connection", %error);
+                // Out of descriptors or memory: trying again at once would spin.
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+    }
+}
+
+/// No waiting for more to send; and a client that vanished while nothing was under way is noticed
+/// within [`SILENCE_MAX`] and [`PROBES`] times [`PROBE_PERIOD`], though it asked for no heartbeats.
+/// What it does not acknowledge, the system gives up by itself after a quarter of an hour: a limit
+/// on that would also end clients that are slow to read.
+fn tune(stream: &TcpStream) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    let keepalive = TcpKeepalive::new()
+        .with_time(SILENCE_MAX)
+        .with_interval(PROBE_PERIOD)
+        .with_retries(PROBES);
+    SockRef::from(stream).set_tcp_keepalive(&keepalive)
+}
+
+fn open(
+    broker: &Arc<Broker>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    place: Place,
+    tls: Option<Arc<Tls>>,
+) {
+    if let Err(error) = tune(&stream) {
+        tracing::debug!(%peer, %error, "connection lost before it began");
+        return;
+    }
+    if tls.is_none() && !broker.config().proxy_protocol {
+        return serve(broker, socket::Socket::Plain(stream), peer, place);
+    }
+    broker.opening.fetch_add(1, Ordering::Relaxed);
+    let broker = Arc::clone(broker);
+    tokio::spawn(async move {
+        let (mut peer, mut place) = (peer, place);
+        match shake_hands(&broker, stream, (&mut peer, &mut place), tls.as_deref()).await {
+            Ok(stream) => serve(&broker, stream, peer, place),
+            Err(error) => note_failure(peer, &error),
+        }
+        broker.opening.fetch_sub(1, Ordering::Relaxed);
+    });
+}
+
+/// All that comes ahead of AMQP. `peer` becomes whom a balancer names.
+async fn shake_hands(
+    broker: &Broker,
+    mut stream: TcpStream,
+    (peer, place): (&mut SocketAddr, &mut Place),
+    tls: Option<&Tls>,
+) -> std::io::Result<socket::Socket> {
+    let until = Instant::now() + Duration::from_millis(broker.config().ssl_handshake_timeout);
+    if broker.config().proxy_protocol {
+        *peer = timeout_at(until, proxy::read_header(&mut stream))
+            .await??
+            .unwrap_or(*peer);
+        // One client's crowd must not count against all who come through the balancer.
+        let own = broker.strangers.take(peer.ip(), broker.free_places());
+        *place = own.map_err(std::io::Error::other)?;
+    }
+    socket::Socket::accept(stream, tls, until).await
+}
+
+fn serve(broker: &Arc<Broker>, stream: socket::Socket, peer: SocketAddr, place: Place) {
+    let (mut session, mailbox) = broker.open_session(Peer {
+        address: peer.ip(),
+        port: peer.port(),
+        tls: matches!(stream, socket::Socket::Tls(_)),
+    });
+    let login = broker.config().certificate_login;
+    let exists = |name: &str| broker.topology().user(name).is_some();
+    if let Some(user) = stream
+        .certificate()
+        .and_then(|it| user_of(it, login, exists))
+    {
+        session.certify(user);
+    }
+    tokio::spawn(Connection::new(
+        Arc::clone(broker),
+        stream,
+        session,
+        mailbox,
+        place,
+    ));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_inherit_the_configured_buffer_sizes() -> anyhow::Result<()> {
+        let mut bound = bind("127.0.0.1:0".parse()?, "")?;
+        bound.configure(TcpOptions {
+            backlog: Some(1),
+            send_buffer_bytes: Some(20_000),
+            receive_buffer_bytes: Some(20_000),
+        })?;
+        let listener = bound.listen()?;
+        let _client = TcpStream::connect(listener.local_addr()?).await?;
+        let (stream, _) = listener.accept().await?;
+        let socket = SockRef::from(&stream);
+        for bytes in [socket.send_buffer_size()?, socket.recv_buffer_size()?] {
+            // Linux doubles the value.
+            assert!((20_000..=40_000).contains(&bytes), "{bytes}");
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn vanished_clients_are_asked_after() {
+        let any = "127.0.0.1:0".parse().expect("an address");
+        let bound = bind(any, "--amqp-addr").expect("binds");
+        let listener = bound.listen().expect("listens");
+        let address = listener.local_addr().expect("bound");
+        let _client = TcpStream::connect(address).await.expect("connects");
+        let (stream, _) = listener.accept().await.expect("accepts");
+        tune(&stream).expect("tunes");
+        let socket = SockRef::from(&stream);
+        assert!(socket.keepalive().expect("asks"));
+        assert_eq!(socket.tcp_keepalive_time().expect("asks"), SILENCE_MAX);
+    }
+
+    #[tokio::test]
+    async fn a_port_is_taken_at_once_and_open_when_it_is_served() {
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
+        let bound = bind(any, "--amqp-addr").expect("binds");
+        let address = bound.address().expect("is bound");
+        let refused = TcpStream::connect(address).await.expect_err("is closed");
+        assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
+        let taken = bind(address, "--amqp-addr").err().expect("is taken");
+        assert!(taken.to_string().contains("--amqp-addr"), "{taken}");
+
+        let listener = bound.listen().expect("listens");
+        let client = TcpStream::connect(address).await.expect("connects");
+        drop(listener.accept().await.expect("accepts"));
+        drop((client, listener));
+        // What is left of the connection does not keep the next start out.
+        let again = bind(address, "--amqp-addr").expect("binds");
+        again.listen().expect("listens");
+    }
+}

@@ -1,0 +1,175 @@
+//! A client's socket, with TLS or without.
+//!
+//! Always holds:
+//! - handshakes run on threads of their own: a signature takes as long as a thousand messages;
+//! - an idle socket holds no buffer of ours.
+
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll};
+
+use rustls::ProtocolVersion;
+use rustls::pki_types::CertificateDer;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{Instant, timeout_at};
+use warren_cluster::warn_throttled;
+
+use super::tls_stream::TlsStream;
+use warren_runtime::broker::statistics::report;
+use warren_runtime::tls::{Tls, x509};
+
+static HANDSHAKES: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(2, usize::from);
+    Builder::new_multi_thread()
+        .worker_threads(cores.div_ceil(2))
+        .thread_name("warren-tls")
+        .build()
+});
+
+pub enum Socket {
+    Plain(TcpStream),
+    Tls(Box<TlsStream>),
+}
+
+impl Socket {
+    /// Sees a connection through TLS's handshake, where its port has one.
+    pub async fn accept(tcp: TcpStream, tls: Option<&Tls>, until: Instant) -> io::Result<Self> {
+        let Some(tls) = tls else {
+            return Ok(Self::Plain(tcp));
+        };
+        let handshake = TlsStream::accept(tcp, Arc::clone(&tls.loaded().config));
+        let threads = HANDSHAKES.as_ref().map_err(io::Error::other)?;
+        let stream = threads.spawn(timeout_at(until, handshake)).await???;
+        Ok(Self::Tls(stream))
+    }
+
+    pub fn tcp(&self) -> &TcpStream {
+        match self {
+            Self::Plain(tcp) => tcp,
+            Self::Tls(tls) => &tls.tcp,
+        }
+    }
+
+    pub(super) fn tcp_mut(&mut self) -> &mut TcpStream {
+        match self {
+            Self::Plain(tcp) => tcp,
+            Self::Tls(tls) => &mut tls.tcp,
+        }
+    }
+
+    /// Whether the kernel has bytes that the client has had no room for. Only Linux tells.
+    pub fn has_unsent(&self) -> bool {
+        warren_platform::has_unsent_bytes(self.tcp())
+    }
+
+    /// The client's, which has been checked.
+    pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Tls(tls) => tls.session().peer_certificates()?.first(),
+        }
+    }
+
+    /// What was agreed on, for statistics.
+    pub(crate) fn describe_tls(&self) -> Option<report::Tls> {
+        let Self::Tls(tls) = self else {
+            return None;
+        };
+        let session = tls.session();
+        let protocol = match session.protocol_version()? {
+            ProtocolVersion::TLSv1_2 => "tlsv1.2",
+            _ => "tlsv1.3",
+        };
+        let cipher = session.negotiated_cipher_suite()?.suite().as_str();
+        let group = session.negotiated_key_exchange_group();
+        let key_exchange = group.and_then(|it| it.name().as_str());
+        let described = self.certificate().and_then(|it| x509::describe(it));
+        let [subject, issuer, serial_number, validity] = described.unwrap_or_default();
+        Some(report::Tls {
+            protocol: protocol.to_owned(),
+            cipher: cipher.unwrap_or_default().replacen("TLS13", "TLS", 1),
+            key_exchange: key_exchange.unwrap_or_default().to_ascii_lowercase(),
+            subject,
+            issuer,
+            serial_number,
+            validity,
+        })
+    }
+}
+
+/// Counts and logs a connection for which its port has no capacity.
+pub fn note_refusal(protocol: &'static str, peer: SocketAddr, why: &dyn std::fmt::Display) {
+    const REFUSED: &str = "warren_connections_refused_total";
+    metrics::describe_counter!(REFUSED, "Connections refused because their port was full.");
+    metrics::counter!(REFUSED, "protocol" => protocol).increment(1);
+    warn_throttled!("connection refused", %peer, protocol, %why);
+}
+
+/// Says why a connection did not get as far as its protocol; not of probes, which only connect.
+pub fn note_failure(peer: SocketAddr, error: &io::Error) {
+    let has_left = matches!(
+        error.kind(),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+    );
+    if !has_left {
+        warn_throttled!("handshake failed", %peer, %error);
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(tcp) => Pin::new(tcp).poll_read(cx, into),
+            Self::Tls(tls) => Pin::new(tls).poll_read(cx, into),
+        }
+    }
+}
+
+type Writer<'a> = Pin<&'a mut (dyn AsyncWrite + Unpin)>;
+
+impl Socket {
+    fn writer(&mut self) -> Writer<'_> {
+        match self {
+            Self::Plain(tcp) => Pin::new(tcp),
+            Self::Tls(tls) => Pin::new(tls),
+        }
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().writer().poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().writer().poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().writer().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().writer().poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,125 @@
+//! Connections as surveys meet them, polled by the test itself.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Wake, Waker};
+
+use futures_lite::future::poll_once;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use warren_broker_core::session::Peer;
+use warren_protocol::frame::HEARTBEAT;
+
+use super::Node;
+use warren_net::connection::Connection;
+use warren_net::socket::Socket;
+use warren_runtime::broker::sessions::Mailbox;
+
+/// A client's steps, each of which is answered with one frame.
+const LOGIN: [&[u8]; 3] = [
+    b"AMQP\0\0\x09\x01",
+    b"\x01\0\0\0\0\0\x24\0\x0a\0\x0b\0\0\0\0\x05PLAIN\0\0\0\x0c\0guest\0guest\x05en_US\xCE",
+    b"\x01\0\0\0\0\0\x0c\0\x0a\0\x1f\0\x01\0\x02\0\0\0\0\xCE\
+      \x01\0\0\0\0\0\x08\0\x0a\0\x28\x01/\0\0\xCE",
+];
+const CHANNEL_OPEN: &[u8] = b"\x01\0\x01\0\0\0\x05\0\x14\0\x0a\0\xCE";
+
+struct Pair {
+    client: TcpStream,
+    connection: Connection,
+    mailbox: Arc<Mailbox>,
+    /// The connection's socket once more, which shows what it has yet to read.
+    unread: std::net::TcpStream,
+}
+
+impl Pair {
+    async fn new(node: &Node) -> Self {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listens");
+        let client = TcpStream::connect(listener.local_addr().expect("bound")).await;
+        let (unread, from) = listener.accept().expect("accepts");
+        unread.set_nonblocking(true).expect("is set");
+        let tcp = unread.try_clone().and_then(TcpStream::from_std);
+        let (broker, socket) = (
+            Arc::clone(&node.broker),
+            Socket::Plain(tcp.expect("a twin")),
+        );
+        let (address, port, tls) = (from.ip(), from.port(), false);
+        let (session, mailbox) = broker.open_session(Peer { address, port, tls });
+        let place = broker.strangers.take(address, 100).expect("is free");
+        Self {
+            client: client.expect("connects"),
+            connection: Connection::new(broker, socket, session, Arc::clone(&mailbox), place),
+            mailbox,
+            unread,
+        }
+    }
+
+    /// Has the connection report, and then read these bytes.
+    async fn is_changed_by(&mut self, bytes: &[u8]) -> bool {
+        self.mailbox.ask_for_report();
+        self.client.write_all(bytes).await.expect("sent");
+        while self.unread.peek(&mut [0]).is_err() {
+            tokio::task::yield_now().await;
+        }
+        while self.unread.peek(&mut [0]).is_ok() {
+            assert_eq!(poll_once(&mut self.connection).await, None);
+            tokio::task::yield_now().await;
+        }
+        self.mailbox.is_changed()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn few_heartbeats_ask_for_a_report_and_any_other_frame_does() {
+    let node = Node::start(|_| {}).await;
+    let (mut pair, mut answer) = (Pair::new(&node).await, [0; 4096]);
+    for step in LOGIN {
+        pair.client.write_all(step).await.expect("sent");
+        tokio::select! {
+            () = &mut pair.connection => panic!("the connection has ended"),
+            read = pair.client.read(&mut answer) => assert!(read.expect("is answered") > 0),
+        }
+    }
+    let mut reports = 0;
+    for _ in 0..64 {
+        reports += u32::from(pair.is_changed_by(&HEARTBEAT).await);
+    }
+    // Events of the node count too.
+    assert!((4..16).contains(&reports), "{reports}");
+    for piece in CHANNEL_OPEN.chunks(HEARTBEAT.len()) {
+        assert!(pair.is_changed_by(piece).await);
+    }
+    drop(pair);
+    node.stop().await;
+}
+
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_that_waits_for_its_clients_end_can_be_asked() {
+    let node = Node::start(|_| {}).await;
+    let (mut pair, mut heard) = (Pair::new(&node).await, Vec::new());
+    pair.client.write_all(b"not AMQP").await.expect("sent");
+    let is_waiting = tokio::select! {
+        () = &mut pair.connection => false,
+        read = pair.client.read_to_end(&mut heard) => read.is_ok(),
+    };
+    let woken = Arc::<Woken>::default();
+    let waker = Waker::from(Arc::clone(&woken));
+    let mut poll = || Pin::new(&mut pair.connection).poll(&mut Context::from_waker(&waker));
+    // The farewell may have had its second on a machine that stalls.
+    if is_waiting && poll().is_pending() {
+        pair.mailbox.ask_for_report();
+        assert!(woken.0.load(Ordering::Relaxed));
+    }
+    drop(pair);
+    node.stop().await;
+}

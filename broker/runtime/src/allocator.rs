@@ -1,0 +1,350 @@
+//! The C library's allocator, but for large pieces that nobody takes again: their pages go back to
+//! the system as they are freed.
+//!
+//! What a mass of messages leaves behind would else go back at once, by `malloc_trim`, which locks
+//! all others out of the allocator: a quarter of a gigabyte takes as long as 40 ms.
+//!
+//! A thread of its own gives them back: the kernel has it wait for every core that the process
+//! runs on, which takes milliseconds where the host of a virtual machine has taken one.
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use crossbeam::queue::ArrayQueue;
+
+/// A piece is large from here on: it holds whole pages, and few of them are taken a second.
+const LARGE_BYTES: usize = 16 * 1024;
+/// So many bytes of large pieces that were freed and not taken again keep their pages.
+const SPARE_BYTES: usize = 16 * 1024 * 1024;
+/// So many bytes wait for the thread at most: beyond that who frees a piece gives its pages back.
+const WAITING_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The thread lets pieces gather for this long, so that it is not woken for each.
+const GATHERING: Duration = Duration::from_millis(10);
+/// The size that rustls' buffer for incoming records grows to, and the room that is left behind a
+/// piece of that size: see [`padded`].
+const RECORDS_BYTES: usize = 32 * 1024;
+const PADDING_BYTES: usize = 1024;
+
+#[derive(Debug)]
+pub struct Allocator {
+    /// Bytes of large pieces that were freed since as many were taken.
+    spare: AtomicUsize,
+    /// Of a node alone: a command is over soon.
+    releaser: OnceLock<Releaser>,
+}
+
+/// The thread that gives pages back, and what waits for it. Handing over allocates nothing.
+#[derive(Debug)]
+struct Releaser {
+    thread: Thread,
+    waiting: ArrayQueue<Surplus>,
+    waiting_bytes: AtomicUsize,
+}
+
+/// A piece of the system's allocator that nobody uses any more, and that is not freed yet.
+#[derive(Debug)]
+struct Surplus(*mut u8, Layout);
+
+// SAFETY: nobody else has the piece, and any thread may free it.
+unsafe impl Send for Surplus {}
+
+impl Surplus {
+    /// Gives its whole pages back to the system, and frees it.
+    fn release(self) {
+        let Self(piece, layout) = self;
+        if let Some(page) = page_bytes() {
+            let (first, len) = pages(piece.addr(), layout.size(), page);
+            // SAFETY: the pages lie within the piece; the allocator's own words lie outside of it,
+            // or are written after this. A refusal leaves them as they are.
+            unsafe { libc::madvise(piece.with_addr(first).cast(), len, libc::MADV_DONTNEED) };
+        }
+        // SAFETY: it was taken with this layout, and is ours alone.
+        unsafe { System.dealloc(piece, layout) }
+    }
+}
+
+impl Releaser {
+    fn new(thread: Thread) -> Self {
+        Self {
+            thread,
+            waiting: ArrayQueue::new(WAITING_BYTES_MAX / LARGE_BYTES),
+            waiting_bytes: AtomicUsize::new(0),
+        }
+    }
+
+    /// Refuses a piece that it has no room for.
+    fn take(&self, piece: Surplus) -> Result<(), Surplus> {
+        let bytes = piece.1.size();
+        let taken = match self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) {
+            before if before.saturating_add(bytes) > WAITING_BYTES_MAX => Err(piece),
+            _ => self.waiting.push(piece),
+        };
+        match taken {
+            Ok(()) => self.thread.unpark(),
+            Err(_) => _ = self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed),
+        }
+        taken
+    }
+
+    fn release_all(&self) {
+        while let Some(piece) = self.waiting.pop() {
+            let bytes = piece.1.size();
+            piece.release();
+            self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Allocator {
+    #[expect(clippy::new_without_default, reason = "only a static is built from it")]
+    pub const fn new() -> Self {
+        Self {
+            spare: AtomicUsize::new(0),
+            releaser: OnceLock::new(),
+        }
+    }
+
+    /// Starts the thread that gives pages back; once. It is none that gives way: others wait for
+    /// the allocator's lock while it frees.
+    pub fn start(&'static self) -> std::io::Result<()> {
+        let named = thread::Builder::new().name("warren-pages".to_owned());
+        let started = named.spawn(|| {
+            let releaser = self.releaser.wait();
+            loop {
+                releaser.release_all();
+                thread::park();
+                thread::sleep(GATHERING);
+            }
+        })?;
+        let releaser = Releaser::new(started.thread().clone());
+        self.releaser.get_or_init(|| releaser);
+        Ok(())
+    }
+
+    #[cold]
+    fn release(&self, piece: Surplus) {
+        let taken = match self.releaser.get() {
+            Some(releaser) => releaser.take(piece),
+            None => Err(piece),
+        };
+        taken.unwrap_or_else(Surplus::release);
+    }
+
+    /// A piece of so many bytes was taken, where there was one of `before`.
+    #[inline]
+    fn taken(&self, before: usize, bytes: usize) {
+        let large = |bytes| if bytes >= LARGE_BYTES { bytes } else { 0 };
+        let more = large(bytes).saturating_sub(large(before));
+        if more > 0 {
+            // A lost race makes it a little wrong, which harms nobody.
+            let spare = self.spare.load(Ordering::Relaxed);
+            self.spare
+                .store(spare.saturating_sub(more), Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a piece of so many bytes, which is to be freed, gives its pages back.
+    #[inline]
+    fn is_surplus(&self, bytes: usize) -> bool {
+        if bytes < LARGE_BYTES {
+            return false;
+        }
+        let spare = self.spare.load(Ordering::Relaxed);
+        let is_surplus = spare >= SPARE_BYTES;
+        if !is_surplus {
+            self.spare.store(spare + bytes, Ordering::Relaxed);
+        }
+        is_surplus
+    }
+}
+
+/// Gives back the pages at the end of the calling thread's heap, before that thread ends.
+///
+/// `malloc_trim` leaves the ends of threads' heaps, and only the next thread of the heap would use
+/// them again. They are reached by taking them, which touches next to nothing.
+pub(crate) fn leave_heap() {
+    /// Of the C library's heaps.
+    const HEAP_BYTES: usize = 64 << 20;
+    const PIECE: Layout = Layout::new::<[u8; 1 << 20]>();
+    // SAFETY: the layout has a size.
+    let taken = std::iter::repeat_with(|| unsafe { System.alloc(PIECE) });
+    let taken = taken.take(HEAP_BYTES / PIECE.size());
+    let pieces = Vec::from_iter(taken.take_while(|it| !it.is_null()));
+    for piece in pieces {
+        Surplus(piece, PIECE).release();
+    }
+}
+
+/// The layout that the system is asked for, against 4K aliasing.
+///
+/// rustls copies each record from its buffer into a new piece, which tends to be the next one: a
+/// few bytes more than a multiple of 4 KiB away. Such a copy is 40 times slower on AMD's Zen 3.
+#[inline]
+fn padded(layout: Layout) -> Layout {
+    if layout.size() != RECORDS_BYTES {
+        return layout;
+    }
+    Layout::from_size_align(RECORDS_BYTES + PADDING_BYTES, layout.align()).unwrap_or(layout)
+}
+
+/// The whole pages (of `page` bytes) within `bytes` from `start` on: where they begin, and their
+/// length.
+fn pages(start: usize, bytes: usize, page: usize) -> (usize, usize) {
+    let first = start.next_multiple_of(page);
+    let end = (start + bytes) / page * page;
+    (first, end.saturating_sub(first))
+}
+
+/// Bytes of the system's pages: 4 KiB, or on some ARM machines 16 or 64 KiB.
+fn page_bytes() -> Option<usize> {
+    // SAFETY: sysconf reads a constant of the system.
+    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    usize::try_from(bytes).ok().filter(|bytes| *bytes > 0)
+}
+
+// SAFETY: all is the system allocator's; pages are given back of what is about to be freed alone.
+// Every call pads a layout in the same way.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        self.taken(0, layout.size());
+        // SAFETY: as the caller promises.
+        unsafe { System.alloc(padded(layout)) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        self.taken(0, layout.size());
+        // SAFETY: as the caller promises.
+        unsafe { System.alloc_zeroed(padded(layout)) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
+        if self.is_surplus(layout.size()) {
+            return self.release(Surplus(piece, padded(layout)));
+        }
+        // SAFETY: as the caller promises.
+        unsafe { System.dealloc(piece, padded(layout)) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, piece: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        self.taken(layout.size(), new_size);
+        // SAFETY: as the caller promises.
+        let new = unsafe { Layout::from_size_align_unchecked(new_size, layout.align()) };
+        // SAFETY: as the caller promises.
+        unsafe { System.realloc(piece, padded(layout), padded(new).size()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whole_pages_alone_go_back() {
+        assert_eq!(pages(4096, 8192, 4096), (4096, 8192));
+        assert_eq!(pages(4112, 8192, 4096), (8192, 4096));
+        assert_eq!(pages(4112, 4096, 4096), (8192, 0));
+        assert_eq!(pages(4096, 32_768, 16_384), (16_384, 16_384));
+    }
+
+    #[test]
+    fn what_is_taken_again_keeps_its_pages() {
+        let allocator = Allocator::new();
+        let pieces = SPARE_BYTES / LARGE_BYTES;
+        assert!((0..pieces).all(|_| !allocator.is_surplus(LARGE_BYTES)));
+        assert!(allocator.is_surplus(LARGE_BYTES));
+        allocator.taken(LARGE_BYTES - 1, LARGE_BYTES);
+        assert!(!allocator.is_surplus(LARGE_BYTES));
+        assert!(!allocator.is_surplus(LARGE_BYTES - 1));
+    }
+
+    #[cfg(target_env = "gnu")]
+    #[test]
+    fn a_buffer_of_records_is_padded_however_it_came_to_its_size() {
+        let mut grown = vec![7_u8; RECORDS_BYTES / 2];
+        grown.reserve_exact(RECORDS_BYTES / 2);
+        let mut shrunk = vec![7_u8; RECORDS_BYTES * 2];
+        shrunk.truncate(RECORDS_BYTES);
+        shrunk.shrink_to_fit();
+        assert!(grown.iter().chain(&shrunk).all(|byte| *byte == 7));
+        let new = Vec::with_capacity(RECORDS_BYTES);
+        for mut buffer in [new, vec![0; RECORDS_BYTES], grown, shrunk] {
+            assert_eq!(buffer.capacity(), RECORDS_BYTES);
+            // SAFETY: the piece is the C library's, and in use.
+            let bytes = unsafe { libc::malloc_usable_size(buffer.as_mut_ptr().cast()) };
+            assert!(bytes >= RECORDS_BYTES + PADDING_BYTES, "{bytes}");
+        }
+    }
+
+    fn piece(bytes: usize) -> Surplus {
+        let layout = Layout::array::<u8>(bytes).expect("is small");
+        // SAFETY: the size is not 0.
+        let piece = unsafe { System.alloc(layout) };
+        assert!(!piece.is_null());
+        Surplus(piece, layout)
+    }
+
+    #[cfg(target_env = "gnu")]
+    #[test]
+    fn the_end_of_a_threads_heap_goes_back() {
+        const NAME: &str = "allocator::tests::the_end_of_a_threads_heap_goes_back";
+        const BYTES: usize = 8 << 20;
+        // In a process of its own: other tests take memory, too.
+        if std::env::args().skip(1).ne(["--exact", NAME]) {
+            let mut alone = std::process::Command::new(std::env::current_exe().expect("is there"));
+            let said = alone.args(["--exact", NAME]).output().expect("runs").stdout;
+            let said = String::from_utf8_lossy(&said);
+            return assert!(said.contains(" 1 passed"), "{said}");
+        }
+        let resident = || warren_platform::memory::resident_bytes().expect("is known") as usize;
+        let listing = thread::spawn(move || {
+            // The first one has a mapping of its own, and makes the library keep the next.
+            for _ in 0..2 {
+                drop(std::hint::black_box(vec![1_u8; BYTES]));
+            }
+            warren_platform::memory::trim(0);
+            let before = resident();
+            leave_heap();
+            before.saturating_sub(resident())
+        });
+        let gone = listing.join().expect("does not panic");
+        assert!(gone > BYTES / 2, "{gone} bytes");
+    }
+
+    #[test]
+    fn no_more_than_a_limit_waits_for_the_thread() {
+        let releaser = Releaser::new(thread::current());
+        let is_taken = |bytes| {
+            let taken = releaser.take(piece(bytes));
+            taken.map_err(Surplus::release).is_ok()
+        };
+        assert!(is_taken(WAITING_BYTES_MAX - LARGE_BYTES));
+        assert!(!is_taken(LARGE_BYTES + 1));
+        assert!(is_taken(LARGE_BYTES));
+        assert!(!is_taken(LARGE_BYTES));
+        releaser.release_all();
+        assert!(is_taken(WAITING_BYTES_MAX));
+        releaser.release_all();
+    }
+
+    #[test]
+    fn the_thread_is_woken_for_what_it_is_given() {
+        static ALLOCATOR: Allocator = Allocator::new();
+        ALLOCATOR.start().expect("starts");
+        let releaser = ALLOCATOR.releaser.get().expect("is started");
+        let until = std::time::Instant::now() + Duration::from_secs(60);
+        for _ in 0..3 {
+            releaser.take(piece(LARGE_BYTES)).expect("has room");
+            while releaser.waiting_bytes.load(Ordering::Relaxed) > 0 {
+                assert!(std::time::Instant::now() < until, "the piece still waits");
+                thread::yield_now();
+            }
+        }
+    }
+}

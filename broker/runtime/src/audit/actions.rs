@@ -1,0 +1,55 @@
+//! All actions that records have: a search for another one would seem to say that nobody did it.
+
+/// Kinds of definitions, and what is done to each.
+const DEFINITIONS: &str = "binding definition exchange operator-policy parameter permission policy \
+                           queue topic-permission user vhost vhost-limits vhost-protection \
+                           vhost-tracing";
+const CHANGES: &str = "create change delete";
+
+/// Other kinds, with their verbs.
+const OTHERS: [(&str, &str); 17] = [
+    ("administrator", "create revoke"),
+    ("audit", "gap overflow"),
+    ("authority", "rotate"),
+    ("backup", "create restore"),
+    ("certificate", "change reload"),
+    ("cluster", "rebalance recover"),
+    ("connection", "close"),
+    ("definitions", "export import"),
+    ("join-token", "create revoke"),
+    ("login", ""),
+    ("message", "get move publish"),
+    (
+        "node",
+        "add change configure drain join remove replace resume shutdown start stop",
+    ),
+    ("queue", "discard purge"),
+    ("request", ""),
+    ("shard", "move recover transfer"),
+    ("statistics", "reset"),
+    ("user", "read"),
+];
+
+/// Refuses what is neither a kind nor `kind.verb`, and says what there is.
+pub fn check(action: &str) -> Result<(), String> {
+    let (kind, verb) = match action.split_once('.') {
+        Some((kind, verb)) => (kind, Some(verb)),
+        None => (action, None),
+    };
+    let all = || DEFINITIONS.split(' ').map(|it| (it, CHANGES)).chain(OTHERS);
+    let mut known = Vec::from_iter(all().filter(|it| it.0 == kind).map(|it| it.1));
+    if known.is_empty() {
+        known.extend(all().map(|it| it.0));
+        known.sort_unstable();
+        known.dedup();
+        let kinds = known.join(", ");
+        return Err(format!("no action '{action}': they begin with {kinds}"));
+    }
+    let verbs = Vec::from_iter(known.iter().flat_map(|it| it.split_whitespace()));
+    if verb.is_some_and(|verb| !verbs.contains(&verb)) {
+        let whole = verbs.iter().map(|verb| format!(", {kind}.{verb}"));
+        let whole = String::from_iter(whole);
+        return Err(format!("no action '{action}': try {kind}{whole}"));
+    }
+    Ok(())
+}

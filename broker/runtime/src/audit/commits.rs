@@ -1,0 +1,113 @@
+//! Transactions between their start and their outcome, and operations that change no row.
+//!
+//! Always holds: a change is recorded by the node that has handed it over, once it is committed.
+//! Outcomes come under the lane's lock, so nothing here waits.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use warren_broker_core::dispatch::work::{Ended, Ticket};
+use warren_broker_core::node::NODE;
+use warren_broker_core::topology::Topology;
+use warren_cluster_core::rows::{Committed, Transaction, WaitFor};
+
+use super::queue::Content;
+use super::record::Trail;
+use super::rows::{self, RowChange};
+use super::{Audit, Event, Via, Who, pass_over};
+use crate::lock::lock;
+
+/// Tickets for transactions that nobody else waits for: the node's own numbers never get here.
+const FIRST_OWN_TICKET: u64 = 1 << 63;
+
+/// What is on its way; as much as the lane has taken and not answered.
+#[derive(Default)]
+pub(super) struct Commits {
+    /// Several may have one ticket: their outcomes come in order.
+    waiting: Mutex<BTreeMap<(u64, u64), VecDeque<Pending>>>,
+    tickets: AtomicU64,
+}
+
+type Pending = (Who, Vec<RowChange>);
+
+fn key(ticket: Ticket) -> (u64, u64) {
+    (ticket.session.0, ticket.number)
+}
+
+impl Audit {
+    /// Notes what a transaction is about to change, and sees to it that its outcome is told.
+    pub fn watch(
+        &self,
+        who: Who,
+        topology: &Topology,
+        transaction: &Transaction,
+        wait: &mut WaitFor<Ticket>,
+    ) {
+        let changes = rows::changes(&who, topology, transaction);
+        let ticket = match wait.ticket() {
+            Some(ticket) => ticket,
+            None if changes.is_empty() => return,
+            None => {
+                let number = self.commits.tickets.fetch_add(1, Ordering::Relaxed);
+                let ticket = Ticket {
+                    session: NODE,
+                    number: FIRST_OWN_TICKET + number,
+                };
+                *wait = WaitFor::Here(ticket);
+                ticket
+            }
+        };
+        if !changes.is_empty() {
+            pass_over();
+        }
+        let mut waiting = lock(&self.commits.waiting);
+        let same = waiting.entry(key(ticket)).or_default();
+        same.push_back((who, changes));
+    }
+
+    /// Records those that were committed.
+    pub fn settle(&self, outcomes: &[(Ticket, Option<Committed>)]) {
+        for (ticket, committed) in outcomes {
+            let Some((who, changes)) = self.take(*ticket) else {
+                continue;
+            };
+            let trail = changes.iter().map(|change| change.trail).min();
+            if let (Some(Committed::Yes { .. }), Some(trail)) = (committed, trail) {
+                self.queue.push(trail, who, Content::Rows(changes));
+            }
+        }
+    }
+
+    fn take(&self, ticket: Ticket) -> Option<Pending> {
+        let mut waiting = lock(&self.commits.waiting);
+        let mut same = waiting.remove(&key(ticket))?;
+        let first = same.pop_front();
+        if !same.is_empty() {
+            waiting.insert(key(ticket), same);
+        }
+        first
+    }
+
+    /// Records messages that were removed, and what a client has no right to.
+    pub(crate) fn record_ended(&self, who: Who, ended: &Ended) {
+        let event = Event {
+            action: ended.action,
+            name: Some(rows::name(&ended.name)),
+            exchange: ended.source.as_deref().map(rows::name),
+            ..Event::default().vhost(&ended.vhost)
+        };
+        match &ended.result {
+            Ok(messages) => {
+                pass_over();
+                let trail = Trail::of_objects(&who);
+                self.push(trail, who, event.with("messages", *messages));
+            }
+            Err(refusal) if who.via == Via::Amqp => {
+                self.record_by(who, event.failed(&refusal.text));
+            }
+            // The guard of its API records the call.
+            Err(_) => {}
+        }
+    }
+}

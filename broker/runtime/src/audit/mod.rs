@@ -1,0 +1,208 @@
+//! The audit log: every change and every login attempt, as JSON lines with ECS fields.
+//!
+//! A route has nothing to do for it. Definitions are recorded where their transactions pass
+//! ([`Audit::watch`]), in the name of whom the API's guard has let in ([`Call`]); any other call
+//! that may change something is recorded by its path, or as its handler has said ([`describe`]).
+//!
+//! Always holds:
+//! - whoever records waits for no disk: records go through a queue with a limit to one thread;
+//! - each [`Trail`] has its own part of that queue and of the disk, so a flood of one kind of
+//!   records displaces no other;
+//! - a user who is not an administrator can fill only a share of a trail;
+//! - what is dropped is counted, and its trail says so;
+//! - no password, hash, token or key is in a record.
+
+pub mod actions;
+mod call;
+mod commits;
+mod copies;
+mod dropped;
+mod ecs;
+mod files;
+mod queue;
+mod reader;
+mod record;
+mod rows;
+pub mod search;
+mod shares;
+#[cfg(test)]
+mod tests;
+mod truncate;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Semaphore;
+use warren_cluster::cluster::Cluster;
+use warren_cluster_core::ids::NodeId;
+
+pub use self::call::{Call, describe, inherit, on_behalf_of, pass_over, undecided};
+use self::commits::Commits;
+use self::queue::{Content, Queue};
+use self::record::Trail;
+pub use self::record::{Event, Outcome, Via, Who};
+use crate::lock::lock;
+use warren_config::Config;
+
+/// In the data folder.
+const FOLDER: &str = "audit";
+/// Threads that read or copy records at a time.
+const READERS_LIMIT: usize = 2;
+/// Each request to an API is a login: good ones of one user from one address are recorded so often.
+const REPEATED_AFTER: Duration = Duration::from_secs(60);
+/// Callers that are remembered for that.
+const CALLERS_MAX: usize = 4096;
+
+/// A node's audit log.
+pub struct Audit {
+    queue: Arc<Queue>,
+    storage: Arc<Storage>,
+    commits: Commits,
+    /// When a good login to an API was last recorded.
+    callers: Mutex<BTreeMap<Caller, Instant>>,
+}
+
+type Caller = (Via, Option<Arc<str>>, Option<IpAddr>);
+
+/// Where records are kept, and how many.
+struct Storage {
+    folder: PathBuf,
+    max_bytes: u64,
+    keep_days: u32,
+    /// Bytes that the disk has free above its alarm.
+    room: AtomicU64,
+    readers: Arc<Semaphore>,
+}
+
+impl Storage {
+    /// Bytes of each trail, and of all copies of other nodes' records.
+    fn part_bytes(&self) -> u64 {
+        self.max_bytes / (Trail::ALL.len() as u64 + 1)
+    }
+
+    fn room(&self) -> u64 {
+        self.room.load(Ordering::Relaxed)
+    }
+
+    /// Works with files on a thread that may wait for them.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, String> {
+        let place = Arc::clone(&self.readers).acquire_owned().await;
+        let done = tokio::task::spawn_blocking(move || {
+            let _place = place;
+            work()
+        });
+        let done = done.await.unwrap_or_else(|error| Err(error.into()));
+        done.map_err(|error| format!("its audit files: {error}"))
+    }
+}
+
+impl Audit {
+    /// Records wait until [`Self::open`].
+    pub fn new(config: &Config) -> Self {
+        Self {
+            queue: Arc::new(Queue::new()),
+            storage: Arc::new(Storage {
+                folder: config.data_dir.join(FOLDER),
+                max_bytes: config.audit.max_bytes,
+                keep_days: config.audit.keep_days,
+                room: AtomicU64::new(u64::MAX),
+                readers: Arc::new(Semaphore::new(READERS_LIMIT)),
+            }),
+            commits: Commits::default(),
+            callers: Mutex::default(),
+        }
+    }
+
+    /// Begins to write: the data folder is this process' by now.
+    pub fn open(&self, node: NodeId, name: &str, run: u64) -> io::Result<()> {
+        let origin = ecs::Origin::new(node, name, run);
+        writer::spawn(Arc::clone(&self.queue), Arc::clone(&self.storage), origin)
+    }
+
+    /// Answers searches and keeps copies for the other nodes from here on.
+    pub fn join(&self, cluster: &Arc<Cluster>) {
+        search::answer(self, cluster);
+        copies::keep(self, cluster);
+    }
+
+    /// Writes what waits, if the disk takes it in time, and nothing afterwards.
+    pub async fn close(&self) {
+        self.queue.flush().await;
+        self.queue.close();
+    }
+
+    /// The disk has so many bytes free above its alarm.
+    pub(crate) fn set_room(&self, bytes: u64) {
+        self.storage.room.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Records what was done, or tried, by whom this task works for.
+    pub fn record(&self, event: Event) {
+        self.record_by(Who::current(), event);
+    }
+
+    pub fn record_by(&self, who: Who, event: Event) {
+        let trail = match event.action {
+            _ if event.outcome == Outcome::Failure && !who.is_administrator => Trail::Refusals,
+            ("message", "publish") => Trail::Transient,
+            // Scripts make such calls by the thousand.
+            ("request" | "message" | "connection" | "statistics", _) => Trail::of_objects(&who),
+            ("definitions", "export") | ("user", "read") => Trail::of_objects(&who),
+            _ if who.is_administrator => Trail::Administration,
+            _ => Trail::Clients,
+        };
+        self.push(trail, who, event);
+    }
+
+    /// Records a login: an [`Event::login`], and whom somebody claims to be.
+    pub fn record_login(&self, who: Who, event: Event) {
+        let is_good = event.outcome == Outcome::Success;
+        if who.via != Via::Amqp && self.is_repeated(&who, is_good) {
+            return;
+        }
+        let trail = if is_good {
+            Trail::Logins
+        } else {
+            Trail::Refusals
+        };
+        self.push(trail, who, event);
+    }
+
+    /// Whether a good login was recorded a moment ago, and no bad one since.
+    fn is_repeated(&self, who: &Who, is_good: bool) -> bool {
+        let caller = (who.via, who.user.clone(), who.address.map(|it| it.ip()));
+        let mut callers = lock(&self.callers);
+        if !is_good {
+            callers.remove(&caller);
+            return false;
+        }
+        let last = callers.get(&caller);
+        if last.is_some_and(|at| at.elapsed() < REPEATED_AFTER) {
+            return true;
+        }
+        if callers.len() >= CALLERS_MAX {
+            callers.pop_first();
+        }
+        callers.insert(caller, Instant::now());
+        false
+    }
+
+    fn push(&self, trail: Trail, who: Who, event: Event) {
+        self.queue.push(trail, who, Content::Event(Box::new(event)));
+    }
+}
+
+impl Drop for Audit {
+    fn drop(&mut self) {
+        self.queue.close();
+    }
+}

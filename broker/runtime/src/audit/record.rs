@@ -1,0 +1,230 @@
+//! What a record says: who, what, with which outcome; and the trails that records are kept in.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde_json::{Map, Value};
+use warren_broker_core::auth::identity::{Identity, Right};
+use warren_cluster_core::members::AdminKey;
+
+/// Bytes of a name, a path or a reason that a caller has chosen; the rest is cut off.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// Records of one kind, which share a part of the disk. Those that are rarer come first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Trail {
+    /// What administrators do, but for [`Self::Objects`]; and changes by policymakers.
+    Administration,
+    /// What administrators do to queues, exchanges, bindings and messages.
+    Objects,
+    /// What all others do, but for [`Self::Transient`].
+    Clients,
+    /// Exclusive, auto-delete and non-durable queues, and bindings to them; publishes by an API.
+    Transient,
+    Logins,
+    /// Failed logins, and what was refused to others than administrators.
+    Refusals,
+    /// Records that exceed their user's share of another trail.
+    Overflow,
+}
+
+impl Trail {
+    pub(super) const ALL: [Self; 7] = [
+        Self::Administration,
+        Self::Objects,
+        Self::Clients,
+        Self::Transient,
+        Self::Logins,
+        Self::Refusals,
+        Self::Overflow,
+    ];
+
+    /// Also that of its folder.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Administration => "administration",
+            Self::Objects => "objects",
+            Self::Clients => "clients",
+            Self::Transient => "transient",
+            Self::Logins => "logins",
+            Self::Refusals => "refusals",
+            Self::Overflow => "overflow",
+        }
+    }
+
+    /// Whether it holds administrators' records, which are synced immediately.
+    pub(super) fn is_administrators(self) -> bool {
+        self <= Self::Objects
+    }
+
+    /// Of a change of a queue, an exchange, a binding or messages.
+    pub(super) fn of_objects(who: &Who) -> Self {
+        if who.is_administrator {
+            Self::Objects
+        } else {
+            Self::Clients
+        }
+    }
+}
+
+/// By what a change came.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Via {
+    Amqp,
+    Http,
+    Grpc,
+    /// The node's files: the first user, `load_definitions`.
+    Configuration,
+    /// The node by itself: queues that expire, or that nobody uses any more.
+    Node,
+}
+
+/// Who does something, and from where.
+#[derive(Clone, Debug)]
+pub struct Who {
+    pub(super) via: Via,
+    pub(super) user: Option<Arc<str>>,
+    pub(super) address: Option<SocketAddr>,
+    /// Of an administrator's certificate, whose holder is no user.
+    pub(super) key: Option<AdminKey>,
+    /// Whether it is trusted with the trails of administrators. Never over AMQP: applications log
+    /// in with such users, too.
+    pub(super) is_administrator: bool,
+}
+
+impl Who {
+    /// The node, in what follows from clients' work.
+    pub(super) const NODE: Self = Self::inside(Via::Node, false);
+    /// The node, in what concerns itself or the cluster.
+    pub const SYSTEM: Self = Self::inside(Via::Node, true);
+    pub const CONFIGURATION: Self = Self::inside(Via::Configuration, true);
+
+    const fn inside(via: Via, is_administrator: bool) -> Self {
+        Self {
+            via,
+            user: None,
+            address: None,
+            key: None,
+            is_administrator,
+        }
+    }
+
+    /// A client of AMQP, or somebody who has not proved to be this user.
+    pub fn client(via: Via, user: Option<Arc<str>>, address: SocketAddr) -> Self {
+        Self {
+            user,
+            address: Some(address),
+            ..Self::inside(via, false)
+        }
+    }
+
+    /// Who has logged in to an API.
+    pub fn caller(via: Via, identity: &Identity, address: SocketAddr) -> Self {
+        Self {
+            is_administrator: identity.may(Right::Administration),
+            ..Self::client(via, identity.user().cloned(), address)
+        }
+    }
+
+    /// The same, where it has shown the certificate with this key.
+    pub fn with_certificate(self, key: AdminKey, holder: Option<String>) -> Self {
+        Self {
+            user: holder.map(Arc::from),
+            key: Some(key),
+            ..self
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Outcome {
+    #[default]
+    Success,
+    Failure,
+    /// The caller has left before the answer, or no majority has given one in time.
+    Unknown,
+}
+
+/// What was done or tried.
+#[derive(Clone, Debug, Default)]
+pub struct Event {
+    /// The kind of object, and the verb: `queue`, `purge`.
+    pub(super) action: (&'static str, &'static str),
+    pub(super) outcome: Outcome,
+    pub(super) reason: Option<String>,
+    pub(super) vhost: Option<String>,
+    pub(super) name: Option<String>,
+    /// The source of a binding; what a topic permission is for.
+    pub(super) exchange: Option<String>,
+    pub(super) before: Option<Value>,
+    pub(super) after: Option<Value>,
+    pub(super) details: Map<String, Value>,
+    /// HTTP's method, and the path of a call.
+    pub(super) method: Option<String>,
+    pub(super) path: Option<String>,
+}
+
+impl Event {
+    /// A success, with the action `kind.verb`.
+    pub fn new(kind: &'static str, verb: &'static str) -> Self {
+        Self {
+            action: (kind, verb),
+            ..Self::default()
+        }
+    }
+
+    pub fn login() -> Self {
+        Self::new("login", "")
+    }
+
+    pub fn vhost(mut self, vhost: impl Display) -> Self {
+        self.vhost = Some(text(vhost));
+        self
+    }
+
+    /// Names the object.
+    pub fn name(mut self, name: impl Display) -> Self {
+        self.name = Some(text(name));
+        self
+    }
+
+    /// Adds what else there is to know: numbers, flags, short texts. Never a secret.
+    pub fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
+        let value = match value.into() {
+            Value::String(long) => Value::String(text(long)),
+            other => other,
+        };
+        self.details.insert(key.to_owned(), value);
+        self
+    }
+
+    pub fn states(mut self, before: Option<Value>, after: Option<Value>) -> Self {
+        (self.before, self.after) = (before, after);
+        self
+    }
+
+    pub fn failed(self, reason: impl Display) -> Self {
+        self.ended(Outcome::Failure, reason)
+    }
+
+    pub fn ended(mut self, outcome: Outcome, reason: impl Display) -> Self {
+        (self.outcome, self.reason) = (outcome, Some(text(reason)));
+        self
+    }
+
+    /// Bytes of its texts, more or less.
+    pub(super) fn weight(&self) -> usize {
+        let texts = [&self.reason, &self.vhost, &self.name, &self.path];
+        texts.into_iter().flatten().map(String::len).sum()
+    }
+}
+
+pub(super) fn text(of: impl Display) -> String {
+    let mut text = of.to_string();
+    if text.len() > TEXT_BYTES_MAX {
+        text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+        text.shrink_to_fit();
+    }
+    text
+}

@@ -1,0 +1,153 @@
+//! A search of the whole cluster: the folders of all nodes, page by page, merged by time.
+//!
+//! Always holds: it has one page of each folder in memory at most; a node that does not answer is
+//! named, and the others' copies stand in for its trail of administration.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::task::JoinSet;
+use warren_cluster::cluster::Cluster;
+use warren_cluster_core::ids::NodeId;
+
+use super::files::Folder;
+use super::reader::{self, Found, Page, PageRequest};
+use super::record::Trail;
+use super::{Audit, copies};
+use warren_api::admin_v1::AuditFilter;
+
+const TOPIC: &str = "audit.page";
+
+/// Answers searches, this node's own as well, from here on.
+pub(super) fn answer(audit: &Audit, cluster: &Cluster) {
+    let (queue, storage) = (Arc::clone(&audit.queue), Arc::clone(&audit.storage));
+    cluster.answer(TOPIC, move |question| {
+        let (queue, storage) = (Arc::clone(&queue), Arc::clone(&storage));
+        async move {
+            let request = PageRequest::decode(question).map_err(|error| error.to_string())?;
+            let is_plain = |it: char| it.is_ascii_alphanumeric() || it == '-';
+            if !request.folder.chars().all(is_plain) {
+                return Err("no trail has such a name".to_owned());
+            }
+            if request.cursor.is_none() {
+                queue.flush().await;
+            }
+            let folder = Folder(storage.folder.join(&request.folder));
+            let read = move || reader::page(&folder, &request).map(|it| it.encode_to_vec());
+            storage.blocking(read).await.map(Bytes::from)
+        }
+    });
+}
+
+/// A search under way.
+pub struct Search {
+    cluster: Arc<Cluster>,
+    newest_first: bool,
+    sources: Vec<Source>,
+    /// Members whose records are missing, in whole or in part, and why.
+    pub missing: BTreeMap<NodeId, String>,
+    /// Lines that were no records.
+    pub damaged: u64,
+}
+
+/// One folder of one node.
+struct Source {
+    node: NodeId,
+    /// For the next page; `None` after the last.
+    request: Option<PageRequest>,
+    records: VecDeque<Found>,
+}
+
+impl Search {
+    pub async fn begin(cluster: Arc<Cluster>, filter: AuditFilter, newest_first: bool) -> Self {
+        let directory = cluster.directory();
+        let is_member = |node: &NodeId| directory.nodes[node].value.is_member();
+        let (members, gone): (Vec<_>, Vec<_>) =
+            directory.nodes.keys().copied().partition(is_member);
+        let source = |node, folder: String| Source {
+            node,
+            request: Some(PageRequest {
+                folder,
+                filter: filter.clone(),
+                newest_first,
+                cursor: None,
+            }),
+            records: VecDeque::new(),
+        };
+        let mut search = Self {
+            cluster,
+            newest_first,
+            sources: Vec::new(),
+            missing: BTreeMap::new(),
+            damaged: 0,
+        };
+        for node in &members {
+            let trails = Trail::ALL.map(|trail| source(*node, trail.name().to_owned()));
+            search.sources.extend(trails);
+        }
+        search.turn_pages().await;
+        for absent in gone.iter().chain(search.missing.keys()) {
+            let others = members.iter().filter(|it| !search.missing.contains_key(it));
+            let copy = |node: &NodeId| source(*node, format!("{}{}", copies::PREFIX, absent.0));
+            search.sources.extend(others.map(copy));
+        }
+        search
+    }
+
+    /// The next record, as a line of JSON without its end.
+    pub async fn next(&mut self) -> Option<String> {
+        while self.sources.iter().any(Source::is_exhausted) {
+            self.turn_pages().await;
+        }
+        let heads = self.sources.iter().enumerate();
+        let heads = heads.filter_map(|(at, source)| Some((source.records.front()?, at)));
+        let (_, at) = match self.newest_first {
+            true => heads.max(),
+            false => heads.min(),
+        }?;
+        let found = self.sources[at].records.pop_front()?;
+        // Several nodes have a copy of it.
+        for source in &mut self.sources {
+            source.records.pop_front_if(|same| *same == found);
+        }
+        Some(found.json)
+    }
+
+    /// Gets the next page of all sources that need one.
+    async fn turn_pages(&mut self) {
+        let mut asking = JoinSet::new();
+        for (at, source) in self.sources.iter_mut().enumerate() {
+            let Some(request) = source.request.take_if(|_| source.records.is_empty()) else {
+                continue;
+            };
+            let (cluster, node) = (Arc::clone(&self.cluster), source.node);
+            asking.spawn(async move {
+                let answer = cluster
+                    .ask(node, TOPIC, request.encode_to_vec().into())
+                    .await;
+                let page = answer.and_then(|it| Page::decode(it).map_err(|it| it.to_string()));
+                (at, request, page)
+            });
+        }
+        for (at, request, page) in asking.join_all().await {
+            let source = &mut self.sources[at];
+            match page {
+                Ok(page) => {
+                    self.damaged += page.damaged;
+                    source.records = page.records.into();
+                    let cursor = page.next;
+                    source.request = cursor.map(|_| PageRequest { cursor, ..request });
+                }
+                Err(why) => drop(self.missing.insert(source.node, why)),
+            }
+        }
+    }
+}
+
+impl Source {
+    fn is_exhausted(&self) -> bool {
+        self.records.is_empty() && self.request.is_some()
+    }
+}

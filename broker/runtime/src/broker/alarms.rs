@@ -1,0 +1,247 @@
+//! Memory and disk alarms: above the memory watermark or below the disk limit publishers wait,
+//! consumers never do. The lane decides whether a full disk, here or elsewhere, stops publishes.
+//!
+//! Measured every 250 ms (every second while there is plenty): resident memory (what the kernel
+//! would kill us for), not what the allocator thinks; and the free bytes of the data folder's disk
+//! and of the log's, whichever has fewer. Memory also whenever clients have sent a quarter of what
+//! was left. Who looks at memory does not wait for a disk: a network's may not answer. A raised
+//! memory alarm is cleared a little below its mark, so that it does not flap.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use warren_cluster_core::lane::DiskAlarm;
+
+use warren_config::MemoryLimit;
+
+/// What is wrong, if anything.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Alarms {
+    pub memory: bool,
+    pub disk: bool,
+    /// The disk is full, but publishers may continue because other nodes store their messages.
+    pub disk_is_bypassed: bool,
+}
+
+impl Alarms {
+    /// What is short, in RabbitMQ's words.
+    pub fn resources(self) -> impl Iterator<Item = &'static str> {
+        let all = [self.memory.then_some("memory"), self.disk.then_some("disk")];
+        all.into_iter().flatten()
+    }
+
+    /// The reason for `connection.blocked`; `None` if publishers may continue.
+    pub(crate) fn blocking_reason(self) -> Option<Arc<str>> {
+        Self {
+            disk: self.disk && !self.disk_is_bypassed,
+            ..self
+        }
+        .reason()
+    }
+
+    /// The alarms in RabbitMQ's words.
+    pub fn reason(self) -> Option<Arc<str>> {
+        match (self.memory, self.disk) {
+            (false, false) => None,
+            (true, false) => Some("low on memory".into()),
+            (false, true) => Some("low on disk".into()),
+            (true, true) => Some("low on memory & low on disk".into()),
+        }
+    }
+}
+
+/// What the node measured of its machine. Bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Readings {
+    pub resident: u64,
+    pub disk_free: u64,
+    pub log: DiskAlarm,
+}
+
+/// More than anybody fills within a second, of memory and of half of the disk.
+const PLENTY_BYTES: u64 = 4 << 30;
+
+/// Memory is not looked at for fewer bytes of clients.
+const INTAKE_BYTES_MIN: u64 = 4 << 20;
+
+/// The limits, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limits {
+    pub memory: u64,
+    pub disk_free: u64,
+}
+
+impl Limits {
+    /// `available`: bytes of memory that this process may use.
+    pub fn new(memory: MemoryLimit, disk_free: u64, available: u64) -> Self {
+        let memory = match memory {
+            MemoryLimit::Absolute(bytes) => bytes,
+            MemoryLimit::Relative(share) => (available as f64 * share) as u64,
+        };
+        Self { memory, disk_free }
+    }
+
+    /// Whether neither alarm can be near for a second.
+    pub fn has_plenty(self, readings: Readings) -> bool {
+        self.memory.saturating_sub(readings.resident) > PLENTY_BYTES
+            && readings.disk_free / 2 > self.disk_free + PLENTY_BYTES
+    }
+
+    /// After so many bytes of clients memory is worth a look.
+    fn worth_a_look(self, readings: Readings) -> u64 {
+        (self.memory.saturating_sub(readings.resident) / 4).max(INTAKE_BYTES_MIN)
+    }
+
+    /// The alarms that follow from `readings`, given those that were raised before.
+    pub(crate) fn judge(self, readings: Readings, before: Alarms) -> Alarms {
+        let log = readings.log;
+        let clear_below = self.memory - self.memory / 32;
+        let mark = if before.memory {
+            clear_below
+        } else {
+            self.memory
+        };
+        Alarms {
+            memory: readings.resident > mark,
+            disk: readings.disk_free < self.disk_free || log.is_full || log.blocks_publishers,
+            disk_is_bypassed: log.is_full && !log.blocks_publishers,
+        }
+    }
+}
+
+/// What clients have sent since memory was looked at.
+#[derive(Debug)]
+pub struct Intake {
+    unseen: AtomicU64,
+    limit: AtomicU64,
+}
+
+impl Intake {
+    pub(crate) fn new() -> Self {
+        Self {
+            unseen: AtomicU64::new(0),
+            limit: AtomicU64::new(INTAKE_BYTES_MIN),
+        }
+    }
+
+    /// So many bytes came; true, for one of those who brought them, when memory is to be looked at.
+    pub fn came(&self, bytes: usize) -> bool {
+        let unseen = self.unseen.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+        let limit = self.limit.load(Ordering::Relaxed);
+        unseen >= limit && self.unseen.swap(0, Ordering::Relaxed) >= limit
+    }
+
+    /// Memory was looked at.
+    pub(crate) fn looked(&self, limits: Limits, readings: Readings) {
+        let limit = limits.worth_a_look(readings);
+        self.limit.store(limit, Ordering::Relaxed);
+        self.unseen.store(0, Ordering::Relaxed);
+    }
+}
+
+/// Bytes that the allocator holds and nobody uses, worth giving back from here on.
+const WASTE_BYTES: u64 = 32 * 1024 * 1024;
+
+/// Returns the allocator's free memory to the system, if it is more than [`WASTE_BYTES`] and an
+/// eighth of the resident memory. This is too slow for a thread of the runtime.
+pub fn give_back(resident: u64) {
+    warren_platform::memory::trim(WASTE_BYTES.max(resident / 8));
+}
+
+/// Free bytes of the disk that holds `folder`; waits for it.
+pub fn disk_free(folder: &Path) -> std::io::Result<u64> {
+    warren_platform::free_disk_bytes(std::fs::File::open(folder)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarms_rise_at_the_limit_and_clear_below_it() {
+        let limits = Limits {
+            memory: 3200,
+            disk_free: 50,
+        };
+        let calm = Alarms::default();
+        let at = |resident, disk_free| Readings {
+            log: DiskAlarm::default(),
+            resident,
+            disk_free,
+        };
+        assert_eq!(limits.judge(at(3200, 50), calm), calm);
+        let raised = limits.judge(at(3201, 50), calm);
+        assert!(raised.memory);
+        assert!(limits.judge(at(3150, 50), raised).memory, "does not flap");
+        assert!(!limits.judge(at(3099, 50), raised).memory);
+        assert!(limits.judge(at(0, 49), calm).disk);
+    }
+
+    #[test]
+    fn plenty_is_far_from_both_limits() {
+        let limits = Limits {
+            memory: 6 << 30,
+            disk_free: 1 << 30,
+        };
+        let plenty = |resident, disk_free| {
+            limits.has_plenty(Readings {
+                log: DiskAlarm::default(),
+                resident,
+                disk_free,
+            })
+        };
+        assert!(plenty(1 << 30, 11 << 30));
+        assert!(
+            !plenty(2 << 30, 11 << 30),
+            "memory that a publisher fills soon"
+        );
+        assert!(!plenty(1 << 30, 10 << 30), "a disk that could be full soon");
+        assert!(!plenty(7 << 30, 11 << 30) && !plenty(1 << 30, 0));
+    }
+
+    #[test]
+    fn memory_is_looked_at_before_clients_can_fill_it() {
+        let limits = Limits {
+            memory: 160 << 20,
+            disk_free: 0,
+        };
+        let intake = Intake::new();
+        let resident = |mib: u64| Readings {
+            log: DiskAlarm::default(),
+            resident: mib << 20,
+            disk_free: 0,
+        };
+        intake.looked(limits, resident(40));
+        assert!(!intake.came(20 << 20));
+        assert!(intake.came(10 << 20), "a quarter of what was left");
+        assert!(!intake.came(1), "told once");
+        for mib in [150, 170] {
+            intake.looked(limits, resident(mib));
+            assert!(!intake.came(3 << 20));
+            assert!(intake.came(1 << 20), "often near the limit");
+        }
+    }
+
+    #[test]
+    fn reasons_are_rabbitmqs() {
+        let reason = |memory, disk| {
+            Alarms {
+                memory,
+                disk,
+                ..Alarms::default()
+            }
+            .reason()
+        };
+        assert_eq!(reason(false, false), None);
+        assert_eq!(
+            reason(true, true).as_deref(),
+            Some("low on memory & low on disk")
+        );
+    }
+
+    #[test]
+    fn this_process_can_be_measured() {
+        disk_free(Path::new("/")).expect("linux");
+    }
+}

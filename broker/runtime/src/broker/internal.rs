@@ -1,0 +1,42 @@
+//! Internal sessions: how many there may be, and their beginning and end.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+use warren_broker_core::ids::SessionId;
+use warren_broker_core::session::{Peer, Session};
+
+use super::Broker;
+use super::sessions::Mailbox;
+
+/// Calls that may publish, get or move at a time. Each holds a few messages in memory.
+const USERS_MAX: usize = 64;
+const OPERATORS_MAX: usize = 16;
+
+/// Places for such calls. Users cannot take those of operators.
+pub(crate) struct InternalPlaces {
+    pub users: Arc<Semaphore>,
+    pub(crate) operators: Arc<Semaphore>,
+}
+
+impl Default for InternalPlaces {
+    fn default() -> Self {
+        Self {
+            users: Arc::new(Semaphore::new(USERS_MAX)),
+            operators: Arc::new(Semaphore::new(OPERATORS_MAX)),
+        }
+    }
+}
+
+impl Broker {
+    /// A session that is not counted as a connection.
+    pub(crate) fn open_internal_session(&self, peer: Peer) -> (Session, Arc<Mailbox>) {
+        let (id, mailbox) = self.sessions.open_internal(self.lane().node());
+        (self.new_session(id, peer, &mailbox), mailbox)
+    }
+
+    /// It has declared nothing, so nothing is left of it.
+    pub(crate) fn internal_session_closed(&self, id: SessionId) {
+        self.sessions.close(id);
+    }
+}

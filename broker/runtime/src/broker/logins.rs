@@ -1,0 +1,428 @@
+//! Logins to this node, by whatever protocol.
+//!
+//! Always holds:
+//! - a password by which somebody has logged in as that user here, from that network, is let in at
+//!   once, in the caller's own turn, whatever others try; so is any right one where nobody has
+//!   tried wrong ones;
+//! - wrong ones wait for each other, and keep nobody else out;
+//! - who is refused learns from neither the answer nor its time whether there is such a user;
+//! - who may be let in later is not told that it is refused.
+
+mod checks;
+mod mistakes;
+mod recent;
+
+use std::fmt;
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use sha2::{Digest as _, Sha256};
+use tokio::time::{Instant, sleep_until, timeout};
+use warren_broker_core::auth::identity::Identity;
+use warren_broker_core::auth::{self, Authenticator, Login, LoginError, password};
+use warren_broker_core::ids::SessionId;
+use warren_broker_core::session::event::Event;
+use warren_broker_core::topology::{Topology, User};
+use warren_cluster::{network, warn_throttled};
+
+use self::checks::Checks;
+use self::mistakes::{Fingerprint, Mistakes, Source};
+use super::statistics::logins::LoginCounts;
+use super::{Broker, random};
+use crate::audit::{self, Audit, Outcome, Via, Who};
+use crate::lock::lock;
+
+/// Refusals come so long after the login, or twice as long, and so on: what the check took of that
+/// is not to be seen.
+const REFUSED_AFTER: Duration = Duration::from_secs(1);
+
+/// Of a name that somebody claims to have, so much is said.
+const NAME_CHARS_MAX: usize = 255;
+const LEFT: &str = "the client has left before the answer";
+
+/// What this node knows of those who have tried to log in.
+pub struct Logins {
+    loopback_users: Vec<String>,
+    /// Passwords are remembered by digests that nobody can make without this.
+    key: [u64; 4],
+    sources: RandomState,
+    mistakes: Mutex<Mistakes>,
+    checks: Checks,
+    audit: Arc<Audit>,
+    counts: Arc<LoginCounts>,
+}
+
+/// What somebody logs in by.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Protocol {
+    Amqp,
+    Http,
+    Grpc,
+}
+
+impl Logins {
+    /// `memory`: bytes that this process may use.
+    pub(super) fn new(
+        loopback_users: Vec<String>,
+        memory: u64,
+        counts: Arc<LoginCounts>,
+        audit: Arc<Audit>,
+    ) -> Self {
+        Self {
+            counts,
+            loopback_users,
+            key: std::array::from_fn(|_| random()),
+            sources: RandomState::new(),
+            mistakes: Mutex::default(),
+            checks: Checks::new(memory),
+            audit,
+        }
+    }
+
+    fn at_once(&self, topology: &Topology, login: &Login, from: IpAddr) -> Option<Identity> {
+        let user = topology.user(&login.user)?;
+        let password = self.fingerprint(login, Some(user));
+        let (source, now) = (self.source(&login.user, from), Instant::now());
+        if user.proof.is(&password) {
+            if lock(&self.mistakes).is_suspect(source, now) {
+                return None;
+            }
+        } else {
+            let is_costly = password::is_costly(user.row.algorithm);
+            if is_costly || lock(&self.mistakes).has_some(source, now) {
+                return None;
+            }
+            if password::check(&user.row, &login.password).is_err() {
+                // Others of this moment come behind it. What it comes to is asked in its turn.
+                let _ = lock(&self.mistakes).turn(source, password, now);
+                return None;
+            }
+            user.proof.give(password);
+        }
+        auth::admit(user, &self.loopback_users, from).ok()
+    }
+
+    /// Says of a login that was not let in at once whether its password is right.
+    async fn compare(
+        self: &Arc<Self>,
+        user: Option<&Arc<User>>,
+        login: &Login,
+        from: IpAddr,
+    ) -> Result<Identity, LoginError> {
+        let password = self.fingerprint(login, user);
+        let now = Instant::now();
+        let turn = lock(&self.mistakes).turn(self.source(&login.user, from), password, now)?;
+        if turn > now {
+            sleep_until(turn).await;
+        }
+        if let Some(user) = user
+            && password::is_costly(user.row.algorithm)
+            && !user.proof.is(&password)
+        {
+            self.check(user, &login.password, password).await?;
+            return auth::admit(user, &self.loopback_users, from);
+        }
+        let checked = match user {
+            Some(user) if user.proof.is(&password) => Ok(user),
+            Some(user) => password::check(&user.row, &login.password).map(|()| user),
+            None => {
+                password::check_nobody(&login.password);
+                Err(LoginError::UnknownUser)
+            }
+        };
+        self.learn(user, password, checked.map(|_| ()));
+        let admitted = checked.and_then(|user| auth::admit(user, &self.loopback_users, from));
+        if admitted.is_err() {
+            drop(self.checks.line.acquire().await);
+        }
+        admitted
+    }
+
+    /// A password has been checked.
+    fn learn(
+        &self,
+        user: Option<&Arc<User>>,
+        password: Fingerprint,
+        checked: Result<(), LoginError>,
+    ) {
+        match (user, checked) {
+            (Some(user), Ok(())) => user.proof.give(password),
+            (None, Ok(())) => {}
+            (_, Err(error)) => {
+                lock(&self.mistakes).was_wrong(password, error, Instant::now());
+            }
+        }
+    }
+
+    fn source(&self, user: &str, from: IpAddr) -> Source {
+        Source {
+            name: self.sources.hash_one(user),
+            network: self.sources.hash_one(network(from)),
+        }
+    }
+
+    fn attempt<'a>(&'a self, protocol: Protocol, user: &'a str, from: SocketAddr) -> Attempt<'a> {
+        Attempt {
+            logins: self,
+            protocol,
+            user,
+            from,
+            outcome: None,
+        }
+    }
+
+    /// Another one when the user's password changes: one that was wrong may be right by then.
+    fn fingerprint(&self, login: &Login, user: Option<&Arc<User>>) -> Fingerprint {
+        let hash = user.map_or(&[][..], |user| &user.row.password_hash);
+        let mut digest = Sha256::new();
+        for number in self.key {
+            digest.update(number.to_le_bytes());
+        }
+        for part in [login.user.as_bytes(), hash, &login.password] {
+            digest.update((part.len() as u64).to_le_bytes());
+            digest.update(part);
+        }
+        let digest = digest.finalize();
+        *digest.first_chunk().expect("it has 32 bytes")
+    }
+}
+
+impl fmt::Debug for Logins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Logins").finish_non_exhaustive()
+    }
+}
+
+impl Authenticator for Logins {
+    fn note_certified(&self, user: &str, from: SocketAddr, outcome: Result<(), LoginError>) {
+        self.attempt(Protocol::Amqp, user, from).end(outcome);
+    }
+
+    fn note_kept_out(&self, user: &str, from: SocketAddr, vhost: &str, why: &str) {
+        let who = Who::client(Via::Amqp, Some(user.into()), from);
+        let event = audit::Event::login().vhost(vhost).failed(why);
+        self.audit.record_login(who, event);
+    }
+
+    fn check_at_once(
+        &self,
+        topology: &Topology,
+        login: &Login,
+        from: SocketAddr,
+    ) -> Option<Identity> {
+        let identity = self.at_once(topology, login, from.ip())?;
+        self.attempt(Protocol::Amqp, &login.user, from).end(Ok(()));
+        Some(identity)
+    }
+}
+
+/// A login, which is logged and counted when this goes: also where its client leaves before the
+/// answer.
+struct Attempt<'a> {
+    logins: &'a Logins,
+    protocol: Protocol,
+    user: &'a str,
+    from: SocketAddr,
+    outcome: Option<Result<(), LoginError>>,
+}
+
+impl Attempt<'_> {
+    fn end(mut self, outcome: Result<(), LoginError>) {
+        self.outcome = Some(outcome);
+    }
+
+    fn record(&self, user: &str) {
+        let via = match self.protocol {
+            Protocol::Amqp => Via::Amqp,
+            Protocol::Http => Via::Http,
+            Protocol::Grpc => Via::Grpc,
+        };
+        let login = audit::Event::login();
+        let login = match self.outcome {
+            Some(Ok(())) => login,
+            Some(Err(why)) => login.failed(why),
+            None => login.ended(Outcome::Unknown, LEFT),
+        };
+        let who = Who::client(via, Some(user.into()), self.from);
+        self.logins.audit.record_login(who, login);
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        let (protocol, address) = (self.protocol, self.from);
+        let succeeded = matches!(self.outcome, Some(Ok(())));
+        self.logins.counts.count(protocol, succeeded);
+        let user: String = self.user.chars().take(NAME_CHARS_MAX).collect();
+        self.record(if succeeded { self.user } else { &user });
+        let why: &dyn fmt::Display = match &self.outcome {
+            Some(Err(why)) => why,
+            None => &LEFT,
+            Some(Ok(())) => {
+                let source = self.logins.source(self.user, address.ip());
+                let is_news = lock(&self.logins.mistakes).was_right(source, Instant::now());
+                // Each HTTP request is a login, and health checks come every few seconds.
+                if protocol == Protocol::Http && !is_news {
+                    tracing::debug!(?user, %address, ?protocol, "login");
+                } else {
+                    tracing::info!(?user, %address, ?protocol, "login");
+                }
+                return;
+            }
+        };
+        warn_throttled!("login refused", ?user, %address, ?protocol, %why);
+    }
+}
+
+impl Broker {
+    /// Says whose name and password these are.
+    pub async fn identify(
+        &self,
+        protocol: Protocol,
+        login: &Login,
+        from: SocketAddr,
+    ) -> Result<Identity, LoginError> {
+        let known = self.logins.at_once(&self.topology(), login, from.ip());
+        if let Some(identity) = known {
+            self.logins.attempt(protocol, &login.user, from).end(Ok(()));
+            return Ok(identity);
+        }
+        self.identify_in_turn(protocol, login, from).await
+    }
+
+    /// The same for who was not let in at once. Nobody waits for longer than clients do.
+    async fn identify_in_turn(
+        &self,
+        protocol: Protocol,
+        login: &Login,
+        from: SocketAddr,
+    ) -> Result<Identity, LoginError> {
+        let came = Instant::now();
+        let attempt = self.logins.attempt(protocol, &login.user, from);
+        let wait = Duration::from_millis(self.config.handshake_timeout);
+        let checked = timeout(wait, self.check_in_turn(login, from.ip())).await;
+        let checked = checked.unwrap_or(Err(LoginError::Busy));
+        attempt.end(checked.as_ref().map(drop).map_err(|why| *why));
+        if checked.is_err() {
+            let periods = came.elapsed().as_millis() / REFUSED_AFTER.as_millis() + 1;
+            sleep_until(came + REFUSED_AFTER * periods as u32).await;
+        }
+        checked
+    }
+
+    async fn check_in_turn(&self, login: &Login, from: IpAddr) -> Result<Identity, LoginError> {
+        loop {
+            let find = || self.topology().user(&login.user).cloned();
+            let user = find();
+            let checked = self.logins.compare(user.as_ref(), login, from).await;
+            // What was checked may have changed meanwhile: the password, or what the user may do.
+            let version = |user: Option<Arc<User>>| user.map(|user| user.version);
+            if version(find()) == version(user) {
+                return checked;
+            }
+        }
+    }
+
+    /// Checks a session's login; the session hears of it by an event.
+    pub fn check_login(self: &Arc<Self>, session: SessionId, login: Login, from: SocketAddr) {
+        let broker = Arc::clone(self);
+        tokio::spawn(async move {
+            let checked = broker.identify_in_turn(Protocol::Amqp, &login, from).await;
+            broker.sessions.put(session, [Event::LoggedIn(checked)]);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use warren_broker_core::definitions::{HashingAlgorithm, UserRow};
+    use warren_broker_core::topology::Proof;
+    use warren_cluster_core::rows::Version;
+
+    use super::*;
+
+    const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    /// For whatever a test waits for.
+    const WITHIN: Duration = Duration::from_secs(20);
+
+    fn login(user: &str, password: &str) -> Login {
+        Login {
+            user: user.to_owned(),
+            password: password.as_bytes().to_vec(),
+        }
+    }
+
+    /// A user with the password `right`.
+    fn user(name: &str, algorithm: HashingAlgorithm) -> Arc<User> {
+        let row = UserRow {
+            password_hash: password::hash_new(algorithm, [7; 16], b"right"),
+            algorithm,
+            ..UserRow::default()
+        };
+        Arc::new(User {
+            name: name.into(),
+            version: Version(1),
+            row,
+            proof: Proof::default(),
+        })
+    }
+
+    /// With one check at a time.
+    fn logins() -> Arc<Logins> {
+        let audit = Arc::new(Audit::new(&warren_config::Config::default()));
+        Arc::new(Logins::new(Vec::new(), 1 << 30, Arc::default(), audit))
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_password_is_checked_once_and_though_its_clients_have_left() {
+        let (logins, ann) = (logins(), user("ann", HashingAlgorithm::Argon2id));
+        let busy = logins.checks.line.acquire().await.expect("is open");
+        for given in ["right", "wrong"] {
+            let login = login("ann", given);
+            for host in 0..100 {
+                let from = Ipv4Addr::new(192, 0, 2, host).into();
+                let compared = logins.compare(Some(&ann), &login, from);
+                let left = timeout(Duration::ZERO, compared).await;
+                assert!(left.is_err(), "it has to wait");
+            }
+        }
+        assert_eq!(logins.checks.waiting(), 2);
+        drop(busy);
+        let done = async {
+            while logins.checks.waiting() > 0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(WITHIN, done).await.expect("they end by themselves");
+        // Both are known by now: nobody has to wait for the line.
+        let _busy = logins.checks.line.acquire().await.expect("is open");
+        for (given, refused) in [("right", None), ("wrong", Some(LoginError::WrongPassword))] {
+            let login = login("ann", given);
+            let compared = timeout(WITHIN, logins.compare(Some(&ann), &login, HERE)).await;
+            assert_eq!(compared.expect("at once").err(), refused);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn who_does_not_exist_waits_like_who_does() {
+        let logins = logins();
+        let busy = logins.checks.line.acquire().await.expect("is open");
+        let bob = user("bob", HashingAlgorithm::Sha256);
+        let let_in = logins
+            .compare(Some(&bob), &login("bob", "right"), HERE)
+            .await;
+        assert!(let_in.is_ok());
+        let (bob_login, nobody_login) = (login("bob", "wrong"), login("nobody", "wrong"));
+        let mut bob = std::pin::pin!(logins.compare(Some(&bob), &bob_login, HERE));
+        let mut nobody = std::pin::pin!(logins.compare(None, &nobody_login, HERE));
+        assert!(timeout(Duration::ZERO, &mut bob).await.is_err());
+        assert!(timeout(Duration::ZERO, &mut nobody).await.is_err());
+        drop(busy);
+        assert_eq!(bob.await.err(), Some(LoginError::WrongPassword));
+        assert_eq!(nobody.await.err(), Some(LoginError::UnknownUser));
+    }
+}

@@ -1,0 +1,714 @@
+//! What all of a node's tasks share: the topology, the sessions, the way to the lane, alarms.
+//!
+//! - The topology has one writer: the sink, under the lane's lock. Everyone else reads snapshots.
+//! - A session sees a topology at least as new as the events that it is handed.
+
+mod alarm_checks;
+pub mod alarms;
+pub(crate) mod available;
+pub(crate) mod damage;
+pub mod events;
+pub mod gauges;
+mod internal;
+pub mod logins;
+pub(crate) mod node_tasks;
+pub mod operations;
+pub mod sessions;
+pub mod statistics;
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use warren_broker_core::auth::password;
+use warren_broker_core::definitions::CLUSTER_NAME;
+use warren_broker_core::dispatch::reply_address::ReplyAddress;
+use warren_broker_core::dispatch::shares::Shares;
+use warren_broker_core::dispatch::work::{DirectReply, Ticket, Work};
+use warren_broker_core::ids::SessionId;
+use warren_broker_core::node::{
+    self, Destination, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice,
+};
+use warren_broker_core::operations::{NodeIncarnation, leftovers};
+use warren_broker_core::session::channel_limit::ChannelLimit;
+use warren_broker_core::session::event::Event;
+use warren_broker_core::session::room::Room;
+use warren_broker_core::session::{
+    Env, Interceptors, Peer, ReplyDirectory, Session, SessionOptions,
+};
+use warren_broker_core::shard::Shard;
+use warren_broker_core::topology::Topology;
+use warren_cluster::cluster::Cluster;
+use warren_cluster::{Handle, Sink};
+use warren_cluster_core::ids::{Instant, NodeId, ShardId};
+use warren_cluster_core::inbox::Input;
+use warren_cluster_core::members::cluster_version;
+use warren_cluster_core::rows::Change;
+
+use self::alarms::{Alarms, Intake, Limits};
+use self::available::Memory;
+use self::events::Events;
+use self::gauges::Gauges;
+use self::internal::InternalPlaces;
+use self::logins::Logins;
+use self::node_tasks::NodeTasks;
+use self::operations::Operations;
+use self::sessions::{Mailbox, Sessions};
+use self::statistics::Statistics;
+use crate::audit::{Audit, Who};
+use crate::exclusive_job::ExclusiveJob;
+use crate::lock::lock;
+use crate::metrics::Registry;
+use crate::places::Places;
+use crate::ports::Port;
+use warren_config::Config;
+
+/// A node's shared state. Made before the lane opens, as it is the lane's sink.
+pub struct Broker {
+    config: Config,
+    /// A copy of `config` with the alarm thresholds that were changed at run time.
+    alarm_config: Mutex<Config>,
+    ports: Vec<Port>,
+    sessions: Sessions,
+    /// Connections of all AMQP ports without a login.
+    pub strangers: Arc<Places>,
+    /// Of those, how many have no session yet: they are at TLS's handshake, or a PROXY header.
+    pub opening: AtomicUsize,
+    pub(crate) internal_places: InternalPlaces,
+    topology: ArcSwap<Topology>,
+    lane: OnceLock<Handle<Shard, Ticket>>,
+    /// Made for the first client: the cluster's name is known by then.
+    session_options: OnceLock<Arc<SessionOptions>>,
+    memory: Memory,
+    /// Of memory, as last looked up.
+    available: AtomicU64,
+    alarms: Mutex<Alarms>,
+    intake: Intake,
+    /// Held by who measures: sessions hear of alarms in the order in which they come and go.
+    measuring: Mutex<()>,
+    /// What the node itself waits for.
+    operations: Operations,
+    /// Held for an import, a comparison or a restore, by whatever API: each takes much memory.
+    pub imports: Arc<ExclusiveJob>,
+    logins: Arc<Logins>,
+    node_tasks: NodeTasks,
+    /// This node, once the lane is open; 0 before.
+    node: AtomicU64,
+    /// The incarnation that exclusive and transient objects are marked with.
+    incarnation: AtomicU64,
+    /// It leads the definitions, as far as it was told.
+    tells_changes: AtomicBool,
+    stopping: AtomicBool,
+    /// It has started, and is not about to stop: then its leads go elsewhere first.
+    serving: AtomicBool,
+    /// How many clients are let in at a time.
+    clients_max: AtomicUsize,
+    /// An operator wants this node to serve no clients.
+    draining: AtomicBool,
+    registry: Registry,
+    gauges: Gauges,
+    statistics: Statistics,
+    cluster: OnceLock<Arc<Cluster>>,
+    events: Events,
+    audit: Arc<Audit>,
+}
+
+impl Broker {
+    pub fn new(config: Config, registry: Registry, ports: Vec<Port>) -> Self {
+        let memory = config
+            .limits
+            .total_memory_bytes
+            .map_or_else(Memory::new, Memory::fixed);
+        let available = memory.available();
+        let statistics = Statistics::default();
+        let gauges = Gauges::new();
+        damage::describe();
+        let mut topology = Topology::new(random());
+        topology.set_consumer_timeout(config.consumer_timeout);
+        topology.set_password_hashing(config.password_hashing);
+        topology.set_default_queue_kind(config.default_queue_kind);
+        topology.set_object_limits(config.limits.objects);
+        let audit = Arc::new(Audit::new(&config));
+        Self {
+            alarm_config: Mutex::new(config.clone()),
+            ports,
+            sessions: Sessions::new(),
+            strangers: Arc::default(),
+            opening: AtomicUsize::new(0),
+            internal_places: InternalPlaces::default(),
+            topology: ArcSwap::from_pointee(topology),
+            lane: OnceLock::new(),
+            session_options: OnceLock::new(),
+            memory,
+            available: AtomicU64::new(available),
+            alarms: Mutex::new(Alarms::default()),
+            intake: Intake::new(),
+            measuring: Mutex::default(),
+            operations: Operations::default(),
+            imports: Arc::default(),
+            logins: Arc::new(Logins::new(
+                config.loopback_users.clone(),
+                available,
+                Arc::clone(&statistics.logins),
+                Arc::clone(&audit),
+            )),
+            node_tasks: NodeTasks::default(),
+            node: AtomicU64::new(0),
+            incarnation: AtomicU64::new(0),
+            tells_changes: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
+            serving: AtomicBool::new(false),
+            clients_max: AtomicUsize::new(0),
+            draining: AtomicBool::new(false),
+            cluster: OnceLock::new(),
+            events: Events::new(random()),
+            audit,
+            registry,
+            gauges,
+            statistics,
+            config,
+        }
+    }
+
+    /// The lane is open: from here on work can be handed over.
+    pub(crate) fn set_lane(&self, lane: Handle<Shard, Ticket>) {
+        self.node.store(lane.node().0, Ordering::Release);
+        self.set_incarnation(lane.incarnation());
+        assert!(self.lane.set(lane).is_ok(), "a node opens its lane once");
+    }
+
+    pub(crate) fn set_incarnation(&self, incarnation: u64) {
+        self.incarnation.store(incarnation, Ordering::Release);
+    }
+
+    /// This node and its incarnation.
+    pub fn home(&self) -> NodeIncarnation {
+        NodeIncarnation {
+            node: NodeId(self.node.load(Ordering::Acquire)),
+            incarnation: self.incarnation.load(Ordering::Acquire),
+        }
+    }
+
+    pub fn lane(&self) -> &Handle<Shard, Ticket> {
+        self.lane
+            .get()
+            .expect("clients are served only after the lane is open")
+    }
+
+    /// The node has taken its place among others.
+    pub fn set_cluster(&self, cluster: Arc<Cluster>) {
+        self.audit.join(&cluster);
+        assert!(self.cluster.set(cluster).is_ok(), "a node starts once");
+    }
+
+    /// The node's place among others; `None` while it starts.
+    pub fn cluster(&self) -> Option<Arc<Cluster>> {
+        self.cluster.get().cloned()
+    }
+
+    /// The name that operators and clients see for the cluster: the one that it was given last,
+    /// else what the configuration says, else the one that it was founded with.
+    pub fn cluster_name(&self) -> String {
+        let configured = self
+            .given_name()
+            .or_else(|| self.config.cluster_name.clone());
+        // Early versions let it be empty.
+        let founded = || self.founded_name().filter(|name| !name.is_empty());
+        let name = configured.or_else(founded);
+        name.unwrap_or_else(|| self.config.node_name.clone())
+    }
+
+    /// The name that an administrator has given the running cluster, if any.
+    pub fn given_name(&self) -> Option<String> {
+        let topology = self.topology();
+        let (_, row) = topology.global_parameter(CLUSTER_NAME)?;
+        row.text().map(str::to_owned)
+    }
+
+    /// The name in the cluster's own row; `None` while the node starts.
+    pub fn founded_name(&self) -> Option<String> {
+        let directory = self.cluster.get()?.directory();
+        directory.cluster.as_ref().map(|row| row.value.name.clone())
+    }
+
+    pub fn events(&self) -> &Events {
+        &self.events
+    }
+
+    pub fn audit(&self) -> &Audit {
+        &self.audit
+    }
+
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    pub fn ports(&self) -> &[Port] {
+        &self.ports
+    }
+
+    /// Those of them that are open: AMQP's are not while the node starts or stops.
+    pub fn open_ports(&self) -> impl Iterator<Item = &Port> {
+        self.ports
+            .iter()
+            .filter(|it| it.service != crate::ports::Service::Amqp || self.serves())
+    }
+
+    pub fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
+    /// The newest topology.
+    pub fn topology(&self) -> arc_swap::Guard<Arc<Topology>> {
+        self.topology.load()
+    }
+
+    /// The clock that sessions and cleanups go by: it stands still while the machine sleeps.
+    pub fn now(&self) -> Instant {
+        self.lane().awake()
+    }
+
+    /// A moment of that clock on tokio's, which is the same one.
+    pub fn tokio_instant(&self, at: Instant) -> tokio::time::Instant {
+        let from_now = Duration::from_micros(at.micros_since(self.now()));
+        tokio::time::Instant::now() + from_now
+    }
+
+    /// What a session's turn may use; `definitions_valid_until` was asked for before `topology`.
+    pub fn env<'a>(
+        &'a self,
+        topology: &'a Arc<Topology>,
+        definitions_valid_until: Instant,
+    ) -> Env<'a> {
+        Env {
+            definitions_valid_until,
+            topology,
+            replies: self,
+            shards: self,
+            home: self.home(),
+        }
+    }
+
+    /// Hands over what a turn of a session wants done.
+    pub fn submit(&self, session: SessionId, work: &mut Work) {
+        self.submit_for(Who::current, session, work);
+    }
+
+    /// The same, where the audit log is to name somebody else than whom this task works for.
+    pub fn submit_for(&self, who: impl Fn() -> Who, session: SessionId, work: &mut Work) {
+        let mut inputs: Vec<LaneInput> = Vec::with_capacity(work.items.len());
+        for item in work.items.drain(..) {
+            match node::hand_over(session, item) {
+                Destination::Lane(mut input) => {
+                    if let Input::Transact {
+                        transaction, wait, ..
+                    } = &mut input
+                    {
+                        self.audit.watch(who(), &self.topology(), transaction, wait);
+                    }
+                    inputs.push(input);
+                }
+                Destination::Audit(ended) => self.audit.record_ended(who(), &ended),
+                Destination::Session(DirectReply { address, message }) => {
+                    let event = Event::DirectReply { address, message };
+                    self.sessions.put(address.session, [event]);
+                }
+            }
+        }
+        self.lane().submit(&mut inputs);
+    }
+
+    /// A new client's session.
+    pub fn open_session(&self, peer: Peer) -> (Session, Arc<Mailbox>) {
+        let (id, mailbox) = self.sessions.open(self.lane().node());
+        self.gauges.connection_opened();
+        (self.new_session(id, peer, &mailbox), mailbox)
+    }
+
+    /// A session that knows of the alarms, and whether it is to go.
+    fn new_session(&self, id: SessionId, peer: Peer, mailbox: &Mailbox) -> Session {
+        let options = self.session_options.get_or_init(|| {
+            // These options last for ever, so a temporary watermark must not affect them.
+            let limits = limits(&self.config, self.available.load(Ordering::Relaxed));
+            Arc::new(SessionOptions {
+                authenticator: Some(Arc::<Logins>::clone(&self.logins)),
+                ..session_options(&self.config, &self.cluster_name(), limits)
+            })
+        });
+        let mut options = Arc::clone(options);
+        let name = self.cluster_name();
+        if *options.cluster_name != name {
+            Arc::make_mut(&mut options).cluster_name = name.into();
+        }
+        let seed = u128::from(random()) << 64 | u128::from(random());
+        let session = Session::new(options, id, peer, self.now(), seed);
+        {
+            // Locked until it is told: its end is told to all sessions afterwards.
+            let alarms = lock(&self.alarms);
+            if let Some(reason) = alarms.blocking_reason() {
+                mailbox.put([Event::Blocked(Some(reason))]);
+            }
+        }
+        if let Some(text) = self.sends_away() {
+            mailbox.put([close_event(text)]);
+        }
+        session
+    }
+
+    pub fn session_closed(&self, id: SessionId) {
+        self.sessions.close(id);
+        self.gauges.connection_closed();
+        // What comes from here on finds that the session is gone.
+        for cleanup in leftovers::of_session(&self.topology(), id) {
+            self.node_tasks.note(NodeTask::Cleanup(cleanup));
+        }
+    }
+
+    pub fn alarms(&self) -> Alarms {
+        *lock(&self.alarms)
+    }
+
+    /// Bytes of disk, as last measured.
+    pub fn disk_free(&self) -> u64 {
+        self.gauges.readings().disk_free
+    }
+
+    /// Resident memory in bytes, as last measured.
+    pub fn resident(&self) -> u64 {
+        self.gauges.readings().resident
+    }
+
+    /// One of so many parts of the memory that this process may use, as last looked up, but so many
+    /// bytes at least.
+    pub(crate) fn memory_share(&self, parts: u64, least: usize) -> usize {
+        let share = self.available.load(Ordering::Relaxed) / parts;
+        usize::try_from(share).unwrap_or(usize::MAX).max(least)
+    }
+
+    pub fn limits(&self) -> Limits {
+        limits(
+            &lock(&self.alarm_config),
+            self.available.load(Ordering::Relaxed),
+        )
+    }
+
+    /// Memory that this process may use: its control groups' limits may have changed.
+    fn look_up_memory(&self) {
+        let available = self.memory.available();
+        let before = self.available.swap(available, Ordering::Relaxed);
+        if available != before {
+            tracing::info!(before, available, "the memory that there is has changed");
+        }
+    }
+
+    /// Whether no alarm of memory or disk can be near, as last measured.
+    pub fn has_plenty(&self) -> bool {
+        self.limits().has_plenty(self.gauges.readings())
+    }
+
+    /// An event of this node.
+    pub(crate) fn tell_of_itself(&self, kind: &str, text: String) {
+        self.events.tell(kind, Some(self.lane().node()), None, text);
+    }
+
+    /// A client has sent so many bytes.
+    pub fn came_in(&self, bytes: usize) {
+        if self.intake.came(bytes) {
+            self.check_alarms();
+        }
+    }
+
+    /// Tells every session to close, now and when it opens later.
+    pub fn begin_stop(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.sessions.put_all(&close_event(STOP_TEXT));
+    }
+
+    /// Whether clients are to go elsewhere.
+    pub fn set_draining(&self, draining: bool) {
+        let before = self.draining.swap(draining, Ordering::AcqRel);
+        if draining && !before {
+            tracing::info!("this node is put into maintenance: clients are sent away");
+            self.sessions.put_all(&close_event(DRAIN_TEXT));
+        }
+    }
+
+    /// Whether clients may come, and are to.
+    pub fn serves(&self) -> bool {
+        self.is_running() && self.sends_away().is_none()
+    }
+
+    /// Whether it has started, and is not about to stop.
+    pub fn is_running(&self) -> bool {
+        self.serving.load(Ordering::Acquire)
+    }
+
+    /// Whether one more client would be refused.
+    pub fn is_full(&self) -> bool {
+        self.free_places() == 0
+    }
+
+    pub fn free_places(&self) -> usize {
+        let taken = self.sessions.count() + self.opening.load(Ordering::Relaxed);
+        self.clients_max().saturating_sub(taken)
+    }
+
+    pub fn clients_max(&self) -> usize {
+        self.clients_max.load(Ordering::Relaxed)
+    }
+
+    /// Clients are let in from here on, so many at a time.
+    pub fn begin_serving(&self, clients_max: usize) {
+        self.clients_max.store(clients_max, Ordering::Relaxed);
+        self.serving.store(true, Ordering::Release);
+    }
+
+    /// It will stop in a moment: whoever asks where to connect is told to go elsewhere.
+    pub fn begin_leaving(&self) {
+        self.serving.store(false, Ordering::Release);
+    }
+
+    /// What clients are told that may not come.
+    fn sends_away(&self) -> Option<&'static str> {
+        if self.stopping.load(Ordering::Acquire) {
+            Some(STOP_TEXT)
+        } else if self.draining.load(Ordering::Acquire) {
+            Some(DRAIN_TEXT)
+        } else {
+            None
+        }
+    }
+
+    /// Whether it is this node that does what one node of the cluster must: the one that leads
+    /// shard 0. A node without peers leads all of its shards.
+    pub(crate) fn leads_definitions(&self) -> bool {
+        let cluster = self.cluster.get();
+        cluster.is_some_and(|cluster| cluster.leads_definitions())
+    }
+
+    /// What the node itself is to do.
+    pub(crate) fn node_tasks(&self) -> &NodeTasks {
+        &self.node_tasks
+    }
+
+    fn tell_of_role(&self, shard: ShardId, leads: bool) {
+        if shard == ShardId::DEFINITIONS {
+            self.tells_changes.store(leads, Ordering::Release);
+        }
+        tracing::debug!(%shard, leads, "role changed");
+        if leads && !shard.is_unlogged() {
+            let me = self.lane.get().map(Handle::node);
+            let text = format!("this node leads shard {shard} from here on");
+            self.events.tell("leader", me, Some(shard), text);
+        }
+    }
+
+    pub fn gauges(&self) -> &Gauges {
+        &self.gauges
+    }
+
+    /// Metrics that the node's parts keep for themselves.
+    pub fn registry(&self) -> &Registry {
+        &self.registry
+    }
+}
+
+/// Of the memory that raises the alarm, clients may have so many parts in what they have begun and
+/// not ended, before they wait for each other; and a single connection so many.
+const ROOM_PARTS: u64 = 8;
+const OWN_PARTS: u64 = 4;
+
+/// What connections are told that are closed by the node.
+const STOP_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
+const DRAIN_TEXT: &str = "Node was put into maintenance mode";
+
+fn close_event(text: &str) -> Event {
+    Event::Close { text: text.into() }
+}
+
+/// 64 bits from the operating system's generator.
+pub fn random() -> u64 {
+    let mut bytes = [0; 8];
+    getrandom::getrandom(&mut bytes).expect("the system has a random number generator");
+    u64::from_le_bytes(bytes)
+}
+
+/// Random bytes for a password's hash.
+pub fn random_salt() -> password::Random {
+    (u128::from(random()) << 64 | u128::from(random())).to_le_bytes()
+}
+
+/// `available`: bytes of memory that this process may use.
+fn limits(config: &Config, available: u64) -> Limits {
+    let relative = config
+        .disk_free_relative
+        .map(|it| (it * available as f64) as u64);
+    // The cap keeps sums with this limit from overflowing.
+    let disk_free = relative.unwrap_or(config.disk_free_limit).min(1 << 60);
+    Limits::new(config.memory_high_watermark, disk_free, available)
+}
+
+fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> SessionOptions {
+    let defaults = SessionOptions::default();
+    let part = |parts| usize::try_from(limits.memory / parts).unwrap_or(usize::MAX);
+    // Two of the largest messages in any case.
+    let own_min = config.max_message_size as usize * 2;
+    let own = |max: usize| part(OWN_PARTS).min(max).max(own_min);
+    let (timestamp, routing_node) = (
+        config.channels.timestamp_interceptor,
+        config.channels.routing_node_interceptor,
+    );
+    SessionOptions {
+        interceptors: timestamp.or(routing_node).map(|_| Interceptors {
+            timestamp,
+            routing_node,
+            node_name: config.node_name.clone(),
+        }),
+        default_prefetch: config.channels.default_consumer_prefetch,
+        default_global_prefetch: config.channels.default_global_prefetch,
+        counts_nack: config.channels.delivery_limit_counts_nack,
+        room: Arc::new(Room::new(part(ROOM_PARTS))),
+        content_bytes_max: own(defaults.content_bytes_max),
+        transaction_bytes_max: own(defaults.transaction_bytes_max),
+        cluster_name: cluster_name.into(),
+        frame_max: config.frame_max,
+        channel_max: config.channel_max,
+        heartbeat: config.heartbeat_secs,
+        max_message_size: config.max_message_size,
+        consumer_max_per_channel: config.channels.consumer_max_per_channel.unwrap_or(0),
+        handshake_timeout_ms: config.handshake_timeout,
+        loopback_users: config.loopback_users.clone(),
+        channel_limit: config.limits.channels.map(ChannelLimit::new),
+        mechanisms: config.mechanisms.clone(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        clock: events::now_millis,
+        shares: Arc::new(Shares::new(random())),
+        ..defaults
+    }
+}
+
+impl ReplyDirectory for Broker {
+    fn alive(&self, address: ReplyAddress) -> bool {
+        let node = address.session.node();
+        if node == self.home().node {
+            return self.sessions.replies_to(address);
+        }
+        // Whether the one who waits there still does is known there alone.
+        self.reaches(node)
+    }
+
+    fn reaches(&self, node: NodeId) -> bool {
+        node == self.home().node || self.lane().has_way_to(node)
+    }
+}
+
+impl Driver for &Broker {
+    fn definitions_are_fresh(&self) -> bool {
+        // There is no lane yet while its first outputs are taken.
+        let lane = self.lane.get();
+        lane.is_some_and(|lane| self.now() < lane.definitions_valid_until())
+    }
+
+    fn cluster_version(change: &Change) -> Option<u32> {
+        cluster_version(change)
+    }
+
+    fn home(&self) -> NodeIncarnation {
+        Broker::home(self)
+    }
+
+    fn born(&self) -> u64 {
+        self.lane.get().map_or(0, Handle::incarnation)
+    }
+
+    fn topology(&self) -> Topology {
+        Topology::clone(&self.topology.load())
+    }
+
+    fn set_topology(&mut self, topology: Topology) {
+        self.topology.store(Arc::new(topology));
+    }
+
+    /// The lane asks this in the middle of its turn: what it would have to be asked is no answer.
+    fn leads_definitions(&self) -> bool {
+        self.tells_changes.load(Ordering::Acquire)
+    }
+
+    fn wall_clock(&self) -> u64 {
+        events::now_millis()
+    }
+
+    fn is_open(&self, session: SessionId) -> bool {
+        self.sessions.find(session).is_some()
+    }
+
+    fn tell(&mut self, session: SessionId, events: impl IntoIterator<Item = Event>) {
+        if session == NODE || session == SessionId::of_node(self.home().node) {
+            let events = events.into_iter();
+            events.for_each(|event| self.operations.settle(event));
+        } else {
+            self.sessions.put(session, events);
+        }
+    }
+
+    fn take_back(&mut self) {
+        self.sessions.take_back_all();
+    }
+
+    fn note(&mut self, task: NodeTask) {
+        self.node_tasks.note(task);
+    }
+
+    fn notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::Role { shard, term } => self.tell_of_role(shard, term.is_some()),
+            Notice::Discarded(reason, count) => {
+                self.statistics.discards[reason as usize].fetch_add(count, Ordering::Relaxed);
+            }
+            Notice::Refused => self.operations.refused(),
+            Notice::Fenced => tracing::warn!(
+                "this node was ruled out: connections with exclusive queues are closed"
+            ),
+            Notice::Damaged(damage) => damage::tell(&damage, &self.topology.load(), &self.events),
+            Notice::UnreadableRow(error) => {
+                tracing::error!(error, "a definition cannot be read");
+            }
+            Notice::UnreadablePost { from } => {
+                tracing::warn!(node = %from, "a node posts what cannot be read");
+            }
+        }
+    }
+}
+
+impl Sink<Shard, Ticket> for Broker {
+    fn outputs(&self, outputs: &mut LaneOutputs, follow_ups: &mut VecDeque<LaneInput>) {
+        self.audit.settle(&outputs.committed);
+        node::take(&mut &*self, outputs, follow_ups);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use warren_config::MemoryLimit;
+
+    #[test]
+    fn what_one_client_has_begun_does_not_raise_the_alarm() {
+        let of = |memory: u64, max_message_size: u64| {
+            let config = Config {
+                memory_high_watermark: MemoryLimit::Absolute(memory << 20),
+                max_message_size: max_message_size << 20,
+                ..Config::default()
+            };
+            let options = session_options(&config, "", limits(&config, 1 << 40));
+            assert_eq!(options.content_bytes_max, options.transaction_bytes_max);
+            options.content_bytes_max >> 20
+        };
+        assert_eq!(of(400, 16), 100);
+        assert_eq!(of(100_000, 16), 256);
+        // What is allowed can be sent.
+        assert_eq!(of(100, 500), 1000);
+    }
+}

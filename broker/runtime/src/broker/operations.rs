@@ -1,0 +1,340 @@
+//! Operations and transactions of the node itself: whoever asks for one is told what came of it.
+//!
+//! An answer that nobody waits for any more is dropped. Answers come under the lane's lock, so
+//! nothing here waits.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::{Semaphore, oneshot};
+use warren_broker_core::definitions::changes::QueueShards;
+use warren_broker_core::definitions::{Store, readable};
+use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::exception::Exception;
+use warren_broker_core::ids::{SessionId, Token};
+use warren_broker_core::node::NODE;
+use warren_broker_core::operations::users::Secret;
+use warren_broker_core::operations::{
+    Actor, Answer, Control, Operation, Progress, Refusal, Response, Scene, unavailable,
+};
+use warren_broker_core::session::event::Event;
+use warren_broker_core::shard::effect::{Effect, Reply};
+use warren_broker_core::shard::input::Input;
+use warren_broker_core::topology::{Queue, Topology};
+use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::rows::{Committed, Transaction};
+
+use super::{Broker, random, random_salt};
+use crate::audit;
+use crate::lock::lock;
+
+/// Between two lines in the log that say the same.
+const SILENCE: Duration = Duration::from_secs(10);
+/// How often a lost race is run again.
+const TRIES_MAX: usize = 8;
+/// How long a caller waits for fresh definitions: longer than another leader takes.
+const FRESH_WITHIN: Duration = Duration::from_secs(5);
+/// How long a change is waited for: one that needs a shard without a majority would hold its caller
+/// for ever.
+const DECIDED_WITHIN: Duration = Duration::from_secs(30);
+/// How long a change of patterns waits for other such changes.
+const PATTERNS_WAIT: Duration = Duration::from_secs(10);
+const FRESH_PERIOD: Duration = Duration::from_millis(20);
+
+/// What the node waits for.
+#[derive(Default)]
+pub struct Operations {
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    last: u64,
+    waiting: BTreeMap<u64, Waiting>,
+    /// When the log last said that a client's change was refused.
+    warned: Option<Instant>,
+}
+
+enum Waiting {
+    Transaction(oneshot::Sender<Option<Committed>>),
+    /// One question after another, each with one answer.
+    Operation(UnboundedSender<Response>),
+}
+
+/// Why a change was not made.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeError {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("the node takes no changes: it is stopping, or its disk is full")]
+    Unavailable,
+    #[error("others change the same; try again")]
+    Contended,
+    #[error(transparent)]
+    Undecided(#[from] Undecided),
+}
+
+/// A change that was handed over, and whose outcome is not known.
+#[derive(Debug, thiserror::Error)]
+#[error("no majority has answered in time; it may still be done")]
+pub struct Undecided;
+
+/// Waits for the outcome of a change on behalf of a caller of the APIs.
+pub async fn decided<T>(change: impl Future<Output = T>) -> Result<T, Undecided> {
+    let outcome = tokio::time::timeout(DECIDED_WITHIN, change).await;
+    outcome.map_err(|_| {
+        audit::undecided();
+        Undecided
+    })
+}
+
+impl Operations {
+    fn wait(&self, waiting: Waiting) -> Token {
+        let mut inner = lock(&self.inner);
+        inner.last += 1;
+        let number = inner.last;
+        inner.waiting.insert(number, waiting);
+        Token(number)
+    }
+
+    fn open(&self) -> (Token, UnboundedReceiver<Response>) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        (self.wait(Waiting::Operation(sender)), receiver)
+    }
+
+    fn close(&self, token: Token) {
+        lock(&self.inner).waiting.remove(&token.0);
+    }
+
+    /// A client's change of definitions was refused: its connection ends with 541, and the log says
+    /// why.
+    pub(super) fn refused(&self) {
+        let mut inner = lock(&self.inner);
+        if inner.warned.is_some_and(|at| at.elapsed() < SILENCE) {
+            return;
+        }
+        inner.warned = Some(Instant::now());
+        tracing::warn!(
+            "definitions cannot be changed: no node that could lead them has room on its disk, or \
+             this node stops"
+        );
+    }
+
+    /// Takes what came for the node itself.
+    pub(super) fn settle(&self, event: Event) {
+        let (token, response) = match event {
+            Event::Committed { token, committed } => (token, Response::Committed(committed)),
+            Event::NotCommitted { token } => (token, Response::NotCommitted),
+            Event::Shard(Effect::Reply { token, reply, .. }) => (token, Response::Reply(reply)),
+            _ => return,
+        };
+        let mut inner = lock(&self.inner);
+        // Nobody may want to know any more.
+        match inner.waiting.get(&token.0) {
+            Some(Waiting::Operation(sender)) => drop(sender.send(response)),
+            Some(Waiting::Transaction(_)) => {
+                let committed = match response {
+                    Response::Committed(committed) => Some(committed),
+                    Response::NotCommitted | Response::Reply(_) => None,
+                };
+                if let Some(Waiting::Transaction(sender)) = inner.waiting.remove(&token.0) {
+                    drop(sender.send(committed));
+                }
+            }
+            None => {}
+        }
+    }
+}
+
+impl Broker {
+    /// Hashes a new password, on a thread that serves nobody, and one at a time: that takes
+    /// megabytes.
+    pub async fn hash_password(&self, password: String) -> Result<Secret, ChangeError> {
+        static HASHING: Semaphore = Semaphore::const_new(1);
+        let algorithm = self.topology().password_hashing();
+        let turn = HASHING.acquire().await;
+        let hash = move || {
+            let _turn = turn;
+            Secret::new(algorithm, random_salt(), &password)
+        };
+        let hashed = tokio::task::spawn_blocking(hash).await;
+        Ok(hashed.map_err(|_| ChangeError::Unavailable)??)
+    }
+
+    /// Waits until this node has all definitions, and with them all revocations; false when that
+    /// takes too long.
+    pub async fn await_fresh_definitions(&self) -> bool {
+        let waiting = async {
+            while self.lane().is_behind() {
+                tokio::time::sleep(FRESH_PERIOD).await;
+            }
+        };
+        tokio::time::timeout(FRESH_WITHIN, waiting).await.is_ok()
+    }
+
+    /// Hands a transaction over, behind those handed over before; what is given waits for its
+    /// outcome: `None` if it would write an unreadable row, or if the lane refused it.
+    pub fn commit(
+        &self,
+        store: Store,
+        transaction: Transaction,
+    ) -> impl Future<Output = Option<Committed>> + Send + use<> {
+        let (sender, receiver) = oneshot::channel();
+        if let Err(error) = readable::check(&transaction) {
+            tracing::error!(%error, "a change of the definitions was refused");
+        } else {
+            let token = self.operations.wait(Waiting::Transaction(sender));
+            let mut work = Work::default();
+            work.transact(store.shard(), transaction, Some(token));
+            self.submit(NODE, &mut work);
+        }
+        async move { receiver.await.ok().flatten() }
+    }
+
+    /// Commits what `plan` makes of the topology, again where others were quicker.
+    pub async fn change(
+        &self,
+        plan: impl Fn(&Topology) -> Result<Transaction, Refusal> + Send + Sync,
+    ) -> Result<(), ChangeError> {
+        for _ in 0..TRIES_MAX {
+            let planned = plan(&self.topology())?;
+            readable::check(&planned).map_err(|error| Refusal::Invalid(error.to_string()))?;
+            if self.commit_all(vec![planned]).await? {
+                return Ok(());
+            }
+        }
+        Err(ChangeError::Contended)
+    }
+
+    /// [`Self::change`] for a plan that compiles regular expressions, which must not hold up
+    /// AMQP connections. Only a few such changes run concurrently, because they all check the same
+    /// remaining budget of a vhost.
+    pub async fn change_patterns(
+        &self,
+        plan: impl Fn(&Topology) -> Result<Transaction, Refusal> + Send + Sync,
+    ) -> Result<(), ChangeError> {
+        static CHANGING: Semaphore = Semaphore::const_new(2);
+        let permit = tokio::time::timeout(PATTERNS_WAIT, CHANGING.acquire()).await;
+        let _permit = permit.map_err(|_| ChangeError::Contended)?;
+        self.change(|topology| tokio::task::block_in_place(|| plan(topology)))
+            .await
+    }
+
+    /// Deletes until `left` finds nothing that is left to delete.
+    pub async fn delete(
+        &self,
+        left: impl Fn(&Topology) -> Vec<Transaction> + Send + Sync,
+    ) -> Result<(), ChangeError> {
+        let mut tries = 0..TRIES_MAX;
+        loop {
+            let transactions = left(&self.topology());
+            if transactions.is_empty() {
+                return Ok(());
+            }
+            if !self.commit_all(transactions).await? && tries.next().is_none() {
+                return Err(ChangeError::Contended);
+            }
+        }
+    }
+
+    /// Whether all of them were applied; after one that was not, none is tried.
+    async fn commit_all(&self, transactions: Vec<Transaction>) -> Result<bool, ChangeError> {
+        for transaction in transactions {
+            match decided(self.commit(Store::Replicated, transaction)).await? {
+                Some(Committed::Yes { .. }) => {}
+                Some(Committed::Conflict { .. }) => return Ok(false),
+                None => return Err(ChangeError::Unavailable),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Carries an operation out, as a session does for its client. It goes to its end, whatever
+    /// becomes of the one who asks.
+    pub async fn run(
+        self: &Arc<Self>,
+        operation: Operation,
+        actor: Actor,
+    ) -> Result<Result<Answer, Exception>, Undecided> {
+        let broker = Arc::clone(self);
+        let running = async move { broker.run_here(operation, &actor).await };
+        let running = tokio::spawn(audit::inherit(running));
+        Ok(decided(running)
+            .await?
+            .unwrap_or_else(|_| Err(unavailable())))
+    }
+
+    async fn run_here(&self, operation: Operation, actor: &Actor) -> Result<Answer, Exception> {
+        let (token, mut responses) = self.operations.open();
+        let mut work = Work::default();
+        let mut progress = {
+            let topology = self.topology();
+            let scene = self.scene(&topology);
+            Control::start(operation, actor, &scene, token, &mut work)
+        };
+        let result = loop {
+            self.submit(NODE, &mut work);
+            let control = match progress {
+                Progress::Waiting(control) => control,
+                Progress::Done(result) => break result,
+            };
+            let Some(response) = responses.recv().await else {
+                break Err(unavailable());
+            };
+            let topology = self.topology();
+            progress = control.resume(response, &self.scene(&topology), &mut work);
+        };
+        self.operations.close(token);
+        result
+    }
+
+    /// Asks the leaders of these queues what they have. `None` of one that gives no answer in time.
+    pub async fn count(&self, queues: &[Arc<Queue>], within: Duration) -> Vec<Option<Reply>> {
+        let (mut work, asker) = (Work::default(), SessionId::of_node(self.home().node));
+        let mut asked = Vec::with_capacity(queues.len());
+        for queue in queues {
+            let (token, answer) = self.operations.open();
+            work.ask(
+                queue.row.shard,
+                Input::Count {
+                    queue: queue.id(),
+                    asker,
+                    token,
+                },
+            );
+            asked.push((token, answer));
+        }
+        self.submit(NODE, &mut work);
+        let until = tokio::time::Instant::now() + within;
+        let mut replies = Vec::with_capacity(asked.len());
+        for (token, mut answer) in asked {
+            replies.push(match tokio::time::timeout_at(until, answer.recv()).await {
+                Ok(Some(Response::Reply(reply))) => Some(reply),
+                _ => None,
+            });
+            self.operations.close(token);
+        }
+        replies
+    }
+
+    fn scene<'a>(&'a self, topology: &'a Topology) -> Scene<'a> {
+        Scene {
+            topology,
+            random: random(),
+            shards: self,
+            home: self.home(),
+        }
+    }
+}
+
+impl QueueShards for Broker {
+    fn count(&self) -> u32 {
+        self.lane().shards()
+    }
+
+    fn is_available(&self, shard: ShardId) -> bool {
+        self.lane().reaches_majority(shard)
+    }
+}

@@ -1,0 +1,333 @@
+//! What the node's sessions have reported, added up. Pure: reports in, totals out.
+//!
+//! Always holds:
+//! - totals never fall: what a closed connection or a deleted queue has counted stays in them;
+//! - there are entries only for what exists, or did a minute ago.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use warren_broker_core::definitions::QueueKind;
+use warren_broker_core::discards::Discards;
+use warren_broker_core::ids::{QueueId, SessionId};
+use warren_broker_core::session::tally::{Count, SessionTally, Sizes, Tally, Traffic};
+use warren_broker_core::session::{ChannelInfo, SessionInfo, State};
+use warren_broker_core::topology::Topology;
+use warren_protocol::ShortString;
+
+use super::history::{Figure, Pending, Series};
+use super::report::{
+    ById, Channel, Churn, Connection, Consumer, Counters, SocketCounts, Target, Tls, VhostTotals,
+};
+use super::table::Table;
+
+/// Exchanges and queues of which a channel keeps counts of their own.
+const TARGETS_MAX: usize = 32;
+
+/// What a session's task hands in: when it is asked, and at its end.
+#[derive(Debug)]
+pub struct SessionReport {
+    pub id: SessionId,
+    pub info: SessionInfo,
+    /// Since its last report.
+    pub tally: SessionTally,
+    /// Since it was opened. `None` of a session that the node itself drives.
+    pub socket: Option<SocketCounts>,
+    /// With its first report after the login, unless that is its last one.
+    pub endpoint: Option<Box<Endpoint>>,
+}
+
+/// What never changes of a connection's socket.
+#[derive(Debug)]
+pub struct Endpoint {
+    pub local: SocketAddr,
+    /// Milliseconds since 1970.
+    pub connected_at: u64,
+    pub tls: Option<Tls>,
+}
+
+/// All that the node's clients have done since it started.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    /// Publishes and what came of them.
+    pub published: Traffic,
+    /// Deliveries and what came of them: of classic queues, and of quorum queues.
+    pub delivered: [Traffic; 2],
+    pub sizes: Sizes,
+    pub socket: SocketCounts,
+    pub churn: Churn,
+    pub discards: Discards,
+}
+
+/// Changes of the period that is under way, for each part of a node's report.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pub(super) summary: Pending,
+    pub(super) queues: Pending,
+    pub(super) connections: Pending,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub(super) connections: ById<SessionId, Arc<Connection>>,
+    queues: ById<QueueId, Traffic>,
+    /// The same for snapshots, until it changes.
+    queue_table: Option<Table<Traffic>>,
+    pub(super) exchanges: BTreeMap<(Arc<str>, ShortString), Traffic>,
+    /// Their traffic and bytes.
+    pub(super) vhosts: BTreeMap<Arc<str>, VhostTotals>,
+    pub(super) totals: Totals,
+    pub(super) changes: Changes,
+    /// The time of the reports that are being entered, in seconds since 1970.
+    pub(super) now: u64,
+}
+
+impl Ledger {
+    pub(super) fn enter(&mut self, report: SessionReport, topology: &Topology) {
+        let SessionReport {
+            id,
+            info,
+            tally,
+            socket,
+            endpoint,
+        } = report;
+        if info.user.is_empty() {
+            return;
+        }
+        self.totals.discards += &tally.discards;
+        let known = self.connections.remove(&id).map(Arc::unwrap_or_clone);
+        let is_open = info.state != State::Closed;
+        let before = known.as_ref().map(|it| it.socket);
+        if let Some(socket) = socket {
+            let churn = &mut self.totals.churn;
+            churn.connections_opened += u64::from(before.is_none());
+            churn.connections_closed += u64::from(!is_open);
+            churn.channels_opened += tally.channels_opened;
+            churn.channels_closed += tally.channels_closed;
+            churn.queues_declared += tally.queues_declared;
+            let before = before.unwrap_or_default();
+            self.enter_bytes(is_open.then_some(id), &info.vhost, before, socket);
+        }
+        let opened = || Some(connection(id, &info, *endpoint?));
+        let mut open = known.or_else(opened).filter(|_| is_open);
+        if let Some(connection) = &mut open {
+            connection.socket = socket.unwrap_or_default();
+            update(connection, &info);
+            let opened = connection.channels.iter_mut().filter(|it| it.used_at == 0);
+            opened.for_each(|channel| channel.used_at = self.now);
+        }
+        self.enter_tally(&info.vhost, tally.closed, None, topology);
+        for (number, tally) in tally.channels {
+            let channels = open.iter_mut().flat_map(|it| &mut it.channels);
+            let channel = { channels }.find(|it| it.number == u32::from(number));
+            let channel = channel.map(|channel| (id, channel));
+            self.enter_tally(&info.vhost, *tally, channel, topology);
+        }
+        self.connections.extend(open.map(|it| (id, Arc::new(it))));
+    }
+
+    fn enter_bytes(
+        &mut self,
+        open: Option<SessionId>,
+        vhost: &Arc<str>,
+        before: SocketCounts,
+        now: SocketCounts,
+    ) {
+        let received = now.received_bytes.saturating_sub(before.received_bytes);
+        let sent = now.sent_bytes.saturating_sub(before.sent_bytes);
+        let totals = &mut self.totals.socket;
+        totals.received_bytes += received;
+        totals.sent_bytes += sent;
+        totals.reads += now.reads.saturating_sub(before.reads);
+        totals.writes += now.writes.saturating_sub(before.writes);
+        let of_vhost = self.vhosts.entry(Arc::clone(vhost)).or_default();
+        of_vhost.received_bytes += received;
+        of_vhost.sent_bytes += sent;
+        for (figure, by) in [
+            (Figure::RECEIVED_BYTES, received),
+            (Figure::SENT_BYTES, sent),
+        ] {
+            let changes = &mut self.changes;
+            changes
+                .summary
+                .moved(Series::Vhost(vhost).key(), figure, 0, by);
+            if let Some(id) = open {
+                let key = Series::Connection(id).key();
+                changes.connections.moved(key, figure, 0, by);
+            }
+        }
+    }
+
+    fn enter_tally(
+        &mut self,
+        vhost: &Arc<str>,
+        tally: Tally,
+        mut channel: Option<(SessionId, &mut Channel)>,
+        topology: &Topology,
+    ) {
+        let mut all = Traffic::of(Count::Confirm, tally.confirms);
+        for (name, traffic) in tally.exchanges.into_entries() {
+            all += &traffic;
+            let key = Series::Exchange(vhost, name.as_bytes()).key();
+            self.changes.summary.add_traffic(key, &traffic);
+            if let Some((_, channel)) = &mut channel {
+                add_target(channel, Some(name.as_bytes()), QueueId(0), &traffic);
+            }
+            *self.exchanges.entry((Arc::clone(vhost), name)).or_default() += &traffic;
+        }
+        self.totals.published += &all;
+        self.totals.sizes += &tally.sizes;
+        for (id, traffic) in tally.queues.into_entries() {
+            all += &traffic;
+            let queue = topology.queue(id);
+            let is_quorum = queue.is_some_and(|it| it.row.kind == QueueKind::Quorum);
+            self.totals.delivered[usize::from(is_quorum)] += &traffic;
+            if queue.is_none() {
+                continue;
+            }
+            let key = Series::Queue(id).key();
+            self.changes.queues.add_traffic(key, &traffic);
+            *self.queues.entry(id).or_default() += &traffic;
+            self.queue_table = None;
+            if let Some((_, channel)) = &mut channel {
+                add_target(channel, None, id, &traffic);
+            }
+        }
+        if all == Traffic::default() {
+            return;
+        }
+        self.vhosts.entry(Arc::clone(vhost)).or_default().traffic.0 += &all;
+        let key = Series::Vhost(vhost).key();
+        self.changes.summary.add_traffic(key, &all);
+        if let Some((session, channel)) = channel {
+            channel.used_at = self.now;
+            channel.traffic.get_or_insert_default().0 += &all;
+            let key = Series::Channel(session, channel.incarnation).key();
+            self.changes.connections.add_traffic(key, &all);
+        }
+    }
+
+    /// What the node's clients got from each queue.
+    pub(super) fn queue_table(&mut self) -> Table<Traffic> {
+        let table = || Table::of(self.queues.iter().map(|(id, it)| (*id, *it)));
+        self.queue_table.get_or_insert_with(table).clone()
+    }
+
+    /// Forgets vhosts and exchanges that are gone.
+    pub(super) fn forget_names(&mut self, topology: &Topology) {
+        self.vhosts.retain(|name, _| topology.vhost(name).is_some());
+        self.exchanges.retain(|(vhost, name), _| {
+            let vhost = topology.vhost(vhost);
+            vhost.is_some_and(|it| it.exchange(name.as_bytes()).is_some())
+        });
+    }
+
+    /// Forgets queues that are gone, and gives spare memory back.
+    pub(super) fn forget_queues(&mut self, topology: &Topology) {
+        if self.queues.keys().any(|id| topology.queue(*id).is_none()) {
+            self.queues.retain(|id, _| topology.queue(*id).is_some());
+            self.queues.shrink_to_fit();
+            self.queue_table = None;
+        }
+        self.connections.shrink_to(2 * self.connections.len());
+    }
+
+    /// Counts of single objects begin at 0 again.
+    pub(super) fn reset(&mut self) {
+        (self.queues, self.queue_table) = Default::default();
+        self.exchanges.clear();
+        self.vhosts.clear();
+        self.changes = Changes::default();
+        for connection in self.connections.values_mut() {
+            for channel in &mut Arc::make_mut(connection).channels {
+                (channel.traffic, channel.targets) = (None, Vec::new());
+            }
+        }
+    }
+}
+
+/// The one used last stands last, and the first one makes room.
+fn add_target(channel: &mut Channel, exchange: Option<&[u8]>, queue: QueueId, traffic: &Traffic) {
+    let targets = &mut channel.targets;
+    let is_it = |it: &Target| it.exchange.as_deref() == exchange && it.queue == queue.0;
+    let known = targets.iter().position(is_it).map(|at| targets.remove(at));
+    let mut target = known.unwrap_or_else(|| Target {
+        exchange: exchange.map(<[u8]>::to_vec),
+        queue: queue.0,
+        traffic: Counters::default(),
+    });
+    target.traffic.0 += traffic;
+    if targets.len() == TARGETS_MAX {
+        targets.remove(0);
+    }
+    targets.reserve_exact(1);
+    targets.push(target);
+}
+
+fn connection(id: SessionId, info: &SessionInfo, endpoint: Endpoint) -> Connection {
+    // A listener for both kinds of address shows those of IPv4 in the form of IPv6.
+    let peer = SocketAddr::new(info.peer.address.to_canonical(), info.peer.port);
+    let local = SocketAddr::new(endpoint.local.ip().to_canonical(), endpoint.local.port());
+    Connection {
+        session: id.0,
+        name: format!("{peer} -> {local}"),
+        user: info.user.to_string(),
+        vhost: info.vhost.to_string(),
+        mechanism: info.mechanism.to_owned(),
+        client_properties: info.client_properties.clone(),
+        connected_at: endpoint.connected_at,
+        frame_max: info.frame_max,
+        channel_max: u32::from(info.channel_max),
+        heartbeat: info.heartbeat,
+        tls: endpoint.tls.map(Box::new),
+        ..Connection::default()
+    }
+}
+
+/// Channels that are still the same keep their counts.
+fn update(connection: &mut Connection, info: &SessionInfo) {
+    let state = match info.state {
+        State::Starting => "starting",
+        State::Running => "running",
+        State::Blocked => "blocked",
+        State::Blocking => "blocking",
+        State::Flow => "flow",
+        State::Closing => "closing",
+        State::Closed => "closed",
+    };
+    state.clone_into(&mut connection.state);
+    let before = std::mem::take(&mut connection.channels).into_iter();
+    let mut before: BTreeMap<u32, Channel> = before.map(|it| (it.incarnation, it)).collect();
+    let channels = info.channels.iter();
+    let channels = channels.map(|it| channel(it, before.remove(&it.incarnation)));
+    connection.channels = channels.collect();
+}
+
+fn channel(info: &ChannelInfo, before: Option<Channel>) -> Channel {
+    let consumers = info.consumers.iter().map(|it| Consumer {
+        number: it.number,
+        tag: it.tag.clone(),
+        queue: it.queue.0,
+        auto_ack: it.auto_ack,
+        exclusive: it.exclusive,
+        priority: it.priority,
+        prefetch: it.prefetch_count,
+        unacked: it.messages_unacknowledged,
+        timeout: it.timeout,
+    });
+    Channel {
+        number: u32::from(info.number),
+        incarnation: info.incarnation,
+        confirm: info.confirm,
+        transactional: info.transactional,
+        prefetch: u32::from(info.prefetch_count),
+        global_prefetch: u32::from(info.global_prefetch_count),
+        unacked: info.messages_unacknowledged as u64,
+        unconfirmed: info.messages_unconfirmed,
+        messages_uncommitted: info.messages_uncommitted,
+        acks_uncommitted: info.acks_uncommitted as u64,
+        consumers: consumers.collect(),
+        ..before.unwrap_or_default()
+    }
+}

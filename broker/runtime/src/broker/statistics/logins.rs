@@ -1,0 +1,41 @@
+//! How many logins there were, by protocol.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::report::Logins;
+use crate::broker::logins::Protocol;
+
+/// RabbitMQ's names, where it has the protocol.
+const PROTOCOLS: [(Protocol, &str); 3] = [
+    (Protocol::Amqp, "amqp091"),
+    (Protocol::Http, "http"),
+    (Protocol::Grpc, "grpc"),
+];
+
+/// For each protocol those that failed, and those that succeeded.
+#[derive(Default)]
+pub struct LoginCounts([[AtomicU64; 2]; PROTOCOLS.len()]);
+
+impl LoginCounts {
+    pub fn count(&self, protocol: Protocol, succeeded: bool) {
+        self.0[protocol as usize][usize::from(succeeded)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn reset(&self) {
+        for count in self.0.as_flattened() {
+            count.store(0, Ordering::Relaxed);
+        }
+    }
+
+    pub fn report(&self) -> Vec<Logins> {
+        let logins = PROTOCOLS.map(|(protocol, name)| {
+            let [failed, succeeded] = &self.0[protocol as usize];
+            Logins {
+                protocol: name.to_owned(),
+                succeeded: succeeded.load(Ordering::Relaxed),
+                failed: failed.load(Ordering::Relaxed),
+            }
+        });
+        logins.into()
+    }
+}

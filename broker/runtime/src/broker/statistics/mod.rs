@@ -1,0 +1,176 @@
+//! Statistics: what queues have, who is connected, and how fast things go, of the whole cluster.
+//!
+//! Sessions count for themselves, and a shard's leader knows its queues. A *survey* puts both into
+//! a [`Snapshot`] of this node: at the end of each period, and when somebody wants a newer one.
+//! A [`View`] is the snapshots of all nodes, fetched while somebody watches.
+//!
+//! Always holds: the message path neither waits for statistics nor is asked about a single queue.
+
+mod cache;
+mod editions;
+pub mod history;
+mod inbox;
+mod ledger;
+pub mod logins;
+mod loops;
+mod peers;
+mod process;
+pub mod queue_index;
+pub mod report;
+mod survey;
+mod table;
+mod view;
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use warren_broker_core::discards::Discard;
+use warren_broker_core::session::Session;
+use warren_cluster::cluster::Cluster;
+use warren_cluster_core::ids::Time;
+
+use self::cache::Cache;
+use self::history::PERIOD_MILLIS;
+use self::inbox::Inbox;
+pub use self::ledger::{Endpoint, SessionReport};
+use self::logins::LoginCounts;
+use self::peers::Exchanged;
+pub use self::peers::{Reset, Subject};
+use self::queue_index::QueueIndexes;
+use self::report::{Connections, Queues, Summary};
+pub use self::survey::Snapshot;
+use self::survey::Surveyor;
+pub use self::view::{ConsumerView, NodeView, Parts, View};
+use super::{Broker, events};
+use crate::background;
+
+/// From the end of a period until other nodes are asked for the snapshots that they make of it.
+const FOLLOW_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub struct Statistics {
+    /// Discarded messages that no session and no shard counts, by reason.
+    pub(super) discards: [AtomicU64; Discard::ALL.len()],
+    inbox: Arc<Inbox>,
+    pub(super) logins: Arc<LoginCounts>,
+    surveyor: Arc<Mutex<Surveyor>>,
+    local: Cache<Snapshot>,
+    summaries: Exchanged<Summary>,
+    queues: Exchanged<Queues>,
+    connections: Exchanged<Connections>,
+    queue_indexes: QueueIndexes,
+    /// The earliest time for it: callers in a loop must not keep all nodes surveying.
+    next_fresh_view: Mutex<Option<Instant>>,
+}
+
+impl SessionReport {
+    /// Takes what the session has counted.
+    pub fn of(session: &mut Session) -> Self {
+        Self {
+            id: session.id(),
+            info: session.info(),
+            tally: session.take_tally(),
+            socket: None,
+            endpoint: None,
+        }
+    }
+}
+
+impl Broker {
+    pub fn login_counts(&self) -> &LoginCounts {
+        &self.statistics.logins
+    }
+
+    pub fn queue_indexes(&self) -> &QueueIndexes {
+        &self.statistics.queue_indexes
+    }
+
+    /// A session's answer to a survey.
+    pub fn report(&self, report: SessionReport) {
+        self.statistics.inbox.answer(report);
+    }
+
+    /// What a session has counted until its end. `is_listed`: it has reported its endpoint.
+    pub fn report_last(&self, report: SessionReport, is_listed: bool) {
+        self.statistics.inbox.last(report, is_listed);
+    }
+
+    /// This node as it was a moment ago.
+    pub async fn snapshot(self: &Arc<Self>) -> Arc<Snapshot> {
+        let survey = || {
+            let broker = Arc::clone(self);
+            async move { broker.survey(false).await }
+        };
+        self.statistics.local.get(survey).await.unwrap_or_default()
+    }
+
+    /// `None` when the node stops.
+    async fn survey(self: &Arc<Self>, ends_period: bool) -> Option<Arc<Snapshot>> {
+        let mut surveyor = Arc::clone(&self.statistics.surveyor).lock_owned().await;
+        let (broker, began) = (Arc::clone(self), Instant::now());
+        let asking = tokio::task::spawn_blocking(move || (surveyor.ask(&broker), surveyor, broker));
+        let (census, mut surveyor, broker) = asking.await.ok()?;
+        let summing = background::spawn(move || {
+            let snapshot = Arc::new(surveyor.sum_up(&broker, census, ends_period));
+            if ends_period {
+                let cache = &broker.statistics.local;
+                cache.put(Arc::clone(&snapshot), began);
+            }
+            snapshot
+        });
+        summing.await.ok()
+    }
+
+    /// `None` when the node stops.
+    async fn with_surveyor<R: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut Surveyor, &Self) -> R + Send + 'static,
+    ) -> Option<R> {
+        let mut surveyor = Arc::clone(&self.statistics.surveyor).lock_owned().await;
+        let broker = Arc::clone(self);
+        let working = tokio::task::spawn_blocking(move || work(&mut surveyor, &broker));
+        working.await.ok()
+    }
+}
+
+/// Fetches the parts that somebody watches, and renews the indexes of queues.
+async fn follow(broker: Weak<Broker>) -> Option<()> {
+    tokio::time::sleep(FOLLOW_DELAY).await;
+    let broker = broker.upgrade()?;
+    let cluster = broker.cluster()?;
+    let following = background::spawn(move || {
+        broker.statistics.summaries.follow(&cluster);
+        broker.statistics.queues.follow(&cluster);
+        broker.statistics.connections.follow(&cluster);
+        let topology = Arc::clone(&broker.topology());
+        broker.queue_indexes().catch_up(&topology);
+    });
+    following.await.ok()
+}
+
+/// Answers other nodes and ends periods, for as long as there is the node.
+pub fn start(broker: &Arc<Broker>, cluster: &Arc<Cluster>) {
+    peers::answer(broker, cluster);
+    let inbox = Arc::clone(&broker.statistics.inbox);
+    tokio::spawn(keep(Arc::downgrade(broker), inbox));
+}
+
+async fn keep(broker: Weak<Broker>, inbox: Arc<Inbox>) -> Option<()> {
+    let mut end = Instant::now();
+    loop {
+        let is_over = tokio::time::timeout_at(end, inbox.filled.notified()).await;
+        let broker = broker.upgrade()?;
+        if is_over.is_ok() && Instant::now() < end {
+            broker.with_surveyor(Surveyor::drain).await;
+            continue;
+        }
+        broker.survey(true).await;
+        tokio::spawn(follow(Arc::downgrade(&broker)));
+        let now = Time(events::now_millis());
+        let left = now.millis_to_multiple(PERIOD_MILLIS, PERIOD_MILLIS / 2);
+        end = Instant::now() + Duration::from_millis(left);
+    }
+}

@@ -1,0 +1,307 @@
+//! Statistics between nodes: what this one answers, and what it has of the others.
+//!
+//! Always holds: no node is asked for a part that nobody here has wanted in the last minute.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::task::JoinSet;
+use warren_broker_core::ids::SessionId;
+use warren_broker_core::session::event::Event;
+use warren_cluster::cluster::Cluster;
+use warren_cluster_core::ids::NodeId;
+
+use super::cache::Cache;
+use super::editions::{Edition, Given};
+use super::history::{Key, Past};
+use super::report::{Connections, Part, Queues, Summary};
+use super::{Parts, Snapshot, Statistics};
+use crate::audit;
+use crate::background;
+use crate::broker::{Broker, events};
+use crate::lock::lock;
+
+const PAST: &str = "statistics/past";
+const COMMAND: &str = "statistics/command";
+/// The time without a request after which a part is forgotten.
+const UNWANTED_MAX: Duration = Duration::from_secs(60);
+/// So many fit a question.
+const SESSIONS_AT_ONCE: usize = 1000;
+/// What AMQP's reply text has room for.
+const REASON_BYTES_MAX: usize = 220;
+
+/// One part of the reports: what the other nodes have given, and what they were given.
+#[derive(Default)]
+pub(super) struct Exchanged<T> {
+    fetched: Mutex<BTreeMap<NodeId, Arc<Cache<Edition<T>>>>>,
+    given: Given<T>,
+}
+
+impl<T: Part> Exchanged<T> {
+    pub(super) async fn get(&self, cluster: &Arc<Cluster>, node: NodeId) -> Option<Arc<T>> {
+        let cache = Arc::clone(lock(&self.fetched).entry(node).or_default());
+        let edition = cache.get(|| fetch(Arc::clone(cluster), node, cache.last()));
+        Some(Arc::clone(&edition.await?.part))
+    }
+
+    /// Keeps fresh what somebody watches, and forgets the rest. Long work where parts are large.
+    pub(super) fn follow(&self, cluster: &Arc<Cluster>) {
+        self.given.forget_unwanted();
+        let running = cluster.running();
+        let mut caches = lock(&self.fetched);
+        let unwanted = caches.extract_if(.., |node, it| {
+            it.unwanted_for() >= UNWANTED_MAX || !running.contains(node)
+        });
+        let _unwanted: Vec<_> = unwanted.collect();
+        let wanted = caches.clone();
+        drop(caches);
+        for (node, cache) in wanted {
+            cache.refresh(|| fetch(Arc::clone(cluster), node, cache.last()));
+        }
+    }
+
+    fn expire(&self, node: NodeId) {
+        let caches = lock(&self.fetched);
+        caches.get(&node).inspect(|cache| cache.expire());
+    }
+}
+
+async fn fetch<T: Part>(
+    cluster: Arc<Cluster>,
+    node: NodeId,
+    known: Option<Arc<Edition<T>>>,
+) -> Option<Arc<Edition<T>>> {
+    let known = known.unwrap_or_default();
+    let fetching = async {
+        let answer = cluster.ask(node, T::TOPIC, known.question()).await?;
+        let next = background::spawn(move || known.next(answer)).await;
+        next.map_err(|error| error.to_string())?
+    };
+    let fetched = fetching.await;
+    let fetched = fetched.inspect_err(|why| tracing::debug!(%node, why, "no statistics"));
+    fetched.ok().map(Arc::new)
+}
+
+/// Which history, in the order of a snapshot's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Subject {
+    /// Nodes, vhosts and exchanges.
+    Totals,
+    Queues,
+    /// Connections and channels.
+    Connections,
+}
+
+#[derive(Clone, Copy, Message)]
+struct PastQuestion {
+    #[prost(uint32, tag = "1")]
+    subject: u32,
+    #[prost(uint64, tag = "2")]
+    age_millis: u64,
+    /// `None` for all.
+    #[prost(fixed64, optional, tag = "3")]
+    key: Option<u64>,
+}
+
+/// Whatever else it says, the node's next answer is of a new survey.
+#[derive(Clone, Message)]
+struct Command {
+    /// Sessions that are to close, with this reason.
+    #[prost(uint64, repeated, tag = "1")]
+    close: Vec<u64>,
+    #[prost(string, tag = "2")]
+    reason: String,
+    #[prost(bool, tag = "3")]
+    reset_statistics: bool,
+    #[prost(bool, tag = "4")]
+    reset_logins: bool,
+}
+
+/// What a node is to count from 0 again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reset {
+    Statistics,
+    Logins,
+}
+
+/// Answers other nodes, and this one, from here on.
+pub(super) fn answer(broker: &Arc<Broker>, cluster: &Cluster) {
+    answer_part::<Summary>(broker, cluster, |it| &it.summary, |it| &it.summaries);
+    answer_part::<Queues>(broker, cluster, |it| &it.queues, |it| &it.queues);
+    answer_part::<Connections>(broker, cluster, |it| &it.connections, |it| &it.connections);
+    answer_with(broker, cluster, PAST, |broker, question| async move {
+        let question = PastQuestion::decode(question).ok()?;
+        let snapshot = broker.snapshot().await;
+        let since = events::now_millis().saturating_sub(question.age_millis);
+        let extract = move || {
+            let history = snapshot.histories.get(question.subject as usize)?;
+            let frames = history.extract(since, question.key.map(Key));
+            Some(Past { frames }.encode_to_vec().into())
+        };
+        background::spawn(extract).await.ok()?
+    });
+    answer_with(broker, cluster, COMMAND, |broker, command| async move {
+        broker.obey(Command::decode(command).ok()?).await;
+        Some(Bytes::new())
+    });
+}
+
+fn answer_part<T: Part>(
+    broker: &Arc<Broker>,
+    cluster: &Cluster,
+    part: fn(&Snapshot) -> &Arc<T>,
+    exchanged: fn(&Statistics) -> &Exchanged<T>,
+) {
+    let answerer = move |broker: Arc<Broker>, question| async move {
+        let snapshot = broker.snapshot().await;
+        let answer = move || {
+            let given = &exchanged(&broker.statistics).given;
+            given.answer(part(&snapshot), question)
+        };
+        background::spawn(answer).await.ok()?
+    };
+    answer_with(broker, cluster, T::TOPIC, answerer);
+}
+
+fn answer_with<F>(
+    broker: &Arc<Broker>,
+    cluster: &Cluster,
+    topic: &'static str,
+    answerer: impl Fn(Arc<Broker>, Bytes) -> F + Send + Sync + 'static,
+) where
+    F: Future<Output = Option<Bytes>> + Send + 'static,
+{
+    let broker = Arc::downgrade(broker);
+    cluster.answer(topic, move |question| {
+        let answering = broker.upgrade().map(|broker| answerer(broker, question));
+        async move {
+            let answer = answering.ok_or("the node stops")?.await;
+            answer.ok_or_else(|| "the node cannot answer that".to_owned())
+        }
+    });
+}
+
+impl Broker {
+    /// What has changed at all nodes in this time, of one series or of all.
+    pub async fn past(&self, subject: Subject, age_millis: u64, key: Option<Key>) -> Past {
+        let Some(cluster) = self.cluster() else {
+            return Past::default();
+        };
+        let question = PastQuestion {
+            subject: subject as u32,
+            age_millis,
+            key: key.map(|it| it.0),
+        };
+        let mut asked = JoinSet::new();
+        for node in cluster.running() {
+            let cluster = Arc::clone(&cluster);
+            asked.spawn(async move {
+                let answer = cluster.ask(node, PAST, question.encode_to_vec().into());
+                let bytes = answer.await.ok()?;
+                background::spawn(|| Past::decode(bytes).ok()).await.ok()?
+            });
+        }
+        let answers = asked.join_all().await.into_iter().flatten();
+        let frames = answers.flat_map(|it| it.frames).collect();
+        Past { frames }
+    }
+
+    /// Has these connections closed with 320 and the reason, at whichever nodes they are.
+    ///
+    /// # Errors
+    /// Which node could not be told; the others were.
+    pub async fn close_connections(
+        self: &Arc<Self>,
+        sessions: &[SessionId],
+        reason: &str,
+    ) -> Result<(), String> {
+        let mut by_node = BTreeMap::<NodeId, Vec<u64>>::new();
+        for session in sessions {
+            by_node.entry(session.node()).or_default().push(session.0);
+        }
+        audit::pass_over();
+        let view = self.view(Parts::CONNECTIONS).await;
+        let mut outcome = Ok(());
+        for (node, sessions) in by_node {
+            let known = view.node(node).and_then(|it| it.connections.as_ref());
+            for some in sessions.chunks(SESSIONS_AT_ONCE) {
+                let command = Command {
+                    close: some.to_vec(),
+                    reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
+                    ..Command::default()
+                };
+                if let Err(why) = self.command(node, &command).await {
+                    outcome = Err(why);
+                    break;
+                }
+                for session in some {
+                    let mut event = audit::Event::new("connection", "close").with("reason", reason);
+                    if let Some(it) = known.and_then(|it| it.open.get(&SessionId(*session))) {
+                        event = event
+                            .name(&it.name)
+                            .vhost(&it.vhost)
+                            .with("user", &*it.user);
+                    }
+                    self.audit().record(event);
+                }
+            }
+        }
+        outcome
+    }
+
+    /// # Errors
+    /// Why the node could not be told.
+    pub async fn reset(&self, node: NodeId, what: Reset) -> Result<(), String> {
+        audit::describe(audit::Event::new("statistics", "reset"));
+        let command = Command {
+            reset_statistics: what == Reset::Statistics,
+            reset_logins: what == Reset::Logins,
+            ..Command::default()
+        };
+        self.command(node, &command).await
+    }
+
+    /// All nodes make a new survey for whoever asks next. One that cannot be told has none to give.
+    pub(super) async fn expire_everywhere(self: &Arc<Self>) {
+        let nodes = self
+            .cluster()
+            .iter()
+            .flat_map(|it| it.running())
+            .collect::<Vec<_>>();
+        let told = nodes.into_iter().map(|node| {
+            let broker = Arc::clone(self);
+            async move { broker.command(node, &Command::default()).await }
+        });
+        told.collect::<JoinSet<_>>().join_all().await;
+    }
+
+    async fn command(&self, node: NodeId, command: &Command) -> Result<(), String> {
+        let cluster = self.cluster().ok_or("this node is starting")?;
+        let told = cluster.ask(node, COMMAND, command.encode_to_vec().into());
+        told.await
+            .map_err(|why| format!("node {node} cannot be told: {why}"))?;
+        self.statistics.summaries.expire(node);
+        self.statistics.queues.expire(node);
+        self.statistics.connections.expire(node);
+        Ok(())
+    }
+
+    async fn obey(self: &Arc<Self>, command: Command) {
+        let text: Arc<str> = command.reason.into();
+        let sessions = command.close.into_iter().map(SessionId);
+        for session in sessions.filter(|it| it.node() == self.home().node) {
+            let text = Arc::clone(&text);
+            self.sessions().put(session, [Event::Close { text }]);
+        }
+        if command.reset_logins {
+            self.statistics.logins.reset();
+        }
+        if command.reset_statistics {
+            self.with_surveyor(|surveyor, _| surveyor.reset()).await;
+        }
+        self.statistics.local.expire();
+    }
+}

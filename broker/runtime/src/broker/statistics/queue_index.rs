@@ -1,0 +1,239 @@
+//! The queues of a vhost by name, with what lists filter and sort them by side by side in memory.
+//!
+//! Each queue of a topology is an allocation of its own, and its name another: a visit to all of
+//! them is two misses of the processor's cache for each.
+//!
+//! Always holds: an index is of exactly one state of its vhost; it is made of the one before by
+//! visiting only the queues that differ, unless a list still reads that one; and it is kept close
+//! to the present whether or not somebody asks, so that a first page need not sort all names.
+
+use std::collections::{BTreeMap, HashSet};
+use std::hint::black_box;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use foldhash::fast::FixedState;
+use warren_broker_core::ids::QueueId;
+use warren_broker_core::topology::{Queue, Topology, Vhost};
+use warren_cluster_core::ids::ShardId;
+
+use crate::background::{yield_point, yielding};
+use crate::lock::lock;
+
+/// Queues that are fetched into the processor's cache together.
+const VISITS_AT_ONCE: usize = 32;
+/// So few names are sorted by comparing them.
+const FEW: usize = 16;
+/// The time that an index may lag for each of its queues, and at most. Catching up moves all of its
+/// rows; lagging keeps deleted queues and bindings in memory.
+const LAG_EACH: Duration = Duration::from_micros(500);
+const LAG_MAX: Duration = Duration::from_secs(60);
+
+/// A queue, and what can be known of it without a visit.
+#[derive(Clone)]
+pub struct Indexed {
+    pub queue: Arc<Queue>,
+    /// Where its name stands among those of its index, behind a byte with the length.
+    name: usize,
+    pub id: QueueId,
+    pub shard: ShardId,
+    /// Four bytes of the name while it is sorted.
+    part: u32,
+}
+
+#[derive(Clone, Default)]
+pub struct QueueIndex {
+    /// Its state, and since when it has that.
+    vhost: Option<(Arc<Vhost>, Instant)>,
+    /// In the order of names.
+    queues: Vec<Indexed>,
+    names: Vec<u8>,
+}
+
+/// An index behind a lock of its own: who needs a newer one keeps others waiting.
+type Kept = Arc<Mutex<Arc<QueueIndex>>>;
+
+/// The index of each vhost.
+#[derive(Default)]
+pub struct QueueIndexes {
+    all: Mutex<BTreeMap<Arc<str>, Kept>>,
+    /// The turn of [`Self::catch_up`], which may outlast a period on a busy machine.
+    catching_up: tokio::sync::Mutex<()>,
+}
+
+impl QueueIndex {
+    /// In the order of their names.
+    pub fn queues(&self) -> &[Indexed] {
+        &self.queues
+    }
+
+    pub fn name(&self, queue: &Indexed) -> &[u8] {
+        name_at(&self.names, queue.name)
+    }
+
+    fn is_of(&self, vhost: &Arc<Vhost>) -> bool {
+        self.vhost
+            .as_ref()
+            .is_some_and(|it| Arc::ptr_eq(&it.0, vhost))
+    }
+
+    /// Becomes the index of another state of its vhost.
+    fn follow(&mut self, vhost: &Arc<Vhost>) {
+        let before = self.vhost.replace((Arc::clone(vhost), Instant::now()));
+        let (gone, new) = differences(before.as_ref().map(|it| &*it.0), vhost);
+        if gone.is_empty() && new.is_empty() {
+            return;
+        }
+        let (queues, names) = (&mut self.queues, &mut self.names);
+        queues.retain(|it| {
+            yield_point();
+            !gone.contains(&Arc::as_ptr(&it.queue))
+        });
+        let known = queues.len();
+        queues.shrink_to(2 * (known + new.len()));
+        queues.reserve_exact(new.len());
+        for some in new.chunks(VISITS_AT_ONCE) {
+            prefetch(some);
+            queues.extend(yielding(some).map(|queue| Indexed {
+                queue: Arc::clone(queue),
+                name: append(names, &queue.name),
+                id: queue.id(),
+                shard: queue.row.shard,
+                part: 0,
+            }));
+        }
+        sort(&mut queues[known..], names, 0);
+        if known > 0 && !new.is_empty() {
+            // A stable sort merges the two that are in order.
+            queues.sort_by_key(|it| {
+                yield_point();
+                name_at(names, it.name)
+            });
+        }
+        // The names in the same order: a filter then reads them from front to back.
+        let before = std::mem::replace(names, Vec::with_capacity(names.len()));
+        for queue in yielding(queues) {
+            queue.name = append(names, name_at(&before, queue.name));
+        }
+        names.shrink_to_fit();
+    }
+}
+
+/// Whether an index of so many queues and of this age is to catch up with a vhost that has changed.
+fn is_due(indexed: usize, age: Duration, present: usize) -> bool {
+    let lag = LAG_EACH.saturating_mul(indexed.try_into().unwrap_or(u32::MAX));
+    age >= lag.min(LAG_MAX) || indexed.abs_diff(present) > indexed / 8
+}
+
+/// The addresses of the queues that are gone, and the queues that are new; a changed one is both.
+/// Two states of a vhost have their queues in the same order, so only these are visited.
+fn differences<'a>(
+    before: Option<&Vhost>,
+    now: &'a Vhost,
+) -> (HashSet<*const Queue, FixedState>, Vec<&'a Arc<Queue>>) {
+    let (mut gone, mut new) = (HashSet::default(), Vec::new());
+    let mut rest = yielding(now.queues()).peekable();
+    for old in yielding(before.into_iter().flat_map(Vhost::queues)) {
+        let is_it = |it: &&Arc<Queue>| Arc::ptr_eq(it, old);
+        if !rest.peek().is_some_and(is_it) && now.queue(&old.name).as_ref().is_some_and(is_it) {
+            new.extend(std::iter::from_fn(|| rest.next_if(|it| !is_it(it))));
+        }
+        if rest.next_if(is_it).is_none() {
+            gone.insert(Arc::as_ptr(old));
+        }
+    }
+    new.extend(rest);
+    (gone, new)
+}
+
+/// Plain reads wait for memory side by side; the counts of references would one after another.
+fn prefetch(queues: &[&Arc<Queue>]) {
+    for queue in queues {
+        let first = queue.name.first().copied();
+        black_box((Arc::strong_count(queue), queue.id(), queue.row.shard, first));
+    }
+}
+
+/// Gives where the name stands. AMQP has none that is longer than a byte can say.
+fn append(names: &mut Vec<u8>, name: &[u8]) -> usize {
+    let (at, length) = (names.len(), u8::try_from(name.len()).unwrap_or(u8::MAX));
+    names.push(length);
+    names.extend_from_slice(&name[..length.into()]);
+    at
+}
+
+fn name_at(names: &[u8], at: usize) -> &[u8] {
+    &names[at + 1..][..names[at].into()]
+}
+
+/// Sorts names whose first `depth` bytes are the same, by numbers: most comparisons visit no name,
+/// and nothing is allocated.
+fn sort(queues: &mut [Indexed], names: &[u8], depth: usize) {
+    // Names that differ only in the zeros that they end with are alike at every depth.
+    if queues.len() <= FEW || depth > u8::MAX.into() {
+        return queues.sort_unstable_by_key(|it| name_at(names, it.name));
+    }
+    for queue in yielding(&mut *queues) {
+        let name = name_at(names, queue.name);
+        let byte = |at| name.get(depth + at).copied().unwrap_or(0);
+        queue.part = u32::from_be_bytes(std::array::from_fn(byte));
+    }
+    queues.sort_unstable_by_key(|it| it.part);
+    for alike in queues.chunk_by_mut(|a, b| a.part == b.part) {
+        sort(alike, names, depth + size_of::<u32>());
+    }
+}
+
+impl QueueIndexes {
+    fn kept(&self, vhost: &Vhost) -> Kept {
+        Arc::clone(lock(&self.all).entry(Arc::clone(vhost.name())).or_default())
+    }
+
+    /// Long work where the vhost is large.
+    pub fn of(&self, vhost: &Arc<Vhost>) -> Arc<QueueIndex> {
+        let kept = self.kept(vhost);
+        let mut index = lock(&kept);
+        if !index.is_of(vhost) {
+            Arc::make_mut(&mut index).follow(vhost);
+        }
+        Arc::clone(&index)
+    }
+
+    /// Renews the indexes that are due, and forgets those of deleted vhosts. Long work too.
+    pub(super) fn catch_up(&self, topology: &Topology) {
+        let Ok(_turn) = self.catching_up.try_lock() else {
+            return;
+        };
+        let mut all = lock(&self.all);
+        let deleted = all.extract_if(.., |name, _| topology.vhost(name).is_none());
+        let _deleted: Vec<_> = deleted.collect();
+        drop(all);
+        for vhost in yielding(topology.vhosts()) {
+            let kept = self.kept(vhost);
+            let mut index = lock(&kept);
+            let age = index.vhost.as_ref().map_or(LAG_MAX, |it| it.1.elapsed());
+            if !index.is_of(vhost) && is_due(index.queues.len(), age, vhost.queues().len()) {
+                Arc::make_mut(&mut index).follow(vhost);
+            }
+        }
+    }
+
+    /// The number of queues in the index of a vhost, as it stands.
+    pub fn count(&self, vhost: &str) -> Option<usize> {
+        lock(&self.all).get(vhost).map(|it| lock(it).queues.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_index_lags_for_a_minute_unless_much_has_changed() {
+        let period = Duration::from_secs(5);
+        assert!(is_due(1000, period, 1000));
+        assert!(!is_due(1_000_000, period, 1_001_000));
+        assert!(is_due(1_000_000, LAG_MAX, 1_000_000));
+        assert!(is_due(1_000_000, period, 800_000) && is_due(1_000_000, period, 1_200_000));
+    }
+}

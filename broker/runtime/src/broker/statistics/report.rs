@@ -1,0 +1,690 @@
+//! What a node says of itself, its queues and its connections.
+//!
+//! Nodes exchange these as protocol buffers. A tag never gets another meaning, so nodes of
+//! different versions read each other's.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use prost::encoding::{self, DecodeContext, WireType};
+use prost::{DecodeError, Message};
+use warren_broker_core::ids::SessionId;
+use warren_broker_core::session::tally::Traffic;
+use warren_broker_core::shard::census::QueueLevels;
+use warren_protocol::{FieldTable, Table};
+
+use super::cache::Counted;
+use super::history::Frame;
+use super::table;
+use crate::background::{yield_point, yielding};
+
+const CONNECTION_BYTES_USUAL_MAX: usize = 1024;
+
+/// A table by ids that the server has given out.
+pub type ById<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
+
+/// One of the three things that a node can be asked for.
+pub(super) trait Part: Counted + Send + Sync + Default + 'static {
+    const TOPIC: &'static str;
+
+    /// What a node needs that has `known`; one that has nothing has the default.
+    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>);
+
+    fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, Unreadable>;
+}
+
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum Unreadable {
+    #[error(transparent)]
+    Message(#[from] DecodeError),
+    #[error("a row of a table is cut short, or there twice")]
+    Table,
+}
+
+/// [`Traffic`] as a message: the tag of a count is its position, from 1.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct Counters(pub Traffic);
+
+impl Counters {
+    fn tagged(&self) -> impl Iterator<Item = (u32, &u64)> {
+        (1..).zip(&self.0.0).filter(|(_, count)| **count != 0)
+    }
+}
+
+impl Message for Counters {
+    fn encode_raw(&self, out: &mut impl BufMut) {
+        for (tag, count) in self.tagged() {
+            encoding::uint64::encode(tag, count, out);
+        }
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        input: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        match self.0.0.get_mut((tag as usize).wrapping_sub(1)) {
+            Some(count) => encoding::uint64::merge(wire_type, count, input, context),
+            None => encoding::skip_field(wire_type, tag, input, context),
+        }
+    }
+
+    fn encoded_len(&self) -> usize {
+        let lengths = self.tagged();
+        lengths
+            .map(|(tag, count)| encoding::uint64::encoded_len(tag, count))
+            .sum()
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
+
+/// The node and its totals: small, however many queues and connections it has.
+#[derive(Clone, PartialEq, Message)]
+pub struct Summary {
+    #[prost(message, required, tag = "1")]
+    pub process: Process,
+    #[prost(message, required, tag = "2")]
+    pub churn: Churn,
+    #[prost(message, repeated, tag = "3")]
+    pub listeners: Vec<Listener>,
+    #[prost(message, repeated, tag = "4")]
+    pub logins: Vec<Logins>,
+    /// In the order of their names.
+    #[prost(message, repeated, tag = "5")]
+    pub vhosts: Vec<VhostTotals>,
+    /// In the order of their vhosts and names.
+    #[prost(message, repeated, tag = "6")]
+    pub exchanges: Vec<ExchangeTotals>,
+    #[prost(message, repeated, tag = "7")]
+    pub replicas: Vec<Replica>,
+    #[prost(message, required, tag = "8")]
+    pub changes: Frame,
+}
+
+impl Counted for Summary {
+    fn objects(&self) -> usize {
+        self.vhosts.len() + self.exchanges.len()
+    }
+}
+
+impl Part for Summary {
+    const TOPIC: &'static str = "statistics/summary";
+
+    fn encode_beyond(&self, _: &Self, out: &mut Vec<u8>) {
+        push(out, self);
+    }
+
+    fn decode_beyond(_: &Self, bytes: Bytes) -> Result<Self, Unreadable> {
+        Ok(Self::decode_length_delimited(bytes)?)
+    }
+}
+
+/// Sizes are bytes.
+#[derive(Clone, PartialEq, Message)]
+pub struct Process {
+    #[prost(uint32, tag = "1")]
+    pub pid: u32,
+    #[prost(string, tag = "2")]
+    pub version: String,
+    #[prost(uint64, tag = "3")]
+    pub uptime_millis: u64,
+    #[prost(uint32, tag = "4")]
+    pub processors: u32,
+    #[prost(string, tag = "5")]
+    pub data_dir: String,
+    #[prost(uint64, tag = "6")]
+    pub memory_used: u64,
+    #[prost(uint64, tag = "7")]
+    pub memory_limit: u64,
+    #[prost(bool, tag = "8")]
+    pub memory_alarm: bool,
+    /// Of the memory in use: the program's text.
+    #[prost(uint64, tag = "9")]
+    pub memory_of_code: u64,
+    /// Of the memory in use: bodies of messages.
+    #[prost(uint64, tag = "10")]
+    pub memory_of_bodies: u64,
+    /// Of the memory in use: what queues keep of each message.
+    #[prost(uint64, tag = "11")]
+    pub memory_of_index: u64,
+    #[prost(uint64, tag = "12")]
+    pub disk_free: u64,
+    #[prost(uint64, tag = "13")]
+    pub disk_free_limit: u64,
+    #[prost(bool, tag = "14")]
+    pub disk_alarm: bool,
+    #[prost(uint64, tag = "15")]
+    pub descriptors_used: u64,
+    #[prost(uint64, tag = "16")]
+    pub descriptors_max: u64,
+    #[prost(uint64, tag = "17")]
+    pub sockets_used: u64,
+    #[prost(uint64, tag = "18")]
+    pub sockets_max: u64,
+    #[prost(uint64, tag = "19")]
+    pub written_bytes: u64,
+    #[prost(uint64, tag = "20")]
+    pub syncs: u64,
+    /// Of all syncs together.
+    #[prost(uint64, tag = "21")]
+    pub sync_micros: u64,
+    #[prost(string, repeated, tag = "22")]
+    pub mechanisms: Vec<String>,
+}
+
+/// What has come and gone since the node started.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Churn {
+    #[prost(uint64, tag = "1")]
+    pub(crate) connections_opened: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) connections_closed: u64,
+    #[prost(uint64, tag = "3")]
+    pub channels_opened: u64,
+    #[prost(uint64, tag = "4")]
+    pub channels_closed: u64,
+    #[prost(uint64, tag = "5")]
+    pub queues_declared: u64,
+    #[prost(uint64, tag = "6")]
+    pub queues_created: u64,
+    #[prost(uint64, tag = "7")]
+    pub queues_deleted: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Listener {
+    /// RabbitMQ's name.
+    #[prost(string, tag = "1")]
+    pub protocol: String,
+    #[prost(string, tag = "2")]
+    pub address: String,
+    #[prost(uint32, tag = "3")]
+    pub port: u32,
+    #[prost(bool, tag = "4")]
+    pub tls: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Logins {
+    #[prost(string, tag = "1")]
+    pub protocol: String,
+    #[prost(uint64, tag = "2")]
+    pub succeeded: u64,
+    #[prost(uint64, tag = "3")]
+    pub failed: u64,
+}
+
+/// A node's share of a vhost: its clients, and the queues that it leads.
+#[derive(Clone, PartialEq, Message)]
+pub struct VhostTotals {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(message, required, tag = "2")]
+    pub traffic: Counters,
+    #[prost(uint64, tag = "3")]
+    pub ready: u64,
+    #[prost(uint64, tag = "4")]
+    pub unacked: u64,
+    #[prost(uint64, tag = "5")]
+    pub received_bytes: u64,
+    #[prost(uint64, tag = "6")]
+    pub sent_bytes: u64,
+    #[prost(uint64, tag = "7")]
+    pub connections: u64,
+    #[prost(uint64, tag = "8")]
+    pub channels: u64,
+    #[prost(uint64, tag = "9")]
+    pub consumers: u64,
+    /// Pending dead letters.
+    #[prost(uint64, tag = "10")]
+    pub dead: u64,
+}
+
+/// What the node's clients have published to an exchange.
+#[derive(Clone, PartialEq, Message)]
+pub struct ExchangeTotals {
+    #[prost(string, tag = "1")]
+    pub vhost: String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub name: Vec<u8>,
+    #[prost(message, required, tag = "3")]
+    pub traffic: Counters,
+}
+
+/// The node's replica of a shard.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Replica {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(bool, tag = "2")]
+    pub leads: bool,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    #[prost(uint64, tag = "4")]
+    pub last: u64,
+    #[prost(uint64, tag = "5")]
+    pub committed: u64,
+    #[prost(uint64, tag = "6")]
+    pub applied: u64,
+    #[prost(uint64, optional, tag = "7")]
+    pub checkpoint: Option<u64>,
+    /// What the last entry took that it has committed as the leader.
+    #[prost(uint64, tag = "8")]
+    pub commit_micros: u64,
+}
+
+/// What a node knows of queues. Those that nobody has used are not in it.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Queues {
+    /// The shards that it leads.
+    pub led: Vec<u32>,
+    /// Of the queues in these.
+    pub levels: table::Table<QueueLevels>,
+    /// What its clients got from any queue.
+    pub traffic: table::Table<Traffic>,
+    pub changes: Arc<Frame>,
+}
+
+/// [`Queues`] between nodes, its tables as differences.
+#[derive(Message)]
+struct QueuesBeyond {
+    #[prost(message, required, tag = "1")]
+    changes: Frame,
+    #[prost(uint32, repeated, tag = "2")]
+    led: Vec<u32>,
+    #[prost(bytes = "bytes", tag = "3")]
+    levels: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    traffic: Bytes,
+}
+
+/// What stands ahead of the rows of [`Connections`], which follow one by one: those that are new,
+/// or other than they were.
+#[derive(Message)]
+struct Head {
+    #[prost(message, required, tag = "1")]
+    changes: Frame,
+    /// Sessions that are closed.
+    #[prost(uint64, repeated, tag = "3")]
+    gone: Vec<u64>,
+}
+
+pub(super) fn push(out: &mut Vec<u8>, message: &impl Message) {
+    let written = message.encode_length_delimited(out);
+    written.expect("a vector has room");
+}
+
+impl Counted for Queues {
+    fn objects(&self) -> usize {
+        self.levels.len().max(self.traffic.len())
+    }
+}
+
+impl Part for Queues {
+    const TOPIC: &'static str = "statistics/queue-tables";
+
+    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
+        let beyond = QueuesBeyond {
+            changes: Frame::clone(&self.changes),
+            led: self.led.clone(),
+            levels: self.levels.beyond(&known.levels),
+            traffic: self.traffic.beyond(&known.traffic),
+        };
+        push(out, &beyond);
+    }
+
+    fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, Unreadable> {
+        let beyond = QueuesBeyond::decode_length_delimited(bytes)?;
+        let (levels, traffic) = (beyond.levels, beyond.traffic);
+        Ok(Self {
+            led: beyond.led,
+            levels: known.levels.with(levels).ok_or(Unreadable::Table)?,
+            traffic: known.traffic.with(traffic).ok_or(Unreadable::Table)?,
+            changes: Arc::new(beyond.changes),
+        })
+    }
+}
+
+/// A node's clients that have logged in.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Connections {
+    pub open: ById<SessionId, Arc<Connection>>,
+    pub changes: Arc<Frame>,
+}
+
+impl Counted for Connections {
+    fn objects(&self) -> usize {
+        self.open.len()
+    }
+}
+
+impl Part for Connections {
+    const TOPIC: &'static str = "statistics/connections";
+
+    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
+        let open = yielding(&self.open);
+        // The ledger leaves one where it is until it changes.
+        let is_known = |id, it| known.open.get(id).is_some_and(|was| Arc::ptr_eq(was, it));
+        let other = open.filter(|(id, it)| !is_known(*id, *it));
+        let gone = known.open.keys().filter(|id| !self.open.contains_key(*id));
+        let head = Head {
+            changes: Frame::clone(&self.changes),
+            gone: gone.map(|id| id.0).collect(),
+        };
+        push(out, &head);
+        // One is much like another, and megabytes that grow are copied.
+        let bytes_each = self.open.values().next().map_or(0, |it| it.encoded_len());
+        let new = self.open.len().saturating_sub(known.open.len());
+        out.reserve(new * (bytes_each + bytes_each / 8).min(CONNECTION_BYTES_USUAL_MAX));
+        other.for_each(|(_, it)| push(out, &**it));
+    }
+
+    fn decode_beyond(known: &Self, mut bytes: Bytes) -> Result<Self, Unreadable> {
+        let head = Head::decode_length_delimited(&mut bytes)?;
+        let mut open = known.open.clone();
+        for session in head.gone {
+            open.remove(&SessionId(session));
+        }
+        // From a slice, so that it is copied: one connection is not to keep a whole answer.
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            yield_point();
+            let connection = Connection::decode_length_delimited(&mut rest)?;
+            open.insert(connection.id(), Arc::new(connection));
+        }
+        open.shrink_to(2 * open.len());
+        let changes = Arc::new(head.changes);
+        Ok(Self { open, changes })
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Connection {
+    #[prost(uint64, tag = "1")]
+    pub session: u64,
+    /// RabbitMQ's: `PEER:PORT -> HOST:PORT`.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(string, tag = "3")]
+    pub user: String,
+    #[prost(string, tag = "4")]
+    pub vhost: String,
+    #[prost(string, tag = "5")]
+    pub mechanism: String,
+    /// RabbitMQ's word.
+    #[prost(string, tag = "6")]
+    pub state: String,
+    /// The entries of an AMQP table.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub client_properties: Bytes,
+    /// Milliseconds since 1970.
+    #[prost(uint64, tag = "8")]
+    pub connected_at: u64,
+    #[prost(uint32, tag = "9")]
+    pub frame_max: u32,
+    #[prost(uint32, tag = "10")]
+    pub channel_max: u32,
+    /// Seconds.
+    #[prost(uint64, tag = "11")]
+    pub heartbeat: u64,
+    #[prost(message, optional, boxed, tag = "12")]
+    pub tls: Option<Box<Tls>>,
+    #[prost(message, required, tag = "13")]
+    pub socket: SocketCounts,
+    #[prost(message, repeated, tag = "14")]
+    pub channels: Vec<Channel>,
+}
+
+impl Connection {
+    pub fn id(&self) -> SessionId {
+        SessionId(self.session)
+    }
+
+    /// Host and port of the client, and those of the node.
+    pub fn ends(&self) -> [(&str, u16); 2] {
+        let ends = self.name.split_once(" -> ").unwrap_or_default();
+        <[&str; 2]>::from(ends).map(|end| {
+            let (host, port) = end.rsplit_once(':').unwrap_or_default();
+            (host.trim_matches(['[', ']']), port.parse().unwrap_or(0))
+        })
+    }
+
+    pub fn client_properties(&self) -> FieldTable {
+        let table = Table::from_raw(&self.client_properties).to_field_table();
+        table.unwrap_or_default()
+    }
+
+    /// The name that the client has given it.
+    pub fn user_provided_name(&self) -> Option<&[u8]> {
+        let name = Table::from_raw(&self.client_properties).get(b"connection_name");
+        name.ok()??.as_long_str()
+    }
+
+    /// RabbitMQ's name of one of its channels.
+    pub fn channel_name(&self, channel: &Channel) -> String {
+        format!("{} ({})", self.name, channel.number)
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Tls {
+    #[prost(string, tag = "1")]
+    pub protocol: String,
+    /// IANA's name of the suite.
+    #[prost(string, tag = "2")]
+    pub cipher: String,
+    #[prost(string, tag = "3")]
+    pub key_exchange: String,
+    /// The rest is of the client's certificate, and empty without one.
+    #[prost(string, tag = "4")]
+    pub subject: String,
+    #[prost(string, tag = "5")]
+    pub issuer: String,
+    #[prost(string, tag = "6")]
+    pub serial_number: String,
+    #[prost(string, tag = "7")]
+    pub validity: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct SocketCounts {
+    #[prost(uint64, tag = "1")]
+    pub received_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub sent_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub reads: u64,
+    #[prost(uint64, tag = "4")]
+    pub writes: u64,
+    /// Bytes that the socket has not taken yet.
+    #[prost(uint64, tag = "5")]
+    pub pending_bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Channel {
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// Tells it from an earlier one of that number.
+    #[prost(uint32, tag = "2")]
+    pub incarnation: u32,
+    #[prost(bool, tag = "3")]
+    pub confirm: bool,
+    #[prost(bool, tag = "4")]
+    pub transactional: bool,
+    #[prost(uint32, tag = "5")]
+    pub prefetch: u32,
+    #[prost(uint32, tag = "6")]
+    pub global_prefetch: u32,
+    #[prost(uint64, tag = "7")]
+    pub unacked: u64,
+    #[prost(uint64, tag = "8")]
+    pub unconfirmed: u64,
+    #[prost(uint64, tag = "9")]
+    pub messages_uncommitted: u64,
+    #[prost(uint64, tag = "10")]
+    pub acks_uncommitted: u64,
+    #[prost(message, optional, boxed, tag = "11")]
+    pub traffic: Option<Box<Counters>>,
+    #[prost(message, repeated, tag = "12")]
+    pub consumers: Vec<Consumer>,
+    /// Its traffic by exchange or queue, of those that it has used last.
+    #[prost(message, repeated, tag = "13")]
+    pub targets: Vec<Target>,
+    /// When it was opened or last had message traffic, in seconds since 1970. 0 is unknown.
+    #[prost(uint64, tag = "14")]
+    pub used_at: u64,
+}
+
+impl Channel {
+    pub fn traffic(&self) -> Traffic {
+        self.traffic
+            .as_ref()
+            .map_or_else(Traffic::default, |it| it.0)
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Target {
+    /// `None` for a queue.
+    #[prost(bytes = "vec", optional, tag = "1")]
+    pub exchange: Option<Vec<u8>>,
+    #[prost(uint64, tag = "2")]
+    pub queue: u64,
+    #[prost(message, required, tag = "3")]
+    pub traffic: Counters,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Consumer {
+    /// Of its holder.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    pub tag: Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    pub queue: u64,
+    #[prost(bool, tag = "4")]
+    pub auto_ack: bool,
+    #[prost(bool, tag = "5")]
+    pub exclusive: bool,
+    #[prost(sint32, tag = "6")]
+    pub priority: i32,
+    #[prost(uint32, tag = "7")]
+    pub prefetch: u32,
+    #[prost(uint32, tag = "8")]
+    pub unacked: u32,
+    /// Its own `x-consumer-timeout`.
+    #[prost(uint32, optional, tag = "9")]
+    pub timeout: Option<u32>,
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_broker_core::ids::{Holder, QueueId};
+    use warren_broker_core::session::tally::Count;
+
+    use super::*;
+
+    fn beyond<T: Part>(now: &T, known: &T) -> Bytes {
+        let mut out = Vec::new();
+        now.encode_beyond(known, &mut out);
+        out.into()
+    }
+
+    #[test]
+    fn of_queues_only_the_differences_are_sent() {
+        let queues = |ids: std::ops::Range<u64>, busy| {
+            let ready = |id| 1 + u64::from(id == busy);
+            let levels = ids.clone().map(|id| QueueLevels {
+                id: QueueId(id),
+                ready: ready(id),
+                ..QueueLevels::default()
+            });
+            let traffic = ids.map(|id| (QueueId(id), Traffic::of(Count::Ack, ready(id))));
+            Queues {
+                levels: table::Table::of(levels.map(|it| (it.id, it))),
+                traffic: table::Table::of(traffic),
+                ..Queues::default()
+            }
+        };
+        let (known, now) = (queues(0..1000, 5), queues(2..1001, 6));
+        let bytes = beyond(&now, &known);
+        assert!(bytes.len() < 80, "{} bytes", bytes.len());
+        assert_eq!(Queues::decode_beyond(&known, bytes), Ok(now));
+    }
+
+    #[test]
+    fn of_connections_only_the_differences_are_sent() {
+        let connection = |session, state: &str| {
+            let connection = Connection {
+                session,
+                state: state.to_owned(),
+                ..Connection::default()
+            };
+            (connection.id(), Arc::new(connection))
+        };
+        let known = Connections {
+            open: (0..1000).map(|id| connection(id, "running")).collect(),
+            changes: Arc::default(),
+        };
+        let mut now = known.clone();
+        now.open.remove(&SessionId(3));
+        now.open
+            .extend([connection(4, "blocked"), connection(1000, "running")]);
+        let bytes = beyond(&now, &known);
+        assert!(bytes.len() < 80, "{} bytes", bytes.len());
+        assert_eq!(Connections::decode_beyond(&known, bytes), Ok(now));
+    }
+
+    #[test]
+    fn queues_come_back_from_their_bytes_and_cut_ones_are_refused() {
+        let levels = QueueLevels {
+            id: QueueId(7),
+            ready: 3,
+            bytes: 30,
+            active: Some(Holder {
+                session: SessionId(9),
+                number: 2,
+            }),
+            ..QueueLevels::default()
+        };
+        let traffic = [(QueueId(7), Traffic::of(Count::Ack, 5))];
+        let queues = Queues {
+            led: vec![1],
+            levels: table::Table::of([(levels.id, levels)].into_iter()),
+            traffic: table::Table::of(traffic.into_iter()),
+            changes: Arc::default(),
+        };
+        let nothing = Queues::default();
+        let bytes = beyond(&queues, &nothing);
+        // Other versions read this.
+        let known = b"\x26\x0a\x00\x12\x01\x01\
+                      \x1a\x0e\x0d\x07\0\0\x03\x1e\0\0\0\0\0\x01\x09\x02\
+                      \x22\x0f\x0e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x05";
+        assert_eq!(bytes, &known[..]);
+        assert_eq!(Queues::decode_beyond(&nothing, bytes.clone()), Ok(queues));
+        assert!(Queues::decode_beyond(&nothing, bytes.slice(..bytes.len() - 1)).is_err());
+    }
+
+    #[test]
+    fn counts_of_a_later_version_are_passed_over() {
+        let counters = Counters::decode(&b"\x08\x02\xf8\x01\x09"[..]);
+        assert_eq!(counters, Ok(Counters(Traffic::of(Count::Publish, 2))));
+    }
+
+    #[test]
+    fn ends_of_both_kinds_of_address_are_found_in_the_name() {
+        let connection = Connection {
+            name: "[::1]:4000 -> 127.0.0.1:5672".to_owned(),
+            ..Connection::default()
+        };
+        assert_eq!(connection.ends(), [("::1", 4000), ("127.0.0.1", 5672)]);
+    }
+}

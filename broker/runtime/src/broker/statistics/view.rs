@@ -1,0 +1,374 @@
+//! The whole cluster, as its nodes have reported it. Nothing is merged ahead: a figure is looked up
+//! in the reports when it is wanted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use warren_broker_core::ids::{Holder, QueueId};
+use warren_broker_core::session::tally::{Count, Traffic};
+use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::topology::{Queue, Topology};
+use warren_cluster_core::ids::{NodeId, ShardId};
+use warren_cluster_core::members::NodeState;
+
+use super::history::{Figure, Frame, Key};
+use super::peers::Subject;
+use super::report::{
+    ById, Channel, Connection, Connections, Consumer, Queues, Summary, VhostTotals,
+};
+use crate::background::yielding;
+use crate::broker::Broker;
+
+const FRESH_PAUSE_MAX: Duration = Duration::from_secs(1);
+const FIGURES_AT_ONCE: usize = 256;
+
+/// What is wanted beside the nodes' summaries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Parts {
+    pub queues: bool,
+    pub connections: bool,
+}
+
+impl Parts {
+    pub const SUMMARIES: Self = Self {
+        queues: false,
+        connections: false,
+    };
+    pub const QUEUES: Self = Self {
+        queues: true,
+        connections: false,
+    };
+    pub const CONNECTIONS: Self = Self {
+        queues: false,
+        connections: true,
+    };
+    pub const ALL: Self = Self {
+        queues: true,
+        connections: true,
+    };
+}
+
+/// A member of the cluster. Its parts are `None` where they were not wanted, or it gave none.
+#[derive(Clone, Debug)]
+pub struct NodeView {
+    pub id: NodeId,
+    pub name: String,
+    /// It is this node, or this node has a link to it.
+    is_linked: bool,
+    /// The same, unless it hangs.
+    pub is_running: bool,
+    pub is_drained: bool,
+    pub summary: Option<Arc<Summary>>,
+    pub queues: Option<Arc<Queues>>,
+    pub connections: Option<Arc<Connections>>,
+}
+
+/// A consumer with all that it belongs to.
+#[derive(Clone, Copy)]
+pub struct ConsumerView<'a> {
+    pub connection: &'a Connection,
+    pub channel: &'a Channel,
+    pub consumer: &'a Consumer,
+    pub queue: &'a Queue,
+}
+
+pub struct View {
+    pub topology: Arc<Topology>,
+    /// In the order of their ids.
+    pub nodes: Vec<NodeView>,
+    /// For each shard, where its leader stands in `nodes`.
+    leaders: ById<u32, usize>,
+    /// For each shard, the nodes that are to have it.
+    members: ById<u32, Vec<NodeId>>,
+}
+
+impl Broker {
+    /// The cluster as it was a moment ago: a few seconds, where it is large.
+    pub async fn view(self: &Arc<Self>, parts: Parts) -> Arc<View> {
+        let me = NodeView {
+            id: self.home().node,
+            name: self.config().node_name.clone(),
+            is_linked: true,
+            is_running: true,
+            is_drained: false,
+            summary: None,
+            queues: None,
+            connections: None,
+        };
+        let (mut nodes, mut members) = (vec![me.clone()], ById::default());
+        if let Some(cluster) = self.cluster() {
+            let (directory, reachable) = (cluster.directory(), cluster.reachable());
+            let running = cluster.running();
+            nodes.retain(|_| directory.members().all(|(id, _)| id != me.id));
+            nodes.extend(directory.members().map(|(id, row)| NodeView {
+                id,
+                name: row.name.clone(),
+                is_linked: id == me.id || reachable.borrow().contains(&id),
+                is_running: running.contains(&id),
+                is_drained: row.state != NodeState::Active,
+                ..me.clone()
+            }));
+            members.extend(directory.replicas.iter().map(|(shard, row)| {
+                let voters = row.value.voters.iter();
+                (shard.0, voters.map(|it| it.node()).collect())
+            }));
+        }
+        let asked = nodes.into_iter().map(|it| Arc::clone(self).fill(it, parts));
+        let mut nodes = asked.collect::<JoinSet<_>>().join_all().await;
+        nodes.sort_unstable_by_key(|it| it.id);
+        let leaders = leaders(&nodes);
+        Arc::new(View {
+            topology: Arc::clone(&self.topology()),
+            nodes,
+            leaders,
+            members,
+        })
+    }
+
+    /// The cluster as it is now: for those who act on what they see.
+    pub async fn fresh_view(self: &Arc<Self>, parts: Parts) -> Arc<View> {
+        let mut next = self.statistics.next_fresh_view.lock().await;
+        if let Some(at) = *next {
+            sleep_until(at).await;
+        }
+        let began = Instant::now();
+        self.expire_everywhere().await;
+        let view = self.view(parts).await;
+        *next = Some(Instant::now() + (began.elapsed() * 4).min(FRESH_PAUSE_MAX));
+        view
+    }
+
+    async fn fill(self: Arc<Self>, mut node: NodeView, parts: Parts) -> NodeView {
+        if node.id == self.home().node {
+            let snapshot = self.snapshot().await;
+            node.summary = Some(Arc::clone(&snapshot.summary));
+            node.queues = parts.queues.then(|| Arc::clone(&snapshot.queues));
+            node.connections = parts.connections.then(|| Arc::clone(&snapshot.connections));
+        } else if let Some(cluster) = self.cluster().filter(|_| node.is_running) {
+            let (statistics, id) = (&self.statistics, node.id);
+            (node.summary, node.queues, node.connections) = tokio::join!(
+                statistics.summaries.get(&cluster, id),
+                async {
+                    parts
+                        .queues
+                        .then_some(statistics.queues.get(&cluster, id))?
+                        .await
+                },
+                async {
+                    let getting = statistics.connections.get(&cluster, id);
+                    parts.connections.then_some(getting)?.await
+                },
+            );
+        }
+        node
+    }
+}
+
+/// Of two nodes that say so, the one of the later term leads.
+fn leaders(nodes: &[NodeView]) -> ById<u32, usize> {
+    let mut claims = Vec::new();
+    for (at, node) in nodes.iter().enumerate() {
+        let replicas = node.summary.as_ref().map_or(&[][..], |it| &it.replicas);
+        let led = match &node.queues {
+            Some(queues) => queues.led.clone(),
+            None => Vec::from_iter(replicas.iter().filter(|it| it.leads).map(|it| it.shard)),
+        };
+        let term = |shard| {
+            replicas
+                .iter()
+                .find(|it| it.shard == shard)
+                .map(|it| it.term)
+        };
+        claims.extend(led.into_iter().map(|shard| (term(shard), shard, at)));
+    }
+    claims.sort_unstable();
+    claims
+        .into_iter()
+        .map(|(_, shard, at)| (shard, at))
+        .collect()
+}
+
+impl View {
+    /// Fails where a linked node's connections are missing, so that some may have been overlooked.
+    pub fn has_all_connections(&self) -> Result<(), String> {
+        let is_silent = |node: &&NodeView| node.is_linked && node.connections.is_none();
+        self.nodes.iter().find(is_silent).map_or(Ok(()), |node| {
+            let name = &node.name;
+            Err(format!(
+                "node {name} does not answer: its connections stay open"
+            ))
+        })
+    }
+
+    pub fn node(&self, id: NodeId) -> Option<&NodeView> {
+        self.nodes.iter().find(|it| it.id == id)
+    }
+
+    /// Empty of one that is no member any more.
+    pub fn node_name(&self, id: NodeId) -> &str {
+        self.node(id).map_or("", |it| &it.name)
+    }
+
+    pub fn summaries(&self) -> impl Iterator<Item = (&NodeView, &Summary)> {
+        let nodes = self.nodes.iter();
+        nodes.filter_map(|node| Some((node, node.summary.as_deref()?)))
+    }
+
+    /// The node that has said that it leads the shard.
+    pub fn leader(&self, shard: ShardId) -> Option<&NodeView> {
+        self.leaders.get(&shard.0).map(|at| &self.nodes[*at])
+    }
+
+    /// The nodes that are to have the shard; the first one is to lead it.
+    pub fn members(&self, shard: ShardId) -> impl Iterator<Item = &NodeView> {
+        let voters = self.members.get(&shard.0).into_iter().flatten().copied();
+        voters.chain(shard.host()).filter_map(|id| self.node(id))
+    }
+
+    /// Wants [`Parts::queues`]. `None` where no leader has said anything.
+    pub fn levels(&self, queue: &Queue) -> Option<QueueLevels> {
+        self.levels_in(queue.row.shard, queue.id())
+    }
+
+    fn levels_in(&self, shard: ShardId, id: QueueId) -> Option<QueueLevels> {
+        let queues = self.leader(shard)?.queues.as_ref()?;
+        Some(queues.levels.get(id).unwrap_or_default())
+    }
+
+    /// One figure of all queues for which it is not 0: many times quicker to look up than their
+    /// levels. Wants [`Parts::queues`].
+    pub fn column(&self, read: fn(&QueueLevels) -> u64) -> ById<QueueId, u64> {
+        let parts = self.nodes.iter().enumerate();
+        let parts = parts.filter_map(|(at, node)| Some((at, &node.queues.as_ref()?.levels)));
+        let (mut column, mut some) = (ById::default(), Vec::new());
+        column.reserve(parts.clone().map(|(_, all)| all.len()).sum());
+        for (at, all) in parts {
+            let counts = |it: &QueueLevels| self.leaders.get(&it.shard.0) == Some(&at);
+            let figures = all.iter().filter(|(_, it)| counts(it));
+            let mut figures = figures
+                .map(|(id, it)| (id, read(&it)))
+                .filter(|it| it.1 > 0);
+            // Apart from the unpacking, the insertions wait for memory side by side.
+            loop {
+                some.extend(figures.by_ref().take(FIGURES_AT_ONCE));
+                if some.is_empty() {
+                    break;
+                }
+                column.extend(some.drain(..));
+            }
+        }
+        column
+    }
+
+    /// Wants [`Parts::queues`].
+    pub fn queue_traffic(&self, shard: ShardId, id: QueueId) -> Traffic {
+        let published = self
+            .levels_in(shard, id)
+            .map_or(0, |it| it.published.saturating_add(it.attempts.refused));
+        let mut traffic = Traffic::of(Count::Publish, published);
+        let parts = self.nodes.iter().filter_map(|it| it.queues.as_ref());
+        parts
+            .filter_map(|it| it.traffic.get(id))
+            .for_each(|it| traffic += &it);
+        traffic
+    }
+
+    pub fn exchange_traffic(&self, vhost: &str, name: &[u8]) -> Traffic {
+        let mut traffic = Traffic::default();
+        for (_, summary) in self.summaries() {
+            let all = &summary.exchanges;
+            if let Ok(at) = all.binary_search_by(|it| (&*it.vhost, &*it.name).cmp(&(vhost, name))) {
+                traffic += &all[at].traffic.0;
+            }
+        }
+        traffic
+    }
+
+    /// The sum of these vhosts at all nodes.
+    pub fn totals<'a>(&self, vhosts: impl IntoIterator<Item = &'a str>) -> VhostTotals {
+        let mut sum = VhostTotals::default();
+        for name in vhosts {
+            for (_, summary) in self.summaries() {
+                let Ok(at) = summary.vhosts.binary_search_by(|it| (*it.name).cmp(name)) else {
+                    continue;
+                };
+                let more = &summary.vhosts[at];
+                sum.traffic.0 += &more.traffic.0;
+                for (sum, more) in [
+                    (&mut sum.ready, more.ready),
+                    (&mut sum.unacked, more.unacked),
+                    (&mut sum.dead, more.dead),
+                    (&mut sum.received_bytes, more.received_bytes),
+                    (&mut sum.sent_bytes, more.sent_bytes),
+                    (&mut sum.connections, more.connections),
+                    (&mut sum.channels, more.channels),
+                    (&mut sum.consumers, more.consumers),
+                ] {
+                    *sum = sum.saturating_add(more);
+                }
+            }
+        }
+        sum
+    }
+
+    /// Wants [`Parts::connections`].
+    pub fn connections(&self) -> impl Iterator<Item = (&NodeView, &Arc<Connection>)> {
+        self.nodes.iter().flat_map(|node| {
+            let open = node.connections.iter().flat_map(|it| it.open.values());
+            yielding(open).map(move |connection| (node, connection))
+        })
+    }
+
+    /// Wants [`Parts::connections`].
+    pub fn consumers(&self) -> impl Iterator<Item = ConsumerView<'_>> {
+        self.connections().flat_map(move |(_, connection)| {
+            let channels = connection.channels.iter();
+            channels.flat_map(move |channel| self.consumers_of(connection, channel))
+        })
+    }
+
+    pub fn consumers_of<'a>(
+        &'a self,
+        connection: &'a Connection,
+        channel: &'a Channel,
+    ) -> impl Iterator<Item = ConsumerView<'a>> {
+        channel.consumers.iter().filter_map(move |consumer| {
+            Some(ConsumerView {
+                connection,
+                channel,
+                consumer,
+                queue: self.topology.queue(QueueId(consumer.queue))?,
+            })
+        })
+    }
+
+    /// False of one that waits for its turn as the single active one. Wants [`Parts::queues`].
+    pub fn is_active(&self, consumer: &ConsumerView<'_>) -> bool {
+        let holder = Holder {
+            session: consumer.connection.id(),
+            number: consumer.consumer.number,
+        };
+        let active = || self.levels(consumer.queue).and_then(|it| it.active);
+        !consumer.queue.row.is_single_active() || active() == Some(holder)
+    }
+
+    /// By how much the sum of these figures has changed in a second of the last period. Wants the
+    /// subject's part.
+    pub fn rate(&self, subject: Subject, key: Key, figures: &[Figure]) -> f64 {
+        let frames = self.nodes.iter().filter_map(|node| node.frame(subject));
+        // A sum of nothing is -0.0.
+        frames.fold(0.0, |sum, frame| sum + frame.rate(key, figures))
+    }
+}
+
+impl NodeView {
+    fn frame(&self, subject: Subject) -> Option<&Frame> {
+        Some(match subject {
+            Subject::Totals => &self.summary.as_ref()?.changes,
+            Subject::Queues => &self.queues.as_ref()?.changes,
+            Subject::Connections => &self.connections.as_ref()?.changes,
+        })
+    }
+}

@@ -1,0 +1,149 @@
+//! The node's own dealings with definitions: opening them, and the first ones of a blank node.
+
+use std::sync::Arc;
+
+use anyhow::bail;
+use warren_broker_core::auth::password;
+use warren_broker_core::definitions::{
+    HashingAlgorithm, PermissionKey, PermissionRow, Store, UserKey, UserRow, VhostKey, VhostRow,
+};
+use warren_broker_core::interchange::{self, ExportOptions, Exported, NoSuchVhost, Scope};
+use warren_broker_core::shard::{Shard, ShardOptions};
+use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::rows::{Committed, Precondition, Transaction, Write};
+
+use crate::audit::{Event, Who, on_behalf_of};
+use crate::broker::{Broker, random, random_salt};
+use warren_config::Config;
+use warren_config::rabbitmq::RABBITMQ_VERSION;
+
+/// The user that a blank node has when the configuration names none; from loopback alone.
+const GUEST: &str = "guest";
+
+/// Of so many parts of memory batches for one shard may take one until they have their outcome.
+const UNPAID_PARTS: u64 = 4;
+
+/// Opens the data folder and recovers what it holds: afterwards the topology is as it was.
+pub fn open(broker: &Arc<Broker>) -> anyhow::Result<()> {
+    let config = broker.config();
+    // Thousands of publishers may each have a little on its way to a shard that stands still. They
+    // are to wait; the memory alarm holds them up long before there is nothing left.
+    let unpaid_bytes_limit = broker.memory_share(UNPAID_PARTS, warren_cluster::UNPAID_BYTES_LIMIT);
+    let options = warren_cluster::Options {
+        unpaid_bytes_limit,
+        shards: config.shards,
+        segment_bytes: config.segment_bytes,
+        recent_bytes: config.recent_bytes,
+        transfer_bytes_per_second: config.transfer_rate.max(1),
+        sync_is_left_to_the_os: !config.log_sync,
+        ..warren_cluster::Options::new(config.data_dir.clone(), config.node_name.clone())
+    };
+    let machine = |shard: ShardId| Shard::new(ShardOptions::of(shard));
+    let sink = Arc::clone(broker);
+    let lane = warren_cluster::start(&options, machine, sink)?;
+    let audit = broker.audit();
+    audit.open(lane.node(), &config.node_name, random())?;
+    let started = Event::new("node", "start").name(lane.node());
+    audit.record_by(
+        Who::SYSTEM,
+        started.with("version", env!("CARGO_PKG_VERSION")),
+    );
+    broker.set_lane(lane);
+    Ok(())
+}
+
+/// On the first node of a cluster without vhosts and users: makes the default ones. Comes before
+/// anybody can ask for others: a user who is added first must not keep these away.
+pub async fn first_definitions(broker: &Broker) -> anyhow::Result<()> {
+    let lane = broker.lane();
+    let status = lane.shard_status(ShardId::DEFINITIONS);
+    let is_alone = status.is_some_and(|it| it.members.nodes().eq([lane.node()]));
+    if !lane.is_first() || !is_alone {
+        return Ok(());
+    }
+    let topology = broker.topology().clone();
+    if topology.vhosts().next().is_some() || topology.users().next().is_some() {
+        return Ok(());
+    }
+    let transaction = first_transaction(broker.config(), topology.password_hashing())?;
+    let committed = async { broker.commit(Store::Replicated, transaction).await };
+    match on_behalf_of(Who::CONFIGURATION, committed).await {
+        Some(Committed::Yes { .. }) => Ok(()),
+        Some(Committed::Conflict { row, .. }) => bail!("first definitions: {row:?} exists"),
+        None => bail!("the node could not store its first definitions"),
+    }
+}
+
+/// The user whom a blank node begins with, and the password.
+pub fn first_user(config: &Config) -> anyhow::Result<(&str, &str)> {
+    let (user, password) = match (&config.default_user, &config.default_pass) {
+        (None, None) => (GUEST, GUEST),
+        (Some(user), Some(password)) => (user.as_str(), password.as_str()),
+        (Some(_), None) => bail!("default_user is set and default_pass is not"),
+        (None, Some(_)) => bail!("default_pass is set and default_user is not"),
+    };
+    if password.is_empty() {
+        bail!("default_pass is empty: nobody could log in with it");
+    }
+    Ok((user, password))
+}
+
+fn first_transaction(config: &Config, hashing: HashingAlgorithm) -> anyhow::Result<Transaction> {
+    let (user, password) = first_user(config)?;
+    let vhost = config.default_vhost.as_str();
+    // A password that everybody knows needs no more; and a RabbitMQ that takes this node's
+    // definitions goes on to know its `guest`.
+    let algorithm = match config.default_user {
+        Some(_) => hashing,
+        None => HashingAlgorithm::default(),
+    };
+    let user_row = UserRow {
+        password_hash: password::hash_new(algorithm, random_salt(), password.as_bytes()),
+        algorithm,
+        tags: config.default_user_tags.clone(),
+        ..UserRow::default()
+    };
+    let [configure, write, read] = config.default_permissions.clone();
+    let vhost_key = VhostKey { name: vhost }.encode();
+    let writes = vec![
+        Write::Put {
+            row: vhost_key.clone(),
+            value: VhostRow::default().encode(),
+        },
+        Write::Put {
+            row: UserKey { name: user }.encode(),
+            value: user_row.encode(),
+        },
+        Write::Put {
+            row: PermissionKey { user, vhost }.encode(),
+            value: PermissionRow {
+                configure,
+                write,
+                read,
+            }
+            .encode(),
+        },
+    ];
+    Ok(Transaction {
+        preconditions: vec![Precondition::Absent(vhost_key)],
+        writes,
+    })
+}
+
+/// Writes a definitions file, piece by piece. Takes its time: for threads that serve nobody.
+pub fn export(
+    broker: &Broker,
+    scope: Scope<'_>,
+    internal_exchanges: bool,
+    emit: &mut dyn FnMut(&[u8]),
+) -> Result<Exported, NoSuchVhost> {
+    let topology = Arc::clone(&broker.topology());
+    let options = ExportOptions {
+        scope,
+        internal_exchanges,
+        rabbitmq_version: RABBITMQ_VERSION,
+        product_version: env!("CARGO_PKG_VERSION"),
+        cluster_name: &broker.cluster_name(),
+    };
+    interchange::export(&topology, &options, emit)
+}

@@ -1,0 +1,313 @@
+//! Imports: a plan, committed transaction by transaction, planned anew when a race is lost.
+//!
+//! Invariants:
+//! - what was handed over before is decided before: transactions are applied in the plan's order;
+//! - several are under way only where none needs that another one was applied: inside one vhost,
+//!   and none that deletes;
+//! - whoever asked for it may administrate when the first is handed over;
+//! - from then on an import goes on to its end, whoever listens, as long as there is a majority.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tonic::Status;
+use warren_broker_core::interchange::plan::{
+    Action, Blocked, Entry, Plan, PlanOptions, Planned, Unit, plan,
+};
+use warren_broker_core::interchange::{Definitions, FILE_BYTES_MAX, ObjectKind};
+use warren_broker_core::topology::object_limits::NewObjects;
+use warren_cluster_core::rows::{Committed, Write};
+
+use crate::audit::{self, Event};
+use crate::broker::operations::{Undecided, decided};
+use crate::broker::{Broker, random};
+
+/// How often a lost race is planned again.
+const TRIES: usize = 5;
+/// Transactions, of 1 MiB at most, that may be under way.
+const WINDOW: usize = 4;
+/// Entries that are told of at a time.
+const ENTRIES_AT_A_TIME: usize = 500;
+
+/// Of so many parts of memory a file may have one: what is made of it takes many times as much.
+const FILE_PARTS: u64 = 16;
+/// How long somebody may take to listen: nobody else can import meanwhile.
+const LISTEN_WAIT: Duration = Duration::from_secs(60);
+
+/// What an import is to do.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct ImportOptions {
+    pub dry_run: bool,
+    pub prune: bool,
+    /// Whether users and vhosts lose what the file does not say of them: a restore.
+    pub resets: bool,
+    /// Whether a unit is applied whole or not at all.
+    pub strict: bool,
+}
+
+/// What an import tells while it runs.
+pub enum Step {
+    Entries(Vec<Entry>),
+    /// Of the plan's transactions.
+    Progress {
+        done: usize,
+        total: usize,
+    },
+}
+
+/// What an import came to.
+#[derive(Debug)]
+pub struct Outcome {
+    pub created: usize,
+    pub changed: usize,
+    pub deleted: usize,
+    pub same: usize,
+    pub blocked: Vec<Blocked>,
+    pub notes: Vec<String>,
+}
+
+/// Why an import did not come to its end.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error("nobody waits for the import any more; nothing has changed")]
+    Unheard,
+    #[error("the node takes no changes: it is stopping, or its disk is full")]
+    Refused,
+    #[error("{}", .0.message())]
+    NotAllowed(Status),
+    #[error("others changed the same definitions {TRIES} times in a row; run the import again")]
+    Contended,
+    #[error("cannot import the definitions: {0}")]
+    Limit(String),
+    #[error(transparent)]
+    Undecided(#[from] Undecided),
+}
+
+/// Whoever listens to an import.
+pub type Listener = mpsc::Sender<Step>;
+
+/// The longest file that is taken: as long as what a node with this memory can have written.
+pub fn bytes_limit(broker: &Broker) -> usize {
+    broker.memory_share(FILE_PARTS, FILE_BYTES_MAX)
+}
+
+/// Imports a file. `permit` says, just before anything changes, whether whoever asked for it may
+/// still do that.
+pub async fn import(
+    permit: impl Future<Output = Result<(), Status>>,
+    broker: &Arc<Broker>,
+    definitions: Arc<Definitions>,
+    options: ImportOptions,
+    listener: &Listener,
+) -> Result<Outcome, ImportError> {
+    let outcome = plan_and_commit(permit, broker, definitions, options, listener).await;
+    let event = Event::new("definitions", "import").with("prune", options.prune);
+    let event = match &outcome {
+        Ok(outcome) => event
+            .with("created", outcome.created)
+            .with("changed", outcome.changed)
+            .with("deleted", outcome.deleted)
+            .with("blocked", outcome.blocked.len()),
+        Err(ImportError::Undecided(why)) => event.ended(audit::Outcome::Unknown, why),
+        Err(error) => event.failed(error),
+    };
+    if !options.dry_run {
+        audit::pass_over();
+        broker.audit().record(event);
+    }
+    outcome
+}
+
+async fn plan_and_commit(
+    permit: impl Future<Output = Result<(), Status>>,
+    broker: &Arc<Broker>,
+    definitions: Arc<Definitions>,
+    options: ImportOptions,
+    listener: &Listener,
+) -> Result<Outcome, ImportError> {
+    let mut first: Option<Outcome> = None;
+    let mut permit = Some(permit);
+    for _ in 0..TRIES {
+        let plan = planned(broker, Arc::clone(&definitions), options).await?;
+        check_object_limits(broker, &plan)?;
+        let begins = first.is_none();
+        let outcome = first.get_or_insert_with(|| counted(&plan));
+        outcome.blocked.clone_from(&plan.blocked);
+        let (entries, transactions) = (plan.entries, plan.transactions);
+        let is_heard = tell(entries, begins, listener).await;
+        if begins && !is_heard {
+            return Err(ImportError::Unheard);
+        }
+        if let Some(permit) = permit.take() {
+            // The file may have been hours on its way, and the entries minutes.
+            permit.await.map_err(ImportError::NotAllowed)?;
+        }
+        if options.dry_run || commit(broker, transactions, listener).await? {
+            return first.ok_or(ImportError::Contended);
+        }
+        tracing::info!("import: a race is lost; planning again");
+    }
+    Err(ImportError::Contended)
+}
+
+async fn planned(
+    broker: &Arc<Broker>,
+    definitions: Arc<Definitions>,
+    options: ImportOptions,
+) -> Result<Plan, ImportError> {
+    let topology = Arc::clone(&broker.topology());
+    let broker = Arc::clone(broker);
+    let planned = tokio::task::spawn_blocking(move || {
+        let options = PlanOptions {
+            prune: options.prune,
+            resets: options.prune || options.resets,
+            strict: options.strict,
+            home: broker.home(),
+            random: random(),
+            shards: &*broker,
+        };
+        plan(&definitions, &topology, &options)
+    });
+    planned.await.map_err(|_| ImportError::Refused)
+}
+
+fn check_object_limits(broker: &Broker, plan: &Plan) -> Result<(), ImportError> {
+    let growth = |kind| {
+        let of_kind = || plan.entries.iter().filter(|it| it.kind == kind);
+        let count = |action| of_kind().filter(|it| it.action == action).count();
+        count(Action::Create).saturating_sub(count(Action::Delete))
+    };
+    let new = NewObjects {
+        vhosts: growth(ObjectKind::Vhost),
+        queues: growth(ObjectKind::Queue),
+        exchanges: growth(ObjectKind::Exchange),
+    };
+    broker
+        .topology()
+        .check_object_limits(new)
+        .map_err(ImportError::Limit)
+}
+
+fn counted(plan: &Plan) -> Outcome {
+    // What is in a blocked unit stays as it is, whatever its entries say.
+    let blocked: BTreeSet<Option<&Arc<str>>> = plan
+        .blocked
+        .iter()
+        .filter(|blocked| blocked.objects.is_none())
+        .map(|blocked| match &blocked.unit {
+            Unit::Cluster => None,
+            Unit::Vhost(name) => Some(name),
+        })
+        .collect();
+    let is_blocked = |entry: &&Entry| blocked.contains(&entry.vhost.as_ref());
+    let count = |action| {
+        let of = |entry: &&Entry| entry.action == action;
+        let entries = plan.entries.iter().filter(of);
+        entries.filter(|entry| !is_blocked(entry)).count()
+    };
+    Outcome {
+        created: count(Action::Create),
+        changed: count(Action::Change),
+        deleted: count(Action::Delete),
+        same: plan.count(Action::Same),
+        blocked: Vec::new(),
+        notes: plan.notes.lines(),
+    }
+}
+
+/// Tells of the entries: all that change something, or, planned again, what is in the way. False
+/// when nobody listens.
+async fn tell(entries: Vec<Entry>, begins: bool, listener: &Listener) -> bool {
+    let is_told = |entry: &Entry| match entry.action {
+        Action::Same => false,
+        Action::Conflict | Action::Unsupported => true,
+        Action::Create | Action::Change | Action::Delete => begins,
+    };
+    let mut entries = entries.into_iter().filter(is_told);
+    loop {
+        let some: Vec<_> = entries.by_ref().take(ENTRIES_AT_A_TIME).collect();
+        if some.is_empty() {
+            return true;
+        }
+        let told = timeout(LISTEN_WAIT, listener.send(Step::Entries(some))).await;
+        if !matches!(told, Ok(Ok(()))) {
+            return false;
+        }
+    }
+}
+
+type Answer = Pin<Box<dyn Future<Output = Option<Committed>> + Send>>;
+
+/// Transactions on their way.
+struct Flight<'a> {
+    answers: VecDeque<Answer>,
+    done: usize,
+    total: usize,
+    listener: &'a Listener,
+}
+
+/// Commits what was planned; false when a race was lost, and the rest is not done.
+pub async fn commit(
+    broker: &Arc<Broker>,
+    transactions: Vec<Planned>,
+    listener: &Listener,
+) -> Result<bool, ImportError> {
+    let mut flight = Flight {
+        answers: VecDeque::new(),
+        done: 0,
+        total: transactions.len(),
+        listener,
+    };
+    let mut before: Option<(Unit, bool)> = None;
+    for planned in transactions {
+        let alone = needs_those_before(&planned);
+        let goes_along =
+            |(unit, was_alone): &(Unit, bool)| !alone && !was_alone && *unit == planned.unit;
+        let room = if before.as_ref().is_some_and(goes_along) {
+            WINDOW - 1
+        } else {
+            0
+        };
+        if !flight.land(room).await? {
+            return Ok(false);
+        }
+        before = Some((planned.unit, alone));
+        // Applying a large one takes its time, in which this thread serves nobody.
+        let (store, transaction) = (planned.store, planned.transaction);
+        let answer = tokio::task::block_in_place(|| broker.commit(store, transaction));
+        flight.answers.push_back(Box::pin(answer));
+    }
+    flight.land(0).await
+}
+
+/// Whether a transaction may only be handed over when those before it were applied: deletions,
+/// which have no precondition for it, and what belongs to the cluster.
+fn needs_those_before(planned: &Planned) -> bool {
+    let deletes = |write: &Write| matches!(write, Write::Delete { .. });
+    planned.unit == Unit::Cluster || planned.transaction.writes.iter().any(deletes)
+}
+
+impl Flight<'_> {
+    /// Waits until no more than `room` are on their way; false when one of them lost a race.
+    async fn land(&mut self, room: usize) -> Result<bool, ImportError> {
+        let mut is_lost = false;
+        while self.answers.len() > if is_lost { 0 } else { room } {
+            let Some(answer) = self.answers.pop_front() else {
+                break;
+            };
+            match decided(answer).await? {
+                Some(Committed::Yes { .. }) => self.done += 1,
+                Some(Committed::Conflict { .. }) => is_lost = true,
+                None => return Err(ImportError::Refused),
+            }
+            let (done, total) = (self.done, self.total);
+            // The next one says more.
+            let _ = self.listener.try_send(Step::Progress { done, total });
+        }
+        Ok(!is_lost)
+    }
+}

@@ -1,0 +1,22 @@
+//! The running broker that all front ends share: its state, background tasks, statistics,
+//! audit log and backups. Start at [`broker::Broker`].
+
+#[cfg(target_env = "gnu")]
+pub mod allocator;
+pub mod audit;
+pub mod background;
+pub mod backup;
+pub mod basic_auth;
+pub mod broker;
+pub mod control;
+pub mod definitions;
+pub mod exclusive_job;
+pub mod grpc_status;
+pub mod import;
+pub mod lock;
+pub mod messages;
+pub mod metrics;
+pub mod places;
+pub mod ports;
+pub mod tasks;
+pub mod tls;

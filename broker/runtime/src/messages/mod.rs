@@ -1,0 +1,106 @@
+//! Messages that the node publishes, gets and moves for callers of its APIs.
+//!
+//! Each call drives an internal session, so routing, permissions, alarms, limits and confirms are
+//! those of a client.
+//!
+//! Invariants:
+//! - a message leaves its queue only when the caller has it, or the target has confirmed it;
+//! - a call that ends in any other way gives back what it holds, and that is no failed delivery;
+//! - a call holds a bounded number of bytes, for a bounded time.
+
+mod client;
+mod get;
+pub mod properties;
+mod publish;
+mod transfer;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+use warren_protocol::{ReplyCode, ShortStr};
+
+pub use self::get::{AckMode, Getter, Got};
+pub use self::publish::publish;
+pub use self::transfer::{Target, Transfer};
+use crate::audit;
+use crate::broker::Broker;
+
+/// How long a call waits for its turn.
+const PLACE_WAIT: Duration = Duration::from_secs(10);
+
+/// On whose behalf, and where.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// Whose permissions hold; `None` for an operator, who needs none.
+    pub user: Option<Arc<str>>,
+    pub vhost: Arc<str>,
+    pub address: SocketAddr,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Message {
+    pub exchange: Bytes,
+    pub routing_key: Bytes,
+    /// In wire form.
+    pub properties: Bytes,
+    pub body: Bytes,
+}
+
+impl Message {
+    /// Its publishing, for the audit log.
+    pub fn event(&self, vhost: &str) -> audit::Event {
+        let routing_key = String::from_utf8_lossy(&self.routing_key);
+        publishing(vhost, &self.exchange).with("routing_key", routing_key)
+    }
+}
+
+/// The audit log's event of a message that is not read yet.
+pub fn publishing(vhost: &str, exchange: &[u8]) -> audit::Event {
+    let event = audit::Event::new("message", "publish").vhost(vhost);
+    event.name(String::from_utf8_lossy(exchange))
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Error {
+    /// What a client is told; the text begins with the code's name.
+    #[error("{text}")]
+    Refused { code: ReplyCode, text: String },
+    #[error("publishers are blocked: {0}")]
+    Blocked(String),
+    #[error("a queue has rejected a message: it is full, or out of reach")]
+    Rejected,
+    #[error("a message is routed to no queue")]
+    Unroutable,
+    #[error("too many calls publish, get or move messages at this node")]
+    Busy,
+    #[error("a queue has not answered in time")]
+    TimedOut,
+}
+
+impl Error {
+    fn refused(code: ReplyCode, explanation: &str) -> Self {
+        let text = warren_protocol::reply_text(code, explanation);
+        Self::Refused { code, text }
+    }
+}
+
+/// A name as AMQP can carry it.
+fn short<'a>(what: &str, name: &'a [u8]) -> Result<ShortStr<'a>, Error> {
+    ShortStr::new(name).map_err(|_| {
+        let text = format!("the {what} is longer than 255 bytes");
+        Error::refused(ReplyCode::SyntaxError, &text)
+    })
+}
+
+/// Waits for the caller's turn.
+async fn place(broker: &Broker, caller: &Caller) -> Result<OwnedSemaphorePermit, Error> {
+    let places = match caller.user {
+        Some(_) => &broker.internal_places.users,
+        None => &broker.internal_places.operators,
+    };
+    let place = tokio::time::timeout(PLACE_WAIT, Arc::clone(places).acquire_owned()).await;
+    place.ok().and_then(Result::ok).ok_or(Error::Busy)
+}

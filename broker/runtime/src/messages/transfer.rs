@@ -1,0 +1,223 @@
+//! Moving messages out of a queue, a batch at a time: got, published, confirmed, acknowledged.
+//!
+//! Invariant: whatever dies, a message is in its source or in the target. Those of one batch may be
+//! in both.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_broker_core::exception::Exception;
+use warren_broker_core::topology::{RouteBuffer, RouteCache};
+use warren_protocol::{Properties, Property, ReplyCode};
+
+use super::client::Client;
+use super::publish::Publisher;
+use super::{AckMode, Caller, Error, Getter, Got, Message, short};
+use crate::broker::Broker;
+
+/// A batch ends with so many messages, or bytes.
+const BATCH_MESSAGES: usize = 256;
+const BATCH_BYTES: usize = 1 << 20;
+/// Headers that a quorum queue adds to a redelivery: they tell of the source.
+const DELIVERY_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
+
+/// Where messages are moved to.
+#[derive(Clone, Debug)]
+pub enum Target {
+    Queue(Bytes),
+    /// Without a routing key each message keeps its own.
+    Exchange {
+        name: Bytes,
+        routing_key: Option<Bytes>,
+    },
+}
+
+/// A move that is under way. Source and target have a session each: one that is blocked as a
+/// publisher takes no acknowledgements either.
+pub struct Transfer {
+    broker: Arc<Broker>,
+    vhost: Arc<str>,
+    routes: (RouteCache, RouteBuffer),
+    source: Getter,
+    publisher: Publisher,
+    target: Target,
+    moved: u64,
+}
+
+impl Transfer {
+    /// For `count` messages at most, and no more than are ready at the beginning.
+    pub async fn open(
+        broker: &Arc<Broker>,
+        caller: &Caller,
+        queue: Bytes,
+        target: Target,
+        count: u64,
+    ) -> Result<Self, Error> {
+        target.check(broker, &caller.vhost, &queue)?;
+        let source = Getter::open(broker, caller, queue, count).await?;
+        let client = Client::open(broker, caller, matches!(target, Target::Queue(_)))?;
+        Ok(Self {
+            broker: Arc::clone(broker),
+            vhost: Arc::clone(&caller.vhost),
+            routes: Default::default(),
+            source,
+            publisher: Publisher::new(client),
+            target,
+            moved: 0,
+        })
+    }
+
+    /// Messages that the target has confirmed.
+    pub fn moved(&self) -> u64 {
+        self.moved
+    }
+
+    /// Messages that are still to be moved, once a step is done.
+    pub fn left(&self) -> u64 {
+        self.source.left()
+    }
+
+    /// Messages that are to be moved in all, as far as that is known.
+    pub fn total(&self) -> u64 {
+        self.source.total()
+    }
+
+    /// Moves a batch.
+    ///
+    /// # Errors
+    /// Why a message stays in the source. The move cannot go on.
+    pub async fn step(&mut self) -> Result<(), Error> {
+        let (mut batch, mut bytes, mut stays) = (Vec::new(), 0, None);
+        while batch.len() < BATCH_MESSAGES && bytes < BATCH_BYTES {
+            let Some(got) = self.source.next().await? else {
+                break;
+            };
+            bytes += got.message.body.len() + got.message.properties.len();
+            let message = self.target.address(got);
+            if let Err(why) = self.foresee(&message) {
+                stays = Some(Error::refused(why.code, &why.text));
+                break;
+            }
+            batch.push(message);
+        }
+        let mut outcomes = self.publisher.publish(&batch).await;
+        outcomes.extend(stays.map(Err));
+        self.moved += outcomes.iter().flatten().count() as u64;
+        let modes = outcomes.iter().map(|outcome| match outcome {
+            Ok(()) => AckMode::Ack,
+            Err(_) => AckMode::Requeue,
+        });
+        self.source.settle_each(modes).await?;
+        outcomes.into_iter().collect()
+    }
+
+    /// Refuses a message whose publish would close the channel, and so hide the confirms of those
+    /// before it; and one whose confirm would not say that it is stored.
+    fn foresee(&mut self, message: &Message) -> Result<(), Exception> {
+        let (size, limit) = (message.body.len(), self.broker.config().max_message_size);
+        if size as u64 > limit {
+            let text = format!("message size {size} is larger than configured max size {limit}");
+            return Err(Exception::precondition(text));
+        }
+        let topology = self.broker.topology();
+        let Some(vhost) = topology.vhost(&self.vhost) else {
+            return Ok(());
+        };
+        let properties = Properties::from_raw(&message.properties);
+        let routed_by = match self.target {
+            Target::Queue(_) => Properties::EMPTY,
+            Target::Exchange { .. } => properties,
+        };
+        let (cache, found) = &mut self.routes;
+        cache.route(
+            vhost,
+            &message.exchange,
+            &message.routing_key,
+            routed_by,
+            found,
+        )?;
+        let Some(headers) = properties.headers() else {
+            return Ok(());
+        };
+        let queues = found.destinations().iter();
+        for queue in queues.filter_map(|it| topology.queue(it.queue)) {
+            if let Some(deduplication) = topology.options(queue).deduplication
+                && matches!(headers.get(&deduplication.header), Ok(Some(_)))
+            {
+                let name = String::from_utf8_lossy(&queue.name);
+                let text = format!("queue '{name}' deduplicates, and might drop a message");
+                return Err(Exception::precondition(text));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, name) = match self {
+            Self::Queue(name) => ("queue", name),
+            Self::Exchange { name, .. } => ("exchange", name),
+        };
+        write!(f, "{kind} '{}'", String::from_utf8_lossy(name))
+    }
+}
+
+impl Target {
+    /// Refuses what cannot work before a message is touched, which would mark it as redelivered.
+    fn check(&self, broker: &Broker, vhost: &str, source: &[u8]) -> Result<(), Error> {
+        let topology = broker.topology();
+        let Some(contents) = topology.vhost(vhost) else {
+            return Ok(());
+        };
+        let missing = match self {
+            Self::Queue(name) if name == source => {
+                let text = "the source is the target";
+                return Err(Error::refused(ReplyCode::PreconditionFailed, text));
+            }
+            Self::Queue(name) if contents.queue(name).is_none() => {
+                Exception::no_such("queue", name, vhost)
+            }
+            Self::Exchange { name, .. } if contents.exchange(name).is_none() => {
+                Exception::no_such("exchange", name, vhost)
+            }
+            Self::Exchange {
+                routing_key: Some(key),
+                ..
+            } => return short("routing key", key).map(drop),
+            Self::Queue(_) | Self::Exchange { .. } => return Ok(()),
+        };
+        Err(Error::refused(missing.code, &missing.text))
+    }
+
+    /// The message as it is published.
+    fn address(&self, got: Got) -> Message {
+        let mut message = got.message;
+        (message.exchange, message.routing_key) = match self.clone() {
+            Self::Queue(name) => (Bytes::new(), name),
+            Self::Exchange { name, routing_key } => {
+                (name, routing_key.unwrap_or(message.routing_key))
+            }
+        };
+        if got.redelivered
+            && let Some(properties) = without_delivery_headers(&message.properties)
+        {
+            message.properties = properties.into();
+        }
+        message
+    }
+}
+
+/// `None` where there are none.
+fn without_delivery_headers(properties: &[u8]) -> Option<Vec<u8>> {
+    let properties = Properties::from_raw(properties);
+    let mut headers = properties.headers()?.to_field_table().ok()?;
+    let removed = DELIVERY_HEADERS.map(|name| headers.remove(name));
+    removed.iter().flatten().next()?;
+    let edited = match headers.is_empty() {
+        true => properties.edit().remove(Property::Headers),
+        false => properties.edit().headers_from(&headers),
+    };
+    Some(edited.finish())
+}

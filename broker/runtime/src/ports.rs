@@ -1,0 +1,102 @@
+//! What a node listens on, for those who serve it and those who ask.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::tls::Tls;
+use warren_config::Config;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Service {
+    Amqp,
+    Http,
+    Metrics,
+    Cluster,
+}
+
+#[derive(Clone)]
+pub struct Port {
+    pub service: Service,
+    pub address: SocketAddr,
+    /// None of the cluster's port, which has a TLS of its own.
+    pub tls: Option<Arc<Tls>>,
+}
+
+/// What a kind of port is called.
+pub struct Names {
+    /// In the `ready` line and in `node.json`.
+    pub own: &'static str,
+    /// By RabbitMQ.
+    pub protocol: &'static str,
+    /// What chooses its address.
+    pub setting: &'static str,
+}
+
+impl Port {
+    /// All but the cluster's, with their certificates loaded.
+    ///
+    /// # Errors
+    /// When there is none for AMQP, or files of TLS cannot be used.
+    pub fn configured(config: &Config) -> anyhow::Result<Vec<Self>> {
+        let https = config.https.address(config.interface);
+        let metrics_https = config.metrics_https.address(config.interface);
+        let mut ports = Vec::new();
+        for (service, plain, secure, options) in [
+            (
+                Service::Amqp,
+                &config.amqp[..],
+                &config.amqps[..],
+                &config.amqp_tls,
+            ),
+            (
+                Service::Http,
+                &[config.http],
+                https.as_slice(),
+                &config.http_tls,
+            ),
+            (
+                Service::Metrics,
+                &[config.metrics],
+                metrics_https.as_slice(),
+                &config.metrics_tls,
+            ),
+        ] {
+            let tls = secure
+                .first()
+                .map(|_| Tls::load(options).map(Arc::new))
+                .transpose()?;
+            let all = plain
+                .iter()
+                .map(|it| (*it, None))
+                .chain(secure.iter().map(|it| (*it, tls.clone())));
+            ports.extend(all.map(|(address, tls)| Self {
+                service,
+                address,
+                tls,
+            }));
+        }
+        let has_amqp = ports.iter().any(|it| it.service == Service::Amqp);
+        anyhow::ensure!(
+            has_amqp,
+            "listeners.tcp is none, and there is no listeners.ssl"
+        );
+        Ok(ports)
+    }
+
+    pub fn names(&self) -> Names {
+        let (own, protocol, setting) = match (self.service, self.tls.is_some()) {
+            (Service::Amqp, false) => ("amqp", "amqp", "--amqp-addr"),
+            (Service::Amqp, true) => ("amqps", "amqp/ssl", "listeners.ssl.default"),
+            (Service::Http, false) => ("http", "http", "--http-addr"),
+            (Service::Http, true) => ("https", "https", "management.ssl.port"),
+            (Service::Metrics, false) => ("metrics", "http/prometheus", "--metrics-addr"),
+            (Service::Metrics, true) => ("metrics_tls", "https/prometheus", "prometheus.ssl.port"),
+            (Service::Cluster, _) => ("cluster", "clustering", "--cluster-addr"),
+        };
+        Names {
+            own,
+            protocol,
+            setting,
+        }
+    }
+}

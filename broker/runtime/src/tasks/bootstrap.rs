@@ -1,0 +1,143 @@
+//! The token that the first node writes at its start, for those that are to join it.
+//!
+//! Its file goes when it lets nobody in any more: it is used up, withdrawn, or its hour is over.
+//! What stays, in a file beside it, is the cluster that others have joined. The data folder may be
+//! lost, and the node started as before: it knows by that file alone that it is missed.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::time::timeout;
+use warren_cluster::cluster::{Cluster, TokenError};
+use warren_cluster::files;
+use warren_cluster::tls::ClusterId;
+use warren_cluster::token::JoinToken;
+
+/// Where nobody says how many nodes there are to be.
+const USES: u32 = 64;
+const LIFE: Duration = Duration::from_secs(3600);
+/// The longest pause between two attempts to create the token.
+const RETRY_PERIOD: Duration = Duration::from_secs(60);
+
+/// Writes a new token to `path` unless all `expected` nodes are there, and sees to it that it goes.
+pub async fn begin(
+    cluster: &Arc<Cluster>,
+    path: &Path,
+    expected: Option<u16>,
+) -> anyhow::Result<()> {
+    let directory = cluster.directory();
+    let row = directory
+        .cluster
+        .as_ref()
+        .context("there is no cluster yet")?;
+    let cluster_id = ClusterId(row.value.id);
+    let left = fs::read_to_string(path).ok();
+    let left = left.and_then(|text| JoinToken::parse(&text).ok());
+    let missing = |all: u16| usize::from(all).saturating_sub(directory.members().count()) as u32;
+    let token = match expected.map_or(USES, missing) {
+        0 => left,
+        // A second one would be good on when all are there.
+        uses if expected.is_some()
+            && left.as_ref().is_some_and(|it| lets_in(cluster, it, uses)) =>
+        {
+            left
+        }
+        uses => {
+            let token = create_token(cluster, uses).await;
+            let token = token.context("cannot make the bootstrap token")?;
+            let written = files::write(path, format!("{token}\n").as_bytes());
+            written.with_context(|| format!("cannot write {}", path.display()))?;
+            Some(token)
+        }
+    };
+    let mut members = cluster.watch();
+    let beside = path.to_owned();
+    tokio::spawn(async move {
+        let joined = members.wait_for(|directory| directory.members().count() > 1);
+        if joined.await.is_ok() {
+            note(&beside, cluster_id);
+        }
+    });
+    if let Some(token) = token {
+        tokio::spawn(end(
+            Arc::downgrade(cluster),
+            path.to_owned(),
+            token,
+            expected,
+        ));
+    }
+    Ok(())
+}
+
+/// Creates a token, and waits for that as long as the definitions have no majority.
+async fn create_token(cluster: &Cluster, uses: u32) -> Result<JoinToken, TokenError> {
+    loop {
+        let mut changes = cluster.watch();
+        changes.mark_unchanged();
+        match cluster.create_join_token(uses, LIFE).await {
+            Err(TokenError::Unavailable(cause)) => {
+                tracing::warn!(
+                    cause,
+                    "waiting for the cluster to store the bootstrap token"
+                );
+                // The failed attempt stays queued, and commits when the majority returns.
+                if let Ok(Err(_)) = timeout(RETRY_PERIOD, changes.changed()).await {
+                    return Err(TokenError::Unavailable(cause));
+                }
+            }
+            result => return result,
+        }
+    }
+}
+
+fn lets_in(cluster: &Cluster, token: &JoinToken, nodes: u32) -> bool {
+    let mut tokens = cluster.join_tokens().into_iter();
+    tokens.any(|(grant, _)| grant.id == token.id && grant.uses_left >= nodes)
+}
+
+/// The file that says whose first node writes its tokens to `path`.
+pub(super) fn note_path(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".cluster");
+    name.into()
+}
+
+fn note(path: &Path, cluster: ClusterId) {
+    let path = note_path(path);
+    if let Err(error) = files::write(&path, format!("{cluster}\n").as_bytes()) {
+        let path = path.display();
+        tracing::warn!(%error, "cannot write {path}: the node is not warned when its disk is lost");
+    }
+}
+
+async fn end(cluster: Weak<Cluster>, path: PathBuf, token: JoinToken, expected: Option<u16>) {
+    loop {
+        let Some(node) = cluster.upgrade() else {
+            return;
+        };
+        let mut changes = node.watch();
+        changes.mark_unchanged();
+        let is_whole = expected.is_some_and(|all| node.directory().members().count() >= all.into());
+        // Some have come by other tokens. What fails is tried again at the next change.
+        if is_whole && lets_in(&node, &token, 1) {
+            let _ = node.revoke_join_token(token.id).await;
+        }
+        let tokens = node.join_tokens();
+        drop(node);
+        let good = tokens.iter().find(|(grant, _)| grant.id == token.id);
+        let Some((_, left)) = good else {
+            break;
+        };
+        if let Ok(Err(_)) = timeout(*left, changes.changed()).await {
+            return;
+        }
+    }
+    // An operator may have put another one there.
+    let is_there = fs::read_to_string(&path).is_ok_and(|text| text.trim() == token.to_string());
+    if is_there && let Err(error) = fs::remove_file(&path) {
+        tracing::warn!(%error, path = %path.display(), "a token that is over cannot be removed");
+    }
+}

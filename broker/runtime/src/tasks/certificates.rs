@@ -1,0 +1,97 @@
+//! The watch on clients' TLS: files that change are loaded, and an end that comes near is told.
+//!
+//! Files are read, not watched: mounts of secrets change by links, which no notification follows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::gauge;
+use tokio::time::Instant;
+
+use crate::audit::{Event, Who};
+use crate::broker::Broker;
+use crate::tls::Tls;
+
+const LOOK_PERIOD: Duration = Duration::from_secs(1);
+/// A certificate that ends within this is told of, so often.
+const NEAR_SECONDS: i64 = 14 * 86_400;
+const REMINDER: Duration = Duration::from_secs(86_400);
+
+/// The TLS of each protocol that has one.
+pub fn all(broker: &Broker) -> Vec<(&'static str, Arc<Tls>)> {
+    let ports = broker.ports().iter();
+    let mut all: Vec<_> = ports
+        .filter_map(|it| Some((it.names().protocol, it.tls.clone()?)))
+        .collect();
+    all.dedup_by_key(|(protocol, _)| *protocol);
+    all
+}
+
+/// Loads the files if they have changed.
+///
+/// # Errors
+/// Why they cannot be used.
+pub async fn reload(broker: &Broker, protocol: &'static str, tls: &Arc<Tls>) -> Result<(), String> {
+    let reading = Arc::clone(tls);
+    let read = tokio::task::spawn_blocking(move || reading.reload()).await;
+    if read
+        .map_err(|error| error.to_string())?
+        .map_err(|error| format!("{error:#}"))?
+    {
+        tracing::info!(protocol, "certificates were reloaded");
+        broker.tell_of_itself("certificate", format!("those of {protocol} were reloaded"));
+        let event = Event::new("certificate", "change").name(protocol);
+        broker.audit().record_by(Who::SYSTEM, event);
+    }
+    if let Some(expiry) = tls.loaded().expiry() {
+        gauge!("warren_tls_certificate_expiry_timestamp_seconds", "protocol" => protocol)
+            .set(expiry.timestamp() as f64);
+    }
+    Ok(())
+}
+
+pub async fn watch(broker: Arc<Broker>) {
+    let watched = all(&broker)
+        .into_iter()
+        .map(|it| (it, <[Warning; 2]>::default()));
+    let mut watched: Vec<_> = watched.collect();
+    while !watched.is_empty() {
+        for ((protocol, tls), [unusable, ending]) in &mut watched {
+            let failed = reload(&broker, protocol, tls).await.err();
+            unusable.set(
+                &broker,
+                failed.map(|why| format!("{protocol} keeps its certificates: {why}")),
+            );
+            let near = tls
+                .loaded()
+                .expiry()
+                .filter(|it| it.is_within(NEAR_SECONDS));
+            ending.set(
+                &broker,
+                near.map(|at| format!("a certificate of {protocol} expires: {at} UTC")),
+            );
+        }
+        tokio::time::sleep(LOOK_PERIOD).await;
+    }
+}
+
+/// What is wrong, and when to say so next.
+#[derive(Default)]
+struct Warning(Option<(String, Instant)>);
+
+impl Warning {
+    /// Tells what is so at two looks in a row: a certificate and its key are not replaced at once.
+    fn set(&mut self, broker: &Broker, text: Option<String>) {
+        let now = Instant::now();
+        match (&mut self.0, text) {
+            (Some((known, due)), Some(text)) if *known == text => {
+                if now >= *due {
+                    *due = now + REMINDER;
+                    tracing::warn!("{text}");
+                    broker.tell_of_itself("certificate", text);
+                }
+            }
+            (_, text) => self.0 = text.map(|text| (text, now)),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Does what the node itself has to do ([`NodeTask`]).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::time::timeout_at;
+use warren_broker_core::dispatch::sweep::Sweep;
+use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::node::{Driver as _, NODE, NodeTask};
+use warren_broker_core::operations::cleanups::Cleanups;
+use warren_broker_core::session::event::Event;
+
+use super::{incarnations, patterns};
+use crate::broker::Broker;
+
+/// Between two looks whether the definitions have come that a sweep waits for.
+const SWEEP_WAIT_MILLIS: u64 = 50;
+
+/// Deletes the rows of queues that are closed, and tombstones that did their work.
+pub async fn serve(broker: Arc<Broker>) {
+    let mut cleanups = Cleanups::default();
+    let mut sweep = Sweep::default();
+    loop {
+        let next = broker.node_tasks().wait();
+        let due = if sweep.is_busy() {
+            // Others have their turn in between.
+            Some(broker.now().plus_millis(1))
+        } else {
+            let again = broker.now().plus_millis(SWEEP_WAIT_MILLIS);
+            let again = sweep.waits().then_some(again);
+            cleanups.deadline().into_iter().chain(again).min()
+        };
+        match due {
+            // The moment came first: what is due is done.
+            Some(at) => timeout_at(broker.tokio_instant(at), next)
+                .await
+                .unwrap_or(()),
+            None => next.await,
+        }
+        let now = broker.now();
+        let mut deletions = Vec::new();
+        let mut rights = BTreeSet::new();
+        let mut changed_policies = BTreeSet::new();
+        for it in broker.node_tasks().take() {
+            match it {
+                NodeTask::Renew => incarnations::renew(&broker).await,
+                NodeTask::Cleanup(cleanup) => cleanups.add(cleanup, now),
+                NodeTask::Configure(vhost) => {
+                    changed_policies.extend(vhost.clone());
+                    sweep.add(vhost);
+                }
+                NodeTask::ConfigureAgain(version) => sweep.repeat_from(version),
+                NodeTask::SendAway(deletion) => deletions.push(deletion),
+                NodeTask::LookAtRights { user, vhost } => {
+                    rights.insert((user, vhost));
+                }
+            }
+        }
+        if !deletions.is_empty() {
+            let event = Event::Deleted(deletions.into());
+            broker.sessions().put_all(&event);
+        }
+        if !rights.is_empty() {
+            let event = Event::OtherRights(Arc::new(rights));
+            broker.sessions().put_all(&event);
+        }
+        patterns::precompile(&broker, changed_policies).await;
+        let mut work = Work::default();
+        cleanups.work(now, &broker.topology(), &mut work);
+        // A shard passes over definitions that are older than those it has obeyed.
+        if (&*broker).definitions_are_fresh() {
+            sweep.step(&broker.topology(), &mut work);
+        }
+        broker.submit(NODE, &mut work);
+    }
+}

@@ -1,0 +1,185 @@
+//! This node's incarnation, and the end of others': what exclusive and transient objects live and
+//! die with (rule 16).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use warren_broker_core::definitions::{NodeIncarnation, Store};
+use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::node::NODE;
+use warren_broker_core::operations::incarnations::{self, Next, Standstill, UnreachableNodes};
+use warren_broker_core::operations::leftovers;
+use warren_cluster_core::ids::{Incarnation, NodeId, ShardId};
+use warren_cluster_core::inbox::Input;
+use warren_cluster_core::rows::{Committed, Transaction};
+
+use crate::broker::Broker;
+
+/// An incarnation that could not be begun is tried again after this.
+const AGAIN: Duration = Duration::from_millis(500);
+/// How long a node that starts waits for the others' rows, and how often it looks.
+const MEET_LIMIT: Duration = Duration::from_secs(3);
+const MEET_PERIOD: Duration = Duration::from_millis(20);
+
+/// Begins this node's incarnation; what an earlier one left behind is gone when this returns, and
+/// what lives with the cluster where that stood still. Comes after [`meet`].
+pub async fn begin(broker: &Broker) {
+    let first = broker.home();
+    let mut standstill = Standstill::default();
+    loop {
+        let home = broker.home();
+        if Standstill::is_open(&broker.topology(), home) {
+            standstill.found(home, has_stood_still(broker).await);
+        }
+        if is_begun(broker, home, standstill.was_before(home)).await {
+            break;
+        }
+    }
+    if broker.home() != first {
+        go_on_in_new(broker);
+    }
+}
+
+/// The definitions know the new incarnation: others may be told what lives with this node.
+fn go_on_in_new(broker: &Broker) {
+    let incarnation = broker.home().incarnation;
+    let renew = Input::Renew {
+        incarnation: Incarnation(incarnation),
+    };
+    broker.lane().submit(&mut vec![renew]);
+    tracing::warn!(
+        incarnation,
+        "this node was ruled out; it goes on in a new incarnation"
+    );
+}
+
+/// Takes an incarnation later than all before.
+async fn take_new(broker: &Broker) {
+    loop {
+        let lane = broker.lane().clone();
+        let incarnation = tokio::task::spawn_blocking(move || lane.next_incarnation()).await;
+        match incarnation {
+            Ok(Ok(incarnation)) => {
+                broker.set_incarnation(incarnation);
+                return;
+            }
+            Ok(Err(error)) => tracing::error!(%error, "this node cannot take a new incarnation"),
+            Err(error) => tracing::error!(%error, "this node cannot take a new incarnation"),
+        }
+        tokio::time::sleep(AGAIN).await;
+    }
+}
+
+/// Does one of the things that are left to do for this node's incarnation to begin; true when there
+/// was nothing.
+async fn is_begun(broker: &Broker, home: NodeIncarnation, stood_still: bool) -> bool {
+    let next = incarnations::next(&broker.topology(), home, stood_still);
+    match next {
+        Next::TakeNew => take_new(broker).await,
+        Next::Commit(transactions) => {
+            if !commit(broker, transactions).await {
+                tokio::time::sleep(AGAIN).await;
+            }
+        }
+        Next::Done => return true,
+    }
+    false
+}
+
+/// Waits until it is known whether the cluster stood still. Who hears of too few to tell, and has a
+/// leader all the same, takes it that others went on.
+async fn has_stood_still(broker: &Broker) -> bool {
+    let lane = broker.lane();
+    let mut period = tokio::time::interval(MEET_PERIOD);
+    let mut until = None;
+    loop {
+        let now = period.tick().await;
+        let status = lane.shard_status(ShardId::DEFINITIONS);
+        if status.is_none_or(|it| it.leader.is_none()) {
+            until = None;
+            continue;
+        }
+        let incarnation = |node| lane.incarnation_of(node);
+        let known = others(broker).and_then(|others| {
+            incarnations::has_stood_still(&broker.topology(), &others, incarnation)
+        });
+        if let Some(stood_still) = known {
+            return stood_still;
+        }
+        if now >= *until.get_or_insert(now + MEET_LIMIT) {
+            return false;
+        }
+    }
+}
+
+/// Waits until this node and the others have each other's rows: what a client has heard of on one
+/// node is there on the next. Nodes that are down are not waited for much longer.
+pub async fn meet(broker: &Broker) {
+    let met = || {
+        let (lane, others) = (broker.lane(), others(broker));
+        others.is_some_and(|others| others.iter().all(|node| lane.is_in_step_with(*node)))
+    };
+    let mut period = tokio::time::interval(MEET_PERIOD);
+    let until = Instant::now() + MEET_LIMIT;
+    while !met() && period.tick().await < until {}
+}
+
+/// The other members; `None` while this node does not know that it is one itself.
+fn others(broker: &Broker) -> Option<Vec<NodeId>> {
+    let (cluster, here) = (broker.cluster()?, broker.home().node);
+    let directory = cluster.directory();
+    let mut members: Vec<_> = directory.members().map(|(node, _)| node).collect();
+    let at = members.iter().position(|node| *node == here)?;
+    members.swap_remove(at);
+    Some(members)
+}
+
+/// Whether all of them were applied.
+async fn commit(broker: &Broker, transactions: Vec<Transaction>) -> bool {
+    for transaction in transactions {
+        let committed = broker.commit(Store::Replicated, transaction).await;
+        if !matches!(committed, Some(Committed::Yes { .. })) {
+            return false;
+        }
+    }
+    true
+}
+
+/// This node's incarnation was fenced while it was out of reach: takes a new one.
+pub async fn renew(broker: &Arc<Broker>) {
+    if !broker.topology().is_over(broker.home()) {
+        return;
+    }
+    take_new(broker).await;
+    while !is_begun(broker, broker.home(), false).await {}
+    go_on_in_new(broker);
+}
+
+/// Sweeps rows that mean nothing any more; while this node leads the definitions, ends the
+/// incarnations of nodes that are gone for long.
+pub async fn watch(broker: Arc<Broker>) {
+    let mut gone = UnreachableNodes::default();
+    loop {
+        tokio::time::sleep(warren_cluster::until_next_look()).await;
+        let mut work = Work::default();
+        let leads_definitions = broker.leads_definitions();
+        let (topology, here) = (broker.topology().clone(), broker.home().node);
+        let is_in_step = |node| broker.lane().is_in_step_with(node);
+        let knows_all = leads_definitions && incarnations::knows_all(&topology, here, is_in_step);
+        leftovers::sweep(&topology, leads_definitions, knows_all, &mut work);
+        broker.submit(NODE, &mut work);
+        if !leads_definitions {
+            gone.forget();
+            continue;
+        }
+        let (now, after) = (broker.now(), broker.config().fence_after);
+        let is_gone = |node| broker.lane().is_gone(node);
+        for (node, transactions) in gone.look(&topology, now, after, is_gone) {
+            // The one before may have taken a while, and this one be back.
+            if broker.lane().is_gone(node) && commit(&broker, transactions).await {
+                tracing::warn!(%node, "a node is gone, and what lived with it");
+            }
+        }
+    }
+}

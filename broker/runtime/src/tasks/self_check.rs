@@ -1,0 +1,61 @@
+//! Tells operators of a node that stands apart from its cluster: its publishers wait because it
+//! does not hear from the leader of the definitions, its clock is wrong, or its disk is slow.
+
+use crate::broker::Broker;
+
+/// What was told last.
+#[derive(Debug, Default)]
+pub struct SelfCheck {
+    stale: bool,
+    clock_off: bool,
+    disk_slow: bool,
+}
+
+impl SelfCheck {
+    /// Looks at the node, and tells what has changed.
+    pub fn look(&mut self, broker: &Broker) {
+        let lane = broker.lane();
+        let stale = lane.is_behind();
+        if stale != self.stale {
+            self.stale = stale;
+            let text = if stale {
+                "does not hear from the leader of the definitions: its publishers wait"
+            } else {
+                "hears from the leader of the definitions again"
+            };
+            if stale {
+                tracing::warn!("this node {text}");
+            } else {
+                tracing::info!("this node {text}");
+            }
+            broker.tell_of_itself("isolated", text.to_owned());
+        }
+        let disk = lane.look(|lane| lane.disk_status());
+        if disk.is_slow != std::mem::replace(&mut self.disk_slow, disk.is_slow) {
+            let text = match disk.is_slow {
+                true => "the disk is slow: other nodes take over this node's leaderships",
+                false => "the disk is no longer slow",
+            };
+            tracing::warn!(sync_millis = disk.sync_micros / 1000, "{text}");
+            broker.tell_of_itself("slow-disk", text.to_owned());
+        }
+        let off = lane.clock_off_millis();
+        if off.is_some() != self.clock_off {
+            self.clock_off = off.is_some();
+            let text = match off {
+                Some(off) => format!(
+                    "its clock is {} ms {} of the other nodes': it leads nothing",
+                    off.unsigned_abs(),
+                    if off > 0 { "ahead" } else { "behind" },
+                ),
+                None => "its clock agrees with the other nodes' again".to_owned(),
+            };
+            if off.is_some() {
+                tracing::warn!("this node: {text}");
+            } else {
+                tracing::info!("this node: {text}");
+            }
+            broker.tell_of_itself("clock-skew", text);
+        }
+    }
+}
