@@ -1,0 +1,95 @@
+// Loads and refreshes data. A query has at most one request in flight, and keeps its last data
+// through a temporary failure. It then registers itself in `staleQueries`.
+
+import { useLayoutEffect, useState } from "preact/hooks";
+import { refreshSeconds } from "~/state/preferences";
+import { Store } from "~/state/store";
+import type { Resource } from "./client";
+import { ApiError, errorText, fetchJson } from "./transport";
+
+const SLOW_MILLIS = 4000;
+const TIMEOUT_MILLIS = 30_000;
+
+export interface Query<T> {
+  data?: T;
+  loadedAt?: number;
+  error?: ApiError;
+  slow?: boolean;
+}
+
+export const staleQueries = new Store<Query<unknown>[]>([]);
+
+export const refreshCount = new Store(0);
+export const refreshAll = () => refreshCount.set(refreshCount.value + 1);
+
+type Update<T> = (change: (state: Query<T>) => Query<T>) => void;
+
+/** Loads `url` now, on request, and periodically if `live`. Returns a function that stops this. */
+function poll<T>(url: string, live: boolean, update: Update<T>): () => void {
+  let request: AbortController | undefined;
+  let timer: number | undefined;
+  let hasLoaded = false;
+
+  function cancel() {
+    request?.abort();
+    clearTimeout(timer);
+  }
+
+  async function load() {
+    cancel();
+    request = new AbortController();
+    const cancelled = request.signal;
+    timer = setTimeout(() => update((state) => ({ ...state, slow: true })), SLOW_MILLIS);
+    try {
+      const signal = AbortSignal.any([cancelled, AbortSignal.timeout(TIMEOUT_MILLIS)]);
+      const data = await fetchJson<T>("get", url, { signal });
+      if (cancelled.aborted) return;
+      hasLoaded = true;
+      update(() => ({ data, loadedAt: Date.now() }));
+    } catch (cause) {
+      if (cancelled.aborted) return;
+      const error = cause instanceof ApiError ? cause : new ApiError(errorText(cause));
+      const keepData = hasLoaded && (error.status === 0 || error.status >= 500);
+      update((state) => (keepData ? { ...state, error, slow: false } : { error }));
+    }
+    clearTimeout(timer);
+    if (isPolling()) timer = setTimeout(resume, Number(refreshSeconds.value) * 1000);
+  }
+
+  const isPolling = () => live && refreshSeconds.value !== "0" && !document.hidden;
+  function resume() {
+    if (isPolling()) void load();
+  }
+
+  const subscriptions = [refreshCount.subscribe(load), refreshSeconds.subscribe(resume)];
+  document.addEventListener("visibilitychange", resume);
+  void load();
+  return () => {
+    cancel();
+    for (const unsubscribe of subscriptions) unsubscribe();
+    document.removeEventListener("visibilitychange", resume);
+  };
+}
+
+/**
+ * The current state of a resource. If only its options change (such as the filter or page), the
+ * previous data stays visible until the new data arrives.
+ */
+export function useQuery<T>(source: Resource<T> | false, { live = true } = {}): Query<T> {
+  const { path, url } = source || {};
+  const [state, setState] = useState<Query<T> & { path?: string }>({});
+  useLayoutEffect(() => {
+    if (!url) return;
+    return poll<T>(url, live, (change) =>
+      setState((old) => ({ ...change(old.path === path ? old : {}), path })),
+    );
+  }, [path, url, live]);
+
+  const isCurrent = state.path === path;
+  useLayoutEffect(() => {
+    if (!isCurrent || state.data === undefined || !(state.error || state.slow)) return;
+    staleQueries.set([...staleQueries.value, state]);
+    return () => staleQueries.set(staleQueries.value.filter((query) => query !== state));
+  }, [state, isCurrent]);
+  return isCurrent ? state : {};
+}

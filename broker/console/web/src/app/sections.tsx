@@ -1,0 +1,158 @@
+// The table of pages. It defines both the navigation and the first segment of each URL.
+
+import {
+  ArchiveIcon,
+  ArrowLeftRightIcon,
+  ArrowUpToLineIcon,
+  BoxIcon,
+  ClockIcon,
+  FileTextIcon,
+  GaugeIcon,
+  LayersIcon,
+  type LucideIcon,
+  PlugIcon,
+  RouteIcon,
+  ScrollTextIcon,
+  ServerIcon,
+  ShuffleIcon,
+  SlidersHorizontalIcon,
+  UserIcon,
+  UsersIcon,
+} from "lucide-preact";
+import type { VNode } from "preact";
+import { AuditPage } from "~/pages/audit/AuditPage";
+import { ChannelPage } from "~/pages/clients/ChannelPage";
+import { ChannelsPage } from "~/pages/clients/ChannelsPage";
+import { ConnectionPage } from "~/pages/clients/ConnectionPage";
+import { ConnectionsPage } from "~/pages/clients/ConnectionsPage";
+import { ClusterPage } from "~/pages/cluster/ClusterPage";
+import { NodePage } from "~/pages/cluster/NodePage";
+import { BackupsPage } from "~/pages/definitions/BackupsPage";
+import { DefinitionsPage } from "~/pages/definitions/DefinitionsPage";
+import { ExchangePage } from "~/pages/exchanges/ExchangePage";
+import { ExchangesPage } from "~/pages/exchanges/ExchangesPage";
+import { LimitsPage } from "~/pages/limits/LimitsPage";
+import { DelayedPage } from "~/pages/messages/DelayedPage";
+import { DelayQueuePage } from "~/pages/messages/DelayQueuePage";
+import { OverviewPage } from "~/pages/overview/OverviewPage";
+import { PoliciesPage } from "~/pages/policies/PoliciesPage";
+import { QueuePage } from "~/pages/queues/QueuePage";
+import { QueuesPage } from "~/pages/queues/QueuesPage";
+import { RoutingPage } from "~/pages/routing/RoutingPage";
+import { AccountPage } from "~/pages/users/AccountPage";
+import { UserPage } from "~/pages/users/UserPage";
+import { UsersPage } from "~/pages/users/UsersPage";
+import { VhostPage } from "~/pages/vhosts/VhostPage";
+import { VhostsPage } from "~/pages/vhosts/VhostsPage";
+import { hasRole, type Role } from "~/state/session";
+
+export interface Section {
+  path: string;
+  label: string;
+  icon: LucideIcon;
+  needs?: Role;
+  /** Renders the page for the remaining segments of the URL. */
+  page(segments: string[]): VNode;
+}
+
+export const NAVIGATION: Record<string, Section[]> = {
+  "": [{ path: "", label: "Overview", icon: GaugeIcon, page: () => <OverviewPage /> }],
+  Messaging: [
+    {
+      path: "queues",
+      label: "Queues",
+      icon: LayersIcon,
+      page: ([vhost, name]) =>
+        vhost && name ? <QueuePage vhost={vhost} name={name} /> : <QueuesPage />,
+    },
+    {
+      path: "exchanges",
+      label: "Exchanges",
+      icon: ShuffleIcon,
+      page: ([vhost, name]) =>
+        vhost && name ? <ExchangePage vhost={vhost} name={name} /> : <ExchangesPage />,
+    },
+    {
+      path: "delayed",
+      label: "Delayed messages",
+      icon: ClockIcon,
+      page: ([vhost, name]) =>
+        vhost && name ? <DelayQueuePage vhost={vhost} name={name} /> : <DelayedPage />,
+    },
+    { path: "routing", label: "Routing tester", icon: RouteIcon, page: () => <RoutingPage /> },
+    {
+      path: "policies",
+      label: "Policies",
+      icon: SlidersHorizontalIcon,
+      page: () => <PoliciesPage />,
+    },
+  ],
+  Clients: [
+    {
+      path: "connections",
+      label: "Connections",
+      icon: PlugIcon,
+      page: ([name]) => (name ? <ConnectionPage name={name} /> : <ConnectionsPage />),
+    },
+    {
+      path: "channels",
+      label: "Channels",
+      icon: ArrowLeftRightIcon,
+      page: ([name]) => (name ? <ChannelPage name={name} /> : <ChannelsPage />),
+    },
+  ],
+  Access: [
+    {
+      path: "users",
+      label: "Users",
+      icon: UsersIcon,
+      needs: "administrator",
+      page: ([name]) => (name ? <UserPage name={name} /> : <UsersPage />),
+    },
+    {
+      path: "vhosts",
+      label: "Virtual hosts",
+      icon: BoxIcon,
+      needs: "administrator",
+      page: ([name]) => (name ? <VhostPage name={name} /> : <VhostsPage />),
+    },
+    { path: "limits", label: "Limits", icon: ArrowUpToLineIcon, page: () => <LimitsPage /> },
+  ],
+  Operations: [
+    {
+      path: "nodes",
+      label: "Cluster",
+      icon: ServerIcon,
+      needs: "monitoring",
+      page: ([name]) => (name ? <NodePage name={name} /> : <ClusterPage />),
+    },
+    {
+      path: "definitions",
+      label: "Definitions",
+      icon: FileTextIcon,
+      needs: "administrator",
+      page: () => <DefinitionsPage />,
+    },
+    {
+      path: "backups",
+      label: "Backups",
+      icon: ArchiveIcon,
+      needs: "administrator",
+      page: () => <BackupsPage />,
+    },
+    {
+      path: "audit",
+      label: "Audit log",
+      icon: ScrollTextIcon,
+      needs: "administrator",
+      page: () => <AuditPage />,
+    },
+  ],
+};
+
+export const ALL_SECTIONS: Section[] = [
+  ...Object.values(NAVIGATION).flat(),
+  { path: "account", label: "Account", icon: UserIcon, page: () => <AccountPage /> },
+];
+
+export const mayOpen = (section: Section) => hasRole(section.needs ?? "management");

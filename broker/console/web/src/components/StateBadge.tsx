@@ -1,0 +1,26 @@
+import type { Tone } from "./Badge";
+
+const STATES: [Tone, string[]][] = [
+  ["good", ["running", "up", "enabled", "success", "healthy", "leader"]],
+  [
+    "warning",
+    [
+      "flow",
+      "blocking",
+      "blocked",
+      "draining",
+      "drained",
+      "joining",
+      "leaving",
+      "removing",
+      "degraded",
+    ],
+  ],
+  ["danger", ["down", "stopped", "minority", "failure", "unreachable", "unavailable", "alarm"]],
+];
+
+export function StateBadge({ state }: { state: string | null | undefined }) {
+  const label = state ?? "unknown";
+  const tone = STATES.find(([, states]) => states.includes(label))?.[0] ?? "neutral";
+  return <span class={`badge dot ${tone}`}>{label.replaceAll("_", " ")}</span>;
+}

@@ -1,0 +1,70 @@
+import type { ComponentChildren } from "preact";
+import { useState } from "preact/hooks";
+import { errorText } from "~/api/transport";
+import { refreshAll } from "~/api/useQuery";
+import { Button } from "~/components/Button";
+import { Dialog } from "~/components/Dialog";
+import { Notice } from "~/components/Notice";
+import { activeDialog, closeDialog, toast } from "~/state/overlays";
+import type { FormValues } from "./FormValues";
+import { TextField } from "./TextField";
+import { useSubmit } from "./useSubmit";
+
+interface Props {
+  title: string;
+  /** The label of the submit button. */
+  action: string;
+  /** States what will be lost, and marks the action as destructive. */
+  loss?: ComponentChildren;
+  /** Text that the user must type to confirm. */
+  confirmText?: string;
+  wide?: boolean;
+  disabled?: boolean;
+  /** Returns a confirmation to close the dialog, or nothing to keep it open. */
+  onSubmit(form: FormValues): Promise<string | undefined>;
+  children?: ComponentChildren;
+}
+
+export function FormDialog({ title, action, loss, confirmText, children, ...props }: Props) {
+  const [typed, setTyped] = useState("");
+  const { busy, failure, onSubmit } = useSubmit(async (form) => {
+    const dialog = activeDialog.value;
+    try {
+      const confirmation = await props.onSubmit(form);
+      if (!confirmation) return;
+      if (activeDialog.value === dialog) closeDialog();
+      toast(confirmation);
+    } catch (cause) {
+      // The user may have closed the dialog while the request was running.
+      if (activeDialog.value !== dialog) toast(`${title} failed. ${errorText(cause)}`, "danger");
+      throw cause;
+    } finally {
+      refreshAll();
+    }
+  });
+  const unconfirmed = confirmText !== undefined && typed !== confirmText;
+  return (
+    <Dialog title={title} wide={props.wide}>
+      <form onSubmit={onSubmit}>
+        <div class="stack padded">
+          {loss && <Notice tone="danger">{loss}</Notice>}
+          {children}
+          {confirmText && (
+            <TextField
+              name="confirmation"
+              label={`Type “${confirmText}” to confirm`}
+              onInput={setTyped}
+            />
+          )}
+          {failure}
+        </div>
+        <div class="dialog-footer row">
+          <Button onClick={closeDialog}>{busy ? "Close" : "Cancel"}</Button>
+          <Button submit primary danger={Boolean(loss)} disabled={unconfirmed || props.disabled}>
+            {busy ? "Working…" : action}
+          </Button>
+        </div>
+      </form>
+    </Dialog>
+  );
+}

@@ -1,0 +1,91 @@
+import { resource } from "~/api/client";
+import { itemsOf } from "~/api/types";
+import { useQuery } from "~/api/useQuery";
+import { Button } from "~/components/Button";
+import { Card } from "~/components/Card";
+import { Chart } from "~/components/charts/Chart";
+import { RangeSelect } from "~/components/charts/RangeSelect";
+import { useSampleOptions } from "~/components/charts/samples";
+import { NETWORK_CHART } from "~/components/charts/specs";
+import { Facts } from "~/components/Facts";
+import { Loaded } from "~/components/Loaded";
+import { ObjectLink } from "~/components/ObjectLink";
+import { Page } from "~/components/Page";
+import { Pairs } from "~/components/Pairs";
+import { StateBadge } from "~/components/StateBadge";
+import { LocalTable } from "~/components/tables/LocalTable";
+import { formatBytes, formatCount, formatTime } from "~/lib/format";
+import { CHANNEL_COLUMNS } from "./ChannelsPage";
+import { CloseConnectionsDialog } from "./CloseConnectionsDialog";
+
+export function ConnectionPage({ name }: { name: string }) {
+  const query = useQuery(
+    resource("/api/connections/{name}", name).with(useSampleOptions("data_rates")),
+  );
+  const channels = useQuery(resource("/api/connections/{name}/channels", name));
+  const { data } = query;
+  return (
+    <Page
+      title={data?.user_provided_name || name}
+      description={data?.user_provided_name && name}
+      parent={["Connections", "connections"]}
+      badges={data && <StateBadge state={data.state} />}
+      actions={
+        data && (
+          <>
+            <RangeSelect />
+            <Button danger opens={<CloseConnectionsDialog connections={[data]} />}>
+              Disconnect
+            </Button>
+          </>
+        )
+      }
+    >
+      <Loaded query={query}>
+        {(connection) => (
+          <>
+            <div class="columns">
+              <Chart spec={NETWORK_CHART} source={connection} />
+              <Card title="Details">
+                <Facts
+                  items={{
+                    User: <ObjectLink kind="user" name={connection.user} />,
+                    Vhost: connection.vhost,
+                    Node: <ObjectLink kind="node" name={connection.node} />,
+                    Connected: formatTime(connection.connected_at),
+                    Protocol: `${connection.protocol}, ${connection.auth_mechanism}`,
+                    Heartbeat: connection.timeout ? `${connection.timeout} s` : "Off",
+                    Limits: `${formatCount(connection.channel_max)} channels, frames of ${formatBytes(connection.frame_max)}`,
+                    TLS: connection.ssl
+                      ? `${connection.ssl_protocol} ${connection.ssl_cipher}`
+                      : "No",
+                    "Certificate subject": connection.peer_cert_subject,
+                    "Certificate issuer": connection.peer_cert_issuer,
+                    "Certificate validity": connection.peer_cert_validity,
+                  }}
+                />
+              </Card>
+            </div>
+            <Card title="Channels">
+              <Loaded query={channels}>
+                {(rows) => (
+                  <LocalTable
+                    label="Channels"
+                    columns={CHANNEL_COLUMNS}
+                    rows={itemsOf(rows)}
+                    rowKey={(row) => row.name}
+                  />
+                )}
+              </Loaded>
+            </Card>
+            <Card title="Client properties">
+              <div class="padded">
+                <Pairs table={connection.client_properties} />
+              </div>
+            </Card>
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}

@@ -1,0 +1,87 @@
+import { UnplugIcon } from "lucide-preact";
+import { api, resource } from "~/api/client";
+import { useQuery } from "~/api/useQuery";
+import { Button } from "~/components/Button";
+import { Card } from "~/components/Card";
+import type { ChartSpec } from "~/components/charts/Chart";
+import { Charts } from "~/components/charts/Charts";
+import { useSampleOptions } from "~/components/charts/samples";
+import { CHURN_CHART } from "~/components/charts/specs";
+import { Empty } from "~/components/Empty";
+import { Checkbox } from "~/components/forms/Checkbox";
+import { FormDialog } from "~/components/forms/FormDialog";
+import type { FormValues } from "~/components/forms/FormValues";
+import { Loaded } from "~/components/Loaded";
+import { Page } from "~/components/Page";
+import { StateBadge } from "~/components/StateBadge";
+import { quoted } from "~/lib/format";
+import { hasRole } from "~/state/session";
+import { nodeState } from "./health";
+import { NodeDetails } from "./NodeDetails";
+
+const CHARTS: ChartSpec[] = [
+  { title: "Memory", unit: "bytes", series: { Used: "mem_used" } },
+  { title: "Disk space", unit: "bytes", series: { Free: "disk_free" } },
+  { title: "Disk writes", unit: "byteRate", series: { Written: "io_write_bytes" } },
+  { title: "Disk syncs", unit: "rate", series: { Syncs: "io_sync_count" } },
+  {
+    title: "File descriptors",
+    unit: "count",
+    series: { Open: "fd_used", Sockets: "sockets_used" },
+  },
+  CHURN_CHART,
+];
+
+function ResetDialog({ name }: { name: string }) {
+  async function submit(form: FormValues) {
+    if (form.checked("all")) await api.delete("/api/reset", []);
+    else await api.delete("/api/reset/{node}", [name]);
+    return "Reset the statistics.";
+  }
+  return (
+    <FormDialog
+      title="Reset statistics"
+      action="Reset"
+      onSubmit={submit}
+      loss={`The chart history of ${quoted(name)} is lost. Messages are not affected.`}
+    >
+      <Checkbox label="Also reset all other nodes" name="all" />
+    </FormDialog>
+  );
+}
+
+export function NodePage({ name }: { name: string }) {
+  const query = useQuery(resource("/api/nodes/{node}", name).with(useSampleOptions("node_stats")));
+  const { data } = query;
+  return (
+    <Page
+      title={name}
+      parent={["Cluster", "nodes"]}
+      badges={data && <StateBadge state={nodeState(data)} />}
+      actions={
+        data?.running &&
+        hasRole("administrator") && (
+          <Button opens={<ResetDialog name={name} />}>Reset statistics</Button>
+        )
+      }
+    >
+      <Loaded query={query}>
+        {(node) =>
+          node.running ? (
+            <>
+              <NodeDetails node={node} />
+              <Charts specs={CHARTS} source={node} />
+            </>
+          ) : (
+            <Card>
+              <Empty icon={UnplugIcon} title="The node is unreachable">
+                It has no current figures. Check that its process runs and that the other nodes can
+                reach its cluster port.
+              </Empty>
+            </Card>
+          )
+        }
+      </Loaded>
+    </Page>
+  );
+}

@@ -1,0 +1,94 @@
+import { useLayoutEffect, useState } from "preact/hooks";
+import { type ApiError, errorText } from "~/api/transport";
+import type { Schema } from "~/api/types";
+import type { Query } from "~/api/useQuery";
+import { Dialog } from "~/components/Dialog";
+import { Checkbox } from "~/components/forms/Checkbox";
+import { FormDialog } from "~/components/forms/FormDialog";
+import { Loaded } from "~/components/Loaded";
+import { Notice } from "~/components/Notice";
+import { keyOf } from "~/lib/fields";
+import { plural, quoted } from "~/lib/format";
+import { ImportSummary } from "./ImportSummary";
+
+type Report = Schema["ImportReport"];
+
+interface Props {
+  action: "Import" | "Restore";
+  subject: string;
+  run(options: { dry_run: boolean; prune: boolean }): Promise<Report>;
+}
+
+const deletions = (report?: Report) =>
+  keyOf(
+    report?.deleted,
+    report?.entries
+      .filter((it) => it.action === "delete")
+      .map((it) => [it.kind, it.vhost, it.name]),
+  );
+
+/** Shows what an import or restore would change, applies it on request, and shows the result. */
+export function DiffDialog({ action, subject, run }: Props) {
+  const [prune, setPrune] = useState(false);
+  const [preview, setPreview] = useState<Query<Report>>({});
+  const [result, setResult] = useState<Report>();
+
+  useLayoutEffect(() => {
+    setPreview({});
+    run({ dry_run: true, prune }).then(
+      (data) => setPreview({ data }),
+      (error: ApiError) => setPreview({ error }),
+    );
+  }, [run, prune]);
+
+  async function submit() {
+    // Clients may have declared objects since the preview. These must not be deleted unseen.
+    const current = prune ? await run({ dry_run: true, prune }) : preview.data;
+    if (deletions(current) !== deletions(preview.data)) {
+      setPreview({ data: current });
+      throw new Error("The definitions have changed since the preview. Review the new list.");
+    }
+    setResult(await run({ dry_run: false, prune }));
+    return undefined;
+  }
+
+  if (result)
+    return (
+      <Dialog title={`${action} result`} wide>
+        <div class="stack padded">
+          <ImportSummary report={result} />
+        </div>
+      </Dialog>
+    );
+  const { created = 0, changed = 0, deleted = 0 } = preview.data ?? {};
+  const loss =
+    deleted > 0 &&
+    `This permanently deletes ${plural(deleted, "object")}. Deleted queues and vhosts lose all their messages.`;
+  return (
+    <FormDialog
+      title={`${action} ${quoted(subject)}`}
+      action={action}
+      wide
+      loss={loss}
+      confirmText={loss ? "delete" : undefined}
+      disabled={created + changed + deleted === 0}
+      onSubmit={submit}
+    >
+      {/* A node runs one import at a time, so the option is locked while a preview loads. */}
+      <fieldset disabled={!preview.data && !preview.error}>
+        <Checkbox
+          label="Also delete objects that the file does not contain"
+          name="prune"
+          onChange={setPrune}
+        />
+      </fieldset>
+      {preview.error ? (
+        <Notice tone="danger" role="alert">
+          {errorText(preview.error)}
+        </Notice>
+      ) : (
+        <Loaded query={preview}>{(report) => <ImportSummary report={report} />}</Loaded>
+      )}
+    </FormDialog>
+  );
+}

@@ -1,0 +1,70 @@
+import { resource } from "~/api/client";
+import { useQuery } from "~/api/useQuery";
+import { Chart, type ChartSpec } from "~/components/charts/Chart";
+import { RangeSelect } from "~/components/charts/RangeSelect";
+import { useSampleOptions } from "~/components/charts/samples";
+import { LENGTH_CHART, RATE_CHART } from "~/components/charts/specs";
+import { Loaded } from "~/components/Loaded";
+import { Page } from "~/components/Page";
+import { Stats } from "~/components/Stats";
+import { numberAt, rateAt } from "~/lib/fields";
+import { formatCount, formatRate, printable } from "~/lib/format";
+import { href } from "~/state/router";
+import { hasRole } from "~/state/session";
+import { LongestQueues } from "./LongestQueues";
+import { NodeSummary } from "./NodeSummary";
+import { ProblemList } from "./ProblemList";
+
+const TOTAL_LENGTHS: ChartSpec = {
+  ...LENGTH_CHART,
+  series: {
+    Ready: "queue_totals.messages_ready",
+    Unacknowledged: "queue_totals.messages_unacknowledged",
+  },
+};
+const TOTAL_RATES: ChartSpec = {
+  ...RATE_CHART,
+  series: { ...RATE_CHART.series, Unroutable: "message_stats.drop_unroutable" },
+};
+
+export function OverviewPage() {
+  const query = useQuery(resource("/api/overview").with(useSampleOptions("lengths", "msg_rates")));
+  const about =
+    query.data &&
+    `${printable(query.data.cluster_name)} · Warren ${query.data.product_version} · all vhosts that you can see`;
+  return (
+    <Page title="Overview" description={about ?? "\u00a0"} actions={<RangeSelect />}>
+      <ProblemList />
+      <Loaded query={query}>
+        {(overview) => {
+          const total = (kind: string) => formatCount(numberAt(overview.object_totals, kind));
+          const linked = (kind: string) => <a href={href([kind])}>{total(kind)}</a>;
+          return (
+            <>
+              <Stats
+                items={{
+                  Messages: formatCount(numberAt(overview.queue_totals, "messages") ?? 0),
+                  Published: formatRate(rateAt(overview.message_stats, "publish") ?? 0),
+                  Delivered: formatRate(rateAt(overview.message_stats, "deliver_get") ?? 0),
+                  Queues: linked("queues"),
+                  Exchanges: linked("exchanges"),
+                  Connections: linked("connections"),
+                  Channels: linked("channels"),
+                  Consumers: total("consumers"),
+                }}
+              />
+              <div class="columns">
+                <Chart spec={TOTAL_RATES} source={overview} />
+                <Chart spec={TOTAL_LENGTHS} source={overview} />
+              </div>
+            </>
+          );
+        }}
+      </Loaded>
+      <div class="columns">
+        <LongestQueues />
+        {hasRole("monitoring") && <NodeSummary />}
+      </div>
+    </Page>
+  );
+}

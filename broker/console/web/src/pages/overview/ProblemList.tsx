@@ -1,0 +1,96 @@
+import { useState } from "preact/hooks";
+import { resource } from "~/api/client";
+import type { Schema } from "~/api/types";
+import { useQuery } from "~/api/useQuery";
+import { Button } from "~/components/Button";
+import { Card } from "~/components/Card";
+import { Loaded } from "~/components/Loaded";
+import { Name } from "~/components/Name";
+import { Notice, TONE_ICONS } from "~/components/Notice";
+import { isObjectKind, objectHref } from "~/components/ObjectLink";
+import { Prose } from "~/components/Prose";
+import { keyOf } from "~/lib/fields";
+import { formatClock, plural, printable } from "~/lib/format";
+import { href } from "~/state/router";
+import { hasRole } from "~/state/session";
+
+const SHOWN_AT_FIRST = 4;
+
+function targetOf({ object, vhost, name }: Schema["Problem"]): [label: string, url?: string] {
+  if (name && isObjectKind(object))
+    return [`Open ${object}`, objectHref({ kind: object, vhost, name })];
+  if (object === "backup") return ["Open backups", href(["backups"])];
+  return ["Open cluster", hasRole("monitoring") ? href(["nodes"]) : undefined];
+}
+
+function ProblemItem({ problem }: { problem: Schema["Problem"] }) {
+  const tone = problem.severity === "critical" ? "danger" : "warning";
+  const Icon = TONE_ICONS[tone];
+  const [label, url] = targetOf(problem);
+  return (
+    <li class={`problem ${tone}`}>
+      <Icon role="img" aria-label={problem.severity} />
+      <div>
+        <h3>
+          <Name>{problem.title}</Name>
+        </h3>
+        <p class="muted">{printable(problem.cause, 2000)}</p>
+      </div>
+      <div>
+        <span class="muted small">Next step</span>
+        <p>
+          <Prose text={problem.next_step} />
+        </p>
+      </div>
+      {url && (
+        <a class="button" href={url}>
+          {label}
+        </a>
+      )}
+    </li>
+  );
+}
+
+/** Answers "is anything wrong?". It never reports health from stale data. */
+export function ProblemList() {
+  const query = useQuery(resource("/api/problems"));
+  const [expanded, setExpanded] = useState(false);
+  const checked = hasRole("monitoring")
+    ? "queues, publishers, nodes, replicas and disks"
+    : "the queues in your vhosts";
+  return (
+    <Loaded query={query}>
+      {({ items, omitted }) => {
+        if (items.length === 0) {
+          return query.error || query.slow ? (
+            <Notice tone="warning">
+              <strong>Health is unknown.</strong> The latest check did not finish.
+            </Notice>
+          ) : (
+            <Notice tone="good">
+              <strong>No problems found.</strong> Warren checked {checked} at{" "}
+              {formatClock(query.loadedAt ?? 0)}.
+            </Notice>
+          );
+        }
+        const toggle = items.length > SHOWN_AT_FIRST && (
+          <Button onClick={() => setExpanded(!expanded)}>
+            {expanded ? "Show fewer" : "Show all"}
+          </Button>
+        );
+        return (
+          <Card title={`${plural(items.length + omitted, "problem")} found`} actions={toggle}>
+            <ul>
+              {items.slice(0, expanded ? undefined : SHOWN_AT_FIRST).map((it) => (
+                <ProblemItem key={keyOf(it.kind, it.vhost, it.name)} problem={it} />
+              ))}
+            </ul>
+            {expanded && omitted > 0 && (
+              <p class="card-footer">Not listed: {plural(omitted, "similar problem")}.</p>
+            )}
+          </Card>
+        );
+      }}
+    </Loaded>
+  );
+}

@@ -1,0 +1,21 @@
+import type { Schema } from "~/api/types";
+import { Badges } from "~/components/Badge";
+
+export function QueueFeatures({ queue }: { queue: Schema["Queue"] }) {
+  const has = (key: string) =>
+    `x-${key}` in queue.arguments || key in queue.effective_policy_definition;
+  return (
+    <Badges
+      labels={[
+        queue.type,
+        queue.exclusive ? "exclusive" : !queue.durable && "transient",
+        queue.auto_delete && "auto-delete",
+        has("message-ttl") && "TTL",
+        has("dead-letter-exchange") && "DLX",
+        (has("max-length") || has("max-length-bytes")) && "limit",
+        has("max-priority") && "priority",
+        (queue.policy || queue.operator_policy) && "policy",
+      ]}
+    />
+  );
+}

@@ -1,0 +1,101 @@
+import { SendIcon } from "lucide-preact";
+import { resource } from "~/api/client";
+import type { ObjectRef } from "~/api/types";
+import { useQuery } from "~/api/useQuery";
+import { Button } from "~/components/Button";
+import { useSampleOptions } from "~/components/charts/samples";
+import { Loaded } from "~/components/Loaded";
+import { Notice } from "~/components/Notice";
+import { DEFAULT_EXCHANGE } from "~/components/ObjectLink";
+import { Page } from "~/components/Page";
+import { StateBadge } from "~/components/StateBadge";
+import { Stats } from "~/components/Stats";
+import { Tabs } from "~/components/Tabs";
+import { rateAt } from "~/lib/fields";
+import { formatBytes, formatCount, formatRate, printable } from "~/lib/format";
+import { BindingsCard } from "~/pages/bindings/BindingsCard";
+import { DeadLetterGroups } from "~/pages/messages/DeadLetterGroups";
+import { MessageBrowser } from "~/pages/messages/MessageBrowser";
+import { PublishDialog } from "~/pages/messages/PublishDialog";
+import { AddQueueDialog } from "./AddQueueDialog";
+import { DeleteQueuesDialog } from "./DeleteQueuesDialog";
+import { PurgeQueuesDialog } from "./PurgeQueuesDialog";
+import { QueueActivity } from "./QueueActivity";
+import { QueueFeatures } from "./QueueFeatures";
+import { QueueSettings } from "./QueueSettings";
+
+export function QueuePage({ vhost, name }: ObjectRef) {
+  const query = useQuery(
+    resource("/api/queues/{vhost}/{name}", vhost, name).with(
+      useSampleOptions("lengths", "msg_rates"),
+    ),
+  );
+  const { data } = query;
+  const actions = data && (
+    <>
+      <Button
+        primary
+        icon={SendIcon}
+        opens={<PublishDialog vhost={vhost} exchange={DEFAULT_EXCHANGE} queue={name} />}
+      >
+        Publish
+      </Button>
+      <Button opens={<AddQueueDialog template={data} />}>Clone</Button>
+      <Button danger opens={<PurgeQueuesDialog queues={[data]} />}>
+        Purge
+      </Button>
+      <Button danger opens={<DeleteQueuesDialog queues={[data]} />}>
+        Delete
+      </Button>
+    </>
+  );
+  return (
+    <Page
+      title={name}
+      parent={["Queues", "queues"]}
+      description={`Vhost ${printable(vhost)}`}
+      actions={actions}
+      badges={
+        data && (
+          <>
+            <StateBadge state={data.state} />
+            <QueueFeatures queue={data} />
+          </>
+        )
+      }
+    >
+      <Loaded query={query}>
+        {(queue) => (
+          <>
+            {queue.state === "down" && (
+              <Notice tone="danger">
+                The queue has no reachable leader, so its figures are unknown.
+              </Notice>
+            )}
+            <Stats
+              items={{
+                Ready: formatCount(queue.messages_ready),
+                Unacknowledged: formatCount(queue.messages_unacknowledged),
+                Delayed: queue.messages_delayed && formatCount(queue.messages_delayed),
+                "Pending dead letters": queue.messages_dlx && formatCount(queue.messages_dlx),
+                Size: formatBytes(queue.message_bytes),
+                Consumers: formatCount(queue.consumers),
+                In: formatRate(rateAt(queue.message_stats, "publish")),
+                Out: formatRate(rateAt(queue.message_stats, "deliver_get")),
+              }}
+            />
+            <Tabs
+              tabs={{
+                Activity: <QueueActivity queue={queue} />,
+                Messages: <MessageBrowser queue={queue} />,
+                "Dead letters": <DeadLetterGroups vhost={vhost} name={name} />,
+                Bindings: <BindingsCard vhost={vhost} name={name} side="queue" />,
+                Settings: <QueueSettings queue={queue} />,
+              }}
+            />
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}

@@ -1,0 +1,70 @@
+import { PlusIcon } from "lucide-preact";
+import { resource } from "~/api/client";
+import type { Schema } from "~/api/types";
+import { Button } from "~/components/Button";
+import { ObjectLink } from "~/components/ObjectLink";
+import { Page } from "~/components/Page";
+import {
+  type Column,
+  countColumn,
+  rateColumn,
+  stateColumn,
+  textColumn,
+  wideOnly,
+} from "~/components/tables/columns";
+import { PagedList } from "~/components/tables/PagedList";
+import { formatBytes } from "~/lib/format";
+import { useVhost } from "~/state/vhosts";
+import { AddQueueDialog } from "./AddQueueDialog";
+import { DeleteQueuesDialog } from "./DeleteQueuesDialog";
+import { PurgeQueuesDialog } from "./PurgeQueuesDialog";
+import { QueueFeatures } from "./QueueFeatures";
+
+const COLUMNS: Column<Schema["Queue"]>[] = [
+  {
+    label: "Name",
+    sort: "name",
+    cell: ({ vhost, name }) => <ObjectLink kind="queue" vhost={vhost} name={name} />,
+  },
+  wideOnly(textColumn("Vhost", "vhost")),
+  { label: "Type", sort: "type", wideOnly: true, cell: (queue) => <QueueFeatures queue={queue} /> },
+  countColumn("Ready", "messages_ready"),
+  countColumn("Unacked", "messages_unacknowledged"),
+  wideOnly(countColumn("Size", "message_bytes", formatBytes)),
+  countColumn("Consumers", "consumers"),
+  rateColumn("In", "message_stats.publish"),
+  rateColumn("Out", "message_stats.deliver_get"),
+  wideOnly(rateColumn("Acked", "message_stats.ack")),
+  stateColumn,
+];
+
+export function QueuesPage() {
+  const vhost = useVhost();
+  return (
+    <Page
+      title="Queues"
+      actions={
+        <Button primary icon={PlusIcon} opens={<AddQueueDialog />}>
+          Add queue
+        </Button>
+      }
+    >
+      <PagedList<Schema["Queue"]>
+        noun="queue"
+        source={vhost ? resource("/api/queues/{vhost}", vhost) : resource("/api/queues")}
+        columns={COLUMNS}
+        emptyHint="Queues appear here when a client declares them or you add one."
+        bulkActions={(queues) => (
+          <>
+            <Button danger opens={<PurgeQueuesDialog queues={queues} />}>
+              Purge
+            </Button>
+            <Button danger opens={<DeleteQueuesDialog queues={queues} />}>
+              Delete
+            </Button>
+          </>
+        )}
+      />
+    </Page>
+  );
+}

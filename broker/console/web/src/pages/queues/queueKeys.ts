@@ -1,0 +1,34 @@
+// Well-known queue settings. An argument has the name of the policy key with the prefix "x-".
+
+import type { Suggestion } from "~/components/forms/TableEditor";
+
+export const OPERATOR_POLICY_KEYS: Suggestion[] = [
+  ["Message TTL", "message-ttl", "number", "Milliseconds"],
+  ["Expire when unused", "expires", "number", "Milliseconds"],
+  ["Max length", "max-length", "number", "Messages"],
+  ["Max bytes", "max-length-bytes", "number", "Bytes"],
+  ["Overflow", "overflow", "text", "reject-publish"],
+  ["Delivery limit", "delivery-limit", "number", "Attempts"],
+];
+
+export const QUEUE_POLICY_KEYS: Suggestion[] = [
+  ...OPERATOR_POLICY_KEYS,
+  ["Dead letter exchange", "dead-letter-exchange", "text"],
+  ["Dead letter routing key", "dead-letter-routing-key", "text"],
+  ["Dead letter strategy", "dead-letter-strategy", "text", "at-least-once"],
+  ["Consumer timeout", "consumer-timeout", "number", "Milliseconds"],
+];
+
+const ARGUMENT_KEYS: Suggestion[] = [
+  ...QUEUE_POLICY_KEYS,
+  ["Single active consumer", "single-active-consumer", "boolean"],
+  ["Max priority", "max-priority", "number", "1 to 255"],
+];
+
+export function queueArguments(type: string): Suggestion[] {
+  const unsupported =
+    type === "quorum" ? ["max-priority"] : ["delivery-limit", "dead-letter-strategy"];
+  return ARGUMENT_KEYS.filter(([, key]) => !unsupported.includes(key)).map(
+    ([label, key, ...rest]) => [label, `x-${key}`, ...rest],
+  );
+}
