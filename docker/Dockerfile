@@ -4,7 +4,7 @@
 #
 # Its verbs take the data folder: `docker exec NAME warren user list --data-dir /var/lib/warren`.
 #
-# With `--target rabbitmq`: one that takes the place of RabbitMQ's (docs/from-rabbitmq.md).
+# With `--target rabbitmq`: one that takes the place of RabbitMQ's (docs/start/docker.md).
 #
 # The builder has the toolchain of rust-toolchain.toml already; RUSTUP_TOOLCHAIN keeps rustup from
 # fetching the components that only developers need.

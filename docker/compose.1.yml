@@ -15,7 +15,7 @@ services:
       WARREN_DEFAULT_USER: ${WARREN_DEFAULT_USER:-warren}
       WARREN_DEFAULT_PASS: ${WARREN_DEFAULT_PASS:?set a password for the first user}
     ports:
-      # These ports have no TLS. Set it up (docs/tls.md) before you publish them to other machines.
+      # These ports have no TLS. Set it up (docs/operate/tls.md) before you publish them to other machines.
       - "127.0.0.1:5672:5672"
       - "127.0.0.1:15672:15672"
       - "127.0.0.1:15692:15692"

@@ -1,4 +1,4 @@
-//! The manual's table of keys, made from here and compared with the page: `docs/configuration.md`.
+//! The manual's table of keys, made from here and compared with the page: `docs/reference/configuration.md`.
 
 use std::fmt::Write as _;
 
@@ -56,7 +56,7 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "proxy_protocol",
                 "false",
-                "AMQP connections must begin with a [PROXY header](tls.md#behind-a-balancer).",
+                "AMQP connections must begin with a [PROXY header](../operate/tls.md#behind-a-load-balancer).",
             ),
             (
                 "warren.listeners.tcp",
@@ -103,7 +103,7 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "prometheus.return_per_object_metrics",
                 "false",
-                "`/metrics` has [a series for each object](monitoring.md#metrics).",
+                "`/metrics` has [a series for each object](metrics.md).",
             ),
             (
                 "prometheus.tcp.ip",
@@ -143,7 +143,7 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "listeners.ssl.default",
                 "",
-                "Where AMQP clients connect with [TLS](tls.md): 5671 is the usual port.",
+                "Where AMQP clients connect with [TLS](../operate/tls.md): 5671 is the usual port.",
             ),
             (
                 "listeners.ssl",
@@ -551,7 +551,7 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "warren.audit.max_size",
                 "512MiB",
-                "Disk that the [audit log](audit.md) takes on each node at most; 16MiB or more.",
+                "Disk that the [audit log](../operate/audit.md) takes on each node at most; 16MiB or more.",
             ),
             (
                 "warren.audit.keep_days",
@@ -614,7 +614,10 @@ const SECTIONS: &[(&str, &[Row])] = &[
     ),
 ];
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+const PAGE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../docs/reference/configuration.md"
+);
 /// The table begins behind this line, and goes to the end.
 const BEGIN: &str = "<!-- The rest is written by `WRITE_DOCS=1 cargo test -p warren-config`. -->\n";
 

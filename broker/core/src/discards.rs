@@ -1,6 +1,6 @@
 //! The reasons for which a message is discarded, and counters for them.
 //!
-//! Code that drops a message counts it here. `docs/discarded-messages.md` explains each reason.
+//! Code that drops a message counts it here. `docs/reference/discarded-messages.md` explains each reason.
 
 use std::ops::{AddAssign, Index, IndexMut};
 
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn manual_lists_every_reason() {
-        let manual = include_str!("../../../docs/discarded-messages.md");
+        let manual = include_str!("../../../docs/reference/discarded-messages.md");
         for name in Discard::ALL.map(Discard::name) {
             assert!(manual.contains(&format!("| `{name}` |")), "{name}");
         }

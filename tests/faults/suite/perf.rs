@@ -21,7 +21,7 @@ pub(crate) struct Perf {
     log: PathBuf,
 }
 
-/// What came of a load: the fields of `docs/load-testing.md`.
+/// What came of a load: the fields of `docs/operate/load-testing.md`.
 #[derive(Debug)]
 pub(crate) struct Summary(Value);
 

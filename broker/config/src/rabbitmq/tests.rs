@@ -134,7 +134,10 @@ fn erlangs_terms_and_flags_say_what_lines_say() {
 
 #[test]
 fn the_manuals_page_lists_what_is_passed_over_or_refused() {
-    const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/from-rabbitmq.md");
+    const PAGE: &str = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/rabbitmq-tools.md"
+    );
     const BEGIN: &str =
         "<!-- The rest is written by `WRITE_DOCS=1 cargo test -p warren-config`. -->\n";
     let rows = foreign::TABLE.iter().map(|(verdict, keys)| {

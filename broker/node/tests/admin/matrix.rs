@@ -1,4 +1,4 @@
-//! Every operation with every right on every surface, tried on a node. `docs/access.md` is what
+//! Every operation with every right on every surface, tried on a node. `docs/reference/access.md` is what
 //! came of it: a call that is added has its row there, or this fails.
 
 mod amqp;
@@ -9,7 +9,10 @@ use std::fmt::Write as _;
 
 use super::*;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/access.md");
+const PAGE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../docs/reference/access.md"
+);
 const BEGIN: &str = "<!-- The rest is written by `WRITE_DOCS=1 cargo test -p warren matrix`. -->\n";
 /// Of all users here.
 const PASSWORD: &str = "secret";

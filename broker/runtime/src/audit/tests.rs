@@ -329,7 +329,7 @@ async fn what_was_dropped_before_a_restart_is_a_gap_after_it_once() {
 
 #[test]
 fn every_action_of_the_manual_can_be_searched_for_and_no_near_miss() {
-    let manual = include_str!("../../../../docs/audit.md");
+    let manual = include_str!("../../../../docs/operate/audit.md");
     let table = manual.lines().skip_while(|it| !it.starts_with("| action"));
     let rows = table.skip(2).take_while(|it| it.starts_with('|'));
     let cells = rows.filter_map(|row| row.split('|').nth(1));

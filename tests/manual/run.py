@@ -1,0 +1,93 @@
+"""Lints and runs the manual's examples. Usage: run.py WARREN_BINARY [PART_OF_A_PATH]"""
+
+import os
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pages
+
+HERE = Path(__file__).resolve().parent
+REPOSITORY = HERE.parent.parent
+PATTERNS = ["README.md", "docs/start/*.md", "docs/develop/*.md", "docs/operate/*.md", "docs/reference/*.md"]
+UNSHARE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
+PAGE_SECONDS = 180
+CONCURRENT_PAGES = 3
+
+# The runner must report each of these pages, or its success would mean nothing.
+BROKEN_PAGES = {
+    "failing-command": "```sh\nfalse\ntrue\n```",
+    "failing-hidden-command": "<!-- test: false -->",
+    "failing-python": "```python\nraise SystemExit(1)\n```",
+    "failing-server": "```sh server\nfalse\n```",
+    "unknown-flag": "```sh no-run\nwarren queue list --no-such-flag\n```",
+    "unknown-key": "```toml\nno_such_key = 1\n```",
+    "wrong-output": "```sh\necho a\n```\n```text output\nb\n```",
+}
+
+
+def failure(warren: Path, script: str) -> str | None:
+    """Runs a script in namespaces of its own, and returns its output if it fails."""
+    with tempfile.TemporaryDirectory() as directory:
+        home = Path(directory)
+        (home / "bin").mkdir()
+        (home / "bin/warren").symlink_to(warren)
+        path = f"{home}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
+        try:
+            result = subprocess.run(
+                [*UNSHARE, "bash", "-ec", f"ip link set lo up\n{script}"],
+                cwd=home,
+                env={"PATH": path, "HOME": directory, "TMPDIR": directory, "REPOSITORY": str(REPOSITORY)},
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                timeout=PAGE_SECONDS,
+            )
+        except subprocess.TimeoutExpired as timeout:
+            return f"{(timeout.output or b'').decode(errors='replace')}timed out after {PAGE_SECONDS} s"
+        return result.stdout.decode(errors="replace") if result.returncode else None
+
+
+def lint(manual: dict[str, str]) -> bool:
+    with tempfile.TemporaryDirectory() as examples:
+        files = [str(path) for path in HERE.glob("*.py")]
+        for name, markdown in manual.items():
+            for block in pages.blocks(markdown):
+                if block.info[:1] == ["python"]:
+                    path = Path(examples, f"{name.removesuffix('.md').replace('/', '_')}_{block.line}.py")
+                    path.write_text(block.text)
+                    files.append(str(path))
+        tools = [
+            ["ruff", "format", "--no-cache", "--diff", "."],
+            ["ruff", "check", "--no-cache", "--config", "pyproject.toml", *files],
+            ["mypy", "--cache-dir", f"{sys.prefix}/mypy-cache", *files],
+        ]
+        codes = [subprocess.call([sys.executable, "-m", *tool], cwd=HERE) for tool in tools]
+        return not any(codes)
+
+
+def main(binary: str, selection: str = "") -> int:
+    warren = Path(binary).resolve(strict=True)
+    for name, markdown in BROKEN_PAGES.items():
+        script = pages.script(name, f"{pages.NO_DEFAULT_NODE}\n\n{markdown}\n")
+        if script is None or failure(warren, script) is None:
+            sys.exit(f"the runner did not detect the broken page `{name}`")
+
+    names = sorted(str(path.relative_to(REPOSITORY)) for pattern in PATTERNS for path in REPOSITORY.glob(pattern))
+    manual = {name: (REPOSITORY / name).read_text() for name in names if selection in name}
+    scripts = {name: script for name, markdown in manual.items() if (script := pages.script(name, markdown))}
+    if not scripts:
+        sys.exit(f"no page with examples has `{selection}` in its path")
+    passed = lint(manual)
+    with ThreadPoolExecutor(CONCURRENT_PAGES) as pool:
+        outputs = pool.map(lambda script: failure(warren, script), scripts.values())
+        for name, output in zip(scripts, outputs, strict=True):
+            print(f"ok {name}" if output is None else f"{output}\nFAILED {name}", flush=True)
+            passed &= output is None
+    return 0 if passed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
