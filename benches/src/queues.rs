@@ -3,13 +3,15 @@
 
 use bytes::Bytes;
 use warren_broker_core::ids::{Holder, MessageId, QueueId, SessionId, Token};
-use warren_broker_core::message::Parts;
+use warren_broker_core::message::MessageParts;
 use warren_broker_core::shard::command::{self, Create};
 use warren_broker_core::shard::effect::Effect;
 use warren_broker_core::shard::input::{Attach, Input, Settle, Verdict, Window};
 use warren_broker_core::shard::{Shard, ShardOptions};
 use warren_cluster_core::batch::{Batch, HEADER_BYTES, Header, Kind};
-use warren_cluster_core::ids::{Index, Now, OriginId, Place, SegmentId, Seq, ShardId, Term, Time};
+use warren_cluster_core::ids::{
+    BodyLocation, Index, Now, OriginId, SegmentId, Seq, ShardId, Term, Time,
+};
 use warren_cluster_core::machine::{ApplyMeta, Bodies, Context, Machine};
 
 use crate::{BATCH, PERSISTENT};
@@ -23,16 +25,16 @@ const HOLDER: Holder = Holder {
 struct Newest(Bytes);
 
 impl Bodies for Newest {
-    fn get(&mut self, place: Place, len: u32) -> Option<Bytes> {
+    fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
         let from = place.offset as usize;
         Some(self.0.slice(from..from + len as usize))
     }
 
-    fn want(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) -> bool {
+    fn want(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) -> bool {
         true
     }
-    fn retain(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) {}
-    fn release(&mut self, _place: Place, _len: u32) {}
+    fn retain(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) {}
+    fn release(&mut self, _place: BodyLocation, _len: u32) {}
 }
 
 /// A shard that leads, its queues, and a consumer of each.
@@ -123,7 +125,7 @@ impl Queues {
             term: Term(1),
             time: Time(0),
             commands,
-            place: Place {
+            place: BodyLocation {
                 segment: SegmentId(1),
                 offset: 0,
             },
@@ -223,7 +225,7 @@ impl Queues {
 /// A batch of messages, one queue after the other.
 fn publishes(queues: u64, body_bytes: usize) -> Bytes {
     let body = vec![b'x'; body_bytes];
-    let message = Parts {
+    let message = MessageParts {
         exchange: b"amq.topic",
         routing_key: b"a.routing.key",
         properties: &PERSISTENT,

@@ -1,7 +1,6 @@
-//! Content: the header frame behind a method, and the body frames behind that (AMQP 0-9-1, 4.2.6).
+//! Content header frames and body frames (AMQP 0-9-1, 4.2.6).
 //!
-//! Invariant: properties and body go out as they came in; only the frames around them are made
-//! here.
+//! Invariant: properties and bodies are sent unchanged. Only their framing is built here.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! What can be wrong with a peer's bytes, and the reply code that each closes the connection with.
+//! Decoding errors, and the reply code with which each one closes the connection.
 
 use std::fmt;
 

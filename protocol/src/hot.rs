@@ -1,15 +1,14 @@
-//! The few methods that travel with every message, by hand: publish, ack, nack and reject in;
-//! deliver, get-ok, return, ack and nack out.
+//! Hand-optimised codecs for the per-message methods. Decodes publish, ack, nack and reject.
+//! Encodes deliver, get-ok, return, ack and nack.
 //!
 //! Invariants:
-//! - what is read and written here is what [`Method`] reads and writes, bit for bit (a test
-//!   compares);
-//! - [`parse`] gives `None` for whatever it does not know or like; [`Method::parse`] then has the
-//!   answer, or the error;
-//! - an encoder reserves once and then writes without asking again whether there is room.
+//! - The bytes are identical to those of [`Method`], which a test verifies.
+//! - [`parse`] returns `None` for any other or malformed method. [`Method::parse`] then returns the
+//!   value or the error.
+//! - An encoder reserves space once and writes without further capacity checks.
 //!
-//! Unsafe: one place, the end of `append`, makes the bytes written into the spare room part of the
-//! buffer. Strings longer than a short string are a bug of the caller and panic.
+//! The only `unsafe` code, at the end of `append`, extends the buffer over the written bytes.
+//! Passing a string longer than a short string is a bug in the caller and panics.
 
 use std::mem::MaybeUninit;
 

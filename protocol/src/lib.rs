@@ -1,16 +1,15 @@
-//! The AMQP 0-9-1 wire format with RabbitMQ's extensions: bytes in, values out.
+//! Encodes and decodes the AMQP 0-9-1 wire format, with RabbitMQ's extensions.
 //!
 //! Invariants:
-//! - no I/O, clock, randomness or threads; nothing is kept between calls;
-//! - what is decoded borrows from the input, nothing is copied until the caller asks;
-//! - no input makes it panic, and each way to be malformed is a value of [`DecodeError`] that knows
-//!   the reply code to close with;
-//! - message properties and bodies are never re-encoded: they travel and are stored in wire form.
+//! - The crate uses no I/O, clock, randomness or threads, and keeps no state between calls.
+//! - Decoded values borrow from the input. Nothing is copied unless the caller asks for it.
+//! - No input causes a panic. Malformed input returns a [`DecodeError`] with its reply code.
+//! - Message properties and bodies are never re-encoded. They are passed and stored in wire form.
 //!
-//! The way in: [`preamble::parse`] for the first eight bytes, then [`frame::parse`] again and
-//! again, [`Method::parse`] (or [`hot::parse`] first) for method frames, [`ContentHeader::parse`]
-//! for header frames. The way out: [`Method::encode_frame`], [`hot`]'s encoders,
-//! [`content::encode`] or [`content::body_frames`].
+//! To decode, call [`preamble::parse`] on the first eight bytes and then [`frame::parse`]
+//! repeatedly. Use [`Method::parse`] (or first [`hot::parse`]) for method frames and
+//! [`ContentHeader::parse`] for header frames. To encode, use [`Method::encode_frame`], the
+//! encoders in [`hot`], [`content::encode`] or [`content::body_frames`].
 
 pub mod content;
 pub mod error;

@@ -1,12 +1,13 @@
-//! The properties of a message: kept in wire form, read field by field when asked.
+//! Message properties, kept in wire form and decoded on demand.
 //!
 //! Wire form: 16 bits of flags, the highest for the first property, then the fields whose flag is
 //! set, in order (AMQP 0-9-1, 4.2.6.1). Two bytes of zeros are no properties at all.
 //!
 //! Invariants:
-//! - [`Properties`] may hold anything; [`Properties::validate`] walks it once, and after its `Ok`
-//!   every accessor tells the truth. Without it a malformed field reads as absent. Nothing panics;
-//! - what is not edited is carried over byte for byte.
+//! - [`Properties`] may hold arbitrary bytes. After [`Properties::validate`] succeeds, all
+//!   accessors are accurate. Without validation a malformed field reads as absent. No accessor
+//!   panics.
+//! - Editing preserves all other fields byte for byte.
 
 use std::fmt;
 

@@ -1,5 +1,4 @@
-//! Short and long strings. On the wire both are bytes; that they are text is checked where it
-//! matters.
+//! AMQP short and long strings. Both are arbitrary bytes, and callers check for UTF-8 if needed.
 //!
 //! Invariant: a [`ShortStr`] and a [`ShortString`] hold at most 255 bytes, so encoding cannot fail.
 

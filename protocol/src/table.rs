@@ -1,13 +1,13 @@
-//! Field tables and arrays as they stand on the wire: kept raw, read when asked.
+//! Field tables and arrays, kept in wire form and decoded on demand.
 //!
 //! Type letters are RabbitMQ's (<https://www.rabbitmq.com/amqp-0-9-1-errata>):
 //! `t b B s u I i l L f d D S x A F T V`, where `l` and `L` are both signed 64-bit.
 //!
 //! Invariants:
-//! - a [`Table`] or [`Array`] may hold anything; errors come out where the bytes are read;
-//! - reading never recurses deeper than [`TABLE_DEPTH_MAX`];
-//! - `Debug` is safe on any bytes: what is malformed prints as its size and its error;
-//! - a key may occur twice; look-ups find the first, as RabbitMQ's do.
+//! - A [`Table`] or [`Array`] may hold arbitrary bytes. Errors are reported when it is read.
+//! - Reading never recurses deeper than [`TABLE_DEPTH_MAX`].
+//! - `Debug` is safe on any bytes. Malformed data prints as its size and the error.
+//! - If a key occurs twice, lookups return the first value, as in RabbitMQ.
 
 use std::fmt;
 

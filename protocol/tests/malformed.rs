@@ -1,7 +1,7 @@
-//! Each way in which a peer's bytes can be wrong, and the reply code and text of the close.
+//! Tests the reply code and text for each kind of malformed input.
 //!
-//! Codes and texts were compared with RabbitMQ 3.10. Where it has no answer of its own (it crashes
-//! and closes with 541 or without a word) ours says what is wrong; see the comments.
+//! They were compared with RabbitMQ 3.10. In cases where RabbitMQ crashes and closes with 541 or
+//! without a reply, Warren reports the actual problem. Comments mark those cases.
 
 use warren_protocol::{ContentHeader, DecodeError, FrameKind, Method, frame};
 

@@ -1,5 +1,5 @@
-//! What is encoded decodes to the same, for tables, properties, content and the hot encoders; and
-//! no bytes whatever make a decoder panic.
+//! Tests that tables, properties, content and the hot-path encoders round-trip, and that no input
+//! makes a decoder panic.
 
 use bytes::BytesMut;
 use proptest::prelude::*;

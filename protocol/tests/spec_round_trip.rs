@@ -1,5 +1,5 @@
-//! Every method against an encoder that shares nothing with the generated code: it reads the table
-//! `spec/methods.toml` and puts the fields' bytes together by itself.
+//! Tests every method against an independent encoder that reads `spec/methods.toml` and shares
+//! nothing with the generated code.
 
 use bytes::BytesMut;
 use proptest::prelude::*;

@@ -1,8 +1,7 @@
-//! Captured traffic: every frame must decode to the trace that stands below it, and encode to the
-//! bytes it came from.
+//! Tests that captured frames decode to the expected trace and encode back to the same bytes.
 //!
-//! A file of `testdata` has lines of a side (`C` client, `S` server) and hex bytes, each followed
-//! by the expected trace, indented. `UPDATE_EXPECT=1` writes the traces anew.
+//! Each line in a `testdata` file has a side (`C` client, `S` server) and hex bytes, and is
+//! followed by the indented trace. `UPDATE_EXPECT=1` rewrites the traces.
 
 use std::fmt::Write as _;
 use std::path::Path;

@@ -29,7 +29,7 @@ use warren_cluster::{administration, warn_throttled};
 use warren_cluster_core::members::AdminKey;
 
 use super::open_calls;
-use warren_runtime::audit::{Call, Event, Via, Who};
+use warren_runtime::audit::{Call, Event, Principal, Via};
 use warren_runtime::basic_auth::credentials;
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::logins::Protocol;
@@ -77,7 +77,7 @@ pub(crate) struct Administrator {
     name: String,
     address: SocketAddr,
     proof: Proof,
-    audited: Who,
+    audited: Principal,
     /// The call does nothing that wants a leader of the definitions.
     without_leader: bool,
     broker: Arc<Broker>,
@@ -217,12 +217,12 @@ async fn administrator(
     let Some(Contact { caller, address }) = contact else {
         return Err(Status::unauthenticated("the call came from nowhere"));
     };
-    let refuse = |who: Who, status: Status| {
+    let refuse = |who: Principal, status: Status| {
         let login = Event::login().failed(status.message());
         broker.audit().record_login(who, login);
         status
     };
-    let stranger = || Who::client(Via::Grpc, None, address);
+    let stranger = || Principal::client(Via::Grpc, None, address);
     let shown = match (caller, credentials(headers)) {
         (Caller::Admin(key), _) => Ok(key),
         (Caller::Node(_) | Caller::Nobody, Some(login)) => Err(login),
@@ -240,7 +240,7 @@ async fn administrator(
     }
     let (name, proof, audited) = match shown {
         Ok(key) => {
-            let who = Who::caller(Via::Grpc, &Identity::Operator, address);
+            let who = Principal::caller(Via::Grpc, &Identity::Operator, address);
             let who = who.with_certificate(key, holder(broker, key));
             let name = certified(broker, key).map_err(|status| {
                 // A node that cannot tell yet has refused nobody.
@@ -255,7 +255,7 @@ async fn administrator(
         }
         Err(login) => {
             let identity = logged_in(broker, &login, address, path).await?;
-            let who = Who::caller(Via::Grpc, &identity, address);
+            let who = Principal::caller(Via::Grpc, &identity, address);
             let Identity::User(user) = &identity else {
                 return Err(Status::internal("a password login yielded no user"));
             };
@@ -291,7 +291,7 @@ async fn logged_in(
     if !identity.may(Right::Administration) {
         warn_throttled!("admin API: not an administrator", %identity, %address);
         let text = format!("{identity} has not the tag '{ADMINISTRATOR}'");
-        let who = Who::caller(Via::Grpc, &identity, address);
+        let who = Principal::caller(Via::Grpc, &identity, address);
         Call::new(broker.audit(), who, None, path, false).denied(&text);
         return Err(Status::permission_denied(text));
     }

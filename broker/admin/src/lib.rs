@@ -10,7 +10,6 @@ mod cluster;
 mod convert;
 mod definitions;
 mod diagnostics;
-mod figures;
 mod lists;
 mod messages;
 mod open_calls;
@@ -18,6 +17,7 @@ mod parameters;
 mod policies;
 mod queues;
 mod statistics;
+mod statistics_convert;
 mod users;
 mod vhosts;
 

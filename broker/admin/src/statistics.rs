@@ -15,13 +15,13 @@ use warren_cluster_core::ids::NodeId;
 
 use super::access::who;
 use super::definitions::Answers;
-use super::figures;
+use super::statistics_convert;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::statistics_server::{Statistics, StatisticsServer};
 use warren_runtime::background::{self, Freed};
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::statistics::report::Connection;
-use warren_runtime::broker::statistics::{Parts, View};
+use warren_runtime::broker::statistics::{View, ViewScope};
 
 /// Lists that are made or read at a time.
 const LISTS_MAX: usize = 16;
@@ -80,8 +80,8 @@ impl Statistics for Service {
         request: Request<proto::GetOverviewRequest>,
     ) -> Result<Response<proto::Overview>, Status> {
         who(&request)?;
-        let view = self.broker.view(Parts::SUMMARIES).await;
-        Ok(Response::new(figures::overview(
+        let view = self.broker.view(ViewScope::SUMMARIES).await;
+        Ok(Response::new(statistics_convert::overview(
             &view,
             self.broker.cluster_name(),
         )))
@@ -98,12 +98,13 @@ impl Statistics for Service {
         let vhost = request.vhost.clone();
         let choose = move |view: &View| queues(view, &request);
         self.list(
-            self.broker.view(Parts::QUEUES),
+            self.broker.view(ViewScope::QUEUES),
             vhost,
             choose,
             |view, rows| {
                 let rows = rows.take(PAGE_ROWS);
-                let queues = rows.map(|(vhost, queue)| figures::queue(view, &vhost, &queue));
+                let queues =
+                    rows.map(|(vhost, queue)| statistics_convert::queue(view, &vhost, &queue));
                 proto::ListQueueStatusResponse {
                     queues: queues.collect(),
                 }
@@ -125,8 +126,8 @@ impl Statistics for Service {
         let is_watching = request.by_traffic;
         let view = async move {
             match is_watching {
-                true => self.broker.view(Parts::ALL).await,
-                false => self.broker.fresh_view(Parts::ALL).await,
+                true => self.broker.view(ViewScope::ALL).await,
+                false => self.broker.fresh_view(ViewScope::ALL).await,
             }
         };
         let choose = move |view: &View| connections(view, &request, me);
@@ -136,7 +137,7 @@ impl Statistics for Service {
                 && let Some(connection) = rows.next()
             {
                 size += 1 + connection.channels.len();
-                connections.extend(figures::connection(view, &connection));
+                connections.extend(statistics_convert::connection(view, &connection));
             }
             proto::ListConnectionsResponse { connections }
         })
@@ -151,7 +152,7 @@ impl Statistics for Service {
         let proto::CloseConnectionsRequest { ids, reason } = request.into_inner();
         let reason = if reason.is_empty() { REASON } else { &reason };
         let ids = BTreeSet::from_iter(ids);
-        let view = self.broker.fresh_view(Parts::CONNECTIONS).await;
+        let view = self.broker.fresh_view(ViewScope::CONNECTIONS).await;
         let are_all = view.has_all_connections();
         let finding = background::spawn(move || {
             let known = view
@@ -192,7 +193,7 @@ fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhos
     let order = request.order();
     if order != proto::QueueOrder::Unspecified {
         found.sort_by_cached_key(|(_, queue)| {
-            let rates = figures::queue_rates(view, queue);
+            let rates = statistics_convert::queue_rates(view, queue);
             let messages = view.levels(queue).map_or(0, |it| it.total());
             Reverse(match order {
                 proto::QueueOrder::PublishRate => (rank(rates.publish), messages),
@@ -235,7 +236,9 @@ fn connections(
     let mut found: Vec<_> = found.map(|(_, it)| Arc::clone(it)).collect();
     found.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     if request.by_traffic {
-        found.sort_by_cached_key(|it| Reverse(rank(figures::byte_rates(view, it).iter().sum())));
+        found.sort_by_cached_key(|it| {
+            Reverse(rank(statistics_convert::byte_rates(view, it).iter().sum()))
+        });
     }
     found.truncate(request.limit.map_or(usize::MAX, |it| it as usize));
     found

@@ -5,12 +5,12 @@
 mod admin;
 mod audit;
 mod backup;
-pub mod causes;
 mod client;
 mod cluster;
 mod connection;
 mod definitions;
 mod dev;
+pub mod error_chain;
 mod exchange;
 mod health;
 mod help;

@@ -20,7 +20,7 @@ pub(crate) const EXIT_NO: i32 = 3;
 
 /// An error with its causes.
 pub(crate) fn error(error: &anyhow::Error) -> String {
-    let text = crate::causes::explain(error);
+    let text = crate::error_chain::explain(error);
     let lines: Vec<String> = text.lines().map(printable).collect();
     lines.join("\n")
 }

@@ -46,7 +46,7 @@ pub(crate) struct Arguments {
     rows: Option<u32>,
 }
 
-struct Picture {
+struct Screen {
     overview: proto::Overview,
     queues: Vec<proto::QueueStatus>,
     connections: Vec<proto::ClientConnection>,
@@ -61,7 +61,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<i32> {
         for _ in 0..arguments.count.unwrap_or(u64::MAX) {
             period.tick().await;
             let height = terminal_height().filter(|_| !arguments.target.json);
-            let picture = Picture::take(&mut statistics, arguments, height).await;
+            let picture = Screen::take(&mut statistics, arguments, height).await;
             let picture = picture.map_err(refused)?;
             let text = match height {
                 Some(height) => screen(&picture.lines(), height),
@@ -99,7 +99,7 @@ fn screen(lines: &[String], height: usize) -> String {
     format!("\x1b[H\x1b[?7l{lines}\x1b[?7h\x1b[J")
 }
 
-impl Picture {
+impl Screen {
     async fn take(
         statistics: &mut Statistics,
         arguments: &Arguments,

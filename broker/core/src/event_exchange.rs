@@ -1,7 +1,8 @@
-//! The event exchange: what happens to definitions, connections and consumers, as messages for
-//! whoever binds a queue to `amq.rabbitmq.event` in the vhost `/`.
+//! Publishes events about definitions, connections and consumers to the exchange
+//! `amq.rabbitmq.event` in the vhost `/`.
 //!
-//! Always holds: nobody waits for an event, and none is made while nobody listens.
+//! Invariant: no operation waits for an event, and no event is built unless the exchange has a
+//! binding.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::definitions::{
     QueueRow, RowError, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey, kind,
 };
 use crate::dispatch::work::{Item, Work};
-use crate::message::Parts;
+use crate::message::MessageParts;
 use crate::shard::command::encode_enqueue;
 use crate::splitmix;
 use crate::topology::{Destination, Exchange, RouteBuffer, Topology, Vhost};
@@ -67,7 +68,7 @@ fn publish(
     let headers = headers.with("timestamp_in_ms", millis);
     let properties = Properties::EMPTY.edit().headers_from(&headers);
     let properties = properties.delivery_mode(2).timestamp(now / 1000).finish();
-    let parts = Parts {
+    let parts = MessageParts {
         exchange: EXCHANGE,
         routing_key: key.as_bytes(),
         properties: &properties,
@@ -89,7 +90,7 @@ fn publish(
 pub(crate) fn receivers(
     vhost: &Vhost,
     exchange: &Exchange,
-    message: &Parts<'_>,
+    message: &MessageParts<'_>,
     random: u64,
 ) -> Vec<Destination> {
     let mut buffer = RouteBuffer::new(random);

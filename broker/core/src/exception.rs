@@ -1,4 +1,4 @@
-//! The only way in which a client's error leaves the core.
+//! AMQP channel and connection exceptions. The core reports every client error with this type.
 
 use warren_protocol::reply::ReplyCode;
 

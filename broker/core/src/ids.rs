@@ -1,4 +1,4 @@
-//! The broker's own identifiers.
+//! Identifiers of sessions, queues, messages, holders and requests.
 
 use warren_cluster_core::ids::NodeId;
 

@@ -1,7 +1,7 @@
-//! What AMQP means, as pure steps: sessions, routing, queues, delivery, definitions.
+//! The broker's logic as pure state machines: sessions, routing, queues, delivery and definitions.
 //!
-//! No clock, no random numbers, no I/O and no threads: a driver hands in bytes, events and the
-//! time, and carries out what comes back.
+//! This crate uses no clock, random numbers, I/O or threads. A driver passes in bytes, events and
+//! the time, and executes the outputs.
 
 pub mod auth;
 pub mod definitions;

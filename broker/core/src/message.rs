@@ -1,4 +1,4 @@
-//! A message as it lies in an entry, and as it goes out again: one run of bytes, never re-encoded.
+//! The stored format of a message. The same bytes are logged and delivered, without re-encoding.
 //!
 //! Layout, little endian: exchange length u8, routing key length u8, format u16 (0: this one),
 //! properties length u32, then exchange, routing key, properties (AMQP's wire form: flags and
@@ -17,7 +17,7 @@ pub const HEAD_BYTES: usize = 8;
 
 /// The parts of a message, as slices of wherever they lie.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Parts<'a> {
+pub struct MessageParts<'a> {
     /// At most 255 bytes.
     pub exchange: &'a [u8],
     /// At most 255 bytes.
@@ -27,8 +27,8 @@ pub struct Parts<'a> {
     pub body: &'a [u8],
 }
 
-impl<'a> Parts<'a> {
-    /// Bytes that [`Parts::encode`] appends.
+impl<'a> MessageParts<'a> {
+    /// Bytes that [`MessageParts::encode`] appends.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         HEAD_BYTES
@@ -92,7 +92,7 @@ pub fn is_known(message: &[u8]) -> bool {
 /// The body of an encoded message, by reference; `None` when it is not one.
 #[must_use]
 pub fn body(message: &Bytes) -> Option<Bytes> {
-    let parts = Parts::decode(message)?;
+    let parts = MessageParts::decode(message)?;
     Some(message.slice(message.len() - parts.body.len()..))
 }
 
@@ -197,7 +197,7 @@ pub fn held_until(headers: Table<'_>) -> Option<u64> {
 /// Whether a dead letter has died in a queue: others have only waited.
 #[must_use]
 pub fn has_died(message: &[u8]) -> bool {
-    let parts = Parts::decode(message).unwrap_or_default();
+    let parts = MessageParts::decode(message).unwrap_or_default();
     let headers = Properties::from_raw(parts.properties).headers();
     headers.is_some_and(|headers| matches!(headers.get(DEATHS.as_bytes()), Ok(Some(_))))
 }
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn parts_survive_the_way_through_an_entry() {
-        let parts = Parts {
+        let parts = MessageParts {
             exchange: b"amq.topic",
             routing_key: b"a.b",
             properties: &[0, 0],
@@ -292,11 +292,11 @@ mod tests {
         let mut out = BytesMut::new();
         parts.encode(&mut out);
         assert_eq!(out.len(), parts.encoded_len());
-        assert_eq!(Parts::decode(&out), Some(parts));
+        assert_eq!(MessageParts::decode(&out), Some(parts));
         assert_eq!(head_len(&out) as usize, out.len() - 2);
         assert_eq!(body(&out.clone().freeze()), Some(Bytes::from_static(b"hi")));
         for cut in 0..out.len() - 2 {
-            assert_eq!(Parts::decode(&out[..cut]), None, "cut at {cut}");
+            assert_eq!(MessageParts::decode(&out[..cut]), None, "cut at {cut}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Names of queues, exchanges and routing keys: bytes that are shared, never copied a second time.
+//! A reference-counted byte string for queue names, exchange names and routing keys.
 //!
-//! AMQP's short strings are bytes; that names are UTF-8 is checked where they are declared.
+//! AMQP short strings are arbitrary bytes. Names are checked for UTF-8 when they are declared.
 
 use std::borrow::Borrow;
 use std::fmt;

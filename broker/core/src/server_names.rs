@@ -1,9 +1,11 @@
-//! Names that the server draws for queues. They say on which node the queue lives, so that the
-//! others need not hear of it before anybody uses it: whoever misses such a name asks that node.
+//! Generates the names of server-named queues.
 //!
-//! 22 letters, as RabbitMQ's have, of 16 bytes (base64url), little endian: random u64, node u32 and
-//! check u32, both mixed with the random number. Nobody can guess them, and what a client made up
-//! is not taken for one of them.
+//! A name encodes the queue's node, so other nodes need not learn of the queue before it is used. A
+//! node that does not know such a name asks the encoded node.
+//!
+//! As in RabbitMQ, the generated part has 22 base64url characters. Its 16 bytes are, little endian:
+//! random u64, node u32 and check u32. Node and check are mixed with the random number, so names
+//! cannot be guessed and a client's own name is not mistaken for a generated one.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,5 +1,5 @@
-//! Numbers that follow from one that is random, each looking random (splitmix64). Good for names
-//! and for spreading things, not for secrets.
+//! Derives pseudo-random numbers from a seed (splitmix64). Use them for names and load
+//! distribution, never for secrets.
 
 /// What lies between the states of a stream.
 pub(crate) const STEP: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -4,12 +4,12 @@ use axum::http::{Method, StatusCode};
 
 use super::answer::Answer;
 use super::call::Call;
-use warren_runtime::audit::{self, Audit, Via, Who};
+use warren_runtime::audit::{self, Audit, Principal, Via};
 
 /// The record of a request whose caller has logged in; a login that fails has its own.
 pub(super) fn begin<'a>(log: &'a Audit, call: &Call, path: &str) -> Option<audit::Call<'a>> {
     let identity = call.caller.identity.as_ref()?;
-    let who = Who::caller(Via::Http, identity, call.caller.address);
+    let who = Principal::caller(Via::Http, identity, call.caller.address);
     let method = &call.route.method;
     let path = match call.segment("password") {
         Some(_) => call.route.path,

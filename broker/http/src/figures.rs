@@ -19,7 +19,7 @@ use warren_runtime::broker::events;
 use warren_runtime::broker::statistics::history::{
     Figure, Key, PERIOD_MILLIS, Past, Range, SAMPLES_MAX,
 };
-use warren_runtime::broker::statistics::{Parts, Subject, View};
+use warren_runtime::broker::statistics::{Subject, View, ViewScope};
 
 /// The options of a query that [`Figures::of`] reads.
 pub(super) const OPTIONS: [(&str, Schema); 10] = [
@@ -120,7 +120,7 @@ impl Figures {
     /// `key`: the one series that is shown, if there is but one.
     pub(super) async fn of(
         call: &Call,
-        parts: Parts,
+        parts: ViewScope,
         subject: Subject,
         key: Option<Key>,
     ) -> Result<Arc<Self>, Error> {

@@ -22,10 +22,10 @@ use super::flush::{Watched, watching};
 use super::limits;
 use super::proxies::TrustedProxies;
 use super::send_timeout::SendTimeout;
-use warren_net::farewell::Farewell;
+use warren_net::lingering_close::LingeringClose;
 use warren_net::socket::{Socket, note_failure, note_refusal};
 use warren_runtime::background::{continue_on, migrating};
-use warren_runtime::places::Places;
+use warren_runtime::connection_limit::ConnectionLimit;
 use warren_runtime::tls::Tls;
 
 /// The head of a request must be here within this, of the first one and after each answer: a
@@ -61,7 +61,7 @@ impl Server {
     /// Serves up to `limit` connections. Further connections wait in the kernel's backlog.
     pub(super) async fn serve(self, listener: TcpListener, limit: usize) {
         let places = Arc::new(Semaphore::new(limit));
-        let networks = Arc::<Places>::default();
+        let networks = Arc::<ConnectionLimit>::default();
         while let Ok(place) = Arc::clone(&places).acquire_owned().await {
             let (stream, peer) = match listener.accept().await {
                 Ok(accepted) => accepted,
@@ -143,8 +143,8 @@ async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) {
         }
     }
     // A client that is refused in the middle of its upload reads why only once it has sent all.
-    let mut farewell = Farewell::lingering(watched.socket, UNREAD_MAX);
-    std::future::poll_fn(|cx| farewell.poll(cx)).await;
+    let mut lingering_close = LingeringClose::lingering(watched.socket, UNREAD_MAX);
+    std::future::poll_fn(|cx| lingering_close.poll(cx)).await;
 }
 
 #[cfg(test)]

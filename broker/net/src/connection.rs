@@ -23,15 +23,15 @@ use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::HEARTBEAT;
 
 use crate::busy_poll::BusyPoll;
-use crate::farewell::Farewell;
+use crate::lingering_close::LingeringClose;
 use crate::scratch;
 use crate::socket::Socket;
-use warren_runtime::audit::{Via, Who};
+use warren_runtime::audit::{Principal, Via};
 use warren_runtime::broker::sessions::Mailbox;
 use warren_runtime::broker::statistics::report::SocketCounts;
 use warren_runtime::broker::statistics::{Endpoint, SessionReport};
 use warren_runtime::broker::{Broker, events};
-use warren_runtime::places::Place;
+use warren_runtime::connection_limit::ConnectionPermit;
 
 /// Bytes read at once; a thread has one such buffer.
 const READ_BYTES: usize = 256 * 1024;
@@ -59,7 +59,7 @@ pub struct Connection {
     session: Session,
     mailbox: Arc<Mailbox>,
     /// Held by a client that has not logged in.
-    place: Option<Place>,
+    place: Option<ConnectionPermit>,
     /// Bytes that are not a whole frame yet, or that the session did not want to take yet.
     leftover: Vec<u8>,
     /// The session left bytes in `leftover` that it may take without new ones.
@@ -74,7 +74,7 @@ pub struct Connection {
     timer_at: Option<Instant>,
     busy_poll: BusyPoll,
     end: Option<End>,
-    farewell: Option<Box<Farewell>>,
+    lingering_close: Option<Box<LingeringClose>>,
     counts: SocketCounts,
     /// Milliseconds since 1970.
     connected_at: u64,
@@ -108,7 +108,7 @@ impl Connection {
         stream: Socket,
         session: Session,
         mailbox: Arc<Mailbox>,
-        place: Place,
+        place: ConnectionPermit,
     ) -> Self {
         let mut connection = Self {
             broker,
@@ -126,7 +126,7 @@ impl Connection {
             timer_at: None,
             busy_poll: BusyPoll::default(),
             end: None,
-            farewell: None,
+            lingering_close: None,
             counts: SocketCounts::default(),
             connected_at: events::now_millis(),
             is_listed: false,
@@ -259,7 +259,7 @@ impl Connection {
             let who = || {
                 let (peer, user) = session.client();
                 let from = SocketAddr::new(peer.address, peer.port);
-                Who::client(Via::Amqp, user.cloned(), from)
+                Principal::client(Via::Amqp, user.cloned(), from)
             };
             self.broker.submit_for(who, session.id(), &mut self.work);
         }
@@ -363,7 +363,7 @@ impl Connection {
             _ => false,
         };
         if self.end == Some(End::Finished) || owes_an_end {
-            self.farewell = stream.map(Farewell::begin).map(Box::new);
+            self.lingering_close = stream.map(LingeringClose::begin).map(Box::new);
         }
         self.timer = None;
         self.leftover = Vec::new();
@@ -430,11 +430,11 @@ impl Connection {
     /// Waits for the client to close its end, and for what the session has begun and must bring to
     /// its end.
     fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.farewell
-            .take_if(|farewell| farewell.poll(cx).is_ready());
+        self.lingering_close
+            .take_if(|lingering_close| lingering_close.poll(cx).is_ready());
         loop {
             self.take_events();
-            if self.session.is_over() && self.farewell.is_none() {
+            if self.session.is_over() && self.lingering_close.is_none() {
                 self.broker.session_closed(self.session.id());
                 return Poll::Ready(());
             }

@@ -2,7 +2,7 @@
 
 mod busy_poll;
 pub mod connection;
-pub mod farewell;
+pub mod lingering_close;
 pub mod listener;
 pub mod proxy;
 mod records;

@@ -16,7 +16,7 @@ use crate::proxy;
 use crate::socket::{self, note_failure, note_refusal};
 use warren_config::limits::TcpOptions;
 use warren_runtime::broker::Broker;
-use warren_runtime::places::Place;
+use warren_runtime::connection_limit::ConnectionPermit;
 use warren_runtime::tls::{Tls, user_of};
 
 const BACKLOG: i32 = 4096;
@@ -129,7 +129,7 @@ fn open(
     broker: &Arc<Broker>,
     stream: TcpStream,
     peer: SocketAddr,
-    place: Place,
+    place: ConnectionPermit,
     tls: Option<Arc<Tls>>,
 ) {
     if let Err(error) = tune(&stream) {
@@ -155,7 +155,7 @@ fn open(
 async fn shake_hands(
     broker: &Broker,
     mut stream: TcpStream,
-    (peer, place): (&mut SocketAddr, &mut Place),
+    (peer, place): (&mut SocketAddr, &mut ConnectionPermit),
     tls: Option<&Tls>,
 ) -> std::io::Result<socket::Socket> {
     let until = Instant::now() + Duration::from_millis(broker.config().ssl_handshake_timeout);
@@ -170,7 +170,7 @@ async fn shake_hands(
     socket::Socket::accept(stream, tls, until).await
 }
 
-fn serve(broker: &Arc<Broker>, stream: socket::Socket, peer: SocketAddr, place: Place) {
+fn serve(broker: &Arc<Broker>, stream: socket::Socket, peer: SocketAddr, place: ConnectionPermit) {
     let (mut session, mailbox) = broker.open_session(Peer {
         address: peer.ip(),
         port: peer.port(),

@@ -12,7 +12,7 @@ use warren_broker_core::shard::{Shard, ShardOptions};
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Committed, Precondition, Transaction, Write};
 
-use crate::audit::{Event, Who, on_behalf_of};
+use crate::audit::{Event, Principal, on_behalf_of};
 use crate::broker::{Broker, random, random_salt};
 use warren_config::Config;
 use warren_config::rabbitmq::RABBITMQ_VERSION;
@@ -45,7 +45,7 @@ pub fn open(broker: &Arc<Broker>) -> anyhow::Result<()> {
     audit.open(lane.node(), &config.node_name, random())?;
     let started = Event::new("node", "start").name(lane.node());
     audit.record_by(
-        Who::SYSTEM,
+        Principal::SYSTEM,
         started.with("version", env!("CARGO_PKG_VERSION")),
     );
     broker.set_lane(lane);
@@ -67,7 +67,7 @@ pub async fn first_definitions(broker: &Broker) -> anyhow::Result<()> {
     }
     let transaction = first_transaction(broker.config(), topology.password_hashing())?;
     let committed = async { broker.commit(Store::Replicated, transaction).await };
-    match on_behalf_of(Who::CONFIGURATION, committed).await {
+    match on_behalf_of(Principal::CONFIGURATION, committed).await {
         Some(Committed::Yes { .. }) => Ok(()),
         Some(Committed::Conflict { row, .. }) => bail!("first definitions: {row:?} exists"),
         None => bail!("the node could not store its first definitions"),

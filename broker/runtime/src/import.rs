@@ -243,7 +243,7 @@ async fn tell(entries: Vec<Entry>, begins: bool, listener: &Listener) -> bool {
 type Answer = Pin<Box<dyn Future<Output = Option<Committed>> + Send>>;
 
 /// Transactions on their way.
-struct Flight<'a> {
+struct InFlight<'a> {
     answers: VecDeque<Answer>,
     done: usize,
     total: usize,
@@ -256,7 +256,7 @@ pub async fn commit(
     transactions: Vec<Planned>,
     listener: &Listener,
 ) -> Result<bool, ImportError> {
-    let mut flight = Flight {
+    let mut flight = InFlight {
         answers: VecDeque::new(),
         done: 0,
         total: transactions.len(),
@@ -291,7 +291,7 @@ fn needs_those_before(planned: &Planned) -> bool {
     planned.unit == Unit::Cluster || planned.transaction.writes.iter().any(deletes)
 }
 
-impl Flight<'_> {
+impl InFlight<'_> {
     /// Waits until no more than `room` are on their way; false when one of them lost a race.
     async fn land(&mut self, room: usize) -> Result<bool, ImportError> {
         let mut is_lost = false;

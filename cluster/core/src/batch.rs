@@ -1,8 +1,8 @@
-//! The fixed header in front of every entry's commands.
+//! Batches of commands, and the fixed header at the start of each log entry.
 //!
-//! A batch is one entry: it is numbered, stored and answered as a whole. The one who writes
-//! commands leaves room for the header ([`Batch::new`]); the lane fills it in, so that the
-//! bytes of a publish are copied once, from the socket's buffer into their batch.
+//! A batch is numbered, stored and answered as a whole. Its writer reserves space for the header
+//! ([`Batch::new`]) and the lane fills it in. The bytes of a publish are therefore copied only
+//! once, from the socket buffer into the batch.
 //!
 //! Layout, little endian: version u8, kind u8, zero u16, commands u32, origin u64, seq u64,
 //! acked_below u64, time u64.

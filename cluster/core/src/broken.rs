@@ -1,7 +1,7 @@
-//! Safeties that can be taken out, one in a run, so that the simulator shows that it would notice.
+//! Disables one safety mechanism per run, to prove that the simulator detects its absence.
 //!
-//! Only a build with `--cfg warren_breaks` can do without one; in every other build
-//! [`broken!`](crate::broken!) is `false` before anything runs.
+//! This works only in builds with `--cfg warren_breaks`. In all other builds
+//! [`broken!`](crate::broken!) is the constant `false`.
 
 use std::sync::OnceLock;
 

@@ -1,19 +1,17 @@
-//! One shard's agreement on the order of its entries: raft-rs is named here and in
-//! this folder alone.
+//! Raft consensus for one shard. Only this module and its submodules use raft-rs.
 //!
-//! Steps in, values out. `tick`, `step`, `propose`, `campaign` and `on_persisted` are what
-//! happens; [`Consensus::ready`] says what to do about it: entries to put into the log, messages
-//! that may leave at once, entries to apply. What promises durability to others is held back
-//! until `on_persisted`. An unlogged shard has the same face: its lane alone orders it, and an
-//! entry is agreed on as soon as it is proposed.
+//! The inputs are `tick`, `step`, `propose`, `campaign` and `on_persisted`. [`Consensus::ready`]
+//! returns the entries to append, the messages to send now and the entries to apply. Messages that
+//! promise durability are held until `on_persisted`. An unlogged shard has the same interface, but
+//! its entries are committed as soon as they are proposed.
 //!
-//! Always holds:
-//! - readies are numbered, and their entries go into the log in that order;
-//! - an entry is given out for `apply` once, in order, after this replica has persisted it;
-//! - an entry stays in memory until [`Consensus::applied`] covers it.
+//! Invariants:
+//! - Readies are numbered, and their entries are appended in that order.
+//! - Each entry is returned for `apply` once, in order, after this replica has persisted it.
+//! - An entry stays in memory until [`Consensus::applied`] covers it.
 
+mod entry_cache;
 mod group;
-mod kept;
 pub mod members;
 pub mod message;
 #[cfg(test)]
@@ -33,7 +31,7 @@ const MISSED_TICKS: usize = 5;
 
 /// What a replica must never forget, but for `commit`, which others would tell it again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Hard {
+pub struct DurableState {
     pub term: Term,
     /// Whom it voted for in that term.
     pub vote: ReplicaId,
@@ -55,7 +53,7 @@ pub enum Fitness {
 #[derive(Clone, Debug)]
 pub struct Start {
     pub replica: ReplicaId,
-    pub hard: Hard,
+    pub hard: DurableState,
     pub members: Members,
     /// The last entry that is applied (by a checkpoint, or by the recovery of a sole voter).
     pub applied: (Index, Term),
@@ -114,7 +112,7 @@ pub struct Ready {
     /// Goes into [`Consensus::on_persisted`] once `entries` and `hard` are on disk.
     pub number: u64,
     /// A term or vote that must be on disk before anything that follows from it is told.
-    pub hard: Option<Hard>,
+    pub hard: Option<DurableState>,
     /// An entry replaces all of its index and above that the log had.
     pub entries: Vec<Entry>,
     pub messages: Vec<Message>,
@@ -477,15 +475,15 @@ impl Consensus {
 
     /// What a checkpoint must hold of this replica's promises.
     #[must_use]
-    pub fn hard(&self) -> Hard {
+    pub fn hard(&self) -> DurableState {
         match &self.order {
             Order::Raft(group) => group.hard(),
-            Order::Unlogged(unlogged) => Hard {
+            Order::Unlogged(unlogged) => DurableState {
                 term: unlogged.term,
                 vote: ReplicaId(0),
                 commit: unlogged.last,
             },
-            Order::Vacant => Hard::default(),
+            Order::Vacant => DurableState::default(),
         }
     }
 
@@ -573,7 +571,7 @@ impl Entry {
     }
 }
 
-impl Hard {
+impl DurableState {
     fn of(state: &HardState) -> Self {
         Self {
             term: Term(state.term),

@@ -1,9 +1,9 @@
-//! The outcomes of numbered batches, as a shard remembers them (rule 2): replicated state.
+//! Replicated state that detects retransmitted batches and remembers their outcomes (rule 2).
 //!
-//! Always holds:
-//! - a node has at most one open origin in a shard; opening one closes the one before;
-//! - within an origin every number from `acked_below` up to the next one has its outcome here;
-//! - a number is new exactly once, and only right after the one before it.
+//! Invariants:
+//! - A node has at most one open origin per shard. Opening one closes the previous one.
+//! - The outcome of every sequence number from `acked_below` up to the next expected one is stored.
+//! - A sequence number is accepted exactly once, and only directly after its predecessor.
 
 use std::collections::{BTreeMap, VecDeque};
 

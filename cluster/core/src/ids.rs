@@ -1,6 +1,7 @@
-//! The identifiers and clocks that everything else speaks of, each a type of its own.
+//! Identifier and time types used throughout the workspace.
 //!
-//! Nothing here is a bare integer at a boundary: a term is not an index, a place is not an offset.
+//! Interfaces use these types instead of bare integers, so that a term cannot be confused with an
+//! index.
 
 use std::fmt;
 
@@ -71,7 +72,7 @@ id!(
     Index(u64)
 );
 id!(
-    /// A node's numbered stream of batches into one shard: the index of the entry that opened it.
+    /// A node's numbered sequence of batches into one shard: the index of the entry that opened it.
     OriginId(u64)
 );
 id!(
@@ -146,13 +147,13 @@ impl SegmentId {
     /// No segment: what lies there is gone everywhere, and whoever refers to it will hear so.
     pub const NOWHERE: Self = Self(0);
 
-    const SURVIVOR: u32 = 1 << 31;
+    const COMPACTED: u32 = 1 << 31;
     const MEMORY: u32 = 1 << 30;
 
     /// The `number`-th segment of the series of compacted bodies.
     #[must_use]
     pub fn compacted(number: u32) -> Self {
-        Self(number | Self::SURVIVOR)
+        Self(number | Self::COMPACTED)
     }
 
     /// The `number`-th piece of memory of an unlogged shard (numbers wrap within 30 bits).
@@ -163,7 +164,7 @@ impl SegmentId {
 
     #[must_use]
     pub fn is_compacted(self) -> bool {
-        self.0 & Self::SURVIVOR != 0
+        self.0 & Self::COMPACTED != 0
     }
 
     #[must_use]
@@ -216,13 +217,13 @@ pub struct Now {
 
 /// Where a message's bytes lie in a lane's log: never part of what replicas compare.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Place {
+pub struct BodyLocation {
     pub segment: SegmentId,
     /// Bytes from the start of the segment's file.
     pub offset: u32,
 }
 
-impl Place {
+impl BodyLocation {
     /// Replaces the place of a message that a lagging replica knows to be settled. A leader sees
     /// it only if the shard was recovered from that replica, and then removes the message.
     pub const SETTLED: Self = Self {
@@ -246,7 +247,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for BodyLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let series = if self.segment.is_compacted() {
             "survivors"

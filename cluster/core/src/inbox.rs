@@ -1,8 +1,8 @@
-//! What a lane accepts and what it hands out: two closed sets, no channel, no thread in them.
+//! The input and output types of a lane. They are plain values, without channels or threads.
 //!
-//! `I` and `E` are the input and effect of the machine that queue shards run
-//! ([`crate::machine::Machine`]); `T` is a ticket that names who waits for a batch, copied
-//! through unchanged.
+//! `I` and `E` are the input and effect types of the queue shards' state machine
+//! ([`crate::machine::Machine`]). `T` is an opaque ticket that identifies the caller waiting for a
+//! batch.
 
 use std::collections::VecDeque;
 

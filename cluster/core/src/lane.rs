@@ -1,14 +1,14 @@
-//! Everything a lane does, in bounded turns: takes inputs, moves its shards, feeds its log.
+//! The lane, which runs a node's replicas and their shared log in bounded steps.
 //!
-//! A lane has the definitions (shard 0), the queue shards, and this node's unlogged two, and
-//! owns the one log that they share. Order within a step: inputs; then for each shard that
-//! something happened to: propose, append, apply, flush; then a slice of background work; then
-//! the log hands out what is to be written. Persistence comes back as an input of a later step.
+//! A lane holds the definitions (shard 0), the queue shards and the node's two unlogged shards. A
+//! step first handles inputs. It then proposes, appends, applies and flushes for each affected
+//! shard, does a slice of background work, and emits the log's disk operations. Their completions
+//! are inputs of a later step.
 //!
-//! Always holds:
-//! - a step takes a bounded number and bytes of inputs; what is left over stays where it is;
-//! - a ticket is answered exactly once while the lane lives;
-//! - an idle lane has no deadline.
+//! Invariants:
+//! - A step takes a bounded number and size of inputs, and leaves the rest queued.
+//! - Each ticket is answered exactly once while the lane is running.
+//! - An idle lane has no deadline.
 
 /// Calls a method on the replica of a shard, whatever its machine.
 macro_rules! with_replica {
@@ -27,32 +27,32 @@ macro_rules! with_replica {
 
 mod admission;
 mod background;
-mod catch_up;
+mod checkpoint_offers;
 mod clock;
 mod definitions_lease;
-mod detours;
+mod dirty_shards;
 mod disks;
+mod fetch_local_rows;
 mod forced_recovery;
 mod health;
 mod install;
-mod large;
+mod large_entries;
 mod leases;
 mod local_rows;
-mod mending;
-mod offers;
 mod peers;
 mod recovery;
+mod relay;
 mod remote_queues;
+mod remove_replica;
+mod repair;
+mod row_sync;
 mod run;
-mod shared;
-mod stalled;
+mod stalled_batches;
 mod status;
 mod store;
 #[cfg(test)]
 mod tests;
-mod touched;
 mod transfer;
-mod vacate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -72,24 +72,24 @@ use crate::timing::FOLLOWER_IDLE_MILLIS;
 pub use admission::DiskAlarm;
 pub use clock::GAINED_MILLIS;
 
-use catch_up::CatchUps;
+use checkpoint_offers::Offers;
 use clock::WallClock;
 use definitions_lease::DefinitionsLease;
-use detours::Detours;
+use dirty_shards::DirtyShards;
+use fetch_local_rows::RowFetches;
 use health::Lag;
 use install::Installing;
-use large::LargeTurns;
+use large_entries::LargeEntryQueue;
 use leases::Leases;
-use mending::Mending;
-use offers::Offers;
+use relay::Relays;
 use remote_queues::RemoteQueues;
+use remove_replica::ReplicaRemoval;
+use repair::Repairs;
+use row_sync::RowSync;
 use run::Out;
-use shared::Shared;
-use stalled::Stalled;
+use stalled_batches::StalledBatches;
 use store::Store;
-use touched::Touched;
 use transfer::Sending;
-use vacate::Vacating;
 
 /// Inputs that one step takes.
 const STEP_INPUTS_MAX: usize = 1024;
@@ -160,7 +160,7 @@ pub enum Error {
 
 /// Figures for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Figures {
+pub struct LaneMetrics {
     pub log_bytes: u64,
     pub live_bytes: u64,
     pub commits: Latencies,
@@ -178,7 +178,7 @@ pub struct Lane<M: Machine, T> {
     rows: [Replica<Rows, WaitFor<T>>; 2],
     store: Store,
     /// Shards that something happened to since they were last moved.
-    touched: Touched,
+    touched: DirtyShards,
     deadlines: BTreeMap<ShardId, Instant>,
     /// When the replicas that have peers are ticked next.
     next_tick: Option<Instant>,
@@ -204,17 +204,17 @@ pub struct Lane<M: Machine, T> {
     /// Other nodes' unlogged queues.
     remote_queues: RemoteQueues<M, T>,
     /// What nodes tell each other of rows.
-    shared: Shared<T>,
-    catch_ups: CatchUps<T>,
+    shared: RowSync<T>,
+    catch_ups: RowFetches<T>,
     leases: Leases,
     definitions_lease: DefinitionsLease,
-    detours: Detours,
+    relays: Relays,
     clock: WallClock,
-    large: LargeTurns,
+    large: LargeEntryQueue,
     /// Memory is scarce: other nodes' batches for the unlogged queues are refused.
     scarce: bool,
     /// Batches of other nodes that have to wait.
-    stalled: Stalled,
+    stalled: StalledBatches,
     disks: disks::Disks,
     waiting: admission::Waiting<T>,
     lag: Lag,
@@ -228,16 +228,16 @@ pub struct Lane<M: Machine, T> {
     /// What it could be rebuilt from next.
     offers: Offers,
     /// Bodies that are damaged here and asked for elsewhere.
-    mending: Mending,
+    repairs: Repairs,
     /// Shards whose log did not end with what is agreed on at the start, and where it ended: held
     /// in the log.
     open: BTreeMap<ShardId, Index>,
     /// Replicas of this node that are given up.
-    vacating: BTreeMap<ShardId, Vacating>,
+    vacating: BTreeMap<ShardId, ReplicaRemoval>,
     /// The definitions that watchers know of from a replica that was given up, until the next one
     /// has its state.
     rows_before: Vec<Change>,
-    course: Course,
+    course: Lifecycle,
     /// Whether the end is worth checkpoints: not after one has failed since it began.
     checkpoints_at_end: bool,
     /// At the end whoever leads next was told what there is to tell.
@@ -249,7 +249,7 @@ pub struct Lane<M: Machine, T> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Course {
+enum Lifecycle {
     Running,
     /// Nothing is taken any more; what is under way is finished, then checkpoints are written.
     Stopping,
@@ -318,7 +318,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.send_transfers(now.mono);
         self.go_on_installing(now, outputs);
         self.go_on_vacating();
-        self.mend(now.mono, outputs);
+        self.repair(now.mono, outputs);
         let more = self.work_in_background(now, outputs);
         self.store.submit(now.mono, ops);
         self.take_events(now)?;
@@ -329,7 +329,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let beat = std::mem::take(&mut self.beats);
         self.store.mail.take(beat, &mut outputs.mail);
         let more = more || self.store.log.wants_work();
-        Ok(more || !self.touched.is_empty() || self.wants_mending())
+        Ok(more || !self.touched.is_empty() || self.wants_repair())
     }
 
     /// When a step is wanted though nothing happens.
@@ -349,7 +349,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             install,
             answers,
             catch_ups,
-            self.mending.deadline(),
+            self.repairs.deadline(),
             self.large.deadline(),
         ];
         [shards, log, tick, beat]
@@ -378,7 +378,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     #[must_use]
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> LaneMetrics {
         self.store.figures()
     }
 
@@ -525,7 +525,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(at) = rows_at(shard) else {
             return false;
         };
-        if self.course != Course::Running {
+        if self.course != Lifecycle::Running {
             return false;
         }
         // What nobody waits for is told at the next tick.

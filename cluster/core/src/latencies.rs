@@ -1,4 +1,4 @@
-//! How long things took, as a histogram.
+//! A latency histogram.
 
 /// Upper bounds of the buckets; one more has the rest.
 pub const BOUNDS_MICROS: [u64; 12] = [

@@ -1,8 +1,7 @@
-//! Replication of any state machine, as pure steps: consensus, lanes, the segment log, rows.
+//! Replicates any state machine: consensus, lanes, the segment log and versioned rows.
 //!
-//! Nothing in this package reads a clock, draws a random number, opens a file or a socket, or
-//! starts a thread: what it needs comes in as an argument, what it wants done goes out as a
-//! value. It knows nothing of AMQP.
+//! This crate is pure. It uses no clock, random numbers, files, sockets or threads. Inputs are
+//! passed as arguments, and requested actions are returned as values. It does not depend on AMQP.
 
 pub mod batch;
 pub mod broken;
@@ -16,11 +15,11 @@ pub mod log;
 pub mod machine;
 pub mod members;
 pub mod origin;
-pub mod parts;
 pub mod peer_message;
 pub mod placement;
 pub mod replica;
 pub mod rows;
+pub mod send_buffer;
 mod status;
 #[cfg(test)]
 mod testing;

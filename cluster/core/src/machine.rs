@@ -1,15 +1,15 @@
-//! What a lane asks of the state that it replicates.
+//! The interface between a lane and the state machine that it replicates.
 //!
-//! A machine has two halves. `apply` is replicated: a pure function of state and command, the
-//! same on every replica. `input`, `lead`, `follow`, `resume` and `flush` belong to the leader
-//! alone and are never replicated; they may propose commands and emit effects, and must not
-//! change what `checkpoint` writes. No half reads a clock or draws a random number.
+//! `apply` runs on every replica and is a pure function of state and command. `input`, `lead`,
+//! `follow`, `resume` and `flush` handle leader-only state. They may propose commands and emit
+//! effects, but must not change the state that `checkpoint` writes. No method reads a clock or
+//! generates random numbers.
 
 use bytes::Bytes;
 
 use crate::batch::Batch;
-use crate::ids::{Index, NodeId, Now, Place, Seq, Term, Time};
-use crate::parts::Parts;
+use crate::ids::{BodyLocation, Index, NodeId, Now, Seq, Term, Time};
+use crate::send_buffer::SendBuffer;
 
 /// Facts about the entry being applied, the same on every replica (but for `place`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,14 +21,14 @@ pub struct ApplyMeta {
     /// How many commands the payload holds.
     pub commands: u32,
     /// Where the payload's first byte lies in this node's log.
-    pub place: Place,
+    pub place: BodyLocation,
 }
 
 /// A reference to bytes that a machine still needs, for segment accounting and compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LiveRef {
     pub id: u64,
-    pub place: Place,
+    pub place: BodyLocation,
     pub len: u32,
 }
 
@@ -38,39 +38,39 @@ pub struct LiveRef {
 /// retained in ascending order.
 pub trait Bodies {
     /// The bytes at `place` when they are in memory; by reference, no copy.
-    fn get(&mut self, place: Place, len: u32) -> Option<Bytes>;
+    fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes>;
     /// Asks for the bytes of message `id`, which `get` did not have; the lane reads ahead from
     /// there and then calls [`Machine::resume`] with `key`. Asking twice before that is harmless.
     /// False when they are damaged here and no other node has them: nothing will come, unless
     /// [`Machine::relocate`] brings them later.
     #[must_use]
-    fn want(&mut self, key: u64, id: u64, place: Place, len: u32) -> bool;
+    fn want(&mut self, key: u64, id: u64, place: BodyLocation, len: u32) -> bool;
     /// What will be wanted after what was just wanted under `key`, in that order: read along as
     /// far as it pays. Without it, what lies behind the place is read ahead, whoever's it is.
-    fn want_next(&mut self, _key: u64, _next: &mut dyn Iterator<Item = (Place, u32)>) {}
+    fn want_next(&mut self, _key: u64, _next: &mut dyn Iterator<Item = (BodyLocation, u32)>) {}
     /// The machine now refers to these bytes.
-    fn retain(&mut self, key: u64, id: u64, place: Place, len: u32);
+    fn retain(&mut self, key: u64, id: u64, place: BodyLocation, len: u32);
     /// The machine refers to them no more.
-    fn release(&mut self, place: Place, len: u32);
+    fn release(&mut self, place: BodyLocation, len: u32);
 }
 
 /// Passes each retained reference, with its key, to a function instead of to the log.
 pub(crate) struct Visitor<F>(pub(crate) F);
 
 impl<F: FnMut(u64, LiveRef)> Bodies for Visitor<F> {
-    fn get(&mut self, _place: Place, _len: u32) -> Option<Bytes> {
+    fn get(&mut self, _place: BodyLocation, _len: u32) -> Option<Bytes> {
         None
     }
 
-    fn want(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) -> bool {
+    fn want(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) -> bool {
         true
     }
 
-    fn retain(&mut self, key: u64, id: u64, place: Place, len: u32) {
+    fn retain(&mut self, key: u64, id: u64, place: BodyLocation, len: u32) {
         self.0(key, LiveRef { id, place, len });
     }
 
-    fn release(&mut self, _place: Place, _len: u32) {}
+    fn release(&mut self, _place: BodyLocation, _len: u32) {}
 }
 
 /// Where a checkpoint's chunks go. Each chunk stands alone; their order does not matter.
@@ -165,15 +165,15 @@ pub trait ShardClient<I, E>: Default + Send {
 
     /// Whether a session here has something of the leader that this one may take back, or waits for
     /// an answer.
-    fn has_seats(&self) -> bool {
+    fn has_holders(&self) -> bool {
         false
     }
 
     /// The first input for a leader that is new: all that this node's sessions have and hold.
-    /// `careful`: others may lead after it, or it is on another node, so that what it does at
+    /// `may_fail_over`: others may lead after it, or it is on another node, so that what it does at
     /// once and tells later may be lost.
     /// `None` where sessions have nothing to do with the shard.
-    fn claim(&mut self, node: NodeId, careful: bool) -> Option<I>;
+    fn claim(&mut self, node: NodeId, may_fail_over: bool) -> Option<I>;
 
     /// From here on others may lead after the leader to whom the claim was made, who was alone.
     fn settle_on_arrival(&mut self) {}
@@ -203,8 +203,8 @@ pub trait ShardClient<I, E>: Default + Send {
     fn node_of(effect: &E) -> Option<NodeId>;
 
     /// Appends an input, or an effect, as it travels between nodes.
-    fn encode_input(input: &I, out: &mut Parts);
-    fn encode_effect(effect: &E, out: &mut Parts);
+    fn encode_input(input: &I, out: &mut SendBuffer);
+    fn encode_effect(effect: &E, out: &mut SendBuffer);
 
     /// Reads what [`ShardClient::encode_input`] wrote.
     ///
@@ -247,7 +247,7 @@ pub trait Machine {
         context: &mut Context<'_, Self::Effect>,
     ) -> Result<(), Malformed>;
 
-    /// Decides whether a batch of a node's stream goes into the log as the entry `at`. Entries up
+    /// Decides whether a batch of a node's sequence goes into the log as the entry `at`. Entries up
     /// to `applied` are applied.
     fn admit(&mut self, _commands: u32, _payload: &[u8], _at: Index, _applied: Index) -> Admission {
         Admission::Accept
@@ -342,7 +342,14 @@ pub trait Machine {
 
     /// The bytes of message `id` were copied from `from` to `to`. When it is still held at
     /// `from`, the machine changes its reference and calls `retain` and `release`.
-    fn relocate(&mut self, key: u64, id: u64, from: Place, to: Place, bodies: &mut dyn Bodies);
+    fn relocate(
+        &mut self,
+        key: u64,
+        id: u64,
+        from: BodyLocation,
+        to: BodyLocation,
+        bodies: &mut dyn Bodies,
+    );
 }
 
 /// For machines that sessions have nothing to do with.
@@ -368,7 +375,7 @@ impl<I, E> ShardClient<I, E> for NoClient {
         false
     }
 
-    fn claim(&mut self, _node: NodeId, _careful: bool) -> Option<I> {
+    fn claim(&mut self, _node: NodeId, _may_fail_over: bool) -> Option<I> {
         None
     }
 
@@ -380,9 +387,9 @@ impl<I, E> ShardClient<I, E> for NoClient {
         None
     }
 
-    fn encode_input(_input: &I, _out: &mut Parts) {}
+    fn encode_input(_input: &I, _out: &mut SendBuffer) {}
 
-    fn encode_effect(_effect: &E, _out: &mut Parts) {}
+    fn encode_effect(_effect: &E, _out: &mut SendBuffer) {}
 
     fn decode_input(_bytes: &Bytes) -> Result<I, Malformed> {
         Err(NOBODY)

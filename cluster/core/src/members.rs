@@ -1,12 +1,12 @@
-//! The cluster's own rows in shard 0: who its nodes are, which replicas they are to have, who may
-//! join. Typed, with the transactions that change them.
+//! The cluster membership rows in shard 0 (nodes, replica assignments and join tokens), and the
+//! transactions that change them.
 //!
-//! Always holds:
-//! - kinds from [`KINDS_FIRST`] on are the cluster's; users of the rows machine keep below;
-//! - node ids and replica numbers come from one row and are never given twice;
-//! - a use of a join token, the node id and the replica of shard 0 that it buys are one
-//!   transaction: all of them or nothing;
-//! - replicas are assigned by whoever leads shard 0, and changed by whoever leads their shard.
+//! Invariants:
+//! - Row kinds from [`KINDS_FIRST`] upwards belong to the cluster. Applications use lower kinds.
+//! - Node ids and replica numbers are allocated from one row and are never reused.
+//! - One atomic transaction uses a join token, allocates the node id and assigns its replica of
+//!   shard 0.
+//! - The leader of shard 0 assigns replicas, and each shard's leader performs the change.
 
 mod admins;
 mod codec;

@@ -1,15 +1,14 @@
-//! A node's numbered stream of batches into one shard: the sender's side (rule 2).
+//! The sender's side of an *origin*: a node's numbered sequence of batches to one shard (rule 2).
 //!
-//! Batches wait until the origin is open, are numbered and kept until their outcome is known,
-//! and are sent again under their numbers, in order, after a leader was lost or did not answer in
-//! time. Nothing here knows where the leader is: [`Origin::next_entry`] gives what it should get
-//! next.
+//! Batches wait until the origin is open. They are then numbered and kept until their outcome is
+//! known. After a leader change or a timeout they are resent in order, with the same numbers. This
+//! module does not know the leader. [`Origin::next_entry`] returns the next entry to send.
 //!
-//! Always holds:
-//! - numbers ascend without gaps, and what is in flight is in the order of its numbers;
-//! - a ticket is given back once, with its outcome;
-//! - small batches that wait go into one entry, and share its outcome (where that is allowed);
-//! - `bytes` is the sum of what waits and what is in flight, and stays within its limit.
+//! Invariants:
+//! - Sequence numbers ascend without gaps, and in-flight batches are in sequence order.
+//! - Each ticket is returned once, with its outcome.
+//! - Small waiting batches share one entry and its outcome, if they allow it.
+//! - `bytes` is the size of all waiting and in-flight batches, and stays within its limit.
 
 use std::collections::VecDeque;
 
@@ -33,7 +32,7 @@ const DOUBLINGS_MAX: u32 = 2;
 /// An entry from this size on keeps a disk busy for so long that it has to wait for its turn.
 const LARGE_BYTES: usize = 4 << 20;
 
-/// How a stream behaves.
+/// How a batch sequence behaves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
     pub node: NodeId,
@@ -50,9 +49,9 @@ pub struct Options {
     pub large_take_turns: bool,
 }
 
-/// Where a stream stands with its large entries.
+/// Where a batch sequence stands with its large entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Large {
+pub enum LargeEntryState {
     /// There is none, or it is not the next to go.
     Nothing,
     /// The next entry is one; `followed`: others wait behind it.
@@ -93,7 +92,7 @@ impl<T> IntoIterator for Tickets<T> {
     }
 }
 
-/// One stream. `T` names who waits for a batch.
+/// One sequence. `T` names who waits for a batch.
 #[derive(Debug)]
 pub struct Origin<T> {
     options: Options,
@@ -270,17 +269,17 @@ impl<T: Copy> Origin<T> {
 
     /// Whether a large entry waits for its turn, or has it.
     #[must_use]
-    pub fn large(&self) -> Large {
+    pub fn large(&self) -> LargeEntryState {
         if self.large_may_go || self.large_sent > 0 {
-            return Large::Goes;
+            return LargeEntryState::Goes;
         }
         let open = matches!(self.state, State::Open(_));
         let next = self.in_flight.get(self.sent).filter(|_| open);
         if next.is_some_and(|next| self.is_large(&next.entry)) {
             let followed = self.in_flight.len() + self.waiting.len() > self.sent + 1;
-            Large::Waits { followed }
+            LargeEntryState::Waits { followed }
         } else {
-            Large::Nothing
+            LargeEntryState::Nothing
         }
     }
 
@@ -382,7 +381,7 @@ impl<T: Copy> Origin<T> {
         in_flight.into_iter().flat_map(|it| it.tickets).collect()
     }
 
-    /// The shard was recovered by force and may have lost part of this stream. Batches in flight
+    /// The shard was recovered by force and may have lost part of this sequence. Batches in flight
     /// keep their numbers until the shard has answered, because it may have stored them.
     pub(crate) fn shard_recovered(&mut self) {
         if self.standing().is_none() {
@@ -395,7 +394,7 @@ impl<T: Copy> Origin<T> {
         }
     }
 
-    /// Whether a recovered shard has yet to show that it still knows this stream.
+    /// Whether a recovered shard has yet to show that it still knows this batch sequence.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.recovered && self.standing().is_some()
     }
@@ -415,7 +414,7 @@ impl<T: Copy> Origin<T> {
                 origin,
                 seq: Seq(seq),
                 acked_below: self.first,
-                ..Header::decode(&batch.entry).expect("this stream has sealed the entry")
+                ..Header::decode(&batch.entry).expect("this batch sequence has sealed the entry")
             };
             batch.entry = header.put_into(&batch.entry);
         }
@@ -451,7 +450,7 @@ impl<T: Copy> Origin<T> {
         self.options.incarnation
     }
 
-    /// Whose stream it is.
+    /// Whose batch sequence it is.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.options.node
@@ -494,7 +493,7 @@ impl<T: Copy> Origin<T> {
     }
 }
 
-/// The entry that opens a stream.
+/// The entry that opens a batch sequence.
 pub(crate) fn opening(node: NodeId, incarnation: Incarnation, time: Time) -> Bytes {
     Batch::default().seal(Header {
         kind: Kind::Open,
@@ -631,18 +630,18 @@ mod tests {
         }
         assert_eq!(sent(&mut origin, at(0)).len(), 1);
         for seq in [2, 3] {
-            assert_eq!(origin.large(), Large::Waits { followed: true });
+            assert_eq!(origin.large(), LargeEntryState::Waits { followed: true });
             origin.let_large_go();
-            assert_eq!(origin.large(), Large::Goes);
+            assert_eq!(origin.large(), LargeEntryState::Goes);
             let more = 1 + usize::from(seq == 3);
             assert_eq!(sent(&mut origin, at(0)).len(), more);
-            assert_eq!(origin.large(), Large::Goes, "it is on its way");
+            assert_eq!(origin.large(), LargeEntryState::Goes, "it is on its way");
             if seq == 2 {
                 assert!(origin.outcome(OriginId(7), Seq(1), at(1)).is_some());
             }
             assert!(origin.outcome(OriginId(7), Seq(seq), at(1)).is_some());
         }
-        assert_eq!(origin.large(), Large::Nothing);
+        assert_eq!(origin.large(), LargeEntryState::Nothing);
     }
 
     #[test]

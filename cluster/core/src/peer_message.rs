@@ -1,16 +1,16 @@
-//! What nodes send each other about their shards, and its byte form.
+//! The messages that nodes exchange about their shards, and their encoding.
 //!
-//! An envelope is a version byte (with a bit that says whether anything in it is in a hurry) and
-//! then messages, each with its length in front. Messages of one class between two nodes keep their
-//! order or are lost; every kind of them can be sent again.
+//! An envelope is a version byte, which includes an urgency bit, followed by length-prefixed
+//! messages. Messages of one traffic class between two nodes may be lost but are never reordered.
+//! Every kind of message is safe to resend.
 //!
 //! Layout of a message, little endian: length u32 of the rest, kind u8, shard u32, then by kind:
 //! a replica's message; an entry; or words u64.
 
 mod client_message;
+pub(crate) mod compression;
 mod disk_report;
 mod mail;
-pub(crate) mod packing;
 mod relayed;
 mod transfer;
 
@@ -20,13 +20,13 @@ use crate::batch::Outcome;
 use crate::consensus::Message;
 use crate::ids::{Incarnation, Instant, NodeId, Now, OriginId, Seq, ShardId, Term, Time};
 use crate::machine::Malformed;
-use crate::parts::{Parts, detached};
 use crate::rows::Version;
+use crate::send_buffer::{SendBuffer, detached};
 pub use client_message::ClientMessage;
 pub use disk_report::DiskReport;
-pub use mail::{Beat, Detour, Envelope, Mail};
+pub use mail::{Beat, Envelope, Mail, RelayRoute};
 pub use relayed::Relayed;
-pub use transfer::{About, BodyOf, Transfer};
+pub use transfer::{BodyOf, Transfer, TransferKind};
 
 /// The version that this build writes.
 pub const VERSION: u8 = 1;
@@ -58,10 +58,33 @@ const DISK: u8 = 17;
 /// of other nodes fall behind as soon as the machine is busy, and what they fall behind by is
 /// written, kept and read back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Class {
-    Control,
-    Data,
-    Effects,
+pub enum TrafficClass {
+    /// Votes, heartbeats and claims. They are small and never wait behind a message body.
+    Control = 0,
+    /// Log entries and all other traffic.
+    Data = 1,
+    /// Deliveries and other effects for sessions. They never wait behind log entries.
+    Effects = 2,
+}
+
+impl TrafficClass {
+    pub const ALL: [Self; 3] = [Self::Control, Self::Data, Self::Effects];
+
+    /// Decodes the class from its byte in a link handshake.
+    #[must_use]
+    pub fn new(byte: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|&class| class as u8 == byte)
+    }
+}
+
+impl std::fmt::Display for TrafficClass {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Control => "control",
+            Self::Data => "data",
+            Self::Effects => "effects",
+        })
+    }
 }
 
 /// One thing that a node tells another about a shard.
@@ -69,8 +92,9 @@ pub enum Class {
 pub enum PeerMessage {
     /// Between two replicas.
     Raft(Message),
-    /// An entry of the sender's stream, for the shard's leader to put into its log, once it knows
-    /// the definitions up to this version: it may be about a queue that is newer than its own.
+    /// An entry of the sender's batch sequence, for the shard's leader to put into its log, once it
+    /// knows the definitions up to this version: it may be about a queue that is newer than its
+    /// own.
     Propose { known: Version, entry: Bytes },
     /// The shard opened an origin of the receiver's incarnation.
     Opened {
@@ -102,11 +126,11 @@ pub enum PeerMessage {
         message: ClientMessage,
     },
     /// Rows of the sender's own (`lane::local_rows`).
-    Rows(Piece),
-    /// What has come of such a stream: pieces up to `got`, and with them all rows up to `version`;
+    Rows(RowChunk),
+    /// What has come of such a feed: pieces up to `got`, and with them all rows up to `version`;
     /// `again`: the next one is missing.
     RowsGot {
-        stream: u64,
+        feed_id: u64,
         got: Seq,
         version: Version,
         again: bool,
@@ -129,13 +153,13 @@ pub enum PeerMessage {
     Relayed(Relayed),
 }
 
-/// A piece of a node's stream of its unlogged rows.
+/// A piece of a node's feed of its unlogged rows.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Piece {
+pub struct RowChunk {
     /// In which the node has these rows.
     pub incarnation: Incarnation,
     /// A later one takes the place of an earlier one.
-    pub stream: u64,
+    pub feed_id: u64,
     pub seq: Seq,
     pub bytes: Bytes,
 }
@@ -143,22 +167,22 @@ pub struct Piece {
 impl PeerMessage {
     /// The connection that it takes.
     #[must_use]
-    pub fn class(&self) -> Class {
+    pub fn class(&self) -> TrafficClass {
         match self {
-            Self::Raft(message) if !message.is_urgent() => Class::Data,
-            Self::Propose { .. } | Self::Post { .. } => Class::Data,
+            Self::Raft(message) if !message.is_urgent() => TrafficClass::Data,
+            Self::Propose { .. } | Self::Post { .. } => TrafficClass::Data,
             Self::Client {
                 message: ClientMessage::Effect { .. },
                 ..
-            } => Class::Effects,
-            Self::Transfer(transfer) if transfer.is_bulk() => Class::Data,
+            } => TrafficClass::Effects,
+            Self::Transfer(transfer) if transfer.is_bulk() => TrafficClass::Data,
             Self::Relayed(relayed) => relayed.class,
-            _ => Class::Control,
+            _ => TrafficClass::Control,
         }
     }
 
     /// Appends its byte form; `body` is empty, and so it is left: room that is used again.
-    fn encode(&self, shard: ShardId, body: &mut Parts, out: &mut Parts) {
+    fn encode(&self, shard: ShardId, body: &mut SendBuffer, out: &mut SendBuffer) {
         let head = body.open();
         head.put_u8(self.kind());
         head.put_u32_le(shard.0);
@@ -215,22 +239,22 @@ impl PeerMessage {
     }
 
     /// What nodes say of rows, and to those who use the lane.
-    fn encode_shared(&self, body: &mut Parts) {
+    fn encode_shared(&self, body: &mut SendBuffer) {
         let head = body.open();
         match self {
             Self::Rows(piece) => {
                 head.put_u64_le(piece.incarnation.0);
-                head.put_u64_le(piece.stream);
+                head.put_u64_le(piece.feed_id);
                 head.put_u64_le(piece.seq.0);
                 body.attach(&piece.bytes);
             }
             Self::RowsGot {
-                stream,
+                feed_id,
                 got,
                 version,
                 again,
             } => {
-                head.put_u64_le(*stream);
+                head.put_u64_le(*feed_id);
                 head.put_u64_le(got.0);
                 head.put_u64_le(version.0);
                 head.put_u8(u8::from(*again));
@@ -288,14 +312,14 @@ impl PeerMessage {
     fn decode_shared(kind: u8, rest: &mut Bytes, whole: usize) -> Result<Self, &'static str> {
         let word = |rest: &mut Bytes| rest.try_get_u64_le().map_err(|_| SHORT);
         Ok(match kind {
-            ROWS => Self::Rows(Piece {
+            ROWS => Self::Rows(RowChunk {
                 incarnation: Incarnation(word(rest)?),
-                stream: word(rest)?,
+                feed_id: word(rest)?,
                 seq: Seq(word(rest)?),
                 bytes: std::mem::take(rest),
             }),
             ROWS_GOT => Self::RowsGot {
-                stream: word(rest)?,
+                feed_id: word(rest)?,
                 got: Seq(word(rest)?),
                 version: Version(word(rest)?),
                 again: match rest.try_get_u8() {
@@ -546,15 +570,15 @@ mod tests {
 
     fn shared() -> impl Iterator<Item = PeerMessage> {
         let got = |again| PeerMessage::RowsGot {
-            stream: 2,
+            feed_id: 2,
             got: Seq(5),
             version: Version(6),
             again,
         };
         let all = [
-            PeerMessage::Rows(Piece {
+            PeerMessage::Rows(RowChunk {
                 incarnation: Incarnation(1),
-                stream: 2,
+                feed_id: 2,
                 seq: Seq(3),
                 bytes: Bytes::from_static(b"rows"),
             }),
@@ -586,25 +610,25 @@ mod tests {
     fn transfers() -> impl Iterator<Item = PeerMessage> {
         let body = |id| BodyOf { key: 3, id, len: 4 };
         let all = [
-            About::Offer { bytes: 9000 },
-            About::Pull { offset: 77 },
-            About::NoSpace,
-            About::Chunk {
+            TransferKind::Offer { bytes: 9000 },
+            TransferKind::Pull { offset: 77 },
+            TransferKind::NoSpace,
+            TransferKind::Chunk {
                 offset: 1,
                 bytes: Bytes::new(),
                 is_packed: true,
             },
-            About::Chunk {
+            TransferKind::Chunk {
                 is_packed: false,
                 offset: 77,
                 bytes: Bytes::from(vec![1; 3000]),
             },
-            About::PullBodies(vec![body(1), body(2), body(3)]),
-            About::Bodies {
+            TransferKind::PullBodies(vec![body(1), body(2), body(3)]),
+            TransferKind::Bodies {
                 first: body(1),
                 bodies: vec![Some(Bytes::from_static(b"body")), None, Some(Bytes::new())],
             },
-            About::Installed {
+            TransferKind::Installed {
                 term: Term(4),
                 members: crate::consensus::Members::default(),
             },

@@ -1,33 +1,32 @@
-//! Which node has a copy of which shard, and who leads it: a plan, made from what is known.
+//! Plans which nodes hold the replicas of each shard, and which node leads it.
 //!
-//! A pure function of the cluster, the options and the time. The leader of the definitions shard
-//! calls [`layout()`] again and again, and writes what it gives into the shards' rows. The leader
-//! of a shard takes the steps that make its members those of the row ([`crate::members::steps`]).
-//! When they do, [`driver`] says.
-//! Nothing is remembered between two calls. When there is nothing to do the layout is empty.
+//! [`layout()`] is a pure, stateless function of the cluster, the options and the time. The leader
+//! of the definitions shard calls it repeatedly and writes the result into the shards' rows. Each
+//! shard's leader then changes its membership to match its row ([`crate::members::steps`]).
+//! [`driver`] schedules both.
 //!
-//! What is wanted, the first before the second:
-//! 1. as many copies as the options say; an odd number of them votes; every node has the
-//!    definitions. Two nodes are a voter and a learner;
-//! 2. nothing on nodes that were removed, or are down for longer than a delay, as soon as there is
-//!    another node to take it;
-//! 3. a shard's copies in as many zones as can be;
-//! 4. the same number of copies on every node, then about the same weight;
-//! 5. the same number of leaders on every node, and none on one that drains.
+//! Goals, in order of priority:
+//! 1. Each shard has the configured number of replicas and an odd number of voters. Every node has
+//!    the definitions. A two-node cluster has one voter and one learner.
+//! 2. Replicas leave nodes that are removed, or down for longer than a delay, as soon as another
+//!    node can take them.
+//! 3. A shard's replicas span as many zones as possible.
+//! 4. All nodes have the same number of replicas, and then about the same weight.
+//! 5. All nodes lead the same number of shards, and a draining node leads none.
 //!
-//! Always holds:
-//! - a shard whose members are not yet those of its row is left alone, unless a node that it waits
-//!   for is bad;
-//! - a shard without a majority is left alone, and reported;
-//! - a shard with a copy down is moved for no other reason than that;
-//! - a node gets a replica only if a fifth of its space for messages stays free;
-//! - a balanced cluster gives an empty layout, and no layout undoes what another one began.
+//! Invariants:
+//! - A shard whose membership does not match its row yet is not changed, unless it waits for an
+//!   unusable node.
+//! - A shard without a majority is reported and not changed.
+//! - A shard with a replica down is moved only to replace that replica.
+//! - A node gets a replica only if a fifth of its space for messages stays free.
+//! - A balanced cluster gives an empty layout, and no layout reverses an earlier one.
 
 mod balance;
 pub mod driver;
 mod facts;
 mod layout;
-mod leads;
+mod leaders;
 mod paths;
 mod problems;
 mod risk;

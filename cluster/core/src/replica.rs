@@ -1,20 +1,20 @@
-//! One shard's copy on this node: consensus, machine, origins, and how they move together.
+//! This node's replica of one shard, which combines consensus, the state machine and the origins.
 //!
-//! Always holds:
-//! - entries are applied in order, each with the term and place it was appended with;
-//! - the machine leads exactly from when the first entry of this replica's term is applied until
-//!   consensus no longer leads that term;
-//! - a batch of this node's own stream is answered once.
+//! Invariants:
+//! - Entries are applied in order, each with the term and location at which it was appended.
+//! - The machine acts as leader from when the first entry of this replica's term is applied until
+//!   the replica loses leadership of that term.
+//! - Each of this node's own batches is answered once.
 
+mod admission;
 mod clients;
 pub mod head;
-mod judged;
 mod node_lease;
 mod peers;
 mod recovery;
+mod reliable_channel;
 mod reopen;
 mod state;
-mod streams;
 mod time;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -23,20 +23,22 @@ use bytes::Bytes;
 
 use crate::batch::{Batch, Header, Kind, Outcome};
 use crate::consensus::{Consensus, Entry, EntryKind, Members, Ready};
-use crate::ids::{Incarnation, Index, Instant, NodeId, Now, OriginId, Place, ReplicaId, Seq};
+use crate::ids::{
+    BodyLocation, Incarnation, Index, Instant, NodeId, Now, OriginId, ReplicaId, Seq,
+};
 use crate::ids::{ShardId, Term, Time};
 use crate::log::View;
 use crate::machine::{Admission, Allowance, CheckpointWriter, Context, Machine, Malformed};
-use crate::origin::{Large, Origin, Tickets};
+use crate::origin::{LargeEntryState, Origin, Tickets};
 use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
 
+use admission::AdmissionState;
 use clients::{LocalClient, RemoteClients};
 pub use head::Head;
-use judged::Judged;
+pub(crate) use reliable_channel::{Receiver, Sender};
 use reopen::Reopening;
 pub(crate) use state::{Applied, State};
-pub(crate) use streams::{Receiver, Sender};
 use time::EntryTime;
 
 /// Proposals of a machine that are in no hurry wait this long for company.
@@ -48,7 +50,7 @@ const PROPOSALS_BYTES_MAX: usize = 64 << 10;
 const LEASE_AGAIN_MILLIS: u64 = 20;
 
 /// What a replica may use of its lane for a while.
-pub(crate) struct Turn<'a, E> {
+pub(crate) struct StepResources<'a, E> {
     pub(crate) now: Now,
     pub(crate) bodies: View<'a>,
     pub(crate) effects: &'a mut Vec<E>,
@@ -76,7 +78,7 @@ pub(crate) struct Budget {
 struct Appended {
     index: Index,
     term: Term,
-    place: Place,
+    place: BodyLocation,
     /// `None` of one that was found at the start.
     at: Option<Instant>,
 }
@@ -85,21 +87,21 @@ struct Appended {
 pub(crate) struct Replica<M: Machine, T> {
     state: State<M>,
     consensus: Consensus,
-    /// This node's own stream into the shard.
+    /// This node's own batch sequence into the shard.
     origin: Origin<T>,
     /// This node's sessions, for whoever leads.
     client: LocalClient<M>,
     /// Other nodes' sessions, while this replica leads.
     remote_clients: RemoteClients,
-    /// For an unlogged shard, which needs no stream: who waits for which entry.
+    /// For an unlogged shard, which needs no batch sequence: who waits for which entry.
     tickets: VecDeque<(Index, T)>,
     appended: VecDeque<Appended>,
     time: EntryTime,
     proposals: Batch,
     proposals_since: Option<Instant>,
     urgent: bool,
-    /// Batches of streams that the machine was asked about.
-    judged: Judged,
+    /// Batches of sequences that the machine was asked about.
+    judged: AdmissionState,
     reopening: Reopening,
     /// Origins that other nodes use and the log does not have, until those nodes are notified.
     unknown_origins: BTreeMap<NodeId, OriginId>,
@@ -111,8 +113,8 @@ pub(crate) struct Replica<M: Machine, T> {
     told: Option<(Term, NodeId)>,
     /// The term for which all rows were gone through.
     reconciled: Option<Term>,
-    /// Where this node's stream goes.
-    streams_to: Option<(Term, NodeId)>,
+    /// Where this node's batch sequence goes.
+    sends_to: Option<(Term, NodeId)>,
     /// The lease had run out when the machine was last flushed.
     lapsed: bool,
     /// Who takes part in the state that was installed, until consensus has heard of it.
@@ -154,13 +156,13 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             proposals: Batch::default(),
             proposals_since: None,
             urgent: false,
-            judged: Judged::default(),
+            judged: AdmissionState::default(),
             reopening: Reopening::new(),
             company: false,
             leads: None,
             told: None,
             reconciled: None,
-            streams_to: None,
+            sends_to: None,
             lapsed: false,
             installed: None,
             unrecorded_bytes: 0,
@@ -226,25 +228,25 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// Hands an input to the leader's side of the machine.
-    pub(crate) fn input(&mut self, input: M::Input, turn: &mut Turn<'_, M::Effect>) {
+    pub(crate) fn input(&mut self, input: M::Input, turn: &mut StepResources<'_, M::Effect>) {
         self.with(turn, |machine, context| machine.input(input, context));
     }
 
     /// Bodies that the machine waits for are in memory.
-    pub(crate) fn resume(&mut self, key: u64, turn: &mut Turn<'_, M::Effect>) {
+    pub(crate) fn resume(&mut self, key: u64, turn: &mut StepResources<'_, M::Effect>) {
         self.with(turn, |machine, context| machine.resume(key, context));
     }
 
     /// Proposes what waits: what the machine is in a hurry with, as batches that came later may
-    /// build on it (the first messages of a new queue); batches of this node's stream; the rest
-    /// of what the machine gathered. Where another node leads, the stream goes there. `known`: the
-    /// definitions that this node has.
+    /// build on it (the first messages of a new queue); batches of this node's sequence; the rest
+    /// of what the machine gathered. Where another node leads, the batch sequence goes there.
+    /// `known`: the definitions that this node has.
     /// Returns whether consensus has something to do.
     pub(crate) fn pump(&mut self, now: Now, known: Version, mail: &mut Mail) -> bool {
         self.origin.expire(now.mono);
         self.aim();
         if self.consensus.leads().is_none() {
-            self.stream(now, known, mail);
+            self.send_batches(now, known, mail);
             return false;
         }
         self.close_unknown_origins(now, mail);
@@ -252,7 +254,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let time = self.next_time(now);
         any |= self.propose_deferred(time);
         while self.acts()
-            && !self.holds_own_stream()
+            && !self.holds_own_batches()
             && self.consensus.takes_proposals()
             && let Some(entry) = self.origin.next_entry(now, time, usize::MAX)
         {
@@ -329,7 +331,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// An entry was put into the log.
-    pub(crate) fn appended(&mut self, entry: &Entry, place: Place, at: Instant) {
+    pub(crate) fn appended(&mut self, entry: &Entry, place: BodyLocation, at: Instant) {
         while self
             .appended
             .back()
@@ -351,10 +353,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// Where the entry lies that is applied next.
-    pub(crate) fn next_place(&self) -> Place {
+    pub(crate) fn next_place(&self) -> BodyLocation {
         self.appended
             .front()
-            .map_or_else(Place::default, |it| it.place)
+            .map_or_else(BodyLocation::default, |it| it.place)
     }
 
     /// Where this replica leads a logged shard: microseconds since the entry that is applied next
@@ -372,7 +374,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     pub(crate) fn apply(
         &mut self,
         entry: &Entry,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
     ) -> Result<Option<(Tickets<T>, Outcome)>, Malformed> {
         let appended = self
             .appended
@@ -422,7 +424,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         &mut self,
         applied: Applied,
         entry: &Entry,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
     ) -> Option<(Tickets<T>, Outcome)> {
         match applied {
             Applied::First => {
@@ -476,13 +478,13 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 
-    /// A node's stream is open, or the one that it had is closed.
+    /// A node's batch sequence is open, or the one that it had is closed.
     fn opened(
         &mut self,
         node: NodeId,
         incarnation: Incarnation,
         origin: OriginId,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
     ) -> Option<(Tickets<T>, Outcome)> {
         let is_own = node == self.origin.node();
         if let Some(origin) = self.reopened(node, incarnation) {
@@ -506,7 +508,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         None
     }
 
-    fn lead(&mut self, term: Term, turn: &mut Turn<'_, M::Effect>) {
+    fn lead(&mut self, term: Term, turn: &mut StepResources<'_, M::Effect>) {
         if self.consensus.leads() == Some(term) {
             self.leads = Some(term);
             self.remote_clients = RemoteClients::default();
@@ -522,7 +524,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// It is about to hand its lead over, or to end with it: what whoever leads next wants to know
     /// goes into the log.
-    pub(crate) fn resign(&mut self, turn: &mut Turn<'_, M::Effect>) {
+    pub(crate) fn resign(&mut self, turn: &mut StepResources<'_, M::Effect>) {
         if self.leads.is_some() && self.consensus.takes_proposals() {
             self.with(turn, |machine, context| machine.resign(context));
             self.propose_urgent(turn.now);
@@ -550,7 +552,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// Tells the machine when consensus has lost the lead. True when that happened.
-    pub(crate) fn follow_if_lost(&mut self, turn: &mut Turn<'_, M::Effect>) -> bool {
+    pub(crate) fn follow_if_lost(&mut self, turn: &mut StepResources<'_, M::Effect>) -> bool {
         if self.leads.is_none() || self.leads == self.consensus.leads() {
             return false;
         }
@@ -567,7 +569,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// Flushes the machine if something happened to it, or if its time has come and this is the
     /// step's `first` round: what it puts off until others had their turn waits for the next step.
-    pub(crate) fn flush(&mut self, first: bool, turn: &mut Turn<'_, M::Effect>) {
+    pub(crate) fn flush(&mut self, first: bool, turn: &mut StepResources<'_, M::Effect>) {
         let due = |deadline: Instant| first && deadline <= turn.now.mono;
         let acts = self.leads.is_none() || turn.now.mono < self.consensus.lease_until();
         self.touched |= acts && self.lapsed;
@@ -626,8 +628,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.origin.bytes()
     }
 
-    /// Where this node's stream stands with its large entries.
-    pub(crate) fn large(&self) -> Large {
+    /// Where this node's batch sequence stands with its large entries.
+    pub(crate) fn large(&self) -> LargeEntryState {
         self.origin.large()
     }
 
@@ -642,7 +644,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     fn with<R>(
         &mut self,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
         call: impl FnOnce(&mut M, &mut Context<'_, M::Effect>) -> R,
     ) -> R {
         self.with_state(turn, |state, context| call(state.machine_mut(), context))
@@ -650,7 +652,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     fn with_state<R>(
         &mut self,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
         call: impl FnOnce(&mut State<M>, &mut Context<'_, M::Effect>) -> R,
     ) -> R {
         let writer = turn.checkpoint.as_mut();

@@ -1,13 +1,15 @@
-//! The definitions machine: versioned rows, changed by transactions with preconditions.
+//! A versioned key-value store for the definitions, changed by transactions with preconditions. It
+//! does not interpret the rows.
 //!
-//! It knows nothing of what a row means. Invariants:
-//! - every write takes a version of its own, ascending from 1, without gaps but by [`Write::Leap`];
-//! - a transaction is applied whole or not at all;
-//! - a row's version is that of the write that made its present value.
+//! Invariants:
+//! - Every write gets its own version. Versions ascend from 1, and only [`Write::Leap`] leaves a
+//!   gap.
+//! - Transactions are atomic.
+//! - A row's version is the version of its latest write.
 
 pub(crate) mod codec;
-pub(crate) mod kept;
 mod machine;
+pub(crate) mod stored_row;
 #[cfg(test)]
 mod tests;
 

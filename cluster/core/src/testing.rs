@@ -1,9 +1,9 @@
-//! What the unit tests of this package share.
+//! Shared helpers for this crate's unit tests.
 
 use bytes::Bytes;
 
 use crate::consensus::Consensus;
-use crate::ids::{Incarnation, NodeId, Place, ShardId, Term};
+use crate::ids::{BodyLocation, Incarnation, NodeId, ShardId, Term};
 use crate::machine::Bodies;
 use crate::origin::{self, Origin};
 use crate::replica::{Replica, State};
@@ -27,17 +27,17 @@ pub(crate) fn replica() -> Replica<Rows, u32> {
 pub(crate) struct NoBodies;
 
 impl Bodies for NoBodies {
-    fn get(&mut self, _place: Place, _len: u32) -> Option<Bytes> {
+    fn get(&mut self, _place: BodyLocation, _len: u32) -> Option<Bytes> {
         None
     }
 
-    fn want(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) -> bool {
+    fn want(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) -> bool {
         true
     }
 
-    fn retain(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) {}
+    fn retain(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) {}
 
-    fn release(&mut self, _place: Place, _len: u32) {}
+    fn release(&mut self, _place: BodyLocation, _len: u32) {}
 }
 
 /// Compares bytes with a file of `testdata`, in hexadecimal: what this build writes, and what

@@ -1,11 +1,10 @@
-//! Times that lean on each other, with their relations: which of them must be shorter than which.
+//! The timeouts that depend on each other, and the required order between them.
 //!
-//! How a failover goes by them: a leader beats every [`BEAT_MILLIS`]. When it is gone, the other
-//! voters miss it after [`ELECTION_TICKS`] ticks and elect another one, which may act because the
-//! lease of the first ([`LEADER_LEASE_MILLIS`]) is over by then. Publishes go on from there. What
-//! the sessions of the lost node held is delivered again once that node is ruled out
-//! ([`RULE_OUT_MILLIS`]), which is later than its sessions took anything of the shard
-//! ([`NODE_LEASE_MILLIS`]).
+//! A leader sends a heartbeat every [`BEAT_MILLIS`]. If it fails, the other voters elect a new
+//! leader after [`ELECTION_TICKS`] ticks. The old leader's lease ([`LEADER_LEASE_MILLIS`]) has
+//! expired by then, so publishing can resume. The failed node's unacknowledged messages are
+//! redelivered once it is declared down ([`DECLARE_DOWN_MILLIS`]). By then its sessions have
+//! stopped accepting deliveries ([`NODE_LEASE_MILLIS`]).
 
 /// From one tick of a replica to the next, and at least: what a lease may last depends on it.
 pub const TICK_MILLIS: u64 = 75;
@@ -44,17 +43,17 @@ const _: () = assert!(FOLLOWER_IDLE_MILLIS > LEADER_IDLE_MILLIS + IDLE_BEAT_MILL
 
 /// A node that there is no way to for so long, or that says nothing, is ruled out: what its
 /// consumers hold goes to others.
-pub const RULE_OUT_MILLIS: u64 = 2_000;
+pub const DECLARE_DOWN_MILLIS: u64 = 2_000;
 /// How long the sessions of a node take what a shard's leader sends, after the node said something
 /// that the leader has answered.
-pub const NODE_LEASE_MILLIS: u64 = RULE_OUT_MILLIS - 200;
+pub const NODE_LEASE_MILLIS: u64 = DECLARE_DOWN_MILLIS - 200;
 /// How often a node says such a thing.
 pub const NODE_LEASE_RENEW_MILLIS: u64 = 400;
 const _: () = assert!(
-    RULE_OUT_MILLIS > LEADER_LEASE_MILLIS,
+    DECLARE_DOWN_MILLIS > LEADER_LEASE_MILLIS,
     "no leader of before acts any more"
 );
-const _: () = assert!(RULE_OUT_MILLIS > NODE_LEASE_MILLIS + DRIFT_MILLIS);
+const _: () = assert!(DECLARE_DOWN_MILLIS > NODE_LEASE_MILLIS + DRIFT_MILLIS);
 const _: () = assert!(NODE_LEASE_MILLIS > 3 * NODE_LEASE_RENEW_MILLIS);
 
 /// A node that was told nothing for so long is told something: one whose process has stopped is
@@ -63,7 +62,7 @@ pub const WORD_MILLIS: u64 = 500;
 /// A node that says nothing for longer is looked for around others.
 pub const SILENT_MILLIS: u64 = 1_600;
 const _: () = assert!(SILENT_MILLIS > 3 * WORD_MILLIS, "two words may be late");
-const _: () = assert!(SILENT_MILLIS < RULE_OUT_MILLIS);
+const _: () = assert!(SILENT_MILLIS < DECLARE_DOWN_MILLIS);
 /// Word that came around others counts for so long.
 pub const PROVEN_MILLIS: u64 = 1_300;
 const _: () = assert!(PROVEN_MILLIS > 2 * WORD_MILLIS);

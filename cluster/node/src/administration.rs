@@ -1,5 +1,7 @@
-//! What operators ask of a cluster, upon its rows: nodes that drain, leave or stay, replicas that
-//! move. A row says what is wanted; the nodes bring it about, whoever watches.
+//! Operator actions on the cluster: draining, resuming and removing nodes, and moving replicas.
+//!
+//! An action only writes the desired state into a row. The nodes complete the work even if the
+//! caller disconnects.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

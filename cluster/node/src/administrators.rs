@@ -1,9 +1,10 @@
-//! Who administrates: a certificate counts for as long as the definitions have a row for its key.
+//! Issues, checks and revokes administrator certificates. A certificate is valid while shard 0 has
+//! a row for its key.
 //!
-//! Always holds:
-//! - the authority's signature alone makes nobody an administrator, once all nodes look for rows;
-//! - a row is looked at for each call, so that a revocation counts on open connections, too;
-//! - a person's private key never comes here.
+//! Invariants:
+//! - Once all nodes check rows, the CA's signature alone does not grant access.
+//! - The row is checked on every call, so a revocation also affects open connections.
+//! - A person's private key is never sent to a node.
 
 pub(crate) mod folder;
 

@@ -1,10 +1,10 @@
-//! Who becomes a member, decided upon shard 0's rows: any node may be asked.
+//! Admits new nodes to the cluster, based on the rows of shard 0. Any node can handle a request.
 //!
-//! Always holds:
-//! - a use is spent, an id taken and shard 0's replica assigned in one transaction, and the answer
-//!   goes out after it;
-//! - a key that was let in before is given the same answer again, for no further use;
-//! - what is refused changes nothing.
+//! Invariants:
+//! - One transaction uses the token, allocates the node id and assigns the replica of shard 0. The
+//!   response is sent after it commits.
+//! - A key that was already admitted gets the same response without using the token again.
+//! - A refused request changes nothing.
 
 use std::future::Future;
 use std::pin::Pin;

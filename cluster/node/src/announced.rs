@@ -1,9 +1,10 @@
-//! Where nodes are, as they or others say before their rows do; and who has joined while this node
-//! was away, and could not hear of it from the definitions.
+//! Tracks announced peers that this node's rows do not reflect yet: changed addresses, and nodes
+//! that joined while this node was down.
 //!
-//! Always holds:
-//! - a node without a row is a peer only while this node may lack rows: afterwards it is forgotten;
-//! - it is one by the key that a member has told: what the authority signed makes nobody a peer.
+//! Invariants:
+//! - A node without a row counts as a peer only while this node's rows may be stale.
+//! - Such a peer is identified by a key that a member has reported. The CA's signature is not
+//!   enough.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! The node's clocks: the only place that reads them for its lanes.
+//! Reads the system clocks for the node's lanes.
 //!
-//! The lane's monotonic clock counts while the machine sleeps: leases are over by then, and
-//! definitions old. The runtime's timers and what is told in their time, such as heartbeats of
-//! clients, go by one that stands still with the machine: nobody can have been late meanwhile.
+//! The lane's monotonic clock includes system suspend, so leases expire during it. Runtime timers,
+//! such as client heartbeats, use a clock that excludes suspend, so that clients are not blamed for
+//! the gap.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -1,11 +1,11 @@
-//! A node among others: the port, the links, who is let in, and the tasks that keep it so.
+//! Starts and runs a node's cluster services: the cluster port, peer links, admission and their
+//! background tasks.
 //!
-//! [`start`] wires a lane that is open to the nodes of its cluster; a cluster of one is founded by
-//! it. [`become_member`] is for a blank folder, before its lane is opened.
+//! [`start`] connects an open lane to its peers, or bootstraps a single-node cluster.
+//! [`become_member`] joins a cluster from an empty data directory, before the lane is opened.
 //!
-//! Order of what makes a member, each on disk before the next: the key that it asks with, its
-//! identity, the authority's key, its certificate. What was cut short in between is asked for
-//! again, with the same key, and answered as before.
+//! Joining persists these items in order: the node's key, its identity, the CA key, its
+//! certificate. An interrupted join is repeated with the same key and gets the same response.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,17 +29,18 @@ use warren_cluster_core::placement;
 pub use crate::admission::TokenError;
 use crate::admission::{Registrar, whereabouts, with_announced};
 use crate::announced::Announced;
-use crate::astray::Sought;
+use crate::cluster_mismatch::ClusterMismatch;
 use crate::erasure::erase_key;
 use crate::event_log::EventLog;
+use crate::fatal::vital;
 use crate::grpc::Routes;
 use crate::handle::Handle;
-use crate::join::{self, About, Addresses, JoinError};
+use crate::join::{self, Addresses, JoinError, NodeInfo};
 use crate::link::{LinkOptions, LinkStatus, Links};
 use crate::listener::{Listener, Port};
 use crate::local::lineage::{Lineage, Start};
 use crate::local::{self, Membership};
-use crate::lost::found_again;
+use crate::lost_credentials::found_again;
 use crate::node_rpc::{self, NodeRpc};
 use crate::peers::{Arrivals, LaneOf, lock};
 use crate::placement_driver::PlacementDriver;
@@ -47,7 +48,6 @@ use crate::renewal::renew;
 use crate::signing::Signer;
 use crate::tls::{self, Credentials, Files, NodeKeys, SignRequest};
 use crate::token::JoinToken;
-use crate::vital::vital;
 
 /// How often others are told where this node is, until they know.
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(1);
@@ -119,7 +119,7 @@ pub struct Cluster {
     pub(crate) placement: placement::Options,
     links: Links,
     pub(crate) reachable: watch::Receiver<std::collections::BTreeSet<NodeId>>,
-    sought: watch::Receiver<Option<Sought>>,
+    sought: watch::Receiver<Option<ClusterMismatch>>,
     node: NodeId,
     addresses: Vec<String>,
     address: SocketAddr,
@@ -136,7 +136,7 @@ pub struct Cluster {
 pub async fn become_member(
     folder: &Path,
     token: &JoinToken,
-    about: &About,
+    about: &NodeInfo,
     within: Duration,
 ) -> Result<(), Error> {
     let files = Files::new(folder);
@@ -636,7 +636,7 @@ impl Cluster {
     /// Nodes of other clusters that are looked for at this node's address, the last one of them.
     /// The claim is not authenticated.
     #[must_use]
-    pub fn sought(&self) -> watch::Receiver<Option<Sought>> {
+    pub fn sought(&self) -> watch::Receiver<Option<ClusterMismatch>> {
         self.sought.clone()
     }
 

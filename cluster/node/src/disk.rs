@@ -1,12 +1,11 @@
-//! The real disk: carries out a lane's operations on its folder, each queue in a thread.
+//! Executes a lane's disk operations on real files, with one thread per operation queue.
 //!
-//! Writes of the log have a thread of their own, so that nothing slow stands in front of their
-//! sync. A failed write or sync is reported as it is and never tried again: after a failed sync the
-//! page cache no longer tells what is on disk. Where a file cannot be opened or read for want of
-//! descriptors or memory, that passes, and is waited for; what the log writes is open before.
+//! Log writes have their own thread, so slow operations do not delay their sync. A failed write or
+//! sync is reported and never retried, because the page cache no longer reflects the disk after a
+//! failed sync. Opens and reads that fail for lack of file descriptors or memory are retried. The
+//! files that the log writes are opened in advance.
 //!
-//! The only file beside `local.rs` that touches files. `unsafe` is used for two calls (`pwritev`,
-//! `sync_file_range`).
+//! `unsafe` is used for one call (`pwritev`).
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -27,9 +26,9 @@ use warren_cluster_core::log::disk::{
 };
 
 use crate::clock::Clock;
+use crate::fatal::vital_call;
 use crate::files;
 use crate::local::log;
-use crate::vital::vital_call;
 
 /// Files kept open: a read of a backlog goes through its segments one by one.
 const OPEN_FILES_MAX: usize = 64;

@@ -1,9 +1,10 @@
-//! The authority's key leaves the files of a log that version 1 has written it to.
+//! Erases the CA key from log files that were written by cluster version 1.
 //!
-//! Always holds:
-//! - nothing is erased before the key has left its row: a new checkpoint would have it again;
-//! - the files are searched, not reasoned about, and the mark is written when none has the key;
-//! - a start goes on where the mark is missing.
+//! Invariants:
+//! - Erasure starts only after the key is removed from its row, because a new checkpoint would
+//!   otherwise contain it again.
+//! - The files are searched for the key, and the completion marker is written only if none has it.
+//! - Erasure resumes after a restart if the marker is missing.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};

@@ -1,4 +1,4 @@
-//! Why a node cannot open its data folder.
+//! Errors from opening a data directory.
 
 use std::path::PathBuf;
 

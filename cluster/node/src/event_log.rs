@@ -1,10 +1,9 @@
-//! What a node tells those who watch it: bytes that are not read here, the last of them kept.
+//! A bounded in-memory log of this node's recent events, stored as opaque bytes for subscribers.
 //!
-//! Always holds:
-//! - whoever reads has a place of its own, and holds up nobody: what it did not read in time it is
-//!   told to have missed;
-//! - an item has one number in the incarnation of a node, and an incarnation begins with every
-//!   start.
+//! Invariants:
+//! - Each reader has its own position and blocks no other. A slow reader is told that it missed
+//!   events.
+//! - Event numbers are unique within an incarnation, and every start begins a new incarnation.
 
 use std::collections::VecDeque;
 use std::fmt;

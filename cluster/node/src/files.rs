@@ -1,8 +1,8 @@
-//! Files and folders for this program's account alone, and on disk when they are said to be.
+//! Creates files and directories durably, with access for the owner only.
 //!
 //! Invariants:
-//! - a file is there whole or not at all: written beside, synced, renamed, its folder synced;
-//! - no other account gets any right to what is made, whatever the umask.
+//! - Files are replaced atomically: write a temporary file, sync it, rename it, sync the directory.
+//! - Other accounts get no permissions, regardless of the umask.
 //!
 //! `unsafe` is used for one call (`umask`).
 

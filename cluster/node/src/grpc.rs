@@ -1,4 +1,5 @@
-//! gRPC over our own TLS: serving what the cluster port hands over, and calling other nodes.
+//! Serves gRPC on connections from the cluster port, and connects to other nodes, using the
+//! cluster's TLS.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,8 +24,8 @@ use tracing::field::DisplayValue;
 
 pub use tonic::service::Routes;
 
+use crate::connection_limit::ConnectionSlot;
 use crate::listener::{Caller, alpn, tune};
-use crate::seats::Seat;
 use crate::tls::{Dial, explain};
 
 /// Bytes of an HTTP/2 frame, and of what may be on its way unread.
@@ -36,7 +37,7 @@ const HEADERS_BYTES_MAX: u32 = 16 << 10;
 
 /// What one connection may have under way here.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct ConnectionLimits {
     calls: u32,
     /// A frame is buffered whole before flow control sees it.
     frame_bytes: u32,
@@ -44,7 +45,7 @@ pub(crate) struct Allowance {
     connection_bytes: u32,
 }
 
-impl Allowance {
+impl ConnectionLimits {
     /// For nodes and administrators.
     pub(crate) const KNOWN: Self = Self {
         calls: 1024,
@@ -68,32 +69,32 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection that asked for gRPC, and who is behind it.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct GrpcConnection {
     inner: TlsStream<TcpStream>,
     contact: Contact,
-    seat: Seat,
+    slot: ConnectionSlot,
     /// Until when it must have said something; none once it has.
     begin: Option<Pin<Box<Sleep>>>,
 }
 
-impl Stream {
+impl GrpcConnection {
     pub(crate) fn new(
         inner: TlsStream<TcpStream>,
         contact: Contact,
-        seat: Seat,
+        slot: ConnectionSlot,
         begin_within: Duration,
     ) -> Self {
         Self {
             inner,
             contact,
-            seat,
+            slot,
             begin: Some(Box::pin(tokio::time::sleep(begin_within))),
         }
     }
 
     /// The socket, unless the connection has to make room.
     fn seated(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
-        match Pin::new(&mut self.seat).poll(context) {
+        match Pin::new(&mut self.slot).poll(context) {
             Poll::Pending => Ok(Pin::new(&mut self.inner)),
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
         }
@@ -141,7 +142,7 @@ pub fn merge(routes: Routes, others: Routes) -> Routes {
     Routes::from(routes.into_axum_router().merge(others))
 }
 
-impl Connected for Stream {
+impl Connected for GrpcConnection {
     type ConnectInfo = Contact;
 
     fn connect_info(&self) -> Contact {
@@ -149,7 +150,7 @@ impl Connected for Stream {
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for GrpcConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -169,7 +170,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for GrpcConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -200,10 +201,10 @@ impl AsyncWrite for Stream {
 }
 
 /// The connections that the port hands over, as tonic wants them.
-struct Incoming(mpsc::Receiver<Stream>);
+struct Incoming(mpsc::Receiver<GrpcConnection>);
 
 impl tokio_stream::Stream for Incoming {
-    type Item = Result<Stream, Infallible>;
+    type Item = Result<GrpcConnection, Infallible>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.0.poll_recv(context).map(|stream| stream.map(Ok))
@@ -213,8 +214,8 @@ impl tokio_stream::Stream for Incoming {
 /// Serves `routes` on what comes in until `stop` ends.
 pub(crate) async fn serve(
     routes: Routes,
-    allowance: Allowance,
-    incoming: mpsc::Receiver<Stream>,
+    allowance: ConnectionLimits,
+    incoming: mpsc::Receiver<GrpcConnection>,
     stop: impl Future<Output = ()>,
 ) {
     let served = Server::builder()

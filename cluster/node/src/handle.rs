@@ -1,4 +1,4 @@
-//! The way to a node's lane from any thread.
+//! A thread-safe handle that opens a node's lane, submits inputs to it and stops it.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -15,12 +15,12 @@ use warren_cluster_core::members::steps::is_settled;
 use crate::clock::Clock;
 use crate::disk::Files;
 use crate::error::Error;
+use crate::fatal::vital_call;
 use crate::local::{self, LANES, Local};
 use crate::options::Options;
 use crate::sink::Sink;
 use crate::thread::Shared;
 use crate::tls::ClusterId;
-use crate::vital::vital_call;
 
 /// How long shards may take to lead after recovery.
 const START_SECONDS_MAX: u64 = 120;
@@ -55,7 +55,7 @@ pub struct Status {
 
 /// How many shards a node leads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Leads {
+pub struct LeaderCounts {
     pub shards: u32,
     /// Their replicas that are connected and caught up.
     pub replicas: u32,
@@ -254,10 +254,10 @@ where
 
     /// What this node leads; waits for the turn in progress, if there is one.
     #[must_use]
-    pub fn leads(&self) -> Leads {
+    pub fn leads(&self) -> LeaderCounts {
         let shared = self.shared();
         let directory = shared.peers.directory.borrow().clone();
-        let mut leads = Leads::default();
+        let mut leads = LeaderCounts::default();
         for status in shared.shards_status(all_shards(shared.shards)) {
             let catch_up = status.health.catch_up.unwrap_or_default();
             leads.catch_up_bytes += catch_up.total_bytes - catch_up.done_bytes;

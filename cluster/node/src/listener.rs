@@ -1,11 +1,11 @@
-//! The cluster port: one TLS listener for links and gRPC, which ALPN tells apart.
+//! The cluster port: one TLS listener for peer links and gRPC, distinguished by ALPN.
 //!
 //! Invariants:
-//! - nobody gets behind the handshake without TLS 1.3, and who shows a certificate shows one of
-//!   this cluster; who shows none is nobody, and only gRPC lets nobodies ask;
-//! - a handshake has a limit in time, and all of them together one in number;
-//! - so have gRPC connections, and a silent one is closed; where all seats are taken, whoever has
-//!   the most makes room.
+//! - TLS 1.3 is required, and a client certificate must belong to this cluster. A client without a
+//!   certificate is anonymous and can use only gRPC.
+//! - The duration and the number of concurrent handshakes are limited.
+//! - The number of gRPC connections is limited, and silent ones are closed. At the limit, the
+//!   network with the most connections loses one.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,15 +24,15 @@ use tokio_rustls::server::TlsStream;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::members::{AdminKey, Directory, KEYS_SINCE};
 
-use crate::astray::Sought;
-use crate::grpc::{self, Allowance, Contact, Routes};
+use crate::cluster_mismatch::ClusterMismatch;
+use crate::connection_limit::ConnectionSlots;
+use crate::fatal::vital;
+use crate::grpc::{self, ConnectionLimits, Contact, Routes};
 use crate::link::{Links, Refusal};
-use crate::seats::Seats;
 use crate::tls::{
     self, CertificateDer, Credentials, Key, Name, NameFault, Trust, admin_key, explain, name_of,
     plain_server, public_key,
 };
-use crate::vital::vital;
 
 /// The port unless somebody says otherwise.
 pub const DEFAULT_PORT: u16 = 25_672;
@@ -204,17 +204,21 @@ impl Listener {
             let (streams, incoming) = mpsc::channel(GRPC_WAITING_LIMIT);
             let served = grpc::serve(routes, allowance, incoming, stopped(&stop));
             tasks.push(tokio::spawn(vital("gRPC on the cluster port", served)));
-            Entrance {
+            ServiceQueue {
                 streams,
-                seats: Seats::new(places),
+                slots: ConnectionSlots::new(places),
             }
         };
-        let nobodies = serve(routes.clone(), Allowance::NOBODY, self.limits.nobodies);
-        let door = Arc::new(Door {
+        let nobodies = serve(
+            routes.clone(),
+            ConnectionLimits::NOBODY,
+            self.limits.nobodies,
+        );
+        let door = Arc::new(AcceptState {
             config,
             links,
             trust,
-            known: serve(routes, Allowance::KNOWN, self.limits.known),
+            known: serve(routes, ConnectionLimits::KNOWN, self.limits.known),
             nobodies,
             handshake_timeout,
         });
@@ -263,46 +267,46 @@ fn stopped(stop: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + use<
 }
 
 /// What each new connection meets.
-struct Door {
+struct AcceptState {
     config: Arc<ServerConfig>,
     /// None before the node has a cluster.
     links: Option<Links>,
     trust: Option<Arc<Trust>>,
-    known: Entrance,
-    nobodies: Entrance,
+    known: ServiceQueue,
+    nobodies: ServiceQueue,
     handshake_timeout: Duration,
 }
 
 /// Where connections of one kind are served.
-struct Entrance {
-    streams: mpsc::Sender<grpc::Stream>,
-    seats: Arc<Seats>,
+struct ServiceQueue {
+    streams: mpsc::Sender<grpc::GrpcConnection>,
+    slots: Arc<ConnectionSlots>,
 }
 
 async fn accept(
     socket: TcpListener,
-    door: Arc<Door>,
+    door: Arc<AcceptState>,
     handshakes: usize,
     stop: impl Future<Output = ()>,
 ) {
-    let seats = Seats::new(handshakes);
+    let slots = ConnectionSlots::new(handshakes);
     tokio::pin!(stop);
     loop {
         let next = async {
             let (tcp, from) = socket.accept().await?;
-            std::io::Result::Ok((tcp, from, seats.take(from.ip()).await))
+            std::io::Result::Ok((tcp, from, slots.take(from.ip()).await))
         };
         let accepted = tokio::select! {
             next = next => next,
             () = &mut stop => return,
         };
         match accepted {
-            Ok((tcp, from, seat)) => {
+            Ok((tcp, from, slot)) => {
                 let door = door.clone();
                 tokio::spawn(async move {
                     tokio::select! {
                         () = door.welcome(tcp, from) => {}
-                        () = seat => door.refuse(from, &Refusal::Crowded),
+                        () = slot => door.refuse(from, &Refusal::Crowded),
                     }
                 });
             }
@@ -314,7 +318,7 @@ async fn accept(
     }
 }
 
-impl Door {
+impl AcceptState {
     /// Sees a connection through its handshake, and to whom it wants.
     async fn welcome(&self, tcp: TcpStream, from: SocketAddr) {
         let (stream, caller) = match self.handshake(tcp).await {
@@ -330,12 +334,13 @@ impl Door {
                     Caller::Node(_) | Caller::Admin(_) => &self.known,
                     Caller::Nobody => &self.nobodies,
                 };
-                let seat = entrance.seats.take(from.ip()).await;
+                let slot = entrance.slots.take(from.ip()).await;
                 let contact = Contact {
                     caller,
                     address: from,
                 };
-                let stream = grpc::Stream::new(stream, contact, seat, self.handshake_timeout);
+                let stream =
+                    grpc::GrpcConnection::new(stream, contact, slot, self.handshake_timeout);
                 // Fails when the port is being closed.
                 let _ = entrance.streams.send(stream).await;
             }
@@ -374,11 +379,11 @@ impl Door {
     async fn accept(
         &self,
         tcp: TcpStream,
-        sought: &mut Option<Sought>,
+        sought: &mut Option<ClusterMismatch>,
     ) -> std::io::Result<TlsStream<TcpStream>> {
         let begun = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
         if let (Some(links), Some(name)) = (&self.links, begun.client_hello().server_name()) {
-            *sought = Sought::of(name, links.cluster());
+            *sought = ClusterMismatch::of(name, links.cluster());
         }
         begun.into_stream(Arc::clone(&self.config)).await
     }

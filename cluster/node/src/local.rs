@@ -1,11 +1,11 @@
-//! The node's local store: who it is, where it saw others last, and the lock that keeps a second
-//! process out.
+//! The node's local store, which holds its identity and last known peer addresses, and locks the
+//! data directory.
 //!
-//! The only user of sled. No message passes through it. What must not be lost, the identity and how
-//! often the node was started, stands in a record beside it as well ([`record`]): sled calls
-//! `sync_file_range` where a file has to be synced, and its files do not survive every power cut.
-//! Where the two differ, the record counts; a store that cannot be opened is then made anew, or
-//! done without where that fails, too: on a full disk.
+//! This is the only user of sled, and no message passes through it. sled syncs with
+//! `sync_file_range`, so its files may not survive a power failure. The identity and the start
+//! counter are therefore also kept in a separate file ([`record`]), which takes precedence. A store
+//! that cannot be opened is recreated. If that fails too, as on a full disk, the node runs without
+//! it.
 
 pub(crate) mod lineage;
 pub(crate) mod log;

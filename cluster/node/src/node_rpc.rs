@@ -1,10 +1,9 @@
-//! What nodes ask of each other beside the links: what they have and what they tell, and that they
-//! leave.
+//! The gRPC calls between nodes: status reports, queries, events, recovery and leaving the cluster.
 //!
-//! Always holds:
-//! - only a node that is a member is answered;
-//! - what a node says is checked as bytes of a stranger are, and bounded;
-//! - a node that does not answer costs whoever asks no more than a moment.
+//! Invariants:
+//! - Only cluster members get a response.
+//! - Data from a peer is validated and bounded like any untrusted input.
+//! - An unresponsive node delays the caller only briefly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -35,7 +34,7 @@ use crate::proto::node_v1 as proto;
 use crate::proto::node_v1::node_client::NodeClient;
 use crate::proto::node_v1::node_server::{Node, NodeServer};
 use crate::proto::node_v1::watch_response::What;
-use crate::questions::Topics;
+use crate::queries::Topics;
 use crate::report::{described, described_disk, report_of};
 use crate::tls::{Credentials, Fingerprint};
 
@@ -47,7 +46,7 @@ const ROW_PERIOD: Duration = Duration::from_millis(50);
 const MESSAGE_BYTES_LIMIT: usize = 4 << 20;
 /// Requests are some numbers and names.
 const REQUEST_BYTES_LIMIT: usize = 16 << 10;
-/// An answer to a question of [`crate::questions`], and a piece of it: small enough that encrypting
+/// An answer to a question of [`crate::queries`], and a piece of it: small enough that encrypting
 /// one holds up no client's task on the same thread.
 const ANSWER_BYTES_LIMIT: usize = 256 << 20;
 const PIECE_BYTES: usize = 64 << 10;

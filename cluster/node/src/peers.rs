@@ -1,12 +1,10 @@
-//! Between a lane and the links: what the lane has for other nodes goes out once its lock is free,
-//! what they say comes in as long as there is room, and who they are is read from shard 0's rows.
+//! Connects a lane to the peer links, and reads the set of peers from the rows of shard 0.
 //!
-//! Always holds:
-//! - what a lane has for a node leaves in the order in which it was handed out: one thread sends
-//!   at a time, and nobody waits for it;
-//! - the lane is never held up: its lock is not held while something is sent, and what a link has
-//!   no room for is dropped;
-//! - bytes that wait for the lane are bounded: whoever brings more waits (with its connection).
+//! Invariants:
+//! - Messages to a node are sent in the order in which the lane produced them. One thread sends at
+//!   a time, and other threads do not wait for it.
+//! - Sending never blocks the lane. Its lock is released first, and a full link drops the message.
+//! - The incoming bytes that wait for the lane are bounded. At the limit, connections are not read.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -24,11 +22,11 @@ use warren_cluster_core::log::disk::FileName;
 use warren_cluster_core::machine::Machine;
 use warren_cluster_core::members::steps::Step;
 use warren_cluster_core::members::{Directory, all_shards, is_own};
-use warren_cluster_core::peer_message::{Class as LaneClass, Envelope, is_patient};
+use warren_cluster_core::peer_message::{Envelope, TrafficClass, is_patient};
 use warren_cluster_core::rows::{Transaction, WaitFor};
 
-use crate::astray::Sought;
-use crate::link::{Class, LinkEvents, Links, Refusal};
+use crate::cluster_mismatch::ClusterMismatch;
+use crate::link::{LinkEvents, Links, Refusal};
 use crate::thread::Shared;
 
 /// Bytes of messages that may wait for the lane before data is read no more; votes and beats are
@@ -47,7 +45,7 @@ pub(crate) struct Peers {
     pub(crate) reachable: watch::Sender<BTreeSet<NodeId>>,
     pub(crate) leaving: Arc<Leaving>,
     /// The last node of another cluster that was looked for here.
-    pub(crate) sought: watch::Sender<Option<Sought>>,
+    pub(crate) sought: watch::Sender<Option<ClusterMismatch>>,
 }
 
 /// What has come from other nodes and was not taken yet.
@@ -140,19 +138,9 @@ impl Peers {
             std::mem::swap(&mut *turn, &mut *lock(&self.outbox));
             let messages = turn.drain(..);
             if let Some(links) = self.links.get() {
-                links.send_all(
-                    messages.map(|Envelope { to, class, parts }| (to, class_of(class), parts)),
-                );
+                links.send_all(messages.map(|Envelope { to, class, parts }| (to, class, parts)));
             }
         }
-    }
-}
-
-fn class_of(class: LaneClass) -> Class {
-    match class {
-        LaneClass::Control => Class::Control,
-        LaneClass::Data => Class::Data,
-        LaneClass::Effects => Class::Effects,
     }
 }
 
@@ -176,15 +164,15 @@ impl Intake {
         }
     }
 
-    fn has_room(&self, class: Class) -> bool {
+    fn has_room(&self, class: TrafficClass) -> bool {
         let limit = match class {
-            Class::Control => 2 * INTAKE_BYTES_LIMIT,
-            Class::Data | Class::Effects => INTAKE_BYTES_LIMIT,
+            TrafficClass::Control => 2 * INTAKE_BYTES_LIMIT,
+            TrafficClass::Data | TrafficClass::Effects => INTAKE_BYTES_LIMIT,
         };
         self.bytes.load(Ordering::Relaxed) <= limit
     }
 
-    async fn wait_for_room(&self, class: Class) {
+    async fn wait_for_room(&self, class: TrafficClass) {
         loop {
             let mut room = std::pin::pin!(self.room.notified());
             // Before the look, so that room in between is noticed.
@@ -252,7 +240,7 @@ where
     M::Effect: Send,
     T: Copy + Send + 'static,
 {
-    fn message(&self, from: NodeId, _class: Class, bytes: Bytes) {
+    fn message(&self, from: NodeId, _class: TrafficClass, bytes: Bytes) {
         let (length, envelope) = (bytes.len(), bytes);
         let patient = is_patient(&envelope);
         let Some(shared) = self.shared.upgrade() else {
@@ -286,7 +274,7 @@ where
     fn room(
         &self,
         _from: NodeId,
-        class: Class,
+        class: TrafficClass,
     ) -> Option<Pin<Box<dyn Future<Output = ()> + Send + '_>>> {
         let full = !self.intake.has_room(class);
         full.then(|| Box::pin(self.intake.wait_for_room(class)) as _)

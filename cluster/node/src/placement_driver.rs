@@ -1,5 +1,4 @@
-//! Runs a node's placement driver: looks when it may be time, asks the nodes, carries out what is
-//! to be done. What that is, [`placement::driver`] decides.
+//! The task that collects node reports, calls [`placement::driver`] and executes its decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

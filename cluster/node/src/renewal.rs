@@ -1,5 +1,5 @@
-//! Certificates are replaced before their end, by the node that shows them: it has the authority's
-//! key, or is given it by another member. So are those of a former authority.
+//! Renews this node's certificate before it expires, and after a CA rotation. The node signs it
+//! with the CA key, which it fetches from another member if necessary.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,12 @@
-//! Rotation: the cluster gets another authority while it serves. Links go on, as nodes know each
-//! other by their own keys; each node fetches the new key and signs for itself
-//! (`renewal.rs`).
+//! Rotates the cluster's certificate authority (CA) without downtime.
 //!
-//! Always holds:
-//! - the new key is on this node's disk before the rows name it, and in no row;
-//! - a node has it only with the rows that name it, so it knows all who were removed before.
+//! Links stay up, because nodes identify each other by their own keys. Each node fetches the new CA
+//! key and signs its own certificate (`renewal.rs`).
+//!
+//! Invariants:
+//! - The new key is on this node's disk before the rows refer to it, and is never stored in a row.
+//! - A node gets the key only with the rows that refer to it, so it knows all previously removed
+//!   nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +32,7 @@ const KEY_IS_LACKING: &str = "this node lacks the key of the cluster's authority
 
 /// The cluster's authority, and how far it has spread.
 #[derive(Debug)]
-pub struct Spread {
+pub struct RotationStatus {
     pub certificate: CertificateDer<'static>,
     /// Members that do not answer, or show a former one.
     pub pending: Vec<NodeId>,
@@ -41,7 +43,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When this node has no definitions yet.
-    pub async fn authority(&self) -> Result<Spread, Refused> {
+    pub async fn authority(&self) -> Result<RotationStatus, Refused> {
         let directory = self.directory();
         let unknown = || Refused::Unavailable("this node has no definitions yet".to_owned());
         let row = directory.authority.as_ref().ok_or_else(unknown)?;
@@ -57,7 +59,7 @@ impl Cluster {
         }
         let mut pending: Vec<NodeId> = asked.join_all().await.into_iter().flatten().collect();
         pending.sort_unstable();
-        Ok(Spread {
+        Ok(RotationStatus {
             certificate,
             pending,
         })
@@ -74,7 +76,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When not all nodes are upgraded, or the key or the rows cannot be written.
-    pub async fn rotate_authority(&self) -> Result<Spread, Refused> {
+    pub async fn rotate_authority(&self) -> Result<RotationStatus, Refused> {
         let registrar = &self.registrar;
         let busy = || Refused::NotNow("another rotation is under way".to_owned());
         let _turn = registrar.rotation.try_lock().map_err(|_| busy())?;
@@ -120,7 +122,7 @@ impl Cluster {
 
     async fn until_spread(&self) {
         let mut period = interval(SPREAD_PERIOD);
-        let is_on_its_way = |it: Spread| it.pending.iter().any(|node| self.answers(*node));
+        let is_on_its_way = |it: RotationStatus| it.pending.iter().any(|node| self.answers(*node));
         while self.authority().await.is_ok_and(is_on_its_way) {
             period.tick().await;
         }

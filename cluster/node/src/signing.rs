@@ -1,9 +1,9 @@
-//! The key of the cluster's authority, which every node has: any of them lets others in.
+//! Holds the cluster's CA key. Every node has it, so that any node can admit new members.
 //!
-//! Always holds:
-//! - it is in `DATA/tls/ca.key`, and in no log, checkpoint or row that this version writes;
-//! - it comes from a member, with the node's own certificate, or out of a row of version 1;
-//! - who renews certificates writes it, and nobody else who asks for it waits for the disk.
+//! Invariants:
+//! - The key is in `DATA/tls/ca.key`. This version never writes it to a log, checkpoint or row.
+//! - It is obtained from a member, together with the node's certificate, or from a version 1 row.
+//! - Only certificate renewal writes the file, so other users of the key never wait for the disk.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,4 @@
-//! Who takes what the lanes hand out.
+//! The trait through which the application receives a lane's outputs.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! What the tests of this package share.
+//! Shared helpers for this crate's tests.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

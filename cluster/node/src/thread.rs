@@ -1,10 +1,10 @@
-//! Steps a lane: in the thread that brings work when it is idle, else in a thread of its own.
+//! Steps a lane: on the submitting thread if the lane is idle, and otherwise on its own thread.
 //!
-//! Always holds:
-//! - the lane is stepped under its lock alone, and the sink gets outputs in that order;
-//! - whoever leaves the lock looks into the inbox again, so that no input waits unseen;
-//! - the lane's own thread sleeps until the lane's next deadline, or until it is told that the
-//!   inbox is not empty for long: an idle lane wakes nobody.
+//! Invariants:
+//! - The lane is stepped only under its lock, and the sink receives outputs in that order.
+//! - A thread that releases the lock checks the inbox again, so no input is missed.
+//! - The lane's thread sleeps until the next deadline, or until it is woken for a backlog of
+//!   inputs. An idle lane causes no wake-ups.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -20,13 +20,13 @@ use warren_cluster_core::machine::Machine;
 
 use crate::clock::{Clock, Sleeps, wall_ahead};
 use crate::disk::{Disk, Files};
+use crate::fatal::fail;
+use crate::free_space::FreeSpaceMonitor;
 use crate::handle::Status;
 use crate::local::Local;
 use crate::peers::Peers;
 use crate::sink::Sink;
-use crate::space::Space;
-use crate::turns::Turns;
-use crate::vital::fail;
+use crate::step_times::StepTimes;
 
 /// Turns that a thread which brings work gives the lane before the lane's own thread takes over.
 const TURNS_IN_PLACE: u32 = 4;
@@ -76,10 +76,10 @@ struct Driver<M: Machine, T> {
     outputs: Outputs<M::Effect, T>,
     ops: Vec<Op>,
     disk: Option<Disk>,
-    space: Option<Space>,
+    space: Option<FreeSpaceMonitor>,
     free_disk_at: Instant,
     sleeps: Sleeps,
-    turns: Turns,
+    turns: StepTimes,
     /// Every shard had a leader once.
     led: bool,
     /// The last step left no input over.
@@ -124,7 +124,7 @@ where
                 space: None,
                 free_disk_at: Instant(0),
                 sleeps: Sleeps::default(),
-                turns: Turns::default(),
+                turns: StepTimes::default(),
                 led: false,
                 took_all: true,
             }),
@@ -154,7 +154,7 @@ where
             }
         });
         let disk = Disk::start(&self.files, self.clock, &(complete as _))?;
-        let space = Space::start(Arc::clone(&self.files))?;
+        let space = FreeSpaceMonitor::start(Arc::clone(&self.files))?;
         let mut driver = self.lock_driver();
         driver.disk = Some(disk);
         driver.space = Some(space);

@@ -1,9 +1,9 @@
-//! Join tokens: what a blank node needs to find a cluster, know it, and be let in.
+//! Join tokens, with which a new node finds a cluster, authenticates it and is admitted.
 //!
-//! Printed, a token is `warren1.` and base64url of: cluster u128, fingerprint of the cluster's
-//! authority (32 bytes), token id u64, secret (32 bytes), addresses (count u8, then each a length
-//! u8 and its text), and the first four bytes of the SHA-256 of all that, which tell a token that
-//! lost a piece on its way from one that is not known. Integers are little-endian.
+//! A printed token is `warren1.` followed by the base64url of: cluster u128, CA fingerprint (32
+//! bytes), token id u64, secret (32 bytes), addresses (count u8, then each a length u8 and its
+//! text), and the first four bytes of the SHA-256 of all that. This checksum distinguishes a
+//! truncated token from an unknown one. Integers are little endian.
 //!
 //! Invariants:
 //! - the cluster keeps a hash of the secret, never the secret;

@@ -1,10 +1,9 @@
-//! What all nodes tell, in one stream, for as long as somebody watches: each member is asked to
-//! tell what happens there, and asked again when it is back.
+//! Merges the events of all nodes for a subscriber, and resubscribes when a node returns.
 //!
-//! Always holds:
-//! - nobody is asked for anything while nobody watches;
-//! - an item comes at most once, and those of one node in the order in which it told them;
-//! - whose items they are says the certificate of who sent them.
+//! Invariants:
+//! - No events are requested while there is no subscriber.
+//! - Each event arrives at most once, and the events of one node arrive in order.
+//! - The sender's certificate determines which node an event is attributed to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A node on a real disk: what it answered survives being dropped and opened again.
+//! Tests that acknowledged batches survive a restart on a real disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use warren_cluster::{Error, Handle, Options, Sink, open};
 use warren_cluster_core::batch::{Batch, Outcome};
-use warren_cluster_core::ids::{Instant, NodeId, Place, SegmentId, ShardId, Term};
+use warren_cluster_core::ids::{BodyLocation, Instant, NodeId, SegmentId, ShardId, Term};
 use warren_cluster_core::inbox::{Input, Outputs};
 use warren_cluster_core::machine::{
     ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed, NoClient,
@@ -22,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Keeps a body for each message, in order; says each one on request.
 #[derive(Default)]
 struct Shelf {
-    bodies: BTreeMap<u64, (Place, u32)>,
+    bodies: BTreeMap<u64, (BodyLocation, u32)>,
     wanted: bool,
 }
 
@@ -116,7 +116,7 @@ impl Machine for Shelf {
     fn restore(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let mut rest = chunk;
         let id = rest.get_u64_le();
-        let place = Place {
+        let place = BodyLocation {
             segment: SegmentId(rest.get_u32_le()),
             offset: rest.get_u32_le(),
         };
@@ -142,7 +142,14 @@ impl Machine for Shelf {
         }));
     }
 
-    fn relocate(&mut self, key: u64, id: u64, from: Place, to: Place, bodies: &mut dyn Bodies) {
+    fn relocate(
+        &mut self,
+        key: u64,
+        id: u64,
+        from: BodyLocation,
+        to: BodyLocation,
+        bodies: &mut dyn Bodies,
+    ) {
         if let Some((place, len)) = self.bodies.get_mut(&id)
             && *place == from
         {

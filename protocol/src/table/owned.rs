@@ -1,8 +1,7 @@
-//! Owned tables: for arguments that are kept and for headers that the broker makes.
+//! Owned field tables, for stored arguments and for headers that the broker creates.
 //!
-//! Invariant: encoding what was decoded gives a table that decodes to the same value. The bytes are
-//! the same too, but for the two spellings that RabbitMQ normalises as well: `L` becomes `l`, a
-//! true bool becomes 1.
+//! Invariant: decoding and re-encoding preserves the value. It also preserves the bytes, except for
+//! two normalisations that RabbitMQ makes too: `L` becomes `l`, and a true bool becomes 1.
 
 use crate::ShortString;
 use crate::table::{Array, Table, TableError, Value};

@@ -1,4 +1,4 @@
-//! Every type letter by its bytes, and each way in which a table can be malformed.
+//! Tests the encoding of every field type, and the errors for malformed tables.
 
 use super::*;
 use crate::ShortString;

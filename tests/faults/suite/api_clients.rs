@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use crate::admin::{json, said};
 use crate::broker::{Node, Process};
 use crate::client::{Client, Kind};
-use crate::homes::eventually;
+use crate::transient_objects::eventually;
 use crate::{Context, Ignored, http, recovery};
 
 /// The program that a variable names.

@@ -12,7 +12,7 @@ use crate::admin::{done, metric, said, verb};
 use crate::broker::Node;
 use crate::client::Client;
 use crate::http::{Api, encoded};
-use crate::{Context, modes};
+use crate::{Context, file_permissions};
 
 /// `action name provider` of each line.
 fn told(lines: &str) -> Result<Vec<String>> {
@@ -44,7 +44,7 @@ pub(crate) fn audit_records_outlive_a_kill_and_a_torn_line(
     ensure!(metric(&node, dropped)? == 0.0);
     running.kill()?;
 
-    let files = modes::all(&node.data().join("audit/administration"))?;
+    let files = file_permissions::all(&node.data().join("audit/administration"))?;
     let last = files.iter().max().context("there is no file")?;
     let mut last = fs::OpenOptions::new().append(true).open(last)?;
     last.write_all(br#"{"@timestamp":"20"#)?;
@@ -78,7 +78,7 @@ pub(crate) fn audit_records_outlive_a_kill_and_a_torn_line(
     let wanted = ["node.start 1 node", "node.stop 1 node", "node.start 1 node"];
     ensure!(lives == wanted, "{lives:?}");
     ensure!(done(&node, &["audit", "--until", "2020-01-01", "--json"])?.is_empty());
-    modes::only_the_owners(&node.data().join("audit"))?;
+    file_permissions::only_the_owners(&node.data().join("audit"))?;
     running.stop()
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn audit_records_go_after_the_days_that_are_configured(
     running.stop()?;
     // A node trusts its clock by steps of hours: the first start notes what time it is.
     for (age, days, records) in [(0, "2", 1), (3, "4", 1), (3, "2", 0)] {
-        for path in modes::all(&node.data().join("audit/administration"))? {
+        for path in file_permissions::all(&node.data().join("audit/administration"))? {
             let written = SystemTime::now() - Duration::from_hours(age * 24);
             fs::File::open(path)?.set_modified(written)?;
         }

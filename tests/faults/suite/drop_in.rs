@@ -14,8 +14,8 @@ use tokio::runtime::Runtime;
 use crate::admin::said;
 use crate::broker::{Node, Process};
 use crate::client::{Client, Kind};
-use crate::homes::{eventually, must_fail};
 use crate::http::Api;
+use crate::transient_objects::{eventually, must_fail};
 use crate::{Context, folder, system};
 
 const NAMES: [&str; 6] = [

@@ -15,22 +15,22 @@ mod backlog;
 mod broker;
 mod client;
 mod cluster;
+mod corruption;
 mod descriptors;
 mod dev;
 mod disasters;
 mod drop_in;
 mod failed_sync;
+mod file_permissions;
 mod flood;
 mod folder;
 mod full_disk;
-mod homes;
 mod http;
 mod isolation;
 mod kills;
 mod lifecycle;
 mod logs;
 mod management;
-mod modes;
 mod objects;
 mod operating;
 mod oversized;
@@ -39,16 +39,16 @@ mod recovery;
 mod refusals;
 mod released;
 mod restart;
-mod rights;
-mod rot;
+mod revocation;
 mod secrets;
 mod seed;
 mod statistics;
-mod strangers;
 mod sync_order;
 mod system;
 mod tls;
 mod trace;
+mod transient_objects;
+mod unauthenticated;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -131,7 +131,7 @@ const TESTS: &[(&str, Test)] = tests![
     full_disk::full_disk_blocks_and_loses_nothing,
     full_disk::kill_on_a_full_disk_loses_nothing,
     full_disk::a_start_that_waits_for_room_says_so_and_goes_on,
-    rot::a_rotten_message_is_set_aside_and_the_others_come,
+    corruption::a_rotten_message_is_set_aside_and_the_others_come,
     descriptors::idle_connections_leave_the_log_its_files,
     refusals::second_start_on_a_folder_is_refused,
     refusals::taken_port_is_refused,
@@ -155,7 +155,7 @@ const TESTS: &[(&str, Test)] = tests![
     management::management_ends_every_call_without_a_majority,
     management::management_counts_a_node_that_hangs_as_down,
     management::management_has_the_metrics_of_a_rabbitmq,
-    modes::nobody_else_reads_what_is_written,
+    file_permissions::nobody_else_reads_what_is_written,
     audit::audit_records_outlive_a_kill_and_a_torn_line,
     audit::audit_records_go_after_the_days_that_are_configured,
     secrets::planted_secrets_are_nowhere,
@@ -181,8 +181,8 @@ const TESTS: &[(&str, Test)] = tests![
     tls::a_proxy_header_names_the_client_and_makes_nobody_local,
     oversized::oversized_input_is_refused_on_every_port_under_a_memory_cap,
     oversized::refusals_are_logged_with_an_address_and_a_rate_limit,
-    strangers::idle_strangers_at_each_port_keep_nobody_out,
-    rights::a_consumer_ends_with_its_right_its_password_or_its_user,
+    unauthenticated::idle_strangers_at_each_port_keep_nobody_out,
+    revocation::a_consumer_ends_with_its_right_its_password_or_its_user,
     released::data_of_ace249d_opens,
     released::data_of_a58e50cd_opens,
     released::rolling_upgrade_from_ace249d,
@@ -205,13 +205,13 @@ const TESTS: &[(&str, Test)] = tests![
     admin::definitions_go_out_and_come_in,
     admin::backups_are_made_verified_and_restored,
     admin::a_failed_backup_is_counted_and_logged,
-    homes::replies_reach_requesters_on_other_nodes,
-    homes::transient_objects_are_the_whole_clusters,
-    homes::exclusive_queues_are_locked_on_every_node,
-    homes::what_lives_with_a_node_goes_with_it,
-    homes::a_fenced_node_goes_on_in_a_new_life,
-    homes::consumers_go_on_after_a_pause,
-    homes::who_needs_what_is_deleted_is_sent_away_everywhere,
+    transient_objects::replies_reach_requesters_on_other_nodes,
+    transient_objects::transient_objects_are_the_whole_clusters,
+    transient_objects::exclusive_queues_are_locked_on_every_node,
+    transient_objects::what_lives_with_a_node_goes_with_it,
+    transient_objects::a_fenced_node_goes_on_in_a_new_life,
+    transient_objects::consumers_go_on_after_a_pause,
+    transient_objects::who_needs_what_is_deleted_is_sent_away_everywhere,
     statistics::any_node_shows_the_queues_and_clients_of_all,
     statistics::statistics_have_one_order_of_consumers_and_sums_of_all_objects,
     statistics::discards_and_pending_dead_letters_are_reported,

@@ -13,7 +13,7 @@ use crate::Context;
 use crate::admin::{done, ends_with, json, said, verb};
 use crate::broker::{Node, Process};
 use crate::client::{self, Client, Kind};
-use crate::homes::eventually;
+use crate::transient_objects::eventually;
 
 /// A name that would clear a terminal.
 const NASTY: &str = "q\x1b[2J\u{9b}";

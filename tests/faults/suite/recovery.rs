@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::admin::{done, metric};
-use crate::homes::{Trio, eventually};
+use crate::transient_objects::{Trio, eventually};
 use crate::{Context, Ignored};
 
 /// For a program to be there, or to have got all that is on its way.

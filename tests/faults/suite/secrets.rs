@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use crate::admin::{done, said, verb, with_password};
 use crate::broker::Node;
 use crate::client::Client;
-use crate::{Context, modes, system};
+use crate::{Context, file_permissions, system};
 
 /// All passwords here begin with it.
 const PLANTED: &str = "Pl4nted";
@@ -22,7 +22,7 @@ const GONE_LIMIT: Duration = Duration::from_secs(90);
 /// The files below `folder` that have `secret` in them.
 pub(crate) fn files_with(folder: &Path, secret: &str) -> Result<Vec<PathBuf>> {
     let has = |bytes: Vec<u8>| memmem::find(&bytes, secret.as_bytes()).is_some();
-    let mut all = modes::all(folder)?;
+    let mut all = file_permissions::all(folder)?;
     // Not folders, nor files that went meanwhile.
     all.retain(|path| fs::read(path).is_ok_and(has));
     Ok(all)

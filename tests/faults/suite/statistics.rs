@@ -13,9 +13,9 @@ use tokio::runtime::Runtime;
 use crate::admin::{done, metric, said};
 use crate::broker::{Node, Process};
 use crate::client::{Client, Kind, answer};
-use crate::homes::Trio;
 use crate::http::{self, api, encoded};
 use crate::perf::Perf;
+use crate::transient_objects::Trio;
 use crate::{Context, Ignored, system};
 
 const LIMIT: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use warren_broker_core::definitions::{
     TopicPermissionRow, UserKey, UserRow, VhostKey, VhostRow,
 };
 use warren_broker_core::ids::{Holder, MessageId, QueueId, SessionId, Token};
-use warren_broker_core::message::{self, Parts};
+use warren_broker_core::message::{self, MessageParts};
 use warren_broker_core::shard::command::{self, Create};
 use warren_broker_core::shard::effect::Effect;
 use warren_broker_core::shard::input::{Attach, Input, Settle, Verdict, Window};
@@ -18,7 +18,7 @@ use warren_broker_core::shard::{Shard, ShardOptions};
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::batch::{Batch, HEADER_BYTES, Header, Kind};
 use warren_cluster_core::ids::{
-    Index, NodeId, Now, OriginId, Place, SegmentId, Seq, ShardId, Term, Time,
+    BodyLocation, Index, NodeId, Now, OriginId, SegmentId, Seq, ShardId, Term, Time,
 };
 use warren_cluster_core::machine::{ApplyMeta, Bodies, CheckpointWriter, Context, Machine};
 use warren_cluster_core::rows::{Change, RowKey, Version};
@@ -167,26 +167,26 @@ fn build(bytes: &[u8]) {
 #[derive(Default)]
 struct Memory {
     entries: BTreeMap<SegmentId, Bytes>,
-    held: BTreeMap<(Place, u32), u32>,
+    held: BTreeMap<(BodyLocation, u32), u32>,
 }
 
 impl Bodies for Memory {
-    fn get(&mut self, place: Place, len: u32) -> Option<Bytes> {
+    fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
         let from = place.offset as usize;
         let to = from.checked_add(len as usize)?;
         let entry = self.entries.get(&place.segment)?;
         (to <= entry.len()).then(|| entry.slice(from..to))
     }
 
-    fn want(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) -> bool {
+    fn want(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) -> bool {
         true
     }
 
-    fn retain(&mut self, _key: u64, _id: u64, place: Place, len: u32) {
+    fn retain(&mut self, _key: u64, _id: u64, place: BodyLocation, len: u32) {
         *self.held.entry((place, len)).or_default() += 1;
     }
 
-    fn release(&mut self, place: Place, len: u32) {
+    fn release(&mut self, place: BodyLocation, len: u32) {
         let count = self.held.get_mut(&(place, len)).expect("what is held");
         *count = count.checked_sub(1).expect("held as often as released");
     }
@@ -253,7 +253,7 @@ impl Rig {
             term: Term(1),
             time: self.now.wall,
             commands,
-            place: Place { segment, offset: 0 },
+            place: BodyLocation { segment, offset: 0 },
         };
         self.memory.entries.insert(segment, payload.clone());
         let applied = self.with(|shard, context| shard.apply(&meta, payload, context));
@@ -338,9 +338,9 @@ fn first_entry() -> (u32, Bytes) {
         };
         batch.push(|out| command::encode_create(out, &create));
     }
-    let message = Parts {
+    let message = MessageParts {
         body: b"a body",
-        ..Parts::default()
+        ..MessageParts::default()
     };
     for ttl in [None, Some(300), None, Some(20), Some(900)] {
         batch.push(|out| command::encode_enqueue(out, &[QueueId(1), QueueId(2)], ttl, &message));

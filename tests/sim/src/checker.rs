@@ -14,18 +14,18 @@ use crate::client::{has_priorities, is_passing};
 use crate::policies::Policy;
 use crate::rng::Rng;
 
+mod dead_letter_reasons;
+mod dead_letters;
+mod delays_and_duplicates;
 mod discards;
-mod doubts;
 mod lengths;
-mod letters;
-mod once;
 mod policies;
-mod ranks;
-mod reasons;
-mod remembered;
-mod turns;
+mod priorities;
+mod recent_history;
+mod single_active_consumer;
+mod suspected_nodes;
 
-pub use reasons::Death;
+pub use dead_letter_reasons::Death;
 
 /// One publish, as far as one queue is concerned.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -138,10 +138,10 @@ pub struct Checker {
     /// The newest first delivery of a publisher's messages, by (consumer, queue, publisher).
     newest: BTreeMap<(u64, u32, u32), u64>,
     /// The same of priorities, by (consumer, queue).
-    ranks: BTreeMap<(u64, u32), ranks::Newest>,
+    ranks: BTreeMap<(u64, u32), priorities::Newest>,
     lengths: lengths::Lengths,
     counters: discards::Counters,
-    remembered: remembered::Remembered,
+    remembered: recent_history::RecentHistory,
     /// Queues whose declare was answered, and whether they may go with the node.
     declared: BTreeMap<u32, bool>,
     /// By churning client and slot.

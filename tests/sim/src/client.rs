@@ -21,14 +21,14 @@ use crate::rng::Rng;
 use history::History;
 
 mod act;
-mod caller;
+mod auto_delete;
 mod churn;
-mod fleeting;
+mod consumer_timeout;
+mod exclusive_queue;
 mod history;
-mod overdue;
-mod owner;
 mod publish;
 mod queue_spec;
+mod rpc;
 
 pub(crate) use churn::is_passing;
 pub use queue_spec::QueueSpec;
@@ -130,7 +130,7 @@ pub struct Client {
     /// Settled when the broker has read up to this byte.
     settling: VecDeque<(u64, MessageKey, Verdict)>,
     churn: churn::Churn,
-    calls: caller::Calls,
+    calls: rpc::Calls,
     /// What an inspector was told: queue, messages that are ready, consumers.
     counts: Vec<(u32, u32, u32)>,
     /// Only acknowledge and take: the end of the run.
@@ -188,7 +188,7 @@ impl Client {
             held: VecDeque::new(),
             settling: VecDeque::new(),
             churn: churn::Churn::default(),
-            calls: caller::Calls::default(),
+            calls: rpc::Calls::default(),
             counts: Vec::new(),
             draining: false,
             trusting: true,

@@ -20,19 +20,19 @@ use warren_cluster_core::rows::Version;
 
 use crate::checker::Checker;
 use crate::client::QueueSpec;
+use crate::client_kinds::Kind;
 use crate::node::{Node, Options, Phase};
-use crate::places::Kind;
 use crate::policies::Policy;
 use crate::rng::Rng;
 use crate::trace::Trace;
 use crate::world::{Figures, Report};
 
 mod backlog;
-mod beginner;
 mod clients;
 mod faults;
 mod heal;
 mod host;
+mod late_claim;
 mod links;
 mod net;
 mod operator;
@@ -42,9 +42,9 @@ mod run_options;
 mod staged;
 mod watch;
 
-use beginner::Beginner;
-use clients::{Link, Place};
+use clients::{ClientSlot, Link};
 use host::{Host, wall};
+use late_claim::LateClaim;
 use net::{Event, Net, Nodes};
 use operator::Operator;
 use run_options::RunOptions;
@@ -74,7 +74,7 @@ struct Cluster {
     hosts: Vec<Host>,
     net: Net,
     operator: Operator,
-    places: Vec<Place>,
+    places: Vec<ClientSlot>,
     /// Connections that broke and whose sessions are still there.
     broken: Vec<Link>,
     step: u64,
@@ -96,7 +96,7 @@ struct Cluster {
     /// A lead that is handed over at a step.
     hand_over_at: Option<(u64, ShardId, NodeId)>,
     /// A leader that a node has just begun to deal with, the node, and how far that has come.
-    beginner: Option<(NodeId, NodeId, Beginner)>,
+    late_claim: Option<(NodeId, NodeId, LateClaim)>,
     /// Until then others may hear what a clock showed while it was wrong.
     clock_doubted_until: u64,
     /// The policy that a queue is to have, and not all obey yet, and when it was asked for.
@@ -185,7 +185,7 @@ impl Cluster {
             forsaken: BTreeSet::new(),
             backlog: 0,
             hand_over_at: None,
-            beginner: None,
+            late_claim: None,
             clock_doubted_until: 0,
             policy: None,
             asked_to_hold_at: 0,

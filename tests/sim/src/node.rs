@@ -2,10 +2,10 @@
 //! sessions, joined by the broker's own code. Stepped piece by piece, in any order that the world
 //! likes.
 
-mod beginning;
-mod joined;
+mod driver;
 mod peers;
 mod policy;
+mod startup;
 
 use core::net::{IpAddr, Ipv4Addr};
 use std::cell::Cell;
@@ -15,21 +15,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
-use warren_broker_core::dispatch::sweep::Sweep;
 use warren_broker_core::dispatch::work::{Ticket, Work};
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{Driver as _, LaneInput, LaneOutputs, NODE, NodeTask};
 use warren_broker_core::operations::cleanups::Cleanups;
 use warren_broker_core::operations::incarnations::{self, UnreachableNodes};
-use warren_broker_core::operations::{NodeIncarnation, leftovers};
+use warren_broker_core::operations::{NodeIncarnation, orphans};
 use warren_broker_core::session::event::{Deletion, Event};
 use warren_broker_core::session::{Env, Peer, ReplyDirectory, Session, SessionOptions};
 use warren_broker_core::shard::{Shard, ShardOptions};
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::{Incarnation, Instant, NodeId, Now, ReplicaId, ShardId, Term};
 use warren_cluster_core::inbox::{Damage, Input};
-use warren_cluster_core::lane::{self, Figures, Lane};
+use warren_cluster_core::lane::{self, Lane, LaneMetrics};
 use warren_cluster_core::log::disk::Op;
 use warren_cluster_core::log::sim::SimDisk;
 use warren_cluster_core::machine::Malformed;
@@ -39,7 +39,7 @@ use warren_cluster_core::rows::Version;
 
 use crate::agree::States;
 use crate::trace::Trace;
-use beginning::Beginning;
+use startup::Startup;
 
 /// How a node is made.
 #[derive(Clone, Debug)]
@@ -91,12 +91,12 @@ pub struct Node {
     /// Noted by the lane's last turns, and all.
     noted: Vec<NodeTask>,
     cleanups: Cleanups,
-    sweep: Sweep,
+    sweep: PolicyUpdates,
     home: NodeIncarnation,
     /// The incarnation with which it began.
     born: u64,
     phase: Phase,
-    beginning: Beginning,
+    beginning: Startup,
     alarm: Option<Arc<str>>,
     /// The lane said that it has more to do.
     pub wants_step: bool,
@@ -179,9 +179,9 @@ impl Node {
             last_session: 0,
             noted: Vec::new(),
             cleanups: Cleanups::default(),
-            sweep: Sweep::default(),
+            sweep: PolicyUpdates::default(),
             phase: Phase::Opening,
-            beginning: Beginning::default(),
+            beginning: Startup::default(),
             alarm: None,
             wants_step: true,
             idle_turns: 0,
@@ -204,7 +204,7 @@ impl Node {
     }
 
     #[must_use]
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> LaneMetrics {
         self.lane.figures()
     }
 
@@ -466,7 +466,7 @@ impl Node {
 
     fn keep_session(&mut self, id: SessionId, served: Box<Served>, is_over: bool) {
         if is_over {
-            let left = leftovers::of_session(&self.topology, id).into_iter();
+            let left = orphans::of_session(&self.topology, id).into_iter();
             self.noted.extend(left.map(NodeTask::Cleanup));
         } else {
             self.sessions.insert(id, served);
@@ -478,7 +478,7 @@ impl Node {
         let mut work = Work::default();
         let is_in_step = |node| self.lane.is_in_step_with(node);
         let knows_all = incarnations::knows_all(&self.topology, self.home.node, is_in_step);
-        leftovers::sweep(&self.topology, leads_definitions, knows_all, &mut work);
+        orphans::sweep(&self.topology, leads_definitions, knows_all, &mut work);
         self.submit(NODE, &mut work);
     }
 

@@ -15,8 +15,8 @@ use warren_cluster_core::log::sim::SimDisk;
 use crate::agree::States;
 use crate::checker::{Checker, Violation};
 use crate::client::{Client, QueueSpec};
+use crate::client_kinds::Kind;
 use crate::node::{Node, Phase, number};
-use crate::places::Kind;
 use crate::policies::Policy;
 use crate::rng::Rng;
 use crate::run_options::RunOptions;
@@ -101,7 +101,7 @@ pub fn run(seed: u64, steps: u64, trace: Trace) -> Report {
 }
 
 /// A place for a client, that connects again when its connection is gone.
-struct Place {
+struct ClientSlot {
     kind: Kind,
     link: Option<Link>,
 }
@@ -127,7 +127,7 @@ struct World {
     node: Option<Node>,
     /// What the node before held when it ended, and whether that was in order.
     before: Option<(States, bool)>,
-    places: Vec<Place>,
+    places: Vec<ClientSlot>,
     /// Connections that broke and whose sessions are still there.
     broken: Vec<Link>,
     /// The disk hangs, or is short of room, or there is an alarm, until this step.
@@ -157,22 +157,22 @@ impl World {
         let run_options = RunOptions::draw(&mut rng.fork());
         trace.say(|| format!("{run_options:?}"));
         let mut places = Vec::new();
-        let publisher = || Place {
+        let publisher = || ClientSlot {
             kind: Kind::Publisher,
             link: None,
         };
         places.extend((0..run_options.publishers).map(|_| publisher()));
-        let churner = |id| Place {
+        let churner = |id| ClientSlot {
             kind: Kind::Churner { id },
             link: None,
         };
         places.extend((0..run_options.churners).map(churner));
-        let fleeting = |id| Place {
+        let fleeting = |id| ClientSlot {
             kind: Kind::Fleeting { id },
             link: None,
         };
         places.extend((0..run_options.fleeting).map(fleeting));
-        let owner = |id| Place {
+        let owner = |id| ClientSlot {
             kind: Kind::Owner { id },
             link: None,
         };
@@ -182,7 +182,7 @@ impl World {
                 queue: rng.below(run_options.queues.len() as u64) as usize,
                 auto_ack: rng.permille(150),
             };
-            places.push(Place { kind, link: None });
+            places.push(ClientSlot { kind, link: None });
         }
         Self {
             disk: SimDisk::new(rng.draw()),

@@ -5,7 +5,7 @@
 //! new file is checked before it is committed.
 
 mod breaks;
-mod circles;
+mod cycles;
 mod manifests;
 mod pages;
 mod rules;
@@ -140,7 +140,7 @@ fn check_sources(sources: &mut [Source], findings: &mut Vec<Finding>) {
         words::check(source, findings);
         allowances(source, findings);
     }
-    circles::check(sources, findings);
+    cycles::check(sources, findings);
 }
 
 /// A file behind `#[cfg(test)] mod name;` is test code as a whole.

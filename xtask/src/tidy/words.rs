@@ -118,12 +118,12 @@ const BANS: &[Ban] = &[
         name: None,
         words: &[Word::CrateBut(
             "warren_cluster_core",
-            &["batch", "broken", "ids", "machine", "parts", "rows"],
+            &["batch", "broken", "ids", "machine", "rows", "send_buffer"],
         )],
         within: &["broker/core/src/"],
         except: &["broker/core/src/node/"],
         tests: Tests::Included,
-        why: "of cluster/core the broker's core knows batch, broken, ids, machine, parts, rows",
+        why: "broker/core may use only batch, broken, ids, machine, rows and send_buffer",
     },
     Ban {
         name: None,

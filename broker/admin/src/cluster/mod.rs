@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use warren_cluster::administration::{AddError, Refused};
 use warren_cluster::cluster::{Cluster as Node, TokenError};
 use warren_cluster::join::Pairing;
-use warren_cluster::rotation::Spread;
+use warren_cluster::rotation::RotationStatus;
 use warren_cluster::tls::{Fingerprint, pem};
 use warren_cluster::token::TokenId;
 use warren_cluster_core::ids::{NodeId, ShardId};
@@ -63,7 +63,7 @@ impl Service {
     }
 }
 
-fn authority(spread: &Spread, warning: Option<&str>) -> proto::Authority {
+fn authority(spread: &RotationStatus, warning: Option<&str>) -> proto::Authority {
     proto::Authority {
         warning: warning.unwrap_or_default().to_owned(),
         certificate: pem(&spread.certificate),

@@ -10,7 +10,7 @@
 
 mod control;
 mod nodes;
-mod settled;
+mod readiness;
 mod signals;
 
 use std::io::Write as _;
@@ -90,7 +90,7 @@ async fn serve(arguments: &Arguments) -> anyhow::Result<i32> {
         say(&nodes.start(number)?);
     }
     let mut poll = tokio::time::interval(POLL);
-    let settled = settled::wait(nodes.at());
+    let settled = readiness::wait(nodes.at());
     let mut settled = std::pin::pin!(settled);
     let mut ready = false;
     loop {

@@ -14,7 +14,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use anyhow::{Context, bail, ensure};
 use warren_cluster::files;
 
-use super::settled::At;
+use super::readiness::At;
 use super::{NODES_MAX, warn};
 
 /// What is said of a node that ended as it was told.

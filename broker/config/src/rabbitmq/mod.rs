@@ -8,7 +8,6 @@ mod conf;
 pub mod enabled_plugins;
 mod env_file;
 mod erlang;
-mod foreign;
 #[cfg(test)]
 mod fuzz;
 pub mod health_checks;
@@ -18,6 +17,7 @@ pub mod plugins;
 mod terms;
 #[cfg(test)]
 mod tests;
+mod unsupported_keys;
 mod variables;
 
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use self::foreign::Verdict;
+use self::unsupported_keys::Verdict;
 use super::{Config, Error, keys, text};
 
 pub type Environment = BTreeMap<String, String>;
@@ -134,7 +134,7 @@ fn settings_in(
 
 /// Whether it is a key of RabbitMQ that Warren does not have.
 pub(super) fn is_foreign(key: &str) -> bool {
-    foreign::judge(key, "").is_some()
+    unsupported_keys::judge(key, "").is_some()
 }
 
 /// Applies files, and folders like `conf.d`.
@@ -218,7 +218,7 @@ fn judge_foreign(config: &mut Config, setting: &Setting) -> Result<(), Error> {
     let Setting {
         place, key, value, ..
     } = setting;
-    match foreign::judge(key, value) {
+    match unsupported_keys::judge(key, value) {
         Some(Verdict::Holds) => {}
         Some(Verdict::Inactive(why) | Verdict::Ignored(why)) => config
             .notes

@@ -140,7 +140,7 @@ fn the_manuals_page_lists_what_is_passed_over_or_refused() {
     );
     const BEGIN: &str =
         "<!-- The rest is written by `WRITE_DOCS=1 cargo test -p warren-config`. -->\n";
-    let rows = foreign::TABLE.iter().map(|(verdict, keys)| {
+    let rows = unsupported_keys::TABLE.iter().map(|(verdict, keys)| {
         let keys = keys.replace(' ', "`, `");
         match verdict {
             Verdict::Refused(why) => format!("| `{keys}` | refused | {why} |\n"),

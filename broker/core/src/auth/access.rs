@@ -1,11 +1,10 @@
-//! Permissions: regular expressions that names must match.
+//! Checks configure, write and read permissions against their regular expressions.
 //!
-//! As RabbitMQ: a pattern may match anywhere in the name, the empty pattern matches the empty name
-//! alone, and one that is no valid expression matches nothing. The default exchange is called
+//! As in RabbitMQ, a pattern may match anywhere in the name, the empty pattern matches only the
+//! empty name, and an invalid pattern matches nothing. The default exchange is called
 //! `amq.default`.
 //!
-//! A session remembers what it was allowed, until its user's permissions change; a refusal is
-//! always found anew.
+//! A session caches granted checks until its user's permissions change. Denials are not cached.
 
 use std::sync::Arc;
 

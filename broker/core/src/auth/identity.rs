@@ -1,4 +1,4 @@
-//! Who a client or caller has proved to be, over whatever protocol.
+//! The authenticated identity of a client or API caller, and the access that its tags grant.
 
 use std::fmt;
 use std::sync::Arc;

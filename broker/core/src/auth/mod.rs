@@ -1,4 +1,4 @@
-//! Who somebody is and what they may do: SASL, password hashes, permissions.
+//! Authentication and authorisation: SASL, password hashes and permissions.
 
 use core::fmt;
 use core::net::{IpAddr, SocketAddr};
@@ -28,7 +28,7 @@ pub enum LoginError {
     #[error("the user can only connect from this machine")]
     NotLoopback,
     #[error("too many wrong passwords from there, try again later")]
-    TooManyMistakes,
+    Throttled,
     #[error("too many passwords to check, try again later")]
     Busy,
 }
@@ -37,7 +37,7 @@ impl LoginError {
     /// Whether the same login may be a good one later: then it must not look like a refusal.
     #[must_use]
     pub fn is_for_now(self) -> bool {
-        matches!(self, Self::TooManyMistakes | Self::Busy)
+        matches!(self, Self::Throttled | Self::Busy)
     }
 }
 

@@ -1,8 +1,10 @@
-//! Password hashes: salt, then digest, in base64 where they are text. RabbitMQ's have a salt of
-//! four bytes and the digest of salt and password. Those of Argon2id are Warren's own.
+//! Creates and verifies password hashes.
 //!
-//! Digests are compared in constant time. MD5 is for users that come out of old definitions files:
-//! no new password is hashed with it.
+//! A hash is a salt followed by a digest, in base64 if written as text. RabbitMQ's formats have a
+//! four-byte salt and the digest of salt and password. The Argon2id format is specific to Warren.
+//!
+//! Digests are compared in constant time. MD5 is supported only for users imported from old
+//! definitions files, and is never used for a new password.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use base64::Engine;

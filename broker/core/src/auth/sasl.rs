@@ -1,4 +1,4 @@
-//! SASL: what a client's first answer says about who it is.
+//! SASL mechanisms, and parsing of the credentials in a client's initial response.
 
 use warren_protocol::ReplyCode;
 use warren_protocol::table::Table;

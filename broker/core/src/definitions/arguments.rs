@@ -1,9 +1,8 @@
-//! Arguments of queues and exchanges: which ones we know, what values they take, and the texts
-//! of RabbitMQ when they do not.
+//! Validates queue and exchange arguments, with RabbitMQ's error texts.
 //!
-//! Invariant: there are three ways for an argument that RabbitMQ knows, obeyed, accepted because it
-//! changes nothing here, or refused with 540; none is ignored. What RabbitMQ does not know either
-//! is accepted.
+//! Invariant: an argument that RabbitMQ knows is supported, accepted because it would change
+//! nothing in Warren, or refused with 540. It is never silently ignored. Arguments that RabbitMQ
+//! does not know either are accepted.
 
 use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};

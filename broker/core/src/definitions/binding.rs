@@ -1,7 +1,9 @@
-//! A binding: all of it is its identity. Key: vhost, destination kind u8, destination, source,
-//! routing key, arguments in canonical form to the end. Value: the version 1.
+//! The row format of a binding. All fields are part of the key.
 //!
-//! The destination comes first, so that the bindings of a queue lie side by side.
+//! Key: vhost, destination kind u8, destination, source, routing key, arguments in canonical form
+//! to the end. Value: only the version, 1.
+//!
+//! The destination precedes the source, so that the bindings of a queue are adjacent.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

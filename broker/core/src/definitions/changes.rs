@@ -1,4 +1,4 @@
-//! The rows of something new, with what must hold for them: the same for a declare and an import.
+//! Builds the writes and preconditions that create an object. Declares and imports share this code.
 
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Version, Write};
@@ -9,13 +9,13 @@ use super::{ExchangeKey, ExchangeRow, OwnQueue, QueueKey, QueueKind, QueueRow, S
 
 /// An end of a binding.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct End {
+pub struct BindingEnd {
     pub store: Store,
     /// `None` for what is predeclared.
     pub row: Option<RowKey>,
 }
 
-impl End {
+impl BindingEnd {
     /// A queue as an end.
     #[must_use]
     pub fn queue(vhost: &str, name: &[u8], store: Store) -> Self {
@@ -139,7 +139,7 @@ pub fn keep_exchange(key: ExchangeKey<'_>, version: Version, row: &ExchangeRow) 
 /// The store of a binding, and those of its ends' rows which that store has and which must be
 /// there.
 #[must_use]
-pub fn binding_ends(destination: End, source: End) -> (Store, Vec<Precondition>) {
+pub fn binding_ends(destination: BindingEnd, source: BindingEnd) -> (Store, Vec<Precondition>) {
     let store = Store::of_binding(source.store, destination.store);
     let present = [destination, source]
         .into_iter()

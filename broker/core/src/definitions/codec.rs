@@ -1,5 +1,7 @@
-//! How rows become bytes: integers little endian in values, big endian lengths in keys (so that
-//! keys sort), strings with a 16-bit length, a field table in wire form as the last part.
+//! Helpers that encode and decode rows.
+//!
+//! Integers in values are little endian. Lengths in keys are big endian, so that keys sort. Strings
+//! have a 16-bit length. A field table comes last, in wire form.
 
 use bytes::Bytes;
 use warren_protocol::table::{FieldTable, Table, TableError};

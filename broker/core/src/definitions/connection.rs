@@ -1,5 +1,7 @@
-//! A client connection that counts towards a limit. Key: session u64, big endian. Value, version 1:
-//! vhost, user, open channels u32. Only the node of the connection writes it, and tells the others.
+//! The row format of a client connection that counts towards a limit.
+//!
+//! Key: session u64, big endian. Value, version 1: vhost, user, open channels u32. Only the
+//! connection's node writes the row, and sends it to the other nodes.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

@@ -1,4 +1,4 @@
-//! What is declared, as clients and definitions files say it.
+//! The parameters of queue, exchange and binding declarations, from clients or definitions files.
 
 use warren_protocol::table::FieldTable;
 

@@ -1,7 +1,8 @@
-//! What a declaration of something that exists must agree with; the first mismatch is the answer.
+//! Checks that a redeclaration is equivalent to the existing queue or exchange, and reports the
+//! first mismatch.
 //!
-//! As in RabbitMQ: all integer types are one class, so that arguments are compared by value alone,
-//! and only arguments that mean something to the type are compared.
+//! As in RabbitMQ, integers are compared by value regardless of their type, and only arguments that
+//! apply to the queue or exchange type are compared.
 
 use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};

@@ -1,7 +1,9 @@
-//! An exchange. Key: vhost, name. Value, version 1: type u8, flags u8 (1 durable, 2 auto-delete, 4
-//! internal, 8 with an incarnation), with flag 8 a node and its incarnation (u64 each), arguments
-//! as a table to the end. Earlier builds let a transient exchange live with the node at which it
-//! was declared: such an incarnation is read and means nothing.
+//! Exchange types and the row format of an exchange.
+//!
+//! Key: vhost, name. Value, version 1: type u8, flags u8 (1 durable, 2 auto-delete, 4 internal, 8
+//! with an incarnation), with flag 8 a node and its incarnation (u64 each), arguments as a table to
+//! the end. Earlier builds tied a transient exchange to the node that declared it. That incarnation
+//! is still decoded, but ignored.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

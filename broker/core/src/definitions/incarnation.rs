@@ -1,10 +1,11 @@
-//! A node's incarnation, as far as what lives with it: exclusive and transient objects. Key: node
-//! u64 big endian. Value, version 1: incarnation u64, fenced u8 (0 or 1).
+//! The row that records a node's incarnation, which owns its exclusive and transient objects.
 //!
-//! A node writes its own before it serves anybody, and with it deletes what an earlier incarnation
-//! left behind. Whoever leads the definitions fences the incarnation of a node that is gone for
-//! long: from then on nothing of that incarnation is there, and nothing can be added to it, because
-//! whatever makes something of an incarnation asks for that incarnation's row to be unchanged.
+//! Key: node u64 big endian. Value, version 1: incarnation u64, fenced u8 (0 or 1).
+//!
+//! A node writes its row before it serves clients, and deletes the objects of its previous
+//! incarnation at the same time. The definitions leader fences the incarnation of a node that has
+//! been down for a long time. Its objects then no longer exist. No new ones can be created, because
+//! creating one requires the incarnation's row to be unchanged.
 
 use bytes::Bytes;
 use warren_cluster_core::ids::NodeId;

@@ -1,4 +1,4 @@
-//! How large objects may be. What they are made of fits one transaction.
+//! Size limits of definitions, chosen so that the rows of one object fit in one transaction.
 
 use warren_protocol::table::{FieldTable, FieldValue};
 

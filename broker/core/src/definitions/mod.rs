@@ -1,26 +1,27 @@
-//! Definitions as typed rows: what a vhost, user, exchange, queue or binding is, and its bytes.
+//! The typed rows of the definitions (vhosts, users, exchanges, queues, bindings and others) and
+//! their encoding.
 //!
 //! Invariants:
-//! - a row's value begins with a version byte; whatever the bytes, decoding ends in a value or a
-//!   [`RowError`];
-//! - keys are lists of length-prefixed parts, the vhost first, so that rows of one kind that share
-//!   their first parts lie side by side;
-//! - kinds are numbered so that rows in the order of their keys build up: a vhost comes before its
-//!   exchanges and queues, those before their bindings.
+//! - A value starts with a version byte. Decoding any bytes returns a value or a [`RowError`].
+//! - A key is a list of length-prefixed parts, starting with the vhost, so rows of one kind with a
+//!   common prefix are adjacent.
+//! - Kinds are numbered in dependency order: a vhost sorts before its exchanges and queues, and
+//!   those sort before their bindings.
 //!
-//! The layout of each row stands at the head of its file; a change of it takes a new version byte.
+//! Each file's header gives the layout of its row. Changing a layout requires a new version byte.
 
 use warren_cluster_core::ids::ShardId;
 
 pub mod arguments;
+mod batching;
 mod binding;
 pub mod changes;
 mod codec;
 mod connection;
 mod declare;
+pub mod decode_check;
 pub mod equivalence;
 mod exchange;
-mod gathered;
 mod incarnation;
 pub mod limits;
 mod parameter;
@@ -30,11 +31,12 @@ mod policy;
 pub mod policy_settings;
 mod queue;
 mod queue_options;
-pub mod readable;
 mod tombstone;
 mod user;
 mod vhost;
 
+pub use batching::TRANSACTION_BYTES_MAX;
+pub(crate) use batching::{StoreBatches, TransactionBatcher};
 pub use binding::{BindingKey, canonical_arguments};
 pub use codec::RowError;
 pub use connection::ConnectionRow;
@@ -43,8 +45,6 @@ pub use exchange::{
     ExchangeKey, ExchangeKind, ExchangeRow, HOLDING_QUEUE, OwnQueue, Predeclared, deduplication,
     delayed_type, history_length,
 };
-pub use gathered::TRANSACTION_BYTES_MAX;
-pub(crate) use gathered::{Chunks, Gathered};
 pub use incarnation::{IncarnationRow, NodeIncarnation};
 pub use parameter::{CLUSTER_NAME, ParameterKey, ParameterRow};
 pub use pattern::{Pattern, PatternError};

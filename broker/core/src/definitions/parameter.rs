@@ -1,8 +1,10 @@
-//! A runtime parameter. Key: vhost (empty for the whole cluster), component, name. Value, version
-//! 1: a table whose field `value` is the parameter.
+//! The row format of a runtime parameter.
 //!
-//! Of those of vhosts there are the limits, whether messages are traced, and whether it is
-//! protected from deletion. A node passes over those that it does not know.
+//! Key: vhost (empty for a global parameter), component, name. Value, version 1: a table whose
+//! field `value` is the parameter.
+//!
+//! Vhost parameters store limits, message tracing and deletion protection. A node ignores
+//! parameters that it does not know.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

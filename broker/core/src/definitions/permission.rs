@@ -1,5 +1,7 @@
-//! What a user may do in a vhost. Keys: user, vhost (and exchange for topic permissions). Values,
-//! version 1: the patterns configure, write, read; or write, read.
+//! The row formats of permissions and topic permissions.
+//!
+//! Keys: user, vhost (and exchange for topic permissions). Values, version 1: the patterns
+//! configure, write, read; or write, read.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

@@ -1,6 +1,7 @@
-//! A policy: options for the queues and exchanges whose names match. Key: vhost, kind u8 (0 a
-//! user's, 1 an operator's), name. Value, version 1: apply-to u8, priority i64, pattern, definition
-//! as a table to the end.
+//! The row format of a policy, which sets options on the queues and exchanges whose names match.
+//!
+//! Key: vhost, kind u8 (0 a user's, 1 an operator's), name. Value, version 1: apply-to u8, priority
+//! i64, pattern, definition as a table to the end.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

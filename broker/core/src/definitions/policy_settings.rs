@@ -1,4 +1,4 @@
-//! What policies can set: the keys, what values they take, and RabbitMQ's texts when they do not.
+//! Validates the keys and values of a policy definition, with RabbitMQ's error texts.
 //!
 //! Invariant: a key is refused if ignoring it would change what happens to messages. A policy key
 //! has the same effect as the queue argument of that name ([`crate::topology`] combines them).

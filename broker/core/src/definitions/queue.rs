@@ -1,7 +1,9 @@
-//! A queue. Key: vhost, name. Value, version 1: type u8, flags u8 (1 durable, 2 auto-delete,
-//! 4 exclusive, 8 transient), shard u32, id u64 (0: the row's own version), with flag 4 the owner's
-//! session, node and incarnation (u64 each), with flag 8 the node and the incarnation that it lives
-//! with, arguments as a table to the end.
+//! Queue types and the row format of a queue.
+//!
+//! Key: vhost, name. Value, version 1: type u8, flags u8 (1 durable, 2 auto-delete, 4 exclusive, 8
+//! transient), shard u32, id u64 (0: the row's own version), with flag 4 the owner's session, node
+//! and incarnation (u64 each), with flag 8 the owning node and incarnation, arguments as a table to
+//! the end.
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{NodeId, ShardId};

@@ -1,8 +1,8 @@
-//! What a queue does with its messages by itself: time to live, limits, dead letters. Its arguments
-//! and its policies say it together; the shard obeys it.
+//! The options of a queue, such as TTL, length limits and dead-lettering. They are derived from its
+//! arguments and policies, and enforced by its shard.
 //!
-//! Byte form: fields of a tag, a length in bytes and the value, ascending: equal options are
-//! equal bytes. Numbers are little endian. Tag 1 is the shard's own.
+//! Encoding: tag-length-value fields in ascending tag order, so equal options have equal bytes.
+//! Numbers are little endian. Tag 1 is reserved for the shard.
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! Rows and keys: they read back, any bytes are read or refused, and what older versions wrote
-//! still reads (`testdata/rows.txt`).
+//! Tests that rows and keys round-trip, that arbitrary bytes are decoded or refused, and that rows
+//! of older versions still decode (`testdata/rows.txt`).
 
 use proptest::prelude::*;
 use warren_cluster_core::ids::NodeId;

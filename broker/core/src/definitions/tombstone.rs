@@ -1,6 +1,7 @@
-//! A queue that was deleted and whose shard may still hold it. Key: id u64 big endian. Value,
-//! version 1: shard u32. Written with the deletion of the queue's row, kept until its shard has
-//! dropped it: a queue is never dropped because its row is absent.
+//! The row that marks a deleted queue until its shard has dropped it.
+//!
+//! Key: id u64 big endian. Value, version 1: shard u32. The tombstone is written in the transaction
+//! that deletes the queue's row. A shard never drops a queue merely because its row is absent.
 
 use bytes::Bytes;
 use warren_cluster_core::ids::ShardId;

@@ -1,5 +1,7 @@
-//! A user. Key: name. Value, version 1: hashing algorithm u8, password hash, tags, and the limits
-//! of connections and channels.
+//! The row format of a user.
+//!
+//! Key: name. Value, version 1: hashing algorithm u8, password hash, tags, and the limits of
+//! connections and channels.
 
 use std::fmt;
 

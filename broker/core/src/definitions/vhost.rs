@@ -1,4 +1,6 @@
-//! A vhost. Key: name. Value, version 1: description, tags, default queue type (empty: none).
+//! The row format of a vhost.
+//!
+//! Key: name. Value, version 1: description, tags, default queue type (empty: none).
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

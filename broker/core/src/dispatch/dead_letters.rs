@@ -1,7 +1,7 @@
-//! Where dead letters go, and what they say: RabbitMQ's `x-death` and its companions.
+//! Routes dead letters and adds RabbitMQ's `x-death` and related headers.
 //!
-//! Always holds: what a client wrote into these headers counts for nothing; only what this broker
-//! wrote is read.
+//! Invariant: values that a client wrote into these headers are ignored. Only values written by the
+//! broker are read.
 
 mod first_death;
 
@@ -15,7 +15,7 @@ use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortStr, Sh
 use crate::definitions::LOSSLESS_SINCE;
 use crate::definitions::{DeadLetterTarget, DestinationKind, HOLDING_QUEUE, OwnQueue};
 use crate::ids::QueueId;
-use crate::message::{self, DEATHS, DELAY, HELD_UNTIL, Parts};
+use crate::message::{self, DEATHS, DELAY, HELD_UNTIL, MessageParts};
 use crate::server_names;
 use crate::shard::command::{Target, WhenFull, encode_enqueue, encode_letter, encode_when_full};
 use crate::shard::effect::{DeadMessage, DeathReason, OutgoingLetter};
@@ -65,7 +65,7 @@ pub fn route(topology: &Topology, dead: &DeadMessage) -> Input {
 
 /// The node of a server-named queue that the message names and that is not known here yet.
 fn node_to_ask(topology: &Topology, dead: &DeadMessage) -> Option<NodeId> {
-    let parts = Parts::decode(&dead.message)?;
+    let parts = MessageParts::decode(&dead.message)?;
     let properties = Properties::from_raw(parts.properties);
     let missing = |name: &[u8]| {
         let node = server_names::home_of(name).filter(|it| !dead.looked_up.contains(it))?;
@@ -142,7 +142,7 @@ fn find_by(
     dropped: &mut u32,
 ) -> Option<Found> {
     let exchange = vhost.exchange(&target.exchange)?;
-    let parts = Parts::decode(&dead.message)?;
+    let parts = MessageParts::decode(&dead.message)?;
     let keeps_bcc = target.routing_key.is_none() && message::hides_bcc(parts.properties);
     let mut edited = None;
     let headers = first_death::headers(&queue.name, dead, &parts).unwrap_or_else(|| {
@@ -175,7 +175,7 @@ fn find_by(
         *dropped += u32::from(is_cycle);
         !is_cycle
     });
-    let head = Parts {
+    let head = MessageParts {
         exchange: &target.exchange,
         routing_key,
         properties: &properties,
@@ -192,7 +192,7 @@ fn find_passed(
     dead: &DeadMessage,
 ) -> Option<Found> {
     let exchange = vhost.exchange(exchange)?;
-    let parts = Parts::decode(&dead.message)?;
+    let parts = MessageParts::decode(&dead.message)?;
     let mut headers = headers(Properties::from_raw(parts.properties));
     if own == OwnQueue::Delays {
         let asked = Properties::from_raw(parts.properties).headers();
@@ -221,7 +221,7 @@ fn find_passed(
         &mut properties,
         dead.time,
     );
-    let head = Parts {
+    let head = MessageParts {
         properties: &properties,
         body: &[],
         ..parts
@@ -284,7 +284,7 @@ fn without_hold(properties: Properties<'_>, queues: &[QueueId]) -> Option<Vec<u8
 
 /// Where a message goes that was held until its time: to the queues that have waited for it.
 fn find_held(vhost: &Vhost, dead: &DeadMessage, dropped: &mut u32) -> Option<Found> {
-    let parts = Parts::decode(&dead.message)?;
+    let parts = MessageParts::decode(&dead.message)?;
     let mut headers = headers(Properties::from_raw(parts.properties));
     let Some(FieldValue::Array(queues)) = headers.remove(HELD_FOR) else {
         return None;
@@ -304,7 +304,7 @@ fn find_held(vhost: &Vhost, dead: &DeadMessage, dropped: &mut u32) -> Option<Fou
     to.sort_unstable();
     to.dedup();
     let properties = with_headers(Properties::from_raw(parts.properties), &headers);
-    let head = Parts {
+    let head = MessageParts {
         properties: &properties,
         body: &[],
         ..parts
@@ -324,7 +324,7 @@ pub fn held_for(properties: Properties<'_>, queues: Vec<FieldValue>, until: u64)
     with_headers(properties, &headers)
 }
 
-fn encoded(head: &Parts<'_>) -> Bytes {
+fn encoded(head: &MessageParts<'_>) -> Bytes {
     let mut out = BytesMut::with_capacity(head.encoded_len());
     head.encode(&mut out);
     out.freeze()
@@ -358,13 +358,14 @@ pub fn commands(
         batch.stay_alone();
     }
     for letter in letters {
-        let (Some(head), Some(dead)) =
-            (Parts::decode(&letter.head), Parts::decode(&letter.message))
-        else {
+        let (Some(head), Some(dead)) = (
+            MessageParts::decode(&letter.head),
+            MessageParts::decode(&letter.message),
+        ) else {
             continue;
         };
         let others = without_hold(Properties::from_raw(head.properties), &letter.queues);
-        let parts = Parts {
+        let parts = MessageParts {
             properties: others.as_deref().unwrap_or(head.properties),
             body: dead.body,
             ..head
@@ -395,7 +396,10 @@ pub fn copies(topology: &Topology, from: QueueId, to: &Recipient, messages: &[By
     };
     let mut buffer = RouteBuffer::new(from.0);
     let mut batches = BTreeMap::<ShardId, Batch>::new();
-    for parts in messages.iter().filter_map(|message| Parts::decode(message)) {
+    for parts in messages
+        .iter()
+        .filter_map(|message| MessageParts::decode(message))
+    {
         let properties = Properties::from_raw(parts.properties);
         let found = match to.kind {
             DestinationKind::Queue => {
@@ -428,7 +432,12 @@ fn headers(properties: Properties<'_>) -> FieldTable {
 }
 
 /// Writes this death into the headers: the newest comes first.
-fn note_death(headers: &mut FieldTable, queue: &Queue, dead: &DeadMessage, parts: &Parts<'_>) {
+fn note_death(
+    headers: &mut FieldTable,
+    queue: &Queue,
+    dead: &DeadMessage,
+    parts: &MessageParts<'_>,
+) {
     let known = headers.remove(DEATHS).filter(|_| dead.was_letter);
     // What comes from an exchange's own queue is a letter, and has not died.
     let is_first = known.is_none();

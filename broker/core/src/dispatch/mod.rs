@@ -1,10 +1,11 @@
-//! What sessions and operations want done of shards: publishes, settlements, declared queues.
+//! Builds the work that sessions and operations send to shards: publishes, settlements and queue
+//! configuration.
 
 pub mod dead_letters;
+pub mod policy_updates;
 pub mod publish;
+pub mod publish_quotas;
 pub mod reconcile;
 pub mod reply_address;
 pub mod settle;
-pub mod shares;
-pub mod sweep;
 pub mod work;

@@ -1,10 +1,10 @@
-//! Groups the publishes of a session by shard and follows their batches until they have an outcome.
+//! Batches a session's publishes by shard and tracks each batch until it has an outcome.
 //!
 //! Invariants:
-//! - at most one batch a shard is open, and only while its session takes its turn;
-//! - batches are numbered in the order in which they were begun; one shard gets its batches in that
-//!   order;
-//! - a batch that is handed over is in flight until its outcome comes, in whatever order they come.
+//! - At most one batch per shard is open, and only while the session is being stepped.
+//! - Batches are numbered in the order in which they were opened. Each shard receives its batches
+//!   in that order.
+//! - A submitted batch is in flight until its outcome arrives. Outcomes may arrive in any order.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::ShardId;
 
-use crate::dispatch::shares::{Counted, LEAST_BYTES, Publishing, STEP_BYTES};
+use crate::dispatch::publish_quotas::{LEAST_BYTES, PublisherKey, QuotaCharge, STEP_BYTES};
 use crate::dispatch::work::{Item, Work};
 
 /// A batch is handed over when it holds this many bytes.
@@ -35,7 +35,7 @@ pub struct ConfirmRun {
 
 /// A batch without an outcome.
 #[derive(Debug)]
-struct Flight {
+struct InFlightBatch {
     bytes: usize,
     shard: ShardId,
     done: bool,
@@ -54,7 +54,7 @@ pub struct Unconfirmed {
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenBatch {
     shard: ShardId,
     number: u64,
     batch: Batch,
@@ -63,17 +63,17 @@ struct Open {
 /// The batches of a session.
 #[derive(Debug, Default)]
 pub struct Publisher {
-    open: Vec<Open>,
+    open: Vec<OpenBatch>,
     /// Batches from `first_number` on, open ones included.
-    flights: VecDeque<Flight>,
+    flights: VecDeque<InFlightBatch>,
     first_number: u64,
     bytes_in_flight: usize,
     /// Bytes in flight with which nothing more is to be published: `most`, or less where something
     /// is full.
     limit: usize,
     most: usize,
-    publishing: Option<Box<Publishing>>,
-    counted: Option<Box<Counted>>,
+    publishing: Option<Box<PublisherKey>>,
+    counted: Option<Box<QuotaCharge>>,
     /// With more in flight than the first, or less than the second, it is counted again.
     count_at: (usize, usize),
     /// Something was full, and is not any more.
@@ -95,7 +95,7 @@ impl Publisher {
     }
 
     /// Whose publishes these are.
-    pub fn publish_as(&mut self, publishing: Publishing) {
+    pub fn publish_as(&mut self, publishing: PublisherKey) {
         self.publishing = Some(Box::new(publishing));
     }
 
@@ -247,14 +247,14 @@ impl Publisher {
 
     fn begin_batch(&mut self, shard: ShardId, room: usize) -> usize {
         let number = self.first_number + self.flights.len() as u64;
-        self.flights.push_back(Flight {
+        self.flights.push_back(InFlightBatch {
             bytes: 0,
             shard,
             done: false,
             runs: Vec::new(),
             unconfirmed: Unconfirmed::default(),
         });
-        self.open.push(Open {
+        self.open.push(OpenBatch {
             shard,
             number,
             batch: Batch::new(room),
@@ -364,7 +364,7 @@ impl ConfirmRun {
     }
 }
 
-fn hand_over(open: Open, work: &mut Work) {
+fn hand_over(open: OpenBatch, work: &mut Work) {
     work.items.push(Item::Propose {
         shard: open.shard,
         batch: open.batch,

@@ -1,10 +1,10 @@
-//! Queues as their shards should have them, from the rows as they change.
+//! Creates and drops queues in their shards to match changes of the definitions.
 //!
-//! Invariant: a queue is dropped only on its tombstone, never because its row is absent.
+//! Invariant: a queue is dropped only because of its tombstone, never because its row is absent.
 //!
-//! Run on every change before anyone else sees it, so that a queue is made in its shard ahead of
-//! the first publish or consumer that can name it. Both commands may come again without harm:
-//! after a start all rows come as changes.
+//! This runs on every change before the change becomes visible, so a queue is created in its shard
+//! before the first publish or consumer can name it. Both commands are idempotent, because all rows
+//! are reported as changes after a restart.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
-//! Where a direct reply goes: `amq.rabbitmq.reply-to.` and 36 hexadecimal digits, which are the
-//! session of the consumer that waits for it, its channel and a nonce.
+//! Direct reply-to addresses: `amq.rabbitmq.reply-to.` followed by 36 hexadecimal digits, which
+//! encode the consumer's session, its channel and a nonce.
 //!
-//! Always holds: from another vhost than its consumer's an address leads nowhere, whoever knows it.
+//! Invariant: an address works only in its consumer's vhost.
 
 use sha2::{Digest as _, Sha256};
 

@@ -1,7 +1,7 @@
-//! Folds acknowledgements into few inputs for the shards that hold the messages.
+//! Merges acknowledgements and rejections into runs, so that shards receive few inputs.
 //!
-//! Invariant: messages are settled in the order in which the client settled them, and a run covers
-//! nothing but messages that it settled: ids without a gap, of one holder, with one verdict.
+//! Invariant: messages are settled in the client's order. A run contains only messages that the
+//! client settled, with consecutive ids, one holder and one verdict.
 
 use warren_cluster_core::ids::ShardId;
 

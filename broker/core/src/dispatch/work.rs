@@ -1,4 +1,4 @@
-//! What one turn of a session (or of an operation) wants done, in order.
+//! The ordered list of work items that one step of a session or operation produces.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use warren_cluster_core::rows::{Transaction, WaitFor};
 use super::reply_address::ReplyAddress;
 use crate::exception::Exception;
 use crate::ids::{SessionId, Token};
-use crate::message::Parts;
+use crate::message::MessageParts;
 use crate::shard::input::Input;
 
 /// Who is told what came of a batch or a transaction.
@@ -34,7 +34,7 @@ impl Ticket {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DirectReply {
     pub address: ReplyAddress,
-    /// Encoded as [`crate::message::Parts`].
+    /// Encoded as [`crate::message::MessageParts`].
     pub message: Bytes,
 }
 
@@ -66,7 +66,7 @@ impl DirectReply {
             channel: bytes.try_get_u16_le().ok()?,
             nonce: bytes.try_get_u64_le().ok()?,
         };
-        Parts::decode(&bytes)?;
+        MessageParts::decode(&bytes)?;
         let message = bytes;
         Some(Self { address, message })
     }
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn replies_read_back_and_what_is_cut_short_is_none() {
         let mut message = BytesMut::new();
-        let parts = Parts {
+        let parts = MessageParts {
             exchange: b"",
             routing_key: b"amq.rabbitmq.reply-to.x",
             properties: &[0, 0],

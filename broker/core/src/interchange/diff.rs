@@ -1,4 +1,4 @@
-//! What differs between two sets of definitions, in a fixed order.
+//! Compares two sets of definitions and lists the differences in a fixed order.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -1,4 +1,5 @@
-//! The bytes of a file as UTF-8: what Windows saves may be UTF-16, or begin with a mark.
+//! Converts a definitions file to UTF-8. Files saved on Windows may be UTF-16 or start with a byte
+//! order mark.
 
 use std::borrow::Cow;
 

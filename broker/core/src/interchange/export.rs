@@ -1,9 +1,9 @@
-//! Writing a definitions file, piece by piece: what is held of it is one buffer and the order of
-//! the objects, never its text.
+//! Writes a definitions file incrementally. Only one buffer and the sort order of the objects are
+//! held in memory.
 //!
-//! Left out, as in RabbitMQ: exclusive and transient queues, transient exchanges, the default
-//! exchange and what is bound to it, everything predeclared, and, unless they are asked for,
-//! internal exchanges. So is every binding that would be without one of its ends.
+//! As in RabbitMQ, an export omits exclusive and transient queues, transient exchanges, the default
+//! exchange and its bindings, predeclared objects and, unless requested, internal exchanges. It
+//! also omits bindings whose source or destination is omitted.
 
 use std::cmp::Ordering;
 use std::sync::Arc;

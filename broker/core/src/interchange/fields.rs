@@ -1,10 +1,10 @@
-//! The fields of one item of a section: found, checked, and named where they are wrong.
+//! Reads and validates the JSON fields of one item in a definitions file. Errors name the field.
 
 use serde_json::{Map, Value};
 use warren_protocol::table::FieldTable;
 
 use super::values::{self, WrongValue};
-use super::{NAME_BYTES_MAX, ParseError, Place, Secret, Section, TAGS_MAX, TEXT_BYTES_MAX};
+use super::{FileLocation, NAME_BYTES_MAX, ParseError, Secret, Section, TAGS_MAX, TEXT_BYTES_MAX};
 use crate::auth::password;
 use crate::definitions::{ApplyTo, HashingAlgorithm, PermissionRow, PolicyRow, VhostRow};
 
@@ -48,7 +48,7 @@ impl<'a> Item<'a> {
 
     pub(super) fn error(&self, field: &str, cause: impl Into<String>) -> ParseError {
         ParseError {
-            place: Some(Place {
+            place: Some(FileLocation {
                 section: self.section,
                 index: Some(self.index),
                 name: self.name.clone(),

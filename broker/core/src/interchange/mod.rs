@@ -1,15 +1,15 @@
-//! RabbitMQ's definitions files: what they say, read ([`parse()`]) and written ([`export()`]).
+//! Reads ([`parse()`]), writes ([`export()`]), compares and imports RabbitMQ's definitions files.
 //!
 //! Invariants:
-//! - reading is tolerant of what is left out or unknown, and exact about the rest: an item that
-//!   does not fit names its place and keeps no other one out;
-//! - what Warren does not have, or a file has wrong, is kept as [`Unsupported`], never dropped;
-//!   what has no meaning outside of a RabbitMQ is noted;
-//! - values are in the form that JSON leaves of AMQP's types ([`normalized`]), so that what was
-//!   written reads back equal;
-//! - everything is in the order of its names: the same definitions make the same bytes.
+//! - The parser tolerates omitted and unknown fields and is strict about the rest. An invalid item
+//!   is reported with its location and does not affect other items.
+//! - Unsupported or invalid items are kept as [`Unsupported`], never dropped. Items that have a
+//!   meaning only in RabbitMQ produce a note.
+//! - Values are reduced to the types that JSON can express ([`normalized`]), so an export reads
+//!   back equal.
+//! - Objects are sorted by name, so equal definitions produce equal bytes.
 //!
-//! This file and its folder are the only ones of the broker's core that know of JSON.
+//! This is the only module of the broker core that uses JSON.
 
 pub mod diff;
 mod encoding;
@@ -243,13 +243,13 @@ pub struct Unsupported {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub struct ParseError {
     /// `None`: the file as a whole.
-    pub place: Option<Place>,
+    pub place: Option<FileLocation>,
     pub cause: String,
 }
 
 /// A place in a definitions file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct FileLocation {
     pub section: Section,
     /// Which item of the section, from 0; `None`: the section as a whole.
     pub index: Option<usize>,
@@ -457,7 +457,7 @@ impl fmt::Display for ObjectKind {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for FileLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.section.name())?;
         if let Some(index) = self.index {

@@ -1,4 +1,4 @@
-//! What people are told beside the result: the first lines, and how many more there were.
+//! A bounded list of notes for the operator. It keeps the first lines and counts the rest.
 
 /// The most lines.
 const LINES_MAX: usize = 100;

@@ -1,4 +1,4 @@
-//! Reading a definitions file: one item at a time, never the whole as JSON in memory.
+//! Parses a definitions file one item at a time, without building the whole JSON tree in memory.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,8 +9,9 @@ use serde_json::Value;
 
 use super::fields::{self, Item};
 use super::{
-    BindingDefinition, Contents, Definitions, ExchangeDefinition, ObjectKind, PRODUCT, ParseError,
-    Place, QueueDefinition, Section, Unsupported, UserDefinition, encoding, objects_max, values,
+    BindingDefinition, Contents, Definitions, ExchangeDefinition, FileLocation, ObjectKind,
+    PRODUCT, ParseError, QueueDefinition, Section, Unsupported, UserDefinition, encoding,
+    objects_max, values,
 };
 use crate::definitions::{
     DestinationKind, PermissionRow, PolicyKind, PolicyRow, TopicPermissionRow, UserLimits,
@@ -37,7 +38,7 @@ pub fn parse(json: &[u8], vhost: Option<&str>) -> Result<Definitions, ParseError
         permissions: Vec::new(),
         named: BTreeSet::new(),
         is_of_cluster: false,
-        astray: Vec::new(),
+        misplaced: Vec::new(),
         overrules: false,
         error: None,
     };
@@ -103,7 +104,7 @@ struct Parser {
     /// Whether it is a cluster's file all the same.
     is_of_cluster: bool,
     /// Those of another vhost, and where they stand: only the end of the file tells what they mean.
-    astray: Vec<(Section, usize, Value)>,
+    misplaced: Vec<(Section, usize, Value)>,
     /// Whether items go into the file's vhost, whichever they name.
     overrules: bool,
     /// An error of ours, which serde cannot carry.
@@ -212,7 +213,7 @@ impl Parser {
 
     /// What is no JSON, or not of the form that was expected.
     fn broken(&self, error: &serde_json::Error) -> ParseError {
-        let place = self.section.map(|section| Place {
+        let place = self.section.map(|section| FileLocation {
             section,
             index: Some(self.index).filter(|index| *index > 0),
             name: String::new(),
@@ -227,7 +228,7 @@ impl Parser {
 
     /// What was read, in order.
     fn finish(mut self) -> Definitions {
-        self.take_astray();
+        self.take_misplaced();
         let mut definitions = self.definitions;
         for (key, row) in self.permissions {
             definitions.permissions.entry(key).or_insert(row);
@@ -256,8 +257,8 @@ impl Parser {
             let cause = "it is missing; if the file is of a single vhost, say which one it is for";
             return Err(item.error("vhost", cause));
         }
-        if self.is_astray(section, &item) {
-            self.astray.push((section, self.index, value.clone()));
+        if self.is_misplaced(section, &item) {
+            self.misplaced.push((section, self.index, value.clone()));
         } else if let Err(error) = self.take(section, &item) {
             self.malformed(section, &item, &error);
         }
@@ -265,7 +266,7 @@ impl Parser {
     }
 
     /// Whether the item is a policy or a parameter of another vhost than the file goes into.
-    fn is_astray(&mut self, section: Section, item: &Item<'_>) -> bool {
+    fn is_misplaced(&mut self, section: Section, item: &Item<'_>) -> bool {
         let own = item.field("vhost").and_then(Value::as_str);
         let (Some(own), Some(vhost)) = (own, &self.definitions.vhost) else {
             return false;
@@ -281,9 +282,9 @@ impl Parser {
 
     /// Takes policies and parameters of another vhost. RabbitMQ 3.7 to 3.11 wrote into files of a
     /// single vhost which one its policies are of, and reads them for any other.
-    fn take_astray(&mut self) {
+    fn take_misplaced(&mut self) {
         self.overrules = !self.is_of_cluster && self.named.len() == 1;
-        for (section, index, value) in std::mem::take(&mut self.astray) {
+        for (section, index, value) in std::mem::take(&mut self.misplaced) {
             self.index = index;
             let Some(item) = Item::new(section, index, &value) else {
                 continue;

@@ -1,19 +1,17 @@
-//! An import as a plan: what each object of a file comes to against a topology, and the
-//! transactions that make it so.
+//! Plans an import: compares each object of a file with the topology and builds the transactions.
 //!
 //! Invariants:
-//! - what conflicts or is unsupported is left out, with what cannot be without it, and all else is
-//!   done;
-//! - users, vhosts and permissions are one unit, the contents of each vhost are another; where a
-//!   plan is strict, a unit of which anything would be left out has no transactions at all;
-//! - a transaction fits one log entry, and its preconditions are what the plan saw: a lost race is
-//!   a conflict, and a new plan does the rest;
-//! - transactions are in an order in which every one leaves definitions that are whole: what
-//!   others need comes first, what needs others goes first.
+//! - Conflicting and unsupported objects are skipped, together with the objects that depend on
+//!   them. Everything else is imported.
+//! - Users, vhosts and permissions form one unit, and the contents of each vhost form another. In a
+//!   strict plan, a unit with any skipped object has no transactions.
+//! - Each transaction fits in one log entry and has the planned state as its precondition. A lost
+//!   race is a conflict, and a new plan does the remaining work.
+//! - Every transaction leaves consistent definitions: dependencies are created first and deleted
+//!   last.
 //!
-//! A unit that fits one entry is applied whole or not at all; a larger one is applied in parts,
-//! and after a failure the same import, planned again, goes on where it ended
-//! (docs/decisions/0009, 0035).
+//! A unit that fits in one entry is applied atomically. A larger one is applied in parts, and
+//! repeating the import after a failure resumes it (docs/decisions/0009-definitions-import.md).
 
 mod contents;
 mod global;
@@ -31,7 +29,7 @@ use warren_cluster_core::rows::{RowKey, Transaction};
 
 use super::{Definitions, Notes, ObjectKind, Section, Unsupported};
 use crate::definitions::changes::QueueShards;
-use crate::definitions::{Chunks, NodeIncarnation, Store};
+use crate::definitions::{NodeIncarnation, Store, TransactionBatcher};
 use crate::topology::Topology;
 
 /// How to plan.
@@ -187,7 +185,7 @@ impl Plan {
         self.entries.extend(unit.entries);
     }
 
-    fn take_transactions(&mut self, unit: &Unit, chunks: Chunks) {
+    fn take_transactions(&mut self, unit: &Unit, chunks: TransactionBatcher) {
         let planned = chunks.finish();
         self.transactions
             .extend(planned.map(|(store, transaction)| Planned {
@@ -282,8 +280,8 @@ struct UnitPlan {
     entries: Vec<Entry>,
     /// Why nothing of it can be applied, besides its entries.
     blocked: Option<String>,
-    puts: Chunks,
-    deletes: Chunks,
+    puts: TransactionBatcher,
+    deletes: TransactionBatcher,
     /// Rows that go, so that none goes twice.
     gone: BTreeSet<RowKey>,
     notes: Notes,
@@ -350,8 +348,8 @@ impl UnitPlan {
             unit,
             entries: Vec::new(),
             blocked: None,
-            puts: Chunks::default(),
-            deletes: Chunks::default(),
+            puts: TransactionBatcher::default(),
+            deletes: TransactionBatcher::default(),
             gone: BTreeSet::new(),
             notes: Notes::default(),
             strict,

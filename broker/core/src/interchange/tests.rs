@@ -1,5 +1,5 @@
-//! Files as bytes in, definitions or an error out. What is written is tested with plans, which
-//! make the topologies to write.
+//! Tests the parsing of definitions files. Export is covered by the plan tests, which build
+//! topologies.
 
 use warren_protocol::ShortString;
 use warren_protocol::table::FieldValue;

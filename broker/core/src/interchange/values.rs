@@ -1,8 +1,8 @@
-//! Arguments between AMQP's types and JSON's.
+//! Converts argument values between AMQP field types and JSON.
 //!
-//! JSON has fewer types: every integer becomes a `long`, every float a `double`, timestamps are
-//! numbers, byte arrays and strings are text (what is not UTF-8 in them is replaced), a decimal is
-//! a float. The fields of a table are in the order of their names.
+//! JSON has fewer types. Every integer becomes a `long` and every float a `double`. Timestamps
+//! become numbers, and decimals become floats. Byte arrays and strings become text, with invalid
+//! UTF-8 replaced. Table fields are sorted by name.
 
 use serde_json::{Map, Number, Value};
 use warren_protocol::ShortString;

@@ -1,4 +1,4 @@
-//! Makes the next topology from changed rows, and what follows from it.
+//! Builds the next topology from changed rows and triggers the follow-up work.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use warren_cluster_core::ids::{Incarnation, ShardId};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::rows::{Change, Version, WaitFor};
 
-use super::{Driver, LaneInput, NodeTask, Notice, letters};
+use super::{Driver, LaneInput, NodeTask, Notice, dead_letters};
 use crate::definitions::{PermissionKey, PolicyKey, Store, kind};
 use crate::dispatch::reconcile;
 use crate::event_exchange;
 use crate::ids::SessionId;
-use crate::operations::{incarnations, leftovers};
+use crate::operations::{incarnations, orphans};
 use crate::session::event::{Deletion, Event};
 use crate::topology::{ApplyError, Topology};
 
@@ -32,14 +32,14 @@ pub(super) fn apply<D: Driver>(
         known.filter_map(|(shard, changes)| Some((Store::of_shard(*shard)?, &changes[..])))
     };
     let definitions = || stores().filter(|(store, _)| *store == Store::Replicated);
-    let mut is_ruled_out = false;
+    let mut is_fenced = false;
     let mut next = driver.topology();
     // All that there is comes first after a start, and leaders are told of all their queues.
     let is_first = next.serial() == 0;
     next.set_home(driver.home().node);
     for (store, changes) in stores() {
         if store == Store::Replicated {
-            is_ruled_out |= end_incarnations(driver, &next, changes, follow_ups);
+            is_fenced |= end_incarnations(driver, &next, changes, follow_ups);
         }
         if let Some(version) = changes.iter().rev().find_map(D::cluster_version) {
             next.set_cluster_version(version);
@@ -83,7 +83,7 @@ pub(super) fn apply<D: Driver>(
         driver.note(NodeTask::SendAway(deletion));
     }
     // The task reads the topology, so that is in place first.
-    if is_ruled_out {
+    if is_fenced {
         driver.note(NodeTask::Renew);
     }
 }
@@ -92,7 +92,7 @@ pub(super) fn apply<D: Driver>(
 /// (`is_ended`): such a connection has lost them and is closed.
 fn clean_up_ownerless(driver: &mut impl Driver, store: Store, changes: &[Change], is_ended: bool) {
     let is_open = |session| !is_ended && driver.is_open(session);
-    for (cleanup, session) in leftovers::ownerless(store, changes, driver.home(), is_open) {
+    for (cleanup, session) in orphans::ownerless(store, changes, driver.home(), is_open) {
         driver.note(NodeTask::Cleanup(cleanup));
         close(driver, session);
     }
@@ -114,7 +114,7 @@ fn announce<D: Driver>(
                 Store::Local => change.version.node().is_none_or(|node| node == home),
             }
         });
-    follow_ups.extend(letters::unawaited(batches.into_iter().collect()));
+    follow_ups.extend(dead_letters::unawaited(batches.into_iter().collect()));
 }
 
 /// Queues of vhosts whose policies have changed are to be looked at, and all where the cluster can
@@ -161,7 +161,7 @@ fn end_incarnations(
     changes: &[Change],
     follow_ups: &mut VecDeque<LaneInput>,
 ) -> bool {
-    let mut is_ruled_out = false;
+    let mut is_fenced = false;
     let dropped = incarnations::dropped(before, changes).into_iter();
     follow_ups.extend(dropped.map(|(shard, input)| Input::Machine { shard, input }));
     let home = driver.home();
@@ -177,7 +177,7 @@ fn end_incarnations(
         for session in before.owners(node) {
             close(driver, session);
         }
-        is_ruled_out = true;
+        is_fenced = true;
     }
-    is_ruled_out
+    is_fenced
 }

@@ -1,16 +1,16 @@
-//! What joins a node's lane, its topology and its sessions.
+//! Connects a node's lane, topology and sessions.
 //!
-//! A lane's outputs become the next topology, events for sessions, tasks for the node and further
-//! inputs for the lane ([`take`]); what a session wants done becomes inputs for the lane
-//! ([`hand_over`]). The process, the simulator and the tests of sessions all run this code, each as
-//! a [`Driver`] that keeps the state.
+//! [`take`] turns a lane's outputs into the next topology, session events, node tasks and further
+//! lane inputs. [`hand_over`] turns a session's work into lane inputs. The real process, the
+//! simulator and the session tests all run this code, each with its own [`Driver`] to hold the
+//! state.
 //!
-//! Always holds:
-//! - a topology is in place before any event of the same outputs is told;
-//! - a shard that the node leads from here on is told of all its queues before it acts.
+//! Invariants:
+//! - A new topology is installed before any event from the same outputs is delivered.
+//! - When the node becomes the leader of a shard, the shard receives all its queues before it acts.
 
 mod changes;
-mod letters;
+mod dead_letters;
 mod outputs;
 
 use std::sync::Arc;

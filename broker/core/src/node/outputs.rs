@@ -1,4 +1,4 @@
-//! Carries out what a step of the lane gave.
+//! Processes the outputs of one lane step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -6,7 +6,7 @@ use std::mem;
 use warren_cluster_core::ids::{ShardId, Term};
 use warren_cluster_core::inbox::Input;
 
-use super::letters::Letters;
+use super::dead_letters::LetterBatches;
 use super::{Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice, changes};
 use crate::dispatch::reconcile;
 use crate::dispatch::work::DirectReply;
@@ -68,7 +68,7 @@ fn tell_sessions(
     outputs: &mut LaneOutputs,
     follow_ups: &mut VecDeque<LaneInput>,
 ) {
-    let mut letters = Letters::new(follow_ups);
+    let mut letters = LetterBatches::new(follow_ups);
     let mut run = Run {
         driver,
         session: None,

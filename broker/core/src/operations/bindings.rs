@@ -1,8 +1,9 @@
-//! Bindings: bind and unbind, of queues and of exchanges.
+//! Binds and unbinds queues and exchanges.
 //!
-//! An auto-delete exchange that loses its last binding goes, unless its row has changed since that
-//! was seen. So whoever binds to one writes its row again once all nodes know the binding: who
-//! deletes it by what it was before fails, and who has seen the new row has seen the binding.
+//! An auto-delete exchange is deleted when it loses its last binding, unless its row has changed
+//! since that was observed. A bind therefore rewrites the exchange's row once all nodes know the
+//! binding. A concurrent delete based on the old row then fails, and any node that sees the new row
+//! also sees the binding.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use warren_protocol::ReplyCode;
 use super::removal::Removal;
 use super::{Next, Stage, Step};
 use crate::auth::access::{self, Access, AccessCache, Resource};
-use crate::definitions::changes::End;
+use crate::definitions::changes::BindingEnd;
 use crate::definitions::{
     Bind, BindingKey, DestinationKind, ExchangeKind, OwnQueue, QueueKind, Store, changes,
 };
@@ -21,7 +22,7 @@ use crate::exception::Exception;
 use crate::names::strip_line_breaks;
 use crate::operations::Answer;
 use crate::shard::input::{Input, Recipient};
-use crate::topology::{Exchange, Vhost, chooser, headers};
+use crate::topology::{Exchange, Vhost, hash_and_random, headers};
 
 /// Both ends of a binding, by their names as they are used.
 struct Names {
@@ -48,7 +49,7 @@ impl Step<'_, '_> {
         if ends.kind == ExchangeKind::Headers {
             headers::check_binding(&bind.arguments)?;
         }
-        chooser::check_binding(ends.kind, &bind.routing_key, ends.queue_kind)?;
+        hash_and_random::check_binding(ends.kind, &bind.routing_key, ends.queue_kind)?;
         let vhost = self.vhost()?;
         let row = self.binding_key(bind, &names).encode();
         let source = vhost.exchange(&names.source);
@@ -184,7 +185,7 @@ impl Step<'_, '_> {
                 self.check_owner(queue)?;
                 // Operators neither: what comes into it says by itself where it goes next.
                 access::check_not_own(queue)?;
-                let end = End::queue(vhost.name(), &names.destination, queue.store);
+                let end = BindingEnd::queue(vhost.name(), &names.destination, queue.store);
                 (end, Some(queue.row.kind))
             }
             DestinationKind::Exchange => {
@@ -203,9 +204,9 @@ impl Step<'_, '_> {
     }
 }
 
-fn end_of_exchange(vhost: &Vhost, exchange: &Exchange) -> End {
+fn end_of_exchange(vhost: &Vhost, exchange: &Exchange) -> BindingEnd {
     if exchange.is_predeclared() {
-        return End::predeclared();
+        return BindingEnd::predeclared();
     }
-    End::exchange(vhost.name(), &exchange.name, exchange.store)
+    BindingEnd::exchange(vhost.name(), &exchange.name, exchange.store)
 }

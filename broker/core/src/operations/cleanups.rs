@@ -1,8 +1,7 @@
-//! What is left to do with queues' rows: the row of one that is closed or whose owner is gone, the
-//! tombstone of one that is dropped.
+//! Deletes the rows of closed or ownerless queues, and the tombstones of dropped queues.
 //!
-//! Always holds: what was noted is done again until the rows show that it is done. A transaction
-//! may be refused, or lost with whoever led the definitions.
+//! Invariant: a cleanup is retried until the rows show that it is done, because a transaction may
+//! be refused or lost in a leader change.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Exchanges: declare and delete.
+//! Declares and deletes exchanges.
 
 use warren_protocol::ReplyCode;
 
@@ -11,7 +11,7 @@ use crate::definitions::{
 use crate::exception::{Exception, resource};
 use crate::names::strip_line_breaks;
 use crate::operations::Answer;
-use crate::topology::chooser;
+use crate::topology::hash_and_random;
 use crate::topology::object_limits::NewObjects;
 
 impl Step<'_, '_> {
@@ -59,7 +59,7 @@ impl Step<'_, '_> {
             arguments: declare.arguments.clone(),
         };
         if kind == ExchangeKind::ConsistentHash {
-            chooser::check_exchange(&row.arguments)?;
+            hash_and_random::check_exchange(&row.arguments)?;
         }
         if let Some(alternate) = row.alternate() {
             self.require(Access::Read, Resource::Exchange(&name))?;

@@ -1,9 +1,9 @@
-//! What lives and dies with a node: begun anew when the node starts, swept when it is gone. And
-//! what lives with the whole cluster: transient exchanges go when it is served again after a time
-//! in which no node served it.
+//! Starts and fences node incarnations, and deletes the objects that they owned. Also deletes
+//! transient exchanges when the cluster resumes after a period in which no node was serving.
 //!
-//! Each gives transactions in order. The first carries the node's incarnation; from it on nothing
-//! can be made that lives with an earlier one, so the others may come later, and again.
+//! Each operation produces an ordered list of transactions. The first one writes the node's
+//! incarnation. After it, no object can be created for an earlier incarnation, so the other
+//! transactions may be delayed or repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use warren_cluster_core::rows::{Change, Precondition, RowKey, Transaction, Write
 
 use super::removal::Removal;
 use crate::definitions::{
-    Gathered, IncarnationRow, NodeIncarnation, QueueKey, Store, Tombstone, kind,
+    IncarnationRow, NodeIncarnation, QueueKey, Store, StoreBatches, Tombstone, kind,
 };
 use crate::shard::input::Input;
 use crate::topology::{Exchange, Queue, Topology};
@@ -50,9 +50,9 @@ pub fn has_stood_still(
 /// nothing of a later one, which a node takes when it is ruled out while it begins: others may
 /// serve by then.
 #[derive(Debug, Default)]
-pub struct Standstill(Option<NodeIncarnation>);
+pub struct OutageCheck(Option<NodeIncarnation>);
 
-impl Standstill {
+impl OutageCheck {
     /// Whether the node is still to find out: its incarnation has not begun.
     #[must_use]
     pub fn is_open(topology: &Topology, home: NodeIncarnation) -> bool {
@@ -182,7 +182,7 @@ fn sweep(
     stood_still: bool,
 ) -> Vec<Transaction> {
     let before = topology.incarnation(node);
-    let mut gathered = Gathered::default();
+    let mut gathered = StoreBatches::default();
     let is_known = before.map(|(_, row)| row) == Some(incarnation);
     if !is_known {
         let unchanged = |node| match topology.incarnation(node) {
@@ -237,7 +237,7 @@ fn sweep(
 
 /// The state of such queues is gone with the process, or goes with the rows ([`dropped`]): they
 /// need no tombstones.
-fn gather(removal: &mut Removal<'_>, gathered: &mut Gathered) {
+fn gather(removal: &mut Removal<'_>, gathered: &mut StoreBatches) {
     for mut piece in removal.take_pieces() {
         piece.writes.retain(|write| match write {
             // Only of queues that are in a log: others went with their node.

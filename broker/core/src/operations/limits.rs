@@ -1,8 +1,8 @@
-//! Limits of vhosts and users: how they are set, and whom they keep out.
+//! Sets vhost and user limits, and enforces their connection and channel limits.
 //!
-//! Connections that count are told to all nodes ([`ConnectionRow`]) before they are open; two that
-//! come at once at different nodes may both be let in. Those that were open before there was a
-//! limit do not count.
+//! A counted connection is announced to all nodes ([`ConnectionRow`]) before it opens. Two
+//! concurrent connections on different nodes may both be admitted. Connections that were open
+//! before the limit was set are not counted.
 
 use warren_cluster_core::rows::{Precondition, Transaction, Write};
 use warren_protocol::ReplyCode;

@@ -1,17 +1,18 @@
-//! Operations as steps: access, validate, commit rows, tell the shard, answer.
+//! Runs operations such as declare, bind and delete in steps: check access, validate, commit rows,
+//! notify the shard, respond.
 //!
-//! Sessions come through here, and the node itself for its APIs. A step reads a topology and writes
-//! work; nothing waits. A transaction's preconditions are what its step saw, so a lost race is a
-//! conflict, and the operation is tried again on the newer topology.
+//! Sessions and the node's APIs both use this module. A step reads a topology and produces work
+//! without blocking. Each transaction has the state that its step saw as its precondition. A lost
+//! race is therefore a conflict, and the operation is retried on the newer topology.
 //!
-//! Queues are made and dropped in their shards by [`crate::dispatch::reconcile`], from the rows.
+//! [`crate::dispatch::reconcile`] creates and drops queues in their shards, based on the rows.
 
 mod bindings;
 pub mod cleanups;
 mod exchanges;
 pub mod incarnations;
-pub mod leftovers;
 pub mod limits;
+pub mod orphans;
 pub mod parameters;
 pub mod policies;
 mod queues;
@@ -29,7 +30,7 @@ use warren_protocol::ReplyCode;
 use crate::auth::access::{self, Access, Resource};
 pub use crate::definitions::NodeIncarnation;
 use crate::definitions::changes::QueueShards;
-use crate::definitions::{IncarnationRow, Store, readable};
+use crate::definitions::{IncarnationRow, Store, decode_check};
 use crate::dispatch::work::{Item, Work};
 use crate::exception::Exception;
 use crate::ids::{QueueId, SessionId, Token};
@@ -42,7 +43,7 @@ const TRIES_MAX: u32 = 16;
 
 /// What a step is shown.
 #[derive(Clone, Copy)]
-pub struct Scene<'a> {
+pub struct OperationContext<'a> {
     pub topology: &'a Topology,
     /// Drawn anew for each step.
     pub random: u64,
@@ -103,7 +104,7 @@ enum Next {
 
 /// What every kind of operation has at hand.
 struct Step<'a, 's> {
-    scene: &'a Scene<'s>,
+    scene: &'a OperationContext<'s>,
     actor: &'a Actor,
     token: Token,
     work: &'a mut Work,
@@ -115,7 +116,7 @@ impl Control {
     pub fn start(
         operation: Operation,
         actor: &Actor,
-        scene: &Scene<'_>,
+        scene: &OperationContext<'_>,
         token: Token,
         work: &mut Work,
     ) -> Progress {
@@ -132,7 +133,12 @@ impl Control {
 
     /// Goes on with what the operation waited for.
     #[must_use]
-    pub fn resume(self, response: Response, scene: &Scene<'_>, work: &mut Work) -> Progress {
+    pub fn resume(
+        self,
+        response: Response,
+        scene: &OperationContext<'_>,
+        work: &mut Work,
+    ) -> Progress {
         match (&self.stage, response) {
             (_, Response::NotCommitted) => Progress::Done(Err(unavailable())),
             (Stage::Writing(Answer::Done), Response::Committed(Committed::Yes { .. })) => {
@@ -168,7 +174,7 @@ impl Control {
         }
     }
 
-    fn step<'a, 's>(&'a self, scene: &'a Scene<'s>, work: &'a mut Work) -> Step<'a, 's> {
+    fn step<'a, 's>(&'a self, scene: &'a OperationContext<'s>, work: &'a mut Work) -> Step<'a, 's> {
         Step {
             scene,
             actor: &self.actor,
@@ -177,7 +183,7 @@ impl Control {
         }
     }
 
-    fn begin(mut self, scene: &Scene<'_>, work: &mut Work) -> Progress {
+    fn begin(mut self, scene: &OperationContext<'_>, work: &mut Work) -> Progress {
         self.tries += 1;
         if self.tries > TRIES_MAX {
             return Progress::Done(Err(unavailable()));
@@ -205,7 +211,7 @@ impl Control {
     }
 
     /// A binding is there; where its source has gone meanwhile, it is as if it had come too late.
-    fn keep_source(self, scene: &Scene<'_>, work: &mut Work) -> Progress {
+    fn keep_source(self, scene: &OperationContext<'_>, work: &mut Work) -> Progress {
         let mut step = self.step(scene, work);
         let stage = match &self.operation {
             Operation::Bind(bind) => step.keep_source(bind),
@@ -218,7 +224,7 @@ impl Control {
     }
 
     /// All nodes have it. Who is bound to an exchange that remembers messages gets those first.
-    fn written(self, scene: &Scene<'_>, work: &mut Work) -> Progress {
+    fn written(self, scene: &OperationContext<'_>, work: &mut Work) -> Progress {
         let mut step = self.step(scene, work);
         let stage = match &self.operation {
             Operation::Bind(bind) => step.recall(bind),
@@ -229,7 +235,7 @@ impl Control {
     }
 
     /// What was to go has changed or is gone already: what is left of it goes now.
-    fn remove_again(mut self, scene: &Scene<'_>, work: &mut Work) -> Progress {
+    fn remove_again(mut self, scene: &OperationContext<'_>, work: &mut Work) -> Progress {
         let (Stage::Removing(Answer::QueueDeleted { messages }), Some(queue)) =
             (&self.stage, self.closed)
         else {
@@ -245,7 +251,7 @@ impl Control {
         self.settle(Ok(next))
     }
 
-    fn replied(mut self, reply: Reply, scene: &Scene<'_>, work: &mut Work) -> Progress {
+    fn replied(mut self, reply: Reply, scene: &OperationContext<'_>, work: &mut Work) -> Progress {
         if let Stage::Closing { queue } = self.stage {
             self.closed = Some(queue);
         }
@@ -373,7 +379,7 @@ impl Step<'_, '_> {
 /// Withdraws the items from index `first` on if one of them would write an unreadable row.
 fn withdraw_unreadable(work: &mut Work, first: usize) -> Result<(), Exception> {
     let checked = work.items[first..].iter().try_for_each(|item| match item {
-        Item::Transact { transaction, .. } => readable::check(transaction),
+        Item::Transact { transaction, .. } => decode_check::check(transaction),
         _ => Ok(()),
     });
     checked.map_err(|error| {

@@ -1,4 +1,4 @@
-//! Parameters of the whole cluster: notes for people and their tools.
+//! Sets and clears global parameters, which store values for operators and their tools.
 
 use warren_cluster_core::rows::{Precondition, Transaction, Write};
 

@@ -1,4 +1,4 @@
-//! Policies: what operators and users set for queues and exchanges by their names.
+//! Validates, sets and clears policies and operator policies.
 
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Precondition, Transaction, Write};

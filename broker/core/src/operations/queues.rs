@@ -1,4 +1,4 @@
-//! Queues: declare, delete, purge.
+//! Declares, deletes and purges queues.
 
 use std::fmt::Write as _;
 

@@ -1,10 +1,10 @@
-//! What goes with something that is deleted: its bindings, and auto-delete exchanges that lose
-//! their last one.
+//! Cascades a deletion to the object's bindings, and to auto-delete exchanges that lose their last
+//! binding.
 //!
-//! A transaction changes one store, so a removal is up to two of them, and one more for each such
-//! exchange: it stays if somebody has bound to it meanwhile ([`super::bindings`]), and nothing else
-//! may fail with it. Only rows are named that the topology at hand shows; what is bound to
-//! anything else meanwhile dangles and is swept ([`super::leftovers`]).
+//! A transaction changes only one store, so a removal needs up to two. Each auto-delete exchange
+//! gets a further transaction, because a concurrent bind keeps the exchange ([`super::bindings`])
+//! and must not make the rest fail. Only rows in the current topology are deleted. Bindings created
+//! concurrently are left dangling and are cleaned up later ([`super::orphans`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

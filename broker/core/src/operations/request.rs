@@ -1,6 +1,5 @@
-//! What can be asked of the definitions and of queues as a whole, and what is answered.
-//!
-//! Sessions and the admin API ask in these words.
+//! The request and response types of operations on definitions and whole queues. Sessions and the
+//! admin API both use them.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Operations against real rows and a real topology; shards answer as if queues were empty.
+//! Tests operations against real rows and a real topology. Shards respond as if all queues were
+//! empty.
 
 use std::sync::Arc;
 
@@ -148,12 +149,12 @@ impl World {
     }
 }
 
-fn scene(topology: &Topology, random: u64) -> Scene<'_> {
+fn scene(topology: &Topology, random: u64) -> OperationContext<'_> {
     let home = NodeIncarnation {
         node: NodeId(1),
         incarnation: 2,
     };
-    Scene {
+    OperationContext {
         topology,
         random,
         shards: &4,
@@ -368,27 +369,27 @@ fn an_auto_delete_exchange_whose_queues_go_at_the_same_time_is_swept() {
     }
     world.carry_out(&mut work);
     assert!(world.has_exchange("e"), "each saw the other's binding");
-    leftovers::sweep(&world.topology, false, true, &mut work);
+    orphans::sweep(&world.topology, false, true, &mut work);
     assert_eq!(work.items.len(), 0, "somebody else does it");
-    leftovers::sweep(&world.topology, true, false, &mut work);
+    orphans::sweep(&world.topology, true, false, &mut work);
     assert_eq!(work.items.len(), 0, "others may be bound");
     // Who declares it again finds it there, and can bind to it.
     let declared = world.run(1, exchange("e", "fanout", true));
     declared.expect("the same");
-    leftovers::sweep(&world.topology, true, true, &mut work);
+    orphans::sweep(&world.topology, true, true, &mut work);
     assert_eq!(work.items.len(), 0, "it is wanted");
     world = with_two_bound(false);
     for queue in world.vhost().queues().map(|queue| queue.id()) {
         remove(&world.topology, queue, &mut work);
     }
     world.carry_out(&mut work);
-    leftovers::sweep(&world.topology, true, true, &mut work);
+    orphans::sweep(&world.topology, true, true, &mut work);
     world.carry_out(&mut work);
     assert!(!world.has_exchange("e"));
     // One that was never bound stays.
     let made = world.run(1, exchange("e", "fanout", true));
     made.expect("declared");
-    leftovers::sweep(&world.topology, true, true, &mut work);
+    orphans::sweep(&world.topology, true, true, &mut work);
     assert_eq!(work.items.len(), 0);
 }
 

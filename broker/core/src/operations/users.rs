@@ -1,5 +1,5 @@
-//! Users and what they may do. Each change is a transaction that depends on the rows that it was
-//! made from: where others were quicker it is made anew.
+//! Changes users and permissions. Each transaction requires the rows that it read to be unchanged,
+//! and is rebuilt after a conflict.
 
 use std::sync::Arc;
 

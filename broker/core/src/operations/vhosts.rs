@@ -1,5 +1,5 @@
-//! Vhosts. What somebody makes in one while it is deleted means nothing afterwards, and is swept
-//! ([`super::leftovers`]).
+//! Creates, changes and deletes vhosts. An object that is created while its vhost is being deleted
+//! has no effect and is cleaned up later ([`super::orphans`]).
 
 use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
@@ -8,7 +8,8 @@ use super::users::{check_name, checked_tags, delete_grants};
 use super::{Refusal, limits};
 use crate::definitions::limits::TEXT_BYTES_MAX;
 use crate::definitions::{
-    Gathered, OPTIONS_SINCE, ParameterKey, ParameterRow, PolicyKey, VhostKey, VhostLimits, VhostRow,
+    OPTIONS_SINCE, ParameterKey, ParameterRow, PolicyKey, StoreBatches, VhostKey, VhostLimits,
+    VhostRow,
 };
 use crate::topology::object_limits::NewObjects;
 use crate::topology::{Topology, Vhost};
@@ -139,7 +140,7 @@ pub fn delete(topology: &Topology, name: &str) -> Vec<Transaction> {
     let Some(vhost) = topology.vhost(name) else {
         return Vec::new();
     };
-    let mut gathered = Gathered::default();
+    let mut gathered = StoreBatches::default();
     let mut removal = Removal::new(topology);
     for exchange in vhost.exchanges().filter(|it| !it.is_predeclared()) {
         removal.exchange(vhost, exchange);

@@ -15,7 +15,7 @@ use super::lookup;
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue, DestinationKind};
 use crate::dispatch::reply_address;
 use crate::ids::Token;
-use crate::operations::{Answer, Control, Operation, Progress, Response, Scene};
+use crate::operations::{Answer, Control, Operation, OperationContext, Progress, Response};
 
 /// Class and method id of queue.delete.
 const DELETE: (u16, u16) = (50, 40);
@@ -326,8 +326,8 @@ fn exchange_binding(
 }
 
 /// What a step of an operation is shown.
-fn scene<'a>(common: &mut Common, turn: &Turn<'a, '_>) -> Scene<'a> {
-    Scene {
+fn scene<'a>(common: &mut Common, turn: &Turn<'a, '_>) -> OperationContext<'a> {
+    OperationContext {
         topology: turn.env.topology,
         random: common.random.draw(),
         shards: turn.env.shards,

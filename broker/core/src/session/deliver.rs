@@ -20,7 +20,7 @@ use super::outbox::{BY_REFERENCE_BYTES, Outbox};
 use super::tally::Count;
 use crate::dispatch::settle::single;
 use crate::ids::{QueueId, Token};
-use crate::message::{self, Parts};
+use crate::message::{self, MessageParts};
 use crate::shard::effect::Delivered;
 use crate::shard::input::{Input, Verdict};
 use warren_cluster_core::ids::ShardId;
@@ -240,7 +240,7 @@ fn with_delivery_count(delivered: &Delivered) -> Delivered {
         }
     }
     let properties = known.edit().headers_from(&headers).finish();
-    let parts = Parts {
+    let parts = MessageParts {
         properties: &properties,
         ..parts
     };
@@ -262,9 +262,9 @@ fn counts(both: u32) -> [(&'static str, u32); 2] {
     ]
 }
 
-fn parts(message: &Bytes) -> Parts<'_> {
+fn parts(message: &Bytes) -> MessageParts<'_> {
     // What a shard hands out it has decoded when it was stored.
-    Parts::decode(message).unwrap_or_default()
+    MessageParts::decode(message).unwrap_or_default()
 }
 
 /// Writes one delivery to a consumer.

@@ -8,9 +8,9 @@ use crate::definitions::LOSSLESS_SINCE;
 use crate::dispatch::dead_letters;
 use crate::dispatch::publish::ConfirmRun;
 use crate::ids::QueueId;
-use crate::message::{self, Parts};
+use crate::message::{self, MessageParts};
 use crate::shard::command::{WhenFull, encode_enqueue, encode_when_full};
-use crate::topology::{Destination, Intake};
+use crate::topology::{Destination, PublishRules};
 use smallvec::SmallVec;
 use warren_cluster_core::broken;
 use warren_protocol::{FieldValue, Properties};
@@ -34,7 +34,7 @@ impl Channel {
     #[inline]
     pub(super) fn enqueue(
         &mut self,
-        parts: &Parts<'_>,
+        parts: &MessageParts<'_>,
         found: &[Destination],
         queues: &mut Vec<QueueId>,
         seq: Option<u64>,
@@ -63,7 +63,7 @@ impl Channel {
     #[inline(never)]
     fn enqueue_apart(
         &mut self,
-        parts: &Parts<'_>,
+        parts: &MessageParts<'_>,
         found: &[Destination],
         queues: &mut Vec<QueueId>,
         seq: Option<u64>,
@@ -85,7 +85,7 @@ impl Channel {
             let queue = topology.queue(to.queue);
             let intake = vhost
                 .zip(queue)
-                .map_or_else(Intake::default, |(vhost, queue)| {
+                .map_or_else(PublishRules::default, |(vhost, queue)| {
                     vhost.intake(queue, headers)
                 });
             if let Some(limit) = intake.slows_at {
@@ -119,7 +119,7 @@ impl Channel {
     #[inline(always)]
     fn enqueue_all(
         &mut self,
-        parts: &Parts<'_>,
+        parts: &MessageParts<'_>,
         receivers: Receivers<'_>,
         queues: &mut Vec<QueueId>,
         seq: Option<u64>,
@@ -162,7 +162,7 @@ impl Channel {
             common.sample(all.chain(held.map(|it| it.1)), turn);
         }
         if let Some((properties, to)) = held {
-            let parts = Parts {
+            let parts = MessageParts {
                 properties,
                 ..*parts
             };
@@ -175,7 +175,7 @@ impl Channel {
     /// Gives a message its own batch, for a queue that may refuse it.
     fn enqueue_alone(
         &mut self,
-        parts: &Parts<'_>,
+        parts: &MessageParts<'_>,
         to: &Destination,
         run: Option<ConfirmRun>,
         common: &mut Common,

@@ -29,7 +29,7 @@ use crate::auth::identity::Identity;
 use crate::auth::sasl::Mechanism;
 use crate::auth::{self, LoginError};
 use crate::definitions::Store;
-use crate::dispatch::shares::Publishing;
+use crate::dispatch::publish_quotas::PublisherKey;
 use crate::ids::Token;
 use crate::operations::limits;
 
@@ -408,7 +408,7 @@ impl Session {
             return Err(Fault::new(ReplyCode::NotAllowed, text));
         }
         self.common.is_counted = limits::counts(topology, vhost, &user);
-        let publishing = Publishing::new(&self.common.options.shares, &user, vhost.name());
+        let publishing = PublisherKey::new(&self.common.options.shares, &user, vhost.name());
         self.common.publisher.publish_as(publishing);
         self.common.login = Some(Box::new(Login {
             vhost: vhost.name().clone(),

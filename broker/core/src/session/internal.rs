@@ -11,7 +11,7 @@ use warren_protocol::ReplyCode;
 use super::common::Login;
 use super::{Phase, Session};
 use crate::definitions::Store;
-use crate::dispatch::shares::Publishing;
+use crate::dispatch::publish_quotas::PublisherKey;
 use crate::exception::Exception;
 use crate::operations::limits;
 use crate::topology::Topology;
@@ -52,7 +52,7 @@ impl Session {
         let common = &mut self.common;
         // No user has the empty name.
         let user = login.user.clone().unwrap_or_default();
-        let publishing = Publishing::new(&common.options.shares, &user, &login.vhost);
+        let publishing = PublisherKey::new(&common.options.shares, &user, &login.vhost);
         common.publisher.publish_as(publishing);
         common.frame_max = common.options.frame_max;
         common.flow.notify = true;

@@ -9,7 +9,7 @@ use warren_protocol::limits::{
 
 use crate::auth::Authenticator;
 use crate::auth::sasl::Mechanism;
-use crate::dispatch::shares::Shares;
+use crate::dispatch::publish_quotas::PublishQuotas;
 use crate::session::Interceptors;
 use crate::session::room::Room;
 use crate::shard::input::Window;
@@ -66,7 +66,7 @@ pub struct SessionOptions {
     /// Who checks logins; sessions do it by themselves without one.
     pub authenticator: Option<Arc<dyn Authenticator>>,
     /// What the node's publishers have on their way.
-    pub shares: Arc<Shares>,
+    pub shares: Arc<PublishQuotas>,
     /// Milliseconds since 1970, for what is only told.
     pub clock: fn() -> u64,
 }

@@ -24,7 +24,7 @@ use super::routing::Routing;
 use crate::discards::Discard;
 use crate::dispatch::reply_address::{self, ADDRESS_PREFIX};
 use crate::dispatch::work::{DirectReply, Item};
-use crate::message::Parts;
+use crate::message::MessageParts;
 use crate::topology::Vhost;
 
 /// Class and method id of basic.publish.
@@ -386,7 +386,7 @@ impl Channel {
                 // Who hears of a refusal is not told that there is no such queue: it may be there.
                 let refused = publish.out_of_reach && seq.is_some();
                 if vhost.is_traced() {
-                    let parts = Parts {
+                    let parts = MessageParts {
                         exchange: publish.exchange,
                         routing_key: publish.routing_key,
                         properties: properties.as_bytes(),
@@ -423,7 +423,7 @@ impl Channel {
     ) {
         let rewritten = routing.stored_properties(properties, turn);
         let properties = rewritten.as_deref().unwrap_or(properties.as_bytes());
-        let parts = Parts {
+        let parts = MessageParts {
             exchange: publish.exchange,
             routing_key: publish.routing_key,
             properties,
@@ -475,7 +475,7 @@ impl Channel {
             return self.unroutable(publish, (properties, body), publish.mandatory, common);
         };
         self.count_publish(publish.exchange, body, 1);
-        let parts = Parts {
+        let parts = MessageParts {
             exchange: publish.exchange,
             routing_key: publish.routing_key,
             properties: properties.as_bytes(),

@@ -12,7 +12,7 @@ use crate::dispatch::work::Item;
 use crate::event_exchange::NOBODYS;
 use crate::event_exchange::{receivers, text};
 use crate::ids::QueueId;
-use crate::message::{self, Parts};
+use crate::message::{self, MessageParts};
 use crate::shard::command::encode_enqueue;
 use crate::shard::effect::Delivered;
 use crate::topology::Destination;
@@ -25,7 +25,7 @@ impl Common {
     pub(super) fn trace_publish(
         &mut self,
         channel: u16,
-        parts: &Parts<'_>,
+        parts: &MessageParts<'_>,
         found: &[Destination],
         turn: &mut Turn<'_, '_>,
     ) {
@@ -56,7 +56,7 @@ impl Common {
         }
         let key = [DELIVER, &*queue.name].concat();
         for delivered in messages {
-            let parts = Parts::decode(&delivered.message);
+            let parts = MessageParts::decode(&delivered.message);
             let Some(parts) = parts.filter(|parts| parts.exchange != TRACE) else {
                 continue;
             };
@@ -66,7 +66,7 @@ impl Common {
         }
     }
 
-    fn headers(&self, channel: u16, parts: &Parts<'_>, turn: &Turn<'_, '_>) -> FieldTable {
+    fn headers(&self, channel: u16, parts: &MessageParts<'_>, turn: &Turn<'_, '_>) -> FieldTable {
         let user = self.login.as_deref().map_or("", |login| &login.user);
         FieldTable::new()
             .with("exchange_name", text(parts.exchange))
@@ -88,7 +88,7 @@ impl Common {
             return;
         };
         let properties = Properties::EMPTY.edit().headers_from(headers).finish();
-        let parts = Parts {
+        let parts = MessageParts {
             exchange: TRACE,
             routing_key: key,
             properties: &properties,

@@ -20,7 +20,7 @@ use super::fault::Fault;
 use super::publish::Publish;
 use super::unacked::Unacked;
 use crate::ids::{QueueId, Token};
-use crate::message::{self, Parts};
+use crate::message::{self, MessageParts};
 use crate::shard::input::{Input, Verdict};
 use crate::topology::Destination;
 
@@ -75,7 +75,7 @@ impl Transaction {
     /// Keeps a publish: flags u8, queues u32 and each of them, length u32, message.
     fn publish(
         &mut self,
-        parts: &Parts<'_>,
+        parts: &MessageParts<'_>,
         publish: &Publish<'_>,
         found: &[Destination],
         common: &mut Common,
@@ -123,7 +123,7 @@ struct Kept {
     out_of_reach: bool,
     /// None when it was unroutable.
     found: Vec<Destination>,
-    /// As [`Parts`].
+    /// As [`MessageParts`].
     message: BytesMut,
 }
 
@@ -199,7 +199,7 @@ impl Channel {
             };
             // What is returned is returned as it came.
             let rewritten = rewritten.as_deref().filter(|_| !found.is_empty());
-            let parts = Parts {
+            let parts = MessageParts {
                 exchange: publish.exchange,
                 routing_key: publish.routing_key,
                 properties: rewritten.unwrap_or(properties.as_bytes()),
@@ -220,7 +220,7 @@ impl Channel {
         common: &mut Common,
         turn: &mut Turn<'_, '_>,
     ) {
-        let Some(parts) = Parts::decode(&kept.message) else {
+        let Some(parts) = MessageParts::decode(&kept.message) else {
             return;
         };
         let exists = |to: &Destination| turn.env.topology.queue(to.queue).is_some();
@@ -253,7 +253,7 @@ impl Channel {
     fn route_again(
         &mut self,
         publish: &Publish<'_>,
-        parts: &Parts<'_>,
+        parts: &MessageParts<'_>,
         common: &mut Common,
         turn: &mut Turn<'_, '_>,
     ) -> bool {

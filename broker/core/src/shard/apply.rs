@@ -1,10 +1,10 @@
-//! The replicated half: what each command does to the queues, and what the leader learns of it.
+//! Applies committed commands to the replicated queue state.
 //!
-//! Each command first saves what a checkpoint in the making still needs, then changes the queue,
-//! then tells the leader's half. Commands for queues that do not exist, or are closed, do nothing.
+//! Each command first saves any state that a running checkpoint still needs, then changes the
+//! queue, and then updates the leader's state. Commands for missing or closed queues do nothing.
 
 use bytes::Bytes;
-use warren_cluster_core::ids::{Now, Place, ShardId, Term, Time};
+use warren_cluster_core::ids::{BodyLocation, Now, ShardId, Term, Time};
 use warren_cluster_core::machine::{ApplyMeta, Context, Malformed};
 
 use super::command::WhenFull;
@@ -13,19 +13,19 @@ use crate::discards::Discard;
 use crate::ids::{Holder, MessageId, QueueId};
 use crate::message;
 use crate::shard::queue::Queue;
-use crate::shard::queue::options::Unseen;
+use crate::shard::queue::options::UndeliveredMark;
 
 use super::Shard;
+use super::command::id_runs::{CountedRuns, Runs};
 use super::command::{self, Bounds, Command, Create, Purge, Queues};
 use super::effect::Effect;
 use super::reader::Reader;
-use super::runs::{CountedRuns, Runs};
 
 /// A message on its way into queues.
 #[derive(Clone, Copy)]
 struct Message<'a> {
     bytes: &'a [u8],
-    place: Place,
+    place: BodyLocation,
     /// When its entry was made.
     time: Time,
     ttl: Option<u64>,
@@ -34,7 +34,7 @@ struct Message<'a> {
 
 /// Where the message lies that was read last.
 #[inline]
-fn place_of(meta: &ApplyMeta, reader: &Reader<'_>, message: &[u8]) -> Place {
+fn place_of(meta: &ApplyMeta, reader: &Reader<'_>, message: &[u8]) -> BodyLocation {
     let offset = reader.position() - message.len();
     meta.place.plus(offset as u32)
 }
@@ -224,7 +224,7 @@ impl Shard {
         }
         self.letters.forget(queue);
         slot.queue.release_all(context.bodies);
-        slot.queue.bury_unposted(context.bodies);
+        slot.queue.bury_unrouted(context.bodies);
         slot.queue.closed = true;
         slot.queue.set_dropped();
         self.leader.forget_times(queue);
@@ -394,7 +394,7 @@ impl Shard {
         if let Some(slot) = self.slots.get_mut(id) {
             self.saving.before_header(&mut slot.queue, context);
             let from = from.0;
-            slot.queue.set_unseen(Some(Unseen { from, term }));
+            slot.queue.set_unseen(Some(UndeliveredMark { from, term }));
         }
     }
 }

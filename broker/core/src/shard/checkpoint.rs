@@ -1,12 +1,12 @@
-//! A checkpoint of exactly one index, written in slices while commands go on (rule 3).
+//! Writes and restores a shard's checkpoint. A checkpoint captures exactly one log index, and is
+//! written in slices while commands continue (rule 3).
 //!
-//! Each checkpoint has a number, its epoch. A queue's header and each of its blocks remember the
-//! epoch that they are written in, or came too late for. While a checkpoint is in the making,
-//! what is about to change and has not been written is written first, so that the checkpoint
-//! holds the state of its first moment. When none is, that costs one compare.
+//! Each checkpoint has a number, its epoch. A queue's header and each of its blocks record the last
+//! epoch in which they were written, or for which they were created too late. During a checkpoint,
+//! unwritten state is written just before it changes. At other times this costs one comparison.
 //!
-//! A chunk is a version byte and records; each names what it belongs to, so that chunks may come
-//! back in any order. Numbers are little endian.
+//! A chunk is a version byte followed by records. Each record names its owner, so chunks can be
+//! restored in any order. Numbers are little endian.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -19,15 +19,15 @@ use super::configure::Configured;
 use crate::definitions::{DeadLetterTarget, QueueOptions};
 use crate::ids::{Holder, QueueId, SessionId};
 use crate::shard::queue::blocks::{BLOCK_IDS, Block, Blocks};
+use crate::shard::queue::deduplication::{self, DeduplicationCache};
 use crate::shard::queue::reference::{ENCODED_BYTES, MessageRef};
-use crate::shard::queue::seen::{self, Seen};
 use crate::shard::queue::{Queue, options};
 
 use super::Shard;
 use super::command::{self, Bounds};
+use super::dead_letter::outbox::Outbox;
+use super::deleted_queues::DeletedQueues;
 use super::effect::Effect;
-use super::gone::Gone;
-use super::letters::Letters;
 use super::reader::Reader;
 use super::slots::Slots;
 
@@ -80,7 +80,7 @@ const _: () = assert!(CHUNK_BYTES + BLOCK_IDS as usize * ENCODED_BYTES < 64 * 10
 
 /// The checkpoint in the making, or the one that is being read.
 #[derive(Debug, Default)]
-pub(super) struct Saving {
+pub(super) struct CheckpointState {
     epoch: u32,
     active: bool,
     /// The next slot and block number to write.
@@ -98,10 +98,10 @@ struct Restoring {
     /// The queues whose header is there, and how many messages each must have, and how many dead.
     headers: Vec<(QueueId, u64, u64)>,
     /// Entries of queues that remember what they have taken, by their place.
-    seen: BTreeMap<(QueueId, u32), Vec<[u8; seen::ENCODED_BYTES]>>,
+    seen: BTreeMap<(QueueId, u32), Vec<[u8; deduplication::ENCODED_BYTES]>>,
 }
 
-impl Saving {
+impl CheckpointState {
     /// What a block or queue that begins now is marked with.
     pub(super) fn epoch(&self) -> u32 {
         self.epoch
@@ -110,7 +110,7 @@ impl Saving {
     pub(super) fn begin(
         &mut self,
         queues: u64,
-        (gone, letters, configured): (&Gone, &Letters, Configured),
+        (gone, letters, configured): (&DeletedQueues, &Outbox, Configured),
         out: &mut dyn CheckpointWriter,
     ) {
         self.epoch += 1;
@@ -276,7 +276,7 @@ impl Saving {
     pub(super) fn restore(
         &mut self,
         slots: &mut Slots,
-        (gone, letters, configured): (&mut Gone, &mut Letters, &mut Configured),
+        (gone, letters, configured): (&mut DeletedQueues, &mut Outbox, &mut Configured),
         chunk: &[u8],
     ) -> Result<(), Malformed> {
         let state = self.restoring.get_or_insert_default();
@@ -302,7 +302,7 @@ impl Saving {
                 SEEN => {
                     let place = (QueueId(reader.u64()?), reader.u32()?);
                     let count = usize::from(reader.u16()?);
-                    let bytes = reader.take(count * seen::ENCODED_BYTES)?;
+                    let bytes = reader.take(count * deduplication::ENCODED_BYTES)?;
                     state.seen.insert(place, bytes.as_chunks().0.to_vec());
                 }
                 GONE => {
@@ -325,7 +325,7 @@ impl Saving {
         for pieces in seen.chunk_by(|a, b| a.0.0 == b.0.0) {
             let entries: Vec<_> = pieces.iter().flat_map(|(_, it)| it).copied().collect();
             if let Some(slot) = slots.get_mut(pieces[0].0.0) {
-                slot.queue.set_seen(Seen::restore(&entries));
+                slot.queue.set_seen(DeduplicationCache::restore(&entries));
             }
         }
         let broken = |cause| Malformed {
@@ -363,7 +363,7 @@ impl Saving {
     }
 }
 
-fn write_gone(gone: &Gone, out: &mut Vec<u8>) {
+fn write_gone(gone: &DeletedQueues, out: &mut Vec<u8>) {
     if gone.len() == 0 {
         return;
     }
@@ -555,7 +555,7 @@ fn write_configured(configured: Configured, out: &mut Vec<u8>) {
     }
 }
 
-fn write_letters(letters: &Letters, out: &mut Vec<u8>) {
+fn write_letters(letters: &Outbox, out: &mut Vec<u8>) {
     if !letters.is_empty() {
         out.push(LETTERS);
         letters.encode(out);

@@ -1,10 +1,11 @@
-//! The barrier of a new leader, and what nodes claim before it (rule 7).
+//! The barrier at which a new leader waits for each node's claim of its consumers and
+//! unacknowledged messages (rule 7).
 //!
-//! Always holds:
-//! - before the barrier is passed nothing is handed out, answered or decided (but that queues are
-//!   made and given their options);
-//! - a message that a claim names is out with whom it says, and nobody else gets it;
-//! - one that lies below such a message and that nobody claims was out and is back.
+//! Invariants:
+//! - Until the barrier is passed, the leader delivers, answers and decides nothing. It only creates
+//!   queues and sets their options.
+//! - A claimed message stays with the claiming holder and is not delivered to another one.
+//! - An unclaimed message that precedes a claimed one was delivered before, and is requeued.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +59,7 @@ impl Shard {
     }
 
     /// The node is ruled out: it is waited for no more, and what its sessions held goes back.
-    pub(super) fn rule_out(&mut self, node: NodeId, context: &mut Context<'_, Effect>) {
+    pub(super) fn declare_down(&mut self, node: NodeId, context: &mut Context<'_, Effect>) {
         self.leader.forget_inputs_of(node);
         if let Some(barrier) = &mut self.leader.barrier {
             barrier.nodes.remove(&node);
@@ -94,12 +95,12 @@ impl Shard {
             }
         }
         let mut claimed = BTreeSet::new();
-        for seat in barrier.claims.iter().flat_map(|claim| &claim.seats) {
-            if let Some(at) = self.seat(seat, context)
+        for holding in barrier.claims.iter().flat_map(|claim| &claim.holders) {
+            if let Some(at) = self.restore_holder(holding, context)
                 && let Some(slot) = self.slots.at_mut(at)
                 && let Some(delivery) = &mut slot.delivery
             {
-                delivery.claim(seat.holder, &seat.held);
+                delivery.claim(holding.holder, &holding.held);
                 claimed.insert(at);
             }
         }
@@ -119,36 +120,40 @@ impl Shard {
     /// A node that was ruled out, or is a new process: what is out again stays where it is.
     fn take_late_claim(&mut self, claim: &Claim, context: &mut Context<'_, Effect>) {
         self.forget_sessions_of(claim.node, context);
-        for seat in &claim.seats {
-            if let Some(at) = self.seat(seat, context)
+        for holding in &claim.holders {
+            if let Some(at) = self.restore_holder(holding, context)
                 && let Some(slot) = self.slots.at_mut(at)
                 && let Some(delivery) = &mut slot.delivery
             {
-                delivery.claim_late(seat.holder, &seat.held);
-                delivery.vacate(seat.holder, slot.queue.id, &mut self.leader.sessions);
+                delivery.claim_late(holding.holder, &holding.held);
+                delivery.vacate(holding.holder, slot.queue.id, &mut self.leader.sessions);
                 self.leader.activate(at, delivery);
             }
         }
     }
 
     /// Seats the holder in its queue's delivery. Where the queue is gone, a consumer is told.
-    fn seat(&mut self, seat: &ClaimedHolder, context: &mut Context<'_, Effect>) -> Option<u32> {
-        let found = self.slots.find(seat.queue);
+    fn restore_holder(
+        &mut self,
+        holding: &ClaimedHolder,
+        context: &mut Context<'_, Effect>,
+    ) -> Option<u32> {
+        let found = self.slots.find(holding.queue);
         let slot = found.and_then(|at| Some((at, self.slots.at_mut(at)?)));
         let Some((at, slot)) = slot.filter(|(_, slot)| !slot.queue.closed) else {
-            if seat.consumer.is_some() {
+            if holding.consumer.is_some() {
                 context.effects.push(Effect::Cancelled {
-                    session: seat.holder.session,
-                    number: seat.holder.number,
-                    queue: seat.queue,
+                    session: holding.holder.session,
+                    number: holding.holder.number,
+                    queue: holding.queue,
                 });
             }
             return None;
         };
         let delivery = Delivery::of(&mut slot.delivery, &slot.queue);
-        let consumer = seat.consumer.as_ref();
+        let consumer = holding.consumer.as_ref();
         let sessions = &mut self.leader.sessions;
-        delivery.seat(seat.holder, seat.queue, consumer, sessions);
+        delivery.restore_holder(holding.holder, holding.queue, consumer, sessions);
         Some(at)
     }
 }

@@ -1,35 +1,36 @@
-//! What this node's sessions have and hold in one shard: consumers, messages, questions.
+//! Tracks this node's consumers, unacknowledged messages and pending requests in one shard.
 //!
-//! Kept where inputs leave and effects arrive, not in the sessions, so that a new leader gets one
-//! atomic answer (rule 7).
+//! The state is kept at the point where inputs leave and effects arrive, rather than in the
+//! sessions, so that a new leader receives one atomic claim (rule 7).
 //!
-//! Always holds:
-//! - a message is held by the seat that it was delivered to until its session settles it;
-//! - an acknowledgement stays here until the leader says that the log has it, and so does a
-//!   consumer that went;
-//! - a question stays here until it is answered.
+//! Invariants:
+//! - A message belongs to the holder that it was delivered to until its session settles it.
+//! - Acknowledgements and cancelled consumers are kept until the leader reports them as logged.
+//! - A request is kept until it is answered.
+
+mod cancelled_consumers;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{NodeId, Seq};
 use warren_cluster_core::machine::{self, Malformed};
-use warren_cluster_core::parts::Parts;
+use warren_cluster_core::send_buffer::SendBuffer;
 
 use crate::ids::{Holder, QueueId, SessionId, Token};
 use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
 use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict};
 use crate::shard::wire;
 
-use super::departed::Departed;
+use super::client::cancelled_consumers::CancelledConsumers;
 
 /// See the module.
 #[derive(Debug, Default)]
 pub struct QueueClient {
     /// By session first, so that one's are found when it goes.
-    seats: BTreeMap<(SessionId, QueueId, u32), Seat>,
+    holders: BTreeMap<(SessionId, QueueId, u32), LocalHolder>,
     in_flight: VecDeque<(Seq, Settle)>,
-    departed: Departed,
+    cancelled_consumers: CancelledConsumers,
     /// In the order in which they were asked.
     questions: BTreeMap<u64, Input>,
     /// Where the question of a session with this token is.
@@ -37,19 +38,19 @@ pub struct QueueClient {
     next_question: u64,
     /// What settles itself as it is delivered is settled from here, where it is known to have
     /// arrived, and not by the leader, as it hands it out.
-    careful: bool,
+    may_fail_over: bool,
 }
 
 /// A consumer, or somebody who holds messages.
 #[derive(Debug, Default)]
-struct Seat {
+struct LocalHolder {
     /// Its terms while it is a consumer, as its session gave them; with the window that is left.
     consumer: Option<Attach>,
     /// Runs of ids, first to last.
     held: BTreeMap<u64, u64>,
 }
 
-impl Seat {
+impl LocalHolder {
     fn hold(&mut self, id: u64) {
         match self.held.last_entry() {
             Some(mut last) if *last.get() + 1 == id => *last.get_mut() = id,
@@ -90,9 +91,9 @@ fn key(queue: QueueId, holder: Holder) -> (SessionId, QueueId, u32) {
 }
 
 /// How a consumer's terms go to the leader.
-fn outward(attach: &Attach, careful: bool) -> Attach {
+fn outward(attach: &Attach, may_fail_over: bool) -> Attach {
     let mut attach = attach.clone();
-    if careful && attach.auto_ack {
+    if may_fail_over && attach.auto_ack {
         attach.auto_ack = false;
         attach.prefetch = 0;
     }
@@ -116,10 +117,10 @@ impl QueueClient {
 
     fn settle(&mut self, seq: Seq, settle: &Settle) {
         let key = key(settle.queue, settle.holder);
-        if let Some(seat) = self.seats.get_mut(&key) {
-            seat.release(settle.first.0, settle.last.0);
-            if seat.is_idle() {
-                self.seats.remove(&key);
+        if let Some(holding) = self.holders.get_mut(&key) {
+            holding.release(settle.first.0, settle.last.0);
+            if holding.is_idle() {
+                self.holders.remove(&key);
             }
         }
         if !matches!(settle.verdict, Verdict::Requeue { .. }) {
@@ -129,9 +130,9 @@ impl QueueClient {
 
     fn holder_gone(&mut self, seq: Seq, queue: QueueId, holder: Holder) {
         self.forget_questions(holder);
-        let seat = self.seats.remove(&key(queue, holder));
-        if let Some(consumer) = seat.and_then(|seat| seat.consumer) {
-            self.departed.left(seq, &consumer);
+        let holding = self.holders.remove(&key(queue, holder));
+        if let Some(consumer) = holding.and_then(|holding| holding.consumer) {
+            self.cancelled_consumers.left(seq, &consumer);
         }
     }
 
@@ -154,7 +155,7 @@ impl QueueClient {
     fn session_gone(&mut self, seq: Seq, session: SessionId) {
         let from = (session, QueueId(0), 0);
         let to = (session, QueueId(u64::MAX), u32::MAX);
-        let gone: Vec<_> = self.seats.range(from..=to).map(|(key, _)| *key).collect();
+        let gone: Vec<_> = self.holders.range(from..=to).map(|(key, _)| *key).collect();
         for (session, queue, number) in gone {
             self.holder_gone(seq, queue, Holder { session, number });
         }
@@ -185,10 +186,10 @@ impl QueueClient {
         messages: &[Delivered],
         inputs: &mut Vec<Input>,
     ) -> bool {
-        let Some(seat) = self.seats.get_mut(&key(queue, holder)) else {
+        let Some(holding) = self.holders.get_mut(&key(queue, holder)) else {
             return false;
         };
-        let Some(consumer) = &mut seat.consumer else {
+        let Some(consumer) = &mut holding.consumer else {
             return false;
         };
         let bytes: u64 = messages.iter().map(|it| it.message.len() as u64).sum();
@@ -196,10 +197,12 @@ impl QueueClient {
         window.messages = window.messages.saturating_sub(messages.len() as u32);
         window.bytes = window.bytes.saturating_sub(bytes);
         let auto_ack = consumer.auto_ack;
-        if auto_ack && !self.careful {
+        if auto_ack && !self.may_fail_over {
             return true;
         }
-        messages.iter().for_each(|message| seat.hold(message.id.0));
+        messages
+            .iter()
+            .for_each(|message| holding.hold(message.id.0));
         if auto_ack {
             settle_all(messages, queue, holder, inputs);
         }
@@ -222,9 +225,9 @@ impl QueueClient {
         else {
             return false;
         };
-        let settled = auto_ack && !self.careful;
+        let settled = auto_ack && !self.may_fail_over;
         if let Some(message) = message.filter(|_| !settled) {
-            self.seats
+            self.holders
                 .entry(key(queue, holder))
                 .or_default()
                 .hold(message.id.0);
@@ -240,7 +243,7 @@ impl QueueClient {
             return false;
         };
         let key = key(attach.queue, attach.holder);
-        self.seats.entry(key).or_default().consumer = Some(attach);
+        self.holders.entry(key).or_default().consumer = Some(attach);
         true
     }
 
@@ -255,10 +258,10 @@ impl QueueClient {
     /// The consumer is none any more; what it holds it keeps.
     fn stop(&mut self, queue: QueueId, holder: Holder) {
         let key = key(queue, holder);
-        if let Some(seat) = self.seats.get_mut(&key) {
-            seat.consumer = None;
-            if seat.is_idle() {
-                self.seats.remove(&key);
+        if let Some(holding) = self.holders.get_mut(&key) {
+            holding.consumer = None;
+            if holding.is_idle() {
+                self.holders.remove(&key);
             }
         }
     }
@@ -323,19 +326,19 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Claim(_) => {}
             Input::Attach(attach) => {
                 self.ask(attach.holder.session, attach.token, &input);
-                return Input::Attach(outward(attach, self.careful));
+                return Input::Attach(outward(attach, self.may_fail_over));
             }
             Input::Detach {
                 queue,
                 holder,
                 token,
             } => {
-                if self.departed.sent_again(seq, *token) {
+                if self.cancelled_consumers.sent_again(seq, *token) {
                     return input;
                 }
-                let seat = self.seats.get(&key(*queue, *holder));
-                if let Some(consumer) = seat.and_then(|seat| seat.consumer.as_ref()) {
-                    self.departed.left(seq, consumer);
+                let holding = self.holders.get(&key(*queue, *holder));
+                if let Some(consumer) = holding.and_then(|holding| holding.consumer.as_ref()) {
+                    self.cancelled_consumers.left(seq, consumer);
                 }
                 self.ask(holder.session, *token, &input);
             }
@@ -349,7 +352,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 return Input::Get {
                     queue: *queue,
                     holder: *holder,
-                    auto_ack: *auto_ack && !self.careful,
+                    auto_ack: *auto_ack && !self.may_fail_over,
                     token: *token,
                 };
             }
@@ -369,8 +372,8 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 messages,
                 bytes,
             } => {
-                let seat = self.seats.get_mut(&key(*queue, *holder));
-                if let Some(attach) = seat.and_then(|seat| seat.consumer.as_mut()) {
+                let holding = self.holders.get_mut(&key(*queue, *holder));
+                if let Some(attach) = holding.and_then(|holding| holding.consumer.as_mut()) {
                     let window = &mut attach.window;
                     window.messages = window.messages.saturating_add(*messages);
                     window.bytes = window.bytes.saturating_add(*bytes);
@@ -418,8 +421,8 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             } => {
                 let (session, number) = (*session, *number);
                 let holder = Holder { session, number };
-                let known = self.seats.contains_key(&key(*queue, holder));
-                self.seats.remove(&key(*queue, holder));
+                let known = self.holders.contains_key(&key(*queue, holder));
+                self.holders.remove(&key(*queue, holder));
                 known
             }
             Effect::Closed { .. }
@@ -436,32 +439,35 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         while self.in_flight.front().is_some_and(|(of, _)| *of <= seq) {
             self.in_flight.pop_front();
         }
-        self.departed.logged(seq);
+        self.cancelled_consumers.logged(seq);
     }
 
     fn has_in_flight(&self) -> bool {
-        !self.in_flight.is_empty() || !self.departed.is_empty()
+        !self.in_flight.is_empty() || !self.cancelled_consumers.is_empty()
     }
 
-    fn has_seats(&self) -> bool {
-        !self.seats.is_empty() || !self.questions.is_empty()
+    fn has_holders(&self) -> bool {
+        !self.holders.is_empty() || !self.questions.is_empty()
     }
 
-    fn claim(&mut self, node: NodeId, careful: bool) -> Option<Input> {
-        self.careful = careful;
-        let mut seats = BTreeMap::new();
-        for (&(session, queue, number), seat) in &self.seats {
+    fn claim(&mut self, node: NodeId, may_fail_over: bool) -> Option<Input> {
+        self.may_fail_over = may_fail_over;
+        let mut holders = BTreeMap::new();
+        for (&(session, queue, number), holding) in &self.holders {
             let claimed = ClaimedHolder {
                 queue,
                 holder: Holder { session, number },
-                consumer: seat.consumer.as_ref().map(|it| outward(it, careful)),
-                held: seat
+                consumer: holding
+                    .consumer
+                    .as_ref()
+                    .map(|it| outward(it, may_fail_over)),
+                held: holding
                     .held
                     .iter()
                     .map(|(first, last)| (*first, *last))
                     .collect(),
             };
-            seats.insert((session, queue, number), claimed);
+            holders.insert((session, queue, number), claimed);
         }
         let none = |queue, holder| ClaimedHolder {
             queue,
@@ -472,33 +478,34 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         // What is settled and not known to be in the log is out too, until the settles come that
         // follow the claim: nobody else may get it in between.
         for (_, settle) in &self.in_flight {
-            let seat = seats.entry(key(settle.queue, settle.holder));
-            let seat = seat.or_insert_with(|| none(settle.queue, settle.holder));
-            seat.held.push((settle.first.0, settle.last.0));
+            let holding = holders.entry(key(settle.queue, settle.holder));
+            let holding = holding.or_insert_with(|| none(settle.queue, settle.holder));
+            holding.held.push((settle.first.0, settle.last.0));
         }
-        for attach in self.departed.claims() {
-            let seat = seats.entry(key(attach.queue, attach.holder));
-            let seat = seat.or_insert_with(|| none(attach.queue, attach.holder));
-            seat.consumer
-                .get_or_insert_with(|| outward(&attach, careful));
+        for attach in self.cancelled_consumers.claims() {
+            let holding = holders.entry(key(attach.queue, attach.holder));
+            let holding = holding.or_insert_with(|| none(attach.queue, attach.holder));
+            holding
+                .consumer
+                .get_or_insert_with(|| outward(&attach, may_fail_over));
         }
-        let mut seats: Vec<ClaimedHolder> = seats.into_values().collect();
-        for seat in &mut seats {
-            join(&mut seat.held);
+        let mut holders: Vec<ClaimedHolder> = holders.into_values().collect();
+        for holding in &mut holders {
+            join(&mut holding.held);
         }
-        Some(Input::Claim(Claim { node, seats }))
+        Some(Input::Claim(Claim { node, holders }))
     }
 
     /// The leader may settle some of it itself still; to settle it again does no harm, and is
     /// logged when its own settle is.
     fn settle_on_arrival(&mut self) {
-        self.careful = true;
+        self.may_fail_over = true;
     }
 
     fn take_unsettled(&mut self) -> Vec<Input> {
         let in_flight = std::mem::take(&mut self.in_flight).into_iter();
         let mut all: Vec<_> = in_flight.map(|(_, settle)| Input::Settle(settle)).collect();
-        all.extend(self.departed.take());
+        all.extend(self.cancelled_consumers.take());
         self.asked.clear();
         all.extend(std::mem::take(&mut self.questions).into_values());
         all
@@ -509,9 +516,9 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
     fn revoke_deliveries(&mut self) -> Vec<Effect> {
         self.in_flight.clear();
         let mut effects = Vec::new();
-        self.seats.retain(|&(session, queue, number), seat| {
-            let is_automatic = seat.consumer.as_ref().is_some_and(|it| it.auto_ack);
-            let stays = std::mem::take(&mut seat.held).is_empty() || is_automatic;
+        self.holders.retain(|&(session, queue, number), holding| {
+            let is_automatic = holding.consumer.as_ref().is_some_and(|it| it.auto_ack);
+            let stays = std::mem::take(&mut holding.held).is_empty() || is_automatic;
             if !stays {
                 effects.push(Effect::Overdue {
                     session,
@@ -531,8 +538,8 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         let mut effects: Vec<_> = questions
             .filter_map(|question| Self::refuse(&question))
             .collect();
-        for ((session, queue, number), seat) in std::mem::take(&mut self.seats) {
-            if seat.consumer.is_some() {
+        for ((session, queue, number), holding) in std::mem::take(&mut self.holders) {
+            if holding.consumer.is_some() {
                 effects.push(Effect::Cancelled {
                     session,
                     number,
@@ -541,7 +548,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             }
         }
         self.in_flight.clear();
-        self.departed.clear();
+        self.cancelled_consumers.clear();
         effects
     }
 
@@ -593,11 +600,11 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         effect.session().map(SessionId::node)
     }
 
-    fn encode_input(input: &Input, out: &mut Parts) {
+    fn encode_input(input: &Input, out: &mut SendBuffer) {
         wire::encode_input(input, out);
     }
 
-    fn encode_effect(effect: &Effect, out: &mut Parts) {
+    fn encode_effect(effect: &Effect, out: &mut SendBuffer) {
         wire::encode_effect(effect, out);
     }
 
@@ -613,7 +620,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
 #[cfg(test)]
 impl QueueClient {
     fn is_idle(&self) -> bool {
-        self.seats.is_empty()
+        self.holders.is_empty()
             && !machine::ShardClient::has_in_flight(self)
             && self.questions.is_empty()
     }

@@ -1,8 +1,10 @@
-//! The commands of a queue shard: how they lie in an entry, and how they are read again.
+//! Encodes and decodes the commands in a queue shard's log entries.
 //!
-//! Each begins with one tag byte; numbers are little endian, runs of message ids are LEB128
-//! deltas. The format's version is the entry header's. Decoding borrows, never allocates and
-//! never panics: what a [`Command`] holds has been checked from end to end.
+//! Each command starts with a tag byte. Numbers are little endian, and runs of message ids are
+//! LEB128 deltas. The entry header holds the format version. Decoding borrows from the entry and
+//! never allocates or panics. A [`Command`] has been fully validated.
+
+pub(crate) mod id_runs;
 
 use std::collections::BTreeMap;
 
@@ -13,11 +15,11 @@ use warren_cluster_core::machine::Malformed;
 use warren_cluster_core::rows::Version;
 
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
-use crate::message::{self, Parts};
+use crate::message::{self, MessageParts};
 
+use super::command::id_runs::{CountedRuns, Runs, encode_counted, encode_runs};
 use super::queue::dead::DeathReason;
 use super::reader::Reader;
-use super::runs::{CountedRuns, Runs, encode_counted, encode_runs};
 
 const ENQUEUE: u8 = 1;
 const CREATE: u8 = 2;
@@ -131,7 +133,7 @@ pub enum Command<'a> {
         /// It is a dead letter: the shard that it is of, and its number. It comes once.
         letter: Option<(ShardId, u64)>,
         when_full: WhenFull,
-        /// Encoded as [`Parts`].
+        /// Encoded as [`MessageParts`].
         message: &'a [u8],
     },
     /// Makes the queue, if the shard does not have it.
@@ -184,7 +186,7 @@ pub enum Command<'a> {
     /// A full queue has refused this message, and makes a dead letter of it.
     TurnAway {
         queue: QueueId,
-        /// Encoded as [`Parts`].
+        /// Encoded as [`MessageParts`].
         message: &'a [u8],
     },
     /// This consumer alone is given messages of the queue.
@@ -212,7 +214,7 @@ pub enum DeadCommand<'a> {
     Post {
         queue: QueueId,
         message: MessageId,
-        /// Its new exchange, key and properties, encoded as [`Parts`] without a body.
+        /// Its new exchange, key and properties, encoded as [`MessageParts`] without a body.
         head: &'a [u8],
         to: Targets<'a>,
     },
@@ -288,7 +290,7 @@ impl<'a> Queues<'a> {
 
 /// Bytes that [`encode_enqueue`] appends.
 #[must_use]
-pub fn enqueue_len(queues: usize, ttl: Option<u64>, message: &Parts<'_>) -> usize {
+pub fn enqueue_len(queues: usize, ttl: Option<u64>, message: &MessageParts<'_>) -> usize {
     let ttl = if ttl.is_some() { 8 } else { 0 };
     1 + 1 + ttl + 4 + 8 * queues + 4 + message.encoded_len()
 }
@@ -299,7 +301,7 @@ pub fn encode_enqueue(
     out: &mut BytesMut,
     queues: &[QueueId],
     ttl: Option<u64>,
-    message: &Parts<'_>,
+    message: &MessageParts<'_>,
 ) {
     out.reserve(enqueue_len(queues.len(), ttl, message));
     out.put_u8(ENQUEUE);
@@ -318,7 +320,7 @@ pub fn encode_letter(
     queues: &[QueueId],
     (from, number): (ShardId, u64),
     ttl: Option<u64>,
-    message: &Parts<'_>,
+    message: &MessageParts<'_>,
 ) {
     out.reserve(enqueue_len(queues.len(), ttl, message) + 12);
     out.put_u8(ENQUEUE);
@@ -347,7 +349,7 @@ pub(crate) fn encode_upgrade(out: &mut BytesMut, version: u32) {
     out.put_u32_le(version);
 }
 
-fn put_message(out: &mut BytesMut, queues: &[QueueId], message: &Parts<'_>) {
+fn put_message(out: &mut BytesMut, queues: &[QueueId], message: &MessageParts<'_>) {
     out.put_u32_le(queues.len() as u32);
     for queue in queues {
         out.put_u64_le(queue.0);

@@ -1,7 +1,7 @@
-//! Queues get other options: policies have changed, or the whole cluster can do more.
+//! Updates queue options after a policy change or a cluster version upgrade.
 //!
-//! Always holds: a queue ends with the options of the newest definitions that its leader was told
-//! of, whatever was on its way at that moment; options that come too late are asked for again.
+//! Invariant: a queue ends up with the options of the newest definitions that its leader received,
+//! regardless of the proposals in flight. Options that arrive too late are requested again.
 
 use std::collections::BTreeMap;
 

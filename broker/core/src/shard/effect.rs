@@ -1,5 +1,5 @@
-//! What a shard's leader wants carried out. All but the last seven go to one session each, in
-//! order; those are for the leader's node.
+//! The effects that a shard's leader emits. Most go to one session, in order. The others are
+//! handled by the leader's node.
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{NodeId, ShardId, Time};
@@ -20,7 +20,7 @@ pub struct Delivered {
     /// Failed deliveries so far (`x-delivery-count`).
     /// Of quorum queues: how often it was out before, in the upper half.
     pub delivery_count: u32,
-    /// Encoded as [`crate::message::Parts`].
+    /// Encoded as [`crate::message::MessageParts`].
     pub message: Bytes,
 }
 
@@ -39,7 +39,7 @@ pub struct DeadMessage {
     pub targets: Vec<DeadLetterTarget>,
     /// The nodes whose local definitions were fetched after the message was enqueued.
     pub looked_up: Vec<NodeId>,
-    /// Encoded as [`crate::message::Parts`].
+    /// Encoded as [`crate::message::MessageParts`].
     pub message: Bytes,
 }
 
@@ -48,7 +48,7 @@ pub struct DeadMessage {
 pub struct OutgoingLetter {
     pub number: u64,
     pub queues: Box<[QueueId]>,
-    /// Exchange, key and properties, encoded as [`crate::message::Parts`] without a body.
+    /// Exchange, key and properties, encoded as [`crate::message::MessageParts`] without a body.
     pub head: Bytes,
     /// The dead message, of which the body goes.
     pub message: Bytes,

@@ -1,7 +1,7 @@
-//! What only the leader of a shard handles: consumers, credit, settling, questions.
+//! The inputs that only a shard's leader handles: consumers, credit, settlements and queries.
 //!
-//! None of it is replicated as it stands; what must survive (a settle, a return, a close) the
-//! leader proposes as a command.
+//! Inputs are not replicated. If the result must be durable (a settle, a requeue or a close), the
+//! leader proposes a command.
 
 use bytes::Bytes;
 use warren_cluster_core::ids::NodeId;
@@ -235,7 +235,7 @@ pub enum Input {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Claim {
     pub node: NodeId,
-    pub seats: Vec<ClaimedHolder>,
+    pub holders: Vec<ClaimedHolder>,
 }
 
 /// A consumer, or somebody who holds messages of a queue without being one any more.

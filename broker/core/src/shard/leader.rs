@@ -1,9 +1,10 @@
-//! The leader's half: inputs, and what goes out at the end of a step.
+//! The leader-only state of a shard. Handles inputs, and emits deliveries and proposals at the end
+//! of each step.
 //!
 //! Invariants:
-//! - inputs for a queue whose create is on its way wait for it, in order, so that nothing that
-//!   follows a create finds its queue missing;
-//! - a queue with something to hand out or to propose stands in `active`, once.
+//! - Inputs for a queue whose create command is in flight wait for it, in order, so they never find
+//!   the queue missing.
+//! - A queue with something to deliver or propose is listed in `active` exactly once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,20 +16,20 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::delivery::{Counter, Delivery, RESERVE_AHEAD, ServeContext, Sessions};
 
 use super::Shard;
-use super::census::Attempts;
+use super::browse::Listing;
 use super::claims::Barrier;
 use super::command::{self, Create};
 use super::configure::Reconfiguring;
+use super::dead_letter::Forwarding;
+use super::dead_letter::pending::Urgency;
 use super::effect::{Effect, Refusal, Reply};
-use super::forwarding::Forwarding;
-use super::full::{LetIn, Reserved, TurnedAway};
-use super::heads::Heads;
+use super::history_replay::HistoryReplay;
 use super::input::{Attach, Input, QueueConfig, Settle, Verdict};
-use super::listing::Listing;
-use super::recall::Recall;
+use super::overflow::{Admitted, Rejected, Reserved};
 use super::slots::Slot;
-use super::timetable::Timetable;
-use super::unposted::Urgency;
+use super::stats::Attempts;
+use super::stats::head_timestamp::HeadTimestamps;
+use super::timers::deadlines::Deadlines;
 
 /// Inputs that a replica keeps while it is about to lead: more than the messages that consumers can
 /// hold and acknowledge one by one meanwhile, as what is lost here is never done.
@@ -55,22 +56,22 @@ pub(super) struct Leader {
     /// Inputs that came before this replica could act.
     pub(super) waiting: VecDeque<Input>,
     /// When messages are to leave their queues.
-    pub(super) due: Timetable<Time>,
+    pub(super) due: Deadlines<Time>,
     /// When queues that nobody uses are to go.
-    pub(super) unused: Timetable<Instant>,
+    pub(super) unused: Deadlines<Instant>,
     /// When to look for consumers that hold messages for too long.
-    pub(super) rounds: Timetable<Instant, (QueueId, Counter)>,
+    pub(super) rounds: Deadlines<Instant, (QueueId, Counter)>,
     /// When messages have rested that came back.
-    pub(super) rests: Timetable<Instant>,
+    pub(super) retries: Deadlines<Instant>,
     pub(super) forwarding: Forwarding,
-    pub(super) recalls: Vec<Recall>,
+    pub(super) recalls: Vec<HistoryReplay>,
     /// One for each operator who waits for it.
     pub(super) listings: Vec<Listing>,
-    pub(super) heads: Heads,
+    pub(super) heads: HeadTimestamps,
     pub(super) attempts: BTreeMap<QueueId, Attempts>,
-    pub(super) let_in: LetIn,
+    pub(super) let_in: Admitted,
     pub(super) reserved: Reserved,
-    pub(super) turned_away: TurnedAway,
+    pub(super) rejected: Rejected,
     pub(super) reconfiguring: Reconfiguring,
     /// It gives its lead away and has said what it has handed out: nothing more in this term.
     pub(super) resigned: bool,
@@ -129,7 +130,7 @@ impl Leader {
             || !self.creating.is_empty()
             || !self.unparked.is_empty()
             || !self.active.is_empty()
-            || !self.turned_away.is_empty()
+            || !self.rejected.is_empty()
     }
 
     /// The queue is there, whoever made it.
@@ -273,7 +274,7 @@ impl Shard {
         self.unpark(context);
         self.serve_active(context);
         self.propose_options(context);
-        self.propose_turned_away(context);
+        self.propose_rejected(context);
         self.leader.reserved.expire(context.now.mono);
         self.do_what_is_due(context);
         // What was behind the expired may go out now.
@@ -307,7 +308,7 @@ impl Shard {
         let Some(slot) = self.slots.at_mut(at) else {
             return;
         };
-        let terms = terms(self.options.logged, slot, context.now);
+        let serve_context = serve_context(self.options.logged, slot, context.now);
         let Some(delivery) = &mut slot.delivery else {
             return;
         };
@@ -315,15 +316,20 @@ impl Shard {
             return;
         }
         if !self.leader.resigned {
-            delivery.serve(&mut slot.queue, terms, &mut self.leader.sessions, context);
+            delivery.serve(
+                &mut slot.queue,
+                serve_context,
+                &mut self.leader.sessions,
+                context,
+            );
         }
         delivery.propose(&slot.queue, context);
         delivery.count_deaths(&slot.queue, &mut self.tally);
         self.leader.begin_rounds(&slot.queue, delivery, context.now);
-        if let Some(until) = delivery.next_rest() {
-            self.leader.rests.by(slot.queue.id, until);
+        if let Some(until) = delivery.next_retry() {
+            self.leader.retries.by(slot.queue.id, until);
         }
-        if delivery.is_closing() && slot.queue.has_unposted() {
+        if delivery.is_closing() && slot.queue.has_unrouted() {
             self.leader.forwarding.hurry(slot.queue.id);
         }
         if let Some(time) = delivery.take_due() {
@@ -401,10 +407,16 @@ impl Shard {
             return;
         };
         if let Some(slot) = self.slots.at_mut(at) {
-            let terms = terms(logged, slot, context.now);
+            let serve_context = serve_context(logged, slot, context.now);
             if let Some(delivery) = &mut slot.delivery {
                 let sessions = &mut self.leader.sessions;
-                delivery.settle(&mut slot.queue, settle, terms, sessions, context.bodies);
+                delivery.settle(
+                    &mut slot.queue,
+                    settle,
+                    serve_context,
+                    sessions,
+                    context.bodies,
+                );
                 self.leader.activate(at, delivery);
                 if slot.queue.takes_again() {
                     // Ahead of what the same client publishes with the same value.
@@ -574,7 +586,7 @@ impl Shard {
         let Some(slot) = self.slots.at_mut(at) else {
             return;
         };
-        let terms = terms(logged, slot, context.now);
+        let serve_context = serve_context(logged, slot, context.now);
         let Some(delivery) = &mut slot.delivery else {
             return;
         };
@@ -582,7 +594,7 @@ impl Shard {
         let stopped = delivery.gone(
             &mut slot.queue,
             (holder, failed),
-            terms,
+            serve_context,
             sessions,
             context.bodies,
         );
@@ -667,7 +679,7 @@ impl Shard {
             return;
         };
         let delivery = Delivery::of(&mut slot.delivery, &slot.queue);
-        if slot.queue.has_unposted() {
+        if slot.queue.has_unrouted() {
             self.leader
                 .forwarding
                 .purge(queue, context.allowance.is_some());
@@ -750,7 +762,7 @@ impl Shard {
     }
 }
 
-pub(super) fn terms(logged: bool, slot: &Slot, now: Now) -> ServeContext {
+pub(super) fn serve_context(logged: bool, slot: &Slot, now: Now) -> ServeContext {
     ServeContext {
         logged,
         suspect: slot.suspect,

@@ -1,51 +1,71 @@
-//! The replicated machine: the queues of one shard.
+//! The replicated state machine that holds the queues of one shard.
 //!
 //! Invariants:
-//! - `apply` and what it calls in `crate::shard::queue` are pure functions of state and command;
-//! - what the leader alone holds lives in `leader` and in each slot's `delivery`, and never
-//!   finds its way into a checkpoint;
-//! - an effect is emitted, and a proposal made, only while this replica leads.
+//! - `apply`, and the code in `queue` that it calls, are pure functions of state and command.
+//! - Leader-only state is in `leader` and in each slot's `delivery`. It is never checkpointed.
+//! - A replica emits effects and makes proposals only while it is the leader.
+//!
+//! # Structure
+//!
+//! - Interface: `command` (logged), `input` (to the leader) and `effect` (from the leader). `wire`
+//!   encodes inputs and effects for other nodes.
+//! - Replicated state: `apply`, `queue/`, `slots`, `deleted_queues` and `checkpoint`.
+//! - Leader-only state: `leader`, `delivery/` and `timers`.
+//! - Failover: `client` builds each node's claim, and `claims` collects them on the new leader.
+//! - Tests: `tests/`, the reference `model`, and their harness `rig`.
+//!
+//! # Features
+//!
+//! - Acknowledgements and requeueing: `delivery/settling.rs`, `delivery/requeued.rs`
+//! - Browsing and discarding messages: `browse.rs`
+//! - Consumer timeout: `delivery/consumer_timeout.rs`
+//! - Corrupt message bodies: `delivery/quarantine.rs`
+//! - Dead-lettering and delayed messages: `dead_letter/`
+//! - Deduplication: `queue/deduplication.rs`
+//! - Delayed retry and its backoff: `delivery/delayed_retry.rs`
+//! - Length limits: `delivery/max_length.rs`. `reject-publish` is in `overflow.rs`, and `drop-head`
+//!   is in `delivery/eviction.rs`.
+//! - Message priorities: `delivery/priorities.rs`
+//! - Message TTL and queue expiry: `timers.rs`, `delivery/eviction.rs`
+//! - Policy changes: `configure.rs`
+//! - Prefetch and consumer priorities: `delivery/holders.rs`
+//! - Purge and delete: `delivery/purge_and_close.rs`
+//! - Recent-history exchange: `history_replay.rs`
+//! - Single active consumer: `delivery/single_active_consumer.rs`
+//! - Statistics: `stats.rs`
 
 mod apply;
-pub mod census;
+mod browse;
 mod checkpoint;
 mod claims;
 pub mod client;
 pub mod command;
 mod configure;
-mod dead;
+mod dead_letter;
+mod deleted_queues;
 mod delivery;
-mod departed;
 pub mod effect;
-mod forwarding;
-mod full;
-mod gone;
-mod heads;
+mod history_replay;
 pub mod input;
 mod leader;
-mod letters;
-mod listing;
 #[cfg(test)]
 mod model;
+mod overflow;
 pub(crate) mod queue;
 pub(crate) mod reader;
-mod recall;
 #[cfg(test)]
 pub(crate) mod rig;
-pub(crate) mod runs;
 mod slots;
+pub mod stats;
 #[cfg(test)]
 mod tests;
 mod timers;
-mod timetable;
-mod unplaced;
-mod unposted;
 pub mod wire;
 
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use warren_cluster_core::ids::{Index, Instant, NodeId, Place, ShardId, Term};
+use warren_cluster_core::ids::{BodyLocation, Index, Instant, NodeId, ShardId, Term};
 use warren_cluster_core::machine::{
     Admission, ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed,
 };
@@ -54,15 +74,15 @@ use crate::definitions::{Overflow, QueueOptions};
 use crate::ids::QueueId;
 use crate::shard::client::QueueClient;
 
-use census::ShardTally;
-use checkpoint::Saving;
+use checkpoint::CheckpointState;
+use dead_letter::outbox::Outbox;
+use dead_letter::pending::Urgency;
+use deleted_queues::DeletedQueues;
 use effect::Effect;
-use gone::Gone;
 use input::Input;
 use leader::Leader;
-use letters::Letters;
 use slots::Slots;
-use unposted::Urgency;
+use stats::ShardCounters;
 
 /// What a shard is told when it is made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -87,14 +107,14 @@ impl ShardOptions {
 pub struct Shard {
     options: ShardOptions,
     slots: Slots,
-    gone: Gone,
-    letters: Letters,
+    gone: DeletedQueues,
+    letters: Outbox,
     leader: Leader,
     /// Batches of dead letters that this process has sent: none has the number of another.
     batches: u32,
-    saving: Saving,
+    saving: CheckpointState,
     configured: configure::Configured,
-    tally: ShardTally,
+    tally: ShardCounters,
 }
 
 impl Shard {
@@ -104,13 +124,13 @@ impl Shard {
         Self {
             options,
             slots: Slots::default(),
-            gone: Gone::default(),
-            letters: Letters::default(),
+            gone: DeletedQueues::default(),
+            letters: Outbox::default(),
             batches: 0,
             leader: Leader::default(),
-            saving: Saving::default(),
+            saving: CheckpointState::default(),
             configured: configure::Configured::default(),
-            tally: ShardTally::default(),
+            tally: ShardCounters::default(),
         }
     }
 
@@ -212,7 +232,7 @@ impl Machine for Shard {
     }
 
     fn node_down(&mut self, node: NodeId, context: &mut Context<'_, Effect>) {
-        self.rule_out(node, context);
+        self.declare_down(node, context);
     }
 
     fn follow(&mut self, _context: &mut Context<'_, Effect>) {
@@ -298,14 +318,21 @@ impl Machine for Shard {
         }
     }
 
-    fn relocate(&mut self, key: u64, id: u64, from: Place, to: Place, bodies: &mut dyn Bodies) {
+    fn relocate(
+        &mut self,
+        key: u64,
+        id: u64,
+        from: BodyLocation,
+        to: BodyLocation,
+        bodies: &mut dyn Bodies,
+    ) {
         if let Some(slot) = self.slots.get_mut(QueueId(key)) {
             slot.queue.relocate(id, from, to, bodies);
             let dead = slot.queue.dead().and_then(|dead| dead.messages.get(id));
             if let Some(message) = dead.filter(|_| self.leader.is_here()) {
                 let urgency = Urgency::of(&slot.queue);
                 let forwarding = &mut self.leader.forwarding;
-                forwarding.mended(urgency, (QueueId(key), id), message.is_posted());
+                forwarding.repaired(urgency, (QueueId(key), id), message.is_posted());
             }
             if let Some(delivery) = &mut slot.delivery {
                 delivery.put_back(id..=id);

@@ -1,10 +1,11 @@
-//! A naive model of a shard's queues, to which the same happens as to those.
+//! Tests a shard against a naive reference model by applying the same steps to both.
 //!
-//! The model knows each message's fate as a client sees it: nothing lost, nothing twice, in
-//! order, marked when it was out before, never beyond anybody's credit, and counted exactly; gone
-//! once it has expired, wherever it is, or has failed too often. Of a queue that is too long only
-//! what is too much goes, and it is what would go out next. Whoever holds a message for too long
-//! loses all that it holds, and nobody else does.
+//! The model checks the behaviour that clients see:
+//! - Messages are neither lost nor duplicated, arrive in order, and are counted exactly.
+//! - Redeliveries are marked, and no consumer's credit is exceeded.
+//! - A message is removed once it has expired or reached its delivery limit.
+//! - A queue over its limit drops only the excess, starting with the next message to be delivered.
+//! - A consumer that times out loses all its messages, and other consumers lose none.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,16 +19,16 @@ use crate::definitions::QueueOptions;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::message;
 
+use super::browse::waits;
 use super::command::{self, Command};
 use super::effect::{Delivered, Effect, Reply};
 use super::input::{Attach, Input, QueueConfig, Settle, Verdict, Window};
-use super::listing::waits;
 use super::reader::Reader;
 use super::rig::Rig;
 
 mod steps;
 
-use steps::{QUEUES, Step, Terms, options, step};
+use steps::{ConsumerSettings, QUEUES, Step, options, step};
 
 #[derive(Default)]
 struct ModelQueue {
@@ -246,10 +247,10 @@ impl Model {
                 let properties = Properties::EMPTY.edit().priority(priority).finish();
                 for _ in 0..messages {
                     self.published += 1;
-                    let parts = message::Parts {
+                    let parts = message::MessageParts {
                         properties: &properties,
                         body: &self.published.to_le_bytes(),
-                        ..message::Parts::default()
+                        ..message::MessageParts::default()
                     };
                     self.rig.publish_parts(&queues, ttl, &parts);
                 }
@@ -283,8 +284,8 @@ impl Model {
             Step::Attach {
                 holder,
                 queue,
-                terms,
-            } => self.attach(holder_of(holder), queue_of(queue), terms),
+                settings,
+            } => self.attach(holder_of(holder), queue_of(queue), settings),
             Step::Detach { holder, queue } => {
                 let (holder, queue) = (holder_of(holder), queue_of(queue));
                 self.queue(queue).consumers.remove(&holder);
@@ -346,11 +347,11 @@ impl Model {
         }
     }
 
-    fn attach(&mut self, holder: Holder, queue: QueueId, terms: Terms) -> Input {
+    fn attach(&mut self, holder: Holder, queue: QueueId, settings: ConsumerSettings) -> Input {
         let consumer = ModelConsumer {
-            auto_ack: terms.auto_ack,
-            prefetch: u64::from(terms.prefetch),
-            window: u64::from(terms.window),
+            auto_ack: settings.auto_ack,
+            prefetch: u64::from(settings.prefetch),
+            window: u64::from(settings.window),
         };
         let token = self.token();
         let consumers = &mut self.queue(queue).consumers;
@@ -358,13 +359,13 @@ impl Model {
         Input::Attach(Attach {
             holder,
             queue,
-            auto_ack: terms.auto_ack,
+            auto_ack: settings.auto_ack,
             exclusive: false,
-            priority: i32::from(terms.priority),
-            prefetch: u32::from(terms.prefetch),
+            priority: i32::from(settings.priority),
+            prefetch: u32::from(settings.prefetch),
             timeout: None,
             window: Window {
-                messages: u32::from(terms.window),
+                messages: u32::from(settings.window),
                 bytes: 1 << 40,
             },
             token,
@@ -466,7 +467,7 @@ impl Model {
                 else {
                     continue;
                 };
-                let parts = message::Parts::decode(message).expect("an encoded message");
+                let parts = message::MessageParts::decode(message).expect("an encoded message");
                 let priority = Properties::from_raw(parts.properties).priority();
                 for queue in queues.iter() {
                     let model = self.queues.get_mut(&queue).expect("made at the start");
@@ -637,7 +638,7 @@ impl Model {
         }
         for queue in 0..QUEUES as u8 {
             self.play(Step::Count { queue });
-            let terms = Terms {
+            let settings = ConsumerSettings {
                 auto_ack: true,
                 priority: 0,
                 prefetch: 0,
@@ -647,7 +648,7 @@ impl Model {
             self.play(Step::Attach {
                 holder,
                 queue,
-                terms,
+                settings,
             });
         }
         self.settle_down();
@@ -718,7 +719,7 @@ fn what_is_left_of_a_full_queue_goes_out_once_an_unreserved_head_has_left() {
         });
     }
     for (holder, auto_ack) in [(1, false), (0, true)] {
-        let terms = Terms {
+        let settings = ConsumerSettings {
             auto_ack,
             priority: 0,
             prefetch: 0,
@@ -727,7 +728,7 @@ fn what_is_left_of_a_full_queue_goes_out_once_an_unreserved_head_has_left() {
         model.play(Step::Attach {
             holder,
             queue: 0,
-            terms,
+            settings,
         });
     }
     model.drain();

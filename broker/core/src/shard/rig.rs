@@ -1,11 +1,11 @@
-//! A lane in small, for tests: a log in memory, bodies that can be cold, one shard that leads.
+//! A test harness that runs one shard as leader, with an in-memory log and simulated disk reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use warren_cluster_core::batch::{Batch, HEADER_BYTES, Header, Kind};
 use warren_cluster_core::ids::{
-    Index, Instant, NodeId, Now, OriginId, Place, SegmentId, Seq, ShardId, Term, Time,
+    BodyLocation, Index, Instant, NodeId, Now, OriginId, SegmentId, Seq, ShardId, Term, Time,
 };
 use warren_cluster_core::machine::{
     Admission, Allowance, ApplyMeta, Bodies, CheckpointWriter, Context, Machine,
@@ -14,7 +14,7 @@ use warren_cluster_core::rows::Version;
 
 use crate::definitions::QueueOptions;
 use crate::ids::QueueId;
-use crate::message::Parts;
+use crate::message::MessageParts;
 
 use super::command;
 use super::effect::Effect;
@@ -33,10 +33,10 @@ pub(crate) struct Entry {
 #[derive(Default)]
 pub(crate) struct Store {
     payloads: BTreeMap<u32, Bytes>,
-    pub(crate) held: BTreeMap<(Place, u32), u32>,
+    pub(crate) held: BTreeMap<(BodyLocation, u32), u32>,
     pub(crate) cold: bool,
     /// Where bodies are that nobody has any more.
-    lost: BTreeSet<Place>,
+    lost: BTreeSet<BodyLocation>,
     wanted: BTreeSet<u64>,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct Rig {
 }
 
 impl Bodies for Store {
-    fn get(&mut self, place: Place, len: u32) -> Option<Bytes> {
+    fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
         assert!(self.held.contains_key(&(place, len)), "reads what it holds");
         let payload = &self.payloads[&place.segment.0];
         let from = place.offset as usize;
@@ -70,17 +70,17 @@ impl Bodies for Store {
         is_here.then(|| payload.slice(from..from + len as usize))
     }
 
-    fn want(&mut self, key: u64, _id: u64, place: Place, _len: u32) -> bool {
+    fn want(&mut self, key: u64, _id: u64, place: BodyLocation, _len: u32) -> bool {
         let is_lost = self.lost.contains(&place);
         self.wanted.extend((!is_lost).then_some(key));
         !is_lost
     }
 
-    fn retain(&mut self, _key: u64, _id: u64, place: Place, len: u32) {
+    fn retain(&mut self, _key: u64, _id: u64, place: BodyLocation, len: u32) {
         *self.held.entry((place, len)).or_default() += 1;
     }
 
-    fn release(&mut self, place: Place, len: u32) {
+    fn release(&mut self, place: BodyLocation, len: u32) {
         let count = self.held.get_mut(&(place, len)).expect("held");
         *count -= 1;
         if *count == 0 {
@@ -179,9 +179,9 @@ impl Rig {
     }
 
     pub(crate) fn publish(&mut self, queues: &[QueueId], ttl: Option<u64>, body: &[u8]) {
-        let parts = Parts {
+        let parts = MessageParts {
             body,
-            ..Parts::default()
+            ..MessageParts::default()
         };
         self.publish_parts(queues, ttl, &parts);
     }
@@ -190,7 +190,7 @@ impl Rig {
         &mut self,
         queues: &[QueueId],
         ttl: Option<u64>,
-        parts: &Parts<'_>,
+        parts: &MessageParts<'_>,
     ) {
         self.gather();
         let mut batch = Batch::new(64);
@@ -199,7 +199,7 @@ impl Rig {
     }
 
     /// A dead letter comes from another shard.
-    pub(crate) fn letter(&mut self, queue: QueueId, number: u64, parts: &Parts<'_>) {
+    pub(crate) fn letter(&mut self, queue: QueueId, number: u64, parts: &MessageParts<'_>) {
         self.gather();
         let mut batch = Batch::new(64);
         let name = (ShardId(9), number);
@@ -311,14 +311,14 @@ impl Rig {
     }
 
     /// Another node had it after all.
-    pub(crate) fn mend(&mut self, queue: QueueId, id: u64) {
+    pub(crate) fn repair(&mut self, queue: QueueId, id: u64) {
         let mut live = Vec::new();
         self.shard.live(queue.0, id..=id, &mut live);
         let from = live[0].place;
         let copy = SegmentId::compacted(from.segment.0);
         let payload = self.store.payloads[&from.segment.0].clone();
         self.store.payloads.insert(copy.0, payload);
-        let to = Place {
+        let to = BodyLocation {
             segment: copy,
             ..from
         };
@@ -396,7 +396,7 @@ fn meta(index: usize, entry: &Entry) -> ApplyMeta {
         term: Term(1),
         time: entry.time,
         commands: entry.commands,
-        place: Place {
+        place: BodyLocation {
             segment: SegmentId(index as u32),
             offset: 0,
         },

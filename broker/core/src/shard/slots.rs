@@ -1,9 +1,10 @@
-//! The queues of a shard by id: a slab and an index into it.
+//! Stores a shard's queues in a slab, with an index by queue id.
 //!
-//! Invariants: every id in the index names a slot with that queue, and every other slot is free.
-//! An empty queue costs its slot and its place in the index, no allocation of its own. Slots lie in
-//! pieces of one size: a shard that grows copies none, and has few that are empty. A shard
-//! without queues keeps one.
+//! Invariant: every id in the index refers to the slot of that queue, and all other slots are free.
+//!
+//! An empty queue costs one slot and one index entry, and no allocation of its own. Slots are
+//! allocated in fixed-size chunks, so growth copies nothing and leaves few slots empty. A shard
+//! without queues keeps one chunk.
 
 // tidy: allow hash-map: looked up by id only, never walked; the hash has no seed.
 use std::collections::{BTreeMap, HashMap};
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use crate::ids::QueueId;
 use crate::shard::delivery::Delivery;
 use crate::shard::queue::Queue;
-use crate::shard::queue::options::{Options, Shared};
+use crate::shard::queue::options::{Options, SharedOptions};
 
 /// A queue, and what the leader knows of it.
 #[derive(Debug)]
@@ -54,7 +55,7 @@ pub(super) struct Slots {
     end: u32,
     free: Vec<u32>,
     index: HashMap<QueueId, u32, BuildHasherDefault<IdHasher>>,
-    shared: Shared,
+    shared: SharedOptions,
 }
 
 /// Spreads the ids, which are dense: one multiplication, both halves folded.

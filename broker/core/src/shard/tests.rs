@@ -1,7 +1,7 @@
-//! Checkpoints, restarts and copies: whatever way a shard came to an index, it is the same there.
+//! Tests that checkpoints, restarts and log replay all give the same shard state at the same index.
 
 use proptest::prelude::*;
-use warren_cluster_core::ids::{Place, SegmentId, ShardId};
+use warren_cluster_core::ids::{BodyLocation, SegmentId, ShardId};
 use warren_cluster_core::machine::{Bodies, Machine};
 
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
@@ -10,16 +10,16 @@ use super::input::{Attach, Input, QueueConfig, Settle, Verdict, Window};
 use super::rig::Rig;
 use super::{Shard, ShardOptions};
 
-mod census;
+mod browse;
 mod configure;
+mod dead_letters;
+mod deduplication;
 mod expiry;
 mod handover;
-mod letters;
 mod limits;
-mod listing;
-mod returns;
-mod seen;
-mod turns;
+mod pending_commands;
+mod retries_and_timeouts;
+mod stats;
 
 #[derive(Clone, Debug)]
 enum Action {
@@ -299,7 +299,7 @@ fn a_queue_may_be_dropped_in_the_middle_of_a_checkpoint() {
 }
 
 #[test]
-fn survivors_are_named_and_moved() {
+fn live_bodies_are_listed_and_relocated() {
     let mut rig = Rig::new(true);
     let queue = queue_of(0);
     let config = QueueConfig::default();
@@ -315,7 +315,7 @@ fn survivors_are_named_and_moved() {
     assert_eq!(live.len(), 2, "no such queue");
 
     let from = live[0].place;
-    let to = Place {
+    let to = BodyLocation {
         segment: SegmentId::compacted(1),
         offset: 64,
     };

@@ -1,8 +1,10 @@
-//! What a leader does when time has passed: messages expire, queues grow too long, queues that
-//! nobody uses go.
+//! The leader's time-driven work: message TTL, length limits, queue expiry, delayed retries and
+//! consumer timeouts.
 //!
-//! Always holds: one turn does a bounded piece of it; what is left is due at once, and others have
-//! their turn in between.
+//! Invariant: each step does a bounded amount of work. The remainder is due immediately, and other
+//! work runs in between.
+
+pub(super) mod deadlines;
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,7 @@ use crate::shard::queue::Queue;
 
 use super::Shard;
 use super::effect::Effect;
-use super::leader::{Leader, terms};
+use super::leader::{Leader, serve_context};
 use super::slots::Slot;
 
 /// Messages that one turn looks at or lets go of; others have the rest of a millisecond.
@@ -91,7 +93,7 @@ impl Leader {
         self.due.set(queue, None);
         self.unused.set(queue, None);
         self.rounds.set((queue, None), None);
-        self.rests.set(queue, None);
+        self.retries.set(queue, None);
         self.heads.forget(queue);
         self.attempts.remove(&queue);
     }
@@ -125,7 +127,7 @@ impl Shard {
         }
         let mut room = ROOM;
         while room > 0
-            && let Some(queue) = self.leader.rests.take_due(now.mono)
+            && let Some(queue) = self.leader.retries.take_due(now.mono)
         {
             room -= 1;
             self.wake(queue, &mut room, now.mono);
@@ -219,12 +221,12 @@ impl Shard {
         let unused = self.leader.unused.first();
         let is_busy = self.leader.has_active() || !self.leader.unparked.is_empty();
         let served = is_busy.then_some(now.mono);
-        let refused = self.leader.turned_away.deadline(now.mono);
+        let refused = self.leader.rejected.deadline(now.mono);
         let again = self.leader.forwarding.deadline();
         let round = self.leader.rounds.first();
-        let rested = self.leader.rests.first();
+        let retry = self.leader.retries.first();
         let reserved = self.leader.reserved.deadline();
-        [due, unused, served, refused, again, round, rested, reserved]
+        [due, unused, served, refused, again, round, retry, reserved]
             .into_iter()
             .flatten()
             .min()
@@ -238,7 +240,7 @@ impl Shard {
         let Some(slot) = self.slots.at_mut(at).filter(|slot| !slot.queue.closed) else {
             return;
         };
-        let terms = terms(self.options.logged, slot, context.now);
+        let serve_context = serve_context(self.options.logged, slot, context.now);
         let delivery = Delivery::of(&mut slot.delivery, &slot.queue);
         if !delivery.is_sorted(&slot.queue) {
             // That was this turn's work.
@@ -253,11 +255,11 @@ impl Shard {
             return;
         }
         let mut next = if slot.queue.expires {
-            delivery.expire(&mut slot.queue, terms, context.bodies, room)
+            delivery.expire(&mut slot.queue, serve_context, context.bodies, room)
         } else {
             None
         };
-        if delivery.shorten(&mut slot.queue, terms, context.bodies, room) {
+        if delivery.shorten(&mut slot.queue, serve_context, context.bodies, room) {
             next = Some(context.now.wall);
         }
         delivery.propose(&slot.queue, context);

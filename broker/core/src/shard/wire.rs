@@ -1,8 +1,9 @@
-//! Inputs and effects between nodes: how a node's sessions and the leader of a shard elsewhere
-//! speak. Version and order are the business of the streams that carry them.
+//! Encodes the inputs and effects that sessions exchange with a shard leader on another node. The
+//! transport handles versioning and ordering.
 //!
-//! A kind u8, then the fields in their order, little endian; lists with their count u32 in front,
-//! options with a u8. What configures queues never travels: each leader reads its own rows.
+//! Layout: kind u8, then the fields in order, little endian. A list is prefixed with its count u32,
+//! and an option with a u8. Queue configuration is never sent, because each leader reads its own
+//! rows.
 
 mod messages;
 #[cfg(test)]
@@ -11,7 +12,7 @@ mod tests;
 use bytes::{BufMut, Bytes};
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::machine::Malformed;
-use warren_cluster_core::parts::{Parts, detached};
+use warren_cluster_core::send_buffer::{SendBuffer, detached};
 
 use crate::definitions::DestinationKind;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
@@ -61,7 +62,7 @@ const COUNT_PENDING: u8 = 17;
 ///
 /// # Panics
 /// For what configures queues: it is no leader's business elsewhere.
-pub fn encode_input(input: &Input, out: &mut Parts) {
+pub fn encode_input(input: &Input, out: &mut SendBuffer) {
     let out = out.open();
     match input {
         Input::Create { .. }
@@ -244,19 +245,19 @@ fn put_attach(attach: &Attach, out: &mut impl BufMut) {
 
 fn put_claim(claim: &Claim, out: &mut impl BufMut) {
     out.put_u64_le(claim.node.0);
-    put_count(claim.seats.len(), out);
-    for seat in &claim.seats {
-        put_holder(seat.queue, seat.holder, out);
-        out.put_u8(match &seat.consumer {
+    put_count(claim.holders.len(), out);
+    for holding in &claim.holders {
+        put_holder(holding.queue, holding.holder, out);
+        out.put_u8(match &holding.consumer {
             None => NO_CONSUMER,
             Some(attach) if attach.timeout.is_none() => CONSUMER,
             Some(_) => CONSUMER_TIMED,
         });
-        if let Some(attach) = &seat.consumer {
+        if let Some(attach) = &holding.consumer {
             put_attach(attach, out);
         }
-        put_count(seat.held.len(), out);
-        for (first, last) in &seat.held {
+        put_count(holding.held.len(), out);
+        for (first, last) in &holding.held {
             out.put_u64_le(*first);
             out.put_u64_le(*last);
         }
@@ -445,7 +446,7 @@ fn settle(reader: &mut Reader<'_>) -> Result<Settle, Malformed> {
 
 fn claim(reader: &mut Reader<'_>) -> Result<Claim, Malformed> {
     let node = NodeId(reader.u64()?);
-    let mut seats = Vec::new();
+    let mut holders = Vec::new();
     for _ in 0..reader.u32()? {
         let (queue, holder) = holder(reader)?;
         let consumer = match reader.u8()? {
@@ -462,21 +463,21 @@ fn claim(reader: &mut Reader<'_>) -> Result<Claim, Malformed> {
             }
             held.push(run);
         }
-        seats.push(ClaimedHolder {
+        holders.push(ClaimedHolder {
             queue,
             holder,
             consumer,
             held,
         });
     }
-    Ok(Claim { node, seats })
+    Ok(Claim { node, holders })
 }
 
 /// Appends an effect for sessions of another node; bodies by reference.
 ///
 /// # Panics
 /// For what concerns no session.
-pub fn encode_effect(effect: &Effect, out: &mut Parts) {
+pub fn encode_effect(effect: &Effect, out: &mut SendBuffer) {
     let head = out.open();
     match effect {
         Effect::Deliver {
@@ -564,7 +565,7 @@ fn holder_of(session: SessionId, number: u32) -> Holder {
 /// Bytes before a delivered message's own.
 const DELIVERED_HEAD_BYTES: usize = 17;
 
-fn put_all_delivered(messages: &[Delivered], out: &mut Parts) {
+fn put_all_delivered(messages: &[Delivered], out: &mut SendBuffer) {
     let lengths = messages.iter().map(|it| it.message.len());
     out.reserve(lengths, DELIVERED_HEAD_BYTES);
     messages
@@ -572,7 +573,7 @@ fn put_all_delivered(messages: &[Delivered], out: &mut Parts) {
         .for_each(|message| put_delivered(message, out));
 }
 
-fn put_delivered(message: &Delivered, out: &mut Parts) {
+fn put_delivered(message: &Delivered, out: &mut SendBuffer) {
     let head = out.open();
     head.put_u64_le(message.id.0);
     head.put_u8(u8::from(message.redelivered));

@@ -1,9 +1,9 @@
-//! Changed rows to the next topology.
+//! Applies changed rows to a topology.
 //!
-//! Rows come in any order (a checkpoint's in the order of their keys, a transaction's as written),
-//! from two stores that know nothing of each other. So every step leaves the invariants of the
-//! topology true by itself: an object that comes links the bindings that wait for it, one that
-//! goes leaves its bindings dangling.
+//! Rows come from two independent stores and in any order: key order from a checkpoint, write order
+//! from a transaction. Each step therefore preserves the topology's invariants by itself. A new
+//! object links the bindings that were waiting for it, and a deleted object leaves its bindings
+//! dangling.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicU64;
 use imbl::{OrdMap, OrdSet};
 use warren_cluster_core::rows::{Change, RowKey, Version};
 
-use super::effective;
+use super::effective_options;
 use super::table::{Table, Target};
 use super::{
     ApplyError, Binding, ByKey, Dangling, Exchange, Grants, HashedName, Indexes, Map, Permission,
@@ -515,7 +515,7 @@ impl Vhost {
             store: step.store,
             version: step.change.version,
             row,
-            known: AtomicU64::new(effective::UNKNOWN),
+            known: AtomicU64::new(effective_options::UNKNOWN),
         });
         let moved = known
             .as_ref()
@@ -568,7 +568,7 @@ impl Vhost {
     fn count_refusing(&mut self, gone: Option<QueueByName>, come: Option<&Queue>) {
         let refuses = |queue: &Queue| {
             let overflow = queue.row.arguments.get("x-overflow");
-            usize::from(effective::refuses(overflow))
+            usize::from(effective_options::refuses(overflow))
         };
         self.refusing += come.map_or(0, refuses);
         self.refusing -= gone.map_or(0, |it| refuses(&it.queue));

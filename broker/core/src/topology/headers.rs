@@ -1,9 +1,10 @@
-//! The table of a headers exchange: every binding is looked at for every message.
+//! The routing table of a headers exchange. Every binding is checked for every message.
 //!
-//! As RabbitMQ matches: values are compared and not their types, so that integers of all sizes are
-//! one class, floats another, strings and bytes a third; of a header that comes twice the last
-//! counts; a binding's void value asks for the header's presence alone, and fields beginning with
-//! `x-` count only for the `-with-x` forms.
+//! Matching follows RabbitMQ:
+//! - Values are compared within three classes: integers, floats, and strings or byte arrays.
+//! - If a header occurs twice, the last value is used.
+//! - A void value in a binding only requires the header to be present.
+//! - Fields that start with `x-` are matched only in the `-with-x` modes.
 
 use std::sync::Arc;
 

@@ -1,16 +1,16 @@
-//! The topology: what the definitions mean, as an immutable snapshot that routes messages.
+//! The topology: an immutable snapshot of all definitions, used for routing and lookups.
 //!
-//! A node keeps one, derives the next from changed rows ([`Topology::apply`] on a clone) and swaps
-//! it in whole. A clone costs a few reference counts; a change copies the paths to what it touches
-//! and shares the rest.
+//! A node derives the next snapshot from changed rows ([`Topology::apply`] on a clone) and swaps it
+//! in atomically. A clone costs a few reference counts. A change copies only the paths to the
+//! changed objects.
 //!
 //! Invariants:
-//! - a binding is in its source's routing table exactly when both its ends exist; one that is not
-//!   is listed by [`Topology::dangling`];
-//! - every vhost has the predeclared exchanges, which have no rows;
-//! - an exchange's `generation` changes with everything that changes what it routes by itself, and
-//!   no two states of exchanges of one name ever have the same;
-//! - names are held once and shared by all that refer to them.
+//! - A binding is in its source's routing table exactly if its source and destination exist.
+//!   Otherwise [`Topology::dangling`] lists it.
+//! - Every vhost has the predeclared exchanges, which have no rows.
+//! - An exchange's `generation` changes whenever its own routing changes, and is never reused for
+//!   an exchange of the same name.
+//! - Each name is stored once and shared.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -37,28 +37,28 @@ use crate::ids::{QueueId, SessionId};
 use crate::names::Name;
 
 mod build;
-pub mod chooser;
+mod connection_counts;
 mod disabled_patterns;
-mod effective;
+mod effective_options;
+pub mod hash_and_random;
 pub mod headers;
 pub mod object_limits;
+mod password_cache;
 mod policies;
-mod proof;
 pub mod route;
 mod table;
 mod topic;
 mod unreadable;
-mod usage;
 mod vhost;
 
-pub use effective::Intake;
+pub use connection_counts::Open;
+use connection_counts::Usage;
+pub use effective_options::PublishRules;
+pub use password_cache::PasswordCache;
 pub use policies::{Policies, Policy};
-pub use proof::Proof;
 pub use route::{RouteBuffer, RouteCache};
 use table::Table;
 pub use unreadable::ApplyError;
-pub use usage::Open;
-use usage::Usage;
 
 /// A persistent hash map whose seed the topology was made with.
 type Map<K, V> = GenericHashMap<K, V, Seed, DefaultSharedPtr>;
@@ -202,7 +202,7 @@ pub struct User {
     pub name: Arc<str>,
     pub version: Version,
     pub row: UserRow,
-    pub proof: Proof,
+    pub proof: PasswordCache,
 }
 
 /// What a user may do in a vhost.

@@ -1,11 +1,11 @@
-//! The policies of a vhost, and which of them holds for a name.
+//! Stores the policies of a vhost and finds the one that applies to a name.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 
 use warren_cluster_core::rows::Version;
 
-use super::effective;
+use super::effective_options;
 use crate::definitions::limits::STORED_POLICIES_COST_MAX;
 use crate::definitions::{Pattern, PolicyKind, PolicyRow, policy_settings};
 
@@ -67,7 +67,7 @@ impl Policies {
         self.list.extend(policy.map(Arc::new));
         self.concern_publishers = self.list.iter().any(|it| {
             let definition = &it.row.definition;
-            effective::refuses(definition.get("overflow"))
+            effective_options::refuses(definition.get("overflow"))
                 || definition.get(policy_settings::HOLD_UNTIL).is_some()
         });
         self.list.sort_by(|a, b| {

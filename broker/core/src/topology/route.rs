@@ -1,9 +1,9 @@
-//! Which queues a message goes to.
+//! Routes a message through exchanges to its destination queues.
 //!
 //! Invariants:
-//! - a queue is in the result at most once, however many bindings lead to it;
-//! - an exchange is walked at most once a message, so that cycles end;
-//! - in steady state nothing is allocated, unless the message goes through more than
+//! - A queue appears in the result at most once, however many bindings match.
+//! - Each exchange is visited at most once per message, so cycles terminate.
+//! - In steady state nothing is allocated, unless the message passes through more than
 //!   `WALKED_INLINE` exchanges.
 
 use std::sync::Arc;

@@ -1,15 +1,14 @@
-//! What an exchange knows of its bindings: one table for each type, each with one way to collect
-//! the targets of a message.
+//! The routing table of an exchange, with one variant per exchange type.
 //!
-//! Tables are persistent: clones share what no change touches. They hold targets, not names, so
-//! that routing looks nothing up.
+//! Tables are persistent data structures, so clones share their unchanged parts. They hold resolved
+//! targets instead of names, so routing needs no lookups.
 
 use std::sync::Arc;
 
 use imbl::OrdSet;
 use warren_cluster_core::rows::Version;
 
-use super::chooser::Chooser;
+use super::hash_and_random::BindingSelector;
 use super::headers::HeadersTable;
 use super::topic::Trie;
 use super::{Binding, Destination, Map, Seed};
@@ -53,7 +52,7 @@ pub(super) enum Table {
     Topic(Trie),
     Headers(HeadersTable),
     /// To one of them.
-    One(Chooser),
+    One(BindingSelector),
 }
 
 impl LinkId {
@@ -153,7 +152,7 @@ impl Table {
             kind @ (ExchangeKind::ConsistentHash
             | ExchangeKind::ModulusHash
             | ExchangeKind::Random
-            | ExchangeKind::LocalRandom) => Self::One(Chooser::new(kind, &row.arguments)),
+            | ExchangeKind::LocalRandom) => Self::One(BindingSelector::new(kind, &row.arguments)),
         }
     }
 

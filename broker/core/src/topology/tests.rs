@@ -1,4 +1,4 @@
-//! The topology from outside: rows in, routes and look-ups out.
+//! Shared helpers for the topology tests, which apply rows and check routes and lookups.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,10 @@
 //! The table of a topic exchange: a trie of words with `*` (one word) and `#` (zero or more).
 //!
 //! Invariants:
-//! - a node without links and children is not there;
-//! - patterns stand in the trie with runs of `#` as one, which matches the same keys;
-//! - a key is matched by stepping the set of nodes that its words so far can reach, so that the
-//!   work is bounded by words times nodes, whatever the patterns.
+//! - A node without links or children is removed.
+//! - Consecutive `#` words are stored as one, which matches the same keys.
+//! - Matching advances the set of reachable nodes word by word, so the work is bounded by words
+//!   times nodes for any pattern.
 //!
 //! As in RabbitMQ the empty key has no words at all, and `a.` has two.
 

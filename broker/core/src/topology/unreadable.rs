@@ -10,7 +10,7 @@ use imbl::OrdMap;
 use warren_cluster_core::rows::{Change, RowKey, Version};
 use warren_protocol::table::TableError;
 
-use crate::definitions::{RowError, Store, readable};
+use crate::definitions::{RowError, Store, decode_check};
 
 /// The bytes of a key that an error shows. Keys start with the vhost and the object's name.
 const KEY_BYTES_SHOWN: usize = 80;
@@ -34,7 +34,7 @@ impl ApplyError {
 
     /// The error of a change that writes an unreadable row.
     pub(crate) fn of(change: &Change) -> Option<Self> {
-        let error = readable::check_row(&change.row, change.value.as_ref()?).err()?;
+        let error = decode_check::check_row(&change.row, change.value.as_ref()?).err()?;
         Some(Self::new(change, error))
     }
 }

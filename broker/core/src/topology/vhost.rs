@@ -1,4 +1,4 @@
-//! What is in a vhost, and how it is found.
+//! Looks up the exchanges, queues and bindings of a vhost.
 
 use std::hash::BuildHasher;
 use std::ops::Bound;

@@ -7,10 +7,10 @@
 
 mod clients;
 mod node;
-mod own;
 mod queues;
 mod text;
 mod totals;
+mod warren_metrics;
 
 use std::cell::OnceCell;
 use std::io;
@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use warren_broker_core::topology::Topology;
 use warren_cluster::link::LinkStatus;
-use warren_cluster::{Leads, Status};
+use warren_cluster::{LeaderCounts, Status};
 
 use self::text::Text;
 use warren_runtime::background::{self, Class, continue_on};
@@ -70,7 +70,7 @@ struct Scrape {
 /// What stands behind locks of the message path, which no thread may hold that gives way.
 struct Live {
     status: Status,
-    leads: Leads,
+    leads: LeaderCounts,
     links: Vec<LinkStatus>,
     connections: usize,
 }
@@ -241,7 +241,7 @@ impl Scrape {
             Endpoint::Aggregated | Endpoint::PerObject => {
                 FAMILIES.iter().for_each(|(_, family)| family(self, text));
                 totals::write(self, text);
-                own::write(self, text);
+                warren_metrics::write(self, text);
             }
         }
     }

@@ -5,7 +5,7 @@ use std::num::NonZero;
 
 use warren_broker_core::definitions::{OwnQueue, QueueKind};
 use warren_broker_core::session::tally::{Count, Traffic};
-use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::Queue;
 
 use super::text::{Text, counter, gauge};

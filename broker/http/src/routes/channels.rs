@@ -25,7 +25,7 @@ use crate::route::{Route, Schema};
 use warren_runtime::background::yielding;
 use warren_runtime::broker::statistics::history::{self, Series};
 use warren_runtime::broker::statistics::report::{Channel, Connection};
-use warren_runtime::broker::statistics::{ConsumerView, Parts, Subject, View};
+use warren_runtime::broker::statistics::{ConsumerView, Subject, View, ViewScope};
 
 const CHANNEL: Schema = Object(
     "Channel",
@@ -113,7 +113,7 @@ async fn of_connection(call: Call) -> Answer {
 }
 
 async fn one(call: Call) -> Answer {
-    let figures = Figures::of(&call, Parts::ALL, Subject::Connections, None).await?;
+    let figures = Figures::of(&call, ViewScope::ALL, Subject::Connections, None).await?;
     blocking(move || {
         let name = String::from_utf8_lossy(call.bytes("name"));
         let (of, _) = name.rsplit_once(" (").ok_or_else(Error::not_found)?;
@@ -133,7 +133,7 @@ async fn one(call: Call) -> Answer {
 
 async fn consumers(call: Call) -> Answer {
     let vhosts = call.vhosts()?;
-    let view = call.broker.view(Parts::ALL).await;
+    let view = call.broker.view(ViewScope::ALL).await;
     list(&call, move || {
         let mut names: Vec<&str> = vhosts.iter().map(|it| &**it.name()).collect();
         names.sort_unstable();

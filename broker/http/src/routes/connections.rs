@@ -19,7 +19,7 @@ use crate::route::{Route, Schema};
 use warren_runtime::background::Freed;
 use warren_runtime::broker::statistics::history::{Figure, Series};
 use warren_runtime::broker::statistics::report::{Connection, Tls};
-use warren_runtime::broker::statistics::{Parts, Subject, View};
+use warren_runtime::broker::statistics::{Subject, View, ViewScope};
 
 const CONNECTION: Schema = Object(
     "Connection",
@@ -118,7 +118,7 @@ pub(super) async fn named(
 }
 
 pub(super) async fn figures(call: &Call) -> Result<Arc<Figures>, Error> {
-    Figures::of(call, Parts::CONNECTIONS, Subject::Connections, None).await
+    Figures::of(call, ViewScope::CONNECTIONS, Subject::Connections, None).await
 }
 
 async fn all(call: Call) -> Answer {
@@ -144,7 +144,7 @@ async fn one(call: Call) -> Answer {
 
 async fn of_user(call: Call) -> Answer {
     let (view, user) = (
-        call.broker.view(Parts::CONNECTIONS).await,
+        call.broker.view(ViewScope::CONNECTIONS).await,
         call.text("user")?.to_owned(),
     );
     list(&call, move || {
@@ -158,7 +158,7 @@ async fn of_user(call: Call) -> Answer {
 }
 
 async fn close_one(call: Call) -> Answer {
-    let view = Freed::new(call.broker.fresh_view(Parts::CONNECTIONS).await);
+    let view = Freed::new(call.broker.fresh_view(ViewScope::CONNECTIONS).await);
     let found = named(&call, &view, Right::Administration).await;
     if found.is_err() {
         view.has_all_connections().map_err(Error::unavailable)?;
@@ -168,7 +168,7 @@ async fn close_one(call: Call) -> Answer {
 
 async fn close_of_user(call: Call) -> Answer {
     let (view, user) = (
-        call.broker.fresh_view(Parts::CONNECTIONS).await,
+        call.broker.fresh_view(ViewScope::CONNECTIONS).await,
         call.text("user")?.to_owned(),
     );
     let are_all = view.has_all_connections();
@@ -192,7 +192,7 @@ async fn close(call: &Call, connections: &[Arc<Connection>]) -> Answer {
 }
 
 async fn sessions(call: Call) -> Answer {
-    let view = call.broker.view(Parts::CONNECTIONS).await;
+    let view = call.broker.view(ViewScope::CONNECTIONS).await;
     named(&call, &view, Right::Monitoring).await?;
     Err(Error::bad_request("connection does not use AMQP 1.0"))
 }

@@ -19,7 +19,7 @@ use crate::route::Needs::Management;
 use crate::route::Schema::{Boolean, Integer, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::statistics::history::Series;
-use warren_runtime::broker::statistics::{Parts, Subject};
+use warren_runtime::broker::statistics::{Subject, ViewScope};
 
 const EXCHANGE: Schema = Object(
     "Exchange",
@@ -144,8 +144,8 @@ fn is_delayed(exchange: &Arc<Exchange>) -> bool {
 }
 
 /// Queue statistics can be large, so they are fetched only for `messages_delayed`.
-fn parts<'a>(exchanges: impl IntoIterator<Item = &'a Arc<Exchange>>) -> Parts {
-    Parts {
+fn parts<'a>(exchanges: impl IntoIterator<Item = &'a Arc<Exchange>>) -> ViewScope {
+    ViewScope {
         queues: exchanges.into_iter().any(is_delayed),
         connections: false,
     }

@@ -15,7 +15,7 @@ use crate::route::Needs::{Management, Nothing};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::alarms::Alarms;
-use warren_runtime::broker::statistics::Parts;
+use warren_runtime::broker::statistics::ViewScope;
 
 /// RabbitMQ's words.
 const CRITICAL: &str =
@@ -51,7 +51,7 @@ pub(super) fn checks(routes: impl IntoIterator<Item = Route>) -> Vec<Route> {
 
 /// This node's alarms as they are now, and the others' as they have reported them.
 async fn alarms(Call { broker, .. }: Call) -> Answer {
-    let view = broker.view(Parts::SUMMARIES).await;
+    let view = broker.view(ViewScope::SUMMARIES).await;
     let mut raised = own_alarms(&broker);
     for (node, summary) in view
         .summaries()

@@ -1,7 +1,6 @@
 //! The table of routes. Each module has a family of them, with their handlers.
 
 mod about;
-mod absent;
 mod bindings;
 mod channels;
 mod checks;
@@ -22,6 +21,7 @@ mod permissions;
 mod policies;
 mod queue_changes;
 mod queue_lists;
+mod unsupported;
 mod users;
 mod vhosts;
 
@@ -57,7 +57,7 @@ pub fn all() -> &'static [Route] {
             bindings::routes,
             definitions::routes,
             features::routes,
-            absent::routes,
+            unsupported::routes,
         ];
         families.iter().flat_map(|routes| routes()).collect()
     });

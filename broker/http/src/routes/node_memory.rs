@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::route::Needs::{Administrator, Monitoring};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::statistics::report::Process;
-use warren_runtime::broker::statistics::{NodeView, Parts};
+use warren_runtime::broker::statistics::{NodeView, ViewScope};
 
 /// Categories that are 0 here.
 const ABSENT: [&str; 22] = [
@@ -78,7 +78,7 @@ pub(super) fn breakdown(node: &NodeView) -> Value {
 }
 
 async fn of_node(call: &Call, describe: impl FnOnce(&NodeView) -> Value) -> Answer {
-    let view = call.broker.view(Parts::SUMMARIES).await;
+    let view = call.broker.view(ViewScope::SUMMARIES).await;
     answer::object(call, &describe(find(call, &view)?))
 }
 

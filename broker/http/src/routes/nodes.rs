@@ -20,7 +20,7 @@ use warren_config::rabbitmq::RABBITMQ_VERSION;
 use warren_config::rabbitmq::plugins;
 use warren_runtime::broker::statistics::history::{Figure, Series};
 use warren_runtime::broker::statistics::report::Summary;
-use warren_runtime::broker::statistics::{NodeView, Parts, Reset, Subject, View};
+use warren_runtime::broker::statistics::{NodeView, Reset, Subject, View, ViewScope};
 
 const NODE: Schema = Object(
     "Node",
@@ -121,7 +121,7 @@ pub(super) fn find<'a>(call: &Call, view: &'a View) -> Result<&'a NodeView, Erro
 }
 
 async fn figures(call: &Call) -> Result<Arc<Figures>, Error> {
-    Figures::of(call, Parts::SUMMARIES, Subject::Totals, None).await
+    Figures::of(call, ViewScope::SUMMARIES, Subject::Totals, None).await
 }
 
 async fn all(call: Call) -> Answer {
@@ -148,7 +148,7 @@ async fn one(call: Call) -> Answer {
 }
 
 async fn logins(call: Call) -> Answer {
-    let view = call.broker.view(Parts::SUMMARIES).await;
+    let view = call.broker.view(ViewScope::SUMMARIES).await;
     let summary = find(&call, &view)?.summary.as_ref();
     let mut counts = std::collections::BTreeMap::<&str, [u64; 2]>::new();
     for it in summary.iter().flat_map(|it| &it.logins) {
@@ -174,7 +174,7 @@ async fn logins(call: Call) -> Answer {
 }
 
 async fn sources(call: Call) -> Answer {
-    find(&call, &*call.broker.view(Parts::SUMMARIES).await)?;
+    find(&call, &*call.broker.view(ViewScope::SUMMARIES).await)?;
     list(&call, Vec::<Value>::new).await
 }
 
@@ -187,7 +187,7 @@ async fn reset(call: Call) -> Answer {
 }
 
 async fn reset_nodes(call: &Call, what: Reset) -> Answer {
-    let view = call.broker.view(Parts::SUMMARIES).await;
+    let view = call.broker.view(ViewScope::SUMMARIES).await;
     let nodes: Vec<&NodeView> = match call.segment("node") {
         Some(_) => vec![find(call, &view)?],
         None => view.summaries().map(|(node, _)| node).collect(),

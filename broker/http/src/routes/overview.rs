@@ -16,7 +16,7 @@ use crate::route::{Route, Schema};
 use warren_config::rabbitmq::RABBITMQ_VERSION;
 use warren_runtime::broker::statistics::history::{FINE_MILLIS, KEPT_MILLIS, Key, Series};
 use warren_runtime::broker::statistics::report::VhostTotals;
-use warren_runtime::broker::statistics::{Parts, Subject, View};
+use warren_runtime::broker::statistics::{Subject, View, ViewScope};
 
 const OVERVIEW: Schema = Object(
     "Overview",
@@ -40,7 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn overview(call: Call) -> Answer {
-    let parts = Parts {
+    let parts = ViewScope {
         queues: false,
         connections: !call.caller.may(Right::Monitoring),
     };

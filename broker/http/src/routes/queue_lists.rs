@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use warren_broker_core::definitions::{OwnQueue, PolicyKind, QueueKind};
 use warren_broker_core::interchange::table_to_json;
-use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::{Queue, Vhost};
 use warren_cluster_core::ids::ShardId;
 
@@ -28,7 +28,7 @@ use crate::route::{Route, Schema};
 use warren_runtime::background::yielding;
 use warren_runtime::broker::statistics::history::{self, Series};
 use warren_runtime::broker::statistics::queue_index::{Indexed, QueueIndex};
-use warren_runtime::broker::statistics::{ConsumerView, NodeView, Parts, Subject, View};
+use warren_runtime::broker::statistics::{ConsumerView, NodeView, Subject, View, ViewScope};
 
 const QUEUE: Schema = Object(
     "Queue",
@@ -81,7 +81,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn all(call: Call) -> Answer {
-    let figures = Figures::of(&call, Parts::QUEUES, Subject::Queues, None).await?;
+    let figures = Figures::of(&call, ViewScope::QUEUES, Subject::Queues, None).await?;
     // States from before that wait would take their indexes back.
     let mut vhosts = call.vhosts()?;
     let (broker, sort) = (Arc::clone(&call.broker), call.option("sort"));
@@ -127,9 +127,9 @@ fn find(call: &Call) -> Result<(Arc<Vhost>, Arc<Queue>), Error> {
 async fn one(call: Call) -> Answer {
     let (vhost, queue) = find(&call)?;
     // Connections are fetched from all nodes, so only where some will be shown.
-    let levels = call.broker.view(Parts::QUEUES).await.levels(&queue);
+    let levels = call.broker.view(ViewScope::QUEUES).await.levels(&queue);
     let has_clients = queue.row.owner.is_some() || levels.is_some_and(|it| it.consumers > 0);
-    let parts = Parts {
+    let parts = ViewScope {
         queues: true,
         connections: has_clients && !call.flag("disable_stats"),
     };
@@ -148,7 +148,10 @@ async fn status(call: Call) -> Answer {
     if queue.row.kind != QueueKind::Quorum {
         return failed(json!({ "reason": "classic_queue_not_supported" }));
     }
-    let (view, shard) = (call.broker.view(Parts::SUMMARIES).await, queue.row.shard);
+    let (view, shard) = (
+        call.broker.view(ViewScope::SUMMARIES).await,
+        queue.row.shard,
+    );
     let rows = view.members(shard).map(|node| {
         let mut replicas = node.summary.iter().flat_map(|it| &it.replicas);
         let replica = replicas.find(|it| it.shard == shard.0);
@@ -403,7 +406,7 @@ const LEVELS: [(&str, Read); 13] = [
     ("messages_ram", |it| it.in_memory(it.messages())),
     ("messages_ready_ram", |it| it.in_memory(it.ready)),
     ("messages_unacknowledged_ram", |it| it.in_memory(it.unacked)),
-    ("messages_delayed", |it| it.resting),
+    ("messages_delayed", |it| it.awaiting_retry),
     ("messages_dlx", |it| it.dead),
 ];
 

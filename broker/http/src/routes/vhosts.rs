@@ -21,7 +21,7 @@ use crate::route::Needs::{Administrator, Management};
 use crate::route::Schema::{Any, Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::statistics::history::Series;
-use warren_runtime::broker::statistics::{Parts, Subject};
+use warren_runtime::broker::statistics::{Subject, ViewScope};
 
 const VHOST: Schema = Object(
     "Vhost",
@@ -129,7 +129,7 @@ impl Row for Listed {
 
 /// What makes rows of vhosts for this request.
 async fn rows(call: &Call) -> Result<impl Fn(Arc<Vhost>) -> Listed + use<>, Error> {
-    let figures = Figures::of(call, Parts::SUMMARIES, Subject::Totals, None).await?;
+    let figures = Figures::of(call, ViewScope::SUMMARIES, Subject::Totals, None).await?;
     let states = Arc::new(states(call));
     Ok(move |vhost| Listed {
         vhost,

@@ -11,7 +11,7 @@ use warren_cluster::tls::{Authority, CertificateDer, ClusterId, Key, Name, SignR
 use warren_cluster_core::ids::{NodeId, Time};
 
 use super::*;
-use crate::farewell::Farewell;
+use crate::lingering_close::LingeringClose;
 use crate::socket::Socket;
 use crate::tls_stream::TlsStream;
 
@@ -267,9 +267,9 @@ async fn a_stream_echoes_through_a_narrow_socket_and_tells_a_cut_from_a_close() 
         };
         assert_eq!(end.is_ok(), closes);
         stream.write_all(&heard).await.expect("writes");
-        let mut farewell = Farewell::begin(Socket::Tls(stream));
-        std::future::poll_fn(|cx| farewell.poll(cx)).await;
-        drop(farewell);
+        let mut lingering_close = LingeringClose::begin(Socket::Tls(stream));
+        std::future::poll_fn(|cx| lingering_close.poll(cx)).await;
+        drop(lingering_close);
         assert!(echo.await.expect("runs").expect("ends in order") == text(1 << 20));
     }
 }
@@ -280,8 +280,8 @@ async fn a_damaged_record_during_a_farewell_is_thrown_away() {
     let damaged = [&b"\x17\x03\x03\0\x20"[..], &[0; 32]].concat();
     client.write_all(&damaged).expect("sent");
     client.shutdown(std::net::Shutdown::Write).expect("is shut");
-    let mut farewell = Farewell::begin(Socket::Tls(stream));
-    std::future::poll_fn(|cx| farewell.poll(cx)).await;
+    let mut lingering_close = LingeringClose::begin(Socket::Tls(stream));
+    std::future::poll_fn(|cx| lingering_close.poll(cx)).await;
 }
 
 /// A stream, and the socket of its client, who has said this behind the handshake.

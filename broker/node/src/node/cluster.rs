@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use warren_broker_core::definitions::kind;
 use warren_cluster::cluster::{self, Cluster};
 use warren_cluster::grpc::Routes;
-use warren_cluster::join::{About, AwaitJoin};
+use warren_cluster::join::{AwaitJoin, NodeInfo};
 use warren_cluster::listener::Listener;
 use warren_cluster::membership;
 use warren_cluster::tls::Files;
@@ -23,7 +23,7 @@ use warren_cluster_core::members::{CLUSTER_VERSION, KINDS_FIRST, NodeState};
 use crate::node::telemetry;
 use warren_config::Config;
 use warren_runtime::broker::{Broker, statistics};
-use warren_runtime::tasks::{astray, bootstrap};
+use warren_runtime::tasks::{bootstrap, cluster_mismatch};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one address may take to let this node in.
@@ -47,7 +47,7 @@ pub async fn prepare(config: &Config, now: Time, connections: usize) -> anyhow::
     let socket = warren_net::listener::bind(config.cluster, "--cluster-addr")?;
     let place = membership(&config.data_dir)?;
     let asks = !config.join.is_empty() || config.has_join_token();
-    astray::check(config, place.is_none() && !asks && !config.await_join)?;
+    cluster_mismatch::check(config, place.is_none() && !asks && !config.await_join)?;
     let listener = Listener::new(socket.listen()?)?.limited(connections);
     let is_let_in = place.as_ref().is_some_and(|place| place.replica.is_some());
     // One without a certificate was cut short when it joined, and asks again.
@@ -145,7 +145,7 @@ fn written_token(path: &Path) -> anyhow::Result<Result<JoinToken, String>> {
 /// configuration says. A file may have had an earlier cluster's token, and gets the right one when
 /// the first node is ready: it is read before each attempt.
 async fn join(config: &Config, offered: Option<JoinToken>, at: SocketAddr) -> anyhow::Result<()> {
-    let about = About {
+    let about = NodeInfo {
         name: config.node_name.clone(),
         zone: config.zone.clone(),
         addresses: advertised(config, at)?,

@@ -10,7 +10,7 @@ const LEAST: usize = 256;
 
 /// Connections that each port may have open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Shares {
+pub(crate) struct DescriptorBudget {
     pub(crate) amqp: usize,
     /// Without links.
     pub(crate) cluster: usize,
@@ -18,7 +18,7 @@ pub(crate) struct Shares {
     pub(crate) metrics: usize,
 }
 
-impl Shares {
+impl DescriptorBudget {
     /// Shares out what the process may have, once the limit is as high as it goes.
     ///
     /// # Errors
@@ -63,8 +63,8 @@ mod tests {
     #[test]
     fn all_ports_together_leave_what_the_log_needs() {
         for limit in [256, 300, 1024, 4096, 65_536, 1 << 20] {
-            let shares = Shares::of(limit).expect("enough for a node");
-            let Shares {
+            let shares = DescriptorBudget::of(limit).expect("enough for a node");
+            let DescriptorBudget {
                 amqp,
                 cluster,
                 http,
@@ -73,13 +73,13 @@ mod tests {
             assert_eq!(amqp + cluster + http + metrics + KEPT, limit);
             assert!(amqp >= cluster, "{shares:?}");
         }
-        let told = Shares::of(255).expect_err("too few").to_string();
+        let told = DescriptorBudget::of(255).expect_err("too few").to_string();
         assert!(told.contains("255") && told.contains("ulimit"), "{told}");
     }
 
     #[test]
     fn the_configuration_allows_fewer_clients_and_not_more() {
-        let shares = Shares::of(1024).expect("enough for a node");
+        let shares = DescriptorBudget::of(1024).expect("enough for a node");
         assert_eq!(shares.clients(None), shares.amqp);
         assert_eq!(shares.clients(Some(7)), 7);
         assert_eq!(shares.clients(Some(1 << 20)), shares.amqp);

@@ -24,11 +24,11 @@ use warren_cluster::cluster::Cluster;
 use warren_cluster::vital;
 use warren_cluster_core::ids::Time;
 
-use self::descriptors::Shares;
+use self::descriptors::DescriptorBudget;
 use self::listeners::Listeners;
 use warren_config::Config;
 use warren_net::listener;
-use warren_runtime::audit::{Event, Who, on_behalf_of};
+use warren_runtime::audit::{Event, Principal, on_behalf_of};
 use warren_runtime::backup;
 use warren_runtime::backup::Backups;
 use warren_runtime::broker::{Broker, alarms, events};
@@ -37,7 +37,7 @@ use warren_runtime::definitions;
 use warren_runtime::metrics::Registry;
 use warren_runtime::ports::Service;
 use warren_runtime::tasks::self_check::SelfCheck;
-use warren_runtime::tasks::{astray, certificates, cleanup, incarnations};
+use warren_runtime::tasks::{certificates, cleanup, cluster_mismatch, incarnations};
 
 /// How often memory and disk are measured; about once a second while there is plenty of both.
 const ALARM_PERIOD: Duration = Duration::from_millis(250);
@@ -57,7 +57,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for signals")?;
     // RabbitMQ also ignores SIGHUP, which log rotation scripts and closing terminals send.
     let _hangup = signal(SignalKind::hangup()).context("cannot listen for signals")?;
-    let shares = Shares::of_this_process()?;
+    let shares = DescriptorBudget::of_this_process()?;
     let limit = shares
         .clients(config.connection_max)
         .min(shares.clients(config.limits.connections));
@@ -106,7 +106,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
     };
     if code != EXIT_INTERRUPTED {
         let stopped = Event::new("node", "stop").name(cluster.node());
-        broker.audit().record_by(Who::SYSTEM, stopped);
+        broker.audit().record_by(Principal::SYSTEM, stopped);
         broker.audit().close().await;
     }
     drop(pid_file);
@@ -121,7 +121,7 @@ async fn start(
     config: Config,
     registry: Registry,
     listeners: &mut Listeners,
-    shares: Shares,
+    shares: DescriptorBudget,
 ) -> anyhow::Result<Began> {
     let preload = preload::Preload::read(&config)?;
     let port = cluster::prepare(&config, wall_clock(), shares.cluster).await?;
@@ -162,14 +162,17 @@ async fn start(
     let routes = warren_admin::routes(&broker, &backups)?;
     let cluster = cluster::start(&broker, port, amqp, http, routes).await?;
     tokio::spawn(events::follow(Arc::clone(&broker), Arc::clone(&cluster)));
-    tokio::spawn(astray::watch(Arc::clone(&broker), Arc::clone(&cluster)));
+    tokio::spawn(cluster_mismatch::watch(
+        Arc::clone(&broker),
+        Arc::clone(&cluster),
+    ));
     tokio::spawn(cluster::follow_state(
         Arc::clone(&broker),
         Arc::clone(&cluster),
     ));
     incarnations::meet(&broker).await;
     incarnations::begin(&broker).await;
-    on_behalf_of(Who::CONFIGURATION, preload.import(&broker)).await?;
+    on_behalf_of(Principal::CONFIGURATION, preload.import(&broker)).await?;
     Ok((broker, backups, cluster))
 }
 

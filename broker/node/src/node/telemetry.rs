@@ -131,7 +131,10 @@ extern "C" fn write_the_rest() {
 
 /// Writes to the log why the node ends, whatever its level.
 pub(crate) fn say_why(error: &anyhow::Error) {
-    put_last_words(&format!("warren: {}\n", warren_cli::causes::explain(error)));
+    put_last_words(&format!(
+        "warren: {}\n",
+        warren_cli::error_chain::explain(error)
+    ));
 }
 
 /// Prints a line for whoever started the node. From a thread of its own: who stopped reading, or

@@ -149,7 +149,7 @@ async fn guesses_hold_up_nobody_else() {
     let mut unchecked = 0;
     for guess in guesses {
         let refused = guess.await.expect("ends").expect_err("is wrong");
-        unchecked += usize::from(refused == LoginError::TooManyMistakes);
+        unchecked += usize::from(refused == LoginError::Throttled);
     }
     assert_eq!(unchecked, 22);
     // Where they guess, an answer at once would tell them which guess is right.

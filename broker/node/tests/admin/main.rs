@@ -2,22 +2,22 @@
 
 mod access;
 mod admins;
-mod astray;
 mod audit;
 mod backups;
 mod cluster;
+mod cluster_mismatch;
+mod connection_statistics;
+mod definition_files;
 mod events;
-mod figures;
-mod files;
 mod http_client;
 mod http_input;
 mod limits;
 mod matrix;
 mod messages;
+mod monitoring;
 mod nodes;
 mod policies;
 mod revoked;
-mod surveys;
 mod transfers;
 mod users;
 mod vhosts;

@@ -5,7 +5,7 @@ use warren_broker_core::definitions::{
     Bind, DeclareExchange, DeclareQueue, DestinationKind, ExchangeKind,
 };
 use warren_broker_core::dispatch::work::{Item, Work};
-use warren_broker_core::message::Parts;
+use warren_broker_core::message::MessageParts;
 use warren_broker_core::node::NODE;
 use warren_broker_core::operations::{Actor, Operation};
 use warren_broker_core::shard::command::encode_enqueue;
@@ -47,7 +47,7 @@ async fn delay(node: &Node, messages: usize) {
     let delay = i64::try_from(HOUR_MILLIS).expect("fits");
     let headers = FieldTable::new().with("x-delay", delay);
     let properties = Properties::EMPTY.edit().headers_from(&headers).finish();
-    let parts = Parts {
+    let parts = MessageParts {
         exchange: b"late",
         routing_key: b"a.b",
         properties: &properties,

@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
 use super::record::text;
-use super::{Audit, Event, Outcome, Who};
+use super::{Audit, Event, Outcome, Principal};
 use crate::lock::lock;
 
 tokio::task_local! {
@@ -15,13 +15,13 @@ tokio::task_local! {
 }
 
 struct Scope {
-    who: Who,
-    told: Mutex<Told>,
+    who: Principal,
+    told: Mutex<CallDetails>,
 }
 
 /// What the handler has said of its call.
 #[derive(Default)]
-struct Told {
+struct CallDetails {
     event: Option<Event>,
     /// Its success has records of its own, or needs none.
     is_covered: bool,
@@ -30,13 +30,13 @@ struct Told {
 }
 
 impl Scope {
-    fn new(who: Who) -> Arc<Self> {
+    fn new(who: Principal) -> Arc<Self> {
         let told = Mutex::default();
         Arc::new(Self { who, told })
     }
 }
 
-impl Who {
+impl Principal {
     /// Whom this task works for.
     pub fn current() -> Self {
         let who = CURRENT.try_with(|scope| scope.who.clone());
@@ -63,11 +63,11 @@ pub fn undecided() {
 /// Work for another task, which does it for whom this one works.
 pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     let scope = CURRENT.try_with(Arc::clone);
-    CURRENT.scope(scope.unwrap_or_else(|_| Scope::new(Who::NODE)), work)
+    CURRENT.scope(scope.unwrap_or_else(|_| Scope::new(Principal::NODE)), work)
 }
 
 /// Work outside of any call, whose changes are somebody's.
-pub fn on_behalf_of<F: Future>(who: Who, work: F) -> impl Future<Output = F::Output> {
+pub fn on_behalf_of<F: Future>(who: Principal, work: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(Scope::new(who), work)
 }
 
@@ -86,7 +86,7 @@ impl<'a> Call<'a> {
     /// `method` is HTTP's; `path` has no secret in it.
     pub fn new(
         audit: &'a Audit,
-        who: Who,
+        who: Principal,
         method: Option<&str>,
         path: &str,
         only_reads: bool,

@@ -15,7 +15,7 @@ use warren_cluster_core::rows::{Committed, Transaction, WaitFor};
 use super::queue::Content;
 use super::record::Trail;
 use super::rows::{self, RowChange};
-use super::{Audit, Event, Via, Who, pass_over};
+use super::{Audit, Event, Principal, Via, pass_over};
 use crate::lock::lock;
 
 /// Tickets for transactions that nobody else waits for: the node's own numbers never get here.
@@ -29,7 +29,7 @@ pub(super) struct Commits {
     tickets: AtomicU64,
 }
 
-type Pending = (Who, Vec<RowChange>);
+type Pending = (Principal, Vec<RowChange>);
 
 fn key(ticket: Ticket) -> (u64, u64) {
     (ticket.session.0, ticket.number)
@@ -39,7 +39,7 @@ impl Audit {
     /// Notes what a transaction is about to change, and sees to it that its outcome is told.
     pub fn watch(
         &self,
-        who: Who,
+        who: Principal,
         topology: &Topology,
         transaction: &Transaction,
         wait: &mut WaitFor<Ticket>,
@@ -90,7 +90,7 @@ impl Audit {
     }
 
     /// Records messages that were removed, and what a client has no right to.
-    pub(crate) fn record_ended(&self, who: Who, ended: &Ended) {
+    pub(crate) fn record_ended(&self, who: Principal, ended: &Ended) {
         let event = Event {
             action: ended.action,
             name: Some(rows::name(&ended.name)),

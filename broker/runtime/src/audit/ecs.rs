@@ -15,7 +15,7 @@ use time::UtcDateTime;
 use warren_cluster_core::ids::NodeId;
 
 use super::record::Trail;
-use super::{Event, Outcome, Via, Who, truncate};
+use super::{Event, Outcome, Principal, Via, truncate};
 use warren_broker_core::printable::is_obeyed;
 
 pub(super) const BEGINNING: &[u8] = br#"{"@timestamp":""#;
@@ -145,7 +145,7 @@ impl Origin {
         &mut self,
         out: &mut Vec<u8>,
         (millis, trail): (u64, Trail),
-        who: &Who,
+        who: &Principal,
         mut event: Event,
     ) {
         self.sequence += 1;
@@ -169,7 +169,7 @@ impl Origin {
         out.push(b'\n');
     }
 
-    fn line(&self, out: &mut Vec<u8>, trail: Trail, who: &Who, event: &Event) {
+    fn line(&self, out: &mut Vec<u8>, trail: Trail, who: &Principal, event: &Event) {
         let (kind, verb) = event.action;
         let dot = if verb.is_empty() { "" } else { "." };
         debug_assert_eq!(super::actions::check(&format!("{kind}{dot}{verb}")), Ok(()));
@@ -262,7 +262,7 @@ fn is_about_a_user(event: &Event) -> bool {
     ["user", "permission", "topic-permission", "administrator"].contains(&event.action.0)
 }
 
-fn user<'a>(who: &'a Who, event: &'a Event) -> Option<User<'a>> {
+fn user<'a>(who: &'a Principal, event: &'a Event) -> Option<User<'a>> {
     let target = event.name.as_deref().filter(|_| is_about_a_user(event));
     let user = User {
         name: who.user.as_deref(),

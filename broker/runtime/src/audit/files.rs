@@ -122,8 +122,8 @@ impl Folder {
         if length > 0 {
             file.read_exact_at(&mut end, length - 1)?;
         }
-        let mend: &[u8] = if end == [b'\n'] { b"" } else { b"\n" };
-        if let Err(error) = file.write_all(mend).and_then(|()| file.write_all(lines)) {
+        let repair: &[u8] = if end == [b'\n'] { b"" } else { b"\n" };
+        if let Err(error) = file.write_all(repair).and_then(|()| file.write_all(lines)) {
             // What is left of it otherwise is a torn line, which the next write ends.
             let _ = file.set_len(length);
             return Err(error);

@@ -15,16 +15,16 @@
 pub mod actions;
 mod call;
 mod commits;
-mod copies;
 mod dropped;
 mod ecs;
 mod files;
 mod queue;
+mod quotas;
 mod reader;
 mod record;
+mod replication;
 mod rows;
 pub mod search;
-mod shares;
 #[cfg(test)]
 mod tests;
 mod truncate;
@@ -46,7 +46,7 @@ pub use self::call::{Call, describe, inherit, on_behalf_of, pass_over, undecided
 use self::commits::Commits;
 use self::queue::{Content, Queue};
 use self::record::Trail;
-pub use self::record::{Event, Outcome, Via, Who};
+pub use self::record::{Event, Outcome, Principal, Via};
 use crate::lock::lock;
 use warren_config::Config;
 
@@ -131,7 +131,7 @@ impl Audit {
     /// Answers searches and keeps copies for the other nodes from here on.
     pub fn join(&self, cluster: &Arc<Cluster>) {
         search::answer(self, cluster);
-        copies::keep(self, cluster);
+        replication::keep(self, cluster);
     }
 
     /// Writes what waits, if the disk takes it in time, and nothing afterwards.
@@ -147,10 +147,10 @@ impl Audit {
 
     /// Records what was done, or tried, by whom this task works for.
     pub fn record(&self, event: Event) {
-        self.record_by(Who::current(), event);
+        self.record_by(Principal::current(), event);
     }
 
-    pub fn record_by(&self, who: Who, event: Event) {
+    pub fn record_by(&self, who: Principal, event: Event) {
         let trail = match event.action {
             _ if event.outcome == Outcome::Failure && !who.is_administrator => Trail::Refusals,
             ("message", "publish") => Trail::Transient,
@@ -164,7 +164,7 @@ impl Audit {
     }
 
     /// Records a login: an [`Event::login`], and whom somebody claims to be.
-    pub fn record_login(&self, who: Who, event: Event) {
+    pub fn record_login(&self, who: Principal, event: Event) {
         let is_good = event.outcome == Outcome::Success;
         if who.via != Via::Amqp && self.is_repeated(&who, is_good) {
             return;
@@ -178,7 +178,7 @@ impl Audit {
     }
 
     /// Whether a good login was recorded a moment ago, and no bad one since.
-    fn is_repeated(&self, who: &Who, is_good: bool) -> bool {
+    fn is_repeated(&self, who: &Principal, is_good: bool) -> bool {
         let caller = (who.via, who.user.clone(), who.address.map(|it| it.ip()));
         let mut callers = lock(&self.callers);
         if !is_good {
@@ -196,7 +196,7 @@ impl Audit {
         false
     }
 
-    fn push(&self, trail: Trail, who: Who, event: Event) {
+    fn push(&self, trail: Trail, who: Principal, event: Event) {
         self.queue.push(trail, who, Content::Event(Box::new(event)));
     }
 }

@@ -11,10 +11,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use metrics::{Counter, counter, describe_counter};
 use tokio::sync::watch;
 
+use super::quotas::Account;
 use super::record::Trail;
 use super::rows::RowChange;
-use super::shares::Account;
-use super::{Event, Who};
+use super::{Event, Principal};
 use crate::lock::lock;
 
 const DROPPED: &str = "warren_audit_records_dropped_total";
@@ -59,7 +59,7 @@ pub(super) struct Entry {
     /// Milliseconds since 1970.
     pub(super) time: u64,
     pub(super) trail: Trail,
-    pub(super) who: Who,
+    pub(super) who: Principal,
     pub(super) content: Content,
 }
 
@@ -91,7 +91,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn push(&self, trail: Trail, who: Who, content: Content) {
+    pub(super) fn push(&self, trail: Trail, who: Principal, content: Content) {
         let (records, bytes, event) = match &content {
             Content::Event(event) => (1, event.weight(), Some(&**event)),
             Content::Rows(rows) => (rows.len(), rows.iter().map(RowChange::weight).sum(), None),

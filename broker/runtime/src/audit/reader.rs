@@ -137,7 +137,7 @@ impl Fields<'_> {
 }
 
 /// Makes a page of lines.
-struct Sieve<'a> {
+struct PageBuilder<'a> {
     filter: &'a AuditFilter,
     /// The times that are wanted, as lines have them.
     times: std::ops::Range<String>,
@@ -145,7 +145,7 @@ struct Sieve<'a> {
     bytes: usize,
 }
 
-impl Sieve<'_> {
+impl PageBuilder<'_> {
     fn take(&mut self, line: &[u8]) {
         if !line.is_empty() && self.look_at(line).is_none() {
             self.page.damaged += 1;
@@ -182,7 +182,7 @@ pub(super) fn page(folder: &Folder, request: &PageRequest) -> io::Result<Page> {
         return Ok(Page::default());
     };
     let filter = &request.filter;
-    let mut sieve = Sieve {
+    let mut sieve = PageBuilder {
         filter,
         times: timestamp(filter.since_ms)
             ..filter.until_ms.map_or_else(|| NEVER.to_owned(), timestamp),

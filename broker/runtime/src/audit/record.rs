@@ -59,7 +59,7 @@ impl Trail {
     }
 
     /// Of a change of a queue, an exchange, a binding or messages.
-    pub(super) fn of_objects(who: &Who) -> Self {
+    pub(super) fn of_objects(who: &Principal) -> Self {
         if who.is_administrator {
             Self::Objects
         } else {
@@ -82,7 +82,7 @@ pub enum Via {
 
 /// Who does something, and from where.
 #[derive(Clone, Debug)]
-pub struct Who {
+pub struct Principal {
     pub(super) via: Via,
     pub(super) user: Option<Arc<str>>,
     pub(super) address: Option<SocketAddr>,
@@ -93,7 +93,7 @@ pub struct Who {
     pub(super) is_administrator: bool,
 }
 
-impl Who {
+impl Principal {
     /// The node, in what follows from clients' work.
     pub(super) const NODE: Self = Self::inside(Via::Node, false);
     /// The node, in what concerns itself or the cluster.

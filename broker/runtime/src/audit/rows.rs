@@ -16,7 +16,7 @@ use warren_cluster_core::rows::{RowKey, Transaction, Write};
 use warren_protocol::FieldTable;
 
 use super::record::{Trail, text};
-use super::{Event, Who};
+use super::{Event, Principal};
 
 /// Fields whose names have one of these in them hold secrets.
 const SECRET_WORDS: [&str; 8] = [
@@ -41,7 +41,11 @@ pub(super) struct RowChange {
 
 /// What a transaction makes of the rows that `topology` has; without the server's own rows, and
 /// those that stay as they are.
-pub(super) fn changes(who: &Who, topology: &Topology, transaction: &Transaction) -> Vec<RowChange> {
+pub(super) fn changes(
+    who: &Principal,
+    topology: &Topology,
+    transaction: &Transaction,
+) -> Vec<RowChange> {
     let mut changes: Vec<RowChange> = Vec::new();
     for write in &transaction.writes {
         let (row, after) = match write {

@@ -15,7 +15,7 @@ use warren_cluster_core::ids::NodeId;
 use super::files::Folder;
 use super::reader::{self, Found, Page, PageRequest};
 use super::record::Trail;
-use super::{Audit, copies};
+use super::{Audit, replication};
 use warren_api::admin_v1::AuditFilter;
 
 const TOPIC: &str = "audit.page";
@@ -90,7 +90,8 @@ impl Search {
         search.turn_pages().await;
         for absent in gone.iter().chain(search.missing.keys()) {
             let others = members.iter().filter(|it| !search.missing.contains_key(it));
-            let copy = |node: &NodeId| source(*node, format!("{}{}", copies::PREFIX, absent.0));
+            let copy =
+                |node: &NodeId| source(*node, format!("{}{}", replication::PREFIX, absent.0));
             search.sources.extend(others.map(copy));
         }
         search

@@ -64,14 +64,14 @@ impl Log {
     async fn administer(&self, names: impl IntoIterator<Item = impl std::fmt::Display>) {
         for name in names {
             let event = Event::new("node", "drain").name(name);
-            self.audit.record_by(Who::SYSTEM, event);
+            self.audit.record_by(Principal::SYSTEM, event);
         }
         self.written().await;
     }
 
     fn guess(&self, times: usize) {
         for _ in 0..times {
-            let who = Who::client(Via::Amqp, Some("nobody".into()), address());
+            let who = Principal::client(Via::Amqp, Some("nobody".into()), address());
             self.audit.record_login(who, Event::login().failed("wrong"));
         }
     }
@@ -111,8 +111,8 @@ fn address() -> SocketAddr {
     "[::ffff:192.0.2.1]:4000".parse().expect("an address")
 }
 
-fn user(name: &str) -> Who {
-    Who::client(Via::Http, Some(name.into()), address())
+fn user(name: &str) -> Principal {
+    Principal::client(Via::Http, Some(name.into()), address())
 }
 
 fn names(records: &[Value]) -> Vec<&str> {
@@ -123,7 +123,7 @@ fn names(records: &[Value]) -> Vec<&str> {
 #[tokio::test]
 async fn a_record_is_one_printable_line_of_ecs_fields() {
     let log = Log::unopened().open();
-    let who = Who::client(Via::Http, Some("a\n\u{1b}\u{9b}é".into()), address());
+    let who = Principal::client(Via::Http, Some("a\n\u{1b}\u{9b}é".into()), address());
     log.audit.record_login(who, Event::login().failed("wrong"));
     log.written().await;
     let text = fs::read_to_string(log.last_file(Trail::Refusals)).expect("reads");
@@ -162,7 +162,7 @@ async fn a_file_that_was_emptied_is_followed_by_another() {
 async fn a_call_that_has_stopped_waiting_has_no_known_outcome() {
     let log = Log::unopened().open();
     for has_stopped in [false, true] {
-        let call = Call::new(&log.audit, Who::SYSTEM, None, "/path", false);
+        let call = Call::new(&log.audit, Principal::SYSTEM, None, "/path", false);
         let handler = async {
             describe(Event::new("node", "drain"));
             has_stopped.then(undecided)
@@ -192,7 +192,7 @@ async fn oversized_arguments_do_not_hide_the_effective_ones() {
         arguments["alternate-exchange"] = "other".into();
         let state = Some(json!({ "durable": true, "arguments": arguments }));
         let event = Event::new("queue", "change").states(state.clone(), state);
-        log.audit.record_by(Who::SYSTEM, event);
+        log.audit.record_by(Principal::SYSTEM, event);
         log.written().await;
         let own = &log.all(Trail::Administration).pop().expect("has some")["warren"];
         assert_eq!(own["details"], json!({ "truncated": true }));
@@ -271,7 +271,7 @@ async fn what_a_stalled_writer_has_no_room_for_is_a_gap_in_that_trail() {
         Event::new("queue", "delete").name("of ann").failed("403"),
     );
     let event = Event::new("node", "drain").name("kept");
-    log.audit.record_by(Who::SYSTEM, event);
+    log.audit.record_by(Principal::SYSTEM, event);
     let log = log.open();
     log.written().await;
     let gap = log.all(Trail::Refusals).pop().expect("has some");
@@ -440,7 +440,12 @@ fn times_are_found_wherever_a_jumping_clock_has_put_them() {
     let times = (0..3000).map(|number| [20, 10, u64::MAX, 30][number % 4]);
     for time in times {
         let event = Event::new("node", "drain").name(time);
-        origin.write(&mut lines, (time, Trail::Objects), &Who::SYSTEM, event);
+        origin.write(
+            &mut lines,
+            (time, Trail::Objects),
+            &Principal::SYSTEM,
+            event,
+        );
     }
     let folder = log.folder(Trail::Objects);
     drop(folder.open(1).expect("makes it"));
@@ -490,7 +495,7 @@ fn old_files_go_and_a_clock_that_is_years_ahead_takes_no_others() {
 async fn requests_of_one_caller_are_one_login_until_one_fails() {
     let log = Log::unopened().open();
     for via in [Via::Http, Via::Amqp] {
-        let who = || Who::client(via, Some("ann".into()), address());
+        let who = || Principal::client(via, Some("ann".into()), address());
         let (good, bad) = (Event::login(), Event::login().failed("wrong"));
         for event in [&good, &good, &bad, &bad, &good, &good] {
             log.audit.record_login(who(), event.clone());
@@ -504,7 +509,7 @@ async fn requests_of_one_caller_are_one_login_until_one_fails() {
 #[tokio::test]
 async fn a_call_whose_caller_leaves_is_recorded_and_one_that_reads_is_not() {
     let log = Log::unopened().open();
-    let call = |only_reads| Call::new(&log.audit, Who::SYSTEM, None, "/path", only_reads);
+    let call = |only_reads| Call::new(&log.audit, Principal::SYSTEM, None, "/path", only_reads);
     call(true).succeeded();
     call(true).failed("not found");
     let left = call(false);

@@ -13,9 +13,9 @@ use super::dropped::Dropped;
 use super::ecs::Origin;
 use super::files::{self, DAY_MILLIS, Folder, Limit};
 use super::queue::{Batch, Content, PerTrail, Queue, now_millis};
+use super::quotas::{Account, AuditQuotas};
 use super::record::Trail;
-use super::shares::{Account, Shares};
-use super::{Event, Storage, Who};
+use super::{Event, Principal, Storage};
 
 const OVERFLOWED: &str = "warren_audit_records_overflowed_total";
 /// Bytes that are written at a time, unless files are smaller.
@@ -34,7 +34,7 @@ struct Writer {
     queue: Arc<Queue>,
     storage: Arc<Storage>,
     origin: Origin,
-    shares: Shares,
+    shares: AuditQuotas,
     overflowed: PerTrail<Counter>,
     trails: PerTrail<Unwritten>,
 }
@@ -57,7 +57,7 @@ pub(super) fn spawn(queue: Arc<Queue>, storage: Arc<Storage>, origin: Origin) ->
         "Audit records that exceeded their user's share of a trail."
     );
     let writer = Writer {
-        shares: Shares::new(storage.part_bytes(), storage.keep_days),
+        shares: AuditQuotas::new(storage.part_bytes(), storage.keep_days),
         overflowed: Trail::ALL.map(|trail| counter!(OVERFLOWED, "trail" => trail.name())),
         queue,
         storage,
@@ -113,7 +113,7 @@ impl Writer {
                 let gap = Event::new("audit", "gap").with("dropped", unwritten.lost);
                 let at = (batch.time, trail);
                 self.origin
-                    .write(&mut unwritten.lines, at, &Who::SYSTEM, gap);
+                    .write(&mut unwritten.lines, at, &Principal::SYSTEM, gap);
                 if self.store(trail) {
                     self.trails[trail as usize].lost = 0;
                 }
@@ -122,7 +122,7 @@ impl Writer {
     }
 
     /// Adds a record to its trail, or to the overflow trail if its user's share is used up.
-    fn add(&mut self, (time, mut trail): (u64, Trail), who: &Who, mut event: Event) {
+    fn add(&mut self, (time, mut trail): (u64, Trail), who: &Principal, mut event: Event) {
         if who.is_administrator {
             self.append((time, trail), who, event);
             return;
@@ -153,7 +153,7 @@ impl Writer {
     }
 
     /// Returns the size of the record's line.
-    fn append(&mut self, at: (u64, Trail), who: &Who, event: Event) -> usize {
+    fn append(&mut self, at: (u64, Trail), who: &Principal, event: Event) -> usize {
         let piece = PIECE_BYTES.min(self.limit(at.1).file_bytes() / 2);
         let unwritten = &mut self.trails[at.1 as usize];
         let before = unwritten.lines.len();

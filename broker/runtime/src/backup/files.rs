@@ -96,12 +96,12 @@ pub(super) fn remove(path: &Path, gone: &Path) -> Result<(), Error> {
 }
 
 /// A backup that is being made; removed when it does not come to its end.
-pub(super) struct Part {
+pub(super) struct PartialBackup {
     path: PathBuf,
     is_done: bool,
 }
 
-impl Part {
+impl PartialBackup {
     pub(super) fn new(path: PathBuf) -> Result<Self, Error> {
         let made = DirBuilder::new().mode(0o700).create(&path);
         made.map_err(failed("make", &path))?;
@@ -144,7 +144,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialBackup {
     fn drop(&mut self) {
         if !self.is_done {
             // The next backup tries again.

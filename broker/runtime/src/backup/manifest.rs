@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::Error;
-use super::files::{self, Part};
+use super::files::{self, PartialBackup};
 
 const MANIFEST: &str = "manifest.json";
 const FORMAT: u32 = 1;
@@ -60,7 +60,7 @@ impl Default for Manifest {
 
 impl Manifest {
     /// Writes it into a backup that is being made.
-    pub(super) fn write(mut self, part: &Part) -> Result<(), Error> {
+    pub(super) fn write(mut self, part: &PartialBackup) -> Result<(), Error> {
         self.checksum = self.sum();
         let text = serde_json::to_string_pretty(&self).expect("its values are text and numbers");
         let mut file = part.create(MANIFEST)?;

@@ -22,7 +22,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use warren_broker_core::interchange::{Exported, FILE_BYTES_MAX, Scope, parse};
 use warren_cluster::tls::ClusterId;
 
-use self::files::{DEFINITIONS, Part};
+use self::files::{DEFINITIONS, PartialBackup};
 use self::manifest::{FileSum, Manifest};
 use crate::broker::Broker;
 use crate::definitions::export;
@@ -207,7 +207,7 @@ impl Backups {
         files::remove_parts(&self.folder, &of_cluster, PART_LIFE);
         let created_ms = self.broker.lane().now().wall.0;
         let stamp = stamp::of_time(created_ms);
-        let part = Part::new(self.folder.join(format!("{prefix}{stamp}")))?;
+        let part = PartialBackup::new(self.folder.join(format!("{prefix}{stamp}")))?;
         let (sum, exported) = self.write_definitions(&part)?;
         let (bytes, objects) = (sum.bytes, exported.objects);
         let cluster_name = self.broker.cluster_name();
@@ -239,7 +239,7 @@ impl Backups {
         })
     }
 
-    fn write_definitions(&self, part: &Part) -> Result<(FileSum, Exported), Error> {
+    fn write_definitions(&self, part: &PartialBackup) -> Result<(FileSum, Exported), Error> {
         let mut file = part.create(DEFINITIONS)?;
         let internal_exchanges = true;
         let exported = export(

@@ -17,7 +17,7 @@ use warren_cluster::watch::NodeEvent;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::members::{Directory, Node, NodeState};
 
-use crate::audit::{self, Audit, Who};
+use crate::audit::{self, Audit, Principal};
 use crate::broker::Broker;
 use warren_api::admin_v1::Event;
 
@@ -126,7 +126,7 @@ pub async fn follow(broker: Arc<Broker>, cluster: Arc<Cluster>) {
     let mut directory = cluster.watch();
     let mut reachable = cluster.reachable();
     let mut before = directory.borrow_and_update().clone();
-    let mut hearing = Hearing::new(cluster.running(), Instant::now());
+    let mut hearing = Reachability::new(cluster.running(), Instant::now());
     loop {
         let is_other = |node: &NodeId| *node != cluster.node();
         let has_others = hearing
@@ -164,14 +164,14 @@ pub async fn follow(broker: Arc<Broker>, cluster: Arc<Cluster>) {
 }
 
 /// Which nodes this one says are there.
-struct Hearing {
+struct Reachability {
     there: BTreeSet<NodeId>,
     looked: Instant,
     /// Until then silence is nobody's fault: this node has stood still, and is yet to read.
     excused: Instant,
 }
 
-impl Hearing {
+impl Reachability {
     fn new(there: BTreeSet<NodeId>, now: Instant) -> Self {
         Self {
             there,
@@ -208,7 +208,7 @@ fn record_nodes(audit: &Audit, before: &Directory, now: &Directory) {
             let verb = if old.is_some() { "change" } else { "join" };
             let event = audit::Event::new("node", verb).name(id);
             let event = event.states(old.map(state), Some(state(&row.value)));
-            audit.record_by(Who::SYSTEM, event);
+            audit.record_by(Principal::SYSTEM, event);
         }
     }
 }
@@ -275,7 +275,7 @@ mod tests {
     fn a_node_that_has_stood_still_blames_nobody_for_the_silence() {
         let nodes = |ids: &[u64]| BTreeSet::from_iter(ids.iter().copied().map(NodeId));
         let began = Instant::now();
-        let mut hearing = Hearing::new(nodes(&[1, 2, 3]), began);
+        let mut hearing = Reachability::new(nodes(&[1, 2, 3]), began);
         for (millis, there) in [(5000, &[1, 2][..]), (5001, &[1, 2]), (6001, &[1])] {
             let now = began + Duration::from_millis(millis);
             hearing.look(&nodes(&[1, 2]), nodes(&[1]), now);

@@ -8,9 +8,9 @@
 //! - who is refused learns from neither the answer nor its time whether there is such a user;
 //! - who may be let in later is not told that it is refused.
 
-mod checks;
-mod mistakes;
-mod recent;
+mod expiring_map;
+mod password_checks;
+mod throttle;
 
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
@@ -27,11 +27,11 @@ use warren_broker_core::session::event::Event;
 use warren_broker_core::topology::{Topology, User};
 use warren_cluster::{network, warn_throttled};
 
-use self::checks::Checks;
-use self::mistakes::{Fingerprint, Mistakes, Source};
+use self::password_checks::Checks;
+use self::throttle::{Fingerprint, LoginThrottle, Source};
 use super::statistics::logins::LoginCounts;
 use super::{Broker, random};
-use crate::audit::{self, Audit, Outcome, Via, Who};
+use crate::audit::{self, Audit, Outcome, Principal, Via};
 use crate::lock::lock;
 
 /// Refusals come so long after the login, or twice as long, and so on: what the check took of that
@@ -48,7 +48,7 @@ pub struct Logins {
     /// Passwords are remembered by digests that nobody can make without this.
     key: [u64; 4],
     sources: RandomState,
-    mistakes: Mutex<Mistakes>,
+    throttle: Mutex<LoginThrottle>,
     checks: Checks,
     audit: Arc<Audit>,
     counts: Arc<LoginCounts>,
@@ -75,7 +75,7 @@ impl Logins {
             loopback_users,
             key: std::array::from_fn(|_| random()),
             sources: RandomState::new(),
-            mistakes: Mutex::default(),
+            throttle: Mutex::default(),
             checks: Checks::new(memory),
             audit,
         }
@@ -86,17 +86,17 @@ impl Logins {
         let password = self.fingerprint(login, Some(user));
         let (source, now) = (self.source(&login.user, from), Instant::now());
         if user.proof.is(&password) {
-            if lock(&self.mistakes).is_suspect(source, now) {
+            if lock(&self.throttle).is_suspect(source, now) {
                 return None;
             }
         } else {
             let is_costly = password::is_costly(user.row.algorithm);
-            if is_costly || lock(&self.mistakes).has_some(source, now) {
+            if is_costly || lock(&self.throttle).has_some(source, now) {
                 return None;
             }
             if password::check(&user.row, &login.password).is_err() {
                 // Others of this moment come behind it. What it comes to is asked in its turn.
-                let _ = lock(&self.mistakes).turn(source, password, now);
+                let _ = lock(&self.throttle).turn(source, password, now);
                 return None;
             }
             user.proof.give(password);
@@ -113,7 +113,7 @@ impl Logins {
     ) -> Result<Identity, LoginError> {
         let password = self.fingerprint(login, user);
         let now = Instant::now();
-        let turn = lock(&self.mistakes).turn(self.source(&login.user, from), password, now)?;
+        let turn = lock(&self.throttle).turn(self.source(&login.user, from), password, now)?;
         if turn > now {
             sleep_until(turn).await;
         }
@@ -151,7 +151,7 @@ impl Logins {
             (Some(user), Ok(())) => user.proof.give(password),
             (None, Ok(())) => {}
             (_, Err(error)) => {
-                lock(&self.mistakes).was_wrong(password, error, Instant::now());
+                lock(&self.throttle).was_wrong(password, error, Instant::now());
             }
         }
     }
@@ -201,7 +201,7 @@ impl Authenticator for Logins {
     }
 
     fn note_kept_out(&self, user: &str, from: SocketAddr, vhost: &str, why: &str) {
-        let who = Who::client(Via::Amqp, Some(user.into()), from);
+        let who = Principal::client(Via::Amqp, Some(user.into()), from);
         let event = audit::Event::login().vhost(vhost).failed(why);
         self.audit.record_login(who, event);
     }
@@ -245,7 +245,7 @@ impl Attempt<'_> {
             Some(Err(why)) => login.failed(why),
             None => login.ended(Outcome::Unknown, LEFT),
         };
-        let who = Who::client(via, Some(user.into()), self.from);
+        let who = Principal::client(via, Some(user.into()), self.from);
         self.logins.audit.record_login(who, login);
     }
 }
@@ -262,7 +262,7 @@ impl Drop for Attempt<'_> {
             None => &LEFT,
             Some(Ok(())) => {
                 let source = self.logins.source(self.user, address.ip());
-                let is_news = lock(&self.logins.mistakes).was_right(source, Instant::now());
+                let is_news = lock(&self.logins.throttle).was_right(source, Instant::now());
                 // Each HTTP request is a login, and health checks come every few seconds.
                 if protocol == Protocol::Http && !is_news {
                     tracing::debug!(?user, %address, ?protocol, "login");
@@ -340,7 +340,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use warren_broker_core::definitions::{HashingAlgorithm, UserRow};
-    use warren_broker_core::topology::Proof;
+    use warren_broker_core::topology::PasswordCache;
     use warren_cluster_core::rows::Version;
 
     use super::*;
@@ -367,7 +367,7 @@ mod tests {
             name: name.into(),
             version: Version(1),
             row,
-            proof: Proof::default(),
+            proof: PasswordCache::default(),
         })
     }
 

@@ -5,8 +5,8 @@
 
 mod alarm_checks;
 pub mod alarms;
-pub(crate) mod available;
-pub(crate) mod damage;
+pub(crate) mod available_memory;
+pub(crate) mod corruption;
 pub mod events;
 pub mod gauges;
 mod internal;
@@ -24,14 +24,14 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use warren_broker_core::auth::password;
 use warren_broker_core::definitions::CLUSTER_NAME;
+use warren_broker_core::dispatch::publish_quotas::PublishQuotas;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
-use warren_broker_core::dispatch::shares::Shares;
 use warren_broker_core::dispatch::work::{DirectReply, Ticket, Work};
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{
     self, Destination, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice,
 };
-use warren_broker_core::operations::{NodeIncarnation, leftovers};
+use warren_broker_core::operations::{NodeIncarnation, orphans};
 use warren_broker_core::session::channel_limit::ChannelLimit;
 use warren_broker_core::session::event::Event;
 use warren_broker_core::session::room::Room;
@@ -48,7 +48,7 @@ use warren_cluster_core::members::cluster_version;
 use warren_cluster_core::rows::Change;
 
 use self::alarms::{Alarms, Intake, Limits};
-use self::available::Memory;
+use self::available_memory::Memory;
 use self::events::Events;
 use self::gauges::Gauges;
 use self::internal::InternalPlaces;
@@ -57,11 +57,11 @@ use self::node_tasks::NodeTasks;
 use self::operations::Operations;
 use self::sessions::{Mailbox, Sessions};
 use self::statistics::Statistics;
-use crate::audit::{Audit, Who};
+use crate::audit::{Audit, Principal};
+use crate::connection_limit::ConnectionLimit;
 use crate::exclusive_job::ExclusiveJob;
 use crate::lock::lock;
 use crate::metrics::Registry;
-use crate::places::Places;
 use crate::ports::Port;
 use warren_config::Config;
 
@@ -73,7 +73,7 @@ pub struct Broker {
     ports: Vec<Port>,
     sessions: Sessions,
     /// Connections of all AMQP ports without a login.
-    pub strangers: Arc<Places>,
+    pub strangers: Arc<ConnectionLimit>,
     /// Of those, how many have no session yet: they are at TLS's handshake, or a PROXY header.
     pub opening: AtomicUsize,
     pub(crate) internal_places: InternalPlaces,
@@ -124,7 +124,7 @@ impl Broker {
         let available = memory.available();
         let statistics = Statistics::default();
         let gauges = Gauges::new();
-        damage::describe();
+        corruption::describe();
         let mut topology = Topology::new(random());
         topology.set_consumer_timeout(config.consumer_timeout);
         topology.set_password_hashing(config.password_hashing);
@@ -293,11 +293,11 @@ impl Broker {
 
     /// Hands over what a turn of a session wants done.
     pub fn submit(&self, session: SessionId, work: &mut Work) {
-        self.submit_for(Who::current, session, work);
+        self.submit_for(Principal::current, session, work);
     }
 
     /// The same, where the audit log is to name somebody else than whom this task works for.
-    pub fn submit_for(&self, who: impl Fn() -> Who, session: SessionId, work: &mut Work) {
+    pub fn submit_for(&self, who: impl Fn() -> Principal, session: SessionId, work: &mut Work) {
         let mut inputs: Vec<LaneInput> = Vec::with_capacity(work.items.len());
         for item in work.items.drain(..) {
             match node::hand_over(session, item) {
@@ -361,7 +361,7 @@ impl Broker {
         self.sessions.close(id);
         self.gauges.connection_closed();
         // What comes from here on finds that the session is gone.
-        for cleanup in leftovers::of_session(&self.topology(), id) {
+        for cleanup in orphans::of_session(&self.topology(), id) {
             self.node_tasks.note(NodeTask::Cleanup(cleanup));
         }
     }
@@ -584,7 +584,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         mechanisms: config.mechanisms.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
         clock: events::now_millis,
-        shares: Arc::new(Shares::new(random())),
+        shares: Arc::new(PublishQuotas::new(random())),
         ..defaults
     }
 }
@@ -671,7 +671,9 @@ impl Driver for &Broker {
             Notice::Fenced => tracing::warn!(
                 "this node was ruled out: connections with exclusive queues are closed"
             ),
-            Notice::Damaged(damage) => damage::tell(&damage, &self.topology.load(), &self.events),
+            Notice::Damaged(damage) => {
+                corruption::tell(&damage, &self.topology.load(), &self.events);
+            }
             Notice::UnreadableRow(error) => {
                 tracing::error!(error, "a definition cannot be read");
             }

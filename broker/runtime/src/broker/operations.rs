@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::{Semaphore, oneshot};
 use warren_broker_core::definitions::changes::QueueShards;
-use warren_broker_core::definitions::{Store, readable};
+use warren_broker_core::definitions::{Store, decode_check};
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::{SessionId, Token};
 use warren_broker_core::node::NODE;
 use warren_broker_core::operations::users::Secret;
 use warren_broker_core::operations::{
-    Actor, Answer, Control, Operation, Progress, Refusal, Response, Scene, unavailable,
+    Actor, Answer, Control, Operation, OperationContext, Progress, Refusal, Response, unavailable,
 };
 use warren_broker_core::session::event::Event;
 use warren_broker_core::shard::effect::{Effect, Reply};
@@ -182,7 +182,7 @@ impl Broker {
         transaction: Transaction,
     ) -> impl Future<Output = Option<Committed>> + Send + use<> {
         let (sender, receiver) = oneshot::channel();
-        if let Err(error) = readable::check(&transaction) {
+        if let Err(error) = decode_check::check(&transaction) {
             tracing::error!(%error, "a change of the definitions was refused");
         } else {
             let token = self.operations.wait(Waiting::Transaction(sender));
@@ -200,7 +200,7 @@ impl Broker {
     ) -> Result<(), ChangeError> {
         for _ in 0..TRIES_MAX {
             let planned = plan(&self.topology())?;
-            readable::check(&planned).map_err(|error| Refusal::Invalid(error.to_string()))?;
+            decode_check::check(&planned).map_err(|error| Refusal::Invalid(error.to_string()))?;
             if self.commit_all(vec![planned]).await? {
                 return Ok(());
             }
@@ -319,8 +319,8 @@ impl Broker {
         replies
     }
 
-    fn scene<'a>(&'a self, topology: &'a Topology) -> Scene<'a> {
-        Scene {
+    fn scene<'a>(&'a self, topology: &'a Topology) -> OperationContext<'a> {
+        OperationContext {
             topology,
             random: random(),
             shards: self,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use metrics::gauge;
 use tokio::time::Instant;
 
-use crate::audit::{Event, Who};
+use crate::audit::{Event, Principal};
 use crate::broker::Broker;
 use crate::tls::Tls;
 
@@ -41,7 +41,7 @@ pub async fn reload(broker: &Broker, protocol: &'static str, tls: &Arc<Tls>) -> 
         tracing::info!(protocol, "certificates were reloaded");
         broker.tell_of_itself("certificate", format!("those of {protocol} were reloaded"));
         let event = Event::new("certificate", "change").name(protocol);
-        broker.audit().record_by(Who::SYSTEM, event);
+        broker.audit().record_by(Principal::SYSTEM, event);
     }
     if let Some(expiry) = tls.loaded().expiry() {
         gauge!("warren_tls_certificate_expiry_timestamp_seconds", "protocol" => protocol)

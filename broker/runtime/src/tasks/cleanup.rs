@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::timeout_at;
-use warren_broker_core::dispatch::sweep::Sweep;
+use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::node::{Driver as _, NODE, NodeTask};
 use warren_broker_core::operations::cleanups::Cleanups;
@@ -19,7 +19,7 @@ const SWEEP_WAIT_MILLIS: u64 = 50;
 /// Deletes the rows of queues that are closed, and tombstones that did their work.
 pub async fn serve(broker: Arc<Broker>) {
     let mut cleanups = Cleanups::default();
-    let mut sweep = Sweep::default();
+    let mut sweep = PolicyUpdates::default();
     loop {
         let next = broker.node_tasks().wait();
         let due = if sweep.is_busy() {

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use warren_broker_core::definitions::{NodeIncarnation, Store};
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::node::NODE;
-use warren_broker_core::operations::incarnations::{self, Next, Standstill, UnreachableNodes};
-use warren_broker_core::operations::leftovers;
+use warren_broker_core::operations::incarnations::{self, Next, OutageCheck, UnreachableNodes};
+use warren_broker_core::operations::orphans;
 use warren_cluster_core::ids::{Incarnation, NodeId, ShardId};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::rows::{Committed, Transaction};
@@ -26,10 +26,10 @@ const MEET_PERIOD: Duration = Duration::from_millis(20);
 /// what lives with the cluster where that stood still. Comes after [`meet`].
 pub async fn begin(broker: &Broker) {
     let first = broker.home();
-    let mut standstill = Standstill::default();
+    let mut standstill = OutageCheck::default();
     loop {
         let home = broker.home();
-        if Standstill::is_open(&broker.topology(), home) {
+        if OutageCheck::is_open(&broker.topology(), home) {
             standstill.found(home, has_stood_still(broker).await);
         }
         if is_begun(broker, home, standstill.was_before(home)).await {
@@ -167,7 +167,7 @@ pub async fn watch(broker: Arc<Broker>) {
         let (topology, here) = (broker.topology().clone(), broker.home().node);
         let is_in_step = |node| broker.lane().is_in_step_with(node);
         let knows_all = leads_definitions && incarnations::knows_all(&topology, here, is_in_step);
-        leftovers::sweep(&topology, leads_definitions, knows_all, &mut work);
+        orphans::sweep(&topology, leads_definitions, knows_all, &mut work);
         broker.submit(NODE, &mut work);
         if !leads_definitions {
             gone.forget();

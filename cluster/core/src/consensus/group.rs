@@ -1,10 +1,11 @@
-//! One replica's raft: the library's node, what waits for the disk, leases, members, snapshots.
+//! Wraps the raft-rs node of one replica, and handles persistence, leases, membership and
+//! snapshots.
 //!
-//! Always holds:
-//! - the library's random election timeouts are replaced by ones that follow from what is known,
-//!   so that a run can be repeated, and voters who miss a leader do not all ask at the same time;
-//! - a replica grants no vote in the first election timeout after its start (rule 8): it may have
-//!   answered a leader's beat before, and a lease counts on that.
+//! Invariants:
+//! - Deterministic election timeouts replace the library's random ones. Runs are therefore
+//!   reproducible, and voters still do not all campaign at the same time.
+//! - A replica grants no vote during the first election timeout after it starts (rule 8). It may
+//!   have answered a heartbeat before the restart, and the leader's lease relies on that answer.
 
 mod history;
 mod lag;
@@ -18,10 +19,10 @@ use raft::{Config, ProgressState, RawNode, SnapshotStatus, StateRole};
 use smallvec::SmallVec;
 
 use self::recovery::Recovering;
-use super::kept::Kept;
+use super::entry_cache::EntryCache;
 use super::{
-    Entry, EntryKind, Error, Fitness, Hard, MISSED_TICKS, Members, Message, Ready, SnapshotOf,
-    Start,
+    DurableState, Entry, EntryKind, Error, Fitness, MISSED_TICKS, Members, Message, Ready,
+    SnapshotOf, Start,
 };
 use crate::ids::{Index, Instant, ReplicaId, Term};
 use crate::timing::{ELECTION_TICKS, IDLE_BEAT_MILLIS, LEADER_LEASE_MILLIS, TICK_MILLIS};
@@ -43,7 +44,7 @@ const PROMPT_TICKS: usize = 4;
 const TURN_TICKS: u64 = 2;
 
 pub(super) struct Group {
-    node: RawNode<Kept>,
+    node: RawNode<EntryCache>,
     /// Messages that wait for a ready to be on disk, by its number.
     held: VecDeque<(u64, Vec<Message>)>,
     /// Messages that wait no more.
@@ -113,7 +114,7 @@ impl Group {
         let promised = (start.hard.term, start.hard.vote);
         let members_at = start.applied.0;
         let silent = !start.members.is_decided_by(start.replica);
-        let kept = Kept::new(start);
+        let kept = EntryCache::new(start);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, kept, &logger).map_err(refused)?;
         let mut group = Self {
@@ -564,7 +565,7 @@ impl Group {
             let held = held.collect();
             self.held.push_back((number, held));
         }
-        let hard = ready.hs().map(Hard::of);
+        let hard = ready.hs().map(DurableState::of);
         let hard = hard.filter(|hard| self.promised != (hard.term, hard.vote));
         if let Some(hard) = hard {
             self.promised = (hard.term, hard.vote);
@@ -713,8 +714,8 @@ impl Group {
         Some(Index(progress.matched))
     }
 
-    pub(super) fn hard(&self) -> Hard {
-        Hard::of(&self.node.raft.hard_state())
+    pub(super) fn hard(&self) -> DurableState {
+        DurableState::of(&self.node.raft.hard_state())
     }
 
     pub(super) fn last(&self) -> (Index, Term) {

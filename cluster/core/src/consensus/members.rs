@@ -1,4 +1,4 @@
-//! Who takes part in a shard, and how that changes.
+//! The Raft membership of a shard, and membership changes.
 //!
 //! Byte form of [`Members`], little endian: four lists (voters, learners, outgoing, next
 //! learners) as count u16 and ids u64, then auto-leave u8.

@@ -1,4 +1,4 @@
-//! What replicas of a shard say to each other, and its byte form.
+//! The Raft messages between the replicas of a shard, and their encoding.
 //!
 //! Layout, little endian: kind u8, flags u8 (1: reject, 2: with a snapshot, 4: at rest), zero u16,
 //! context length u32, entries u32, then u64: from, to, term, log term, index, commit, commit term,
@@ -6,9 +6,9 @@
 //! members), the context, and the entries: term u64, index u64, kind u8, three zeros, length u32,
 //! data.
 //!
-//! `stamp` is ours: the sender's monotonic clock on a heartbeat, sent back with its answer. So is
-//! `at rest` (flag 4): neither that heartbeat nor its answer is waited for. Only kinds that peers
-//! send each other are read; what is only for a replica itself is refused.
+//! Warren adds two fields to Raft's. `stamp` is the sender's monotonic time in a heartbeat, and is
+//! echoed in the response. `at rest` (flag 4) means that neither the heartbeat nor its response is
+//! urgent. Decoding rejects message kinds that are local to a replica.
 
 use bytes::{Buf, BufMut, Bytes};
 use raft::prelude::{Message as RaftMessage, MessageType, Snapshot};
@@ -16,7 +16,7 @@ use raft::prelude::{Message as RaftMessage, MessageType, Snapshot};
 use super::{Entry, EntryKind, Members};
 use crate::ids::{Index, Instant, ReplicaId, Term};
 use crate::machine::Malformed;
-use crate::parts::{Parts, detached};
+use crate::send_buffer::{SendBuffer, detached};
 
 const REJECT: u8 = 1;
 const SNAPSHOT: u8 = 2;
@@ -113,7 +113,7 @@ impl Message {
     }
 
     /// Appends its byte form; entries' data by reference.
-    pub fn encode(&self, out: &mut Parts) {
+    pub fn encode(&self, out: &mut SendBuffer) {
         let flags = if self.reject { REJECT } else { 0 }
             | if self.snapshot.is_some() { SNAPSHOT } else { 0 }
             | if self.at_rest { AT_REST } else { 0 };
@@ -385,7 +385,7 @@ mod tests {
     }
 
     fn bytes(message: &Message) -> Bytes {
-        let mut parts = Parts::default();
+        let mut parts = SendBuffer::default();
         message.encode(&mut parts);
         parts.into_bytes()
     }

@@ -1,4 +1,5 @@
-//! Consensus as its drivers see it: steps in, what to write, send and apply out.
+//! Tests consensus through its public interface: the entries to write and apply, and the messages
+//! to send.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::timing::{BEAT_MILLIS, ELECTION_TICKS, TICK_MILLIS};
 fn start(replica: u64, voters: &[u64]) -> Start {
     Start {
         replica: ReplicaId(replica),
-        hard: Hard::default(),
+        hard: DurableState::default(),
         members: Members {
             voters: voters.iter().copied().map(ReplicaId).collect(),
             ..Members::default()
@@ -65,7 +66,7 @@ fn a_sole_voter_leads_at_once_and_commits_what_is_on_disk() {
 #[test]
 fn a_restart_goes_on_after_what_was_applied() {
     let mut again = Consensus::new(Start {
-        hard: Hard {
+        hard: DurableState {
             term: Term(3),
             vote: ReplicaId(1),
             commit: Index(0),
@@ -94,7 +95,7 @@ fn entries_found_after_the_checkpoint_are_applied_once_committed_again() {
         data: Bytes::from_static(text),
     };
     let mut again = Consensus::new(Start {
-        hard: Hard {
+        hard: DurableState {
             term: Term(3),
             vote: ReplicaId(1),
             commit: Index(7),

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Course, Lane, queue_at};
+use super::{Lane, Lifecycle, queue_at};
 use crate::batch::{Batch, HEADER_BYTES, Header, Kind, Outcome};
 use crate::consensus::{Entry, EntryKind, Message};
 use crate::ids::{Instant, Now, ReplicaId, ShardId};
@@ -100,7 +100,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return self.propose_to_host(node, batch, ticket, now);
         }
         let at = queue_at(shard, &self.options);
-        let Some(at) = at.filter(|_| self.course == Course::Running) else {
+        let Some(at) = at.filter(|_| self.course == Lifecycle::Running) else {
             return false;
         };
         let must_wait = !shard.is_unlogged()
@@ -144,7 +144,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             let at = shard.0 as usize;
             // A little at a time, because the disk may fill up again.
             let window = self.options.segment_bytes as usize / 64;
-            while (self.course != Course::Running
+            while (self.course != Lifecycle::Running
                 || (!self.is_blocked(at) && self.queues[at].unanswered_bytes() <= window))
                 && let Some((batch, ticket, _)) = batches.pop_front()
             {
@@ -172,7 +172,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             Some(at) => self.admit_batch(at, entry.get(HEADER_BYTES..).unwrap_or_default()),
             None => self.store.log.admits(ReserveUse::Definitions, entry.len()),
         };
-        self.course == Course::Running && has_room
+        self.course == Lifecycle::Running && has_room
     }
 
     /// Whether another node's publishes do not fit now. They should wait briefly, because the next

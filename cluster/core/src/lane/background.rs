@@ -1,8 +1,8 @@
-//! What a lane does besides moving its shards: what the log tells, checkpoints, the end.
+//! A lane's background work: log events, checkpoints, compaction and shutdown.
 
 use std::collections::BTreeSet;
 
-use super::{Course, Error, Lane, queue_at, rows_at};
+use super::{Error, Lane, Lifecycle, queue_at, rows_at};
 use crate::consensus::Consensus;
 use crate::ids::{NodeId, Now, ShardId};
 use crate::inbox::Outputs;
@@ -119,13 +119,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.copy();
             return true;
         }
-        self.course == Course::Stopping && self.end(now, outputs)
+        self.course == Lifecycle::Stopping && self.end(now, outputs)
     }
 
     /// Goes on copying what is live in segments that are mostly dead.
     fn copy(&mut self) {
         let (queues, options) = (&self.queues, &self.options);
-        self.store.log.copy_survivors(|shard, key, ids, out| {
+        self.store.log.copy_live_bodies(|shard, key, ids, out| {
             if let Some(at) = queue_at(shard, options) {
                 queues[at].machine().live(key, ids, out);
             }
@@ -176,8 +176,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Takes nothing any more and finishes what is under way.
     pub(super) fn stop(&mut self) {
-        if self.course == Course::Running {
-            self.course = Course::Stopping;
+        if self.course == Lifecycle::Running {
+            self.course = Lifecycle::Stopping;
             self.checkpoints_at_end = true;
             self.rows.iter_mut().for_each(Replica::hurry);
             self.queues.iter_mut().for_each(Replica::hurry);
@@ -228,7 +228,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.checkpoint(shard);
             return true;
         }
-        self.course = Course::Stopped;
+        self.course = Lifecycle::Stopped;
         outputs.stopped = true;
         false
     }

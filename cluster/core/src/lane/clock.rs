@@ -1,17 +1,18 @@
-//! Whether this node's clock on the wall is to be believed (rule 12): what others' clocks show.
+//! Detects clock skew and process pauses by comparing this node's clocks with its peers' (rule 12).
 //!
-//! Entries bear the time of whoever leads, and messages expire by it. So a node whose clock is
-//! wrong leads nothing that somebody else could lead, and what it still does goes by the others'
-//! time.
+//! Entries carry the leader's time, which determines message expiry. A node with a wrong clock
+//! therefore leads no shard that another node could lead, and uses its peers' time for its
+//! remaining work.
 //!
-//! The same comparisons show whether this node stood still without its monotonic clock knowing, as
-//! a virtual machine does that is paused: others may have elected leaders and changed definitions.
+//! The same comparison detects a pause that the monotonic clock missed, as in a suspended virtual
+//! machine. Leaders and definitions may have changed during such a pause.
 //!
-//! Always holds:
-//! - a clock that was set while it ran is not followed before another one's has agreed; on a node
-//!   that is a cluster of its own, before it has gone on from there for `ALONE_MILLIS`;
-//! - a clock is called wrong by two others at least: of two that differ nobody can say which is;
-//! - after a node may have stood still, nothing that others said before makes it act.
+//! Invariants:
+//! - A clock jump is accepted only after another node's clock confirms it. A single-node cluster
+//!   accepts it after `ALONE_MILLIS`.
+//! - A clock counts as wrong only if at least two peers disagree with it, because one peer cannot
+//!   tell which clock is right.
+//! - After a possible pause, the node does not act on anything that peers sent before it.
 
 use std::collections::BTreeMap;
 

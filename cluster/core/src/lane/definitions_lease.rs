@@ -1,17 +1,17 @@
-//! Whether this node acts on the cluster's definitions as they were a moment ago (rule 10).
+//! The lease that bounds how stale this node's definitions can be (rule 10).
 //!
-//! A node asks the leader of shard 0 again and again. The answer names a version; once this node
-//! acts on that one, its definitions are those of the moment at which it asked.
+//! A node regularly asks the leader of shard 0 for the current version. Once the node has applied
+//! that version, its definitions are as fresh as the time of the request.
 //!
-//! Always holds:
-//! - a node counts its definitions as fresh for `STALENESS_MILLIS_MAX` after such a moment and not
-//!   longer: whoever commits a change waits for nodes that have not said that they act on it for
-//!   just as long;
-//! - a leader answers only inside its lease, with all that is agreed on applied: once a change is
-//!   agreed on, no node becomes fresh without it. So who was fresh at that moment is all that
-//!   counts, and every answer of a leader that had the change says who still may be;
-//! - a new leader does not know whom the one before has answered, and says that all may be fresh
-//!   until that is over. One that has only just started counts nodes that it never heard of, too.
+//! Invariants:
+//! - Definitions count as fresh for at most `STALENESS_MILLIS_MAX` after that time. A node that
+//!   commits a change waits equally long for nodes that have not acknowledged it.
+//! - A leader responds only within its lease and with all committed entries applied, so no node
+//!   becomes fresh without a committed change. Only nodes that were fresh at the commit matter, and
+//!   each later response lists the nodes that may still be fresh.
+//! - A new leader does not know which leases its predecessor granted, so it reports all nodes as
+//!   possibly fresh until those leases have expired. A leader that has just started also counts
+//!   nodes that it has never heard from.
 
 use std::collections::BTreeMap;
 
@@ -284,7 +284,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// The leader of the definitions, if it is another node that there is a way to.
     fn leader_to_ask(&self) -> Option<NodeId> {
         let (_, leader) = self.rows[0].leader()?;
-        let around = || self.store.mail.detours.contains_key(&leader);
+        let around = || self.store.mail.relays.contains_key(&leader);
         (self.nodes.contains(&leader) || around()).then_some(leader)
     }
 

@@ -1,13 +1,13 @@
-//! Disks that hang (rule 6), clocks that are wrong, and nodes
-//! that lack definitions which others act on.
+//! Decides whether this node is fit to lead, given a hung disk (rule 6), clock skew or stale
+//! definitions.
 //!
-//! Always holds:
-//! - a lane whose clock on the wall is off the others' (rule 12) leads nothing that somebody else
-//!   could lead, for as long as that lasts; nor does one that had to refuse batches, because it
-//!   lacks their definitions, lead queues;
-//! - one whose oldest write has not come back for `STALLED_MICROS` takes no lead, and gives those
-//!   away that a voter with a faster disk can have;
-//! - who is unfit to lead votes like any other.
+//! Invariants:
+//! - While its wall clock is skewed (rule 12), a lane leads no shard that another node could lead.
+//!   The same applies to queue shards if the lane has refused batches because it lacks their
+//!   definitions.
+//! - A lane whose oldest write has been pending for `STALLED_MICROS` accepts no leadership, and
+//!   transfers its shards to voters with faster disks.
+//! - A node that is unfit to lead still votes.
 
 use super::Lane;
 use crate::consensus::Fitness;

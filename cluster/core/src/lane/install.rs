@@ -10,7 +10,7 @@ mod bodies;
 mod job;
 
 use self::job::{Install, Phase, Verdict};
-use super::offers::Offered;
+use super::checkpoint_offers::Offered;
 use super::{CatchUp, Lane, queue_at, rows_at};
 use crate::consensus::Members;
 use crate::ids::{Index, Instant, NodeId, Now, ReplicaId, ShardId, Term};
@@ -18,7 +18,7 @@ use crate::inbox::Outputs;
 use crate::log::Relocation;
 use crate::machine::Machine;
 use crate::members::DISK_REPORTS_SINCE;
-use crate::peer_message::{About, PeerMessage, Transfer};
+use crate::peer_message::{PeerMessage, Transfer, TransferKind};
 use crate::rows::{Change, Rows};
 
 /// How long offers for a shard are ignored after its bodies did not fit on the disk.
@@ -58,7 +58,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Instant,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
-        if let About::Offer { bytes } = transfer.about {
+        if let TransferKind::Offer { bytes } = transfer.about {
             self.take_offer(&Offered {
                 shard,
                 from,
@@ -83,7 +83,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             // A request beyond the end reports a corrupt file, which the sender then replaces.
             self.reply(
                 &source,
-                About::Pull {
+                TransferKind::Pull {
                     offset: source.bytes,
                 },
             );
@@ -91,7 +91,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    fn reply(&mut self, offer: &Offered, about: About) {
+    fn reply(&mut self, offer: &Offered, about: TransferKind) {
         let message = PeerMessage::Transfer(offer.reply(about));
         self.store.mail.send(offer.from, offer.shard, &message);
     }
@@ -108,7 +108,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let installing = self.installing.as_ref();
         if installing.is_some_and(|it| on_install!(it, it => it.works_locally(offer))) {
             // A sender that receives nothing gives up, and no longer keeps its entries.
-            self.reply(offer, About::PullBodies(Vec::new()));
+            self.reply(offer, TransferKind::PullBodies(Vec::new()));
             return;
         }
         if offer.index <= applied.0 {
@@ -159,7 +159,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             replica,
             index,
             number: 0,
-            about: About::Installed { term, members },
+            about: TransferKind::Installed { term, members },
         };
         let mail = &mut self.store.mail;
         mail.send(to, shard, &PeerMessage::Transfer(transfer));
@@ -214,7 +214,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         };
         self.deferred.insert(offer.shard, deferred);
         if self.cluster_version() >= DISK_REPORTS_SINCE {
-            self.reply(offer, About::NoSpace);
+            self.reply(offer, TransferKind::NoSpace);
         }
     }
 

@@ -1,5 +1,6 @@
-//! Renewals of this node's leases at the leaders that its sessions deal with ([`crate::replica`]).
-//! Each is answered at once, so this node knows until when it is not ruled out.
+//! Renews this node's leases with the shard leaders that its sessions use ([`crate::replica`]).
+//! Leaders respond immediately, so the node knows the earliest time at which it could be declared
+//! down.
 
 use super::Lane;
 use crate::ids::{Instant, NodeId, ShardId};
@@ -71,7 +72,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         let known = self.shared.told();
         let all = self.queues.iter().chain(self.remote_queues.replicas());
-        let all: Vec<&Replica<M, T>> = all.filter(|it| it.has_seats()).collect();
+        let all: Vec<&Replica<M, T>> = all.filter(|it| it.has_holders()).collect();
         for node in &self.nodes {
             if all.iter().any(|it| it.deals_with(*node)) {
                 let stamp = now.0 | RENEWS;

@@ -1,10 +1,11 @@
-//! A lane among other nodes: envelopes, ticks, who leads, where replicas are.
+//! Handles a lane's peer traffic: incoming envelopes, Raft ticks, heartbeats and leadership
+//! transfers.
 
 use bytes::Bytes;
 
+use super::dirty_shards::DirtyShards;
 use super::health::UNCOMMITTED_MICROS_MAX;
-use super::mending::is_about_bodies;
-use super::touched::Touched;
+use super::repair::is_about_bodies;
 use super::{Error, Lane, NEVER, committed_of, queue_at, rows_at};
 use crate::consensus::{Fitness, MemberChange};
 use crate::ids::{Incarnation, Instant, NodeId, Now, ReplicaId, ShardId, Term};
@@ -13,7 +14,7 @@ use crate::machine::Machine;
 use crate::peer_message::{self, Beat, ClientMessage, PeerMessage};
 use crate::replica::Replica;
 use crate::timing::{
-    BEAT_MILLIS, FOLLOWER_IDLE_MILLIS, IDLE_BEAT_MILLIS, LEADER_IDLE_MILLIS, RULE_OUT_MILLIS,
+    BEAT_MILLIS, DECLARE_DOWN_MILLIS, FOLLOWER_IDLE_MILLIS, IDLE_BEAT_MILLIS, LEADER_IDLE_MILLIS,
     TICK_MILLIS, TICK_MILLIS_MIN,
 };
 
@@ -27,7 +28,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         outputs: &mut Outputs<M::Effect, T>,
     ) {
         self.shared.hear(from, now.mono);
-        self.detours.heard(from, now.mono);
+        self.relays.heard(from, now.mono);
         let peer_messages = match peer_message::open(envelope) {
             Ok(peer_messages) => peer_messages,
             Err(malformed) => {
@@ -39,7 +40,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if matches!(peer_message, PeerMessage::DefinitionsLease { .. })
                 && shard == ShardId::DEFINITIONS
             {
-                self.detours.answered(from, now.mono);
+                self.relays.answered(from, now.mono);
             }
             if let PeerMessage::Relayed(relayed) = peer_message {
                 self.take_relayed((from, at), relayed, now, outputs);
@@ -198,7 +199,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // A quiet lane lets ticks wait for the next beat. Nothing was taken between them.
         let late = now.mono.micros_since(next) / (1000 * TICK_MILLIS_MIN);
         self.review_disks(now.mono);
-        self.tick_detours(now.mono);
+        self.tick_relays(now.mono);
         self.record_commits(now.mono);
         self.tick_rows(now);
         self.ask_leader(now.mono);
@@ -216,7 +217,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             quiet: true,
         };
         // What a node that stops leads it leads to the end, but it takes no more.
-        let stops = self.course != super::Course::Running;
+        let stops = self.course != super::Lifecycle::Running;
         for replica in &mut self.rows {
             tick.fitness = unless(stops && replica.leads().is_none());
             any |= tick.replica(replica);
@@ -227,7 +228,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Some(heard) => heard,
                 None => seen.get(&node).copied().unwrap_or(born),
             };
-            since.plus_millis(RULE_OUT_MILLIS) <= now.mono
+            since.plus_millis(DECLARE_DOWN_MILLIS) <= now.mono
         };
         for (replica, emitted) in self.queues.iter_mut().zip(&mut self.emitted) {
             if replica.is_at_rest() {
@@ -240,7 +241,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             tick.quiet &= !waits;
             any |= tick.replica(replica) || waits;
             let mut turn = self.store.turn(replica.shard(), now, emitted);
-            if replica.rule_out(is_gone, &mut turn) {
+            if replica.declare_down(is_gone, &mut turn) {
                 tick.touched.insert(replica.shard());
             }
             replica.call_back(is_gone, now.mono, &mut self.store.mail);
@@ -348,8 +349,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.clock.forget(node);
         self.queues.iter_mut().for_each(|it| it.disconnected(node));
         self.rows.iter_mut().for_each(|it| it.disconnected(node));
-        let around = self.store.mail.detours.get(&node);
-        if around.is_none_or(|detour| !detour.is_proven) {
+        let around = self.store.mail.relays.get(&node);
+        if around.is_none_or(|relay_route| !relay_route.is_proven) {
             self.rows_disconnected(node);
         }
     }
@@ -419,7 +420,7 @@ struct Tick<'a> {
     ticks: u64,
     fitness: Fitness,
     now: Instant,
-    touched: &'a mut Touched,
+    touched: &'a mut DirtyShards,
     /// Nobody expects anything of the next one.
     quiet: bool,
 }
@@ -454,7 +455,7 @@ fn beat<M: Machine, T: Copy>(
     replica: &mut Replica<M, T>,
     idle: bool,
     now: Instant,
-    touched: &mut Touched,
+    touched: &mut DirtyShards,
 ) {
     if replica.consensus().leads().is_some() {
         replica.consensus_mut().beat(now, idle);

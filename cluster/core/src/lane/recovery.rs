@@ -1,32 +1,34 @@
-//! Making a lane from what its disk holds: checkpoints, then the log behind them.
+//! Restores a lane at startup by loading checkpoints and replaying the log.
 //!
-//! What a replica decides alone is agreed on as soon as it is in its log: it is applied while it is
-//! read. Of one with other voters, what is behind the newest commit that the log tells of is kept
-//! until a leader says which of it counts.
+//! A sole voter's entries are committed once they are logged, so they are applied during replay. If
+//! the shard has other voters, entries after the last recorded commit index are kept until a leader
+//! confirms or replaces them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use super::background::HEAD_PART;
-use super::catch_up::CatchUps;
+use super::checkpoint_offers::Offers;
 use super::clock::WallClock;
 use super::definitions_lease::DefinitionsLease;
-use super::detours::Detours;
+use super::dirty_shards::DirtyShards;
+use super::fetch_local_rows::RowFetches;
 use super::health::Lag;
-use super::large::LargeTurns;
+use super::large_entries::LargeEntryQueue;
 use super::leases::Leases;
-use super::mending::Mending;
-use super::offers::Offers;
+use super::relay::Relays;
 use super::remote_queues::RemoteQueues;
-use super::shared::Shared;
-use super::stalled::Stalled;
+use super::repair::Repairs;
+use super::row_sync::RowSync;
+use super::stalled_batches::StalledBatches;
 use super::store::Store;
-use super::touched::Touched;
-use super::{Course, Error, Lane, Options, rows_at};
+use super::{Error, Lane, Lifecycle, Options, rows_at};
 use crate::batch::Batch;
 use crate::broken;
-use crate::consensus::{Consensus, Entry, EntryKind, Hard, Members, Start};
-use crate::ids::{Incarnation, Index, Instant, Now, Place, ReplicaId, ShardId, Term, founding};
+use crate::consensus::{Consensus, DurableState, Entry, EntryKind, Members, Start};
+use crate::ids::{
+    BodyLocation, Incarnation, Index, Instant, Now, ReplicaId, ShardId, Term, founding,
+};
 use crate::log::checkpoint_file::Header;
 use crate::log::disk::RecoveryDisk;
 use crate::log::{self, CheckpointError, Item, Log, Recovery, Relocation, View};
@@ -52,14 +54,14 @@ struct Shard<M> {
     state: State<M>,
     /// The replica that this node has; `None` where it has none.
     replica: Option<ReplicaId>,
-    hard: Hard,
+    hard: DurableState,
     members: Members,
     /// The replica that was given up here.
     forgotten: ReplicaId,
     /// Set by the first part of a checkpoint.
     restored: Option<(Index, Term)>,
     /// Entries that are not known to be agreed on, and where they lie.
-    open: VecDeque<(Entry, Place)>,
+    open: VecDeque<(Entry, BodyLocation)>,
 }
 
 /// What a shard is told while it comes back, whatever its machine.
@@ -69,10 +71,10 @@ trait Returning {
     fn entry(
         &mut self,
         entry: &Entry,
-        place: Place,
+        place: BodyLocation,
         bodies: &mut View<'_>,
     ) -> Result<(), Malformed>;
-    fn hard(&mut self, hard: Hard, bodies: &mut View<'_>) -> Result<(), Malformed>;
+    fn hard(&mut self, hard: DurableState, bodies: &mut View<'_>) -> Result<(), Malformed>;
     fn live(&self, key: u64, ids: RangeInclusive<u64>, out: &mut Vec<LiveRef>);
     fn relocate(&mut self, relocation: &Relocation, bodies: &mut View<'_>);
 }
@@ -101,7 +103,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// that it knows to be committed against a leader that has lost them (rule 4).
     pub(super) fn record_commits(&mut self, now: Instant) {
         let is_due = self.commits_recorded.plus_millis(RECORD_COMMITS_MILLIS) <= now;
-        if !is_due || self.course != Course::Running || !self.store.log.has_room_for(0) {
+        if !is_due || self.course != Lifecycle::Running || !self.store.log.has_room_for(0) {
             return;
         }
         self.commits_recorded = now;
@@ -150,7 +152,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let open = open.chain(rows.iter().filter_map(Replica::open_until));
         let open: BTreeMap<_, _> = open.collect();
         open.keys().for_each(|shard| log.hold_checkpoint(*shard));
-        let mut touched = Touched::default();
+        let mut touched = DirtyShards::default();
         touched.extend(queues.iter().map(Replica::shard));
         touched.extend(rows.iter().map(Replica::shard));
         Ok(Self {
@@ -170,17 +172,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             born: None,
             emitted: queues.iter().map(|_| Vec::new()).collect(),
             queues,
-            large: LargeTurns::default(),
+            large: LargeEntryQueue::default(),
             scarce: false,
             remote_queues: RemoteQueues::default(),
-            shared: Shared::new(options.incarnation),
-            catch_ups: CatchUps::new(options.incarnation),
+            shared: RowSync::new(options.incarnation),
+            catch_ups: RowFetches::new(options.incarnation),
             leases: Leases::default(),
             definitions_lease: DefinitionsLease::default(),
-            detours: Detours::default(),
+            relays: Relays::default(),
             lag: Lag::default(),
             clock: WallClock::default(),
-            stalled: Stalled::default(),
+            stalled: StalledBatches::default(),
             disks: super::disks::Disks::default(),
             waiting: super::admission::Waiting::default(),
             transfer_delays: BTreeMap::new(),
@@ -188,11 +190,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             sending: BTreeMap::new(),
             installing: None,
             offers: Offers::default(),
-            mending: Mending::default(),
+            repairs: Repairs::default(),
             open,
             vacating: BTreeMap::new(),
             rows_before: Vec::new(),
-            course: Course::Running,
+            course: Lifecycle::Running,
             checkpoints_at_end: true,
             has_resigned: false,
             follows: true,
@@ -281,7 +283,7 @@ impl<M: Machine> Found<M> {
                     .map_err(malformed)
             }
             Item::HardState { shard, state } => {
-                let hard = Hard {
+                let hard = DurableState {
                     term: state.term,
                     vote: ReplicaId(state.vote),
                     commit: state.commit,
@@ -323,7 +325,7 @@ impl<M: Machine> Shard<M> {
         Self {
             state: State::new(shard, machine),
             replica: voters.iter().find(here).copied(),
-            hard: Hard::default(),
+            hard: DurableState::default(),
             members: Members {
                 voters,
                 ..Members::default()
@@ -386,7 +388,7 @@ impl<M: Machine> Shard<M> {
 
     /// Applies what is agreed on.
     fn settle(&mut self, bodies: &mut View<'_>) -> Result<(), Malformed> {
-        let agreed = |open: &mut (Entry, Place), to: Index| open.0.index <= to;
+        let agreed = |open: &mut (Entry, BodyLocation), to: Index| open.0.index <= to;
         loop {
             let committed = self.committed();
             let Some((entry, place)) = self.open.pop_front_if(|open| agreed(open, committed))
@@ -416,7 +418,7 @@ impl<M: Machine> Shard<M> {
         let refused = |_| unlike("consensus does not take a change of members");
         let mut consensus = Consensus::new(Start {
             replica: self.replica.unwrap_or_default(),
-            hard: Hard::default(),
+            hard: DurableState::default(),
             members: self.members.clone(),
             applied: (Index(0), Term(0)),
             entries: Vec::new(),
@@ -464,7 +466,7 @@ impl<M: Machine> Returning for Shard<M> {
     fn entry(
         &mut self,
         entry: &Entry,
-        place: Place,
+        place: BodyLocation,
         bodies: &mut View<'_>,
     ) -> Result<(), Malformed> {
         if self.replica.is_none() {
@@ -472,7 +474,7 @@ impl<M: Machine> Returning for Shard<M> {
                 "an entry of a shard that this node has no replica of",
             ));
         }
-        let replaced = |open: &(Entry, Place)| open.0.index >= entry.index;
+        let replaced = |open: &(Entry, BodyLocation)| open.0.index >= entry.index;
         while self.open.back().is_some_and(replaced) {
             self.open.pop_back();
         }
@@ -484,10 +486,10 @@ impl<M: Machine> Returning for Shard<M> {
         self.settle(bodies)
     }
 
-    fn hard(&mut self, hard: Hard, bodies: &mut View<'_>) -> Result<(), Malformed> {
+    fn hard(&mut self, hard: DurableState, bodies: &mut View<'_>) -> Result<(), Malformed> {
         // What is written of the commit may be older than what a checkpoint says.
         let commit = self.hard.commit.max(hard.commit);
-        self.hard = Hard { commit, ..hard };
+        self.hard = DurableState { commit, ..hard };
         self.settle(bodies)
     }
 

@@ -1,13 +1,14 @@
-//! Other nodes' unlogged queues, as this node's clients use them.
+//! Gives this node's clients access to the unlogged queues of other nodes.
 //!
-//! Such a shard is led by its node alone, for as long as that node's process lives: the term says
-//! which process it is. This node has no replica of it, but a stream of batches and a client as for
-//! every shard that is led elsewhere.
+//! An unlogged shard is led by its own node for the lifetime of that process, and the term
+//! identifies the process. This node has no replica of it, only an origin and a client, as for any
+//! remote leader.
 //!
-//! Always holds:
-//! - what a process had is never asked of another: when the node comes back as a new one, or is
-//!   out of reach for longer than any lease, all that waits is refused and consumers are cancelled;
-//! - what is asked while the node is gone is refused at once: nobody's window sticks (rule 11).
+//! Invariants:
+//! - A request for one process is never sent to its successor. If the node restarts or is
+//!   unreachable for longer than any lease, pending requests are refused and consumers are
+//!   cancelled.
+//! - Requests are refused immediately while the node is down, so no window stays blocked (rule 11).
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ use crate::machine::{Machine, Malformed, ShardClient};
 use crate::origin::{self, Origin};
 use crate::peer_message::PeerMessage;
 use crate::replica::{Replica, State};
-use crate::timing::RULE_OUT_MILLIS;
+use crate::timing::DECLARE_DOWN_MILLIS;
 
 /// Times that what is between this node and a host can begin anew in an incarnation of this
 /// process.
@@ -69,7 +70,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             Some(heard) => Some(heard),
             None => self.seen.get(&node).copied().or(self.born),
         };
-        since.is_some_and(|since| since.plus_millis(RULE_OUT_MILLIS) <= now)
+        since.is_some_and(|since| since.plus_millis(DECLARE_DOWN_MILLIS) <= now)
     }
 
     fn remote_queues_of(&mut self, node: NodeId) -> &mut Replica<M, T> {
@@ -104,7 +105,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         ticket: T,
         now: Now,
     ) -> bool {
-        if self.course != super::Course::Running || self.is_gone(node, now.mono) {
+        if self.course != super::Lifecycle::Running || self.is_gone(node, now.mono) {
             return false;
         }
         self.touched.insert(ShardId::queues_of(node));

@@ -1,4 +1,4 @@
-//! What a step does for one shard: propose, append, apply, flush, until nothing moves.
+//! Runs one shard within a lane step: proposes, appends, applies and flushes until no work remains.
 
 use super::admission::has_messages;
 use super::store::Store;

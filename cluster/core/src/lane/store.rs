@@ -1,16 +1,16 @@
-//! A lane's log as its shards use it, and who waits for which part of it to be on disk.
+//! Gives a lane's shards access to the shared log, and tracks which shard waits for which write.
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::Figures;
-use crate::consensus::{Entry, Hard};
-use crate::ids::{Instant, NodeId, Now, Place, ShardId};
+use super::LaneMetrics;
+use crate::consensus::{DurableState, Entry};
+use crate::ids::{BodyLocation, Instant, NodeId, Now, ShardId};
 use crate::latencies::Latencies;
 use crate::log::disk::Op;
 use crate::log::{HardState, Log, Position};
 use crate::machine::CheckpointWriter;
 use crate::peer_message::Mail;
-use crate::replica::Turn;
+use crate::replica::StepResources;
 use crate::rows::Version;
 
 /// Divides the budget of bulk work while the next segment file is late. If bulk work filled the
@@ -61,7 +61,7 @@ impl Store {
         shard: ShardId,
         now: Now,
         effects: &'a mut Vec<E>,
-    ) -> Turn<'a, E> {
+    ) -> StepResources<'a, E> {
         let allowance = self
             .log
             .allowance(self.blocked.contains(&shard))
@@ -72,7 +72,7 @@ impl Store {
             busy => busy,
         };
         let (bodies, writer) = self.log.split(shard);
-        Turn {
+        StepResources {
             now,
             bodies,
             effects,
@@ -92,7 +92,7 @@ impl Store {
         }
     }
 
-    pub(super) fn append(&mut self, shard: ShardId, entry: &Entry) -> Place {
+    pub(super) fn append(&mut self, shard: ShardId, entry: &Entry) -> BodyLocation {
         if shard.is_unlogged() {
             return self.log.append_memory(entry.data.clone());
         }
@@ -101,7 +101,7 @@ impl Store {
             .append_entry(shard, entry.term, entry.index, kind, &entry.data)
     }
 
-    pub(super) fn promise(&mut self, shard: ShardId, hard: Hard) {
+    pub(super) fn promise(&mut self, shard: ShardId, hard: DurableState) {
         let state = HardState {
             term: hard.term,
             vote: hard.vote.0,
@@ -135,7 +135,7 @@ impl Store {
     }
 
     /// The entry at `place` was applied.
-    pub(super) fn applied(&mut self, shard: ShardId, place: Place) {
+    pub(super) fn applied(&mut self, shard: ShardId, place: BodyLocation) {
         if shard.is_unlogged() {
             self.log.memory_applied(place);
         }
@@ -150,9 +150,9 @@ impl Store {
         self.log.submit(now, ops);
     }
 
-    pub(super) fn figures(&self) -> Figures {
+    pub(super) fn figures(&self) -> LaneMetrics {
         let status = self.log.status();
-        Figures {
+        LaneMetrics {
             log_bytes: status.log_bytes,
             live_bytes: status.live_bytes,
             commits: self.commits,

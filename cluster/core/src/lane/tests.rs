@@ -1,15 +1,15 @@
-//! A lane with a double of a machine, on a disk that answers when it is told to.
+//! Tests a lane with a fake state machine and a manually driven disk.
 
 mod cluster;
 mod crash;
+mod definitions_lease;
 mod double;
-mod fresh;
-mod hosts;
+mod forced_recovery;
 mod idle;
-mod overtaking;
 mod rebuild;
-mod recovered;
-mod ways;
+mod reconnects;
+mod remote_queues;
+mod reordering;
 
 use std::collections::VecDeque;
 

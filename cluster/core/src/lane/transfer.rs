@@ -1,10 +1,9 @@
-//! The sender's side of rebuilding a peer's replica: a checkpoint of one index, then the bodies
-//! that it refers to, as the receiver asks for them.
+//! The sender's side of rebuilding a peer's replica. It sends a checkpoint and then the referenced
+//! bodies, as the receiver requests them.
 //!
-//! Always holds:
-//! - while a transfer runs, its checkpoint stays and this replica keeps every entry above it, up
-//!   to a limit;
-//! - one transfer a shard at a time; one that nobody asks anything of ends.
+//! Invariants:
+//! - During a transfer the checkpoint is retained, and so are all later entries, up to a limit.
+//! - Each shard has at most one transfer. A transfer without requests times out.
 
 use bytes::Bytes;
 
@@ -13,7 +12,7 @@ use crate::consensus::SnapshotOf;
 use crate::ids::{Index, Instant, NodeId, ReplicaId, SegmentId, ShardId};
 use crate::machine::{Bodies, LiveRef, Machine};
 use crate::members::DISK_REPORTS_SINCE;
-use crate::peer_message::{About, BodyOf, PeerMessage, Transfer, packing};
+use crate::peer_message::{BodyOf, PeerMessage, Transfer, TransferKind, compression};
 use crate::replica::Replica;
 
 /// A transfer without a word of its receiver ends after this.
@@ -204,7 +203,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             && due
         {
             sending.offered = Some(now);
-            let offer = About::Offer {
+            let offer = TransferKind::Offer {
                 bytes: durable.bytes,
             };
             let to = sending.to;
@@ -245,7 +244,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    fn tell_receiver(&mut self, shard: ShardId, replica: ReplicaId, index: Index, about: About) {
+    fn tell_receiver(
+        &mut self,
+        shard: ShardId,
+        replica: ReplicaId,
+        index: Index,
+        about: TransferKind,
+    ) {
         let durable = self.store.log.durable_checkpoint(shard);
         let transfer = Transfer {
             replica,
@@ -268,7 +273,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if replica.node() != from {
             return;
         }
-        if let About::Installed { term, members } = about {
+        if let TransferKind::Installed { term, members } = about {
             let of = SnapshotOf {
                 index,
                 term,
@@ -289,19 +294,19 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let same = durable.is_some_and(|durable| durable.number == number);
         match about {
             // Of another one than before: it is offered anew.
-            About::Pull { .. } if !same => sending.offered = None,
+            TransferKind::Pull { .. } if !same => sending.offered = None,
             // The file is damaged, as its receiver found.
-            About::Pull { offset } if durable.is_some_and(|it| it.bytes <= offset) => {
+            TransferKind::Pull { offset } if durable.is_some_and(|it| it.bytes <= offset) => {
                 self.store.log.request_checkpoint(shard);
             }
-            About::Pull { offset } => {
+            TransferKind::Pull { offset } => {
                 self.store.log.read_checkpoint(shard, offset, CHUNK_BYTES);
             }
-            About::NoSpace => {
+            TransferKind::NoSpace => {
                 self.delay_transfer(shard, from, now);
                 self.end_transfer(shard);
             }
-            About::PullBodies(mut wanted) => {
+            TransferKind::PullBodies(mut wanted) => {
                 wanted.truncate(BODIES_MAX);
                 let found = Vec::new();
                 sending.request = Some(Request { wanted, found });
@@ -357,7 +362,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             let (to, index) = (*to, *index);
             let is_packed = self.cluster_version() >= DISK_REPORTS_SINCE;
             let bytes = if is_packed {
-                packing::pack(&bytes)
+                compression::pack(&bytes)
             } else {
                 bytes
             };
@@ -365,7 +370,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 shard,
                 to,
                 index,
-                About::Chunk {
+                TransferKind::Chunk {
                     offset,
                     bytes,
                     is_packed,
@@ -392,7 +397,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if request.find(machine, &mut view, is_whole) {
             if let Some(first) = request.wanted.first().copied() {
                 let bodies = request.found;
-                self.tell_receiver(shard, to, index, About::Bodies { first, bodies });
+                self.tell_receiver(shard, to, index, TransferKind::Bodies { first, bodies });
             }
         } else if let Some(sending) = self.sending.get_mut(&shard) {
             sending.request = Some(request);

@@ -1,13 +1,13 @@
-//! A lane's message store: who refers to which bytes, and which bytes are in memory.
+//! A lane's message store, which counts references to bodies and looks them up in the caches.
 
 use bytes::Bytes;
 
-use crate::ids::{Place, SegmentId, ShardId};
+use crate::ids::{BodyLocation, SegmentId, ShardId};
 use crate::log::damage::Damaged;
-use crate::log::extents::Extents;
 use crate::log::memory::Memory;
-use crate::log::recent::Recent;
+use crate::log::read_cache::Extents;
 use crate::log::segments::Segments;
+use crate::log::write_cache::WriteCache;
 use crate::machine;
 
 /// All that bodies need of the log, apart from what writes it.
@@ -15,12 +15,12 @@ pub(super) struct Store {
     pub(super) segments: Segments,
     pub(super) compacted: Segments,
     pub(super) memory: Memory,
-    pub(super) recent: Recent,
+    pub(super) recent: WriteCache,
     pub(super) extents: Extents,
 }
 
 impl Store {
-    pub(super) fn get(&mut self, place: Place, len: u32) -> Option<Bytes> {
+    pub(super) fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
         if place.segment.is_memory() {
             return self.memory.get(place, len);
         }
@@ -47,7 +47,7 @@ impl Store {
 impl View<'_> {
     /// Whether the body cannot be had from this node's disk.
     #[must_use]
-    pub fn is_damaged(&self, place: Place, len: u32) -> bool {
+    pub fn is_damaged(&self, place: BodyLocation, len: u32) -> bool {
         self.store.extents.damage.has(place, len)
     }
 }
@@ -67,11 +67,11 @@ pub struct View<'a> {
 }
 
 impl machine::Bodies for View<'_> {
-    fn get(&mut self, place: Place, len: u32) -> Option<Bytes> {
+    fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
         self.store.get(place, len)
     }
 
-    fn want(&mut self, key: u64, id: u64, place: Place, len: u32) -> bool {
+    fn want(&mut self, key: u64, id: u64, place: BodyLocation, len: u32) -> bool {
         // What is in memory and not found there was released: nothing could bring it back.
         debug_assert!(!place.segment.is_memory(), "{place} was released");
         let (shard, extents) = (self.shard, &mut self.store.extents);
@@ -88,17 +88,18 @@ impl machine::Bodies for View<'_> {
         true
     }
 
-    fn want_next(&mut self, key: u64, next: &mut dyn Iterator<Item = (Place, u32)>) {
+    fn want_next(&mut self, key: u64, next: &mut dyn Iterator<Item = (BodyLocation, u32)>) {
         let Store {
             recent, extents, ..
         } = &mut *self.store;
         // Recent bodies are in memory, and the next ones of the queue are younger still.
-        let old =
-            |(place, _): &(Place, u32)| place.segment.is_compacted() || !recent.reaches(*place);
+        let old = |(place, _): &(BodyLocation, u32)| {
+            place.segment.is_compacted() || !recent.reaches(*place)
+        };
         extents.want_next(self.shard, key, &mut next.take_while(old));
     }
 
-    fn retain(&mut self, key: u64, id: u64, place: Place, len: u32) {
+    fn retain(&mut self, key: u64, id: u64, place: BodyLocation, len: u32) {
         if place.segment == SegmentId::NOWHERE {
             return;
         }
@@ -114,7 +115,7 @@ impl machine::Bodies for View<'_> {
         }
     }
 
-    fn release(&mut self, place: Place, len: u32) {
+    fn release(&mut self, place: BodyLocation, len: u32) {
         if place.segment == SegmentId::NOWHERE {
             return;
         }

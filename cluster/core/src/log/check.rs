@@ -1,8 +1,7 @@
-//! Takes apart what was read back of a segment, and checks every record: nobody is given a body
-//! that is not what was written.
+//! Verifies the checksums of records read from a segment, so that a corrupt body is never returned.
 //!
-//! A damaged record costs itself alone as long as its length can be believed. Else the next one is
-//! searched for; what looks like a record inside of a message's body has not the checksum of one.
+//! If a corrupt record has a plausible length, only that record is lost. Otherwise the reader scans
+//! for the next one. Message data that resembles a record fails the checksum.
 
 use crate::log::record::{self, At, HEAD_BYTES, Kind, Record};
 

@@ -1,9 +1,8 @@
-//! The file of a checkpoint: a header, parts, a footer.
+//! The checkpoint file format: a header, parts and a footer.
 //!
-//! Each lies in a frame of its own, 16 bytes of head, little endian: length u32, CRC32C u32, frame
-//! kind u8, part kind u8, zero u16, zero u32. The checksum begins with the file's number and the
-//! frame's, so that frames of other files or places are never taken for these. A file is whole
-//! when its footer is there, counts what came before it, and nothing follows.
+//! Each is a frame with a 16-byte head, little endian: length u32, CRC32C u32, frame kind u8, part
+//! kind u8, zero u16, zero u32. The checksum is seeded with the file number and frame number, so a
+//! misplaced frame is detected. A file is complete if it ends with a footer whose counts match.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,10 +1,10 @@
-//! The checkpoint that is being written, and those that are durable.
+//! Writes checkpoints and tracks the durable ones.
 //!
 //! Invariants:
-//! - one checkpoint of a lane is written at a time, and one write of it is in flight;
-//! - it becomes durable by its rename, which comes after its own sync and after the log before
-//!   its beginning was synced;
-//! - the one that it replaces is removed after that.
+//! - A lane writes one checkpoint at a time, with one write in flight.
+//! - A checkpoint becomes durable when it is renamed. Before that, its file and the log up to its
+//!   start are synced.
+//! - The previous checkpoint is removed only afterwards.
 
 use std::collections::BTreeMap;
 

@@ -1,26 +1,26 @@
-//! Compacted: live bodies of mostly dead segments are copied to a series of their own, so that
-//! the segment can go. Also finds the copies again after a restart.
+//! Log compaction: copies the live bodies of mostly dead segments to a separate series, so that the
+//! segments can be deleted. Also locates the copies after a restart.
 //!
 //! Invariants:
-//! - a machine learns of a copy only when the copy is on disk;
-//! - one segment is emptied at a time, and what is read and written for it in one step is bounded;
-//! - no segment of copies goes while copies may come to it that nobody refers to yet;
-//! - a copy's record names shard, queue and message: whoever refers to a segment that is gone
-//!   finds the body by them;
-//! - a body that several queues share is copied once per file. The other queues get an *alias*, a
-//!   record with the place and length of that copy. Segments count such a body once per queue, so
-//!   they are measured exactly when space is short.
+//! - A machine learns of a copy only when the copy is on disk.
+//! - One segment is compacted at a time, with bounded reads and writes per step.
+//! - A compacted segment is not deleted while it may receive copies that are not referenced yet.
+//! - A copy's record names its shard, queue and message, so a reference to a deleted segment can be
+//!   resolved.
+//! - A body that several queues share is copied once per file. The other queues get an *alias*, a
+//!   record with the location and length of that copy. Segments count such a body once per queue,
+//!   so they are measured exactly when space is short.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use crate::ids::{Place, SegmentId, ShardId};
+use crate::ids::{BodyLocation, SegmentId, ShardId};
 use crate::log::check::check;
 use crate::log::damage::Damaged;
 use crate::log::disk::{FileName, RecoveryDisk};
-use crate::log::extents::Extents;
+use crate::log::read_cache::Extents;
 use crate::log::record::{At, HEAD_BYTES, Head, Kind, SEGMENT_HEAD_BYTES};
 use crate::log::runs::Run;
 use crate::log::segments::Segments;
@@ -48,7 +48,7 @@ pub(super) const COPIER: (ShardId, u64) = (ShardId::DEFINITIONS, 0);
 pub(super) struct Copies {
     victim: Option<Victim>,
     /// Copies in memory that their machines have not taken over yet.
-    fresh: Vec<Place>,
+    fresh: Vec<BodyLocation>,
     /// Segments or entries may have become sparse since the last look.
     pub(super) look: bool,
     /// See [`Log::allow_aliases`].
@@ -95,7 +95,7 @@ struct Victim {
     /// Set if the segment is only measured: the size of the copies so far.
     measured: Option<u64>,
     /// The copy of each body so far, by the body's offset and length.
-    copied: BTreeMap<(u32, u32), Place>,
+    copied: BTreeMap<(u32, u32), BodyLocation>,
     /// Queues still to be asked, the last first.
     runs: Vec<Run>,
     /// What is to be copied; by offset once all were asked.
@@ -111,7 +111,7 @@ struct Copy {
     shard: ShardId,
     key: u64,
     id: u64,
-    place: Place,
+    place: BodyLocation,
     len: u32,
 }
 
@@ -202,7 +202,7 @@ impl Victim {
 }
 
 impl Log {
-    /// Whether [`Log::copy_survivors`] has something to do.
+    /// Whether [`Log::copy_live_bodies`] has something to do.
     #[must_use]
     pub fn wants_copying(&self) -> bool {
         match &self.copies.victim {
@@ -214,7 +214,7 @@ impl Log {
     /// Goes on with copying live bodies out of segments (and entries in memory) that are mostly
     /// dead. One bounded turn; `live` is the machines' [`crate::machine::Machine::live`]. What
     /// was copied comes as [`Event::Relocate`].
-    pub fn copy_survivors(
+    pub fn copy_live_bodies(
         &mut self,
         mut live: impl FnMut(ShardId, u64, RangeInclusive<u64>, &mut Vec<LiveRef>),
     ) {
@@ -274,12 +274,12 @@ impl Log {
     }
 
     /// Appends an alias, if the body has a copy in the file that is being written.
-    fn append_alias(&mut self, victim: &Victim, copy: Copy) -> Option<Place> {
+    fn append_alias(&mut self, victim: &Victim, copy: Copy) -> Option<BodyLocation> {
         let to = *victim.copied.get(&(copy.place.offset, copy.len))?;
         let payload = [to.segment.0, to.offset, copy.len]
             .map(u32::to_le_bytes)
             .concat();
-        let at = self.append_survivor(ALIAS, (copy.shard, copy.key, copy.id), &payload.into());
+        let at = self.append_compacted(ALIAS, (copy.shard, copy.key, copy.id), &payload.into());
         // In another file, no reference would keep the alias.
         (at.segment == to.segment).then_some(to)
     }
@@ -422,7 +422,7 @@ impl Log {
     }
 
     /// Copies were synced.
-    pub(super) fn survivors_written(&mut self) {
+    pub(super) fn compacted_written(&mut self) {
         while let Some((number, end)) = self.compacted.take_sealed() {
             self.store.compacted.seal(number, end);
         }
@@ -458,14 +458,15 @@ impl Log {
         for number in left.number() + 1..=last {
             self.store.compacted.seal(number, SEGMENT_HEAD_BYTES);
         }
-        self.mend_again();
+        self.retry_repairs();
     }
 
     /// Whether the open segment of copies is at rest and has mostly dead ones. It goes only once it
     /// is sealed, and may hold the room that a checkpoint needs to free whole segments.
     pub(super) fn has_dead_copies(&self) -> bool {
         let tail = self.compacted.tail();
-        let writes = |(job, _): &(Job, _)| matches!(job, Job::Compacted | Job::SurvivorFile { .. });
+        let writes =
+            |(job, _): &(Job, _)| matches!(job, Job::Compacted | Job::CompactedFile { .. });
         let live = self.store.compacted.copy_bytes(tail.number());
         let is_sparse = 2 * live + u64::from(self.options.segment_bytes / 8) < tail.offset().into();
         tail.offset() > SEGMENT_HEAD_BYTES
@@ -514,19 +515,20 @@ pub(super) fn find(
             }
         });
     }
-    let relocation = |((shard, key, id), (from, _, copy)): (_, (Place, u32, Option<Place>))| {
-        let nowhere = Place {
-            segment: SegmentId::NOWHERE,
-            offset: 0,
+    let relocation =
+        |((shard, key, id), (from, _, copy)): (_, (BodyLocation, u32, Option<BodyLocation>))| {
+            let nowhere = BodyLocation {
+                segment: SegmentId::NOWHERE,
+                offset: 0,
+            };
+            Relocation {
+                shard,
+                key,
+                id,
+                from,
+                to: copy.unwrap_or(nowhere),
+            }
         };
-        Relocation {
-            shard,
-            key,
-            id,
-            from,
-            to: copy.unwrap_or(nowhere),
-        }
-    };
     missing.into_iter().map(relocation).collect()
 }
 
@@ -535,7 +537,7 @@ fn scan(
     log: &Log,
     number: u32,
     disk: &mut dyn RecoveryDisk,
-    mut take: impl FnMut(&Head, Place, u32),
+    mut take: impl FnMut(&Head, BodyLocation, u32),
 ) {
     let segment = SegmentId::compacted(number);
     let end = log.store.compacted.readable(number, Position::default());
@@ -556,19 +558,19 @@ fn scan(
         };
         let checked = check(at, &chunk, end, |offset, record| {
             let offset = offset + HEAD_BYTES;
-            if record.head.kind == Kind::Survivor && record.head.entry_kind == ALIAS {
+            if record.head.kind == Kind::CompactedBody && record.head.entry_kind == ALIAS {
                 if let [file, offset, len] = record.payload.as_chunks().0
                     && u32::from_le_bytes(*file) == segment.0
                 {
                     let offset = u32::from_le_bytes(*offset);
                     take(
                         &record.head,
-                        Place { segment, offset },
+                        BodyLocation { segment, offset },
                         u32::from_le_bytes(*len),
                     );
                 }
-            } else if record.head.kind == Kind::Survivor {
-                let place = Place { segment, offset };
+            } else if record.head.kind == Kind::CompactedBody {
+                let place = BodyLocation { segment, offset };
                 take(&record.head, place, record.payload.len() as u32);
             }
         });

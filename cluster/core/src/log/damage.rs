@@ -1,12 +1,11 @@
-//! Bodies that cannot be had from this node's disk: what its segments do not hold as it was
-//! written, who asked for something in it, and what came of that.
+//! Tracks the corrupt ranges of segments, the messages requested from them, and their repair state.
 //!
-//! Always holds: of a body that is damaged here somebody else is asked once, until it is known
-//! whether anybody has it.
+//! Invariant: each corrupt body has one repair request, until it is known whether another node has
+//! the body.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::ids::{Place, SegmentId, ShardId};
+use crate::ids::{BodyLocation, SegmentId, ShardId};
 
 /// Bodies that nobody wants yet, and that others are asked for all the same, at a time.
 const UNWANTED_MAX: usize = 1024;
@@ -18,12 +17,12 @@ pub struct Damaged {
     /// Names the queue within the shard.
     pub key: u64,
     pub id: u64,
-    pub place: Place,
+    pub place: BodyLocation,
     pub len: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum RepairState {
     /// Others are asked for it, or will be.
     Asked,
     /// Nobody has it.
@@ -35,8 +34,8 @@ enum Fate {
 #[derive(Default)]
 pub(super) struct Damage {
     /// Where nothing can be read: from each place to this offset. They do not touch.
-    stretches: BTreeMap<Place, u32>,
-    bodies: BTreeMap<Damaged, Fate>,
+    stretches: BTreeMap<BodyLocation, u32>,
+    bodies: BTreeMap<Damaged, RepairState>,
     /// Those that others have still to be asked for.
     fresh: VecDeque<Damaged>,
 }
@@ -49,15 +48,15 @@ impl Damage {
             self.stretches.remove(&start);
             (from, to) = (from.min(start.offset), to.max(end));
         }
-        let start = Place {
+        let start = BodyLocation {
             segment,
             offset: from,
         };
         self.stretches.insert(start, to);
     }
 
-    fn touching(&self, segment: SegmentId, from: u32, to: u32) -> Option<(Place, u32)> {
-        let last = Place {
+    fn touching(&self, segment: SegmentId, from: u32, to: u32) -> Option<(BodyLocation, u32)> {
+        let last = BodyLocation {
             segment,
             offset: to,
         };
@@ -66,7 +65,7 @@ impl Damage {
     }
 
     /// Whether the body cannot be read here.
-    pub(super) fn has(&self, place: Place, len: u32) -> bool {
+    pub(super) fn has(&self, place: BodyLocation, len: u32) -> bool {
         if place.segment == SegmentId::NOWHERE {
             return true;
         }
@@ -80,9 +79,9 @@ impl Damage {
     /// Somebody wants it: others are asked. False when it is known that nobody has it.
     pub(super) fn want(&mut self, body: Damaged) -> bool {
         match self.bodies.get(&body) {
-            Some(fate) => *fate == Fate::Asked,
+            Some(fate) => *fate == RepairState::Asked,
             None => {
-                self.bodies.insert(body, Fate::Asked);
+                self.bodies.insert(body, RepairState::Asked);
                 self.fresh.push_back(body);
                 true
             }
@@ -106,7 +105,7 @@ impl Damage {
 
     /// Nobody has it. True when that is news.
     pub(super) fn lost(&mut self, body: Damaged) -> bool {
-        self.bodies.insert(body, Fate::Lost) == Some(Fate::Asked)
+        self.bodies.insert(body, RepairState::Lost) == Some(RepairState::Asked)
     }
 
     /// It lies elsewhere now, or is gone.
@@ -117,8 +116,8 @@ impl Damage {
     /// What nobody had is asked for anew: there is somebody who may have it.
     pub(super) fn ask_again(&mut self) {
         for (body, fate) in &mut self.bodies {
-            if *fate == Fate::Lost {
-                *fate = Fate::AskedAgain;
+            if *fate == RepairState::Lost {
+                *fate = RepairState::AskedAgain;
                 self.fresh.push_back(*body);
             }
         }
@@ -141,7 +140,7 @@ mod tests {
     fn stretches_join_and_a_body_beside_them_is_whole() {
         let mut damage = Damage::default();
         let segment = SegmentId(1);
-        let at = |offset| Place { segment, offset };
+        let at = |offset| BodyLocation { segment, offset };
         assert!(!damage.has(at(100), 10));
         damage.add(segment, 100, 200);
         damage.add(segment, 300, 400);

@@ -1,12 +1,12 @@
-//! What the log asks of a disk, as values: operations go out, completions come back.
+//! The log's disk interface, expressed as operations and completions.
 //!
-//! Invariants on which the log builds:
-//! - every operation is answered exactly once, with its token, in any order;
-//! - an operation that depends on another is handed out only after the other's completion;
-//! - `Create`, `Rename` and `Remove` complete after their directory is synced, a `Write` that says
-//!   `sync` after its file's data is; the file of a checkpoint that is being written may be gone
-//!   after a power cut until it is renamed;
-//! - a failed operation is never tried again by the driver.
+//! The log relies on these guarantees:
+//! - Every operation completes exactly once, with its token, in any order.
+//! - An operation that depends on another is issued only after the other has completed.
+//! - `Create`, `Rename` and `Remove` complete after the directory is synced. A `Write` with `sync`
+//!   completes after the file's data is synced. A checkpoint file may be lost in a power failure
+//!   until it is renamed.
+//! - The driver never retries a failed operation.
 
 use std::fmt;
 

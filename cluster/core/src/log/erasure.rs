@@ -1,10 +1,12 @@
-//! Erasure: a file leaves the disk before its time, as it has a secret in it that nothing needs.
+//! Deletes a log file early because it contains a secret that is no longer needed.
 //!
-//! It goes the way of any other: checkpoints cover its records, its live bodies are copied.
+//! The file is freed in the usual way: checkpoints cover its records, and its live bodies are
+//! copied.
+//!
 //! Invariants:
-//! - its file is removed, and never becomes that of another segment;
-//! - no write waits for it, and it takes no room that publishes would not get;
-//! - nothing of it is durable: the caller asks again until the file is gone.
+//! - The file is deleted and never recycled.
+//! - Erasure delays no write and uses only disk space that publishes could also use.
+//! - The request is not durable. The caller repeats it until the file is gone.
 
 use std::collections::BTreeSet;
 

@@ -1,14 +1,13 @@
-//! Entries of unlogged shards: held in memory for as long as something of them is referred to.
+//! Keeps the entries of unlogged shards in memory while any of their bodies is referenced.
 //!
 //! Invariants:
-//! - an entry goes as soon as nothing of it is live (after it was applied);
-//! - the table is no longer than the largest number of entries that were held at a time, and
-//!   empty when none is;
-//! - an entry of which less than a quarter is live is listed for copying out, once.
+//! - An applied entry is freed as soon as it has no live bodies.
+//! - The table is no longer than the peak number of entries, and is empty if there are none.
+//! - An entry that is less than a quarter live is listed once for compaction.
 
 use bytes::Bytes;
 
-use crate::ids::{Place, SegmentId, ShardId};
+use crate::ids::{BodyLocation, SegmentId, ShardId};
 use crate::log::runs::{Run, Runs};
 
 /// Smaller entries are not worth copying out of.
@@ -43,7 +42,7 @@ impl Memory {
     }
 
     /// Takes an entry; it stays at least until [`Memory::applied`].
-    pub(super) fn insert(&mut self, bytes: Bytes) -> Place {
+    pub(super) fn insert(&mut self, bytes: Bytes) -> BodyLocation {
         let number = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             u32::try_from(self.slots.len() - 1).expect("fewer entries than memory")
@@ -56,14 +55,14 @@ impl Memory {
             used: true,
             ..Slot::default()
         };
-        Place {
+        BodyLocation {
             segment: SegmentId::memory(number),
             offset: 0,
         }
     }
 
     /// What was to be retained of the entry has been.
-    pub(super) fn applied(&mut self, place: Place) {
+    pub(super) fn applied(&mut self, place: BodyLocation) {
         let number = place.segment.number();
         if let Some(slot) = self.slots.get_mut(number as usize) {
             slot.fresh = false;
@@ -71,13 +70,20 @@ impl Memory {
         }
     }
 
-    pub(super) fn get(&self, place: Place, len: u32) -> Option<Bytes> {
+    pub(super) fn get(&self, place: BodyLocation, len: u32) -> Option<Bytes> {
         let slot = self.slots.get(place.segment.number() as usize)?;
         let (from, to) = (place.offset as usize, place.offset as usize + len as usize);
         (slot.used && to <= slot.bytes.len()).then(|| slot.bytes.slice(from..to))
     }
 
-    pub(super) fn retain(&mut self, shard: ShardId, key: u64, id: u64, place: Place, len: u32) {
+    pub(super) fn retain(
+        &mut self,
+        shard: ShardId,
+        key: u64,
+        id: u64,
+        place: BodyLocation,
+        len: u32,
+    ) {
         if let Some(slot) = self.slots.get_mut(place.segment.number() as usize) {
             debug_assert!(slot.used);
             slot.live_bytes += u64::from(len);
@@ -86,7 +92,7 @@ impl Memory {
         }
     }
 
-    pub(super) fn release(&mut self, place: Place, len: u32) {
+    pub(super) fn release(&mut self, place: BodyLocation, len: u32) {
         let number = place.segment.number();
         if let Some(slot) = self.slots.get_mut(number as usize) {
             debug_assert!(slot.live_count > 0);

@@ -1,15 +1,17 @@
-//! The log of a lane: one series of segments for the entries of all its shards, which at the
-//! same time is the store of their messages' bodies.
+//! A lane's write-ahead log. One series of segments holds the entries of all shards and also serves
+//! as the store of message bodies.
 //!
-//! Stepped like everything here: appends and completions go in, disk operations
-//! ([`Log::submit`]) and events ([`Log::pop_event`]) come out. Invariants:
-//! - what [`Event::Persisted`] tells is on disk;
-//! - a segment's file goes only when every shard's records in it are covered by that shard's
-//!   durable checkpoint and no machine refers to a body in it;
-//! - every body that a machine refers to is in memory, in its segment's file, or in a compacted
-//!   segment whose record says where it belongs;
-//! - what was read back is given out only when its record matches its checksum: else the body is
-//!   [`Damaged`], and another node is asked for it.
+//! The log does no I/O. It takes appends and completions, and returns disk operations
+//! ([`Log::submit`]) and events ([`Log::pop_event`]).
+//!
+//! Invariants:
+//! - Data reported by [`Event::Persisted`] is on disk.
+//! - A segment is deleted only when durable checkpoints cover all its records and no machine
+//!   references a body in it.
+//! - Every referenced body is in memory, in its segment, or in a compacted record that names its
+//!   owner.
+//! - A body read from disk is returned only if its checksum matches. Otherwise it is [`Damaged`]
+//!   and is requested from another node.
 
 mod bodies;
 mod check;
@@ -18,51 +20,51 @@ mod checkpoints;
 mod compaction;
 mod damage;
 pub mod disk;
+mod disk_budget;
 mod erasure;
-mod extents;
 mod memory;
-mod mending;
 mod operations;
 mod position;
-mod recent;
+mod read_cache;
 pub mod record;
+mod record_index;
 mod recovery;
 mod recycled;
-mod room;
+mod repair;
 mod runs;
 mod segments;
 mod series;
 pub mod sim;
-mod starts;
 mod sync_times;
 mod tail;
 mod transfer;
+mod write_cache;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::ids::{Index, Instant, Place, ShardId, Term};
+use crate::ids::{BodyLocation, Index, Instant, ShardId, Term};
 use crate::log::bodies::Store;
 use crate::log::checkpoint_file::{Header, Writer};
 use crate::log::checkpoints::Checkpoints;
 use crate::log::compaction::Copies;
 use crate::log::disk::{DiskError, FileName, Token};
 use crate::log::erasure::Erasure;
-use crate::log::extents::Extents;
 use crate::log::memory::Memory;
-use crate::log::recent::Recent;
+use crate::log::read_cache::Extents;
 use crate::log::record::{HEAD_BYTES, Head, Kind};
 use crate::log::recycled::Recycled;
 use crate::log::segments::{Cover, Segments};
 use crate::log::series::{Series, Setup};
+use crate::log::write_cache::WriteCache;
 
 pub use bodies::View;
 pub use damage::Damaged;
+pub use disk_budget::ReserveUse;
 pub use position::Position;
 pub use record::HardState;
 pub use recovery::{CheckpointError, Item, Recovery};
-pub use room::ReserveUse;
 pub use transfer::DurableCheckpoint;
 
 /// Log bytes after which it is worth a look whether a checkpoint is due.
@@ -132,8 +134,8 @@ pub struct Relocation {
     pub shard: ShardId,
     pub key: u64,
     pub id: u64,
-    pub from: Place,
-    pub to: Place,
+    pub from: BodyLocation,
+    pub to: BodyLocation,
 }
 
 /// Why the log cannot go on. Each of them ends the process.
@@ -200,7 +202,7 @@ pub struct Log {
     first: u32,
     /// The next file is being made, which takes so many bytes that the disk may not show yet.
     creating: Option<u64>,
-    creating_survivors: bool,
+    creating_compacted: bool,
     recycled: Recycled,
     erasure: Erasure,
     free_disk_bytes: u64,
@@ -211,7 +213,7 @@ pub struct Log {
     sync_times: sync_times::SyncTimes,
     /// References of each shard to bodies on disk.
     references: BTreeMap<ShardId, bodies::References>,
-    estimate: room::Estimate,
+    estimate: disk_budget::Estimate,
     /// See [`Log::expect_entries`].
     arriving_bytes: u64,
     /// Segments whose files are too small to be recycled.
@@ -221,7 +223,7 @@ pub struct Log {
     /// See [`Log::adopted_losses`].
     adopted_losses: u64,
     /// Bodies of other nodes in place of damaged ones, on their way to the disk.
-    mended: VecDeque<mending::Mended>,
+    repaired: VecDeque<repair::RepairedBody>,
     syncs: u64,
     /// Shards whose checkpoints are held, and how often.
     held: BTreeMap<ShardId, u32>,
@@ -235,7 +237,7 @@ enum Job {
         number: u32,
     },
     Compacted,
-    SurvivorFile {
+    CompactedFile {
         number: u32,
     },
     Remove,
@@ -277,7 +279,7 @@ impl Log {
                 segments: Segments::new(number),
                 compacted: Segments::new(compacted),
                 memory: Memory::default(),
-                recent: Recent::new(options.recent_bytes),
+                recent: WriteCache::new(options.recent_bytes),
                 extents: Extents::new(options.read_cache_bytes),
             },
             checkpoints: Checkpoints::default(),
@@ -293,7 +295,7 @@ impl Log {
             last_token: 0,
             first: number + 1,
             creating: None,
-            creating_survivors: false,
+            creating_compacted: false,
             recycled: Recycled::default(),
             erasure: Erasure::default(),
             free_disk_bytes: u64::MAX,
@@ -301,13 +303,13 @@ impl Log {
             is_space_wanted: false,
             sync_times: sync_times::SyncTimes::default(),
             references: BTreeMap::new(),
-            estimate: room::Estimate::default(),
+            estimate: disk_budget::Estimate::default(),
 
             arriving_bytes: 0,
             small_files: BTreeSet::new(),
             full: false,
             adopted_losses: 0,
-            mended: VecDeque::new(),
+            repaired: VecDeque::new(),
             syncs: 0,
             held: BTreeMap::new(),
             checkpoint_reads: VecDeque::new(),
@@ -324,7 +326,7 @@ impl Log {
         index: Index,
         entry_kind: u8,
         payload: &Bytes,
-    ) -> Place {
+    ) -> BodyLocation {
         let head = Head {
             kind: Kind::Entry,
             entry_kind,
@@ -351,7 +353,7 @@ impl Log {
         self.store.segments.note_state(position, shard);
     }
 
-    fn append(&mut self, shard: ShardId, head: &Head, payload: &Bytes) -> Place {
+    fn append(&mut self, shard: ShardId, head: &Head, payload: &Bytes) -> BodyLocation {
         let place = self.main.append(head, payload);
         self.store.segments.begin_through(place.segment.number());
         let bytes = u64::from(HEAD_BYTES) + payload.len() as u64;
@@ -365,7 +367,7 @@ impl Log {
         &mut self,
         shard: ShardId,
         (index, term): (Index, Term),
-        place: Place,
+        place: BodyLocation,
         payload: &Bytes,
     ) {
         let number = place.segment.number();
@@ -380,12 +382,12 @@ impl Log {
     }
 
     /// Takes an entry of an unlogged shard into memory, until [`Log::memory_applied`] at least.
-    pub fn append_memory(&mut self, payload: Bytes) -> Place {
+    pub fn append_memory(&mut self, payload: Bytes) -> BodyLocation {
         self.store.memory.insert(payload)
     }
 
     /// The entry at this place was applied: it goes when nothing of it is retained.
-    pub fn memory_applied(&mut self, place: Place) {
+    pub fn memory_applied(&mut self, place: BodyLocation) {
         self.store.memory.applied(place);
     }
 
@@ -465,9 +467,9 @@ impl Log {
     #[must_use]
     pub fn status(&self) -> Status {
         let (segments, bytes) = self.store.segments.totals(self.options.segment_bytes);
-        let (compacted, survivor_bytes) = self.store.compacted.totals(0);
+        let (compacted, compacted_bytes) = self.store.compacted.totals(0);
         Status {
-            log_bytes: bytes + survivor_bytes,
+            log_bytes: bytes + compacted_bytes,
             live_bytes: self.store.segments.live_bytes() + self.store.compacted.live_bytes(),
             segments: segments + compacted,
             recent_bytes: self.store.recent.bytes(),

@@ -1,19 +1,19 @@
-//! What the log asks of its disk, and what the answers mean.
+//! Issues the log's disk operations and handles their completions.
 //!
 //! Invariants:
-//! - every operation handed out is in `jobs` until it is answered;
-//! - a failure is fatal unless nothing was promised that depends on the operation.
+//! - Every issued operation stays in `jobs` until it completes.
+//! - A failure is fatal, unless no durability guarantee depends on the operation.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::ids::{Instant, Place, SegmentId, ShardId};
+use crate::ids::{BodyLocation, Instant, SegmentId, ShardId};
 use crate::log::bodies::Store;
 use crate::log::checkpoints::Progress;
 use crate::log::compaction::COPIER;
 use crate::log::disk::{Completion, Data, DiskError, FileName, Op, Token};
-use crate::log::extents::Span;
+use crate::log::read_cache::Span;
 use crate::log::{Error, Event, Job, Log};
 
 /// A disk with room for so many segments can do without those that may be used again.
@@ -45,7 +45,7 @@ impl Log {
             self.hand_out(Job::Log, op, ops);
         }
         self.submit_copies();
-        self.make_survivor_file(ops);
+        self.make_compacted_file(ops);
         let token = Self::token(&mut self.last_token);
         if let Some(op) = self.compacted.submit(now, token) {
             self.hand_out(Job::Compacted, op, ops);
@@ -113,8 +113,8 @@ impl Log {
         self.hand_out(Job::NextFile { number }, op, ops);
     }
 
-    fn make_survivor_file(&mut self, ops: &mut Vec<Op>) {
-        if self.creating_survivors || self.full {
+    fn make_compacted_file(&mut self, ops: &mut Vec<Op>) {
+        if self.creating_compacted || self.full {
             return;
         }
         if let Some(number) = self.compacted.wants_file() {
@@ -123,8 +123,8 @@ impl Log {
                 zeroed: self.compacted.zeroed_bytes(number),
                 token: Self::token(&mut self.last_token),
             };
-            self.creating_survivors = true;
-            self.hand_out(Job::SurvivorFile { number }, op, ops);
+            self.creating_compacted = true;
+            self.hand_out(Job::CompactedFile { number }, op, ops);
         }
     }
 
@@ -203,7 +203,7 @@ impl Log {
         }
         let (segments, compacted) = (&self.store.segments, &self.store.compacted);
         let written = (self.main.written(), self.compacted.written());
-        let span = |place: Place, len: u32| {
+        let span = |place: BodyLocation, len: u32| {
             let is_compacted = place.segment.is_compacted();
             let table = if is_compacted { compacted } else { segments };
             let (from, to) = table.starts_around(place, len);
@@ -338,11 +338,11 @@ impl Log {
             }
             Job::Compacted => {
                 self.compacted.complete();
-                self.survivors_written();
-                self.mended_written();
+                self.compacted_written();
+                self.repairs_written();
             }
-            Job::SurvivorFile { number } => {
-                self.creating_survivors = false;
+            Job::CompactedFile { number } => {
+                self.creating_compacted = false;
                 self.compacted.prepared(*number);
             }
             // Of a checkpoint that found no room the disk is as full as before.
@@ -389,8 +389,8 @@ impl Log {
                 }
                 return Ok(());
             }
-            Job::SurvivorFile { .. } | Job::Compacted if source == DiskError::Full => {
-                self.creating_survivors = false;
+            Job::CompactedFile { .. } | Job::Compacted if source == DiskError::Full => {
+                self.creating_compacted = false;
                 self.found_full();
                 self.abandon_copies();
                 self.adopted_losses += 1;
@@ -420,7 +420,7 @@ impl Log {
                 return Ok(());
             }
             Job::Log | Job::Compacted | Job::Checkpoint => "write",
-            Job::NextFile { .. } | Job::SurvivorFile { .. } => "creation",
+            Job::NextFile { .. } | Job::CompactedFile { .. } => "creation",
             Job::Remove => "removal",
         };
         Err(Error::Disk {

@@ -1,4 +1,4 @@
-//! How far a series of segments has come.
+//! A position in a series of segments: segment number and offset.
 
 use std::fmt;
 

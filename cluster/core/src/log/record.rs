@@ -1,9 +1,9 @@
-//! The log's bytes: segment headers and records.
+//! The on-disk format of segment headers and records.
 //!
-//! Every record begins at a multiple of 8 and has a head of 32 bytes, little endian: length of
-//! the payload u32, CRC32C u32, kind u8, entry kind u8, zero u16, shard u32, term u64, index u64.
-//! The checksum begins with the log's identity, the segment and the offset, so that what lies in
-//! the wrong place, or is left over from a file's former life, is never taken for a record.
+//! Every record is 8-byte aligned and has a 32-byte head, little endian: payload length u32, CRC32C
+//! u32, kind u8, entry kind u8, zero u16, shard u32, term u64, index u64. The checksum is seeded
+//! with the log's identity, the segment and the offset. Misplaced data and stale data in a recycled
+//! file therefore never pass as a record.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -34,7 +34,7 @@ pub enum Kind {
     /// The last record of a segment that was left behind full.
     Seal = 4,
     /// A message body that outlived its segment. Shard, queue (term) and message id (index).
-    Survivor = 5,
+    CompactedBody = 5,
 }
 
 /// A record's head without length and checksum.
@@ -44,9 +44,9 @@ pub struct Head {
     /// The consensus layer's own kind of an entry; else 0.
     pub entry_kind: u8,
     pub shard: ShardId,
-    /// A term, or for [`Kind::Survivor`] the queue's key.
+    /// A term, or for [`Kind::CompactedBody`] the queue's key.
     pub term: u64,
-    /// An index, or for [`Kind::Survivor`] the message's id.
+    /// An index, or for [`Kind::CompactedBody`] the message's id.
     pub index: u64,
 }
 
@@ -169,7 +169,7 @@ fn kind(byte: u8) -> Result<Kind, Error> {
         2 => Ok(Kind::HardState),
         3 => Ok(Kind::Mark),
         4 => Ok(Kind::Seal),
-        5 => Ok(Kind::Survivor),
+        5 => Ok(Kind::CompactedBody),
         other => Err(Error::Kind(other)),
     }
 }

@@ -1,16 +1,17 @@
-//! The start: checkpoints, then the log behind them, then what refers to segments that are gone.
+//! Recovers the log at startup: reads the checkpoints, replays the later records, and resolves
+//! references to deleted segments.
 //!
-//! A bad record below a position that a later mark says was synced is corruption, and the start
-//! is given up with the file and the offset. One at or above it is the tail that the crash tore:
-//! it is cut off, the rest is written again ([`tail`]), and the log goes on in a new segment under
-//! a number that was never used. So what is valid but torn off can never come back.
+//! An invalid record before a position that is marked as synced is corruption, and startup fails
+//! with the file and offset. An invalid record at or after that position is a torn write. The log
+//! is truncated there, the unsynced tail is rewritten ([`tail`]), and appending continues in a
+//! segment with a new number. Valid records after the tear can therefore never reappear.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use crate::ids::{Index, Place, SegmentId, ShardId, Term};
+use crate::ids::{BodyLocation, Index, SegmentId, ShardId, Term};
 use crate::log::checkpoint_file::{self as checkpoint, Header, Reader, Step};
 use crate::log::disk::{DiskError, FileName, RecoveryDisk};
 use crate::log::record::{
@@ -54,7 +55,7 @@ pub enum Item {
         index: Index,
         entry_kind: u8,
         payload: Bytes,
-        place: Place,
+        place: BodyLocation,
     },
     HardState {
         shard: ShardId,
@@ -104,7 +105,7 @@ impl Recovery {
             .collect::<Result<Vec<_>, Error>>()?;
         let begun = checkpoints.iter().map(|(header, _)| header.begun).max();
         tail::settle(options.log, begun.unwrap_or_default(), &mut main, disk)?;
-        tail::settle_survivors(options.log, &compacted, disk)?;
+        tail::settle_compacted(options.log, &compacted, disk)?;
         // No number may come again that a file has or a checkpoint may name.
         let last = |numbers: &BTreeMap<u32, u64>, named: fn(&Header) -> u32| {
             let files = numbers.keys().next_back().copied();
@@ -112,9 +113,9 @@ impl Recovery {
             files.max(named).unwrap_or(0)
         };
         let main_last = last(&main, |header| header.begun.number());
-        let survivors_last = last(&compacted, |header| header.compacted);
+        let compacted_last = last(&compacted, |header| header.compacted);
         let mut recovery = Self {
-            log: Log::starting_at(options, main_last + 1, survivors_last + 1),
+            log: Log::starting_at(options, main_last + 1, compacted_last + 1),
             checkpoints: BTreeMap::new(),
             segments: VecDeque::new(),
             last: BTreeMap::new(),
@@ -348,7 +349,7 @@ impl Recovery {
                 let shard = head.shard;
                 Ok(Read::Item(Item::HardState { shard, state }))
             }
-            Kind::Survivor => Err(corrupt(
+            Kind::CompactedBody => Err(corrupt(
                 file,
                 u64::from(at.offset),
                 "it holds a compacted body's record",
@@ -374,7 +375,7 @@ impl Recovery {
             return Err(corrupt(file, u64::from(at.offset), cause));
         }
         *last = index;
-        let place = Place {
+        let place = BodyLocation {
             segment: at.segment,
             offset: at.offset + HEAD_BYTES,
         };

@@ -1,10 +1,11 @@
-//! Dead segments of the usual size that become the next files: a new one would have to be filled
-//! with zeros first, which takes as much of disk and memory as the log itself.
+//! Keeps dead segment files of the standard size for reuse. A new file must first be filled with
+//! zeros, which costs as much I/O and memory as writing the log itself.
 //!
-//! Invariants: with `sealed` segments at most `SEGMENTS_FEW - sealed` are kept, or a quarter as
-//! many as they are, and never more than [`RECYCLED_MAX`]: what is kept follows what lives. One at
-//! most when the disk has little left or no file was wanted for [`BUSY_MILLIS`]; then the log's
-//! next file, if it is there already, counts as that one unless the disk has little left.
+//! Invariants:
+//! - With `sealed` segments, the pool holds at most `SEGMENTS_FEW - sealed` files or a quarter of
+//!   `sealed`, and never more than [`RECYCLED_MAX`].
+//! - It holds at most one file if disk space is low or no file was needed for [`BUSY_MILLIS`]. The
+//!   log's prepared next file counts as that one, unless disk space is low.
 
 use std::collections::BTreeSet;
 

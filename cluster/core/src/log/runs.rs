@@ -1,6 +1,6 @@
-//! Which messages a segment may hold: ranges of ids by shard and queue.
+//! Records which messages a segment may contain, as id ranges per shard and queue.
 //!
-//! A range only says where to look: what is live is the machine's to tell.
+//! A range is only a hint. The machine decides which messages are live.
 
 use crate::ids::ShardId;
 

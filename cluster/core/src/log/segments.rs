@@ -1,23 +1,25 @@
-//! What each segment of a series still is good for: live bodies, and records that no durable
-//! checkpoint covers.
+//! Tracks why each segment is still needed: live bodies, or records that no durable checkpoint
+//! covers.
 //!
 //! Invariants:
-//! - `live_count` is the number of references into the segment that machines hold;
-//! - a segment is pinned by a shard whose durable checkpoint does not cover the shard's last
-//!   entry or hard state in it; what is behind the checkpoint and of an older term than it was
-//!   replaced ([`Cover::covers`]), and pins nothing;
-//! - a segment is worth a copy or a checkpoint when little in it has lived for [`SETTLING_MILLIS`]:
-//!   what is being consumed, purged or made dead letters empties it by itself;
-//! - references into segments that are gone are counted apart: after a restart a checkpoint may
-//!   name segments whose live bodies were copied, or consumed by entries still to be replayed.
+//! - `live_count` is the number of references that machines hold into the segment.
+//! - A shard pins a segment until its durable checkpoint covers its last entry and hard state
+//!   there. Entries after the checkpoint that have an older term were replaced ([`Cover::covers`])
+//!   and pin nothing.
+//! - A segment triggers compaction or a checkpoint only after it has been sparse for
+//!   [`SETTLING_MILLIS`], because ongoing consumption, purges or dead-lettering may empty it
+//!   anyway.
+//! - References into deleted segments are counted separately. After a restart, a checkpoint may
+//!   refer to segments whose bodies were compacted, or consumed by entries that are not replayed
+//!   yet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::ids::{Index, Instant, Place, ShardId, Term};
+use crate::ids::{BodyLocation, Index, Instant, ShardId, Term};
 use crate::log::position::Position;
 use crate::log::record::HEAD_BYTES;
+use crate::log::record_index::RecordIndex;
 use crate::log::runs::{Run, Runs};
-use crate::log::starts::Starts;
 
 const SETTLING_MILLIS: u64 = 1000;
 
@@ -77,7 +79,7 @@ pub(super) struct Segment {
     settled: bool,
     runs: Runs,
     shards: Vec<Pin>,
-    starts: Starts,
+    starts: RecordIndex,
 }
 
 #[derive(Clone, Copy)]
@@ -103,7 +105,7 @@ impl Segment {
             settled: false,
             runs: Runs::default(),
             shards: Vec::new(),
-            starts: Starts::default(),
+            starts: RecordIndex::default(),
         }
     }
 
@@ -279,7 +281,7 @@ impl Segments {
 
     /// Known starts of records around `len` bytes of a segment: the last that is not behind their
     /// begin, and the first that is not before their end.
-    pub(super) fn starts_around(&self, place: Place, len: u32) -> (u32, Option<u32>) {
+    pub(super) fn starts_around(&self, place: BodyLocation, len: u32) -> (u32, Option<u32>) {
         let at = place.segment.number().wrapping_sub(self.first) as usize;
         let Some(segment) = self.table.get(at) else {
             return (place.offset, None);
@@ -295,7 +297,14 @@ impl Segments {
         }
     }
 
-    pub(super) fn retain(&mut self, shard: ShardId, key: u64, id: u64, place: Place, len: u32) {
+    pub(super) fn retain(
+        &mut self,
+        shard: ShardId,
+        key: u64,
+        id: u64,
+        place: BodyLocation,
+        len: u32,
+    ) {
         let number = place.segment.number();
         if let Some(segment) = self.existing(number) {
             segment.retain(shard, key, id, len);
@@ -308,7 +317,7 @@ impl Segments {
         }
     }
 
-    pub(super) fn release(&mut self, place: Place, len: u32) {
+    pub(super) fn release(&mut self, place: BodyLocation, len: u32) {
         let number = place.segment.number();
         if let Some(segment) = self.existing(number) {
             let was_sparse = segment.is_sparse();
@@ -581,7 +590,7 @@ mod tests {
     #[test]
     fn what_empties_itself_is_left_alone_until_it_has_settled() {
         const MESSAGES: u32 = 10;
-        let place = |id| Place {
+        let place = |id| BodyLocation {
             segment: SegmentId(1),
             offset: id * 100,
         };

@@ -1,19 +1,19 @@
-//! One series of segments being appended to: the log proper, or the compacted bodies.
+//! Appends to one series of segments: either the main log or the compacted bodies.
 //!
 //! Invariants:
-//! - a batch lies in one segment and is one write with its sync; one is in flight at most, so a
-//!   valid record in a batch means that every batch before it is on disk;
-//! - a batch begins with a mark of what was synced when it was handed out;
-//! - a segment that is left behind ends with a seal, for which there is always room;
-//! - a batch is handed out only when its segment's file exists; the file of a segment of the log
-//!   proper was made with room for all that goes into it, so that no write makes it longer.
+//! - A batch is one write and sync within one segment. At most one is in flight, so a valid record
+//!   proves that all earlier batches are on disk.
+//! - A batch starts with a mark of the position that was synced when the batch was issued.
+//! - A finished segment ends with a seal, for which space is always reserved.
+//! - A batch is issued only after its file exists. Files of the main log are preallocated, so no
+//!   write extends them.
 
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 
 use crate::broken;
-use crate::ids::{Instant, Place, SegmentId};
+use crate::ids::{BodyLocation, Instant, SegmentId};
 use crate::log::disk::{FileName, Op, Token};
 use crate::log::position::Position;
 use crate::log::record::{self, At, HEAD_BYTES, Head, PAYLOAD_BYTES_LIMIT, SEGMENT_HEAD_BYTES};
@@ -174,7 +174,7 @@ impl Series {
     }
 
     /// Appends a record and gives the place of its payload's first byte.
-    pub(super) fn append(&mut self, head: &Head, payload: &Bytes) -> Place {
+    pub(super) fn append(&mut self, head: &Head, payload: &Bytes) -> BodyLocation {
         let length = u32::try_from(payload.len()).expect("payloads are below their limit");
         assert!(
             length <= PAYLOAD_BYTES_LIMIT,
@@ -198,7 +198,7 @@ impl Series {
         batch.gather.extend_from_slice(record::padding(length));
         batch.records += 1;
         self.advance(record::size(length));
-        Place {
+        BodyLocation {
             segment: at.segment,
             offset: at.offset + HEAD_BYTES,
         }

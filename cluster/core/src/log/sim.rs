@@ -1,10 +1,9 @@
-//! A disk in memory that does what disks do: answers late and in any order, tears what was not
-//! synced when the power goes, rots, fills up, hangs. Deterministic: one seed, one behaviour.
+//! A deterministic simulated disk. It delays and reorders completions, tears unsynced writes on
+//! power loss, corrupts data, fills up and hangs.
 //!
-//! In front of it is a page cache, and that is what is read. After a failed sync it takes for
-//! written what the disk never got: no later sync brings it there, but another write does. Files
-//! that were made, renamed or removed are so on disk once their folder is synced; until then a
-//! power cut takes back the last of these changes.
+//! Reads go through a simulated page cache. After a failed sync, the cache treats the lost pages as
+//! clean, so only writing them again makes them durable. Creations, renames and removals are
+//! durable once the directory is synced. Until then a power failure can undo the latest ones.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,16 +1,16 @@
-//! The end of a log of which nothing says that it is on disk.
+//! Rewrites the end of the log at startup if it is not known to be durable.
 //!
-//! After a failed sync the page cache holds what the disk never got, and takes it for written: a
-//! later sync answers that all is well. So a start trusts no sync of its own for what it finds
-//! behind the newest position that the log tells to be synced (a mark, or where a checkpoint was
-//! begun). What is there is written again: entries into a segment of their own, and only then does
-//! their old place end before them; copies of bodies, to which checkpoints may refer, in place.
+//! After a failed sync, the page cache treats unwritten pages as clean, and a later sync succeeds
+//! without writing them. Startup therefore rewrites all data after the last position known to be
+//! synced (a mark, or the start of a checkpoint). Entries are copied to a new segment before the
+//! old one is truncated. Compacted bodies are rewritten in place, because checkpoints may refer to
+//! them.
 //!
 //! Invariants:
-//! - a segment that was moved has a head when all behind it is on disk: it counts whole or not;
-//! - its head says that it was moved and its first mark from where: what lies between is void,
-//!   whatever it holds;
-//! - nothing is moved that a checkpoint may refer to.
+//! - The new segment gets its header only after its contents are on disk, so the move is atomic.
+//! - The header marks the segment as moved, and its first mark gives the source position. All data
+//!   between that position and the new segment is ignored.
+//! - Data that a checkpoint may refer to is never moved.
 
 use std::collections::BTreeMap;
 
@@ -82,7 +82,7 @@ pub(super) fn settle(
 
 /// The same for the series of copies. A position in it may stand in a checkpoint. What cannot be
 /// read cannot be written again: whoever needs it says so.
-pub(super) fn settle_survivors(
+pub(super) fn settle_compacted(
     log: u64,
     files: &BTreeMap<u32, u64>,
     disk: &mut dyn RecoveryDisk,

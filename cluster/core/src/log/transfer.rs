@@ -1,9 +1,9 @@
-//! What the log does for the rebuilding of replicas: checkpoints read back and kept for that
-//! long, bodies of other nodes taken in among the compacted ones.
+//! Log support for rebuilding replicas: retains and reads checkpoints for a sender, and appends
+//! received bodies to the compacted series.
 
 use bytes::Bytes;
 
-use crate::ids::{Index, Place, ShardId};
+use crate::ids::{BodyLocation, Index, ShardId};
 use crate::log::disk::{FileName, Op};
 use crate::log::record::{HEAD_BYTES, Head, Kind};
 use crate::log::{Job, Log, Position};
@@ -93,18 +93,18 @@ impl Log {
 
     /// Takes in a message body that another node had. It lies where this says, and is on disk
     /// when [`Log::adopted_durable`] has come to [`Log::adopted_tail`].
-    pub fn adopt(&mut self, shard: ShardId, key: u64, id: u64, bytes: &Bytes) -> Place {
-        self.append_survivor(0, (shard, key, id), bytes)
+    pub fn adopt(&mut self, shard: ShardId, key: u64, id: u64, bytes: &Bytes) -> BodyLocation {
+        self.append_compacted(0, (shard, key, id), bytes)
     }
 
-    pub(super) fn append_survivor(
+    pub(super) fn append_compacted(
         &mut self,
         entry_kind: u8,
         (shard, key, id): (ShardId, u64, u64),
         bytes: &Bytes,
-    ) -> Place {
+    ) -> BodyLocation {
         let head = Head {
-            kind: Kind::Survivor,
+            kind: Kind::CompactedBody,
             entry_kind,
             shard,
             term: key,

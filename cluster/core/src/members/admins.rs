@@ -1,4 +1,4 @@
-//! Administrators' certificates: a row for each key that lets somebody administrate.
+//! The rows that authorise administrator certificates, one per public key.
 
 use super::codec::admin_key;
 use super::directory::put;

@@ -1,8 +1,10 @@
-//! The byte form of the cluster's rows. Each value begins with a version byte; numbers are little
-//! endian, texts and lists have a length of 16 bits in front.
+//! Encodes the cluster membership rows.
 //!
-//! Keys: empty for what there is one of; else a number in big endian (nodes and grants u64, shards
-//! u32), so that rows lie in the order of their numbers.
+//! Each value starts with a version byte. Numbers are little endian, and strings and lists have a
+//! 16-bit length prefix.
+//!
+//! Singleton rows have an empty key. Other keys are big-endian numbers (nodes and grants u64,
+//! shards u32), so that rows sort numerically.
 
 use bytes::{Buf, BufMut, Bytes};
 

@@ -1,7 +1,7 @@
-//! The cluster's rows as one view, made from their changes, and the transactions upon it.
+//! A typed view of the cluster membership rows, and the transactions built from it.
 //!
-//! Every transaction names the versions that it was made from. So whoever proposed one knows what
-//! came of it from the rows alone: they are as it wrote them, or another one was first.
+//! Every transaction requires the row versions that it read. The proposer can therefore tell the
+//! outcome from the rows: either they contain its writes, or another transaction won.
 
 use std::collections::{BTreeMap, BTreeSet};
 

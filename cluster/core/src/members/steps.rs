@@ -1,12 +1,12 @@
-//! What the leader of a shard does next, so that its members become the ones in their row.
+//! Chooses the next membership change that brings a shard in line with its assigned replicas.
 //!
-//! Always holds:
-//! - a replica is a learner first, and votes once it has (about) all that is agreed on;
-//! - voters that come and voters that go change in one step (joint consensus), so that there are
-//!   never fewer than before or than wanted;
-//! - a leader that is to go gives its lead away, and is removed by the next one;
-//! - no step leaves a shard with voters of whom a majority is not there;
-//! - few shards move at a time, and none is handed to a node that cannot take it.
+//! Invariants:
+//! - A replica starts as a learner and is promoted once it has nearly caught up.
+//! - Voters are added and removed in one step (joint consensus), so their number never falls below
+//!   both the old and the wanted number.
+//! - A leader that must leave transfers leadership, and its successor removes it.
+//! - No step leaves a shard without a reachable majority.
+//! - Few shards move at a time, and none is transferred to a node that cannot take it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Rows there and back, transactions that race, growth by the simple rule, steps of a shard.
+//! Tests the encoding of membership rows, conflicting transactions, cluster growth and membership
+//! steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
-//! What a node's sessions and the leader of a shard elsewhere say to each other, numbered.
+//! The numbered messages between a node's sessions and a shard leader on another node.
 //!
-//! Both are of one incarnation of the node's process: what is late from an earlier one means
-//! nothing.
+//! Each message names the node's incarnation, so late messages of an earlier incarnation are
+//! ignored.
 //!
 //! Layout, little endian: kind u8, term u64, incarnation u64, then: input or effect: number u64,
 //! the rest its bytes; got: number u64, acked_below u64, again u8.
@@ -9,13 +9,13 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::ids::{Incarnation, Seq, Term};
-use crate::parts::{Parts, detached};
+use crate::send_buffer::{SendBuffer, detached};
 
 const INPUT: u8 = 1;
 const EFFECT: u8 = 2;
 const GOT: u8 = 3;
 
-/// One of the two streams between a node and a leader, in the leader's term.
+/// One of the two channels between a node and a leader, in the leader's term.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ClientMessage {
     /// For the leader's machine.
@@ -38,7 +38,7 @@ impl ClientMessage {
         !matches!(self, Self::Got { .. })
     }
 
-    pub(super) fn encode(&self, term: Term, incarnation: Incarnation, out: &mut Parts) {
+    pub(super) fn encode(&self, term: Term, incarnation: Incarnation, out: &mut SendBuffer) {
         let head = out.open();
         match self {
             Self::Input { seq, bytes } => {

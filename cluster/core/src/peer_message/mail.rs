@@ -1,18 +1,18 @@
-//! Messages of a lane's step for other nodes. Those that are in no hurry leave with the next beat.
+//! Collects the outgoing peer messages of a lane step into envelopes. Non-urgent messages wait for
+//! the next heartbeat.
 //!
-//! Always holds:
-//! - messages of one class to one node leave in the order in which they were added, also those that
-//!   wait for a beat: what is newer takes them along;
-//! - no envelope is larger than [`ENVELOPE_BYTES_MAX`], but for one that holds a single larger
-//!   message.
+//! Invariants:
+//! - Messages of one traffic class to one node are sent in order. An urgent message flushes the
+//!   waiting messages before it.
+//! - No envelope exceeds [`ENVELOPE_BYTES_MAX`], unless it holds a single larger message.
 
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes};
 
-use super::{Class, ENVELOPE_BYTES_MAX, PATIENT, PeerMessage, Relayed, VERSION};
+use super::{ENVELOPE_BYTES_MAX, PATIENT, PeerMessage, Relayed, TrafficClass, VERSION};
 use crate::ids::{NodeId, ShardId};
-use crate::parts::Parts;
+use crate::send_buffer::SendBuffer;
 
 /// Room that an envelope begins with, and that is kept for what waits for a beat.
 const OPEN_BYTES: usize = 1 << 10;
@@ -22,7 +22,7 @@ const WAITING_BYTES_KEPT: usize = 4 << 10;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Envelope {
     pub to: NodeId,
-    pub class: Class,
+    pub class: TrafficClass,
     /// In order; what is large is by reference.
     pub parts: Vec<Bytes>,
 }
@@ -40,25 +40,25 @@ pub enum Beat {
 /// What waits for a beat.
 #[derive(Debug, Default)]
 struct Waiting {
-    parts: Parts,
+    parts: SendBuffer,
     /// Whether any of it counts on the next one.
     counts: bool,
 }
 
 impl Waiting {
     /// Goes out with `parts`; keeps room for the next beat's, and not for what is rare.
-    fn leave(&mut self, parts: &mut Parts) {
+    fn leave(&mut self, parts: &mut SendBuffer) {
         parts.append(&mut self.parts);
         self.counts = false;
         if self.parts.room() > WAITING_BYTES_KEPT {
-            self.parts = Parts::default();
+            self.parts = SendBuffer::default();
         }
     }
 }
 
 /// How what is said of rows gets to a node that there is no straight way to, or none back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Detour {
+pub struct RelayRoute {
     /// This node.
     pub from: NodeId,
     /// Who passes it on.
@@ -75,13 +75,13 @@ pub struct Detour {
 #[derive(Debug, Default)]
 pub struct Mail {
     /// Empty while all links hold.
-    pub(crate) detours: BTreeMap<NodeId, Detour>,
-    open: BTreeMap<(NodeId, Class), Parts>,
+    pub(crate) relays: BTreeMap<NodeId, RelayRoute>,
+    open: BTreeMap<(NodeId, TrafficClass), SendBuffer>,
     /// What goes along with the next envelope on the control link, at the next beat at the latest.
     waiting: BTreeMap<NodeId, Waiting>,
     full: Vec<Envelope>,
     /// Empty between messages.
-    body: Parts,
+    body: SendBuffer,
 }
 
 impl Mail {
@@ -99,7 +99,7 @@ impl Mail {
 
     /// Sends it around a broken link, if there is a way; whether that is enough.
     fn goes_around(&mut self, to: NodeId, shard: ShardId, peer_message: &PeerMessage) -> bool {
-        let Some(&detour) = self.detours.get(&to) else {
+        let Some(&relay_route) = self.relays.get(&to) else {
             return false;
         };
         let (asks, straight) = match peer_message {
@@ -114,22 +114,27 @@ impl Mail {
         // The way around may break before anybody knows, and the straight one be there again: a
         // leader whose beats all went around would lose its lead. Replicas take a message twice.
         let both = asks || matches!(peer_message, PeerMessage::Raft(_));
-        if straight || !(detour.is_proven || asks) {
+        if straight || !(relay_route.is_proven || asks) {
             return false;
         }
-        let relayed = Relayed::new((detour.from, to), detour.is_wanted, shard, peer_message);
+        let relayed = Relayed::new(
+            (relay_route.from, to),
+            relay_route.is_wanted,
+            shard,
+            peer_message,
+        );
         let relayed = PeerMessage::Relayed(relayed);
-        self.send(detour.via, ShardId::LOCAL_DEFINITIONS, &relayed);
+        self.send(relay_route.via, ShardId::LOCAL_DEFINITIONS, &relayed);
         !both
     }
 
-    fn add(&mut self, to: NodeId, class: Class, put: impl FnOnce(&mut Parts)) {
+    fn add(&mut self, to: NodeId, class: TrafficClass, put: impl FnOnce(&mut SendBuffer)) {
         let parts = self.open.entry((to, class)).or_default();
         if parts.is_empty() {
             parts.open().reserve(OPEN_BYTES);
             parts.open().put_u8(VERSION);
             // What waited is older than what it goes along with.
-            if class == Class::Control
+            if class == TrafficClass::Control
                 && let Some(waiting) = self.waiting.get_mut(&to)
             {
                 waiting.leave(parts);
@@ -154,9 +159,9 @@ impl Mail {
     }
 
     fn wait(&mut self, to: NodeId, shard: ShardId, peer_message: &PeerMessage, counts: bool) {
-        debug_assert_eq!(peer_message.class(), Class::Control);
-        let open = self.open.get(&(to, Class::Control));
-        let goes_around = shard.is_rows() && self.detours.contains_key(&to);
+        debug_assert_eq!(peer_message.class(), TrafficClass::Control);
+        let open = self.open.get(&(to, TrafficClass::Control));
+        let goes_around = shard.is_rows() && self.relays.contains_key(&to);
         if goes_around || open.is_some_and(|parts| !parts.is_empty()) {
             self.send(to, shard, peer_message);
             return;
@@ -167,7 +172,7 @@ impl Mail {
         // It goes along with less than half of an envelope.
         if waiting.parts.len() >= ENVELOPE_BYTES_MAX / 4 {
             let mut waiting = std::mem::take(waiting);
-            self.add(to, Class::Control, |parts| waiting.leave(parts));
+            self.add(to, TrafficClass::Control, |parts| waiting.leave(parts));
         }
     }
 
@@ -184,7 +189,7 @@ impl Mail {
                     continue;
                 }
                 // Nothing is open there: it would have taken along what waits.
-                let parts = self.open.entry((*to, Class::Control)).or_default();
+                let parts = self.open.entry((*to, TrafficClass::Control)).or_default();
                 let wanted = waiting.parts.len() + 1;
                 parts.open().reserve(OPEN_BYTES.max(wanted));
                 parts.open().put_u8(VERSION | PATIENT);

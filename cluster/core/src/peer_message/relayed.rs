@@ -1,18 +1,18 @@
-//! What a node passes on from one to another that has no straight way.
+//! The encoding of messages that a third node relays around a broken link.
 //!
-//! Layout after kind and shard, little endian: from u64, to u64, flags u8 (1: the sender wants to
-//! be told the same way; above it the class), then messages as in an envelope.
+//! Layout after kind and shard, little endian: from u64, to u64, flags u8 (1: reply through the
+//! same relay; higher bits: the traffic class), then messages as in an envelope.
 //!
-//! It has the kind of a batch and the shard of unlogged rows, which take no batches of others: a
-//! node that is older than this passes over it, where a kind that it does not know would cost it
-//! the whole envelope.
+//! It reuses the kind of a batch with the shard of unlogged rows, which accepts no remote batches.
+//! An older node ignores that combination, whereas an unknown kind would make it drop the whole
+//! envelope.
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::{Class, PeerMessage, SHORT, peer_messages};
+use super::{PeerMessage, SHORT, TrafficClass, peer_messages};
 use crate::ids::{NodeId, ShardId};
 use crate::machine::Malformed;
-use crate::parts::Parts;
+use crate::send_buffer::SendBuffer;
 
 const IS_WANTED: u8 = 1;
 
@@ -24,7 +24,7 @@ pub struct Relayed {
     /// The sender does not hear the receiver, or not its answers: it wants them this way.
     pub is_wanted: bool,
     /// Of what is in it.
-    pub class: Class,
+    pub class: TrafficClass,
     pub peer_messages: Bytes,
 }
 
@@ -36,7 +36,7 @@ impl Relayed {
         shard: ShardId,
         peer_message: &PeerMessage,
     ) -> Self {
-        let (mut body, mut out) = (Parts::default(), Parts::default());
+        let (mut body, mut out) = (SendBuffer::default(), SendBuffer::default());
         peer_message.encode(shard, &mut body, &mut out);
         Self {
             from,
@@ -61,14 +61,14 @@ impl Relayed {
         })
     }
 
-    pub(super) fn encode(&self, out: &mut Parts) {
+    pub(super) fn encode(&self, out: &mut SendBuffer) {
         let head = out.open();
         head.put_u64_le(self.from.0);
         head.put_u64_le(self.to.0);
         let class = match self.class {
-            Class::Control => 0,
-            Class::Data => 1,
-            Class::Effects => 2,
+            TrafficClass::Control => 0,
+            TrafficClass::Data => 1,
+            TrafficClass::Effects => 2,
         };
         head.put_u8(class << 1 | u8::from(self.is_wanted));
         out.attach(&self.peer_messages);
@@ -79,9 +79,9 @@ impl Relayed {
         let to = NodeId(rest.try_get_u64_le().map_err(|_| SHORT)?);
         let flags = rest.try_get_u8().map_err(|_| SHORT)?;
         let class = match flags >> 1 {
-            0 => Class::Control,
-            1 => Class::Data,
-            2 => Class::Effects,
+            0 => TrafficClass::Control,
+            1 => TrafficClass::Data,
+            2 => TrafficClass::Effects,
             _ => return Err("an unknown class"),
         };
         Ok(Self {

@@ -1,7 +1,7 @@
-//! What two nodes say while one rebuilds its replica of a shard from the other's.
+//! The messages with which one node rebuilds its replica from another node's.
 //!
-//! The receiver asks for everything, piece by piece, so that it sets the pace; whatever is lost
-//! on the way it asks for again.
+//! The receiver requests each chunk, so it controls the rate. It repeats requests that get no
+//! response.
 //!
 //! Layout, little endian: kind u8, receiver's replica u64, index u64, checkpoint's number u64, then
 //! by kind; see [`Transfer::encode`].
@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::consensus::Members;
 use crate::ids::{Index, ReplicaId, Term};
-use crate::parts::{Parts, detached};
+use crate::send_buffer::{SendBuffer, detached};
 
 const OFFER: u8 = 1;
 const PULL: u8 = 2;
@@ -36,12 +36,12 @@ pub struct Transfer {
     pub replica: ReplicaId,
     pub index: Index,
     pub number: u64,
-    pub about: About,
+    pub about: TransferKind,
 }
 
 /// What it says.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum About {
+pub enum TransferKind {
     /// To the receiver: there is this checkpoint, and the length of its file.
     Offer { bytes: u64 },
     /// To the sender: the file's bytes from here on.
@@ -69,42 +69,45 @@ impl Transfer {
     /// Whether it carries bodies or a checkpoint's bytes.
     #[must_use]
     pub fn is_bulk(&self) -> bool {
-        matches!(self.about, About::Chunk { .. } | About::Bodies { .. })
+        matches!(
+            self.about,
+            TransferKind::Chunk { .. } | TransferKind::Bodies { .. }
+        )
     }
 
     /// Whether it goes to the node whose replica is being rebuilt.
     #[must_use]
     pub fn is_of_sender(&self) -> bool {
-        self.is_bulk() || matches!(self.about, About::Offer { .. })
+        self.is_bulk() || matches!(self.about, TransferKind::Offer { .. })
     }
 
-    pub(super) fn encode(&self, out: &mut Parts) {
+    pub(super) fn encode(&self, out: &mut SendBuffer) {
         let head = out.open();
         head.put_u8(match &self.about {
-            About::Offer { .. } => OFFER,
-            About::Pull { .. } => PULL,
-            About::Chunk {
+            TransferKind::Offer { .. } => OFFER,
+            TransferKind::Pull { .. } => PULL,
+            TransferKind::Chunk {
                 is_packed: true, ..
             } => PACKED_CHUNK,
-            About::Chunk { .. } => CHUNK,
-            About::NoSpace => NO_SPACE,
-            About::PullBodies(_) => PULL_BODIES,
-            About::Bodies { .. } => BODIES,
-            About::Installed { .. } => INSTALLED,
+            TransferKind::Chunk { .. } => CHUNK,
+            TransferKind::NoSpace => NO_SPACE,
+            TransferKind::PullBodies(_) => PULL_BODIES,
+            TransferKind::Bodies { .. } => BODIES,
+            TransferKind::Installed { .. } => INSTALLED,
         });
         head.put_u64_le(self.replica.0);
         head.put_u64_le(self.index.0);
         head.put_u64_le(self.number);
         match &self.about {
-            About::Offer { bytes } => head.put_u64_le(*bytes),
-            About::Pull { offset } => head.put_u64_le(*offset),
-            About::NoSpace => {}
-            About::Chunk { offset, bytes, .. } => {
+            TransferKind::Offer { bytes } => head.put_u64_le(*bytes),
+            TransferKind::Pull { offset } => head.put_u64_le(*offset),
+            TransferKind::NoSpace => {}
+            TransferKind::Chunk { offset, bytes, .. } => {
                 head.put_u64_le(*offset);
                 out.attach(bytes);
             }
-            About::PullBodies(bodies) => bodies.iter().for_each(|body| body.encode(head)),
-            About::Bodies { first, bodies } => {
+            TransferKind::PullBodies(bodies) => bodies.iter().for_each(|body| body.encode(head)),
+            TransferKind::Bodies { first, bodies } => {
                 first.encode(head);
                 for body in bodies {
                     let length = body.as_ref().map_or(u32::MAX, |body| body.len() as u32);
@@ -114,7 +117,7 @@ impl Transfer {
                     }
                 }
             }
-            About::Installed { term, members } => {
+            TransferKind::Installed { term, members } => {
                 head.put_u64_le(term.0);
                 members.encode(head);
             }
@@ -128,12 +131,12 @@ impl Transfer {
         let index = Index(word(rest)?);
         let number = word(rest)?;
         let about = match kind {
-            OFFER => About::Offer { bytes: word(rest)? },
-            PULL => About::Pull {
+            OFFER => TransferKind::Offer { bytes: word(rest)? },
+            PULL => TransferKind::Pull {
                 offset: word(rest)?,
             },
-            NO_SPACE => About::NoSpace,
-            CHUNK | PACKED_CHUNK => About::Chunk {
+            NO_SPACE => TransferKind::NoSpace,
+            CHUNK | PACKED_CHUNK => TransferKind::Chunk {
                 is_packed: kind == PACKED_CHUNK,
                 offset: word(rest)?,
                 bytes: std::mem::take(rest),
@@ -143,7 +146,7 @@ impl Transfer {
                 while !rest.is_empty() {
                     bodies.push(BodyOf::decode(rest)?);
                 }
-                About::PullBodies(bodies)
+                TransferKind::PullBodies(bodies)
             }
             BODIES => {
                 let first = BodyOf::decode(rest)?;
@@ -151,9 +154,9 @@ impl Transfer {
                 while !rest.is_empty() {
                     bodies.push(body(rest, whole)?);
                 }
-                About::Bodies { first, bodies }
+                TransferKind::Bodies { first, bodies }
             }
-            INSTALLED => About::Installed {
+            INSTALLED => TransferKind::Installed {
                 term: Term(word(rest)?),
                 members: Members::decode(rest)?,
             },

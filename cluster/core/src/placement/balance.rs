@@ -1,7 +1,8 @@
-//! Evens out what stands still: zones first, then the number of copies, then weight.
+//! Balances the shards that are not already moving: first by zone, then by replica count, then by
+//! weight.
 //!
-//! Each move strictly improves the first of these that it is about and worsens none before it, so
-//! that there is an end, whatever part of the moves is carried out in between.
+//! Each move strictly improves one criterion and worsens no earlier one. Balancing therefore
+//! terminates, even if only some of the moves are executed.
 
 use std::cmp::Reverse;
 
@@ -59,7 +60,7 @@ fn wider(
 /// The same number of copies on every node that takes any.
 pub(super) fn copies(facts: &Facts<'_>, targets: &mut [Target], load: &mut Load) {
     let takes_part: Vec<bool> = facts.nodes.iter().map(|node| node.receives).collect();
-    let mut able = Able::of(facts, targets);
+    let mut able = MovableShards::of(facts, targets);
     // Each way makes the loads more even: no more ways than copies.
     for _ in 0..facts.shards.len() * facts.options.replication.max(1) {
         let Some(way) = paths::find(&load.copies, &takes_part, |from, to| able.any(from, to))
@@ -82,12 +83,12 @@ pub(super) fn copies(facts: &Facts<'_>, targets: &mut [Target], load: &mut Load)
 }
 
 /// How many shards can go from each node to each other.
-struct Able {
+struct MovableShards {
     counts: Vec<usize>,
     nodes: usize,
 }
 
-impl Able {
+impl MovableShards {
     fn of(facts: &Facts<'_>, targets: &[Target]) -> Self {
         let nodes = facts.nodes.len();
         let mut able = Self {

@@ -1,8 +1,7 @@
-//! Keeps shards where they should be: on every node the next steps of the shards that it leads
-//! ([`Driver::step`]), on the leader of shard 0 the rows that say which node is to have what
-//! ([`Driver::lay_out`]).
+//! Schedules replica placement. Every node advances the shards that it leads ([`Driver::step`]),
+//! and the leader of shard 0 also updates the replica assignments ([`Driver::lay_out`]).
 //!
-//! The caller has the clock, and carries out what is given.
+//! The caller supplies the time and executes the results.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! What a plan is made from, looked up once: nodes by number, copies with their roles.
+//! Precomputed inputs for placement: indexed nodes, and replicas with their roles.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
-//! From what is to what should be: which shards' rows change now, and to what.
+//! Compares the current placement with the target, and decides which shard rows to change now.
 
 use super::facts::{Copy, Facts, Role, ShardFacts, majority};
-use super::leads::Leads;
+use super::leaders::LeaderPlan;
 use super::target::Target;
 use super::{Change, Hold, Layout, Reason};
 use crate::ids::ShardId;
@@ -15,7 +15,7 @@ struct Budget {
 
 pub(super) fn layout(facts: &Facts<'_>, targets: &[Target]) -> Layout {
     let mut layout = Layout::default();
-    let leads = Leads::of(facts, targets);
+    let leads = LeaderPlan::of(facts, targets);
     let mut changes = Vec::new();
     for (at, (shard, target)) in facts.shards.iter().zip(targets).enumerate() {
         let id = shard.shard.id;

@@ -1,4 +1,4 @@
-//! How load gets from a node that has much to one that has little, over others if it must.
+//! Finds a chain of moves that shifts load from an overloaded node to an underloaded one.
 
 /// The shortest way from a node with at least two more than the last on it, the fullest first.
 ///

@@ -1,4 +1,4 @@
-//! What would be lost if nodes were.
+//! Predicts which shards would lose their quorum if given nodes or a zone failed.
 
 use super::facts::{Facts, ShardFacts, majority};
 use super::{Cluster, NodeState, Options, Shard, target};

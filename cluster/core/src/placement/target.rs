@@ -1,6 +1,7 @@
-//! Where the copies of every shard belong: what is there and on its way, put right.
+//! Computes the target nodes of each shard's replicas.
 //!
-//! What was begun counts as done. Only shards that stand still are moved to spread zones or load.
+//! Moves in progress count as complete. Only shards that are not moving are used to balance zones
+//! or load.
 
 use super::balance;
 use super::facts::{Copy, Facts, NodeFacts, Role, ShardFacts, odd};

@@ -1,4 +1,4 @@
-//! The cluster as the rows and the leaders of its shards know it, made ready for a layout.
+//! Builds the input for placement from the membership rows and the reports of shard leaders.
 
 use std::collections::BTreeMap;
 

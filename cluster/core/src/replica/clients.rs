@@ -1,12 +1,12 @@
-//! Sessions here and leaders anywhere: what goes from this node's sessions to whoever leads the
-//! shard, and, where this replica leads, what comes from other nodes' (rule 7).
+//! Carries inputs and effects between sessions and a shard's leader, which may be on different
+//! nodes (rule 7).
 //!
-//! Always holds:
-//! - the first thing that a leader hears of a node in its term is the node's claim;
-//! - nothing of an earlier term's leader is handed on once a claim was made for a later one, and
-//!   nothing that a leader sent before it had a node's newest claim;
-//! - inputs of a node reach the machine in their order, and none before this node knows the
-//!   definitions that its sender knew.
+//! Invariants:
+//! - The first input that a leader receives from a node in its term is the node's claim.
+//! - Effects of an earlier term are dropped once a claim for a later term is made. So are effects
+//!   that a leader sent before it received the node's newest claim.
+//! - A node's inputs reach the machine in order, and only after this node has the definitions that
+//!   the sender had.
 
 mod resend;
 
@@ -15,15 +15,15 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::node_lease::NodeLease;
-use super::streams::{Receiver, Sender};
-use super::{Replica, Turn};
+use super::reliable_channel::{Receiver, Sender};
+use super::{Replica, StepResources};
 use crate::broken;
 use crate::ids::{Incarnation, Instant, NodeId, Seq, Term};
 use crate::machine::{Machine, Malformed, ShardClient};
-use crate::parts::Parts;
 use crate::peer_message::{ClientMessage, Mail, PeerMessage};
 use crate::rows::Version;
-use crate::timing::RULE_OUT_MILLIS;
+use crate::send_buffer::SendBuffer;
+use crate::timing::DECLARE_DOWN_MILLIS;
 
 /// A node that is to make its claim is asked again after this.
 const CALL_BACK_MILLIS: u64 = 500;
@@ -158,7 +158,7 @@ impl RemoteClients {
 
 impl<M: Machine, T: Copy> Replica<M, T> {
     /// Takes an input of this node: of a session, for whoever leads; else for this node's leader.
-    pub(crate) fn ask(&mut self, input: M::Input, turn: &mut Turn<'_, M::Effect>) {
+    pub(crate) fn ask(&mut self, input: M::Input, turn: &mut StepResources<'_, M::Effect>) {
         if self.consensus.is_unlogged() {
             self.input(input, turn);
         } else if M::Client::is_of_session(&input) {
@@ -171,7 +171,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// Sends what waits to whoever leads; a leader that is new gets the claim first.
-    pub(crate) fn send_inputs(&mut self, known: Version, turn: &mut Turn<'_, M::Effect>) {
+    pub(crate) fn send_inputs(&mut self, known: Version, turn: &mut StepResources<'_, M::Effect>) {
         if self.consensus.is_unlogged() {
             return;
         }
@@ -185,8 +185,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             self.client.sender = Sender::default();
             self.client.receiver = Receiver::default();
             self.client.lease = NodeLease::begin(turn.now.mono);
-            let careful = !here || !self.consensus.is_alone();
-            if let Some(claim) = self.client.sessions.claim(self.origin.node(), careful) {
+            let may_fail_over = !here || !self.consensus.is_alone();
+            if let Some(claim) = self
+                .client
+                .sessions
+                .claim(self.origin.node(), may_fail_over)
+            {
                 self.send_input(claim, known, turn);
             }
             for input in self.client.sessions.take_unsettled() {
@@ -219,13 +223,18 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.origin.standing().is_some() || (here && self.consensus.is_alone())
     }
 
-    fn send_input(&mut self, input: M::Input, known: Version, turn: &mut Turn<'_, M::Effect>) {
+    fn send_input(
+        &mut self,
+        input: M::Input,
+        known: Version,
+        turn: &mut StepResources<'_, M::Effect>,
+    ) {
         let Some((term, leader)) = self.client.claimed else {
             return;
         };
         let seq = Seq(self.client.last.0 + 1);
         self.client.last = seq;
-        if !self.client.sessions.has_seats() {
+        if !self.client.sessions.has_holders() {
             self.client.lease = NodeLease::begin(turn.now.mono);
         }
         let input = self.client.sessions.send(seq, input);
@@ -234,7 +243,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             self.input(input, turn);
             return;
         }
-        let mut parts = Parts::default();
+        let mut parts = SendBuffer::default();
         parts.open().extend_from_slice(&known.0.to_le_bytes());
         M::Client::encode_input(&input, &mut parts);
         let bytes = parts.take();
@@ -275,7 +284,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         (term, incarnation, message): (Term, Incarnation, ClientMessage),
         known: Version,
         effects: &mut Vec<M::Effect>,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
     ) -> Result<(), Malformed> {
         let now = turn.now.mono;
         match message {
@@ -369,7 +378,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             }
             if newest == Some(incarnation) && !broken!("old_claim_counts") {
                 // It was ruled out since, and this is the claim of before once more: what it had of
-                // the stream that began with that is not what it would get now. See `call_back`.
+                // the channel that began with that is not what it would get now. See `call_back`.
                 return true;
             }
             self.remote_clients.incarnations.insert(from, incarnation);
@@ -403,7 +412,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         &mut self,
         from: NodeId,
         known: Version,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
     ) -> Result<(), Malformed> {
         let understood = |it: &mut (Seq, Version, Bytes)| it.1 <= known;
         while self.acts() {
@@ -433,7 +442,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     pub(crate) fn handle_stalled(
         &mut self,
         known: Version,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
     ) -> Result<(), (NodeId, Malformed)> {
         let stalled = |(_, remote): &(&NodeId, &RemoteClient)| !remote.stalled.is_empty();
         let nodes = self.remote_clients.nodes.iter().filter(stalled);
@@ -532,7 +541,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             // It makes its claim anew, and the machine has not heard that yet.
             return;
         }
-        let mut parts = Parts::default();
+        let mut parts = SendBuffer::default();
         M::Client::encode_effect(effect, &mut parts);
         let bytes = parts.take();
         let seq = remote.sender.push(bytes.clone(), now);
@@ -599,10 +608,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// Rules out nodes that the shard knows of and that `is_gone` says are gone for long.
-    pub(crate) fn rule_out(
+    pub(crate) fn declare_down(
         &mut self,
         is_gone: impl Fn(NodeId) -> bool,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
     ) -> bool {
         if self.leads.is_none() {
             return false;
@@ -613,7 +622,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let remote_clients = &self.remote_clients.nodes;
         let is_new = |node: &NodeId| {
             let since = remote_clients.get(node).map(|remote| remote.since);
-            since.is_some_and(|since| turn.now.mono < since.plus_millis(RULE_OUT_MILLIS))
+            since.is_some_and(|since| turn.now.mono < since.plus_millis(DECLARE_DOWN_MILLIS))
         };
         let gone = known.filter(|node| *node != here && is_gone(*node) && !is_new(node));
         let gone: Vec<NodeId> = gone

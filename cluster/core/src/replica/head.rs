@@ -1,13 +1,13 @@
-//! The first part of a shard's checkpoint: what it holds beside the machine's chunks.
+//! The first part of a shard's checkpoint, which holds the Raft state and the origins.
 //!
 //! Layout, little endian: version u8, shard u32, index u64, term u64, time u64; the replica's own
 //! id u64, term u64, vote u64, commit u64; [`Members::encode`]; the rest is [`Origins::encode`].
-//! Version 1 has no id: it was written by sole voters only. With the id 0 there is no replica: the
-//! vote is the id of the one that was given up.
+//! Version 1 has no id, because only sole voters wrote it. Id 0 means that the replica was removed,
+//! and the vote field then holds its former id.
 
 use bytes::{Buf, BufMut};
 
-use crate::consensus::{Hard, Members};
+use crate::consensus::{DurableState, Members};
 use crate::dedup::Origins;
 use crate::ids::{Index, ReplicaId, ShardId, Term, Time};
 use crate::machine::Malformed;
@@ -25,7 +25,7 @@ pub struct Head {
     pub time: Time,
     /// Whose checkpoint it is.
     pub replica: ReplicaId,
-    pub hard: Hard,
+    pub hard: DurableState,
     pub members: Members,
     pub origins: Origins,
 }
@@ -85,7 +85,7 @@ fn fixed(rest: &mut &[u8]) -> Result<Head, &'static str> {
         VERSION => Some(ReplicaId(word(rest)?)),
         _ => None,
     };
-    let hard = Hard {
+    let hard = DurableState {
         term: Term(word(rest)?),
         vote: ReplicaId(word(rest)?),
         commit: Index(word(rest)?),
@@ -119,7 +119,7 @@ mod tests {
             applied: (Index(9), Term(2)),
             time: Time(1234),
             replica: ReplicaId(6),
-            hard: Hard {
+            hard: DurableState {
                 term: Term(3),
                 vote: ReplicaId(6),
                 commit: Index(8),

@@ -1,15 +1,15 @@
-//! A node's lease at the leader that its sessions deal with: while it holds, the leader has not
-//! ruled the node out, and what it sends is still for them.
+//! A node's lease with a shard leader. While the lease is valid, the leader has not declared the
+//! node down, so its deliveries are still valid.
 //!
-//! A leader that has had no word of a node for `RULE_OUT_MILLIS` gives what that node's consumers
-//! had to others. Deliveries may be on their way then, and wait where a process that stands still
-//! finds them when it wakes: others have acknowledged them by that time.
+//! A leader that has not heard from a node for `DECLARE_DOWN_MILLIS` requeues that node's
+//! unacknowledged messages. A paused process may later find old deliveries in its socket buffers,
+//! which other consumers have already acknowledged.
 //!
-//! Always holds:
-//! - the lease counts from when a word was sent that the leader has answered, and so ends before
-//!   the leader can rule the node out;
-//! - once it has lapsed, nothing of the leader is handed on before that one has said that it counts
-//!   the node in, or has its claim anew.
+//! Invariants:
+//! - The lease starts when the node sent a message that the leader answered. It therefore expires
+//!   before the leader can declare the node down.
+//! - After expiry, no effect is passed to sessions until the leader confirms the lease or receives
+//!   a new claim.
 
 use super::Replica;
 use super::clients::LocalClient;
@@ -98,8 +98,8 @@ impl<M: Machine> LocalClient<M> {
 
 impl<M: Machine, T: Copy> Replica<M, T> {
     /// Whether sessions here have or want something of the shard.
-    pub(crate) fn has_seats(&self) -> bool {
-        self.client.sessions.has_seats()
+    pub(crate) fn has_holders(&self) -> bool {
+        self.client.sessions.has_holders()
     }
 
     /// This node may have stood still until now, for longer than its clock says. Where it decides
@@ -115,7 +115,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     pub(crate) fn has_lapsed(&mut self) -> bool {
         let lease = &mut self.client.lease;
         let news = lease.lapsed && !std::mem::replace(&mut lease.noticed, lease.lapsed);
-        news && self.has_seats()
+        news && self.has_holders()
     }
 
     /// Whether they deal with a leader on that node.

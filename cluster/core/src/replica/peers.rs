@@ -1,18 +1,20 @@
-//! A replica among its peers: what other nodes say, where this node's stream goes.
+//! Handles a replica's messages from other nodes, and sends this node's batches to the leader.
 
 use bytes::Bytes;
 
 use super::time::SKEW_MILLIS_MAX;
-use super::{Appended, Replica, State, Turn};
+use super::{Appended, Replica, State, StepResources};
 use crate::batch::{Batch, Header, Kind, Outcome};
 use crate::broken;
-use crate::consensus::{Consensus, Error, Hard, Members, Message, Start};
-use crate::ids::{Index, Instant, NodeId, Now, OriginId, Place, ReplicaId, Seq, ShardId, Term};
+use crate::consensus::{Consensus, DurableState, Error, Members, Message, Start};
+use crate::ids::{
+    BodyLocation, Index, Instant, NodeId, Now, OriginId, ReplicaId, Seq, ShardId, Term,
+};
 use crate::machine::Machine;
 use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
 
-/// Bytes of this node's stream that may be on their way to another node.
+/// Bytes of this node's batch sequence that may be on their way to another node.
 const WINDOW_BYTES: usize = 8 << 20;
 /// Bytes applied after which the log is told how far entries are agreed on.
 const RECORD_BYTES: u64 = 1 << 20;
@@ -53,7 +55,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.agreed = Index(0);
         self.consensus = Consensus::new(Start {
             replica: id,
-            hard: Hard::default(),
+            hard: DurableState::default(),
             members: Members::default(),
             applied: (Index(0), Term(0)),
             entries: Vec::new(),
@@ -114,8 +116,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         last != ReplicaId(0) && id.node() == self.origin.node() && last < id
     }
 
-    /// Has no replica from here on: gives what it held. This node's own stream into the shard goes
-    /// on, to whoever leads it.
+    /// Has no replica from here on: gives what it held. This node's own batch sequence into the
+    /// shard goes on, to whoever leads it.
     pub(crate) fn vacate(&mut self) -> State<M> {
         self.forget(self.id());
         self.told = self.leader();
@@ -130,7 +132,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// An entry of the log that is not known to be agreed on: found there at the start.
-    pub(crate) fn found(&mut self, index: Index, term: Term, place: Place) {
+    pub(crate) fn found(&mut self, index: Index, term: Term, place: BodyLocation) {
         let at = None;
         self.appended.push_back(Appended {
             index,
@@ -171,22 +173,23 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             .filter(|(_, node)| *node != self.origin.node())
     }
 
-    /// Sends the stream to whoever leads now: all that is in flight, when that is somebody else.
+    /// Sends the batch sequence to whoever leads now: all that is in flight, when that is somebody
+    /// else.
     pub(super) fn aim(&mut self) {
         let leader = self.leader();
         // Once it is not known any more it counts still: who led before it does not come back.
         self.told = self.told.max(leader);
-        if leader != self.streams_to && leader.is_some() {
+        if leader != self.sends_to && leader.is_some() {
             let epoch = |leader: Option<(Term, NodeId)>| leader.map(|(term, _)| term.epoch());
-            if epoch(leader) > epoch(self.streams_to) {
+            if epoch(leader) > epoch(self.sends_to) {
                 self.origin.shard_recovered();
             }
-            self.streams_to = leader;
+            self.sends_to = leader;
             self.origin.lost();
         }
     }
 
-    pub(super) fn stream(&mut self, now: Now, known: Version, mail: &mut Mail) {
+    pub(super) fn send_batches(&mut self, now: Now, known: Version, mail: &mut Mail) {
         let Some((_, node)) = self.leader() else {
             return;
         };
@@ -200,7 +203,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         &self,
         node: NodeId,
         peer_message: &PeerMessage,
-        turn: &mut Turn<'_, M::Effect>,
+        turn: &mut StepResources<'_, M::Effect>,
     ) {
         if self.consensus.leads().is_some() {
             turn.mail.send(node, self.shard(), peer_message);
@@ -209,7 +212,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// A node came (back): what went to it may be lost.
     pub(crate) fn connected(&mut self, node: NodeId, mail: &mut Mail) {
-        if self.streams_to.is_some_and(|(_, to)| to == node) {
+        if self.sends_to.is_some_and(|(_, to)| to == node) {
             self.origin.lost();
         }
         if let Some(word) = self.word_of_lead() {
@@ -344,7 +347,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 
-    /// An entry of another node's stream.
+    /// An entry of another node's batch sequence.
     fn propose_of(
         &mut self,
         from: NodeId,
@@ -396,12 +399,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// What the log is told of how far entries are agreed on, when it is worth it: the next start
     /// then need not keep them all in memory until a leader says so.
-    pub(crate) fn commit_to_record(&mut self) -> Option<Hard> {
+    pub(crate) fn commit_to_record(&mut self) -> Option<DurableState> {
         self.commit_after(RECORD_BYTES)
     }
 
     /// The hard state to log if at least `bytes` were applied since the commit was last logged.
-    pub(crate) fn commit_after(&mut self, bytes: u64) -> Option<Hard> {
+    pub(crate) fn commit_after(&mut self, bytes: u64) -> Option<DurableState> {
         if self.unrecorded_bytes < bytes || self.consensus.is_alone() {
             return None;
         }
@@ -417,8 +420,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// What the log is told of consensus' promises. As agreed on counts what was applied from the
     /// log: what stands there before this is never replaced behind it. What is agreed on beyond
     /// may still be on its way into the log, and what was installed may differ from what is there.
-    pub(crate) fn recorded(&self, hard: Hard) -> Hard {
-        Hard {
+    pub(crate) fn recorded(&self, hard: DurableState) -> DurableState {
+        DurableState {
             commit: self.agreed,
             ..hard
         }

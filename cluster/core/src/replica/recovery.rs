@@ -2,7 +2,7 @@
 
 use super::{Head, Replica};
 use crate::batch::Batch;
-use crate::consensus::{Consensus, Error, Hard, Members, Start};
+use crate::consensus::{Consensus, DurableState, Error, Members, Start};
 use crate::ids::{Index, ShardId, Term, Time};
 use crate::machine::{Machine, ShardClient as _};
 
@@ -47,7 +47,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.appended.clear();
         self.consensus = Consensus::new(Start {
             replica: self.id(),
-            hard: Hard {
+            hard: DurableState {
                 term,
                 commit: self.applied().0,
                 ..self.consensus.hard()

@@ -1,11 +1,11 @@
-//! Streams of which their node knows more than the shard does: an operator has made a replica
-//! decide alone that lacks what the lost majority had answered. The numbers in between never come
-//! again, so the leader opens such a stream anew.
+//! Reopens origins after a forced recovery has lost some of their acknowledged batches. The missing
+//! sequence numbers will never be resent, so the old origin cannot continue.
 //!
-//! Always holds:
-//! - a stream is closed in the log first; then its node sends what is in flight in a new stream;
-//! - origin ids are log indexes, which a recovered shard uses again, so the leader takes a batch
-//!   only from the node that opened its origin.
+//! Invariants:
+//! - The origin is first closed in the log. Its node then resends in-flight batches in a new
+//!   origin.
+//! - Origin ids are log indexes, which a recovered shard reuses, so the leader accepts a batch only
+//!   from the node that opened its origin.
 
 use super::Replica;
 use crate::batch::{Header, Kind};
@@ -14,7 +14,7 @@ use crate::machine::Machine;
 use crate::origin;
 use crate::peer_message::{Mail, PeerMessage};
 
-/// Streams that are to be closed by entries on their way.
+/// Batch sequences that are to be closed by entries on their way.
 pub(super) type Reopening = Vec<(NodeId, OriginId)>;
 
 impl<M: Machine, T: Copy> Replica<M, T> {
@@ -43,13 +43,13 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// Whether the leader's own batches wait for the result of [`Self::reopen_own`].
-    pub(super) fn holds_own_stream(&self) -> bool {
+    pub(super) fn holds_own_batches(&self) -> bool {
         let is_closing = || self.reopening.iter().any(|it| it.0 == self.origin.node());
         self.origin.is_in_doubt() && (self.leads.is_none() || is_closing())
     }
 
     /// Whether the node was told outcomes, all below `answered`, that are not in the shard's log.
-    /// If so, its stream is on its way to be closed.
+    /// If so, its batch sequence is on its way to be closed.
     pub(super) fn reopens(
         &mut self,
         node: NodeId,
@@ -71,9 +71,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         lacks
     }
 
-    /// This node's own stream, once it leads.
+    /// This node's own batch sequence, once it leads.
     pub(super) fn reopen_own(&mut self, now: Now) {
-        // A recovery may have elected this replica since the stream last looked for its leader.
+        // A recovery may have elected this replica since the batch sequence last looked for its
+        // leader.
         self.aim();
         let me = self.origin.node();
         let Some((origin, first)) = self.origin.standing() else {
@@ -91,13 +92,13 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         }
         let time = self.next_time(now);
-        // An incarnation that no node has: its own gets a new stream when it asks next.
+        // An incarnation that no node has: its own gets a new batch sequence when it asks next.
         if self.propose(origin::opening(node, Incarnation(0), time)) {
             self.reopening.push((node, origin));
         }
     }
 
-    /// The node's stream that an entry has just closed, if that was its purpose.
+    /// The node's batch sequence that an entry has just closed, if that was its purpose.
     pub(super) fn reopened(&mut self, node: NodeId, incarnation: Incarnation) -> Option<OriginId> {
         let mut all = self.reopening.iter();
         let at = all.position(|it| it.0 == node && incarnation == Incarnation(0))?;

@@ -1,15 +1,15 @@
-//! What replicas of a shard agree on: the machine, the origins, how far they are applied.
+//! The replicated state of a shard: the machine, the origins and the applied index.
 //!
-//! [`State::apply_at`] is the same for every replica, while it serves and while it recovers.
+//! Every replica uses [`State::apply_at`], both in normal operation and during recovery.
 
 use bytes::Bytes;
 
 use super::head::Head;
 use crate::batch::{HEADER_BYTES, Header, Kind, Outcome};
-use crate::consensus::{Entry, EntryKind, Hard, Members};
+use crate::consensus::{DurableState, Entry, EntryKind, Members};
 use crate::dedup::{Origins, Verdict};
 use crate::ids::{
-    Incarnation, Index, NodeId, OriginId, Place, ReplicaId, Seq, ShardId, Term, Time,
+    BodyLocation, Incarnation, Index, NodeId, OriginId, ReplicaId, Seq, ShardId, Term, Time,
 };
 use crate::machine::{ApplyMeta, Context, Machine, Malformed};
 
@@ -70,7 +70,7 @@ impl<M: Machine> State<M> {
         self.time = head.time;
     }
 
-    pub(crate) fn head(&self, replica: ReplicaId, hard: Hard, members: Members) -> Head {
+    pub(crate) fn head(&self, replica: ReplicaId, hard: DurableState, members: Members) -> Head {
         Head {
             shard: self.shard,
             applied: self.applied,
@@ -118,7 +118,7 @@ impl<M: Machine> State<M> {
     pub(crate) fn apply_at(
         &mut self,
         entry: &Entry,
-        place: Place,
+        place: BodyLocation,
         context: &mut Context<'_, M::Effect>,
     ) -> Result<Applied, Malformed> {
         assert_eq!(
@@ -272,7 +272,7 @@ mod tests {
             allowance: None,
             checkpoint: None,
         };
-        let applied = state.apply_at(&entry, Place::default(), &mut context);
+        let applied = state.apply_at(&entry, BodyLocation::default(), &mut context);
         applied.expect("an entry of ours")
     }
 

@@ -1,14 +1,13 @@
-//! The time of a shard's entries, by which its messages live.
+//! Chooses the timestamps of a shard's entries, which determine message expiry.
 //!
-//! Entry time never goes back, and replicas reckon with that. So once a leader's clock was ahead,
-//! its shard is ahead, too: its time goes on from there, and whoever leads lets messages expire by
-//! it. They live as long as they should, but for the part by which it runs slower until the clock
-//! on the wall has caught up. Those that were there before the clock went wrong lose what it was
-//! ahead.
+//! Replicas rely on entry time never going backwards. If a leader's clock was ahead, the shard's
+//! time therefore stays ahead, and runs slightly slower until the wall clock catches up. New
+//! messages get their full TTL, extended by that slowdown. Messages queued before the jump expire
+//! early by the size of the jump.
 //!
-//! Always holds:
-//! - the time is never behind the clock on the wall or the last entry;
-//! - a clock that was ahead leaves nothing behind in shards that had no entry meanwhile.
+//! Invariants:
+//! - Entry time is never behind the wall clock or the previous entry.
+//! - A clock that was ahead does not affect shards that had no entry during that time.
 
 use crate::ids::{Instant, Now, Time};
 

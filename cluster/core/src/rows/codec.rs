@@ -1,11 +1,11 @@
-//! The byte form of transactions (a command in the log) and of rows (chunks of a checkpoint).
+//! Encodes transactions for the log and rows for checkpoints.
 //!
-//! Both begin with a version byte. Numbers are little endian. Reading never panics and never
-//! reserves more memory than the input is long.
+//! Both start with a version byte. Numbers are little endian. Decoding never panics and never
+//! reserves more memory than the size of the input.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::kept::Kept;
+use super::stored_row::StoredRow;
 use super::{Change, Precondition, Row, RowKey, Transaction, Version, Write};
 use crate::batch::Batch;
 use crate::machine::Malformed;
@@ -210,7 +210,7 @@ impl Transaction {
 }
 
 /// Appends a row of a checkpoint.
-pub(super) fn put_row(out: &mut impl BufMut, row: &Kept) {
+pub(super) fn put_row(out: &mut impl BufMut, row: &StoredRow) {
     let (kind, key) = row.named();
     out.put_u8(kind);
     put_bytes(out, key);

@@ -1,7 +1,7 @@
-//! Rows as a machine: a batch is one transaction.
+//! The state machine for rows. Each batch is one transaction.
 //!
-//! Rows are copied out of their entry, so that they keep no log segment and no buffer alive. A
-//! checkpoint walks a snapshot of the (path-copied) map and never sees later writes.
+//! Rows are copied out of their entry, so they pin no log segment or buffer. A checkpoint iterates
+//! over a snapshot of the persistent map and never sees later writes.
 
 use std::convert::Infallible;
 use std::ops::{Bound, RangeInclusive};
@@ -10,9 +10,9 @@ use bytes::{BufMut, Bytes};
 use imbl::OrdSet;
 
 use super::codec::{self, Reader, VERSION};
-use super::kept::Kept;
+use super::stored_row::StoredRow;
 use super::{Change, Committed, Precondition, Row, RowKey, Transaction, Version, Write};
-use crate::ids::{Instant, NodeId, Place, Term};
+use crate::ids::{BodyLocation, Instant, NodeId, Term};
 use crate::machine::{
     ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed, NoClient,
 };
@@ -26,7 +26,7 @@ const ROWS: u8 = 2;
 /// The state of a rows shard.
 #[derive(Clone, Debug, Default)]
 pub struct Rows {
-    rows: OrdSet<Kept>,
+    rows: OrdSet<StoredRow>,
     last: Version,
     /// What came of the transaction applied last, until it is taken.
     committed: Option<Committed>,
@@ -37,7 +37,7 @@ pub struct Rows {
 /// The rows as they were when a checkpoint began, and the last one that is written.
 #[derive(Clone, Debug)]
 struct Snapshot {
-    rows: OrdSet<Kept>,
+    rows: OrdSet<StoredRow>,
     written: Option<RowKey>,
 }
 
@@ -52,7 +52,7 @@ impl Rows {
     }
 
     /// The rows of this moment; cheap.
-    pub(crate) fn snapshot(&self) -> OrdSet<Kept> {
+    pub(crate) fn snapshot(&self) -> OrdSet<StoredRow> {
         self.rows.clone()
     }
 
@@ -76,17 +76,17 @@ impl Rows {
     /// The row `key`, if it exists; a copy.
     #[must_use]
     pub fn row(&self, key: &RowKey) -> Option<Row> {
-        self.rows.get(key).map(Kept::row)
+        self.rows.get(key).map(StoredRow::row)
     }
 
     fn version_of(&self, key: &RowKey) -> Option<Version> {
-        self.rows.get(key).map(Kept::version)
+        self.rows.get(key).map(StoredRow::version)
     }
 
     /// All rows as changes, in the order of their keys: what a watcher starts with.
     #[must_use]
     pub fn all(&self) -> Vec<Change> {
-        self.rows.iter().map(Kept::change).collect()
+        self.rows.iter().map(StoredRow::change).collect()
     }
 
     /// What came of the transaction applied last; only once.
@@ -129,7 +129,7 @@ impl Rows {
         let version = self.last;
         match write {
             Write::Put { row, value } => {
-                let kept = Kept::new(row, value, version);
+                let kept = StoredRow::new(row, value, version);
                 let change = kept.change();
                 self.rows.insert(kept);
                 Some(change)
@@ -246,7 +246,8 @@ impl Machine for Rows {
             ROWS => {
                 for _ in 0..reader.u32()? {
                     let (key, row) = codec::row(&mut reader)?;
-                    self.rows.insert(Kept::new(&key, &row.value, row.version));
+                    self.rows
+                        .insert(StoredRow::new(&key, &row.value, row.version));
                 }
             }
             _ => return Err(reader.malformed("unknown chunk")),
@@ -255,7 +256,7 @@ impl Machine for Rows {
     }
 
     fn restored(&mut self) -> Result<(), Malformed> {
-        let newest = self.rows.iter().map(Kept::version).max();
+        let newest = self.rows.iter().map(StoredRow::version).max();
         let whole = self.restoring == Some(self.rows.len() as u64);
         if !whole || newest > Some(self.last) {
             return Err(Malformed {
@@ -272,7 +273,7 @@ impl Machine for Rows {
 
     fn live(&self, _key: u64, _ids: RangeInclusive<u64>, _out: &mut Vec<LiveRef>) {}
 
-    fn relocate(&mut self, _: u64, _: u64, _: Place, _: Place, _: &mut dyn Bodies) {}
+    fn relocate(&mut self, _: u64, _: u64, _: BodyLocation, _: BodyLocation, _: &mut dyn Bodies) {}
 }
 
 impl Snapshot {
@@ -293,7 +294,7 @@ impl Snapshot {
                 break;
             }
         }
-        let Some(last) = last.map(Kept::row_key) else {
+        let Some(last) = last.map(StoredRow::row_key) else {
             return false;
         };
         let mut chunk = Vec::with_capacity(6 + rows.len());

@@ -1,4 +1,4 @@
-//! The rows machine against a plain map, its codec, and checkpoints taken beside writes.
+//! Tests the rows machine against a plain map, its codec, and checkpoints during concurrent writes.
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;

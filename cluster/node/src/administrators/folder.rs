@@ -1,11 +1,11 @@
-//! The administrator's certificate in a node's own folder, `DATA/admin`.
+//! Maintains the local administrator certificate in `DATA/admin`.
 //!
-//! Always holds:
-//! - it is made once, and counts as soon as the definitions can be changed: what fails is tried
-//!   again while the node runs;
-//! - the authority's key is needed for a new certificate, and not for one that is there;
-//! - certificates of the preview, which live for ten years, and copies of them, are good for as
-//!   long as one of today.
+//! Invariants:
+//! - It is created once, and becomes valid as soon as the definitions can be changed. Failures are
+//!   retried while the node runs.
+//! - The CA key is needed only to create a certificate, not to register an existing one.
+//! - The ten-year certificates of version 0.1.0, and copies of them, are accepted only for the
+//!   lifetime of a current certificate.
 
 use warren_cluster_core::ids::{NodeId, Time};
 use warren_cluster_core::members::{AdminKey, Administrator};

@@ -1,4 +1,4 @@
-//! The joiner's side: asks each address of its token in turn, and checks what it is given.
+//! The client side of joining. Tries each address in the token and verifies the response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::token::{JoinToken, check_addresses};
 
 /// What a node says of itself.
 #[derive(Clone, Debug)]
-pub struct About {
+pub struct NodeInfo {
     /// For people.
     pub name: String,
     pub zone: String,
@@ -78,7 +78,7 @@ impl JoinError {
 pub async fn join(
     token: &JoinToken,
     key: Key,
-    about: &About,
+    about: &NodeInfo,
     within: Duration,
 ) -> Result<Joined, JoinError> {
     let pin = AuthorityPin {
@@ -188,7 +188,11 @@ pub async fn announce(
     Err(last.unwrap_or_else(nowhere))
 }
 
-fn request(token: &JoinToken, key: &Key, about: &About) -> Result<proto::JoinRequest, tls::Error> {
+fn request(
+    token: &JoinToken,
+    key: &Key,
+    about: &NodeInfo,
+) -> Result<proto::JoinRequest, tls::Error> {
     Ok(proto::JoinRequest {
         protocol: PROTOCOL,
         cluster: Bytes::copy_from_slice(&token.cluster.0.to_le_bytes()),

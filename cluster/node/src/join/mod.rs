@@ -1,11 +1,11 @@
-//! How a blank node becomes a member: it asks with a token, or waits to be offered one.
+//! The join protocol. A new node either presents a token or waits until it is offered one.
 //!
 //! Invariants:
-//! - the joiner's private key never leaves it: it sends a request that is signed with it;
-//! - the joiner believes only the cluster whose authority's fingerprint its token holds, and only
-//!   a certificate that this authority signed for its key;
-//! - a node that waits takes a token only from who was given its one-time code;
-//! - a use of a token is spent on a request that could be let in, never on a malformed one.
+//! - The joining node's private key never leaves it. The node sends a signing request.
+//! - The node trusts only the CA whose fingerprint is in its token, and accepts only a certificate
+//!   that this CA signed for its key.
+//! - A waiting node accepts a token only together with its one-time code.
+//! - A malformed request does not use up a token.
 
 mod client;
 mod pairing;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use warren_cluster_core::ids::{NodeId, ReplicaId};
 
-pub use client::{About, JoinError, Joined, announce, join, renew};
+pub use client::{JoinError, Joined, NodeInfo, announce, join, renew};
 pub use pairing::{OneTimeCode, Pairing, PairingFault};
 pub use server::{add_routes, routes};
 pub use waiting::{AwaitJoin, OfferError, offer};

@@ -1,7 +1,7 @@
-//! By what a node that waits and the cluster that is to take it know each other.
+//! The pairing code with which a waiting node and a cluster authenticate each other.
 //!
-//! The cluster knows the node by its certificate, which whoever connects can see. The node knows
-//! the cluster by a code that only those have who read what it printed.
+//! The cluster identifies the node by its certificate, which is public. The node identifies the
+//! cluster by a one-time code that appears only in the node's output.
 
 use std::fmt;
 

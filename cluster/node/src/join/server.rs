@@ -1,4 +1,4 @@
-//! The member's side of joining: reads a request, asks the [`Admission`], answers.
+//! The server side of joining. Validates a request and passes it to the [`Admission`].
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Joining over loopback, with an admission that keeps its grants in memory.
+//! Tests joining over loopback, with an in-memory implementation of admission.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -124,7 +124,7 @@ fn five() -> Peer {
 struct Nobody;
 
 impl LinkEvents for Nobody {
-    fn message(&self, _: NodeId, _: crate::link::Class, _: Bytes) {}
+    fn message(&self, _: NodeId, _: crate::link::TrafficClass, _: Bytes) {}
     fn connected(&self, _: NodeId, _: u64) {}
     fn lost(&self, _: NodeId) {}
     fn refused(&self, _: std::net::SocketAddr, _: &LinkRefusal) {}
@@ -173,8 +173,8 @@ fn in_an_hour() -> Time {
     Time(wall_clock().0 + 3_600_000)
 }
 
-fn about() -> About {
-    About {
+fn about() -> NodeInfo {
+    NodeInfo {
         name: "two".to_owned(),
         zone: "a".to_owned(),
         addresses: vec!["10.0.0.2:25672".to_owned()],
@@ -463,9 +463,9 @@ async fn a_waiting_node_is_offered_a_token() {
         .to_string();
     assert!(error.contains("addresses"), "{error}");
     // It lets nobody in: it is no member.
-    let mut astray = token.clone();
-    astray.addresses = vec![at.clone()];
-    assert!(join_with(&astray).await.is_err());
+    let mut misdirected = token.clone();
+    misdirected.addresses = vec![at.clone()];
+    assert!(join_with(&misdirected).await.is_err());
 
     offer(&at, pairing, &token, WITHIN).await.expect("takes it");
     let second = offer(&at, pairing, &token, WITHIN)

@@ -1,8 +1,7 @@
-//! The other way round: a blank node that waits, and an operator's cluster that offers a token.
+//! Lets a new node wait until an operator's cluster offers it a join token.
 //!
-//! The blank node has nothing that others could know it by but a certificate that it made itself.
-//! It prints the fingerprint; who offers must be given it, and believes nobody else. Behind it the
-//! node prints a code, and takes a token from nobody who does not say it.
+//! The node has only a self-signed certificate. It prints the fingerprint, which the offering node
+//! verifies, and a one-time code, which the offer must contain.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -98,7 +97,7 @@ struct Server {
 
 /// Why whoever offers a token is not listened to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-enum Stranger {
+enum OfferRefusal {
     /// Clusters of the first version know of no code, and operators may leave it out.
     #[error(
         "the offer has no one-time code: give `warren node add` all that the node prints as its \
@@ -114,13 +113,13 @@ enum Stranger {
 
 impl Server {
     /// Whether an offer comes from somebody who was given the code.
-    fn check(&self, code: &str) -> Result<(), Stranger> {
+    fn check(&self, code: &str) -> Result<(), OfferRefusal> {
         if code.is_empty() {
-            return Err(Stranger::NoCode);
+            return Err(OfferRefusal::NoCode);
         }
         // The comparison takes as long for any code.
         let is_right = OneTimeCode::parse(code).is_some_and(|code| code == self.code);
-        is_right.then_some(()).ok_or(Stranger::WrongCode)
+        is_right.then_some(()).ok_or(OfferRefusal::WrongCode)
     }
 
     fn take(&self, token: &str) -> Result<(), String> {

@@ -1,4 +1,5 @@
-//! The side that accepts: greets back, and reads messages until the connection ends.
+//! The accepting side of a link. Answers the handshake and reads messages until the connection
+//! ends.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use warren_cluster_core::ids::NodeId;
 
 use super::frame::{self, Fault, GREETING_BYTES_LIMIT, Hello, Kind, NEWEST, OLDEST, Welcome};
 use super::peer::Peer;
-use super::{Class, Links, Shared};
-use crate::astray::Sought;
+use super::{Links, Shared, TrafficClass};
+use crate::cluster_mismatch::ClusterMismatch;
 use crate::listener::Caller;
 use crate::tls::ClusterId;
 
@@ -30,7 +31,7 @@ pub enum Refusal {
     Tls(String),
     /// A member of another cluster is believed to be here.
     #[error("it looks for {0}")]
-    Sought(Sought),
+    Sought(ClusterMismatch),
     #[error("it did not finish its handshake in time")]
     Timeout,
     #[error("it speaks neither links nor gRPC")]
@@ -61,7 +62,7 @@ pub enum Refusal {
     #[error("node {node} broke the {class} link: {fault}")]
     Broken {
         node: NodeId,
-        class: Class,
+        class: TrafficClass,
         fault: String,
     },
 }
@@ -94,12 +95,12 @@ impl Links {
             Err(_) => Refusal::Timeout,
         };
         self.refuse(from, &refusal);
-        let farewell = async {
+        let lingering_close = async {
             // Whoever is refused may be gone already.
             let _ = stream.write_all(&frame::refused(&refusal)).await;
             let _ = stream.shutdown().await;
         };
-        let _ = timeout(within, farewell).await;
+        let _ = timeout(within, lingering_close).await;
     }
 
     /// Says that somebody was turned away.
@@ -196,7 +197,7 @@ async fn welcome(
 async fn serve(
     shared: Arc<Shared>,
     peer: Arc<Peer>,
-    class: Class,
+    class: TrafficClass,
     welcome: Welcome,
     mut stream: TlsStream<TcpStream>,
     from: SocketAddr,
@@ -231,7 +232,7 @@ async fn serve(
 async fn read(
     shared: &Shared,
     peer: &Peer,
-    class: Class,
+    class: TrafficClass,
     stream: &mut BufReader<TlsStream<TcpStream>>,
 ) -> Result<std::convert::Infallible, Fault> {
     let limit = shared.options.message_bytes_limit(class);
@@ -248,7 +249,7 @@ async fn read(
         peer.hear();
         bytes += payload.len();
         shared.events.message(from, class, payload);
-        if class == Class::Data && bytes >= TURN_BYTES {
+        if class == TrafficClass::Data && bytes >= TURN_BYTES {
             bytes = 0;
             tokio::task::yield_now().await;
         }

@@ -1,5 +1,4 @@
-//! How long to wait before a peer is dialed again: longer each time, never over a second, and
-//! never in step with the others.
+//! The reconnect backoff for a peer. It grows up to one second and has jitter.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The side that dials: connects, greets, and writes what waits until a connection ends.
+//! The dialing side of a link. Connects, performs the handshake and writes queued messages.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,8 +13,8 @@ use tokio_rustls::client::TlsStream;
 
 use super::backoff::Backoff;
 use super::frame::{self, GREETING_BYTES_LIMIT, Hello, Kind, NEWEST, OLDEST, Welcome};
-use super::peer::{Course, Peer, State};
-use super::{Class, Shared};
+use super::peer::{Lifecycle, Peer, State};
+use super::{Shared, TrafficClass};
 use crate::listener::alpn;
 use crate::tls::{Dial, explain};
 
@@ -57,7 +57,7 @@ enum Fault {
     #[error("{address} was restarted between two connections")]
     Restarted { address: SocketAddr },
     #[error("the {class} connection ended: {cause}")]
-    Ended { class: Class, cause: String },
+    Ended { class: TrafficClass, cause: String },
     #[error("a writer failed: {0}")]
     Writer(tokio::task::JoinError),
 }
@@ -82,7 +82,7 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, earlier: Option<Ar
     let mut absence = Absence::default();
     loop {
         let now = wanted.borrow_and_update().clone();
-        if now.course != Course::Linked {
+        if now.course != Lifecycle::Linked {
             break;
         }
         let fault = tokio::select! {
@@ -151,7 +151,7 @@ async fn link(
         incarnation,
         ..
     } = connections[0];
-    Class::ALL
+    TrafficClass::ALL
         .iter()
         .for_each(|&class| peer.outlet(class).queue.open());
     peer.hear();
@@ -160,7 +160,7 @@ async fn link(
     shared.events.connected(peer.node, incarnation);
     // Ends the writers wherever this future is dropped: `run` tells of the loss.
     let mut writers = JoinSet::new();
-    for (class, connection) in Class::ALL.into_iter().zip(connections) {
+    for (class, connection) in TrafficClass::ALL.into_iter().zip(connections) {
         writers.spawn(hold(peer.clone(), class, connection.stream));
     }
     let mut fault = None;
@@ -181,7 +181,7 @@ async fn link(
 
 /// Drops what waits and tells that the link is gone, if it was there.
 fn unlink(shared: &Shared, peer: &Peer) {
-    Class::ALL
+    TrafficClass::ALL
         .iter()
         .for_each(|&class| peer.outlet(class).shut());
     if peer.status().connected.is_some() {
@@ -223,8 +223,8 @@ async fn connect_at(
     peer: &Peer,
     address: SocketAddr,
 ) -> Result<Vec<Connection>, Fault> {
-    let mut connections: Vec<Connection> = Vec::with_capacity(Class::ALL.len());
-    for class in Class::ALL {
+    let mut connections: Vec<Connection> = Vec::with_capacity(TrafficClass::ALL.len());
+    for class in TrafficClass::ALL {
         let connection = connect_one(shared, peer, address, class).await?;
         let first = connections.first();
         if first.is_some_and(|first| first.incarnation != connection.incarnation) {
@@ -261,7 +261,7 @@ async fn connect_one(
     shared: &Shared,
     peer: &Peer,
     address: SocketAddr,
-    class: Class,
+    class: TrafficClass,
 ) -> Result<Connection, Fault> {
     let options = &shared.options;
     let late = |_| Fault::Timeout { address };
@@ -270,7 +270,7 @@ async fn connect_one(
         .await
         .map_err(late)?
         .map_err(io)?;
-    let silence = (class == Class::Control).then_some(options.silence_limit);
+    let silence = (class == TrafficClass::Control).then_some(options.silence_limit);
     crate::listener::tune(&tcp, silence).map_err(io)?;
     let dial = shared.credentials.link_to(peer.node);
     let dial = dial.map_err(|error| Fault::Tls {
@@ -287,14 +287,14 @@ async fn connect_one(
 }
 
 /// Why a connection does not become a link's.
-enum Unwelcome {
+enum HandshakeError {
     Tls(io::Error),
     Protocol,
     Frame(frame::Fault),
     Refused(String),
 }
 
-impl Unwelcome {
+impl HandshakeError {
     fn at(self, address: SocketAddr) -> Fault {
         match self {
             Self::Tls(error) => Fault::Tls {
@@ -311,16 +311,16 @@ impl Unwelcome {
 async fn greet(
     shared: &Shared,
     peer: &Peer,
-    class: Class,
+    class: TrafficClass,
     tcp: TcpStream,
     dial: Dial,
-) -> Result<Connection, Unwelcome> {
-    let address = tcp.peer_addr().map_err(Unwelcome::Tls)?;
+) -> Result<Connection, HandshakeError> {
+    let address = tcp.peer_addr().map_err(HandshakeError::Tls)?;
     let connector = tokio_rustls::TlsConnector::from(dial.config);
     let connected = connector.connect(dial.name, tcp).await;
-    let mut stream = connected.map_err(Unwelcome::Tls)?;
+    let mut stream = connected.map_err(HandshakeError::Tls)?;
     if stream.get_ref().1.alpn_protocol() != Some(alpn::LINK) {
-        return Err(Unwelcome::Protocol);
+        return Err(HandshakeError::Protocol);
     }
     let hello = Hello {
         oldest: OLDEST,
@@ -332,26 +332,29 @@ async fn greet(
         incarnation: shared.options.incarnation,
         seen: shared.seen(peer.node),
     };
-    let io = |error| Unwelcome::Frame(frame::Fault::Io(error));
+    let io = |error| HandshakeError::Frame(frame::Fault::Io(error));
     stream.write_all(&hello.encode()).await.map_err(io)?;
     stream.flush().await.map_err(io)?;
     let (kind, payload) = frame::read(&mut stream, GREETING_BYTES_LIMIT)
         .await
-        .map_err(Unwelcome::Frame)?;
+        .map_err(HandshakeError::Frame)?;
     match kind {
         Kind::Welcome => {}
         Kind::Refused => {
             let text = String::from_utf8_lossy(&payload).into_owned();
-            return Err(Unwelcome::Refused(text));
+            return Err(HandshakeError::Refused(text));
         }
         Kind::Hello | Kind::Message => {
             let wanted = "a welcome";
             let found = kind;
-            return Err(Unwelcome::Frame(frame::Fault::Unexpected { found, wanted }));
+            return Err(HandshakeError::Frame(frame::Fault::Unexpected {
+                found,
+                wanted,
+            }));
         }
     }
     let welcome = Welcome::decode(&payload);
-    let welcome = welcome.ok_or(Unwelcome::Frame(frame::Fault::Garbled(kind)))?;
+    let welcome = welcome.ok_or(HandshakeError::Frame(frame::Fault::Garbled(kind)))?;
     compare_starts(shared, peer, welcome).await;
     Ok(Connection {
         stream,
@@ -372,7 +375,11 @@ async fn compare_starts(shared: &Shared, peer: &Peer, welcome: Welcome) {
 }
 
 /// Writes one class's messages until its connection ends or its queue is drained.
-async fn hold(peer: Arc<Peer>, class: Class, stream: TlsStream<TcpStream>) -> Result<(), Fault> {
+async fn hold(
+    peer: Arc<Peer>,
+    class: TrafficClass,
+    stream: TlsStream<TcpStream>,
+) -> Result<(), Fault> {
     let (mut reader, writer) = tokio::io::split(stream);
     let written = peer.outlet(class).serve(Box::new(writer));
     let ended = tokio::select! {

@@ -1,13 +1,12 @@
-//! What travels on a link: frames, and the greeting that comes before all others.
+//! The framing and handshake of a peer link.
 //!
-//! A frame is: length of the payload u32, kind u8, payload. Integers are little-endian. The
-//! dialer says hello, the other side welcomes or refuses it; after that only messages follow, and
-//! only in the dialer's direction.
+//! A frame is: payload length u32, kind u8, payload. Integers are little endian. The dialer sends a
+//! hello, which the other side welcomes or refuses. After that, only the dialer sends messages.
 //!
 //! Invariants:
-//! - a length beyond the limit ends the connection before anything is allocated for it;
-//! - what is allocated grows with what has arrived, not with what was announced;
-//! - a message has a buffer of its own, and so keeps no other message's bytes alive (rule 14).
+//! - An oversized length closes the connection before any allocation.
+//! - Allocations grow with the received bytes, not with the announced length.
+//! - Each message has its own buffer, so it pins no other message's bytes (rule 14).
 
 use std::fmt;
 use std::io;
@@ -16,7 +15,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _};
 use warren_cluster_core::ids::NodeId;
 
-use super::Class;
+use super::TrafficClass;
 use crate::local::lineage::Start;
 use crate::tls::ClusterId;
 
@@ -144,7 +143,7 @@ pub(super) struct Hello {
     pub(super) cluster: ClusterId,
     pub(super) from: NodeId,
     pub(super) to: NodeId,
-    pub(super) class: Class,
+    pub(super) class: TrafficClass,
     pub(super) incarnation: u64,
     /// The latest start of the receiver that the sender has seen. Older versions omit it.
     pub(super) seen: Start,
@@ -173,7 +172,7 @@ impl Hello {
             cluster: ClusterId(u128::from_le_bytes(fields.take()?)),
             from: NodeId(u64::from_le_bytes(fields.take()?)),
             to: NodeId(u64::from_le_bytes(fields.take()?)),
-            class: Class::new(fields.take::<1>()?[0])?,
+            class: TrafficClass::new(fields.take::<1>()?[0])?,
             incarnation: u64::from_le_bytes(fields.take()?),
             seen: Start::decode(&mut fields.0).unwrap_or_default(),
         })
@@ -254,7 +253,7 @@ mod tests {
             cluster: ClusterId(5),
             from: NodeId(1),
             to: NodeId(2),
-            class: Class::Data,
+            class: TrafficClass::Data,
             incarnation: 77,
             seen: Start {
                 incarnation: 3,

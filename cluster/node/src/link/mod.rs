@@ -1,17 +1,16 @@
-//! Links between nodes: messages to every peer over three connections: for what must not wait,
-//! for what is large, and for what sessions get.
+//! Peer links. Each link has three connections: for control messages, bulk data and deliveries.
 //!
-//! Each node dials its peers and writes on what it dialed; on what it accepted it only reads. So
-//! a node has three outgoing connections a peer, and knows of each of them alone whether it holds.
+//! A node writes only on connections that it dialed, and reads only on connections that it
+//! accepted. It therefore knows the state only of its outgoing connections.
 //!
 //! Invariants:
-//! - a message arrives whole, at most once, and in order with the others of its class, peer and
-//!   connection; one that does not arrive is dropped without a word, and the layers above resend;
-//! - what waits for a peer is bounded in bytes for each class;
-//! - of one peer and class one connection is read: a newer one takes the place of an older one,
-//!   and no message of the older one comes after;
-//! - all its connections hold, or none counts: a link that lost one is closed and dialed anew;
-//! - what a peer does wrong costs it that connection, and nobody else anything.
+//! - A message arrives complete, at most once, and in order within its traffic class, peer and
+//!   connection. Lost messages are not reported, and higher layers resend them.
+//! - The queued bytes per peer and class are bounded.
+//! - One connection per peer and class is read. A newer one replaces an older one, which then
+//!   delivers no further messages.
+//! - If one connection of a link fails, the whole link is closed and dialed again.
+//! - A peer's protocol error affects only that connection.
 //!
 //! Runs on the runtime that it was started on; [`Links::send_all`] may be called from any thread.
 
@@ -37,48 +36,20 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use warren_cluster_core::ids::NodeId;
+pub use warren_cluster_core::peer_message::TrafficClass;
 
 pub use accept::Refusal;
 use peer::Peer;
 
+use crate::fatal::vital;
 use crate::local::lineage::{Lineage, Start};
 use crate::tls::{ClusterId, Credentials};
-use crate::vital::vital;
 
 /// Bytes that a control message can have.
 pub const CONTROL_MESSAGE_BYTES_LIMIT: u32 = 1 << 20;
 
-/// What a message is, and so which connection it takes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Class {
-    /// Votes, beats, claims: small, and never behind a body.
-    Control = 0,
-    /// Everything else.
-    Data = 1,
-    /// Deliveries and what else leaders have for sessions: never behind what goes into logs.
-    Effects = 2,
-}
-
-/// How many there are.
-const CLASSES: usize = 3;
-
-impl Class {
-    const ALL: [Self; CLASSES] = [Self::Control, Self::Data, Self::Effects];
-
-    fn new(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|&class| class as u8 == byte)
-    }
-}
-
-impl fmt::Display for Class {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Control => "control",
-            Self::Data => "data",
-            Self::Effects => "effects",
-        })
-    }
-}
+/// The number of connections per peer.
+const CLASSES: usize = TrafficClass::ALL.len();
 
 /// How links behave. The defaults are those of a cluster; tests want other times and bounds.
 #[derive(Clone, Debug)]
@@ -123,17 +94,17 @@ impl LinkOptions {
         }
     }
 
-    fn queue_bytes_limit(&self, class: Class) -> usize {
+    fn queue_bytes_limit(&self, class: TrafficClass) -> usize {
         match class {
-            Class::Control => self.control_bytes_limit,
-            Class::Data | Class::Effects => self.data_bytes_limit,
+            TrafficClass::Control => self.control_bytes_limit,
+            TrafficClass::Data | TrafficClass::Effects => self.data_bytes_limit,
         }
     }
 
-    fn message_bytes_limit(&self, class: Class) -> u32 {
+    fn message_bytes_limit(&self, class: TrafficClass) -> u32 {
         match class {
-            Class::Control => CONTROL_MESSAGE_BYTES_LIMIT,
-            Class::Data | Class::Effects => self.message_bytes_limit,
+            TrafficClass::Control => CONTROL_MESSAGE_BYTES_LIMIT,
+            TrafficClass::Data | TrafficClass::Effects => self.message_bytes_limit,
         }
     }
 }
@@ -145,7 +116,7 @@ impl LinkOptions {
 /// between them: a message of a restarted peer may come before its older link is told lost.
 pub trait LinkEvents: Send + Sync + 'static {
     /// A message has arrived. One connection's come one after the other.
-    fn message(&self, from: NodeId, class: Class, bytes: Bytes);
+    fn message(&self, from: NodeId, class: TrafficClass, bytes: Bytes);
 
     /// Messages to `peer` go out from now on. `incarnation` is the one that it said.
     fn connected(&self, peer: NodeId, incarnation: u64);
@@ -161,7 +132,7 @@ pub trait LinkEvents: Send + Sync + 'static {
     fn room(
         &self,
         _from: NodeId,
-        _class: Class,
+        _class: TrafficClass,
     ) -> Option<Pin<Box<dyn Future<Output = ()> + Send + '_>>> {
         None
     }
@@ -277,7 +248,7 @@ impl Links {
     /// first would be done with it before the next one comes.
     pub fn send_all(
         &self,
-        messages: impl IntoIterator<Item = (NodeId, Class, Vec<Bytes>)>,
+        messages: impl IntoIterator<Item = (NodeId, TrafficClass, Vec<Bytes>)>,
     ) -> usize {
         let peers = self.shared.peers.load();
         let mut outlets: SmallVec<[_; 16]> = SmallVec::new();
@@ -301,7 +272,12 @@ impl Links {
 
     /// Whether a message was taken.
     #[cfg(test)]
-    fn send(&self, to: NodeId, class: Class, parts: impl IntoIterator<Item = Bytes>) -> bool {
+    fn send(
+        &self,
+        to: NodeId,
+        class: TrafficClass,
+        parts: impl IntoIterator<Item = Bytes>,
+    ) -> bool {
         self.send_all([(to, class, parts.into_iter().collect())]) == 1
     }
 

@@ -1,14 +1,14 @@
-//! Where one connection's messages go out: its task writes them, and so does whoever brings some
-//! from a thread outside of the runtime, if nobody else is at it: to wake the runtime's thread,
-//! which sleeps while nodes wait for disks, costs more than the write and comes later.
+//! Writes the outgoing messages of one connection.
 //!
-//! Always holds:
-//! - one thread writes at a time, in the queue's order, and nobody waits for the one that does:
-//!   who finds another at it wakes the task, and the task leaves the rest to the other;
-//! - who has written in the task's place looks into the queue again after it has let go, and wakes
-//!   the task if there is more: no message waits unseen;
-//! - what could not be written at once is the task's: nobody else goes on with it, as the
-//!   connection wakes who tried last.
+//! Normally the connection's task writes. A thread outside the runtime writes directly if the
+//! connection is free, because waking the runtime costs more than the write and adds latency.
+//!
+//! Invariants:
+//! - One thread writes at a time, in queue order. A thread that finds the connection busy wakes the
+//!   task instead of waiting, and the task leaves the work to the current writer.
+//! - After a direct write, the thread checks the queue again and wakes the task if necessary, so no
+//!   message is missed.
+//! - Only the task continues a partial write, because the socket wakes the last writer that tried.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};

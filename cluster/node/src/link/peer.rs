@@ -1,4 +1,4 @@
-//! One peer as all tasks see it: where it is, what waits for it, whether it is to go.
+//! The shared state of one peer: its address, its send queues and whether its link is closing.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -10,19 +10,19 @@ use warren_cluster_core::ids::NodeId;
 
 use super::outlet::Outlet;
 use super::queue::Queue;
-use super::{CLASSES, Class, LinkOptions, LinkStatus};
+use super::{CLASSES, LinkOptions, LinkStatus, TrafficClass};
 use crate::peers::lock;
 
 /// What a peer's dialing task is to do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Wanted {
     pub(super) addresses: Vec<String>,
-    pub(super) course: Course,
+    pub(super) course: Lifecycle,
 }
 
 /// Where a peer is headed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Course {
+pub(super) enum Lifecycle {
     Linked,
     /// Write what waits, and link no more.
     Draining,
@@ -71,10 +71,10 @@ impl Peer {
                 options.message_bytes_limit(class),
             ))
         };
-        let course = Course::Linked;
+        let course = Lifecycle::Linked;
         Self {
             node,
-            outlets: Class::ALL.map(outlet),
+            outlets: TrafficClass::ALL.map(outlet),
             wanted: watch::Sender::new(Wanted { addresses, course }),
             state: watch::Sender::new(State::Waiting),
             readers: Default::default(),
@@ -85,7 +85,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn outlet(&self, class: Class) -> &Outlet {
+    pub(super) fn outlet(&self, class: TrafficClass) -> &Outlet {
         &self.outlets[class as usize]
     }
 
@@ -98,16 +98,16 @@ impl Peer {
     }
 
     pub(super) fn drain(&self) {
-        self.steer(Course::Draining);
+        self.steer(Lifecycle::Draining);
         self.outlets.iter().for_each(Outlet::drain);
     }
 
     pub(super) fn end(&self) {
-        self.steer(Course::Ended);
+        self.steer(Lifecycle::Ended);
     }
 
     /// Courses go one way.
-    fn steer(&self, course: Course) {
+    fn steer(&self, course: Lifecycle) {
         self.wanted.send_if_modified(|wanted| {
             let changes = wanted.course < course;
             wanted.course = wanted.course.max(course);
@@ -124,7 +124,7 @@ impl Peer {
         let mut wanted = self.watch();
         // The sender is in `self`.
         let _ = wanted
-            .wait_for(|wanted| wanted.course == Course::Ended)
+            .wait_for(|wanted| wanted.course == Lifecycle::Ended)
             .await;
     }
 
@@ -198,8 +198,8 @@ impl Peer {
             peer: self.node,
             connected,
             is_heard: connected.is_some() && lock(&self.heard).elapsed() < self.silence_limit,
-            waiting_bytes: Class::ALL.map(|class| self.outlet(class).queue.bytes()),
-            dropped: Class::ALL.map(|class| self.outlet(class).queue.dropped()),
+            waiting_bytes: TrafficClass::ALL.map(|class| self.outlet(class).queue.bytes()),
+            dropped: TrafficClass::ALL.map(|class| self.outlet(class).queue.dropped()),
             fault,
         }
     }

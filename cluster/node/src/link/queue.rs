@@ -1,10 +1,10 @@
-//! What waits to be written to one peer on one connection.
+//! The send queue of one connection to a peer.
 //!
 //! Invariants:
-//! - it holds at most its limit and one message more, in bytes, what is being written included;
-//! - it holds nothing while there is no connection: what is offered then is dropped and counted,
-//!   and whoever needs it sends it again;
-//! - the lock is held for the length of a push or a take, never over I/O.
+//! - It exceeds its byte limit by at most one message, including the data being written.
+//! - It is empty while disconnected. Messages are then dropped and counted, and the sender must
+//!   resend them.
+//! - The lock is never held during I/O.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

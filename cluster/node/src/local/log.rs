@@ -1,8 +1,9 @@
-//! Whether the log is where it was made: what a mount leaves that is missing at a start is no log,
-//! or an empty folder, and a node that began with that would vote as if it had never confirmed.
+//! Detects a missing log directory, such as an unmounted volume. A node that started without its
+//! log would vote as if it had never acknowledged any entry.
 //!
-//! The folder is marked before the log has its first file, as the record says from then on that
-//! there is one; with that file the mark goes, so that a log without files is known to be lost.
+//! A new log directory gets a marker, because the identity record says from then on that a log
+//! exists. The marker is removed with the first log file, so a directory with neither is known to
+//! be lost.
 
 use std::fs;
 use std::io::{self, ErrorKind, Read};

@@ -6,7 +6,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::{Error, files, vital};
+use crate::{Error, fatal, files};
 
 pub(crate) const FILE: &str = "quarantine";
 
@@ -21,7 +21,7 @@ pub(crate) fn stop(folder: &Path, cause: &str) -> ! {
     if let Err(error) = written {
         tracing::error!(%error, "cannot write {}: do not restart this node", file.display());
     }
-    vital::fail(&Error::Quarantined { file, cause }.to_string())
+    fatal::fail(&Error::Quarantined { file, cause }.to_string())
 }
 
 /// Fails if an earlier process has quarantined the folder.

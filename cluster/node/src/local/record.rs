@@ -1,7 +1,7 @@
-//! Who a data folder is and how often it was started, on disk before either is used.
+//! Persists a data directory's identity and start counter before either is used.
 //!
-//! A file with two places for a record, written in turn and in place: what a power cut tears is the
-//! newer one, which nobody acted on, and a full disk has room for it.
+//! The file has two slots, which are overwritten alternately. A power failure can tear only the
+//! newer record, which has not been used yet, and an update works on a full disk.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt as _;

@@ -1,7 +1,7 @@
-//! The cluster's certificate authority: signs what nodes and administrators show.
+//! The cluster's certificate authority (CA), which signs node and administrator certificates.
 //!
-//! What a request asks for is not looked at but for its public key: names, uses and times are
-//! the authority's own. Every time is an argument.
+//! Only the public key is taken from a signing request. The CA chooses names, key usages and
+//! validity. The current time is always passed in.
 
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};

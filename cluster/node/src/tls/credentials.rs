@@ -1,6 +1,6 @@
-//! What this node shows and whom it believes, as rustls configurations.
+//! Builds the rustls configurations from this node's certificate and trust settings.
 //!
-//! The certificate can be replaced while connections are open: those that come show the new one.
+//! The certificate can be replaced at run time. Only new connections use the new one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,11 +30,11 @@ pub struct Credentials {
     node: NodeId,
     key: Bytes,
     trust: Arc<Trust>,
-    shown: Arc<Shown>,
+    shown: Arc<CurrentCertificate>,
 }
 
 /// The certificate as of now, with what it takes to use it.
-struct Shown(ArcSwap<Current>);
+struct CurrentCertificate(ArcSwap<Current>);
 
 struct Current {
     keys: Arc<CertifiedKey>,
@@ -53,7 +53,9 @@ impl Credentials {
             node: keys.node,
             key: public_key(&keys.certificate)?,
             trust: Arc::new(Trust::new(keys.cluster, &keys.authority)?),
-            shown: Arc::new(Shown(ArcSwap::from_pointee(Current::new(keys)?))),
+            shown: Arc::new(CurrentCertificate(ArcSwap::from_pointee(Current::new(
+                keys,
+            )?))),
         })
     }
 
@@ -173,7 +175,7 @@ impl fmt::Debug for Credentials {
 /// When the key is not the certificate's.
 pub fn admin_client(keys: &AdminKeys) -> Result<Dial, Error> {
     let certified = certified(&[&keys.certificate, &keys.authority], &keys.key)?;
-    let shown = Shown(ArcSwap::from_pointee(Current {
+    let shown = CurrentCertificate(ArcSwap::from_pointee(Current {
         keys: Arc::new(certified),
         validity: None,
     }));
@@ -208,7 +210,7 @@ pub struct Dial {
 impl Dial {
     fn new(
         verifier: Arc<dyn rustls::client::danger::ServerCertVerifier>,
-        shown: Option<Arc<Shown>>,
+        shown: Option<Arc<CurrentCertificate>>,
         name: ServerName<'static>,
         protocol: &[u8],
     ) -> Result<Self, Error> {
@@ -246,7 +248,7 @@ pub(crate) fn plain_server(
     certificate: &CertificateDer<'static>,
     key: &Key,
 ) -> Result<Arc<ServerConfig>, Error> {
-    let shown = Shown(ArcSwap::from_pointee(Current {
+    let shown = CurrentCertificate(ArcSwap::from_pointee(Current {
         keys: Arc::new(certified(&[certificate], key)?),
         validity: None,
     }));
@@ -289,7 +291,7 @@ fn name(cluster: ClusterId, node: Option<NodeId>) -> Result<ServerName<'static>,
     named.server_name()
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.load().keys.clone())
     }
@@ -298,7 +300,7 @@ impl ResolvesServerCert for Shown {
 /// What a member's port shows: also what leads a client from the former authority to this one.
 #[derive(Debug)]
 struct Served {
-    shown: Arc<Shown>,
+    shown: Arc<CurrentCertificate>,
     trust: Arc<Trust>,
 }
 
@@ -313,7 +315,7 @@ impl ResolvesServerCert for Served {
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for CurrentCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.0.load().keys.clone())
     }
@@ -323,7 +325,7 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-impl fmt::Debug for Shown {
+impl fmt::Debug for CurrentCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Shown(..)")
     }

@@ -1,9 +1,9 @@
 //! Keys and certificates on disk: `DATA/tls` for the node, `DATA/admin` for its administrators.
 //!
 //! Invariants:
-//! - a file is there whole or not at all, and readable by its owner alone ([`files`]);
-//! - `node.pem` is written last: a folder that has it is a member of a cluster, one that has not
-//!   is none, and keeps the key that it asked with.
+//! - Files are written atomically and are readable only by their owner ([`files`]).
+//! - `node.pem` is written last and marks the node as a cluster member. Until then the node keeps
+//!   the key of its join request.
 
 use std::fs;
 use std::io;

@@ -1,11 +1,11 @@
-//! Who is who between nodes: the cluster's certificate authority, names, files and verifiers.
+//! Mutual TLS between nodes: the cluster's CA, certificate names, key files and verifiers.
 //!
 //! Invariants:
-//! - TLS 1.3 always, with ring, and both sides of a link show a certificate: for the key that the
-//!   cluster's rows have of that node, or of the cluster's own authority where there is no row;
-//! - who a peer is stands in its certificate (`node-3.<cluster>.warren`), never in its address;
-//! - an administrator's certificate is no node's, and a node's no administrator's;
-//! - sessions are not resumed: every connection shows its certificate anew.
+//! - Links use TLS 1.3 with ring, and both sides present a certificate. Its key must match the
+//!   node's row or, if there is no row, be signed by the cluster's CA.
+//! - A peer is identified by its certificate (`node-3.<cluster>.warren`), never by its address.
+//! - Node and administrator certificates are not interchangeable.
+//! - Sessions are not resumed, so every connection presents its certificate.
 
 mod authority;
 mod credentials;

@@ -1,6 +1,6 @@
-//! What certificates say of their holder: one DNS name, made of the cluster's id and a role.
+//! The DNS name in a cluster certificate, which encodes the cluster id and the holder's role.
 //!
-//! The names are looked up nowhere; they only have to be names that TLS can carry.
+//! These names are never resolved. They only need to be valid in TLS.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Who is let in: handshakes between configurations, in memory.
+//! Tests which certificates are accepted, using in-memory handshakes.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;

@@ -1,10 +1,11 @@
-//! Who is who to this node: whom the cluster's rows name, by the public key there; whom a member
-//! has named, by that key; others by the authority's signature, which makes nobody a peer.
+//! Decides which keys this node trusts. A peer is identified by the public key in its row, or by a
+//! key that a member has announced. Other callers need the CA's signature, which never makes them
+//! peers.
 //!
-//! Always holds:
-//! - whoever shows the name of a node that has a row shows that row's key: the authority's key
-//!   alone makes nobody a node that there is, or was;
-//! - neither a clock that is wrong nor a certificate that ran out cuts such a node off.
+//! Invariants:
+//! - A caller that uses the name of a node with a row must have that row's key. The CA key is not
+//!   enough to impersonate a current or former node.
+//! - A wrong clock or an expired certificate does not disconnect such a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! Whom TLS lets in: each verifier is one rule about the certificate that the other side shows.
+//! The certificate verifiers for cluster connections.
 //!
-//! Chains, uses and times are rustls's; what is ours is the name. Addresses and host names play
-//! no part, and what a server was asked for (SNI) neither: that only tells a node that it is taken
-//! for another one.
+//! rustls checks chains, key usages and validity, and this module checks the name. Addresses, host
+//! names and SNI play no part in authentication. SNI only tells a node that a caller expected
+//! another node.
 
 use std::sync::Arc;
 

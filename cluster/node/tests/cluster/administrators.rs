@@ -1,4 +1,4 @@
-//! Administrators' certificates in nodes' folders, over an upgrade and without other nodes.
+//! Tests local administrator certificates after an upgrade and without the CA key.
 
 use warren_cluster::tls::AdminKeys;
 use warren_cluster_core::members::{AdminKey, Administrator};

@@ -1,4 +1,4 @@
-//! What nodes tell, as those hear it who watch one of them.
+//! Tests subscribing to the events of all nodes through one node.
 
 use tokio::sync::mpsc;
 use warren_cluster::event_log::{Logged, Scope};

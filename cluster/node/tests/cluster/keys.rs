@@ -1,4 +1,4 @@
-//! The key of the cluster's authority: every node has it, and no log.
+//! Tests that every node has the CA key and that no log contains it.
 
 use super::*;
 

@@ -1,16 +1,16 @@
-//! Real nodes in one process, each with its folder and its port: they join, share shards, are
-//! killed and come back; and what must not come in does not.
+//! Integration tests with several real nodes in one process, each with its own directory and port.
+//! They cover joining, replication, restarts and refused peers.
 
 mod administrators;
 mod event_log;
+mod impersonation;
 mod keys;
-mod lost;
+mod lost_credentials;
 mod questions;
 mod refusals;
 mod renewal;
-mod returns;
+mod restarts;
 mod rotation;
-mod strangers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -26,13 +26,13 @@ use warren_cluster::administration::{Refused, is_settled};
 use warren_cluster::cluster::{self, Cluster, become_member};
 use warren_cluster::event_log::EventLog;
 use warren_cluster::grpc::Routes;
-use warren_cluster::join::{About, JoinError, Refusal};
+use warren_cluster::join::{JoinError, NodeInfo, Refusal};
 use warren_cluster::listener::Listener;
 use warren_cluster::tls::Files;
 use warren_cluster::token::JoinToken;
 use warren_cluster::{Error, Handle, Options, Sink};
 use warren_cluster_core::batch::{Batch, Outcome};
-use warren_cluster_core::ids::{self, NodeId, Place, ShardId, Term};
+use warren_cluster_core::ids::{self, BodyLocation, NodeId, ShardId, Term};
 use warren_cluster_core::inbox::{Input, Outputs};
 use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::machine::{
@@ -136,7 +136,7 @@ impl Machine for Tally {
 
     fn live(&self, _: u64, _: RangeInclusive<u64>, _: &mut Vec<LiveRef>) {}
 
-    fn relocate(&mut self, _: u64, _: u64, _: Place, _: Place, _: &mut dyn Bodies) {}
+    fn relocate(&mut self, _: u64, _: u64, _: BodyLocation, _: BodyLocation, _: &mut dyn Bodies) {}
 }
 
 #[derive(Default)]
@@ -178,8 +178,8 @@ struct Node {
     event_log: Arc<EventLog>,
 }
 
-fn about(listener: &Listener) -> About {
-    About {
+fn about(listener: &Listener) -> NodeInfo {
+    NodeInfo {
         name: "node".to_owned(),
         zone: String::new(),
         addresses: vec![listener.address().to_string()],

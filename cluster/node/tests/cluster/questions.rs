@@ -1,4 +1,4 @@
-//! Questions between nodes.
+//! Tests queries between nodes.
 
 use super::*;
 

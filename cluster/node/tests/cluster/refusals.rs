@@ -1,4 +1,4 @@
-//! Nodes that may not join: by their token, or by what their folder has.
+//! Tests joins that are refused because of the token or the data directory.
 
 use super::*;
 
@@ -32,9 +32,9 @@ async fn who_may_not_join_changes_nothing() {
         Refusal::UnknownToken
     );
     // A token of another cluster, asked here: this node is not whom it speaks of.
-    let mut led_astray = foreign.clone();
-    led_astray.addresses = good.addresses.clone();
-    let error = refused(blank, &led_astray).await;
+    let mut misdirected = foreign.clone();
+    misdirected.addresses = good.addresses.clone();
+    let error = refused(blank, &misdirected).await;
     assert!(matches!(error, cluster::Error::Join(JoinError::Connect(_))));
     assert!(!blank.join("local").exists() && !blank.join("tls/node.pem").exists());
 

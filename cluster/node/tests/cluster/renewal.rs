@@ -1,4 +1,4 @@
-//! Certificates that come to their end while their nodes run.
+//! Tests certificate renewal on running nodes.
 
 use warren_cluster::tls::{NodeKeys, SignRequest};
 

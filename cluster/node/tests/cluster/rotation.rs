@@ -1,4 +1,4 @@
-//! A cluster that gets another authority.
+//! Tests the rotation of the cluster's CA.
 
 use warren_cluster::tls::{CertificateDer, user_client};
 

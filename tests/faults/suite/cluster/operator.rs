@@ -28,7 +28,7 @@ pub(crate) struct Operator {
 }
 
 /// What a verb that succeeded has printed.
-pub(crate) struct Said {
+pub(crate) struct CommandOutput {
     pub(crate) out: String,
     /// Its progress, too.
     pub(crate) err: String,
@@ -81,13 +81,13 @@ impl Operator {
     }
 
     /// Runs a verb that must succeed.
-    pub(crate) fn does(&self, words: &[&str]) -> Result<Said> {
+    pub(crate) fn does(&self, words: &[&str]) -> Result<CommandOutput> {
         let output = self.end_of(words)?;
         let out = String::from_utf8(output.stdout)?;
         let err = String::from_utf8(output.stderr)?;
         let code = output.status.code();
         ensure!(code == Some(0), "{words:?} ended with {code:?}: {out}{err}");
-        Ok(Said { out, err })
+        Ok(CommandOutput { out, err })
     }
 
     /// Runs a verb that must fail, with exit code 1 and a reason; gives that.
@@ -109,7 +109,7 @@ impl Operator {
     }
 
     /// Runs a verb that must succeed and shows on stderr how far it is, although that is a pipe.
-    pub(crate) fn does_in_steps(&self, words: &[&str]) -> Result<Said> {
+    pub(crate) fn does_in_steps(&self, words: &[&str]) -> Result<CommandOutput> {
         let said = self.does(words)?;
         let what = words.get(1).context("a verb has two words")?;
         let mut lines = said.err.lines();

@@ -10,7 +10,7 @@ use super::replay::{lines, matches};
 use crate::admin::metric;
 use crate::broker::Node;
 use crate::client::{Client, Kind};
-use crate::homes::eventually;
+use crate::transient_objects::eventually;
 use crate::{Context, http};
 
 const METRICS: &str = include_str!("metrics.txt");

@@ -10,8 +10,8 @@ use crate::Context;
 use crate::admin::done;
 use crate::broker::Node;
 use crate::client::{Client, Kind};
-use crate::homes::eventually;
 use crate::http::Api;
+use crate::transient_objects::eventually;
 
 /// As many as a node answers at a time.
 const READERS: usize = 4;

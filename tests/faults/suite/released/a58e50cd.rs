@@ -12,8 +12,8 @@ use tokio::runtime::Runtime;
 use super::{WAIT_LIMIT, binary_of, node_with_data_of, upgrade};
 use crate::broker::Node;
 use crate::client::{Client, Kind, answer};
-use crate::homes::{Trio, eventually};
 use crate::http::{self, Api};
+use crate::transient_objects::{Trio, eventually};
 use crate::{Context, system};
 
 const RELEASE: &str = "a58e50cd";

@@ -14,9 +14,9 @@ use crate::admin::done;
 use crate::broker::Node;
 use crate::client::{Client, Kind};
 use crate::cluster::{FAILOVER_LIMIT, Load};
-use crate::homes::{Trio, eventually, must_fail};
 use crate::secrets::{authority_key, files_with, keeps_apart};
-use crate::{Context, modes, system};
+use crate::transient_objects::{Trio, eventually, must_fail};
+use crate::{Context, file_permissions, system};
 
 const RELEASE: &str = "ace249d";
 /// Messages in the queue that is there from before the upgrade until after it.
@@ -79,7 +79,7 @@ pub(crate) fn rolling_upgrade_from_ace249d(context: &Context, runtime: &Runtime)
     let released = binary_of(RELEASE)?;
     let mut trio = Trio::start_with(context, "upgraded", |node| {
         node.set_program(&released);
-        node.run_under(&modes::OPEN);
+        node.run_under(&file_permissions::OPEN);
     })?;
     runtime.block_on(keep(&trio))?;
     for node in 0..3 {
@@ -93,7 +93,7 @@ pub(crate) fn rolling_upgrade_from_ace249d(context: &Context, runtime: &Runtime)
     let key = authority_key(trio.node(0))?;
     for node in 0..3 {
         must_erase(trio.node(node), &key)?;
-        modes::only_the_owners(trio.node(node).data())?;
+        file_permissions::only_the_owners(trio.node(node).data())?;
     }
     let mut fourth = Node::new(context, "upgraded-4")?;
     fourth.set(

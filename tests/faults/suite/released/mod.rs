@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 
 use crate::broker::Node;
 use crate::cluster::{CRITICAL, FAILOVER_LIMIT, Load};
-use crate::homes::Trio;
+use crate::transient_objects::Trio;
 use crate::{Context, Ignored, http, system};
 
 pub(crate) use a58e50cd::*;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use warren_broker_core::discards::Discard;
 use warren_broker_core::shard::Shard;
-use warren_broker_core::shard::census::ShardTally;
+use warren_broker_core::shard::stats::ShardCounters;
 use warren_cluster_core::ids::ShardId;
 
 use super::{Checker, Fate, MessageKey};
@@ -13,9 +13,9 @@ use crate::client::rejects_publishes;
 /// The counters of all replicas that ever ran.
 #[derive(Default)]
 pub(super) struct Counters {
-    sum: ShardTally,
+    sum: ShardCounters,
     /// By node, process and shard.
-    last: BTreeMap<(u64, u64, ShardId), ShardTally>,
+    last: BTreeMap<(u64, u64, ShardId), ShardCounters>,
 }
 
 impl Checker {

@@ -4,8 +4,8 @@
 //! replica to catch up and for every disk alarm to end.
 
 use super::Cluster;
-use super::clients::Place;
-use crate::places::Kind;
+use super::clients::ClientSlot;
+use crate::client_kinds::Kind;
 
 pub(super) const ONE_SEED_IN: u64 = 4;
 /// Marks the runs that have this incident. The reserve is counted in segments, so a segment must be
@@ -38,7 +38,8 @@ impl Cluster {
             }
         }
         self.notice_all();
-        self.places.extend([Kind::Publisher; 2].map(Place::new));
+        self.places
+            .extend([Kind::Publisher; 2].map(ClientSlot::new));
         let (end, enough) = (self.now + MICROS_MAX, self.checker.published + MESSAGES_MAX);
         while self.now < end && self.checker.published < enough && !self.is_over() {
             self.go_round();

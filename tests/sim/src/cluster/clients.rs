@@ -11,8 +11,8 @@ use super::run_options::RunOptions;
 use super::{Cluster, is_own};
 use crate::checker::{Checker, Known, Names};
 use crate::client::{Client, QueueSpec, Role};
+use crate::client_kinds::Kind;
 use crate::node::{Node, Phase, number};
-use crate::places::Kind;
 use crate::rng::Rng;
 
 /// Bytes that a socket holds before its writer has to wait.
@@ -23,7 +23,7 @@ const SOCKET_BYTES: usize = 256 << 10;
 const BACKLOG_MAX: u64 = 300;
 
 /// A place for a client, that connects again when its connection is gone.
-pub(super) struct Place {
+pub(super) struct ClientSlot {
     pub(super) kind: Kind,
     pub(super) link: Option<Link>,
     /// It does not come back.
@@ -69,7 +69,7 @@ impl Written {
     }
 }
 
-impl Place {
+impl ClientSlot {
     pub(super) fn new(kind: Kind) -> Self {
         Self {
             kind,
@@ -80,7 +80,7 @@ impl Place {
 }
 
 /// The places of a run.
-pub(super) fn places(run_options: &RunOptions, rng: &mut Rng) -> Vec<Place> {
+pub(super) fn places(run_options: &RunOptions, rng: &mut Rng) -> Vec<ClientSlot> {
     let queues = run_options.queues.len() as u64;
     let mut kinds: Vec<Kind> = (0..run_options.publishers)
         .map(|_| Kind::Publisher)
@@ -101,7 +101,7 @@ pub(super) fn places(run_options: &RunOptions, rng: &mut Rng) -> Vec<Place> {
         let queue = rng.below(queues) as usize;
         kinds.push(Kind::Getter { queue });
     }
-    kinds.into_iter().map(Place::new).collect()
+    kinds.into_iter().map(ClientSlot::new).collect()
 }
 
 impl Cluster {
@@ -396,7 +396,7 @@ impl Cluster {
         for link in gone {
             lose_unacknowledged(&link, &mut self.checker);
             let role = link.client.role();
-            let is_its = |place: &Place| place.kind.waits_for(role);
+            let is_its = |place: &ClientSlot| place.kind.waits_for(role);
             let its = self.places.iter().position(is_its);
             if let Some(at) = its.filter(|_| link.client.is_churning()) {
                 self.forsake(at);
@@ -417,7 +417,7 @@ impl Cluster {
         self.next_id += 1;
         let id = self.next_id;
         self.places[at].closed = true;
-        self.places.push(Place::new(Kind::Churner { id }));
+        self.places.push(ClientSlot::new(Kind::Churner { id }));
     }
 
     /// What was forsaken and came when its client had tidied up is tidied up again.

@@ -5,7 +5,7 @@ use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;
 use warren_cluster_core::members::NodeState;
 
-use super::net::{CLASSES, Weather};
+use super::net::{CLASSES, NetworkConditions};
 use super::operator::Task;
 use super::{Cluster, Host};
 use crate::node::{Node, Phase};
@@ -98,7 +98,7 @@ impl Cluster {
         } else if falls_on(faults.slow) {
             self.slow_down(one, two);
         } else if falls_on(faults.weather) {
-            self.net.weather = Weather {
+            self.net.weather = NetworkConditions {
                 lost: [0, 0, 5, 30][self.rng.below(4) as usize],
                 delay_micros: [0, 1_000, 10_000, 50_000][self.rng.below(4) as usize],
             };
@@ -106,7 +106,7 @@ impl Cluster {
             self.lag_behind();
         } else if falls_on(faults.cut_off) {
             self.cut_off_a_leader();
-        } else if falls_on(faults.beginner) {
+        } else if falls_on(faults.late_claim) {
             self.begin_with_late_answers();
         } else if falls_on(faults.join) {
             self.add_node();
@@ -176,7 +176,7 @@ impl Cluster {
             self.hand_over_at = None;
             self.hand_over(shard, to);
         }
-        self.go_on_with_beginner();
+        self.continue_late_claim();
     }
 
     fn run_short(&mut self, at: usize) {
@@ -430,7 +430,7 @@ impl Cluster {
             self.start(at);
         } else if !self.net.unblock(&mut self.rng) || self.rng.permille(200) {
             let weather = self.net.weather;
-            if self.beginner.is_none() {
+            if self.late_claim.is_none() {
                 self.net.heal();
             }
             self.net.weather = weather;

@@ -6,13 +6,13 @@ use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::log::disk::FileName;
 use warren_cluster_core::rows::Version;
 
-use super::clients::Place;
+use super::clients::ClientSlot;
 use super::host::Host;
-use super::net::Weather;
+use super::net::NetworkConditions;
 use super::{Cluster, Running};
 use crate::client::{CHANGING, Client};
+use crate::client_kinds::Kind;
 use crate::node::{Node, Phase};
-use crate::places::Kind;
 
 /// A round, and time within which everything must have come to rest.
 const ROUND_MICROS: u64 = 8_000;
@@ -54,7 +54,7 @@ impl Cluster {
 
     pub(super) fn end_all_faults(&mut self) {
         self.net.heal();
-        self.net.weather = Weather::default();
+        self.net.weather = NetworkConditions::default();
         for at in 0..self.hosts.len() {
             let host = &mut self.hosts[at];
             host.go_on(self.now);
@@ -69,7 +69,7 @@ impl Cluster {
             }
         }
         self.hand_over_at = None;
-        self.beginner = None;
+        self.late_claim = None;
         for at in 0..self.hosts.len() {
             let ends = |node: &Node| matches!(node.phase(), Phase::Closing | Phase::Stopping);
             if self.hosts[at].node.as_ref().is_some_and(ends) {
@@ -85,7 +85,7 @@ impl Cluster {
         for queue in 0..self.run_options.queues.len() {
             let auto_ack = false;
             self.places
-                .push(Place::new(Kind::Consumer { queue, auto_ack }));
+                .push(ClientSlot::new(Kind::Consumer { queue, auto_ack }));
         }
     }
 
@@ -168,7 +168,7 @@ impl Cluster {
     }
 
     fn is_at_rest(&self) -> bool {
-        let is_quiet = |place: &Place| match &place.link {
+        let is_quiet = |place: &ClientSlot| match &place.link {
             Some(link) => link.client.is_quiet() && self.has_tidied(place),
             None => place.closed,
         };
@@ -184,7 +184,7 @@ impl Cluster {
             && self.is_level()
     }
 
-    fn has_tidied(&self, place: &Place) -> bool {
+    fn has_tidied(&self, place: &ClientSlot) -> bool {
         match place.kind {
             Kind::Churner { id } => Client::has_tidied_up(id, &self.checker),
             _ => true,

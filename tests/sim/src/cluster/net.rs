@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{NodeId, Seq, ShardId};
-use warren_cluster_core::peer_message::{self, Class, ClientMessage, Envelope, PeerMessage};
+use warren_cluster_core::peer_message::{self, ClientMessage, Envelope, PeerMessage, TrafficClass};
 
 use crate::rng::Rng;
 
@@ -75,7 +75,7 @@ impl Cue {
 
 /// How the network is at the moment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkConditions {
     /// Of 1,000 messages, those that find no room.
     pub(crate) lost: u64,
     /// A message takes up to so much longer.
@@ -84,14 +84,14 @@ pub(crate) struct Weather {
 
 #[derive(Debug, Default)]
 pub(crate) struct Net {
-    ways: BTreeMap<(NodeId, NodeId), Way>,
-    pub(crate) weather: Weather,
+    ways: BTreeMap<(NodeId, NodeId), DirectedLink>,
+    pub(crate) weather: NetworkConditions,
     /// When a message last found no room.
     pub(crate) lost_at: u64,
 }
 
 #[derive(Debug, Default)]
-struct Way {
+struct DirectedLink {
     /// The incarnation of the receiver that it was dialed to.
     up: Option<u64>,
     /// Nothing passes.
@@ -107,7 +107,7 @@ struct Way {
     reset_for: Option<u64>,
 }
 
-impl Way {
+impl DirectedLink {
     fn hurry(&mut self) {
         self.slow_micros = [0; CLASSES];
         self.cue = None;
@@ -137,8 +137,8 @@ impl Net {
     /// A node joins those that there are.
     pub(crate) fn add(&mut self, node: NodeId, others: impl Iterator<Item = NodeId>) {
         for other in others {
-            self.ways.insert((node, other), Way::default());
-            self.ways.insert((other, node), Way::default());
+            self.ways.insert((node, other), DirectedLink::default());
+            self.ways.insert((other, node), DirectedLink::default());
         }
     }
 
@@ -188,7 +188,7 @@ impl Net {
 
     /// All is well.
     pub(crate) fn heal(&mut self) {
-        self.weather = Weather::default();
+        self.weather = NetworkConditions::default();
         for way in self.ways.values_mut() {
             way.blocked = false;
             way.hurry();
@@ -215,8 +215,8 @@ impl Net {
 
     /// Whether every message from one node to the other comes, and soon.
     pub(crate) fn is_calm(&self, from: NodeId, to: NodeId) -> bool {
-        let slowest = |way: &Way| way.slow_micros.into_iter().max().unwrap_or(0);
-        let soon = |way: &Way| slowest(way) + self.weather.delay_micros <= SLOW_MICROS;
+        let slowest = |way: &DirectedLink| way.slow_micros.into_iter().max().unwrap_or(0);
+        let soon = |way: &DirectedLink| slowest(way) + self.weather.delay_micros <= SLOW_MICROS;
         let way = self.ways.get(&(from, to));
         let calm = way.is_some_and(|way| way.up.is_some() && !way.blocked && soon(way));
         calm && self.weather.lost == 0
@@ -242,9 +242,9 @@ impl Net {
             return;
         }
         let class = match mail.class {
-            Class::Control => 0,
-            Class::Data => 1,
-            Class::Effects => 2,
+            TrafficClass::Control => 0,
+            TrafficClass::Data => 1,
+            TrafficClass::Effects => 2,
         };
         let envelope = Bytes::from(mail.parts.concat());
         if let Some(Cue::LateFromAnswer(_, micros)) = way.cue.take_if(|cue| cue.is_in(&envelope)) {
@@ -298,7 +298,7 @@ pub(super) fn is_flood(mail: &Envelope) -> bool {
 
 /// Looks whether the way from a node that runs holds.
 fn turn_way(
-    way: &mut Way,
+    way: &mut DirectedLink,
     (from, to): (NodeId, NodeId),
     silent: bool,
     nodes: &impl Nodes,

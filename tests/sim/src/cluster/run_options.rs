@@ -44,7 +44,7 @@ pub(super) struct Faults {
     pub(super) lag: u64,
     pub(super) cut_off: u64,
     /// A node is ruled out that has just made its claim.
-    pub(super) beginner: u64,
+    pub(super) late_claim: u64,
     /// A node joins; one is drained, and resumed or removed; one loses its disk.
     pub(super) join: u64,
     pub(super) drain: u64,
@@ -109,7 +109,7 @@ impl Faults {
             transfer: often(500),
             lag: often(100),
             cut_off: often(100),
-            beginner: often(200),
+            late_claim: often(200),
             join: often(60),
             drain: often(60),
             lose: often(40),

@@ -23,7 +23,7 @@ impl Cluster {
     pub(super) fn stage_an_accident(&mut self) {
         match self.rng.below(6) {
             0 if self.calm_down() => self.lead_by_an_old_policy(),
-            1 if self.calm_down() => self.rule_out_a_beginner(),
+            1 if self.calm_down() => self.stage_late_claim(),
             2 if self.calm_down() => self.lose_answers(),
             _ => {}
         }
@@ -98,8 +98,8 @@ impl Cluster {
         (leader != first && is_made.is_some()).then_some((queue, shard, first, heir))
     }
 
-    /// See [`super::beginner`]: with a consumer at the node that is ruled out.
-    fn rule_out_a_beginner(&mut self) {
+    /// See [`super::late_claim`]: with a consumer at the node that is ruled out.
+    fn stage_late_claim(&mut self) {
         let links = self.places.iter().filter_map(|place| place.link.as_ref());
         let casts = links.filter_map(|link| {
             let Role::Consumer { queue, .. } = link.client.role() else {
@@ -115,9 +115,9 @@ impl Cluster {
             return;
         };
         self.answer_late(shard, node, heir);
-        while self.beginner.is_some() && !self.is_over() {
+        while self.late_claim.is_some() && !self.is_over() {
             self.go_round();
-            self.go_on_with_beginner();
+            self.continue_late_claim();
         }
     }
 

@@ -12,7 +12,7 @@ use crate::node::{Node, Phase};
 
 /// A node may be ruled out that there is no way to for two seconds, by clocks that may run a
 /// little too fast.
-const RULED_OUT_MICROS: u64 = 1_900_000;
+const DECLARED_DOWN_MICROS: u64 = 1_900_000;
 /// So much earlier it counts as ruled out: looks come now and then.
 const SOON_MILLIS: u64 = 300;
 /// Whoever ruled it out has heard of it again by then.
@@ -137,7 +137,7 @@ impl Cluster {
                 (false, None) => host.away_since = Some(self.now),
                 (true, Some(since)) => {
                     host.away_since = None;
-                    if self.now >= since + RULED_OUT_MICROS {
+                    if self.now >= since + DECLARED_DOWN_MICROS {
                         host.doubtful_until = self.now + HEARD_MICROS;
                     }
                 }
@@ -146,7 +146,7 @@ impl Cluster {
             let away = host.away_since;
             let ends = |node: &Node| node.phase() != Phase::Serving;
             let doubtful = host.node.as_ref().is_some_and(ends)
-                || away.is_some_and(|since| self.now >= since + RULED_OUT_MICROS)
+                || away.is_some_and(|since| self.now >= since + DECLARED_DOWN_MICROS)
                 || self.now < host.doubtful_until;
             self.checker.set_doubtful(host.id.0, doubtful);
             // Only then it matters whom the node takes for a leader.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use warren_broker_core::ids::{QueueId, SessionId};
 use warren_broker_core::node::LaneInput;
 use warren_broker_core::topology::Queue;
-use warren_cluster_core::ids::{Index, Instant, NodeId, Place, Seq, ShardId, Term};
+use warren_cluster_core::ids::{BodyLocation, Index, Instant, NodeId, Seq, ShardId, Term};
 use warren_cluster_core::inbox::{Damage, Input};
 use warren_cluster_core::lane::{Head, ShardStatus};
 use warren_cluster_core::machine::{Bodies, Machine as _, Malformed};
@@ -36,19 +36,19 @@ pub(crate) struct Fingerprint {
 struct Count(u64);
 
 impl Bodies for Count {
-    fn get(&mut self, _place: Place, _len: u32) -> Option<Bytes> {
+    fn get(&mut self, _place: BodyLocation, _len: u32) -> Option<Bytes> {
         None
     }
 
-    fn want(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) -> bool {
+    fn want(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) -> bool {
         true
     }
 
-    fn retain(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) {
+    fn retain(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) {
         self.0 += 1;
     }
 
-    fn release(&mut self, _place: Place, _len: u32) {}
+    fn release(&mut self, _place: BodyLocation, _len: u32) {}
 }
 
 impl Node {

@@ -3,10 +3,10 @@
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::inbox::Input;
 
-use super::{Place, World};
+use super::{ClientSlot, World};
 use crate::client::{Client, Role};
+use crate::client_kinds::Kind;
 use crate::node::{Node, Phase};
-use crate::places::Kind;
 
 /// Rounds within which everything must have come to rest.
 const ROUNDS_MAX: u32 = 500_000;
@@ -96,7 +96,7 @@ impl World {
     fn add_drains(&mut self) {
         // Those with queues of their own come back to delete them; an auto-delete queue that lost
         // its consumer with its node waits for another one.
-        let owns = |place: &Place| {
+        let owns = |place: &ClientSlot| {
             let kind = place.kind;
             matches!(
                 kind,
@@ -110,7 +110,7 @@ impl World {
                 queue,
                 auto_ack: false,
             };
-            self.places.push(Place { kind, link: None });
+            self.places.push(ClientSlot { kind, link: None });
         }
     }
 
@@ -174,7 +174,8 @@ impl World {
     /// Whoever asked has an answer.
     fn check_quiet(&mut self) {
         let places = self.places.iter();
-        let waits = |place: &&Place| place.link.as_ref().is_none_or(|it| !it.client.is_quiet());
+        let waits =
+            |place: &&ClientSlot| place.link.as_ref().is_none_or(|it| !it.client.is_quiet());
         let names = places.filter(waits).map(|place| match &place.link {
             Some(link) => format!("{:?} {}", link.client.role(), link.client.state()),
             None => format!("{:?} cannot connect", place.kind),
@@ -210,7 +211,7 @@ impl World {
             self.rng.fork(),
         );
         client.draining = true;
-        self.places.push(Place {
+        self.places.push(ClientSlot {
             kind: Kind::Publisher,
             link: Some(super::Link {
                 client,

@@ -1,4 +1,4 @@
-//! Patterns, refusals, and what sessions remember of them.
+//! Tests permission patterns, denial texts and the per-session access cache.
 
 use warren_cluster_core::rows::{Change, RowKey, Version};
 

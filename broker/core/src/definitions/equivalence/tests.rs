@@ -1,4 +1,4 @@
-//! Declarations and the texts that answer them, as tables.
+//! Tests redeclarations and their error texts.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The limits of patterns.
+//! Tests the cost limits of patterns.
 
 use super::*;
 

@@ -8,11 +8,15 @@ use warren_protocol::Properties;
 use super::{
     BCC, CC, FIRST_EXCHANGE, FIRST_QUEUE, FIRST_REASON, LAST_EXCHANGE, LAST_QUEUE, LAST_REASON,
 };
-use crate::message::{DEATHS, Parts};
+use crate::message::{DEATHS, MessageParts};
 use crate::shard::effect::DeadMessage;
 
 /// The encoded headers of the dead letter, or `None` if existing headers have to be edited.
-pub(super) fn headers(queue: &[u8], dead: &DeadMessage, parts: &Parts<'_>) -> Option<Vec<u8>> {
+pub(super) fn headers(
+    queue: &[u8],
+    dead: &DeadMessage,
+    parts: &MessageParts<'_>,
+) -> Option<Vec<u8>> {
     let properties = Properties::from_raw(parts.properties);
     let existing = properties.headers().unwrap_or_default();
     let reason = dead.reason.name().as_bytes();

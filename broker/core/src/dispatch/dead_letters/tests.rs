@@ -1,4 +1,4 @@
-//! Where dead letters go, by real definitions.
+//! Tests dead-letter routing against real definitions.
 
 use warren_cluster_core::ids::Time;
 
@@ -86,10 +86,10 @@ fn passed(
     (headers, was_letter): (&FieldTable, bool),
 ) -> Vec<(Vec<QueueId>, FieldTable)> {
     let properties = Properties::EMPTY.edit().headers_from(headers).finish();
-    let parts = Parts {
+    let parts = MessageParts {
         properties: &properties,
         body: b"body",
-        ..Parts::default()
+        ..MessageParts::default()
     };
     let dead = DeadMessage {
         shard: ShardId(1),
@@ -125,7 +125,7 @@ fn passed(
         else {
             unreachable!("a letter");
         };
-        let parts = Parts::decode(message).expect("a message");
+        let parts = MessageParts::decode(message).expect("a message");
         assert_eq!(parts.body, b"body");
         let headers = super::headers(Properties::from_raw(parts.properties));
         all.push((queues.iter().collect(), headers));
@@ -177,7 +177,7 @@ fn first_death_is_encoded_like_any_other() {
         .headers_from(&table)
         .expiration(ShortStr::from_static("5"))
         .finish();
-    let parts = Parts {
+    let parts = MessageParts {
         exchange: b"x",
         routing_key: b"key",
         properties: &properties,

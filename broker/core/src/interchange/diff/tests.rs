@@ -1,4 +1,4 @@
-//! Two files in, what differs out.
+//! Tests the comparison of two definitions files.
 
 use super::*;
 use crate::interchange::parse;

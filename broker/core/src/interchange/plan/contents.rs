@@ -1,4 +1,4 @@
-//! What is in a vhost: exchanges, queues, bindings.
+//! Plans the import of a vhost's exchanges, queues and bindings.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,9 @@ use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Write};
 use warren_protocol::{FieldValue, ReplyCode, ShortString};
 
-use super::global::Leaving;
+use super::global::Pruned;
 use super::{Action, Planner, UnitPlan};
-use crate::definitions::changes::{self, End};
+use crate::definitions::changes::{self, BindingEnd};
 use crate::definitions::{
     BindingKey, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, IncarnationRow,
     NodeIncarnation, PolicyKind, Predeclared, QueueKind, QueueRow, Store, arguments, delayed_type,
@@ -20,10 +20,10 @@ use crate::interchange::{
     normalized,
 };
 use crate::splitmix::mix;
-use crate::topology::{Binding, Vhost, chooser, headers};
+use crate::topology::{Binding, Vhost, hash_and_random, headers};
 
 /// One vhost and what a file has for it.
-pub(super) struct Room<'a> {
+pub(super) struct VhostImport<'a> {
     pub(super) name: &'a str,
     /// As it will be.
     default_kind: QueueKind,
@@ -76,7 +76,7 @@ impl Planner<'_> {
         let coming = coming.map(|wanted| self.vhost_to_be(name, wanted).0);
         let row = coming.or_else(|| present.map(|vhost| vhost.row().clone()));
         let none = Contents::default();
-        let room = Room {
+        let room = VhostImport {
             name,
             default_kind: self.topology.default_queue_kind(&row.unwrap_or_default()),
             present,
@@ -87,7 +87,7 @@ impl Planner<'_> {
             alive: self.alive(),
         };
         if self.definitions.vhost.is_some() {
-            self.vhost_limits(&Leaving::default(), unit);
+            self.vhost_limits(&Pruned::default(), unit);
         }
         let shard = changes::queue_shard(self.options.random, self.options.shards);
         room.policies(shard, unit);
@@ -138,7 +138,7 @@ impl Planner<'_> {
     }
 }
 
-impl Room<'_> {
+impl VhostImport<'_> {
     /// Whether there will be an exchange of that name.
     fn exchange(
         &self,
@@ -178,7 +178,7 @@ impl Room<'_> {
         let version = self.cluster_version;
         let checked = arguments::check_exchange(self.name, &declare.name, declared, version);
         let checked = checked.and_then(|()| match exchange_kind {
-            ExchangeKind::ConsistentHash => chooser::check_exchange(&declare.arguments),
+            ExchangeKind::ConsistentHash => hash_and_random::check_exchange(&declare.arguments),
             _ => Ok(()),
         });
         if let Err(exception) = checked {
@@ -350,7 +350,7 @@ impl Room<'_> {
                 let destination = self.destination(wanted, left_out)?;
                 if let Some(kind) = source_kind {
                     let to = self.queue_kind(wanted);
-                    chooser::check_binding(kind, wanted.routing_key.as_bytes(), to)?;
+                    hash_and_random::check_binding(kind, wanted.routing_key.as_bytes(), to)?;
                 }
                 Ok((source, destination))
             });
@@ -386,15 +386,15 @@ impl Room<'_> {
         &self,
         name: &str,
         left_out: &LeftOut<'_>,
-    ) -> Result<(Option<ExchangeKind>, End), Exception> {
+    ) -> Result<(Option<ExchangeKind>, BindingEnd), Exception> {
         let (vhost, bytes) = (self.name, name.as_bytes());
         let present = self.present.and_then(|vhost| vhost.exchange(bytes));
         if let Some(present) = present.filter(|present| !present.is_predeclared()) {
-            let end = End::exchange(vhost, bytes, present.store);
+            let end = BindingEnd::exchange(vhost, bytes, present.store);
             return Ok((Some(present.row.routes_as()), end));
         }
         if let Some(exchange) = predeclared(vhost, name) {
-            return Ok((Some(exchange.kind), End::predeclared()));
+            return Ok((Some(exchange.kind), BindingEnd::predeclared()));
         }
         if left_out.exchanges.contains(name) {
             return Err(goes_with("exchange", name));
@@ -405,7 +405,7 @@ impl Room<'_> {
                 Some(ExchangeKind::Delayed) => delayed_type(&wanted.declare(name).arguments),
                 kind => kind,
             };
-            return Ok((kind, End::exchange(vhost, bytes, Store::Replicated)));
+            return Ok((kind, BindingEnd::exchange(vhost, bytes, Store::Replicated)));
         }
         let mut exception = Exception::no_such("exchange", bytes, vhost);
         let hint =
@@ -418,20 +418,20 @@ impl Room<'_> {
         &self,
         wanted: &BindingDefinition,
         left_out: &LeftOut<'_>,
-    ) -> Result<End, Exception> {
+    ) -> Result<BindingEnd, Exception> {
         let name = &*wanted.destination;
         if wanted.destination_kind == DestinationKind::Exchange {
             return self.source(name, left_out).map(|(_, end)| end);
         }
         let (vhost, bytes) = (self.name, name.as_bytes());
         if let Some(present) = self.present.and_then(|vhost| vhost.queue(bytes)) {
-            return Ok(End::queue(vhost, bytes, present.store));
+            return Ok(BindingEnd::queue(vhost, bytes, present.store));
         }
         if left_out.queues.contains(name) {
             return Err(goes_with("queue", name));
         }
         if self.wanted.queues.contains_key(name) {
-            return Ok(End::queue(vhost, bytes, Store::Replicated));
+            return Ok(BindingEnd::queue(vhost, bytes, Store::Replicated));
         }
         let mut exception = Exception::no_such("queue", bytes, vhost);
         let hint = ", nor has the file one of that name (those of RabbitMQ lack exclusive queues)";

@@ -1,4 +1,4 @@
-//! Users, vhosts and permissions.
+//! Plans the import of users, vhosts and permissions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::topology::{Grants, Topology, User};
 
 /// What pruning takes away of the whole cluster.
 #[derive(Default)]
-pub(super) struct Leaving {
+pub(super) struct Pruned {
     pub(super) users: BTreeSet<Arc<str>>,
     pub(super) vhosts: BTreeSet<Arc<str>>,
     /// Users that would go, were one of them not the last administrator.
@@ -30,8 +30,8 @@ pub(super) struct Leaving {
 
 impl Planner<'_> {
     /// Users, and vhosts that are not protected, that the file lacks.
-    pub(super) fn leaving(&self) -> Leaving {
-        let mut leaving = Leaving::default();
+    pub(super) fn leaving(&self) -> Pruned {
+        let mut leaving = Pruned::default();
         let file = self.definitions;
         if self.prunes(Section::Vhosts) {
             let vhosts = self.topology.vhosts().filter(|vhost| !vhost.is_protected());
@@ -64,7 +64,7 @@ impl Planner<'_> {
     }
 
     /// Whether there is an administrator now, or one who can log in, and would be none.
-    fn loses_administrators(&self, leaving: &Leaving) -> bool {
+    fn loses_administrators(&self, leaving: &Pruned) -> bool {
         let file = self.definitions;
         let lost = |must_log_in: bool| {
             let in_file = file.users.values().any(|user| {
@@ -85,7 +85,7 @@ impl Planner<'_> {
         lost(false) || lost(true)
     }
 
-    pub(super) fn global(&self, leaving: &Leaving, unit: &mut UnitPlan) {
+    pub(super) fn global(&self, leaving: &Pruned, unit: &mut UnitPlan) {
         self.unsupported(unit);
         self.users(leaving, unit);
         self.vhost_rows(unit);
@@ -100,7 +100,7 @@ impl Planner<'_> {
     }
 
     /// The limits that the file has for vhosts. Without pruning others stay.
-    pub(super) fn vhost_limits(&self, leaving: &Leaving, unit: &mut UnitPlan) {
+    pub(super) fn vhost_limits(&self, leaving: &Pruned, unit: &mut UnitPlan) {
         let kind = ObjectKind::VhostLimit;
         for (name, wanted) in &self.definitions.vhost_limits {
             let present = self.topology.vhost(name);
@@ -158,7 +158,7 @@ impl Planner<'_> {
         }
     }
 
-    fn users(&self, leaving: &Leaving, unit: &mut UnitPlan) {
+    fn users(&self, leaving: &Pruned, unit: &mut UnitPlan) {
         let no_administrator = self.loses_administrators(leaving);
         for (at, (name, wanted)) in self.definitions.users.iter().enumerate() {
             let present = self.topology.user(name).map(AsRef::as_ref);
@@ -310,7 +310,7 @@ impl Planner<'_> {
         (row, Some(cause))
     }
 
-    fn permissions(&self, leaving: &Leaving, unit: &mut UnitPlan) {
+    fn permissions(&self, leaving: &Pruned, unit: &mut UnitPlan) {
         for ((user, vhost), wanted) in &self.definitions.permissions {
             let name = diff::permission_name(user, vhost);
             if let Some(cause) = self.lacks(leaving, user, vhost) {
@@ -343,7 +343,7 @@ impl Planner<'_> {
         }
     }
 
-    fn topic_permissions(&self, leaving: &Leaving, unit: &mut UnitPlan) {
+    fn topic_permissions(&self, leaving: &Pruned, unit: &mut UnitPlan) {
         let kind = ObjectKind::TopicPermission;
         for (named, wanted) in &self.definitions.topic_permissions {
             let (user, vhost, exchange) = named;
@@ -379,7 +379,7 @@ impl Planner<'_> {
     }
 
     /// Why a permission cannot be: its user or its vhost is not there.
-    fn lacks(&self, leaving: &Leaving, user: &str, vhost: &str) -> Option<String> {
+    fn lacks(&self, leaving: &Pruned, user: &str, vhost: &str) -> Option<String> {
         let file = self.definitions;
         let has_user = file.users.contains_key(user)
             || (self.topology.user(user).is_some() && !leaving.users.contains(user));
@@ -393,7 +393,7 @@ impl Planner<'_> {
     }
 
     /// Deletes what the file lacks, and the permissions of users and vhosts that go.
-    fn leave(&self, leaving: &Leaving, unit: &mut UnitPlan) {
+    fn leave(&self, leaving: &Pruned, unit: &mut UnitPlan) {
         let mut grants: Vec<_> = self.topology.all_grants().collect();
         grants.sort_unstable_by(|a, b| (a.0, a.1).cmp(&(b.0, b.1)));
         let prunes = self.prunes(Section::Permissions);

@@ -1,8 +1,8 @@
-//! Policies of a vhost, operators' ones included.
+//! Plans the import of a vhost's policies and operator policies.
 
 use warren_cluster_core::ids::ShardId;
 
-use super::contents::Room;
+use super::contents::VhostImport;
 use super::global::{delete, put};
 use super::{Action, UnitPlan};
 use crate::definitions::policy_settings::SettingError;
@@ -12,7 +12,7 @@ use crate::interchange::diff;
 use crate::operations::policies;
 use crate::topology::{Policy, Vhost};
 
-impl Room<'_> {
+impl VhostImport<'_> {
     pub(super) fn policies(&self, shard: ShardId, unit: &mut UnitPlan) {
         let mut has_holding_queue = false;
         let mut validator = policies::Validator::new(self.present, self.cluster_version);

@@ -1,14 +1,14 @@
-//! What goes because the file lacks it.
+//! Plans the deletion of objects that the imported file does not contain.
 //!
-//! Only what a file can have: never predeclared, transient or exclusive objects, and never internal
-//! exchanges or their bindings, which RabbitMQ leaves out of its files. Bindings of exclusive
-//! queues to an exchange that goes are left dangling, and are swept as such.
+//! Only objects that a file could contain are pruned. That excludes predeclared, transient and
+//! exclusive objects, and internal exchanges and their bindings, which RabbitMQ does not export.
+//! Bindings of exclusive queues to a pruned exchange are left dangling and are cleaned up later.
 
 use std::sync::Arc;
 
 use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Write};
 
-use super::contents::{Room, file_key};
+use super::contents::{VhostImport, file_key};
 use super::policies::delete_policy;
 use super::{Action, Planner, UnitPlan};
 use crate::definitions::{DestinationKind, ExchangeKey, Store};
@@ -38,7 +38,7 @@ impl Planner<'_> {
     }
 }
 
-impl Room<'_> {
+impl VhostImport<'_> {
     /// Deletes of those kinds that the file has a section of.
     pub(super) fn prune(
         &self,

@@ -1,4 +1,4 @@
-//! Files and topologies in, plans out; plans are applied to real rows and a real topology.
+//! Tests import plans by applying them to real rows and a real topology.
 
 mod fixtures;
 mod model;

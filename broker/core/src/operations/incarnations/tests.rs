@@ -1,4 +1,4 @@
-//! Lives against real rows and a real topology.
+//! Tests starting and fencing incarnations against real rows and a real topology.
 
 use warren_cluster_core::ids::Incarnation;
 use warren_cluster_core::rows::{Committed, Rows, Version};
@@ -305,9 +305,9 @@ fn a_transient_exchange_lives_until_nobody_serves_the_cluster() {
 #[test]
 fn a_node_that_is_ruled_out_as_it_begins_leaves_the_exchanges_of_those_that_serve() {
     let mut world = World::new();
-    let mut standstill = Standstill::default();
+    let mut standstill = OutageCheck::default();
     let first = home(HERE, 2);
-    assert!(Standstill::is_open(&world.topology, first));
+    assert!(OutageCheck::is_open(&world.topology, first));
     standstill.found(first, true);
     let began = begin(&world.topology, first, standstill.was_before(first));
     world.run(began);
@@ -318,7 +318,7 @@ fn a_node_that_is_ruled_out_as_it_begins_leaves_the_exchanges_of_those_that_serv
     let second = home(HERE, 3);
     let began = begin(&world.topology, second, false);
     world.run(began);
-    assert!(!Standstill::is_open(&world.topology, second));
+    assert!(!OutageCheck::is_open(&world.topology, second));
     let left = next(&world.topology, second, standstill.was_before(second));
     assert_eq!(left, Next::Done);
     assert_eq!(world.names(), "x");

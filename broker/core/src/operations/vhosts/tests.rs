@@ -1,4 +1,4 @@
-//! A vhost with something of everything, against real rows and a real topology.
+//! Tests vhost validation, and the deletion of a vhost that contains every kind of object.
 
 use warren_cluster_core::rows::{Committed, Rows};
 use warren_protocol::FieldTable;

@@ -12,7 +12,7 @@ use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
 use crate::discards::Discard;
 use crate::node::LaneOutputs;
 use crate::server_names;
-use crate::shard::census::QueueLevels;
+use crate::shard::stats::QueueLevels;
 
 pub(super) fn levels(world: &World, name: &str) -> QueueLevels {
     let vhost = world.topology.vhost("/").expect("the vhost");

@@ -15,8 +15,8 @@ use crate::definitions::{
     ApplyTo, PolicyKey, PolicyKind, PolicyRow,
     policy_settings::{self, SettingError},
 };
+use crate::dispatch::publish_quotas::PublisherKey;
 use crate::dispatch::reply_address::ReplyAddress;
-use crate::dispatch::shares::Publishing;
 use crate::session::event::Event;
 use crate::session::{Session, State};
 
@@ -484,7 +484,7 @@ fn who_finds_that_nothing_is_full_any_more_reads_on_at_once() {
     let mut world = World::new();
     let client = world.connect();
     let shares = Arc::clone(&world.options.shares);
-    let others = Publishing::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
+    let others = PublisherKey::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
     let much = others.count(ShardId(9), 1 << 30);
     let message = publish_frames(1, "", "q1", Properties::EMPTY, &[b'x'; 1000]);
     world.hold = true;
@@ -509,7 +509,7 @@ fn who_publishes_where_something_is_full_has_less_on_its_way() {
     let mut world = World::new();
     let client = world.connect();
     let shares = Arc::clone(&world.options.shares);
-    let others = Publishing::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
+    let others = PublisherKey::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
     let much = others.count(ShardId(9), 1 << 30);
     world.hold = true;
     let body = "x".repeat(1000);
@@ -595,7 +595,7 @@ fn large_messages_count_as_well() {
     let mut world = World::new();
     let client = world.connect();
     let shares = Arc::clone(&world.options.shares);
-    let others = Publishing::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
+    let others = PublisherKey::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
     let _much = others.count(ShardId(9), 1 << 30);
     world.hold = true;
     for _ in 0..6 {

@@ -216,7 +216,7 @@ fn a_login_that_takes_time_is_waited_for() {
     assert!(said[0].contains("reply_code=403"), "{said:?}");
 
     // Who is told that it is refused may never try again.
-    for error in [LoginError::TooManyMistakes, LoginError::Busy] {
+    for error in [LoginError::Throttled, LoginError::Busy] {
         let client = begin(&mut world);
         world.event(client, Event::LoggedIn(Err(error)));
         world.wait_ms(9_999);

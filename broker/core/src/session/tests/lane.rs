@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use warren_cluster_core::batch::{Batch, HEADER_BYTES, Header, Kind, Outcome};
 use warren_cluster_core::ids::{
-    Incarnation, Index, Instant, NodeId, Now, OriginId, Place, SegmentId, Seq, ShardId, Term, Time,
+    BodyLocation, Incarnation, Index, Instant, NodeId, Now, OriginId, SegmentId, Seq, ShardId,
+    Term, Time,
 };
 use warren_cluster_core::machine::{Admission, ApplyMeta, Bodies, Context, Machine};
 use warren_cluster_core::rows::{Committed, Rows, Transaction, Version};
@@ -20,17 +21,17 @@ use crate::shard::{Shard, ShardOptions};
 struct Memory(BTreeMap<u32, Bytes>);
 
 impl Bodies for Memory {
-    fn get(&mut self, place: Place, len: u32) -> Option<Bytes> {
+    fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
         let entry = self.0.get(&place.segment.number())?;
         let start = place.offset as usize;
         Some(entry.slice(start..start + len as usize))
     }
 
-    fn want(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) -> bool {
+    fn want(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) -> bool {
         true
     }
-    fn retain(&mut self, _key: u64, _id: u64, _place: Place, _len: u32) {}
-    fn release(&mut self, _place: Place, _len: u32) {}
+    fn retain(&mut self, _key: u64, _id: u64, _place: BodyLocation, _len: u32) {}
+    fn release(&mut self, _place: BodyLocation, _len: u32) {}
 }
 
 struct Replica {
@@ -53,7 +54,7 @@ impl Replica {
             term: Term(1),
             time: Time(now.0 / 1000),
             commands: 0,
-            place: Place {
+            place: BodyLocation {
                 segment: SegmentId::memory(self.index as u32),
                 offset: 0,
             },

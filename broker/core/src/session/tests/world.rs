@@ -23,8 +23,8 @@ use crate::definitions::{
     LOSSLESS_SINCE, Owner, PermissionKey, PermissionRow, QueueKey, QueueKind, QueueRow, UserKey,
     UserRow, VhostKey, VhostRow,
 };
+use crate::dispatch::policy_updates::PolicyUpdates;
 use crate::dispatch::reply_address::ReplyAddress;
-use crate::dispatch::sweep::Sweep;
 use crate::dispatch::work::{DirectReply, Item, Work};
 use crate::ids::{QueueId, SessionId, Token};
 use crate::node::{self, Destination, Driver, LaneInput, LaneOutputs, NodeTask, Notice};
@@ -83,7 +83,7 @@ pub(super) struct World {
     pub(super) catching_up: Vec<(usize, NodeId, Token)>,
     /// What was asked of shards, printed.
     pub(super) asked: Vec<String>,
-    sweep: Sweep,
+    sweep: PolicyUpdates,
 }
 
 impl World {
@@ -104,7 +104,7 @@ impl World {
             waiting: VecDeque::new(),
             catching_up: Vec::new(),
             asked: Vec::new(),
-            sweep: Sweep::default(),
+            sweep: PolicyUpdates::default(),
         };
         world.topology.set_cluster_version(LOSSLESS_SINCE);
         world.put(

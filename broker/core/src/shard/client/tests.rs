@@ -1,4 +1,4 @@
-//! What a client keeps, and what it tells a new leader.
+//! Tests the state that a shard client tracks and the claim that it sends to a new leader.
 
 use warren_cluster_core::machine::ShardClient as _;
 
@@ -55,9 +55,9 @@ fn settle(first: u64, last: u64, verdict: Verdict) -> Settle {
     }
 }
 
-fn attached(auto_ack: bool, careful: bool) -> (QueueClient, Input) {
+fn attached(auto_ack: bool, may_fail_over: bool) -> (QueueClient, Input) {
     let mut client = QueueClient::default();
-    client.claim(NODE, careful);
+    client.claim(NODE, may_fail_over);
     let sent = client.send(Seq(1), Input::Attach(attach(auto_ack, 1)));
     let answer = Effect::Attached {
         session: HOLDER.session,
@@ -72,7 +72,11 @@ fn held(client: &mut QueueClient) -> Vec<(u64, u64)> {
     let Some(Input::Claim(claim)) = client.claim(NODE, true) else {
         panic!("a claim");
     };
-    claim.seats.into_iter().flat_map(|seat| seat.held).collect()
+    claim
+        .holders
+        .into_iter()
+        .flat_map(|holding| holding.held)
+        .collect()
 }
 
 #[test]
@@ -89,7 +93,7 @@ fn a_claim_tells_what_is_held_and_the_window_that_is_left() {
     let Some(Input::Claim(claim)) = client.claim(NODE, true) else {
         panic!("a claim");
     };
-    let window = claim.seats[0].consumer.as_ref().map(|it| it.window);
+    let window = claim.holders[0].consumer.as_ref().map(|it| it.window);
     let left = Window {
         messages: 94,
         bytes: 940,
@@ -229,8 +233,8 @@ fn that_a_consumer_went_is_told_to_a_new_leader_until_it_is_paid() {
         let Some(Input::Claim(claim)) = client.claim(NODE, true) else {
             panic!("a claim");
         };
-        let seat = claim.seats.into_iter().next();
-        seat.map(|seat| (seat.consumer.map(|it| it.window.messages), seat.held))
+        let holding = claim.holders.into_iter().next();
+        holding.map(|holding| (holding.consumer.map(|it| it.window.messages), holding.held))
     };
     let gone = Some((Some(0), vec![(1, 1)]));
     for seq in [3, 9] {

@@ -1,4 +1,4 @@
-//! Encoding and decoding of commands.
+//! Tests the encoding and decoding of commands.
 
 use proptest::prelude::*;
 
@@ -17,9 +17,9 @@ fn read(bytes: &[u8]) -> Result<Vec<String>, Malformed> {
 fn every_command_reads_back() {
     let mut out = BytesMut::new();
     let (queue, id) = (QueueId(7), MessageId(99));
-    let parts = Parts {
+    let parts = MessageParts {
         body: b"x",
-        ..Parts::default()
+        ..MessageParts::default()
     };
     encode_enqueue(&mut out, &[queue, QueueId(8)], None, &parts);
     assert_eq!(out.len(), enqueue_len(2, None, &parts));
@@ -54,7 +54,7 @@ fn every_command_reads_back() {
         };
         assert!(queues.iter().eq(expected.iter().copied()));
         assert_eq!(ttl, expected_ttl);
-        assert_eq!(Parts::decode(message), Some(parts));
+        assert_eq!(MessageParts::decode(message), Some(parts));
     }
     assert_eq!(decode(&mut reader), Ok(Command::Create(create)));
     assert_eq!(decode(&mut reader), Ok(Command::Drop { queue }));
@@ -100,7 +100,7 @@ fn commands_about_options_and_dead_messages_read_back() {
         &[queue],
         (ShardId(3), 76),
         None,
-        &Parts::default(),
+        &MessageParts::default(),
     );
 
     let mut reader = Reader::new("command", &out);
@@ -139,7 +139,7 @@ fn commands_about_options_and_dead_messages_read_back() {
 #[test]
 fn a_message_of_a_later_format_is_refused() {
     let mut out = BytesMut::new();
-    encode_enqueue(&mut out, &[], None, &Parts::default());
+    encode_enqueue(&mut out, &[], None, &MessageParts::default());
     assert!(read(&out).is_ok());
     let format = out.len() - message::HEAD_BYTES + 2;
     out[format] = 1;
@@ -149,7 +149,7 @@ fn a_message_of_a_later_format_is_refused() {
 #[test]
 fn a_time_to_live_beyond_the_limit_is_refused() {
     let mut out = BytesMut::new();
-    encode_enqueue(&mut out, &[], Some(u64::MAX), &Parts::default());
+    encode_enqueue(&mut out, &[], Some(u64::MAX), &MessageParts::default());
     assert!(read(&out).is_ok(), "cut to the limit");
     out[2..10].copy_from_slice(&(TTL_MILLIS_MAX + 1).to_le_bytes());
     assert!(read(&out).is_err());

@@ -1,4 +1,4 @@
-//! A message that this leader has handed out at least once and that is still in its queue.
+//! The state of a message that this leader has delivered at least once and that is still queued.
 
 use crate::shard::queue::blocks::{BLOCK_IDS, GONE, Record};
 
@@ -11,8 +11,8 @@ pub(crate) enum State {
     Leaving,
     /// Back, and to be handed out before newer ones.
     Returned,
-    /// Back, and to be ready later: see [`super::resting`].
-    Resting,
+    /// Back, and to be ready later: see [`super::delayed_retry`].
+    AwaitingRetry,
 }
 
 /// What the leader knows of one message that is or was out. Its id is where it lies.

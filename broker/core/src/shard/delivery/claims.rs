@@ -1,7 +1,7 @@
-//! Holders and messages that an earlier leader gave out, as their nodes tell a new one.
+//! Restores a queue's holders and unacknowledged messages from the claims sent to a new leader.
 //!
-//! Claims come from several nodes in any order, and checked-out messages lie in the order of their
-//! ids: so they are gathered first and made all at once.
+//! Claims arrive from several nodes in any order, but checked-out messages are stored in id order.
+//! The claims are therefore collected first and applied together.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::{Delivery, Sessions};
 
 impl Delivery {
     /// Takes a holder in that another leader had, and its terms if it is a consumer.
-    pub(crate) fn seat(
+    pub(crate) fn restore_holder(
         &mut self,
         holder: Holder,
         queue: QueueId,
@@ -108,7 +108,7 @@ impl Delivery {
         for (first, last) in held {
             let mut taken = Vec::new();
             self.checked_out.for_range(*first..=*last, |id, entry| {
-                if matches!(entry.state, State::Returned | State::Resting) {
+                if matches!(entry.state, State::Returned | State::AwaitingRetry) {
                     entry.state = State::Held(slot);
                     taken.push(id);
                 }
@@ -117,7 +117,7 @@ impl Delivery {
                 if !self.returned.remove(id) {
                     self.levels.remove(id);
                 }
-                self.resting.set(id, None);
+                self.awaiting_retry.set(id, None);
                 self.held += 1;
                 self.holders.took(slot);
             }

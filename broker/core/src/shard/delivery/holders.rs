@@ -1,9 +1,9 @@
-//! Who holds messages of a queue, who wants more, and whose turn it is.
+//! Tracks a queue's consumers and other holders, their credit, and the round-robin delivery order.
 //!
 //! Invariants:
-//! - a consumer that may be given a message stands in the ring of its priority;
-//! - `held` of a holder is the number of checked-out messages that name its slot;
-//! - a holder that neither consumes, holds nor waits has no slot.
+//! - A consumer that can accept a message is in the ring of its priority.
+//! - A holder's `held` is the number of checked-out messages that refer to its slot.
+//! - A holder that is not consuming, holding messages or waiting has no slot.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +11,7 @@ use crate::ids::Holder;
 use crate::shard::effect::Delivered;
 use crate::shard::input::Attach;
 
-use super::rounds::OwnTime;
+use super::consumer_timeout::OwnTimeout;
 
 /// Messages for which a consumer counts as having room, however long they are: RabbitMQ hands a
 /// channel as many before it has written any.
@@ -45,7 +45,7 @@ pub(crate) struct HolderState {
     pub(crate) waiting: u32,
     pub(crate) consumer: Option<Consumer>,
     /// Of a consumer with a time of its own for each message.
-    pub(crate) own_time: Option<Box<OwnTime>>,
+    pub(crate) own_time: Option<Box<OwnTimeout>>,
 }
 
 /// All holders of a queue.
@@ -63,7 +63,7 @@ pub(crate) struct Holders {
     pub(crate) shared: bool,
     active: Option<u32>,
     /// It gets no more.
-    rests: bool,
+    paused: bool,
     /// How many consumers came so far.
     arrivals: u64,
     /// Holders with a time of their own.
@@ -75,7 +75,7 @@ pub(crate) struct Holders {
 pub(crate) struct Choice {
     pub(crate) active: Option<Holder>,
     /// It is to get no more.
-    pub(crate) rests: bool,
+    pub(crate) paused: bool,
 }
 
 #[derive(Debug)]
@@ -152,7 +152,7 @@ impl Holders {
     }
 
     /// Those, with their slots.
-    pub(super) fn timed(&mut self) -> impl Iterator<Item = (u32, u32, &mut OwnTime)> {
+    pub(super) fn timed(&mut self) -> impl Iterator<Item = (u32, u32, &mut OwnTimeout)> {
         let parties = (0..).zip(&mut self.parties);
         parties.filter_map(|(slot, party)| {
             let party = party.as_mut()?;
@@ -219,7 +219,7 @@ impl Holders {
         if let Some(timeout) = attach.timeout
             && party.own_time.is_none()
         {
-            party.own_time = Some(Box::new(OwnTime::new(timeout.into())));
+            party.own_time = Some(Box::new(OwnTimeout::new(timeout.into())));
             self.timed += 1;
         }
         self.consumers += 1;
@@ -263,24 +263,24 @@ impl Holders {
         match present {
             Some(present) if stays(&present) || !better(&present) => Choice {
                 active: Some(present.0),
-                rests: by_priority && better(&present),
+                paused: by_priority && better(&present),
             },
             _ => Choice {
                 active: first.map(|(holder, ..)| holder),
-                rests: false,
+                paused: false,
             },
         }
     }
 
     /// Whether the active consumer gets no more, because a better one waits for its end.
-    pub(crate) fn rest(&mut self, rests: bool) {
-        if std::mem::replace(&mut self.rests, rests) == rests {
+    pub(crate) fn set_paused(&mut self, paused: bool) {
+        if std::mem::replace(&mut self.paused, paused) == paused {
             return;
         }
         let Some(slot) = self.active else {
             return;
         };
-        if rests {
+        if paused {
             self.leave_rings();
         } else {
             self.queue_up(slot);
@@ -305,7 +305,7 @@ impl Holders {
             return;
         }
         self.active = slot;
-        self.rests = false;
+        self.paused = false;
         self.leave_rings();
         if let Some(slot) = slot {
             self.queue_up(slot);
@@ -405,7 +405,7 @@ impl Holders {
 
     /// Puts a consumer with credit at the end of its ring, if it is not in it.
     fn queue_up(&mut self, slot: u32) {
-        if self.single && (self.rests || self.active != Some(slot)) {
+        if self.single && (self.paused || self.active != Some(slot)) {
             return;
         }
         let Some(party) = self.parties.get_mut(slot as usize).and_then(Option::as_mut) else {

@@ -1,34 +1,35 @@
-//! Who gets which message of one queue: the leader's own state, never replicated.
+//! Assigns the messages of one queue to consumers. This state exists only on the leader.
 //!
 //! Invariants:
-//! - a live message below `cursor` is checked out, but for the doomed: those that a purge on its
-//!   way removes, and those that leave and never were out; one at or above `cursor` is not: it is
-//!   ready and this leader has not handed it out, unless it is `passed_over`, which is doomed too;
-//! - a message has one holder at most; one whose removal is proposed has none and gets none;
-//! - a consumer holds no more messages than its prefetch, and was handed no more than its window;
-//! - returned messages go out before newer ones, in their old places or, from quorum queues, in the
-//!   order of their return;
-//! - in a logged shard nothing at or above the queue's reservation goes out;
-//! - a message whose body nobody has is set aside, and what is behind it goes out.
+//! - A live message below `cursor` is checked out, unless it is *doomed*: a pending purge covers
+//!   it, or it is being evicted without having been delivered.
+//! - A message at or above `cursor` is ready and has not been delivered by this leader, unless it
+//!   is in `passed_over`, which is also doomed.
+//! - A message has at most one holder. Once its removal is proposed, it has none and gets none.
+//! - A consumer holds no more messages than its prefetch, and is sent no more than its window.
+//! - Requeued messages are delivered before newer ones. They keep their original order, except in
+//!   quorum queues, which use the order of requeueing.
+//! - In a logged shard, no message at or above the queue's reservation is delivered.
+//! - A message whose body is lost is quarantined, and later messages are still delivered.
 //!
-//! Reads the queue. What has to be replicated goes out as proposals; only an unlogged shard's
-//! queue, which has no log to wait for, is changed here at once.
+//! This module reads the queue and proposes changes. It changes a queue directly only in an
+//! unlogged shard, which has no log to wait for.
 
 mod checked_out;
 mod claims;
-mod closing;
-mod damaged;
-mod deaths;
+mod consumer_timeout;
+mod dead_letter;
+mod delayed_retry;
+mod eviction;
 mod holders;
-mod leaving;
-mod length;
-mod levels;
-mod resting;
-mod returned;
-mod rounds;
+mod max_length;
+mod priorities;
+mod purge_and_close;
+mod quarantine;
+mod requeued;
 mod run_set;
 mod settling;
-mod single;
+mod single_active_consumer;
 #[cfg(test)]
 mod tests;
 
@@ -45,20 +46,20 @@ use crate::shard::input::Attach;
 use crate::shard::queue::Queue;
 use crate::shard::queue::blocks::Blocks;
 use crate::shard::queue::dead::DeathReason;
-use crate::shard::timetable::Timetable;
+use crate::shard::timers::deadlines::Deadlines;
 
 pub(crate) use claims::sessions_between;
-pub(crate) use length::{Length, Limits};
-pub(crate) use rounds::Counter;
-use rounds::Rounds;
+pub(crate) use consumer_timeout::Counter;
+use consumer_timeout::TimeoutRounds;
+pub(crate) use max_length::{Length, Limits};
 pub(crate) use settling::holders_of;
 
 use checked_out::{CheckedOut, State};
-use closing::{Closer, Purge};
-use deaths::Deaths;
+use dead_letter::Deaths;
 use holders::Holders;
-use levels::{Levels, Unsorted};
-use returned::Returned;
+use priorities::{PriorityLevels, Unsorted};
+use purge_and_close::{Closer, Purge};
+use requeued::Requeued;
 use run_set::RunSet;
 
 /// How far a reservation reaches ahead at first, in messages, and at most.
@@ -88,18 +89,18 @@ pub(crate) struct Delivery {
     checked_out: Blocks<CheckedOut>,
     /// The first id that this leader has not looked at.
     cursor: u64,
-    returned: Returned,
+    returned: Requeued,
     /// Messages that rest, by when they are ready again: by the clock that nobody sets.
-    resting: Timetable<Instant, u64>,
-    rounds: Rounds,
+    awaiting_retry: Deadlines<Instant, u64>,
+    rounds: TimeoutRounds,
     /// Ready messages that have their turn by rank, wherever they lie.
-    levels: Levels,
+    levels: PriorityLevels,
     unsorted: Option<Unsorted>,
     /// No message from this id on was handed out.
     seen: u64,
     /// What nodes claim to hold, until all have: first id to last id and the holder's slot.
     claimed: BTreeMap<u64, (u64, u32)>,
-    /// Bytes of the bodies of what is ready or rests, where somebody asked: see [`length`].
+    /// Bytes of the bodies of what is ready or rests, where somebody asked: see [`max_length`].
     waiting_bytes: Option<u64>,
     /// Messages that are checked out and held.
     held: u64,
@@ -168,7 +169,11 @@ enum Next {
 impl Delivery {
     /// Messages that wait to be handed out.
     pub(crate) fn ready(&self, queue: &Queue) -> u64 {
-        queue.messages.len() - self.held - self.leaving - self.doomed - self.resting.len() as u64
+        queue.messages.len()
+            - self.held
+            - self.leaving
+            - self.doomed
+            - self.awaiting_retry.len() as u64
     }
 
     /// Messages whose removal is on its way.

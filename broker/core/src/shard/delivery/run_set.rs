@@ -1,4 +1,4 @@
-//! Ids as runs without gaps.
+//! A set of message ids, stored as runs of consecutive ids.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! Messages that leave their holders: acknowledged, dropped, or back to their places.
+//! Settles delivered messages by acknowledging, rejecting or requeueing them.
 
 use warren_cluster_core::broken;
 use warren_cluster_core::machine::{Bodies, Context};
@@ -11,7 +11,7 @@ use crate::shard::queue::Queue;
 use crate::shard::queue::dead::DeathReason;
 
 use super::checked_out::State;
-use super::{Delivery, ServeContext, Sessions, resting};
+use super::{Delivery, ServeContext, Sessions, delayed_retry};
 
 impl Delivery {
     /// Settles what the holder really holds of a run.
@@ -96,9 +96,9 @@ impl Delivery {
                     self.levels.remove(id);
                 }
             }
-            State::Resting => {
+            State::AwaitingRetry => {
                 self.forget_bytes();
-                self.resting.set(id, None);
+                self.awaiting_retry.set(id, None);
             }
             State::Held(slot) => {
                 self.held -= 1;
@@ -216,7 +216,7 @@ impl Delivery {
         let (returned, levels) = (&mut self.returned, &mut self.levels);
         let returns = &mut self.returns;
         let mut waiting_bytes = self.waiting_bytes;
-        let resting = &mut self.resting;
+        let awaiting_retry = &mut self.awaiting_retry;
         self.checked_out.for_range(ids, |id, entry| {
             if entry.state != State::Held(slot) {
                 return;
@@ -230,7 +230,7 @@ impl Delivery {
                 returned.count(id, entry.delivery_count);
             }
             let retry = retry.filter(|_| !is_given_up);
-            let rest = retry.map_or(0, |retry| resting::millis(&retry, failed, failures));
+            let rest = retry.map_or(0, |retry| delayed_retry::millis(&retry, failed, failures));
             if failed {
                 entry.delivery_count = failures;
                 match is_given_up {
@@ -242,8 +242,8 @@ impl Delivery {
                 *bytes += queue.counted_len(id);
             }
             if rest > 0 {
-                entry.state = State::Resting;
-                resting.set(id, Some(serve.now.mono.plus_millis(rest)));
+                entry.state = State::AwaitingRetry;
+                awaiting_retry.set(id, Some(serve.now.mono.plus_millis(rest)));
                 return;
             }
             entry.state = State::Returned;

@@ -1,5 +1,5 @@
-//! Scenarios as text: `testdata/*.txt`. Commands, `----`, and what came of them; a blank line
-//! ends a scenario's step. `UPDATE_EXPECT=1` writes the files anew.
+//! Runs the delivery scenarios in `testdata/*.txt`. A step consists of commands, `----` and the
+//! expected output, and ends with a blank line. `UPDATE_EXPECT=1` rewrites the files.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -108,7 +108,7 @@ fn command(rig: &mut Rig, line: &str, hold: &mut bool) {
         "cold" => rig.store.cold = true,
         "warm" => rig.warm(),
         "lose" => rig.lose(words.queue(1), words.at(2).parse().expect("an id")),
-        "mend" => rig.mend(words.queue(1), words.at(2).parse().expect("an id")),
+        "mend" => rig.repair(words.queue(1), words.at(2).parse().expect("an id")),
         // Nothing happens but what the shard itself has asked for.
         "pass" => {
             if !rig.pass(words.at(1).parse().expect("milliseconds")) {

@@ -1,4 +1,4 @@
-//! Random lists of what happens to a shard's queues.
+//! Generates random sequences of steps for the model test.
 
 use proptest::prelude::*;
 
@@ -17,7 +17,7 @@ pub(super) enum Step {
     Attach {
         holder: u8,
         queue: u8,
-        terms: Terms,
+        settings: ConsumerSettings,
     },
     Detach {
         holder: u8,
@@ -70,17 +70,17 @@ pub(super) enum Step {
 
 /// A consumer's wishes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub(super) struct ConsumerSettings {
     pub(super) auto_ack: bool,
     pub(super) priority: u8,
     pub(super) prefetch: u8,
     pub(super) window: u16,
 }
 
-fn terms() -> impl Strategy<Value = Terms> {
+fn settings() -> impl Strategy<Value = ConsumerSettings> {
     let window = prop_oneof![0u16..6, Just(3000u16)];
     let all = (any::<bool>(), 0u8..2, 0u8..5, window);
-    all.prop_map(|(auto_ack, priority, prefetch, window)| Terms {
+    all.prop_map(|(auto_ack, priority, prefetch, window)| ConsumerSettings {
         auto_ack,
         priority,
         prefetch,
@@ -129,8 +129,8 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         4 => (1u8..4, many, ttl, 0u8..5).prop_map(|(queues, messages, ttl, priority)| {
             Step::Publish { queues, messages, ttl, priority }
         }),
-        2 => (on.clone(), terms())
-            .prop_map(|((holder, queue), terms)| Step::Attach { holder, queue, terms }),
+        2 => (on.clone(), settings())
+            .prop_map(|((holder, queue), settings)| Step::Attach { holder, queue, settings }),
         1 => on.clone().prop_map(|(holder, queue)| Step::Detach { holder, queue }),
         1 => on.clone().prop_map(|(holder, queue)| Step::Gone { holder, queue }),
         1 => (0u8..3).prop_map(|session| Step::SessionGone { session }),

@@ -1,12 +1,12 @@
-//! What a queue knows of each of its messages, by message id: small records in blocks.
+//! Stores a small record per message in blocks, indexed by message id.
 //!
 //! Invariants:
-//! - ids only ever come in at the end, in ascending order; they go anywhere;
-//! - a block holds the records of [`BLOCK_IDS`] neighbouring ids at most, so that an old record
-//!   pins no more than its own block, and a block no more than four times what lives in it;
-//! - every block in `sealed` has a live record, and numbers ascend to the tail's;
-//! - no record of a block that is to be looked at for its time is due before `due` says;
-//! - an empty store keeps no more than a few records' room.
+//! - Ids are appended in ascending order and can be removed anywhere.
+//! - A block covers at most [`BLOCK_IDS`] consecutive ids. An old record therefore pins only its
+//!   own block, and a block uses at most four times the size of its live records.
+//! - Every block in `sealed` has a live record, and block numbers ascend up to the tail.
+//! - No record that is watched for expiry is due before its block's `due`.
+//! - An empty store keeps capacity for only a few records.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;

@@ -1,6 +1,6 @@
-//! Messages that died in their queue and are still there, aside, until their letters have arrived.
+//! Dead-lettered messages that stay in their queue until their copies have reached the targets.
 //!
-//! A dead message keeps its id, because its bytes lie in the log under that name. It is never
+//! A dead message keeps its id, because the log stores its body under that id. It is never
 //! delivered, and statistics show it as a pending dead letter.
 
 use warren_cluster_core::ids::Time;
@@ -49,12 +49,12 @@ impl DeathReason {
 
 /// The dead of one queue.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Dead {
+pub(crate) struct DeadMessages {
     pub(crate) messages: Blocks<MessageRef>,
     /// Of their bodies.
     pub(crate) bytes: u64,
     /// How many of them have no letters yet.
-    pub(crate) unposted: u64,
+    pub(crate) unrouted: u64,
     /// Where letters of the queue went before, each place once: those that have none yet go where
     /// they were to go when they died. A dead message's `band` says which that is; the number
     /// behind the last is the queue's newest.
@@ -65,7 +65,7 @@ pub(crate) struct Dead {
 /// under later ones goes by the queue's newest.
 const FORMER_MAX: usize = 4;
 
-impl Dead {
+impl DeadMessages {
     pub(super) fn add(
         &mut self,
         (id, mut message): (u64, MessageRef),
@@ -80,7 +80,7 @@ impl Dead {
         message.band = band as u8;
         self.bytes += message.body_len();
         self.messages.insert(id, message, epoch);
-        self.unposted += 1;
+        self.unrouted += 1;
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<MessageRef> {
@@ -98,9 +98,9 @@ impl Dead {
     }
 
     /// It is known of one more, or of all, where they go.
-    pub(super) fn set_unposted(&mut self, unposted: u64) {
-        self.unposted = unposted;
-        if unposted == 0 {
+    pub(super) fn set_unrouted(&mut self, unrouted: u64) {
+        self.unrouted = unrouted;
+        if unrouted == 0 {
             self.former = Vec::new();
         }
     }

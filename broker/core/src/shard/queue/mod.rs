@@ -1,37 +1,37 @@
-//! One queue's replicated state: which messages are in it, and what has been promised of them.
+//! The replicated state of one queue: its messages, options and delivery reservations.
 //!
 //! Invariants:
-//! - ids ascend in the order of arrival and are never used again;
-//! - a reference is retained in the message store from the moment that it is made until it goes;
-//! - every method is a pure function of state and arguments: replicas that do the same end the
-//!   same (but for places, which nobody compares).
+//! - Ids ascend in order of arrival and are never reused.
+//! - A reference is retained in the message store from its creation until its removal.
+//! - Every method is a pure function of state and arguments, so replicas stay identical. Body
+//!   locations differ between replicas and are never compared.
 //!
-//! Who holds which message is the leader's affair: `crate::shard::delivery`.
+//! Only the leader knows which consumer holds a message (`crate::shard::delivery`).
 
 pub(crate) mod blocks;
 pub(crate) mod dead;
+pub(crate) mod deduplication;
 pub(crate) mod options;
 pub(crate) mod reference;
-pub(crate) mod seen;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use warren_cluster_core::broken;
-use warren_cluster_core::ids::{Place, Time};
+use warren_cluster_core::ids::{BodyLocation, Time};
 use warren_cluster_core::machine::{Bodies, LiveRef};
 use warren_protocol::Properties;
 
 use crate::definitions::{DeadLetterTarget, QueueOptions};
 use crate::ids::{Holder, QueueId};
-use crate::message::{self, Parts};
+use crate::message::{self, MessageParts};
 
 use blocks::Blocks;
-use dead::{Dead, DeathReason};
-use options::{Options, Unseen};
+use dead::{DeadMessages, DeathReason};
+use deduplication::DeduplicationCache;
+use options::{Options, UndeliveredMark};
 use reference::MessageRef;
-use seen::Seen;
 
 /// The highest priority of a quorum queue, and that of messages without one.
 const QUORUM_PRIORITY_MAX: u8 = 31;
@@ -50,7 +50,7 @@ pub(crate) struct Queue {
     pub(crate) reserved: u64,
     pub(crate) options: Option<Arc<Options>>,
     /// Only while there is any of it.
-    more: Option<Box<More>>,
+    more: Option<Box<QueueExtras>>,
     /// Goes with its last consumer.
     pub(crate) auto_delete: bool,
     /// Since it was last empty a message came that expires: else nobody need look for one.
@@ -74,7 +74,7 @@ pub(crate) fn rank_of(band: u8, is_quorum: bool) -> u8 {
 
 /// Until when a message waits that says so itself.
 fn time_to_wait(now: Time, message: &[u8]) -> Time {
-    let parts = Parts::decode(message).unwrap_or_default();
+    let parts = MessageParts::decode(message).unwrap_or_default();
     let headers = Properties::from_raw(parts.properties).headers();
     let delay = headers.and_then(message::delay);
     let delay = delay.and_then(|delay| u64::try_from(delay).ok());
@@ -97,7 +97,7 @@ fn expiry_by_header(
     ttl: Option<u64>,
     message: &[u8],
 ) -> Option<Time> {
-    let parts = Parts::decode(message).unwrap_or_default();
+    let parts = MessageParts::decode(message).unwrap_or_default();
     let headers = Properties::from_raw(parts.properties).headers();
     let time_in = |header: &[u8]| message::time_in(headers?, header);
     let at = |time| {
@@ -123,9 +123,9 @@ fn expiry_by_header(
 
 /// What few queues have.
 #[derive(Clone, Debug, Default)]
-struct More {
+struct QueueExtras {
     /// From which message on none was ever handed out, as far as it was said.
-    unseen: Option<Unseen>,
+    unseen: Option<UndeliveredMark>,
     /// Of which priorities all messages below an id were handed out, as a leader said when it gave
     /// its lead away. That stays true.
     handed_out: BTreeMap<u8, u64>,
@@ -134,8 +134,8 @@ struct More {
     /// Messages from this id on are given up after too many failures: those before were counted
     /// by other rules.
     counted_from: u64,
-    dead: Dead,
-    seen: Seen,
+    dead: DeadMessages,
+    seen: DeduplicationCache,
     dropped: bool,
 }
 
@@ -162,7 +162,7 @@ impl Queue {
     #[inline(always)]
     pub(crate) fn enqueue(
         &mut self,
-        place: Place,
+        place: BodyLocation,
         (len, head): (u32, u32),
         (expiry, is_letter, band): (Option<Time>, bool, u8),
         epoch: u32,
@@ -218,7 +218,7 @@ impl Queue {
             (false, Some(most)) => most,
             (false, None) => return 0,
         };
-        let parts = Parts::decode(message).unwrap_or_default();
+        let parts = MessageParts::decode(message).unwrap_or_default();
         match Properties::from_raw(parts.properties).priority() {
             None => 0,
             Some(QUORUM_PRIORITY) if options.quorum => 0,
@@ -240,11 +240,11 @@ impl Queue {
         self.options.as_ref().is_some_and(|options| options.quorum)
     }
 
-    pub(crate) fn unseen(&self) -> Option<Unseen> {
+    pub(crate) fn unseen(&self) -> Option<UndeliveredMark> {
         self.more.as_ref()?.unseen
     }
 
-    pub(crate) fn set_unseen(&mut self, unseen: Option<Unseen>) {
+    pub(crate) fn set_unseen(&mut self, unseen: Option<UndeliveredMark>) {
         let takes = options::takes_fields(self.options.as_deref());
         self.change_more(|more| more.unseen = unseen.filter(|_| takes));
     }
@@ -265,7 +265,7 @@ impl Queue {
         below.is_some_and(|below| id < *below)
     }
 
-    fn change_more<R>(&mut self, change: impl FnOnce(&mut More) -> R) -> R {
+    fn change_more<R>(&mut self, change: impl FnOnce(&mut QueueExtras) -> R) -> R {
         let more = self.more.get_or_insert_default();
         let result = change(more);
         let is_empty = more.unseen.is_none() && more.active.is_none() && more.counted_from == 0;
@@ -308,7 +308,7 @@ impl Queue {
         let options = options.filter(|options| options.deduplication.is_some());
         let options = options.cloned();
         let window = options.as_ref().and_then(|it| it.deduplication.as_ref());
-        let value = window.and_then(|window| seen::fingerprint(message, &window.header));
+        let value = window.and_then(|window| deduplication::fingerprint(message, &window.header));
         let (Some(window), Some(value)) = (window, value) else {
             return false;
         };
@@ -323,7 +323,7 @@ impl Queue {
         if is_new
             && obeys_cache_ttl
             && window.size > 0
-            && let Some(ttl) = seen::cache_ttl(message)
+            && let Some(ttl) = deduplication::cache_ttl(message)
         {
             more.seen.keep_newest_for(ttl);
         }
@@ -344,10 +344,10 @@ impl Queue {
             deduplication.map(|it| it.header.clone())
         };
         if self.seen().is_some() && header(&self.options) != header(&options) {
-            self.set_seen(Seen::default());
+            self.set_seen(DeduplicationCache::default());
         }
         let before = std::mem::replace(&mut self.options, options);
-        if self.has_unposted()
+        if self.has_unrouted()
             && let Some(target) = target_in(before.as_ref())
             && target_in(self.options.as_ref()) != Some(target)
         {
@@ -380,7 +380,7 @@ impl Queue {
         dead.map_or((0, 0), |dead| (dead.messages.len(), dead.bytes))
     }
 
-    /// See [`Dead`].
+    /// See [`DeadMessages`].
     pub(crate) fn former_targets(&self) -> &[DeadLetterTarget] {
         self.more.as_ref().map_or(&[], |more| &more.dead.former)
     }
@@ -390,22 +390,22 @@ impl Queue {
     }
 
     /// What it remembers of messages that it has taken.
-    pub(crate) fn seen(&self) -> Option<&Seen> {
+    pub(crate) fn seen(&self) -> Option<&DeduplicationCache> {
         let seen = self.more.as_ref().map(|more| &more.seen);
         seen.filter(|seen| !seen.is_empty())
     }
 
-    pub(crate) fn set_seen(&mut self, seen: Seen) {
+    pub(crate) fn set_seen(&mut self, seen: DeduplicationCache) {
         self.change_more(|more| more.seen = seen);
     }
 
     /// Messages that died and have letters on their way, or are to get some.
-    pub(crate) fn dead(&self) -> Option<&Dead> {
+    pub(crate) fn dead(&self) -> Option<&DeadMessages> {
         let dead = self.more.as_ref().map(|more| &more.dead);
         dead.filter(|dead| dead.messages.len() > 0)
     }
 
-    pub(crate) fn dead_mut(&mut self) -> Option<&mut Dead> {
+    pub(crate) fn dead_mut(&mut self) -> Option<&mut DeadMessages> {
         let dead = self.more.as_mut().map(|more| &mut more.dead);
         dead.filter(|dead| dead.messages.len() > 0)
     }
@@ -424,8 +424,8 @@ impl Queue {
     }
 
     /// Whether some have no letters yet.
-    pub(crate) fn has_unposted(&self) -> bool {
-        self.dead().is_some_and(|dead| dead.unposted > 0)
+    pub(crate) fn has_unrouted(&self) -> bool {
+        self.dead().is_some_and(|dead| dead.unrouted > 0)
     }
 
     /// The messages in `ids` die; `gone` hears of each, ascending.
@@ -461,7 +461,7 @@ impl Queue {
     /// Takes a message that is dead already.
     pub(crate) fn take_dead(
         &mut self,
-        (place, len): (Place, u32),
+        (place, len): (BodyLocation, u32),
         (reason, now): (DeathReason, Time),
         epoch: u32,
         bodies: &mut dyn Bodies,
@@ -486,7 +486,7 @@ impl Queue {
             return false;
         };
         message.set_posted();
-        dead.set_unposted(dead.unposted - 1);
+        dead.set_unrouted(dead.unrouted - 1);
         true
     }
 
@@ -502,11 +502,11 @@ impl Queue {
     }
 
     /// Dead messages that have no letters will get none.
-    pub(crate) fn bury_unposted(&mut self, bodies: &mut dyn Bodies) {
-        if self.has_unposted() {
+    pub(crate) fn bury_unrouted(&mut self, bodies: &mut dyn Bodies) {
+        if self.has_unrouted() {
             self.change_more(|more| {
-                more.dead.set_unposted(0);
-                let Dead {
+                more.dead.set_unrouted(0);
+                let DeadMessages {
                     messages, bytes, ..
                 } = &mut more.dead;
                 messages.remove_range(0..=u64::MAX, |_, message| {
@@ -523,11 +523,11 @@ impl Queue {
     /// A block of the dead, as a checkpoint has it. False when it came twice.
     #[must_use]
     pub(crate) fn insert_dead(&mut self, number: u64, messages: Vec<MessageRef>) -> bool {
-        let unposted = messages.iter().filter(|message| !message.is_posted());
-        let unposted = unposted.count() as u64;
+        let unrouted = messages.iter().filter(|message| !message.is_posted());
+        let unrouted = unrouted.count() as u64;
         let bytes: u64 = messages.iter().map(MessageRef::body_len).sum();
         self.change_more(|more| {
-            more.dead.unposted += unposted;
+            more.dead.unrouted += unrouted;
             more.dead.bytes += bytes;
             more.dead.messages.insert_block(number, messages)
         })
@@ -639,7 +639,13 @@ impl Queue {
     }
 
     /// The bytes of message `id` were copied: refers to the copy from here on.
-    pub(crate) fn relocate(&mut self, id: u64, from: Place, to: Place, bodies: &mut dyn Bodies) {
+    pub(crate) fn relocate(
+        &mut self,
+        id: u64,
+        from: BodyLocation,
+        to: BodyLocation,
+        bodies: &mut dyn Bodies,
+    ) {
         let dead = self.more.as_mut().map(|more| &mut more.dead.messages);
         let message = self.messages.get_mut(id);
         let Some(message) = message.or_else(|| dead?.get_mut(id)) else {

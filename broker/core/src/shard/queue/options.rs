@@ -1,9 +1,8 @@
-//! A queue's options as its shard has them, shared by queues that have the same.
+//! Stores queue options in a shard. Queues with equal options share one copy.
 //!
-//! In logs and checkpoints they are fields of a tag, a length in bytes and the bytes
-//! ([`QueueOptions`]). Builds that do not know a field keep it as it came; options that are no such
-//! list are kept, too, and get no fields. In a checkpoint a field of the shard's own stands behind
-//! them ([`Unseen`]).
+//! Logs and checkpoints encode options as tag-length-value fields ([`QueueOptions`]). Unknown
+//! fields are preserved. Options that are not a valid field list are also preserved, and no fields
+//! are added to them. In a checkpoint, the shard appends a field of its own ([`UndeliveredMark`]).
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -48,13 +47,13 @@ impl Options {
 
 /// Options that queues have, the newest last.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
+pub(crate) struct SharedOptions {
     known: Vec<Arc<Options>>,
     /// Some queue got options by which it refuses what is published.
     some_refuse: bool,
 }
 
-impl Shared {
+impl SharedOptions {
     /// The options as they are kept: nothing for none.
     pub(crate) fn keep(&mut self, bytes: &[u8]) -> Option<Arc<Options>> {
         if bytes.is_empty() {
@@ -84,7 +83,7 @@ impl Shared {
 /// From which message on none was ever handed out, as the leader of a term said when it gave its
 /// lead away. Holds until another one leads: that one may hand out without a word in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Unseen {
+pub(crate) struct UndeliveredMark {
     pub(crate) from: u64,
     pub(crate) term: Term,
 }
@@ -96,7 +95,7 @@ pub(crate) fn takes_fields(options: Option<&Options>) -> bool {
 
 /// Appends the options, and what is said of messages that were never handed out, behind their
 /// length.
-pub(crate) fn write(options: Option<&Options>, unseen: Option<Unseen>, out: &mut Vec<u8>) {
+pub(crate) fn write(options: Option<&Options>, unseen: Option<UndeliveredMark>, out: &mut Vec<u8>) {
     let bytes = options.map_or(&[][..], |options| &options.bytes);
     let more = if unseen.is_some() {
         2 + UNSEEN_BYTES
@@ -106,7 +105,7 @@ pub(crate) fn write(options: Option<&Options>, unseen: Option<Unseen>, out: &mut
     let length = bytes.len() + more;
     out.extend_from_slice(&(length as u16).to_le_bytes());
     out.extend_from_slice(bytes);
-    if let Some(Unseen { from, term }) = unseen {
+    if let Some(UndeliveredMark { from, term }) = unseen {
         out.extend_from_slice(&[UNSEEN, UNSEEN_BYTES as u8]);
         out.extend_from_slice(&from.to_le_bytes());
         out.extend_from_slice(&term.0.to_le_bytes());
@@ -114,7 +113,7 @@ pub(crate) fn write(options: Option<&Options>, unseen: Option<Unseen>, out: &mut
 }
 
 /// Takes apart what [`write()`] put together.
-pub(crate) fn split(bytes: &[u8]) -> (Vec<u8>, Option<Unseen>) {
+pub(crate) fn split(bytes: &[u8]) -> (Vec<u8>, Option<UndeliveredMark>) {
     let Some(fields) = fields(bytes) else {
         return (bytes.to_vec(), None);
     };
@@ -126,7 +125,7 @@ pub(crate) fn split(bytes: &[u8]) -> (Vec<u8>, Option<Unseen>) {
             continue;
         };
         if tag == UNSEEN {
-            unseen = Some(Unseen {
+            unseen = Some(UndeliveredMark {
                 from: u64::from_le_bytes(*from),
                 term: Term(u64::from_le_bytes(*term)),
             });
@@ -160,7 +159,7 @@ fn fields(mut options: &[u8]) -> Option<Vec<(u8, &[u8])>> {
 mod tests {
     use super::*;
 
-    fn written(options: Option<&Options>, unseen: Option<Unseen>) -> Vec<u8> {
+    fn written(options: Option<&Options>, unseen: Option<UndeliveredMark>) -> Vec<u8> {
         let mut out = Vec::new();
         write(options, unseen, &mut out);
         assert_eq!(out[..2], ((out.len() - 2) as u16).to_le_bytes());
@@ -169,11 +168,11 @@ mod tests {
 
     #[test]
     fn what_was_never_handed_out_stands_behind_other_fields() {
-        let unseen = Some(Unseen {
+        let unseen = Some(UndeliveredMark {
             from: 5,
             term: Term(3),
         });
-        let mut shared = Shared::default();
+        let mut shared = SharedOptions::default();
         let other = [7, 2, 1, 1];
         let options = shared.keep(&other);
         let bytes = written(options.as_deref(), unseen);
@@ -188,7 +187,7 @@ mod tests {
 
     #[test]
     fn options_that_are_no_fields_stay_as_they_are() {
-        let mut shared = Shared::default();
+        let mut shared = SharedOptions::default();
         let odd = shared.keep(b"options");
         assert!(!takes_fields(odd.as_deref()));
         assert_eq!(split(b"options"), (b"options".to_vec(), None));
@@ -198,7 +197,7 @@ mod tests {
 
     #[test]
     fn equal_options_are_shared() {
-        let mut shared = Shared::default();
+        let mut shared = SharedOptions::default();
         let first = shared.keep(&[7, 0]).expect("some");
         for number in 0..=u8::MAX {
             let again = shared.keep(&[7, 0]).expect("some");

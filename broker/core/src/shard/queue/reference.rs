@@ -1,6 +1,6 @@
-//! What is kept of a message that lies in the log: where it is, and what was done with it.
+//! The in-memory reference to a logged message: its location, size, expiry and delivery state.
 
-use warren_cluster_core::ids::{Place, SegmentId, Time};
+use warren_cluster_core::ids::{BodyLocation, SegmentId, Time};
 
 use super::blocks::{BLOCK_IDS, GONE, Record};
 
@@ -8,7 +8,7 @@ use super::blocks::{BLOCK_IDS, GONE, Record};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MessageRef {
     /// Where the encoded message begins; not part of what replicas compare.
-    pub(crate) place: Place,
+    pub(crate) place: BodyLocation,
     /// Bytes of the encoded message.
     pub(crate) len: u32,
     /// The place in its block in the low bits. What stands in front of the body is told by the
@@ -49,7 +49,7 @@ impl MessageRef {
     /// What the place takes at the end of the encoded form.
     pub(crate) const PLACE_BYTES: usize = 8;
 
-    pub(crate) fn new(place: Place, len: u32, expiry: Option<Time>) -> Self {
+    pub(crate) fn new(place: BodyLocation, len: u32, expiry: Option<Time>) -> Self {
         let mut reference = Self {
             place,
             len,
@@ -145,7 +145,7 @@ impl MessageRef {
             expiry_high: 0,
             band: bytes[16],
             flags: bytes[17],
-            place: Place {
+            place: BodyLocation {
                 segment: SegmentId(word(20)),
                 offset: word(24),
             },
@@ -182,7 +182,7 @@ mod tests {
             (u32::from(HEAD_MAX), 0, None),
             (0b101_0101_0101_0101, 0b10_1010_1010, Some(Time(1 << 41))),
         ] {
-            let mut message = MessageRef::new(Place::default(), 40_000, None);
+            let mut message = MessageRef::new(BodyLocation::default(), 40_000, None);
             message.set_offset(7);
             message.set_head(head);
             message.set_offset(offset);

@@ -1,4 +1,4 @@
-//! Options that change while others are on their way.
+//! Tests option changes that overlap with earlier, uncommitted ones.
 
 use warren_cluster_core::ids::NodeId;
 

@@ -1,4 +1,4 @@
-//! Messages that expire: their clocks, their deadlines, and how they come through a restart.
+//! Tests message TTL: clocks, deadlines and restarts.
 
 use warren_cluster_core::ids::{Instant, Time};
 use warren_cluster_core::machine::Machine;
@@ -7,7 +7,7 @@ use warren_protocol::{FieldTable, Properties};
 use super::{Action, fixture, play, queue_of};
 use crate::definitions::QueueOptions;
 use crate::ids::{Holder, SessionId, Token};
-use crate::message::Parts;
+use crate::message::MessageParts;
 use crate::shard::effect::{Effect, Reply};
 use crate::shard::input::{Attach, Input, QueueConfig, Window};
 use crate::shard::rig::Rig;
@@ -256,10 +256,10 @@ fn nobody_gets_what_was_over_before_it_came() {
     for expires in [now + 100, now - 100] {
         let headers = FieldTable::new().with("expires", expires);
         let properties = Properties::EMPTY.edit().headers_from(&headers).finish();
-        let parts = Parts {
+        let parts = MessageParts {
             properties: &properties,
             body: b"body",
-            ..Parts::default()
+            ..MessageParts::default()
         };
         rig.publish_parts(&[queue], None, &parts);
     }

@@ -1,11 +1,11 @@
-//! What a leader that gives its lead away says of the messages that it has handed out.
+//! Tests the `redelivered` flag after a leadership transfer.
 
 use warren_cluster_core::ids::Term;
 use warren_protocol::Properties;
 
 use super::*;
 use crate::definitions::QueueOptions;
-use crate::message::Parts;
+use crate::message::MessageParts;
 use crate::shard::effect::Effect;
 
 /// The term in which rigs lead.
@@ -148,9 +148,9 @@ fn an_urgent_message_that_was_handed_out_marks_none_that_wait_behind_it() {
         rig.create(queue, &options);
         for priority in [0, 0, 5, 9, 5, 0] {
             let properties = Properties::EMPTY.edit().priority(priority).finish();
-            let parts = Parts {
+            let parts = MessageParts {
                 properties: &properties,
-                ..Parts::default()
+                ..MessageParts::default()
             };
             rig.publish_parts(&[queue], None, &parts);
         }

@@ -1,4 +1,4 @@
-//! Queues with limits: never longer than they may be, and what goes is what would go out next.
+//! Tests that queues keep their length limits and drop messages from the head.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use warren_cluster_core::machine::Machine;
 use super::queue_of;
 use crate::definitions::{DeadLetterTarget, Overflow, QueueOptions};
 use crate::ids::{Holder, MessageId, SessionId, Token};
-use crate::message::{self, Parts};
+use crate::message::{self, MessageParts};
 use crate::shard::command;
 use crate::shard::effect::{Effect, Reply};
 use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict, Window};
@@ -92,11 +92,11 @@ fn attach(holder: Holder, prefetch: u32) -> Attach {
 
 /// Whether the leader takes the message into the log at `at`, which is not applied yet.
 fn takes(rig: &mut Rig, body: &[u8], at: u64) -> bool {
-    let parts = Parts {
+    let parts = MessageParts {
         exchange: b"amq.direct",
         routing_key: b"key",
         body,
-        ..Parts::default()
+        ..MessageParts::default()
     };
     let mut bytes = bytes::BytesMut::new();
     command::encode_enqueue(&mut bytes, &[queue_of(0)], None, &parts);
@@ -268,7 +268,9 @@ fn new_leader_defers_publishes_that_may_exceed_the_limit() {
     let mut rig = consumed(None, Overflow::RejectPublish, (Some(3), None));
     let offer = |rig: &mut Rig| {
         let mut batch = Batch::default();
-        batch.push(|out| command::encode_enqueue(out, &[queue_of(0)], None, &Parts::default()));
+        batch.push(|out| {
+            command::encode_enqueue(out, &[queue_of(0)], None, &MessageParts::default());
+        });
         rig.offer(batch)
     };
     (0..2).for_each(|_| rig.publish(&[queue_of(0)], None, b"here"));
@@ -279,7 +281,7 @@ fn new_leader_defers_publishes_that_may_exceed_the_limit() {
     assert_eq!(offer(&mut rig), Admission::Defer);
     rig.input(Input::Claim(Claim {
         node: NodeId(2),
-        seats: vec![ClaimedHolder {
+        holders: vec![ClaimedHolder {
             queue: queue_of(0),
             holder: holder_of(1),
             consumer: None,
@@ -302,7 +304,7 @@ fn refused_letters_reserve_capacity_and_arrive_once_after_a_restart() {
         for number in numbers {
             let name = (ShardId(9), *number);
             let write = |out: &mut _| {
-                command::encode_letter(out, &[queue_of(0)], name, None, &Parts::default());
+                command::encode_letter(out, &[queue_of(0)], name, None, &MessageParts::default());
             };
             batch.push(|out| command::encode_when_full(out, command::WhenFull::Wait, write));
         }

@@ -1,4 +1,4 @@
-//! Questions about single messages of a queue, and the pages that answer them.
+//! Encodes requests to list or discard single messages, and the pages returned for them.
 
 use bytes::BufMut;
 use warren_cluster_core::ids::Time;

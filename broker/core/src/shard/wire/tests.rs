@@ -1,4 +1,4 @@
-//! Everything that travels reads back, and nothing else is read.
+//! Tests that inputs and effects round-trip and that malformed ones are refused.
 
 use warren_cluster_core::ids::Time;
 
@@ -122,7 +122,7 @@ fn more_inputs() -> Vec<Input> {
         Input::SessionGone { session: asker },
         Input::Claim(Claim {
             node: NodeId(3),
-            seats: vec![
+            holders: vec![
                 ClaimedHolder {
                     queue,
                     holder,
@@ -222,8 +222,8 @@ fn page() -> Reply {
     }))
 }
 
-fn bytes(write: impl FnOnce(&mut Parts)) -> Bytes {
-    let mut parts = Parts::default();
+fn bytes(write: impl FnOnce(&mut SendBuffer)) -> Bytes {
+    let mut parts = SendBuffer::default();
     write(&mut parts);
     parts.into_bytes()
 }

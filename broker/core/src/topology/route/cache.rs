@@ -1,15 +1,14 @@
-//! What a session remembers of where its messages went.
+//! A per-session cache of routing results.
 //!
 //! Invariants:
-//! - an answer is given only if walking the exchanges again would give the same: the vhost's
-//!   serial has not moved since the entry was checked, or the generation of every exchange that
-//!   was walked has not;
-//! - a session that never publishes to a named exchange pays three words, and no session holds
-//!   more than [`SLOTS_MAX`] entries of at most [`DESTINATIONS_MAX`] queues;
-//! - an entry that takes another's place takes its memory too, so that nothing is allocated once
-//!   the cache has its size.
+//! - A cached result is used only if routing again would give the same result. Either the vhost's
+//!   serial or the generation of every visited exchange must be unchanged.
+//! - The cache takes three words until the session publishes to a named exchange. It holds at most
+//!   [`SLOTS_MAX`] entries of at most [`DESTINATIONS_MAX`] queues.
+//! - A new entry reuses the memory of the entry it evicts, so a full cache does not allocate.
 //!
-//! A cache belongs to one vhost. The default exchange is not in it: it is one look-up by itself.
+//! A cache belongs to one vhost. The default exchange is not cached, because it needs only one
+//! lookup.
 
 use std::hash::{BuildHasher, Hasher};
 

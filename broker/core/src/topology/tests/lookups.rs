@@ -1,4 +1,4 @@
-//! What can be found in a topology, and what is left when things go.
+//! Tests topology lookups before and after deletions.
 
 use super::*;
 use crate::definitions::{Tombstone, kind};

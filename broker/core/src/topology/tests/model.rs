@@ -1,4 +1,4 @@
-//! The topology against a naive model: a list of rows, and routing by looking at all of them.
+//! Tests the topology against a naive model that routes by scanning all rows.
 
 use std::collections::BTreeSet;
 

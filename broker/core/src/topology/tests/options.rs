@@ -1,4 +1,4 @@
-//! What becomes of a queue's options where its arguments and policies say different things.
+//! Tests the precedence between queue arguments and policies.
 
 use super::*;
 use crate::definitions::{
@@ -183,7 +183,7 @@ impl World {
     }
 }
 
-fn intake(topology: &Topology, queue: &str) -> Intake {
+fn intake(topology: &Topology, queue: &str) -> PublishRules {
     let vhost = topology.vhost("/").expect("it is there");
     let queue = vhost.queue(queue.as_bytes()).expect("it is there");
     let headers = FieldTable::new().with("eta", 5).to_bytes();
@@ -218,12 +218,12 @@ fn publishers_hear_what_the_newest_policies_make_of_a_queue() {
     let mut world = World::new();
     world.queue(Store::Replicated, "q", true);
     world.queue(Store::Replicated, "other", true);
-    let plain = Intake::default();
-    let refuses = Intake {
+    let plain = PublishRules::default();
+    let refuses = PublishRules {
         refuses: true,
         ..plain
     };
-    let slows = Intake {
+    let slows = PublishRules {
         slows_at: Some(7),
         held_until: Some(5000),
         ..plain

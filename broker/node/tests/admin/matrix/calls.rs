@@ -4,7 +4,7 @@ use serde_json::json;
 use tonic::Code;
 use tonic_prost::ProstCodec;
 use warren_cluster::cluster::become_member;
-use warren_cluster::join::About;
+use warren_cluster::join::NodeInfo;
 use warren_cluster::tls::{AdminKeys, Credentials, SignRequest, user_client};
 use warren_cluster_core::members::NodeState;
 
@@ -168,7 +168,7 @@ async fn callers(node: &Node) -> Vec<(&'static str, Channel)> {
         .expect("a token");
     for name in ["removed node", "node"] {
         let folder = node.folder.join(name);
-        let about = About {
+        let about = NodeInfo {
             name: name.to_owned(),
             zone: String::new(),
             addresses: vec!["127.0.0.1:1".to_owned()],

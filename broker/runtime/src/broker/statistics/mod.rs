@@ -7,17 +7,17 @@
 //! Always holds: the message path neither waits for statistics nor is asked about a single queue.
 
 mod cache;
-mod editions;
+mod collector;
+mod deltas;
 pub mod history;
 mod inbox;
 mod ledger;
 pub mod logins;
-mod loops;
 mod peers;
 mod process;
 pub mod queue_index;
 pub mod report;
-mod survey;
+mod requeue_loops;
 mod table;
 mod view;
 
@@ -33,6 +33,8 @@ use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::Time;
 
 use self::cache::Cache;
+use self::collector::Collector;
+pub use self::collector::Snapshot;
 use self::history::PERIOD_MILLIS;
 use self::inbox::Inbox;
 pub use self::ledger::{Endpoint, SessionReport};
@@ -41,9 +43,7 @@ use self::peers::Exchanged;
 pub use self::peers::{Reset, Subject};
 use self::queue_index::QueueIndexes;
 use self::report::{Connections, Queues, Summary};
-pub use self::survey::Snapshot;
-use self::survey::Surveyor;
-pub use self::view::{ConsumerView, NodeView, Parts, View};
+pub use self::view::{ConsumerView, NodeView, View, ViewScope};
 use super::{Broker, events};
 use crate::background;
 
@@ -56,7 +56,7 @@ pub struct Statistics {
     pub(super) discards: [AtomicU64; Discard::ALL.len()],
     inbox: Arc<Inbox>,
     pub(super) logins: Arc<LoginCounts>,
-    surveyor: Arc<Mutex<Surveyor>>,
+    collector: Arc<Mutex<Collector>>,
     local: Cache<Snapshot>,
     summaries: Exchanged<Summary>,
     queues: Exchanged<Queues>,
@@ -109,12 +109,13 @@ impl Broker {
 
     /// `None` when the node stops.
     async fn survey(self: &Arc<Self>, ends_period: bool) -> Option<Arc<Snapshot>> {
-        let mut surveyor = Arc::clone(&self.statistics.surveyor).lock_owned().await;
+        let mut collector = Arc::clone(&self.statistics.collector).lock_owned().await;
         let (broker, began) = (Arc::clone(self), Instant::now());
-        let asking = tokio::task::spawn_blocking(move || (surveyor.ask(&broker), surveyor, broker));
-        let (census, mut surveyor, broker) = asking.await.ok()?;
+        let asking =
+            tokio::task::spawn_blocking(move || (collector.ask(&broker), collector, broker));
+        let (census, mut collector, broker) = asking.await.ok()?;
         let summing = background::spawn(move || {
-            let snapshot = Arc::new(surveyor.sum_up(&broker, census, ends_period));
+            let snapshot = Arc::new(collector.sum_up(&broker, census, ends_period));
             if ends_period {
                 let cache = &broker.statistics.local;
                 cache.put(Arc::clone(&snapshot), began);
@@ -125,13 +126,13 @@ impl Broker {
     }
 
     /// `None` when the node stops.
-    async fn with_surveyor<R: Send + 'static>(
+    async fn with_collector<R: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&mut Surveyor, &Self) -> R + Send + 'static,
+        work: impl FnOnce(&mut Collector, &Self) -> R + Send + 'static,
     ) -> Option<R> {
-        let mut surveyor = Arc::clone(&self.statistics.surveyor).lock_owned().await;
+        let mut collector = Arc::clone(&self.statistics.collector).lock_owned().await;
         let broker = Arc::clone(self);
-        let working = tokio::task::spawn_blocking(move || work(&mut surveyor, &broker));
+        let working = tokio::task::spawn_blocking(move || work(&mut collector, &broker));
         working.await.ok()
     }
 }
@@ -164,7 +165,7 @@ async fn keep(broker: Weak<Broker>, inbox: Arc<Inbox>) -> Option<()> {
         let is_over = tokio::time::timeout_at(end, inbox.filled.notified()).await;
         let broker = broker.upgrade()?;
         if is_over.is_ok() && Instant::now() < end {
-            broker.with_surveyor(Surveyor::drain).await;
+            broker.with_collector(Collector::drain).await;
             continue;
         }
         broker.survey(true).await;

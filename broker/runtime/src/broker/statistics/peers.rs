@@ -15,10 +15,10 @@ use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::NodeId;
 
 use super::cache::Cache;
-use super::editions::{Edition, Given};
+use super::deltas::{ReportVersion, SentVersions};
 use super::history::{Key, Past};
 use super::report::{Connections, Part, Queues, Summary};
-use super::{Parts, Snapshot, Statistics};
+use super::{Snapshot, Statistics, ViewScope};
 use crate::audit;
 use crate::background;
 use crate::broker::{Broker, events};
@@ -36,8 +36,8 @@ const REASON_BYTES_MAX: usize = 220;
 /// One part of the reports: what the other nodes have given, and what they were given.
 #[derive(Default)]
 pub(super) struct Exchanged<T> {
-    fetched: Mutex<BTreeMap<NodeId, Arc<Cache<Edition<T>>>>>,
-    given: Given<T>,
+    fetched: Mutex<BTreeMap<NodeId, Arc<Cache<ReportVersion<T>>>>>,
+    given: SentVersions<T>,
 }
 
 impl<T: Part> Exchanged<T> {
@@ -72,8 +72,8 @@ impl<T: Part> Exchanged<T> {
 async fn fetch<T: Part>(
     cluster: Arc<Cluster>,
     node: NodeId,
-    known: Option<Arc<Edition<T>>>,
-) -> Option<Arc<Edition<T>>> {
+    known: Option<Arc<ReportVersion<T>>>,
+) -> Option<Arc<ReportVersion<T>>> {
     let known = known.unwrap_or_default();
     let fetching = async {
         let answer = cluster.ask(node, T::TOPIC, known.question()).await?;
@@ -223,7 +223,7 @@ impl Broker {
             by_node.entry(session.node()).or_default().push(session.0);
         }
         audit::pass_over();
-        let view = self.view(Parts::CONNECTIONS).await;
+        let view = self.view(ViewScope::CONNECTIONS).await;
         let mut outcome = Ok(());
         for (node, sessions) in by_node {
             let known = view.node(node).and_then(|it| it.connections.as_ref());
@@ -300,7 +300,7 @@ impl Broker {
             self.statistics.logins.reset();
         }
         if command.reset_statistics {
-            self.with_surveyor(|surveyor, _| surveyor.reset()).await;
+            self.with_collector(|collector, _| collector.reset()).await;
         }
         self.statistics.local.expire();
     }

@@ -1,6 +1,6 @@
 //! What the system and the node's parts say of the process.
 
-use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::shard::stats::QueueLevels;
 use warren_cluster::Status;
 use warren_platform::{descriptor_limit, memory::mapped_bytes, open_descriptors};
 

@@ -11,7 +11,7 @@ use prost::encoding::{self, DecodeContext, WireType};
 use prost::{DecodeError, Message};
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::session::tally::Traffic;
-use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::shard::stats::QueueLevels;
 use warren_protocol::{FieldTable, Table};
 
 use super::cache::Counted;

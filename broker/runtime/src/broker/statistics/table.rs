@@ -18,7 +18,7 @@ use hashbrown::hash_table::{Entry, HashTable};
 use prost::encoding::{decode_varint, encode_varint};
 use warren_broker_core::ids::{Holder, QueueId, SessionId};
 use warren_broker_core::session::tally::Traffic;
-use warren_broker_core::shard::census::{Attempts, QueueLevels};
+use warren_broker_core::shard::stats::{Attempts, QueueLevels};
 use warren_cluster_core::ids::ShardId;
 
 use crate::background::{yield_point, yielding};
@@ -30,13 +30,13 @@ type Figures = [u64; FIGURES];
 const _: () = assert!(10 * (1 + FIGURES) <= u8::MAX as usize);
 
 /// What a table has of each queue. Nodes exchange the figures in this order.
-pub trait Tabled {
+pub trait TableValue {
     fn figures(&self) -> Figures;
 
     fn of_figures(id: QueueId, figures: Figures) -> Self;
 }
 
-impl Tabled for Traffic {
+impl TableValue for Traffic {
     fn figures(&self) -> Figures {
         std::array::from_fn(|at| self.0.get(at).copied().unwrap_or(0))
     }
@@ -46,7 +46,7 @@ impl Tabled for Traffic {
     }
 }
 
-impl Tabled for QueueLevels {
+impl TableValue for QueueLevels {
     fn figures(&self) -> Figures {
         [
             self.shard.0.into(),
@@ -56,7 +56,7 @@ impl Tabled for QueueLevels {
             self.consumers.into(),
             self.has_capacity.into(),
             self.unacked,
-            self.resting,
+            self.awaiting_retry,
             self.dead,
             self.active.is_some().into(),
             self.active.map_or(0, |it| it.session.0),
@@ -78,7 +78,7 @@ impl Tabled for QueueLevels {
             consumers: figures[4] as u32,
             has_capacity: figures[5] != 0,
             unacked: figures[6],
-            resting: figures[7],
+            awaiting_retry: figures[7],
             dead: figures[8],
             changed_at: figures[12],
             head_timestamp: figures[13],
@@ -123,7 +123,7 @@ impl<'a> Row<'a> {
     }
 
     #[inline]
-    fn read<T: Tabled>(mut self) -> T {
+    fn read<T: TableValue>(mut self) -> T {
         let mut figures = Figures::default();
         for figure in &mut figures {
             match self.figures {
@@ -158,7 +158,7 @@ pub struct Table<T> {
     kind: PhantomData<T>,
 }
 
-impl<T: Tabled + Clone + Default> Table<T> {
+impl<T: TableValue + Clone + Default> Table<T> {
     /// Queues whose figures are all 0 are left out. Of one that comes twice the last row counts.
     pub(super) fn of(queues: impl Iterator<Item = (QueueId, T)>) -> Self {
         let mut rows = Vec::new();
@@ -265,7 +265,7 @@ impl<T: Tabled + Clone + Default> Table<T> {
     }
 }
 
-impl<T: Tabled + Clone + Default> PartialEq for Table<T> {
+impl<T: TableValue + Clone + Default> PartialEq for Table<T> {
     fn eq(&self, other: &Self) -> bool {
         self.len() == other.len() && self.rows_unlike(other).next().is_none()
     }
@@ -290,7 +290,7 @@ mod tests {
             ready: u64::MAX - 1,
             unacked: u64::MAX - 2,
             bytes: u64::MAX - 3,
-            resting: u64::MAX - 4,
+            awaiting_retry: u64::MAX - 4,
             dead: u64::MAX - 5,
             published: u64::MAX - 6,
             consumers: u32::MAX - 1,

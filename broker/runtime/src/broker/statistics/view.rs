@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use warren_broker_core::ids::{Holder, QueueId};
 use warren_broker_core::session::tally::{Count, Traffic};
-use warren_broker_core::shard::census::QueueLevels;
+use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::members::NodeState;
@@ -26,12 +26,12 @@ const FIGURES_AT_ONCE: usize = 256;
 
 /// What is wanted beside the nodes' summaries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Parts {
+pub struct ViewScope {
     pub queues: bool,
     pub connections: bool,
 }
 
-impl Parts {
+impl ViewScope {
     pub const SUMMARIES: Self = Self {
         queues: false,
         connections: false,
@@ -86,7 +86,7 @@ pub struct View {
 
 impl Broker {
     /// The cluster as it was a moment ago: a few seconds, where it is large.
-    pub async fn view(self: &Arc<Self>, parts: Parts) -> Arc<View> {
+    pub async fn view(self: &Arc<Self>, parts: ViewScope) -> Arc<View> {
         let me = NodeView {
             id: self.home().node,
             name: self.config().node_name.clone(),
@@ -128,7 +128,7 @@ impl Broker {
     }
 
     /// The cluster as it is now: for those who act on what they see.
-    pub async fn fresh_view(self: &Arc<Self>, parts: Parts) -> Arc<View> {
+    pub async fn fresh_view(self: &Arc<Self>, parts: ViewScope) -> Arc<View> {
         let mut next = self.statistics.next_fresh_view.lock().await;
         if let Some(at) = *next {
             sleep_until(at).await;
@@ -140,7 +140,7 @@ impl Broker {
         view
     }
 
-    async fn fill(self: Arc<Self>, mut node: NodeView, parts: Parts) -> NodeView {
+    async fn fill(self: Arc<Self>, mut node: NodeView, parts: ViewScope) -> NodeView {
         if node.id == self.home().node {
             let snapshot = self.snapshot().await;
             node.summary = Some(Arc::clone(&snapshot.summary));
@@ -227,7 +227,7 @@ impl View {
         voters.chain(shard.host()).filter_map(|id| self.node(id))
     }
 
-    /// Wants [`Parts::queues`]. `None` where no leader has said anything.
+    /// Wants [`ViewScope::queues`]. `None` where no leader has said anything.
     pub fn levels(&self, queue: &Queue) -> Option<QueueLevels> {
         self.levels_in(queue.row.shard, queue.id())
     }
@@ -238,7 +238,7 @@ impl View {
     }
 
     /// One figure of all queues for which it is not 0: many times quicker to look up than their
-    /// levels. Wants [`Parts::queues`].
+    /// levels. Wants [`ViewScope::queues`].
     pub fn column(&self, read: fn(&QueueLevels) -> u64) -> ById<QueueId, u64> {
         let parts = self.nodes.iter().enumerate();
         let parts = parts.filter_map(|(at, node)| Some((at, &node.queues.as_ref()?.levels)));
@@ -262,7 +262,7 @@ impl View {
         column
     }
 
-    /// Wants [`Parts::queues`].
+    /// Wants [`ViewScope::queues`].
     pub fn queue_traffic(&self, shard: ShardId, id: QueueId) -> Traffic {
         let published = self
             .levels_in(shard, id)
@@ -313,7 +313,7 @@ impl View {
         sum
     }
 
-    /// Wants [`Parts::connections`].
+    /// Wants [`ViewScope::connections`].
     pub fn connections(&self) -> impl Iterator<Item = (&NodeView, &Arc<Connection>)> {
         self.nodes.iter().flat_map(|node| {
             let open = node.connections.iter().flat_map(|it| it.open.values());
@@ -321,7 +321,7 @@ impl View {
         })
     }
 
-    /// Wants [`Parts::connections`].
+    /// Wants [`ViewScope::connections`].
     pub fn consumers(&self) -> impl Iterator<Item = ConsumerView<'_>> {
         self.connections().flat_map(move |(_, connection)| {
             let channels = connection.channels.iter();
@@ -344,7 +344,7 @@ impl View {
         })
     }
 
-    /// False of one that waits for its turn as the single active one. Wants [`Parts::queues`].
+    /// False of one that waits for its turn as the single active one. Wants [`ViewScope::queues`].
     pub fn is_active(&self, consumer: &ConsumerView<'_>) -> bool {
         let holder = Holder {
             session: consumer.connection.id(),

@@ -1,7 +1,7 @@
-//! A replica that decides alone because its shard's majority is lost for ever.
+//! Forces a replica to become the only voter after its shard's majority is permanently lost.
 //!
-//! Always holds: members are forced only once the whole log is applied, and the entry that records
-//! it says what they are, whatever they were. So a start that reads the log comes to the same.
+//! Invariant: membership is forced only after the whole log is applied, and the entry that records
+//! it contains the complete new membership. Replaying the log therefore gives the same result.
 
 use bytes::Bytes;
 use raft::StateRole;

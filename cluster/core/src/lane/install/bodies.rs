@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use crate::ids::{Place, SegmentId, ShardId};
+use crate::ids::{BodyLocation, SegmentId, ShardId};
 use crate::log::Log;
 use crate::machine::{Bodies, LiveRef, Machine, Visitor};
 use crate::peer_message::BodyOf;
@@ -25,13 +25,13 @@ const REFERENCES_PER_STEP: usize = 16_384;
 const REQUEST_BODIES_MAX: usize = 1024;
 const REQUEST_BYTES_MAX: u64 = 512 << 10;
 
-const NOWHERE: Place = Place {
+const NOWHERE: BodyLocation = BodyLocation {
     segment: SegmentId::NOWHERE,
     offset: 0,
 };
 
 /// A reference to a missing body, with its position in the sender's log.
-type Wanted = (BodyOf, Place);
+type Wanted = (BodyOf, BodyLocation);
 
 /// A comparison of the old state with the new one, done in bounded steps.
 pub(super) struct Comparison {
@@ -52,7 +52,7 @@ pub(super) struct Missing {
 /// References into this node's log that only the new state has.
 #[derive(Default)]
 pub(super) struct Fetched {
-    references: Vec<(Place, u32)>,
+    references: Vec<(BodyLocation, u32)>,
     pub(super) bytes: u64,
 }
 
@@ -80,7 +80,7 @@ impl Comparison {
                 for (body, kept) in paired(old, new, key, ids) {
                     work += 1;
                     if kept.is_none() {
-                        old.relocate(key, body.id, body.place, Place::SETTLED, log);
+                        old.relocate(key, body.id, body.place, BodyLocation::SETTLED, log);
                     }
                 }
             } else if let Some((key, ids)) = self.new_ranges.pop() {
@@ -113,7 +113,7 @@ fn paired<M: Machine>(
     other: &M,
     key: u64,
     ids: RangeInclusive<u64>,
-) -> impl Iterator<Item = (LiveRef, Option<Place>)> + use<M> {
+) -> impl Iterator<Item = (LiveRef, Option<BodyLocation>)> + use<M> {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     one.live(key, ids.clone(), &mut ours);
     other.live(key, ids, &mut theirs);
@@ -130,7 +130,12 @@ fn is_same_body(a: &Wanted, b: &Wanted) -> bool {
 }
 
 /// Changes a reference without changing the log's reference counts.
-pub(super) fn repoint(machine: &mut impl Machine, (key, id): (u64, u64), from: Place, to: Place) {
+pub(super) fn repoint(
+    machine: &mut impl Machine,
+    (key, id): (u64, u64),
+    from: BodyLocation,
+    to: BodyLocation,
+) {
     machine.relocate(key, id, from, to, &mut Visitor(|_, _| {}));
 }
 

@@ -7,11 +7,11 @@ use super::bodies::{Comparison, Fetched, Missing, repoint};
 use crate::batch::Outcome;
 use crate::ids::{Index, Instant, Now, SegmentId};
 use crate::lane::background::HEAD_PART;
-use crate::lane::offers::Offered;
+use crate::lane::checkpoint_offers::Offered;
 use crate::log::checkpoint_file::{MACHINE_PART, Reader, Step};
 use crate::log::{Log, Position, Relocation};
 use crate::machine::{Machine, Malformed};
-use crate::peer_message::{About, Transfer, packing};
+use crate::peer_message::{Transfer, TransferKind, compression};
 use crate::replica::{Head, Replica, State};
 
 /// A request without a response is repeated after this time.
@@ -121,7 +121,7 @@ impl<M: Machine> Install<M> {
         }
         match (transfer.about, &mut self.phase) {
             (
-                About::Chunk {
+                TransferKind::Chunk {
                     offset,
                     mut bytes,
                     is_packed,
@@ -130,11 +130,11 @@ impl<M: Machine> Install<M> {
             ) if transfer.number == source.number => {
                 self.rate.spend(bytes.len() as u64, now);
                 if is_packed {
-                    bytes = packing::unpack(&bytes).map_err(unlike)?;
+                    bytes = compression::unpack(&bytes).map_err(unlike)?;
                 }
                 return self.take_chunk(offset, &bytes, now);
             }
-            (About::Bodies { first, bodies }, Phase::Bodies(missing))
+            (TransferKind::Bodies { first, bodies }, Phase::Bodies(missing))
                 if missing.first() == Some(first) =>
             {
                 (self.heard, self.waits) = (now, false);
@@ -274,17 +274,17 @@ impl<M: Machine> Install<M> {
     }
 
     /// The request to send now, if any.
-    pub(super) fn request(&mut self, log: &Log, now: Instant) -> Option<About> {
+    pub(super) fn request(&mut self, log: &Log, now: Instant) -> Option<TransferKind> {
         let again = self.asked.plus_millis(ASK_AGAIN_MILLIS) <= now;
         if (self.waits && !again) || now < self.rate.free_at {
             return None;
         }
         let about = match &self.phase {
-            Phase::Checkpoint { reader, rest } => About::Pull {
+            Phase::Checkpoint { reader, rest } => TransferKind::Pull {
                 offset: reader.offset() + rest.len() as u64,
             },
             Phase::Bodies(missing) if log.adopted_pending() < PENDING_BYTES_MAX => {
-                About::PullBodies(missing.request())
+                TransferKind::PullBodies(missing.request())
             }
             _ => return None,
         };

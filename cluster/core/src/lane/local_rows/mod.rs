@@ -1,4 +1,4 @@
-//! A node's unlogged rows on their way to each other one.
+//! Copies a node's unlogged rows to all other nodes.
 
 pub(super) mod receiver;
 pub(super) mod sender;

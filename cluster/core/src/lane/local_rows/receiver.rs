@@ -1,9 +1,9 @@
-//! Another node's unlogged rows, as it tells of them ([`super::sender`]).
+//! Receives the unlogged rows of another node ([`super::sender`]).
 //!
-//! Always holds:
-//! - watchers see rows of one incarnation of the node at a time, and all of its rows or none: what
-//!   is begun anew takes the place of what there was once it is whole;
-//! - what a peer makes this node keep is bounded, and what it sends is a row of its own or refused.
+//! Invariants:
+//! - Watchers see the rows of one incarnation at a time, and either all of them or none. A new
+//!   snapshot replaces the old rows only once it is complete.
+//! - The memory used per peer is bounded, and rows that the peer does not own are refused.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use bytes::{Buf, Bytes};
 use super::sender::{BEGINS, WHOLE};
 use crate::ids::{Incarnation, NodeId, Seq};
 use crate::machine::Malformed;
-use crate::peer_message::{PeerMessage, Piece};
+use crate::peer_message::{PeerMessage, RowChunk};
 use crate::replica::Receiver;
 use crate::rows::{Change, Row, RowKey, Version, codec};
 
@@ -26,7 +26,7 @@ const ROW_BYTES: usize = 64;
 pub(crate) struct RowReceiver {
     node: NodeId,
     incarnation: Incarnation,
-    stream: u64,
+    feed_id: u64,
     receiver: Receiver,
     rows: BTreeMap<RowKey, Row>,
     /// All rows up to here are in `rows`.
@@ -42,7 +42,7 @@ impl RowReceiver {
         Self {
             node,
             incarnation: Incarnation(0),
-            stream: 0,
+            feed_id: 0,
             receiver: Receiver::default(),
             rows: BTreeMap::new(),
             version: Version(0),
@@ -72,16 +72,16 @@ impl RowReceiver {
     /// What no node of this version sends; it changes nothing.
     pub(crate) fn take(
         &mut self,
-        piece: &Piece,
+        piece: &RowChunk,
         changes: &mut Vec<Change>,
     ) -> Result<(), Malformed> {
-        let at = (piece.incarnation, piece.stream);
-        if at < (self.incarnation, self.stream) {
+        let at = (piece.incarnation, piece.feed_id);
+        if at < (self.incarnation, self.feed_id) {
             return Ok(());
         }
         let (flags, version, rows) = self.read(&piece.bytes)?;
-        if at > (self.incarnation, self.stream) {
-            (self.incarnation, self.stream) = at;
+        if at > (self.incarnation, self.feed_id) {
+            (self.incarnation, self.feed_id) = at;
             self.receiver = Receiver::default();
             self.drop_next();
         }
@@ -125,7 +125,7 @@ impl RowReceiver {
         self.drop_next();
         self.next = Some(BTreeMap::new());
         self.take_place(self.version, changes);
-        (self.incarnation, self.stream) = (Incarnation(incarnation.0.saturating_add(1)), 0);
+        (self.incarnation, self.feed_id) = (Incarnation(incarnation.0.saturating_add(1)), 0);
         self.receiver = Receiver::default();
     }
 
@@ -138,7 +138,7 @@ impl RowReceiver {
     pub(crate) fn news(&mut self) -> Option<PeerMessage> {
         let (got, again): (Seq, bool) = self.receiver.news()?;
         Some(PeerMessage::RowsGot {
-            stream: self.stream,
+            feed_id: self.feed_id,
             got,
             version: self.version,
             again,
@@ -257,7 +257,7 @@ mod tests {
         rows
     }
 
-    fn pieces(feed: &mut RowSender) -> Vec<Piece> {
+    fn pieces(feed: &mut RowSender) -> Vec<RowChunk> {
         let mut pieces = Vec::new();
         feed.pump(Version(0), INCARNATION, Instant(0), |peer_message| {
             if let PeerMessage::Rows(piece) = peer_message {
@@ -282,7 +282,7 @@ mod tests {
             mirror.take(piece, &mut changes).expect("once more");
         }
         let floor = mirror.bytes;
-        // A later stream of fewer rows: what is not in it goes.
+        // A later feed of fewer rows: what is not in it goes.
         let mut changes = Vec::new();
         for piece in self::pieces(&mut RowSender::new(2, &rows(5))) {
             mirror.take(&piece, &mut changes).expect("a piece of ours");
@@ -308,7 +308,7 @@ mod tests {
             let mut changes = Vec::new();
             let bytes = piece.bytes.slice(..cut);
             let taken = mirror.take(
-                &Piece {
+                &RowChunk {
                     bytes,
                     ..piece.clone()
                 },
@@ -331,7 +331,7 @@ mod tests {
             }
             let bytes = bytes.into();
             let _ = RowReceiver::new(NODE).take(
-                &Piece {
+                &RowChunk {
                     bytes,
                     ..piece.clone()
                 },

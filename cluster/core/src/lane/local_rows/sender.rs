@@ -1,13 +1,13 @@
-//! One node's unlogged rows on their way to another: all that there are, then what changes.
+//! Sends this node's unlogged rows to one peer as a *feed*: a snapshot, followed by changes.
 //!
-//! Always holds:
-//! - pieces are numbered within their stream and sent again until they are said to have come;
-//! - few pieces are on their way at a time, and what has changed meanwhile waits as rows: a slow
-//!   peer costs no more memory than the rows themselves, more or less.
+//! Invariants:
+//! - Chunks are numbered within their feed and are resent until acknowledged.
+//! - Few chunks are in flight. Further changes wait as rows, so a slow peer costs about as much
+//!   memory as the rows themselves.
 //!
-//! Layout of a piece, little endian: flags u8 (1: begins anew, 2: whole up to the version), version
-//! u64, then rows: kind u8, key (u32 length), version u64, 0 for a deletion or 1 and the value
-//! (u32 length).
+//! Chunk layout, little endian: flags u8 (1: starts a snapshot, 2: complete up to the version),
+//! version u64, then rows: kind u8, key (u32 length), version u64, 0 for a deletion or 1 and the
+//! value (u32 length).
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -16,9 +16,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use imbl::OrdSet;
 
 use crate::ids::{Incarnation, Instant, Seq};
-use crate::peer_message::{PeerMessage, Piece};
+use crate::peer_message::{PeerMessage, RowChunk};
 use crate::replica::Sender;
-use crate::rows::kept::Kept;
+use crate::rows::stored_row::StoredRow;
 use crate::rows::{Change, RowKey, Rows, Version, codec};
 
 /// The piece begins with the first of all rows.
@@ -38,8 +38,8 @@ const CHANGES_MAX: usize = 1 << 16;
 /// What one peer is told.
 #[derive(Debug)]
 pub(crate) struct RowSender {
-    /// Tells this stream from earlier ones to the same peer.
-    stream: u64,
+    /// Tells this feed from earlier ones to the same peer.
+    feed_id: u64,
     sender: Sender,
     walk: Option<Walk>,
     /// What changed after the rows that are being walked, or since.
@@ -53,16 +53,16 @@ pub(crate) struct RowSender {
 /// All rows of a moment, and how many of them were sent.
 #[derive(Debug)]
 struct Walk {
-    rows: OrdSet<Kept>,
+    rows: OrdSet<StoredRow>,
     version: Version,
     begun: bool,
     after: Option<RowKey>,
 }
 
 impl RowSender {
-    pub(crate) fn new(stream: u64, rows: &Rows) -> Self {
+    pub(crate) fn new(feed_id: u64, rows: &Rows) -> Self {
         Self {
-            stream,
+            feed_id,
             sender: Sender::default(),
             walk: Some(Walk::new(rows)),
             changes: VecDeque::new(),
@@ -122,15 +122,15 @@ impl RowSender {
         }
     }
 
-    /// The peer has what this says, of this stream.
+    /// The peer has what this says, of this feed.
     pub(crate) fn acked(
         &mut self,
-        (incarnation, stream): (Incarnation, u64),
+        (incarnation, feed_id): (Incarnation, u64),
         (got, version, again): (Seq, Version, bool),
         now: Instant,
         send: impl FnMut(&PeerMessage),
     ) {
-        if stream != self.stream {
+        if feed_id != self.feed_id {
             return;
         }
         self.sender.acked(got, now);
@@ -154,9 +154,9 @@ impl RowSender {
     }
 
     fn peer_message(&self, incarnation: Incarnation, seq: Seq, bytes: Bytes) -> PeerMessage {
-        PeerMessage::Rows(Piece {
+        PeerMessage::Rows(RowChunk {
             incarnation,
-            stream: self.stream,
+            feed_id: self.feed_id,
             seq,
             bytes,
         })
@@ -211,7 +211,7 @@ impl Walk {
         }
         let flags = u8::from(!self.begun) * BEGINS + u8::from(ended) * WHOLE;
         self.begun = true;
-        self.after = last.map(Kept::row_key).or_else(|| self.after.take());
+        self.after = last.map(StoredRow::row_key).or_else(|| self.after.take());
         (piece(flags, self.version, &out), ended)
     }
 }

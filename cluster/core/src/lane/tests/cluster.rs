@@ -1,5 +1,5 @@
-//! Lanes of several nodes with a network that loses, delays, doubles and reorders what they send,
-//! partitions, and disks that lose power: what was answered stays, once, in order, everywhere.
+//! Tests that acknowledged batches survive on all nodes, once and in order, despite partitions,
+//! power failures and a network that drops, delays, duplicates and reorders messages.
 
 mod disks;
 
@@ -13,7 +13,7 @@ use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId, Term, Time};
 use crate::inbox::{Input, Outputs};
 use crate::lane::{Lane, Options};
 use crate::log::sim::SimDisk;
-use crate::peer_message::Class;
+use crate::peer_message::TrafficClass;
 use crate::rows::{Committed, RowKey, Transaction, WaitFor, Write};
 
 const SHARDS: u32 = 2;
@@ -65,7 +65,7 @@ impl Node {
     }
 }
 
-struct Letter {
+struct Packet {
     at: Instant,
     from: NodeId,
     to: NodeId,
@@ -74,7 +74,7 @@ struct Letter {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Weather {
+struct NetworkConditions {
     /// Of 100.
     lost: u64,
     doubled: u64,
@@ -85,8 +85,8 @@ pub(super) struct Cluster {
     seed: u64,
     random: u64,
     nodes: Vec<Node>,
-    letters: Vec<Letter>,
-    weather: Weather,
+    letters: Vec<Packet>,
+    weather: NetworkConditions,
     /// Pairs (from, to) that nothing passes.
     cut: BTreeSet<(NodeId, NodeId)>,
     now: Instant,
@@ -143,7 +143,7 @@ impl Cluster {
             random: seed,
             nodes: ids.iter().map(node).collect(),
             letters: Vec::new(),
-            weather: Weather::default(),
+            weather: NetworkConditions::default(),
             cut: BTreeSet::new(),
             now: Instant(0),
             next_value: 1,
@@ -252,7 +252,7 @@ impl Cluster {
         more
     }
 
-    fn post(&mut self, from: NodeId, to: NodeId, class: Class, parts: &[Bytes]) {
+    fn post(&mut self, from: NodeId, to: NodeId, class: TrafficClass, parts: &[Bytes]) {
         let bytes = Bytes::from(parts.concat());
         self.sent_bytes += bytes.len();
         let copies = if self.below(100) < self.weather.lost {
@@ -263,10 +263,14 @@ impl Cluster {
             1
         };
         for _ in 0..copies {
-            let usual = if class == Class::Control { 200 } else { 500 };
+            let usual = if class == TrafficClass::Control {
+                200
+            } else {
+                500
+            };
             let delay = usual + self.below(1 + self.weather.delay_micros);
             let incarnation = self.nodes[(to.0 - 1) as usize].incarnation;
-            self.letters.push(Letter {
+            self.letters.push(Packet {
                 at: Instant(self.now.0 + delay),
                 from,
                 to,
@@ -478,7 +482,7 @@ impl Cluster {
             25..35 => self.drop_some(at),
             35..38 => self.transact(at),
             38 => {
-                self.weather = Weather {
+                self.weather = NetworkConditions {
                     lost: self.below(20),
                     doubled: self.below(20),
                     delay_micros: [0, 3_000, 60_000][self.below(3) as usize],
@@ -525,7 +529,7 @@ impl Cluster {
 
     /// Everything works again; gives the cluster time to come to rest, then looks.
     fn settle(&mut self) {
-        self.weather = Weather::default();
+        self.weather = NetworkConditions::default();
         for at in 0..self.nodes.len() {
             if self.nodes[at].lane.is_none() {
                 self.start(at);

@@ -1,4 +1,4 @@
-//! A lane on a disk that loses power at random moments: what it answered stays, once, in order.
+//! Tests that acknowledged batches survive random power failures, once and in order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::batch::Batch;
-use crate::ids::{Instant, NodeId, Place, Term};
+use crate::ids::{BodyLocation, Instant, NodeId, Term};
 use crate::machine::{ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed};
 
 const PUT: u8 = 1;
@@ -21,7 +21,7 @@ pub(super) const KEY: u64 = 7;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Kept {
     pub(super) value: u64,
-    place: Place,
+    place: BodyLocation,
     len: u32,
 }
 
@@ -231,7 +231,7 @@ impl Machine for Double {
         }
         let id = rest.try_get_u64_le().map_err(|_| malformed("short"))?;
         let value = rest.get_u64_le();
-        let place = Place {
+        let place = BodyLocation {
             segment: crate::ids::SegmentId(rest.get_u32_le()),
             offset: rest.get_u32_le(),
         };
@@ -259,7 +259,14 @@ impl Machine for Double {
         }));
     }
 
-    fn relocate(&mut self, _key: u64, id: u64, from: Place, to: Place, bodies: &mut dyn Bodies) {
+    fn relocate(
+        &mut self,
+        _key: u64,
+        id: u64,
+        from: BodyLocation,
+        to: BodyLocation,
+        bodies: &mut dyn Bodies,
+    ) {
         if let Some(kept) = self.kept.get_mut(&id)
             && kept.place == from
         {

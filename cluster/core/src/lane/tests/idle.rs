@@ -1,6 +1,6 @@
-//! Shards to which nothing happens: how seldom their nodes say so, and that nobody waits for it.
+//! Tests that idle shards send fewer heartbeats without delaying new work or failover.
 
-use super::hosts::Net;
+use super::remote_queues::Net;
 use crate::batch::Outcome;
 use crate::ids::ShardId;
 use crate::timing::{BEAT_MILLIS, IDLE_BEAT_MILLIS};

@@ -1,4 +1,4 @@
-//! A node that has a shard's state from another one, and its process that ends at bad moments.
+//! Tests rebuilding a replica from another node, including crashes during the transfer.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use crate::lane::{Lane, Options, ShardStatus, queue_at};
 use crate::log::disk::{FileName, Op};
 use crate::log::sim::SimDisk;
 use crate::machine::Machine as _;
-use crate::peer_message::{self, About, PeerMessage};
+use crate::peer_message::{self, PeerMessage, TransferKind};
 
 const SHARD: ShardId = ShardId(1);
 
@@ -149,18 +149,20 @@ impl Pair {
             more = true;
             let envelope = envelope.parts.concat().into();
             let said = peer_message::open(&envelope).expect("a node reads what another one says");
-            let has = |wanted: fn(&About) -> bool| {
+            let has = |wanted: fn(&TransferKind) -> bool| {
                 said.iter().any(|(_, it)| match it {
                     PeerMessage::Transfer(it) => wanted(&it.about),
                     _ => false,
                 })
             };
-            if self.deaf && has(|about| matches!(about, About::Installed { .. })) {
+            if self.deaf && has(|about| matches!(about, TransferKind::Installed { .. })) {
                 self.unheard += 1;
                 continue;
             }
-            self.begun += u32::from(has(|about| matches!(about, About::Pull { offset: 0 })));
-            if self.bodiless && has(|about| matches!(about, About::Bodies { .. })) {
+            self.begun += u32::from(has(|about| {
+                matches!(about, TransferKind::Pull { offset: 0 })
+            }));
+            if self.bodiless && has(|about| matches!(about, TransferKind::Bodies { .. })) {
                 continue;
             }
             let withheld = self.withheld && has(|_| true);

@@ -1,4 +1,4 @@
-//! Files that are to leave the disk before their time.
+//! Tests the early erasure of log files.
 
 use super::model::Model;
 use super::{publish, small, work};

@@ -1,11 +1,11 @@
-//! What lies on disk: every version ever written must open, and nothing else may be believed.
+//! Tests that every released on-disk format opens and that invalid data is refused.
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::model::{Model, body};
 use super::{publish, small};
-use crate::ids::{Index, Place, SegmentId, ShardId, Term};
+use crate::ids::{BodyLocation, Index, SegmentId, ShardId, Term};
 use crate::log::checkpoint_file::{self as checkpoint, Header, Writer};
 use crate::log::disk::{FileName, RecoveryDisk};
 use crate::log::record::{self, At, HEAD_BYTES, Head, Kind, SEGMENT_HEAD_BYTES};
@@ -132,7 +132,7 @@ fn compacted() -> Vec<u8> {
     record::encode_head(at(&out), &mark, &[], &mut out);
     let body = body(SHARD, 7, 3, 21);
     let head = Head {
-        kind: Kind::Survivor,
+        kind: Kind::CompactedBody,
         entry_kind: 0,
         shard: SHARD,
         term: 7,
@@ -145,7 +145,7 @@ fn compacted() -> Vec<u8> {
 }
 
 #[test]
-fn a_survivor_of_version_1_is_found() {
+fn a_compacted_body_of_version_1_is_found() {
     let stored = fixture("survivors_v1.hex", &compacted());
     assert_eq!(compacted(), stored, "a new format needs a new version");
     let copies = SegmentId::compacted(1);
@@ -154,7 +154,7 @@ fn a_survivor_of_version_1_is_found() {
     let (file, checkpoint) = checkpoint();
     disk.put(file, checkpoint);
     let mut recovery = Recovery::open(small(), &mut disk).expect("opens");
-    let place = Place {
+    let place = BodyLocation {
         segment: SegmentId(1),
         offset: 5000,
     };
@@ -167,7 +167,7 @@ fn a_survivor_of_version_1_is_found() {
         });
     };
     let moved = recovery.relocations(&mut disk, live);
-    let expected = Place {
+    let expected = BodyLocation {
         segment: copies,
         offset: SEGMENT_HEAD_BYTES + 2 * HEAD_BYTES,
     };
@@ -230,7 +230,7 @@ fn any_head() -> impl Strategy<Value = Head> {
         Just(Kind::HardState),
         Just(Kind::Mark),
         Just(Kind::Seal),
-        Just(Kind::Survivor)
+        Just(Kind::CompactedBody)
     ];
     (kind, any::<u8>(), any::<u32>(), any::<u64>(), any::<u64>()).prop_map(
         |(kind, entry_kind, shard, term, index)| Head {

@@ -1,4 +1,4 @@
-//! A disk that has no more: what is taken still, and what makes room.
+//! Tests which writes a full disk still accepts, and how space is freed.
 
 use super::model::Model;
 use super::{publish, settle, small};

@@ -1,10 +1,10 @@
-//! The log on a disk that does its worst.
+//! Tests the log on a simulated disk with injected faults.
 
+mod corruption;
 mod erasure;
 mod formats;
 mod full_disk;
 mod model;
-mod rot;
 mod unsynced;
 
 use bytes::Bytes;
@@ -498,7 +498,7 @@ fn memory_of_unlogged_shards_goes_with_its_last_reference() {
     }
     // Two messages of a thousand bytes are less than a quarter of the entry.
     assert!(log.wants_copying());
-    log.copy_survivors(|_, key, ids, out| {
+    log.copy_live_bodies(|_, key, ids, out| {
         assert_eq!(key, 1);
         out.extend(
             (0..2)
@@ -557,10 +557,10 @@ fn a_segments_number_never_comes_again() {
 }
 
 #[test]
-fn a_survivors_number_that_a_checkpoint_names_never_comes_again() {
+fn a_compacted_segment_number_in_a_checkpoint_is_never_reused() {
     let mut model = Model::new(16, 1, small());
     let mut recovery = Recovery::open(small(), &mut model.disk).expect("opens");
-    let place = crate::ids::Place {
+    let place = crate::ids::BodyLocation {
         segment: SegmentId::compacted(8),
         offset: 5000,
     };

@@ -1,12 +1,12 @@
-//! A lane as the log sees one: machines that hold messages, a disk that fails, and a memory of
-//! everything that was ever told to be durable.
+//! A model of a lane for the log tests. It holds messages, uses a faulty disk, and remembers all
+//! data that was reported as durable.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::ids::{Index, Instant, Place, SegmentId, ShardId, Term};
+use crate::ids::{BodyLocation, Index, Instant, SegmentId, ShardId, Term};
 use crate::log::bodies::Store;
 use crate::log::disk::Op;
 use crate::log::sim::SimDisk;
@@ -14,7 +14,7 @@ use crate::log::{Damaged, Error, Event, Item, Log, Options, Position, Recovery, 
 use crate::machine::{Bodies, CheckpointWriter, LiveRef};
 
 /// A message of a model queue: where its body lies.
-type Held = BTreeMap<u64, (Place, u32)>;
+type Held = BTreeMap<u64, (BodyLocation, u32)>;
 
 /// What a command does.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ pub(super) struct Shard {
     pub(super) applied: u64,
     /// Payloads of all entries, the first has index 1.
     pub(super) entries: Vec<Bytes>,
-    places: Vec<(Place, Position)>,
+    places: Vec<(BodyLocation, Position)>,
     pub(super) persisted: u64,
 }
 
@@ -75,7 +75,7 @@ impl Shard {
         }
     }
 
-    fn apply(&mut self, payload: &Bytes, place: Place, bodies: &mut View<'_>) {
+    fn apply(&mut self, payload: &Bytes, place: BodyLocation, bodies: &mut View<'_>) {
         let mut rest = &payload[..];
         while rest.has_remaining() {
             let kind = rest.get_u8();
@@ -103,7 +103,14 @@ impl Shard {
         out.extend(held.map(|(&id, &(place, len))| LiveRef { id, place, len }));
     }
 
-    fn relocate(&mut self, key: u64, id: u64, from: Place, to: Place, bodies: &mut View<'_>) {
+    fn relocate(
+        &mut self,
+        key: u64,
+        id: u64,
+        from: BodyLocation,
+        to: BodyLocation,
+        bodies: &mut View<'_>,
+    ) {
         let held = self
             .queues
             .get_mut(&key)
@@ -133,7 +140,7 @@ impl Shard {
         let (key, id) = (chunk.get_u64(), chunk.get_u64());
         let segment = SegmentId(chunk.get_u32());
         let offset = chunk.get_u32();
-        let held = (Place { segment, offset }, chunk.get_u32());
+        let held = (BodyLocation { segment, offset }, chunk.get_u32());
         self.queues.entry(key).or_default().insert(id, held);
     }
 }
@@ -197,7 +204,7 @@ impl Model {
         self.drain();
         if self.log.wants_copying() {
             let shards = &self.shards;
-            self.log.copy_survivors(|shard, key, ids, out| {
+            self.log.copy_live_bodies(|shard, key, ids, out| {
                 shards[shard.0 as usize - 1].live(key, ids, out);
             });
         }
@@ -288,7 +295,7 @@ impl Model {
             } = damaged;
             if self.helped {
                 let bytes = body(shard, key, id, len).into();
-                self.log.mend(damaged, bytes);
+                self.log.repair(damaged, bytes);
             } else {
                 self.log.give_up_body(damaged);
             }
@@ -388,7 +395,7 @@ impl Model {
             new.entries = std::mem::take(&mut old.entries);
             new.entries.truncate(new.applied as usize);
             // Where the old ones lie is of no use any more: all are applied.
-            new.places = vec![(Place::default(), Position::default()); new.entries.len()];
+            new.places = vec![(BodyLocation::default(), Position::default()); new.entries.len()];
             new.persisted = new.applied;
             *old = new;
         }

@@ -1,4 +1,4 @@
-//! What a start finds in the page cache, and the disk may not have.
+//! Tests recovery when the page cache holds data that never reached the disk.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! Two or three nodes, one shard of queues, a hand-turned clock.
+//! Tests the placement driver with two or three nodes, one queue shard and a manual clock.
 
 use bytes::Bytes;
 

@@ -1,6 +1,6 @@
-//! A cluster that does what layouts say, and complains about what they must not say.
+//! A fake cluster that executes layouts and checks their invariants.
 //!
-//! Rows and the steps of each shard are the real ones; members change as Raft would change them.
+//! It uses the real rows and membership steps, and changes members as Raft would.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Plans are carried out on a fake cluster until nothing is left to do.
+//! Tests placement by executing plans on a fake cluster until it converges.
 
 mod disks;
 mod fake_cluster;

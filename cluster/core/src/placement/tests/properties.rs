@@ -1,4 +1,4 @@
-//! Whatever happens to a cluster, plans bring it to rest and hurt nothing on the way.
+//! Property tests: after any sequence of events, placement converges without breaking an invariant.
 
 use proptest::prelude::*;
 

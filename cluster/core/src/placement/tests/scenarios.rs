@@ -1,4 +1,4 @@
-//! What happens to a cluster in its life, one story a test.
+//! Tests placement in specific scenarios, such as growing a cluster or losing a node.
 
 use super::fake_cluster::{FakeCluster, NodeState, is_even};
 use crate::ids::{NodeId, ShardId};

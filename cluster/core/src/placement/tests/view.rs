@@ -1,4 +1,4 @@
-//! What is made of rows and of what leaders say.
+//! Tests how the input for placement is built from rows and leader reports.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! What is sent again: inputs and effects that may have been lost, and who leads, to nodes that may
-//! not know it.
+//! Retransmits inputs, effects and leader announcements that may have been lost.
 
 use std::collections::BTreeSet;
 

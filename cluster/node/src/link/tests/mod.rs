@@ -1,9 +1,9 @@
-//! Links over loopback: nodes that talk, and strangers that must not.
+//! Shared helpers for testing links over loopback.
 
-mod nodes;
-mod strangers;
 #[cfg(target_os = "linux")]
-mod vanished;
+mod dead_peers;
+mod nodes;
+mod unauthenticated;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use warren_cluster_core::ids::NodeId;
 
-use super::{Class, LinkEvents, LinkOptions, LinkStatus, Links, Refusal};
+use super::{LinkEvents, LinkOptions, LinkStatus, Links, Refusal, TrafficClass};
 use crate::grpc::Routes;
 use crate::listener::{Listener, Port};
 use crate::testing::{Cluster, wall_clock};
@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 enum Event {
-    Message(NodeId, Class, Bytes),
+    Message(NodeId, TrafficClass, Bytes),
     Connected(NodeId, u64),
     Lost(NodeId),
     Refused(Refusal),
@@ -47,7 +47,7 @@ impl Recorder {
 }
 
 impl LinkEvents for Recorder {
-    fn message(&self, from: NodeId, class: Class, bytes: Bytes) {
+    fn message(&self, from: NodeId, class: TrafficClass, bytes: Bytes) {
         self.tell(Event::Message(from, class, bytes));
     }
 
@@ -66,9 +66,9 @@ impl LinkEvents for Recorder {
     fn room(
         &self,
         _from: NodeId,
-        class: Class,
+        class: TrafficClass,
     ) -> Option<Pin<Box<dyn Future<Output = ()> + Send + '_>>> {
-        if class == Class::Control || *self.room.borrow() {
+        if class == TrafficClass::Control || *self.room.borrow() {
             return None;
         }
         let mut room = self.room.clone();
@@ -173,7 +173,7 @@ impl Node {
     }
 
     /// The next message of a class.
-    async fn message(&mut self, class: Class) -> (NodeId, Bytes) {
+    async fn message(&mut self, class: TrafficClass) -> (NodeId, Bytes) {
         let pick = |event: &Event| match event {
             Event::Message(from, of, bytes) if *of == class => Some((*from, bytes.clone())),
             _ => None,

@@ -1,4 +1,4 @@
-//! Nodes that belong together.
+//! Tests links between the nodes of one cluster.
 
 use super::*;
 
@@ -22,20 +22,20 @@ async fn three_nodes_talk_in_all_classes() {
         for to in 1..=3 {
             let sent = from
                 .links
-                .send(NodeId(to), Class::Control, numbered(to as u32));
+                .send(NodeId(to), TrafficClass::Control, numbered(to as u32));
             assert_eq!(sent, from.id.0 != to, "a node has no link to itself");
-            for class in [Class::Data, Class::Effects] {
+            for class in [TrafficClass::Data, TrafficClass::Effects] {
                 from.links
                     .send(NodeId(to), class, numbered(from.id.0 as u32));
             }
         }
     }
     for node in &mut nodes {
-        for class in Class::ALL {
+        for class in TrafficClass::ALL {
             let mut senders = Vec::new();
             for _ in 0..2 {
                 let (from, bytes) = node.message(class).await;
-                let number = if class == Class::Control {
+                let number = if class == TrafficClass::Control {
                     node.id.0
                 } else {
                     from.0
@@ -49,7 +49,9 @@ async fn three_nodes_talk_in_all_classes() {
         }
     }
     assert!(
-        !nodes[0].links.send(NodeId(9), Class::Data, numbered(1)),
+        !nodes[0]
+            .links
+            .send(NodeId(9), TrafficClass::Data, numbered(1)),
         "a stranger"
     );
     for node in nodes {
@@ -66,22 +68,22 @@ async fn a_large_message_keeps_its_place_and_holds_no_control_message_up() {
         .collect::<Vec<u8>>()
         .into();
     let to = NodeId(2);
-    assert!(one.links.send(to, Class::Data, numbered(0)));
+    assert!(one.links.send(to, TrafficClass::Data, numbered(0)));
     assert!(
         one.links
-            .send(to, Class::Data, [body.slice(..5), body.slice(5..)])
+            .send(to, TrafficClass::Data, [body.slice(..5), body.slice(5..)])
     );
     for number in 1..=1000 {
-        assert!(one.links.send(to, Class::Data, numbered(number)));
-        assert!(one.links.send(to, Class::Control, numbered(number)));
-        assert!(one.links.send(to, Class::Effects, numbered(number)));
+        assert!(one.links.send(to, TrafficClass::Data, numbered(number)));
+        assert!(one.links.send(to, TrafficClass::Control, numbered(number)));
+        assert!(one.links.send(to, TrafficClass::Effects, numbered(number)));
     }
-    let (_, first) = two.message(Class::Data).await;
+    let (_, first) = two.message(TrafficClass::Data).await;
     assert_eq!(first, "number 0");
-    let (_, large) = two.message(Class::Data).await;
+    let (_, large) = two.message(TrafficClass::Data).await;
     assert!(large == body);
     for number in 1..=1000 {
-        for class in Class::ALL {
+        for class in TrafficClass::ALL {
             assert_eq!(two.message(class).await.1, format!("number {number}"));
         }
     }
@@ -95,7 +97,7 @@ async fn a_restarted_node_is_linked_again() {
     two.stop().await;
     one.lost(2).await;
     assert!(
-        !one.links.send(NodeId(2), Class::Data, numbered(1)),
+        !one.links.send(NodeId(2), TrafficClass::Data, numbered(1)),
         "nobody is there"
     );
     assert_eq!(one.links.status()[0].dropped, [0, 1, 0]);
@@ -103,10 +105,13 @@ async fn a_restarted_node_is_linked_again() {
     two.links.set_peers(vec![one.place()]);
     assert_eq!(one.connected(2).await, 2, "its new incarnation");
     assert_eq!(two.connected(1).await, 1);
-    assert!(one.links.send(NodeId(2), Class::Data, numbered(2)));
-    assert_eq!(two.message(Class::Data).await.1, "number 2");
-    assert!(two.links.send(NodeId(1), Class::Control, numbered(3)));
-    assert_eq!(one.message(Class::Control).await.1, "number 3");
+    assert!(one.links.send(NodeId(2), TrafficClass::Data, numbered(2)));
+    assert_eq!(two.message(TrafficClass::Data).await.1, "number 2");
+    assert!(
+        two.links
+            .send(NodeId(1), TrafficClass::Control, numbered(3))
+    );
+    assert_eq!(one.message(TrafficClass::Control).await.1, "number 3");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,7 +131,7 @@ async fn a_node_that_moved_is_found_where_it_is_said_to_be() {
     // Being told of another address does not cost the link that holds.
     one.links
         .set_peers(vec![(NodeId(2), vec!["127.0.0.1:1".to_owned()])]);
-    assert!(one.links.send(NodeId(2), Class::Data, numbered(1)));
+    assert!(one.links.send(NodeId(2), TrafficClass::Data, numbered(1)));
     assert_eq!(one.links.status()[0].connected, Some(2));
 }
 
@@ -177,7 +182,7 @@ async fn what_waits_is_bounded_in_bytes() {
     let filled = async {
         while one.links.send(
             NodeId(2),
-            Class::Data,
+            TrafficClass::Data,
             [numbered(sent)[1].clone(), body.clone()],
         ) {
             sent += 1;
@@ -192,19 +197,21 @@ async fn what_waits_is_bounded_in_bytes() {
     assert!(sent > 9, "{sent}");
     assert_eq!(one.links.status()[0].dropped, [0, 1, 0]);
     assert!(
-        one.links.send(NodeId(2), Class::Control, numbered(0)),
+        one.links
+            .send(NodeId(2), TrafficClass::Control, numbered(0)),
         "control has its own"
     );
-    assert_eq!(two.message(Class::Control).await.1, "number 0");
+    assert_eq!(two.message(TrafficClass::Control).await.1, "number 0");
     two.room.send_replace(true);
     for number in 0..sent {
-        let (_, message) = two.message(Class::Data).await;
+        let (_, message) = two.message(TrafficClass::Data).await;
         let wanted = number.to_string();
         assert_eq!(message.len(), wanted.len() + body.len());
         assert_eq!(message[..wanted.len()], *wanted.as_bytes());
     }
     assert!(
-        !one.links.send(NodeId(2), Class::Control, vec![body; 11]),
+        !one.links
+            .send(NodeId(2), TrafficClass::Control, vec![body; 11]),
         "too large for control"
     );
 }
@@ -224,11 +231,14 @@ async fn stopping_writes_what_waits() {
     // More than the sockets' buffers hold.
     let body = Bytes::from(vec![1; 1 << 20]);
     for _ in 0..20 {
-        assert!(one.links.send(NodeId(2), Class::Data, [body.clone()]));
+        assert!(
+            one.links
+                .send(NodeId(2), TrafficClass::Data, [body.clone()])
+        );
     }
     one.stop().await;
     for _ in 0..20 {
-        assert_eq!(two.message(Class::Data).await.1.len(), body.len());
+        assert_eq!(two.message(TrafficClass::Data).await.1.len(), body.len());
     }
     two.lost(1).await;
 }
@@ -240,7 +250,7 @@ async fn stopped_links_stay_stopped() {
     one.links.stop().await;
     one.links.set_peers(vec![two.place()]);
     assert!(one.links.status().is_empty());
-    assert!(!one.links.send(NodeId(2), Class::Data, numbered(1)));
+    assert!(!one.links.send(NodeId(2), TrafficClass::Data, numbered(1)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -312,7 +322,9 @@ async fn a_peer_that_says_nothing_is_linked_and_not_heard() {
             let is_so = |it: &LinkStatus| it.connected.is_some() && it.is_heard == is_heard;
             while !status().iter().any(is_so) {
                 if is_heard {
-                    nodes[1].links.send(NodeId(1), Class::Control, numbered(0));
+                    nodes[1]
+                        .links
+                        .send(NodeId(1), TrafficClass::Control, numbered(0));
                 }
                 // tidy: allow sleep: the status is a snapshot, there is no event to wait for
                 tokio::time::sleep(Duration::from_millis(5)).await;

@@ -1,4 +1,4 @@
-//! Files that a real RabbitMQ 3.10 wrote, as they are.
+//! Tests the import of unmodified files exported by RabbitMQ 3.10.
 
 use super::*;
 

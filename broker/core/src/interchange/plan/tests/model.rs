@@ -1,5 +1,5 @@
-//! Random definitions: written, read and imported into an empty broker, they are the same; and an
-//! import with pruning makes of anything what the file says.
+//! Property tests with random definitions: export and import round-trip, and an import with pruning
+//! always results in the file's contents.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Policies of older versions: what they come to for the queues of the file.
+//! Tests the import of policies, including the mirroring policies of older RabbitMQ versions.
 
 use warren_cluster_core::rows::Write;
 

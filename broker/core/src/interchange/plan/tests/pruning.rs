@@ -1,4 +1,4 @@
-//! What goes because the file lacks it, and what never does.
+//! Tests which objects pruning deletes and which it keeps.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! What each object comes to: created, changed, the same, in conflict.
+//! Tests whether a plan treats each object as new, changed, unchanged or conflicting.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::{Precondition, Write};

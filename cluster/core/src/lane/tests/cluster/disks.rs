@@ -301,7 +301,7 @@ fn repeated_reports_of_one_install_do_not_keep_a_transfer_alive() {
             replica,
             index,
             number: 0,
-            about: crate::peer_message::About::Installed { term, members },
+            about: crate::peer_message::TransferKind::Installed { term, members },
         };
         let now = later.plus_millis(second * 1_000);
         lane.asked(from, SHARD, report, now);

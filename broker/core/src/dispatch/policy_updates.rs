@@ -1,0 +1,152 @@
+//! Sends new queue options to the shards after a policy change. Each step handles a few queues of
+//! one shard, so other work is not delayed.
+//!
+//! Invariant: a further change restarts the pass, and each queue receives the options of the newest
+//! definitions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::rows::Version;
+
+use super::reconcile;
+use super::work::Work;
+use crate::definitions::Store;
+use crate::ids::QueueId;
+use crate::shard::input::Input;
+use crate::topology::Topology;
+
+/// Queues that a shard is told of in one step, and those that a step looks at to find them.
+const STEP_QUEUES: usize = 24;
+const SEARCHED_QUEUES: usize = 96;
+
+/// Whose queues are to be told.
+#[derive(Debug, Default)]
+pub struct PolicyUpdates {
+    all: bool,
+    vhosts: BTreeSet<Arc<str>>,
+    /// The queue that is next, while there is anything to do.
+    next: Option<QueueId>,
+    /// Queues that were looked at and not told of, by their shards.
+    found: BTreeMap<ShardId, Vec<QueueId>>,
+    /// All queues are to be told once more, by definitions of this version or newer ones.
+    again: Option<Version>,
+}
+
+impl PolicyUpdates {
+    /// The options of this vhost's queues may have changed; `None`: of all.
+    pub fn add(&mut self, vhost: Option<Arc<str>>) {
+        self.all |= vhost.is_none();
+        self.vhosts.extend(vhost);
+        self.next = Some(QueueId(0));
+        self.found.clear();
+    }
+
+    /// A shard takes no options that are made of definitions before this version.
+    pub fn repeat_from(&mut self, version: Version) {
+        self.again = self.again.max(Some(version));
+    }
+
+    /// Whether there is more to do once the node's definitions are newer.
+    #[must_use]
+    pub fn waits(&self) -> bool {
+        self.again.is_some()
+    }
+
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.next.is_some() || !self.found.is_empty()
+    }
+
+    /// Tells a shard of some more; one that others lead passes over it.
+    pub fn step(&mut self, topology: &Topology, work: &mut Work) {
+        let (is_idle, version) = (!self.is_busy(), topology.version(Store::Replicated));
+        if self.again.take_if(|it| is_idle && *it <= version).is_some() {
+            self.add(None);
+        }
+        if let Some(shard) = self.full().or_else(|| self.search(topology)) {
+            let queues = self.found.get_mut(&shard);
+            let queues = queues.map(|it| it.split_off(it.len().saturating_sub(STEP_QUEUES)));
+            for queue in queues.iter().flatten() {
+                if let Some(queue) = topology.queue(*queue) {
+                    let (queue, config) = (queue.id(), reconcile::config(topology, queue));
+                    work.ask(shard, Input::Configure { queue, config });
+                }
+            }
+            self.found.retain(|_, queues| !queues.is_empty());
+        }
+        if !self.is_busy() {
+            self.all = false;
+            self.vhosts.clear();
+        }
+    }
+
+    /// A shard with enough queues for a step.
+    fn full(&self) -> Option<ShardId> {
+        let mut found = self.found.iter();
+        let full = found.find(|(_, queues)| queues.len() >= STEP_QUEUES);
+        full.map(|(shard, _)| *shard)
+    }
+
+    /// Looks at some more queues. Gives a shard that has enough of them, or one of those that are
+    /// left when all were looked at.
+    fn search(&mut self, topology: &Topology) -> Option<ShardId> {
+        if let Some(next) = self.next {
+            let mut last = None;
+            for queue in topology.queues_from(next).take(SEARCHED_QUEUES) {
+                last = Some(queue.id());
+                if self.all || self.vhosts.contains(&queue.vhost) {
+                    let found = self.found.entry(queue.row.shard).or_default();
+                    found.push(queue.id());
+                }
+            }
+            self.next = last.and_then(|last| last.0.checked_add(1)).map(QueueId);
+        }
+        let rest = || self.found.keys().next().filter(|_| self.next.is_none());
+        self.full().or_else(|| rest().copied())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_protocol::FieldTable;
+
+    use super::*;
+    use crate::definitions::{QueueKey, QueueKind, QueueRow, VhostKey, VhostRow};
+
+    /// With one queue, at this version.
+    fn topology(version: u64) -> Topology {
+        let vhost = |name: &str| (VhostKey { name }.encode(), VhostRow::default().encode());
+        let key = QueueKey {
+            vhost: "/",
+            name: b"q",
+        };
+        let row = QueueRow {
+            kind: QueueKind::Classic,
+            durable: true,
+            auto_delete: false,
+            owner: None,
+            shard: ShardId(1),
+            created: None,
+            home: None,
+            arguments: FieldTable::new(),
+        };
+        let mut rows = vec![vhost("/"), (key.encode(), row.encode())];
+        rows.extend((2..version).map(|at| vhost(&at.to_string())));
+        Topology::of_rows(rows)
+    }
+
+    #[test]
+    fn it_is_repeated_once_the_definitions_are_there() {
+        let mut sweep = PolicyUpdates::default();
+        sweep.repeat_from(Version(4));
+        for (version, told, waits) in [(3, 0, true), (4, 1, false), (5, 0, false)] {
+            let (topology, mut work) = (topology(version), Work::default());
+            for _ in 0..4 {
+                sweep.step(&topology, &mut work);
+            }
+            assert_eq!((work.items.len(), sweep.waits()), (told, waits));
+        }
+    }
+}

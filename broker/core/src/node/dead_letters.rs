@@ -1,0 +1,170 @@
+//! Routes dead letters on behalf of the shard leaders on this node, and submits them to their
+//! target shards.
+
+use std::collections::VecDeque;
+
+use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::inbox::Input;
+
+use super::{Driver, LaneInput, Notice};
+use crate::discards::Discard;
+use crate::dispatch::dead_letters;
+use crate::dispatch::work::Ticket;
+use crate::event_exchange;
+use crate::ids::SessionId;
+use crate::shard::effect::Effect;
+use crate::shard::input;
+use crate::topology::Topology;
+
+/// Whoever sends dead letters, where sessions are named. No session has this id.
+const SENDER: SessionId = SessionId(u64::MAX);
+/// Definitions that are not fresh are so again after about this.
+const STALE_MILLIS: u64 = 50;
+
+/// The number of batches whose outcome nobody waits for.
+const NO_BATCH: u32 = 0;
+
+/// Proposes copies whose outcome no shard waits for. Each ticket holds the number of copies.
+pub(super) fn unawaited(copies: dead_letters::Copies) -> impl Iterator<Item = LaneInput> {
+    copies.into_iter().map(|(shard, batch)| {
+        let ticket = Ticket {
+            session: SENDER,
+            number: u64::from(batch.commands()) << 32,
+        };
+        Input::Propose {
+            shard,
+            batch,
+            ticket,
+        }
+    })
+}
+
+fn ticket(from: ShardId, batch: u32) -> Ticket {
+    Ticket {
+        session: SENDER,
+        number: u64::from(from.0) << 32 | u64::from(batch),
+    }
+}
+
+/// What came of batches of letters, and what they are to be.
+pub(super) struct LetterBatches<'a> {
+    pub(super) follow_ups: &'a mut VecDeque<LaneInput>,
+    /// Taken when it is first needed; `None` inside: the definitions are not fresh.
+    topology: Option<Option<Topology>>,
+}
+
+impl<'a> LetterBatches<'a> {
+    pub(super) fn new(follow_ups: &'a mut VecDeque<LaneInput>) -> Self {
+        Self {
+            follow_ups,
+            topology: None,
+        }
+    }
+
+    /// True when the ticket is of a batch of letters or of a lookup, and not of a session.
+    pub(super) fn done(&mut self, driver: &mut impl Driver, ticket: Ticket, stored: bool) -> bool {
+        if !stored && ticket.number == event_exchange::NOBODYS {
+            driver.notice(Notice::Discarded(Discard::CopyFailed, 1));
+        }
+        if ticket.session != SENDER {
+            return false;
+        }
+        let from = ShardId((ticket.number >> 32) as u32);
+        let batch = ticket.number as u32;
+        if batch == NO_BATCH {
+            if !stored {
+                driver.notice(Notice::Discarded(Discard::CopyFailed, ticket.number >> 32));
+            }
+            return true;
+        }
+        self.tell(from, input::Input::Forwarded { batch, stored });
+        true
+    }
+
+    /// Carries out an effect about dead letters or copies. Returns any other effect.
+    pub(super) fn take(&mut self, driver: &mut impl Driver, effect: Effect) -> Option<Effect> {
+        match effect {
+            Effect::Copies {
+                from,
+                batch,
+                queue,
+                to,
+                messages,
+            } => {
+                let batches = dead_letters::copies(&driver.topology(), queue, &to, &messages);
+                self.propose(from, batch, batches);
+            }
+            Effect::Died(dead) => {
+                let input = match self.topology(driver) {
+                    Some(topology) => dead_letters::route(topology, &dead),
+                    None => input::Input::PutOff {
+                        queue: dead.queue,
+                        message: dead.id,
+                        millis: STALE_MILLIS,
+                    },
+                };
+                self.tell(dead.shard, input);
+            }
+            Effect::CatchUp { from, node, batch } if node == driver.home().node => {
+                self.succeed(from, batch);
+            }
+            Effect::CatchUp { from, node, batch } => {
+                let ticket = ticket(from, batch);
+                self.follow_ups.push_back(Input::CatchUp { node, ticket });
+            }
+            Effect::Letters {
+                from,
+                to,
+                batch,
+                again,
+                when_full,
+                letters,
+            } => {
+                // The shard of a lost node's transient queues refuses forever.
+                let queues = || letters.iter().flat_map(|it| &it.queues);
+                let are_gone = |it: &Topology| queues().all(|queue| it.queue(*queue).is_none());
+                if again && self.topology(driver).is_some_and(are_gone) {
+                    driver.notice(Notice::Discarded(
+                        Discard::QueueDeleted,
+                        queues().count() as u64,
+                    ));
+                    self.succeed(from, batch);
+                } else {
+                    let commands = dead_letters::commands(from, &letters, driver.born(), when_full);
+                    self.propose(from, batch, vec![(to, commands)]);
+                }
+            }
+            other => return Some(other),
+        }
+        None
+    }
+
+    /// The topology, if it is fresh.
+    fn topology(&mut self, driver: &impl Driver) -> Option<&Topology> {
+        let fresh = || driver.definitions_are_fresh().then(|| driver.topology());
+        self.topology.get_or_insert_with(fresh).as_ref()
+    }
+
+    fn succeed(&mut self, from: ShardId, batch: u32) {
+        let stored = true;
+        self.tell(from, input::Input::Forwarded { batch, stored });
+    }
+
+    /// Proposes batches to their shards. The shard `from` gets the outcome of the last one.
+    fn propose(&mut self, from: ShardId, number: u32, mut batches: dead_letters::Copies) {
+        let Some((shard, batch)) = batches.pop() else {
+            return self.succeed(from, number);
+        };
+        self.follow_ups.extend(unawaited(batches));
+        let ticket = ticket(from, number);
+        self.follow_ups.push_back(Input::Propose {
+            shard,
+            batch,
+            ticket,
+        });
+    }
+
+    fn tell(&mut self, shard: ShardId, input: input::Input) {
+        self.follow_ups.push_back(Input::Machine { shard, input });
+    }
+}

@@ -1,0 +1,142 @@
+//! Finds and deletes orphaned rows.
+//!
+//! A declare can commit long after its client has disconnected, and a binding after its queue was
+//! deleted. Orphans are therefore detected whenever they appear, and their deletion is retried
+//! until it succeeds.
+
+use warren_cluster_core::rows::{Change, Precondition, RowKey, Transaction, Write};
+
+use super::removal::Removal;
+use crate::definitions::{
+    BindingKey, DestinationKind, ExchangeKey, NodeIncarnation, QueueKey, QueueRow, Store,
+    StoreBatches, VhostKey, kind,
+};
+use crate::dispatch::work::Work;
+use crate::ids::SessionId;
+use crate::operations::cleanups::{Cleanup, RowDeleter};
+use crate::topology::Topology;
+
+/// Rows that one look sweeps; the next one comes soon.
+const SWEPT_MAX: usize = 4096;
+
+/// Exclusive queues that the changes have brought and whose connection is over: of this node, in
+/// this incarnation or an earlier one. With each comes its session. To be asked when everybody sees
+/// the changes: a connection that ends later sees them, too.
+#[must_use]
+pub fn ownerless(
+    store: Store,
+    changes: &[Change],
+    home: NodeIncarnation,
+    is_open: impl Fn(SessionId) -> bool,
+) -> Vec<(Cleanup, SessionId)> {
+    let queues = changes.iter().filter(|it| it.row.kind == kind::QUEUE);
+    let left = queues.filter_map(|change| {
+        let value = change.value.as_deref()?;
+        let owner = QueueRow::decode_owner(value)?;
+        let is_owned = || owner.incarnation == home.incarnation && is_open(owner.session);
+        if owner.node != home.node || is_owned() {
+            return None;
+        }
+        let queue = QueueRow::decode(value).ok()?.id(store, change.version);
+        let by = RowDeleter::Us;
+        Some((Cleanup::Remove { queue, by }, owner.session))
+    });
+    left.collect()
+}
+
+/// A connection is over and has asked for its queues to go: somebody is to look whether they did.
+#[must_use]
+pub fn of_session(topology: &Topology, session: SessionId) -> Vec<Cleanup> {
+    let queues = topology.queues_owned_by(session);
+    let left = queues.map(|queue| Cleanup::Remove {
+        queue: queue.id(),
+        by: RowDeleter::Owner,
+    });
+    left.collect()
+}
+
+/// What a row would need to mean something: its vhost, the ends of a binding.
+fn lacks(topology: &Topology, row: &RowKey) -> Vec<Precondition> {
+    let Some(name) = vhost_of(row) else {
+        return Vec::new();
+    };
+    let Some(vhost) = topology.vhost(name) else {
+        return vec![Precondition::Absent(VhostKey { name }.encode())];
+    };
+    let binding = (row.kind == kind::BINDING).then(|| BindingKey::decode(&row.key));
+    let Some(Ok(binding)) = binding else {
+        return Vec::new();
+    };
+    let exchange = |name| {
+        ExchangeKey {
+            vhost: vhost.name(),
+            name,
+        }
+        .encode()
+    };
+    let mut lacks = Vec::new();
+    if vhost.exchange(binding.source).is_none() {
+        lacks.push(exchange(binding.source));
+    }
+    let name = binding.destination;
+    match binding.destination_kind {
+        DestinationKind::Queue if vhost.queue(name).is_none() => {
+            let vhost = vhost.name();
+            lacks.push(QueueKey { vhost, name }.encode());
+        }
+        DestinationKind::Exchange if vhost.exchange(name).is_none() => lacks.push(exchange(name)),
+        DestinationKind::Queue | DestinationKind::Exchange => {}
+    }
+    lacks.into_iter().map(Precondition::Absent).collect()
+}
+
+fn vhost_of(row: &RowKey) -> Option<&str> {
+    match row.kind {
+        kind::QUEUE => QueueKey::decode(&row.key).ok().map(|it| it.vhost),
+        kind::EXCHANGE => ExchangeKey::decode(&row.key).ok().map(|it| it.vhost),
+        kind::BINDING => BindingKey::decode(&row.key).ok().map(|it| it.vhost),
+        _ => None,
+    }
+}
+
+/// Deletes rows that mean nothing, because their vhost or an end of the binding is gone: this
+/// node's own ones, and those that all share where it
+/// `leads_definitions`. What changes meanwhile stays.
+///
+/// Auto-delete exchanges go, too, where all that were bound have gone at the same time: each saw
+/// the others' bindings. Not before `knows_all`: the rows of all other nodes' own are here.
+pub fn sweep(topology: &Topology, leads_definitions: bool, knows_all: bool, work: &mut Work) {
+    let swept = |store, version| match store {
+        Store::Replicated => leads_definitions,
+        Store::Local => !topology.is_elsewhere(store, version),
+    };
+    let mut gathered = [StoreBatches::default(), StoreBatches::default()];
+    let dangling = topology.dangling().filter(|it| swept(it.0, it.2));
+    for (store, row, version) in dangling.take(SWEPT_MAX) {
+        let mut writes = vec![Write::Delete { row: row.clone() }];
+        writes.extend(topology.dangling_queue(row).map(|queue| queue.put()));
+        // Where what it lacks has come meanwhile, it means something again.
+        let mut preconditions = lacks(topology, row);
+        preconditions.push(Precondition::Unchanged(row.clone(), version));
+        gathered[store as usize].add(Transaction {
+            preconditions,
+            writes,
+        });
+    }
+    for (store, gathered) in [Store::Replicated, Store::Local].into_iter().zip(gathered) {
+        for transaction in gathered.finish() {
+            work.transact(store.shard(), transaction, None);
+        }
+    }
+    let vhosts = topology.vhosts().filter(|_| knows_all);
+    let unbound = vhosts.flat_map(|vhost| vhost.unbound().map(move |exchange| (vhost, exchange)));
+    let unbound = unbound.filter(|(_, exchange)| swept(exchange.store, exchange.version));
+    for (vhost, exchange) in unbound.take(SWEPT_MAX) {
+        let mut removal = Removal::new(topology);
+        removal.exchange(vhost, exchange);
+        removal.submit(None, work);
+    }
+}
+
+#[cfg(test)]
+mod tests;

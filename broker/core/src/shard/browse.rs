@@ -1,0 +1,166 @@
+//! Lets operators list a queue's messages without consuming them, and discard single messages.
+//!
+//! Invariant: each step examines a bounded number of messages, and each page reads a bounded number
+//! of bytes from disk.
+
+use bytes::Bytes;
+use warren_cluster_core::ids::{Now, Time};
+use warren_cluster_core::machine::Context;
+
+use crate::discards::Discard;
+use crate::ids::{MessageId, QueueId, SessionId, Token};
+use crate::message::MessageParts;
+use crate::shard::delivery::Delivery;
+use crate::shard::queue::reference::MessageRef;
+
+use super::Shard;
+use super::effect::{Effect, MessagePage, Reply, WaitingMessage};
+use super::input::Input;
+use super::leader::{answer, serve_context};
+use super::slots::Slot;
+
+/// Messages that are looked at for one page: it has no more.
+const PAGE_MESSAGES: u32 = 1024;
+/// Bytes of the messages on a page, which may have to be read; one may be larger.
+const PAGE_BYTES: u64 = 1 << 20;
+
+/// A page that somebody waits for.
+#[derive(Debug)]
+pub(super) struct Listing {
+    queue: QueueId,
+    asker: (SessionId, Token),
+    /// Messages from this id on are still to be looked at.
+    next: u64,
+    /// Messages more that it may have, that may be looked at for it, and their bytes.
+    limit: u32,
+    room: u32,
+    bytes: u64,
+    found: Vec<WaitingMessage>,
+}
+
+impl Shard {
+    /// An operator asks for single messages.
+    pub(super) fn ask_for_messages(&mut self, input: Input, context: &mut Context<'_, Effect>) {
+        let (Input::List {
+            queue,
+            asker,
+            token,
+            ..
+        }
+        | Input::Discard {
+            queue,
+            asker,
+            token,
+            ..
+        }) = input
+        else {
+            return;
+        };
+        self.expire(queue, context);
+        let slot = self.slots.get_mut(queue).filter(|it| !it.queue.closed);
+        let Some(slot) = slot else {
+            answer(asker, token, Reply::NoQueue, context);
+            return;
+        };
+        let serve_context = serve_context(self.options.logged, slot, context.now);
+        let delivery = Delivery::of(&mut slot.delivery, &slot.queue);
+        if !delivery.is_sorted(&slot.queue) {
+            // Nobody knows yet which of them are ready: a turn finds out about some.
+            self.leader.unparked.push(input);
+            return;
+        }
+        match input {
+            Input::List { from, limit, .. } => self.leader.listings.push(Listing {
+                queue,
+                asker: (asker, token),
+                next: from.0,
+                limit: limit.max(1),
+                room: PAGE_MESSAGES,
+                bytes: PAGE_BYTES,
+                found: Vec::new(),
+            }),
+            Input::Discard { messages, .. } => {
+                let asker = (asker, token);
+                self.tally.discards[Discard::Purged] +=
+                    delivery.discard(&mut slot.queue, &messages, serve_context, asker, context);
+            }
+            _ => {}
+        }
+        self.leader.tidy(slot);
+    }
+
+    /// The end of a step: answers with the pages that are complete. The others wait for the disk.
+    pub(super) fn list_messages(&mut self, context: &mut Context<'_, Effect>) {
+        for mut listing in std::mem::take(&mut self.leader.listings) {
+            let slot = self.slots.get(listing.queue);
+            let reply = match slot.filter(|slot| !slot.queue.closed) {
+                Some(slot) if !listing.go_on(slot, context) => {
+                    self.leader.listings.push(listing);
+                    continue;
+                }
+                Some(slot) => {
+                    let next = slot.queue.messages.first_from(listing.next);
+                    Reply::Messages(Box::new(MessagePage {
+                        messages: listing.found,
+                        next: next.map(|(id, _)| MessageId(id)),
+                    }))
+                }
+                None => Reply::NoQueue,
+            };
+            let (asker, token) = listing.asker;
+            answer(asker, token, reply, context);
+        }
+    }
+}
+
+impl Listing {
+    /// False while a message has to be read.
+    fn go_on(&mut self, slot: &Slot, context: &mut Context<'_, Effect>) -> bool {
+        let queue = &slot.queue;
+        for (id, message) in queue.messages.range(self.next..=u64::MAX) {
+            let (place, len) = (message.place, message.len);
+            let is_full = !self.found.is_empty() && self.bytes < u64::from(len);
+            if self.room == 0 || self.limit == 0 || is_full {
+                return true;
+            }
+            if waits(slot, id, message) {
+                let bytes = context.bodies.get(place, len);
+                if bytes.is_none() && context.bodies.want(queue.id.0, id, place, len) {
+                    return false;
+                }
+                let parts = bytes.as_deref().and_then(MessageParts::decode);
+                let copy = Bytes::copy_from_slice;
+                self.found.push(WaitingMessage {
+                    id: MessageId(id),
+                    due: due(slot, id, message, context.now),
+                    size: parts.map_or_else(|| message.body_len(), |it| it.body.len() as u64),
+                    names: parts.map(|it| (copy(it.exchange), copy(it.routing_key))),
+                });
+                self.limit -= 1;
+                self.bytes = self.bytes.saturating_sub(u64::from(len));
+            }
+            self.room -= 1;
+            self.next = id + 1;
+        }
+        self.next = queue.next;
+        true
+    }
+}
+
+/// Whether the message is in its queue for others to get, now or later.
+pub(super) fn waits(slot: &Slot, id: u64, message: &MessageRef) -> bool {
+    slot.delivery.as_ref().is_none_or(|delivery| {
+        delivery.retry_at(id).is_some() || delivery.is_ready(id, message, &slot.queue)
+    })
+}
+
+fn due(slot: &Slot, id: u64, message: &MessageRef, now: Now) -> Option<Time> {
+    let delivery = slot.delivery.as_ref();
+    if let Some(until) = delivery.and_then(|delivery| delivery.retry_at(id)) {
+        let left = until.micros_since(now.mono).div_ceil(1000);
+        return Some(Time(now.wall.0 + left));
+    }
+    let options = slot.queue.options.as_ref();
+    let goes_on = options.is_some_and(|options| options.delays || options.holds);
+    message.expiry().filter(|_| goes_on)
+}

@@ -1,0 +1,189 @@
+//! Applies the dead-letter commands, which mark messages as dead, record their routes, and remove
+//! them once all copies have arrived.
+
+use bytes::Bytes;
+use warren_cluster_core::ids::{BodyLocation, Time};
+use warren_cluster_core::machine::Context;
+
+use crate::discards::Discard;
+use crate::ids::{MessageId, QueueId};
+
+use crate::shard::Shard;
+use crate::shard::command::id_runs::Runs;
+use crate::shard::command::{DeadCommand, Target, Targets};
+use crate::shard::dead_letter::outbox::Letter;
+use crate::shard::dead_letter::pending::Urgency;
+use crate::shard::delivery::Delivery;
+use crate::shard::effect::{DeathReason, Effect};
+
+impl Shard {
+    pub(in crate::shard) fn apply_dead(
+        &mut self,
+        command: DeadCommand<'_>,
+        now: Time,
+        context: &mut Context<'_, Effect>,
+    ) {
+        match command {
+            DeadCommand::Die {
+                queue,
+                reason,
+                runs,
+            } => self.die(queue, runs, (reason, now), context),
+            DeadCommand::Post {
+                queue,
+                message,
+                head,
+                to,
+            } => self.post((queue, message), head, to, now, context),
+            DeadCommand::Arrived { at, upto } => self.arrived(at, upto, context),
+        }
+    }
+
+    /// Forgets a queue whose definition is gone, unless letters of it are on their way.
+    pub(in crate::shard) fn forget_dropped(
+        &mut self,
+        queue: QueueId,
+        context: &mut Context<'_, Effect>,
+    ) {
+        let slot = self.slots.get(queue);
+        if slot.is_none_or(|slot| !slot.queue.is_dropped() || slot.queue.dead().is_some()) {
+            return;
+        }
+        self.slots.remove(queue);
+        if self.options.logged {
+            self.gone.push(queue);
+        }
+        if self.leader.is_here() {
+            self.tally.queues_deleted += 1;
+            context.effects.push(Effect::Dropped { queue });
+        }
+    }
+
+    /// Messages become dead letters: they stay aside until those have arrived.
+    fn die(
+        &mut self,
+        id: QueueId,
+        runs: Runs<'_>,
+        death: (DeathReason, Time),
+        context: &mut Context<'_, Effect>,
+    ) {
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+        let urgency = Urgency::of(&slot.queue);
+        for (first, last) in runs.iter() {
+            self.saving.before(&mut slot.queue, first..=last, context);
+            let epoch = self.saving.epoch();
+            let delivery = &mut slot.delivery;
+            let sessions = &mut self.leader.sessions;
+            slot.queue.die(first..=last, death, epoch, |message| {
+                if let Some(delivery) = delivery {
+                    delivery.forget(message, id, sessions);
+                }
+            });
+            if self.leader.is_here() {
+                // The deletion may have come before these deaths were agreed on.
+                if { slot.delivery.as_deref() }.is_some_and(Delivery::is_closing) {
+                    self.leader.forwarding.hurry(id);
+                }
+                self.leader.forwarding.died(urgency, id, (first, last));
+            }
+        }
+        if let Some(delivery) = &mut slot.delivery {
+            delivery.buried(death.0);
+        }
+        self.leader.tidy(slot);
+    }
+
+    /// A message that its queue had no room for becomes a dead letter.
+    pub(in crate::shard) fn turn_away(
+        &mut self,
+        id: QueueId,
+        (place, len): (BodyLocation, usize),
+        now: Time,
+        context: &mut Context<'_, Effect>,
+    ) {
+        let slot = self.slots.get_mut(id).filter(|slot| !slot.queue.closed);
+        let Some(slot) = slot.filter(|slot| slot.queue.has_letters()) else {
+            self.tally.discards[Discard::QueueFull] += u64::from(self.leader.is_here());
+            return;
+        };
+        let next = slot.queue.next;
+        self.saving.before(&mut slot.queue, next..=next, context);
+        let epoch = self.saving.epoch();
+        let death = (DeathReason::MaxLength, now);
+        slot.queue
+            .take_dead((place, len as u32), death, epoch, context.bodies);
+        if self.leader.is_here() {
+            let urgency = Urgency::of(&slot.queue);
+            self.leader.forwarding.died(urgency, id, (next, next));
+            self.tally.count_deaths(&slot.queue, death.0, 1);
+        }
+    }
+
+    /// Where a dead message goes is decided.
+    fn post(
+        &mut self,
+        (queue, message): (QueueId, MessageId),
+        head: &[u8],
+        to: Targets<'_>,
+        now: Time,
+        context: &mut Context<'_, Effect>,
+    ) {
+        self.leader.forwarding.posted(queue, message);
+        let Some(at) = self.slots.find(queue) else {
+            return;
+        };
+        let Some(slot) = self.slots.at_mut(at) else {
+            return;
+        };
+        let id = message.0;
+        self.saving.before(&mut slot.queue, id..=id, context);
+        if !slot.queue.post(id) {
+            return;
+        }
+        let head = Bytes::copy_from_slice(head);
+        let mut has_letters = false;
+        for (target, queues) in to.iter() {
+            has_letters = true;
+            let letter = Letter {
+                queue,
+                message,
+                to: queues.iter().collect(),
+                head: head.clone(),
+            };
+            // A shard without a log forgets its numbers, and its node's start tells them apart.
+            let now = if self.options.logged { now } else { Time(0) };
+            self.letters.post(target, letter, now);
+        }
+        if !slot.queue.has_unrouted() {
+            self.leader.forwarding.is_routed(queue);
+        }
+        if !has_letters {
+            slot.queue.bury(id, context.bodies);
+        }
+        if let Some(delivery) = &mut slot.delivery
+            && delivery.is_closing()
+        {
+            self.leader.activate(at, delivery);
+        }
+        self.forget_dropped(queue, context);
+    }
+
+    /// Letters have arrived: messages that have none left are over.
+    fn arrived(&mut self, at: Target, upto: u64, context: &mut Context<'_, Effect>) {
+        self.leader.forwarding.is_due = true;
+        for (queue, message) in self.letters.arrived(at, upto) {
+            let Some(slot) = self.slots.get_mut(queue) else {
+                continue;
+            };
+            let id = message.0;
+            self.saving.before(&mut slot.queue, id..=id, context);
+            slot.queue.bury(id, context.bodies);
+            if self.leader.is_here() {
+                self.tally.count_arrival(&slot.queue);
+            }
+            self.forget_dropped(queue, context);
+        }
+    }
+}

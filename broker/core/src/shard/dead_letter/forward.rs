@@ -1,0 +1,331 @@
+//! Sends posted letters to their target, and parks messages while the target accepts none.
+//!
+//! One batch per target is in flight, so letters arrive in sequence order even if a batch is
+//! refused. A parked message has no route and costs only its reference. It is routed again when the
+//! target has accepted most of the letters before it.
+
+use std::collections::btree_map::Entry;
+
+use warren_cluster_core::broken;
+use warren_cluster_core::ids::Instant;
+use warren_cluster_core::machine::Context;
+
+use super::{CROWDED_BYTES, DAMAGED_MILLIS, Forwarding, next_batch};
+use crate::discards::Discard;
+use crate::ids::QueueId;
+use crate::shard::Shard;
+use crate::shard::command::{self, Target, WhenFull};
+use crate::shard::dead_letter::outbox::Outbox;
+use crate::shard::dead_letter::pending::{Unrouted, Urgency};
+use crate::shard::effect::{Effect, OutgoingLetter};
+
+/// The bytes of one batch to every target of a lane, together. A single message may be larger.
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_BYTES_MIN: usize = 32 << 10;
+const BATCH_LETTERS: usize = 2048;
+/// A target that has not answered for this long counts as blocked.
+const SLOW_MILLIS: u64 = 1000;
+/// How long letters wait behind a corrupt one, whose body a node that is down may still have.
+const DAMAGED_MILLIS_MAX: u64 = 4 * DAMAGED_MILLIS;
+/// The first and the longest pause after a refusal.
+const AGAIN_MILLIS: u64 = 5;
+const AGAIN_MILLIS_MAX: u64 = 1000;
+/// The letters that stay posted for a blocked target, normally and in a crowded shard.
+const BACKLOG: usize = 1024;
+const CROWDED_BACKLOG: usize = 16;
+
+/// The sending state for one target.
+#[derive(Debug, Default)]
+pub(super) struct TargetSender {
+    /// Letters up to this number have arrived.
+    arrived: u64,
+    sent: Option<Sent>,
+    /// The batch size for a nearly full queue, which takes a batch whole or not at all. A refusal
+    /// halves the size and a success doubles it.
+    reduced: Option<usize>,
+    /// Letters up to this number may exceed the queue's limit.
+    exceed_upto: u64,
+    /// Nothing is sent before this time.
+    again: Option<Instant>,
+    refusals: u32,
+    /// The end of the wait for corrupt bodies, for all of them together.
+    damaged_until: Option<Instant>,
+    pub(super) parked: Unrouted,
+    /// Formerly parked messages that are being routed, and that are being posted.
+    released: usize,
+    pub(super) posting: usize,
+}
+
+/// A batch without an outcome.
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    batch: u32,
+    upto: u64,
+    letters: usize,
+    /// `None` once that time has passed.
+    slow_at: Option<Instant>,
+}
+
+impl TargetSender {
+    fn is_blocked(&self) -> bool {
+        let is_slow = self.sent.is_some_and(|it| it.slow_at.is_none());
+        is_slow || self.again.is_some() || self.refusals > 0 || self.reduced.is_some()
+    }
+
+    fn has_parked(&self) -> bool {
+        self.released > 0 || self.parked.has(Urgency::Dead)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.sent.map_or(self.again, |it| it.slow_at)
+    }
+
+    /// Ends the pause for a corrupt body. Returns whether there was one.
+    pub(super) fn retry_damaged(&mut self) -> bool {
+        self.damaged_until.is_some() && self.again.take().is_some()
+    }
+}
+
+fn backlog(letters: &Outbox) -> usize {
+    if letters.bytes() < CROWDED_BYTES {
+        BACKLOG
+    } else {
+        CROWDED_BACKLOG
+    }
+}
+
+impl Forwarding {
+    /// The number of posted letters whose targets are not blocked.
+    pub(super) fn moving(&self, letters: &Outbox) -> usize {
+        let blocked = self.outlets.iter().filter(|(_, it)| it.is_blocked());
+        letters.len() - blocked.map(|(to, _)| letters.count(*to)).sum::<usize>()
+    }
+
+    /// The outlet at which a message with these targets has to be parked, if any.
+    pub(super) fn blocking_outlet(
+        &mut self,
+        to: &[(Target, Vec<QueueId>)],
+        released_by: Option<Target>,
+        letters: &Outbox,
+    ) -> Option<&mut TargetSender> {
+        // Parking would also delay the message's other targets, so a fanout is parked late.
+        let is_spared = to.len() > 1 && letters.bytes() < CROWDED_BYTES / 2;
+        let blocks = |target: &Target| {
+            self.outlets.get(target).is_some_and(|outlet| {
+                let would_overtake = released_by.is_none() && outlet.has_parked();
+                let is_full = outlet.is_blocked() && letters.count(*target) >= backlog(letters);
+                would_overtake || (is_full && !is_spared && released_by != Some(*target))
+            })
+        };
+        let target = to.iter().map(|it| it.0).find(blocks)?;
+        self.outlets.get_mut(&target)
+    }
+
+    /// Has parked messages routed again if their target has few letters left.
+    pub(super) fn release_parked(&mut self, letters: &Outbox) {
+        let (mut released, backlog) = (Vec::new(), backlog(letters));
+        for (target, outlet) in &mut self.outlets {
+            if outlet.released + outlet.posting > 0 || letters.count(*target) >= backlog {
+                continue;
+            }
+            for message in std::iter::from_fn(|| outlet.parked.next(Urgency::Dead)).take(backlog) {
+                if let Entry::Vacant(entry) = self.released.entry(message) {
+                    entry.insert(*target);
+                    outlet.released += 1;
+                    released.push(message);
+                }
+            }
+        }
+        for (queue, id) in released.into_iter().rev() {
+            self.put_back((Urgency::Dead, queue, id));
+        }
+    }
+
+    /// A message no longer waits for its route. Returns the target that had parked it.
+    pub(super) fn end_release(&mut self, queue: QueueId, id: u64) -> Option<Target> {
+        let target = self.released.remove(&(queue, id))?;
+        self.outlets.get_mut(&target)?.released -= 1;
+        // The outlet may be able to release more now.
+        self.route_again = Some(Instant(0));
+        Some(target)
+    }
+
+    /// A batch was stored or refused.
+    pub(super) fn end_batch(
+        &mut self,
+        batch: u32,
+        stored: bool,
+        context: &mut Context<'_, Effect>,
+    ) {
+        for (target, outlet) in &mut self.outlets {
+            let Some(sent) = outlet.sent.take_if(|it| it.batch == batch) else {
+                continue;
+            };
+            if stored {
+                (outlet.arrived, outlet.refusals) = (sent.upto, 0);
+                outlet.reduced = outlet
+                    .reduced
+                    .map(|it| 2 * it)
+                    .filter(|it| *it < BATCH_LETTERS);
+                context
+                    .proposals
+                    .push(|out| command::encode_arrived(out, *target, sent.upto));
+                // The window opens only when this is applied.
+                context.urgent |= self.unrouted.has_any() || outlet.has_parked();
+            } else if target.limited.is_some() && sent.letters > 1 {
+                outlet.reduced = Some(sent.letters / 2);
+            } else {
+                outlet.reduced = target.limited.map(|_| 1);
+                let pause = (AGAIN_MILLIS << outlet.refusals.min(10)).min(AGAIN_MILLIS_MAX);
+                outlet.refusals = outlet.refusals.saturating_add(1);
+                outlet.again = Some(context.now.mono.plus_millis(pause));
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// Sends a batch to every target that has letters and no batch in flight.
+    pub(super) fn send_letters(&mut self, context: &mut Context<'_, Effect>) {
+        let now = context.now.mono;
+        let mut outlets = std::mem::take(&mut self.leader.forwarding.outlets);
+        outlets.retain(|to, it| {
+            self.letters.count(*to) + it.posting > 0 || it.sent.is_some() || it.has_parked()
+        });
+        for target in self.letters.targets() {
+            outlets.entry(target).or_default();
+        }
+        let shares = outlets
+            .values()
+            .filter(|it| !it.is_blocked())
+            .count()
+            .max(1)
+            * context.busy_shards;
+        for (target, outlet) in &mut outlets {
+            outlet.again.take_if(|at| *at <= now);
+            if let Some(sent) = &mut outlet.sent {
+                sent.slow_at.take_if(|at| *at <= now);
+            } else if outlet.again.is_none() {
+                self.send_batch(
+                    *target,
+                    outlet,
+                    BATCH_BYTES_MIN.max(BATCH_BYTES / shares),
+                    context,
+                );
+            }
+        }
+        self.leader.forwarding.outlets = outlets;
+    }
+
+    fn send_batch(
+        &mut self,
+        to: Target,
+        outlet: &mut TargetSender,
+        bytes: usize,
+        context: &mut Context<'_, Effect>,
+    ) {
+        if to.limited.is_some() && outlet.refusals > 0 {
+            outlet.exceed_upto = self.last_of_deleted_queue(to);
+        }
+        let when_full = match to.limited {
+            None => WhenFull::Refuse,
+            Some(_) if outlet.arrived < outlet.exceed_upto => WhenFull::Exceed,
+            Some(_) => WhenFull::Wait,
+        };
+        let (letters, upto) = self.read_batch(to, outlet, bytes, context);
+        if upto > 0 && (letters.is_empty() || broken!("buried_early")) {
+            outlet.arrived = upto;
+            context
+                .proposals
+                .push(|out| command::encode_arrived(out, to, upto));
+        }
+        if letters.is_empty() {
+            return;
+        }
+        self.batches = next_batch(self.batches);
+        outlet.sent = Some(Sent {
+            batch: self.batches,
+            upto,
+            letters: letters.len(),
+            slow_at: Some(context.now.mono.plus_millis(SLOW_MILLIS)),
+        });
+        context.effects.push(Effect::Letters {
+            from: self.options.shard,
+            to: to.shard,
+            batch: self.batches,
+            again: outlet.refusals > 0,
+            when_full,
+            letters,
+        });
+    }
+
+    /// The number of the last letter whose source queue is being deleted, or 0.
+    fn last_of_deleted_queue(&self, to: Target) -> u64 {
+        let mut checked = None;
+        let mut letters = self.letters.for_target(to, 0).rev();
+        let last = letters.find(|(_, letter)| {
+            let queue = letter.queue;
+            checked.replace(queue) != Some(queue)
+                && (self.leader.forwarding.hurried.contains(&queue)
+                    || self.slots.get(queue).is_none_or(|it| it.queue.closed))
+        });
+        last.map_or(0, |(number, _)| number)
+    }
+
+    /// Returns the next letters whose bodies are in memory, and the last number that they cover.
+    fn read_batch(
+        &mut self,
+        to: Target,
+        outlet: &mut TargetSender,
+        mut bytes: usize,
+        context: &mut Context<'_, Effect>,
+    ) -> (Vec<OutgoingLetter>, u64) {
+        let now = context.now.mono;
+        outlet
+            .damaged_until
+            .take_if(|at| at.plus_millis(DAMAGED_MILLIS_MAX) <= now);
+        let (mut letters, mut upto) = (Vec::new(), 0);
+        let next = self.letters.for_target(to, outlet.arrived);
+        for (number, letter) in next.take(outlet.reduced.unwrap_or(BATCH_LETTERS)) {
+            if upto > 0 && upto == outlet.exceed_upto {
+                break;
+            }
+            let (queue, id) = (letter.queue, letter.message.0);
+            let dead = self.slots.get(queue).and_then(|slot| slot.queue.dead());
+            let Some(message) = dead.and_then(|dead| dead.messages.get(id)) else {
+                upto = number;
+                continue;
+            };
+            let (place, len) = (message.place, message.len);
+            let size = len as usize + letter.head.len();
+            if !letters.is_empty() && size > bytes {
+                break;
+            }
+            let Some(message) = context.bodies.get(place, len) else {
+                if context.bodies.want(queue.0, id, place, len) || !letters.is_empty() {
+                    break;
+                }
+                if *outlet
+                    .damaged_until
+                    .get_or_insert_with(|| now.plus_millis(DAMAGED_MILLIS_MAX))
+                    > now
+                {
+                    outlet.again = Some(now.plus_millis(DAMAGED_MILLIS));
+                    break;
+                }
+                self.tally.discards[Discard::Corrupt] += letter.to.len() as u64;
+                (upto, outlet.arrived) = (number, number);
+                continue;
+            };
+            bytes = bytes.saturating_sub(size);
+            upto = number;
+            letters.push(OutgoingLetter {
+                number,
+                queues: letter.to.clone(),
+                head: letter.head.clone(),
+                message,
+            });
+        }
+        (letters, upto)
+    }
+}

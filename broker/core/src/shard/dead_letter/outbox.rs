@@ -1,0 +1,304 @@
+//! The replicated outbox of routed dead letters, and duplicate detection for incoming ones.
+//!
+//! A dead message stays in its queue, undeliverable, until all its copies (*letters*) have arrived.
+//! The route is decided once and is logged before the first letter is sent. The current leader
+//! sends the remaining letters in sequence order. The receiving shard remembers the highest
+//! sequence number of each sender and ignores duplicates (rule 9).
+//!
+//! Invariants:
+//! - Sequence numbers increase even after a replica is lost, because they start from the time.
+//! - `posted` is bounded by the leader's limit on letters in flight.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use warren_cluster_core::broken;
+use warren_cluster_core::ids::{ShardId, Time};
+use warren_cluster_core::machine::Malformed;
+
+use crate::ids::{MessageId, QueueId};
+use crate::shard::command::Target;
+
+use crate::shard::reader::Reader;
+
+/// Letters that can be numbered in a millisecond before numbers run ahead of the clock.
+const NUMBERS_BITS: u32 = 14;
+/// Bytes of an encoded letter beside its queues and its head.
+const FIXED_BYTES: usize = 36;
+
+/// A letter for the queues of one shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::shard) struct Letter {
+    /// The message that it is of.
+    pub(in crate::shard) queue: QueueId,
+    pub(in crate::shard) message: MessageId,
+    pub(in crate::shard) to: Box<[QueueId]>,
+    /// The new exchange, key and properties, as a message without a body. Shared by all letters of
+    /// a message.
+    pub(in crate::shard) head: Bytes,
+}
+
+impl Letter {
+    /// Bytes that it takes in a checkpoint.
+    fn bytes(&self) -> u64 {
+        (FIXED_BYTES + size_of_val(&*self.to) + self.head.len()) as u64
+    }
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub(in crate::shard) struct Outbox {
+    /// The newest number that was given.
+    last: u64,
+    posted: BTreeMap<(Target, u64), Letter>,
+    /// The newest letter that came from each shard.
+    taken: BTreeMap<ShardId, u64>,
+    /// The same for queues that have their own sequence, while these queues exist.
+    taken_by_queue: BTreeMap<(QueueId, ShardId), u64>,
+    /// How many go to each target, and how many are left of each message: follow from `posted`.
+    counts: BTreeMap<Target, u32>,
+    left: BTreeMap<(QueueId, MessageId), u32>,
+    bytes: u64,
+}
+
+impl Outbox {
+    /// How many are on their way.
+    pub(in crate::shard) fn len(&self) -> usize {
+        self.posted.len()
+    }
+
+    /// Bytes that those take in a checkpoint.
+    pub(in crate::shard) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(in crate::shard) fn post(&mut self, to: Target, letter: Letter, now: Time) {
+        let first = now.0 << NUMBERS_BITS;
+        self.last = (self.last + 1).max(first);
+        self.insert(to, self.last, letter);
+    }
+
+    fn insert(&mut self, to: Target, number: u64, letter: Letter) {
+        let message = (letter.queue, letter.message);
+        self.bytes += letter.bytes();
+        if let Some(replaced) = self.posted.insert((to, number), letter) {
+            self.bytes -= replaced.bytes();
+        } else {
+            *self.counts.entry(to).or_default() += 1;
+            *self.left.entry(message).or_default() += 1;
+        }
+    }
+
+    /// How many go to this target.
+    pub(in crate::shard) fn count(&self, to: Target) -> usize {
+        self.counts.get(&to).map_or(0, |count| *count as usize)
+    }
+
+    /// The letters for a target whose number is above `after`, in order.
+    pub(in crate::shard) fn for_target(
+        &self,
+        to: Target,
+        after: u64,
+    ) -> impl DoubleEndedIterator<Item = (u64, &Letter)> {
+        let letters = self.posted.range((to, after + 1)..=(to, u64::MAX));
+        letters.map(|((_, number), letter)| (*number, letter))
+    }
+
+    /// The targets that have letters.
+    pub(in crate::shard) fn targets(&self) -> Vec<Target> {
+        self.counts.keys().copied().collect()
+    }
+
+    /// Those up to this number have arrived: gives the messages that have no letter left.
+    pub(in crate::shard) fn arrived(&mut self, at: Target, upto: u64) -> Vec<(QueueId, MessageId)> {
+        let mut messages = Vec::new();
+        for (_, letter) in self.posted.extract_if((at, 0)..=(at, upto), |_, _| true) {
+            self.bytes -= letter.bytes();
+            count_down(&mut self.counts, &at);
+            let message = (letter.queue, letter.message);
+            if count_down(&mut self.left, &message) {
+                messages.push(message);
+            }
+        }
+        messages
+    }
+
+    /// Whether a letter is new; it counts as taken from here on.
+    pub(in crate::shard) fn take(&mut self, from: ShardId, number: u64) -> bool {
+        let newest = self.taken.entry(from).or_default();
+        let is_new = number > *newest || broken!("letter_again");
+        *newest = number.max(*newest);
+        is_new
+    }
+
+    /// The number of the newest letter in the queue's own sequence from a shard.
+    pub(in crate::shard) fn taken_by(&self, queue: QueueId, from: ShardId) -> u64 {
+        self.taken_by_queue.get(&(queue, from)).map_or(0, |it| *it)
+    }
+
+    /// Like [`Self::take`], for a letter in the queue's own sequence.
+    pub(in crate::shard) fn take_for(
+        &mut self,
+        queue: QueueId,
+        from: ShardId,
+        number: u64,
+    ) -> bool {
+        let newest = self.taken_by_queue.entry((queue, from)).or_default();
+        std::mem::replace(newest, number.max(*newest)) < number || broken!("letter_again")
+    }
+
+    /// The queue was deleted.
+    pub(in crate::shard) fn forget(&mut self, queue: QueueId) {
+        let all = (queue, ShardId(0))..=(queue, ShardId(u32::MAX));
+        self.taken_by_queue
+            .extract_if(all, |_, _| true)
+            .for_each(drop);
+    }
+
+    /// The position of each queue's own sequence, as [`Self::decode_taken`] reads it.
+    pub(in crate::shard) fn encoded_taken(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.taken_by_queue.iter().map(|((queue, from), number)| {
+            [
+                &queue.0.to_le_bytes()[..],
+                &from.0.to_le_bytes(),
+                &number.to_le_bytes(),
+            ]
+            .concat()
+        })
+    }
+
+    pub(in crate::shard) fn decode_taken(
+        &mut self,
+        reader: &mut Reader<'_>,
+    ) -> Result<(), Malformed> {
+        let key = (QueueId(reader.u64()?), ShardId(reader.u32()?));
+        self.taken_by_queue.insert(key, reader.u64()?);
+        Ok(())
+    }
+
+    pub(in crate::shard) fn is_empty(&self) -> bool {
+        self.last == 0 && self.taken.is_empty()
+    }
+
+    /// Appends what stands at the head of a checkpoint: the numbers.
+    pub(in crate::shard) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.last.to_le_bytes());
+        out.extend_from_slice(&(self.taken.len() as u32).to_le_bytes());
+        for (shard, newest) in &self.taken {
+            out.extend_from_slice(&shard.0.to_le_bytes());
+            out.extend_from_slice(&newest.to_le_bytes());
+        }
+    }
+
+    pub(in crate::shard) fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), Malformed> {
+        self.last = reader.u64()?;
+        for _ in 0..reader.u32()? {
+            let shard = ShardId(reader.u32()?);
+            self.taken.insert(shard, reader.u64()?);
+        }
+        Ok(())
+    }
+
+    /// Each letter that is on its way, as [`Self::decode_letter`] reads it.
+    pub(in crate::shard) fn encoded(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.posted.iter().map(|((to, number), letter)| {
+            let mut out = Vec::with_capacity(64 + letter.head.len());
+            out.extend_from_slice(&to.shard.0.to_le_bytes());
+            out.extend_from_slice(&number.to_le_bytes());
+            out.extend_from_slice(&letter.queue.0.to_le_bytes());
+            out.extend_from_slice(&letter.message.0.to_le_bytes());
+            to.encode_queues(&letter.to, &mut out);
+            out.extend_from_slice(&(letter.head.len() as u32).to_le_bytes());
+            out.extend_from_slice(&letter.head);
+            out
+        })
+    }
+
+    pub(in crate::shard) fn decode_letter(
+        &mut self,
+        reader: &mut Reader<'_>,
+    ) -> Result<(), Malformed> {
+        let to = ShardId(reader.u32()?);
+        let number = reader.u64()?;
+        let queue = QueueId(reader.u64()?);
+        let message = MessageId(reader.u64()?);
+        let (to, queues) = Target::decode_queues(to, reader)?;
+        let head = reader.u32()? as usize;
+        let letter = Letter {
+            queue,
+            message,
+            to: queues.iter().collect(),
+            head: Bytes::copy_from_slice(reader.take(head)?),
+        };
+        self.insert(to, number, letter);
+        Ok(())
+    }
+}
+
+/// One less; true when that was the last.
+fn count_down<K: Ord>(counts: &mut BTreeMap<K, u32>, key: &K) -> bool {
+    let Some(count) = counts.get_mut(key) else {
+        return true;
+    };
+    *count -= 1;
+    let is_last = *count == 0;
+    if is_last {
+        counts.remove(key);
+    }
+    is_last
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn letter(queue: u64, message: u64) -> Letter {
+        Letter {
+            queue: QueueId(queue),
+            message: MessageId(message),
+            to: Box::from([QueueId(9)]),
+            head: Bytes::from_static(b"head"),
+        }
+    }
+
+    #[test]
+    fn a_message_is_over_with_its_last_letter() {
+        let mut letters = Outbox::default();
+        let (a, b) = (ShardId(1).into(), ShardId(2).into());
+        letters.post(a, letter(1, 1), Time(5));
+        letters.post(b, letter(1, 1), Time(5));
+        letters.post(a, letter(1, 2), Time(5));
+        assert_eq!(letters.targets(), [a, b]);
+        let numbers: Vec<u64> = letters.for_target(a, 0).map(|(number, _)| number).collect();
+        assert_eq!(numbers, [5 << 14, (5 << 14) + 2]);
+        assert_eq!(letters.for_target(a, numbers[0]).count(), 1);
+        assert_eq!(letters.arrived(a, numbers[0]), []);
+        assert_eq!(letters.arrived(b, u64::MAX), [(QueueId(1), MessageId(1))]);
+        assert_eq!(letters.arrived(a, u64::MAX), [(QueueId(1), MessageId(2))]);
+        assert_eq!((letters.len(), letters.bytes()), (0, 0));
+        letters.post(a, letter(1, 3), Time(4));
+        let next = letters.for_target(a, 0).map(|(number, _)| number).next();
+        assert_eq!(next, Some((5 << 14) + 3), "whatever the clock says");
+    }
+
+    #[test]
+    fn what_comes_again_is_known_also_after_a_checkpoint() {
+        let mut letters = Outbox::default();
+        let from = ShardId(7);
+        assert!(letters.take(from, 3) && letters.take(from, 5));
+        assert!(!letters.take(from, 4) && !letters.take(from, 5));
+        letters.post(from.into(), letter(1, 1), Time(5));
+        let (mut head, mut restored) = (Vec::new(), Outbox::default());
+        letters.encode(&mut head);
+        let read = restored.decode(&mut Reader::new("letters", &head));
+        assert_eq!(read, Ok(()));
+        for bytes in letters.encoded() {
+            let read = restored.decode_letter(&mut Reader::new("letter", &bytes));
+            assert_eq!(read, Ok(()));
+        }
+        assert!(!restored.take(from, 5) && restored.take(from, 6));
+        assert_eq!(restored.posted, letters.posted);
+        assert_eq!(restored.bytes(), letters.encoded().flatten().count() as u64);
+        assert_eq!(restored.last, letters.last);
+    }
+}

@@ -1,0 +1,287 @@
+//! Requests routes for dead messages within the work budget, and proposes the routes.
+//!
+//! There is no pacing by time. The next batch is requested as soon as the node has answered the
+//! previous one, which is in the lane's next step, so clients wait for one batch at most.
+
+use warren_cluster_core::broken;
+use warren_cluster_core::machine::{Allowance, Context};
+
+use super::{CROWDED_BYTES, DAMAGED_MILLIS, Forwarding, Posting};
+use crate::discards::Discard;
+use crate::ids::{MessageId, QueueId};
+use crate::shard::Shard;
+use crate::shard::command::{self, Target};
+use crate::shard::dead_letter::pending::Urgency;
+use crate::shard::effect::{DeadMessage, Effect};
+
+/// The messages that all shards of a lane route per step.
+const STEP_MESSAGES: usize = 256;
+/// The letters that all shards of a lane have in flight to targets that are not blocked.
+const WINDOW: usize = 4096;
+/// The smallest share of the window.
+const WINDOW_MIN: usize = 64;
+/// The bytes of messages whose routes are not in the log yet.
+const EXPECTED_BYTES_MAX: u64 = 4 << 20;
+/// The bytes of posted letters per shard. Queues that are being deleted stop earlier, because they
+/// also post to blocked targets.
+const POSTED_BYTES_MAX: u64 = 32 << 20;
+const HURRIED_BYTES_MAX: u64 = 24 << 20;
+/// The time between two checks of a full disk's allowance.
+const ALLOWANCE_MILLIS: u64 = 1000;
+/// The estimated bytes that a letter adds to its message, which may consist only of headers.
+const DEATH_BYTES: u64 = 256;
+
+/// Which urgencies may still be routed in this step.
+type Open = [bool; Urgency::COUNT];
+/// The new head of a message, and its queues.
+type Route<'a> = (&'a [u8], &'a [(Target, Vec<QueueId>)]);
+
+impl Forwarding {
+    pub(super) fn position(&self, queue: QueueId, message: MessageId) -> Option<usize> {
+        self.routing
+            .iter()
+            .position(|(it, _)| (it.1, it.2) == (queue, message.0))
+    }
+
+    /// Ignores the outstanding answers for these queues. Their messages are routed again later.
+    pub(super) fn cancel_routing(&mut self, concerns: impl Fn(QueueId) -> bool) {
+        for (unsent, bytes) in std::mem::take(&mut self.routing).into_iter().rev() {
+            if concerns(unsent.1) {
+                self.expected -= 1;
+                self.expected_bytes -= bytes;
+                self.put_back(unsent);
+            } else {
+                self.routing.push_front((unsent, bytes));
+            }
+        }
+    }
+
+    /// Proposes an empty route, which removes the message.
+    fn discard(&mut self, (queue, id): (QueueId, u64), context: &mut Context<'_, Effect>) {
+        self.end_release(queue, id);
+        self.expected += 1;
+        self.posting.push_back(Posting {
+            message: (queue, MessageId(id)),
+            letters: 1,
+            bytes: 0,
+            released_by: None,
+        });
+        context
+            .proposals
+            .push(|out| command::encode_post(out, queue, MessageId(id), &[], &[]));
+    }
+
+    fn next_urgency(&mut self, open: Open) -> Option<Urgency> {
+        let can = |urgency| open[urgency as usize] && self.unrouted.has(urgency);
+        if can(Urgency::Leaving) {
+            return Some(Urgency::Leaving);
+        }
+        let (passes, dies) = (can(Urgency::Passing), can(Urgency::Dead));
+        self.passed = passes && !(dies && self.passed);
+        if self.passed {
+            Some(Urgency::Passing)
+        } else {
+            dies.then_some(Urgency::Dead)
+        }
+    }
+
+    /// Closes the urgencies that have used up a full disk's allowance. Letters from before the disk
+    /// was full do not count, because they may be blocked forever and already have their space.
+    fn ration(&mut self, open: &mut Open, bytes: u64, context: &Context<'_, Effect>) {
+        let before = self.bytes_when_full.map_or(bytes, |it| it.min(bytes));
+        self.bytes_when_full = context.allowance.map(|_| before);
+        let Some(Allowance { own, shared }) = context.allowance else {
+            return;
+        };
+        for (urgency, allowed) in [
+            (Urgency::Leaving, own + shared),
+            (Urgency::Passing, own + shared / 2),
+            (Urgency::Dead, own),
+        ] {
+            if bytes - before + self.expected_bytes > allowed && self.unrouted.has(urgency) {
+                open[urgency as usize] = false;
+                self.route_again = Some(context.now.mono.plus_millis(ALLOWANCE_MILLIS));
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// Removes the next purged dead letters.
+    pub(super) fn discard_purged(&mut self, context: &mut Context<'_, Effect>) {
+        let forwarding = &mut self.leader.forwarding;
+        while forwarding.expected < WINDOW / context.busy_shards + 1
+            && let Some(message) = forwarding.purged.next(Urgency::Dead)
+        {
+            forwarding.discard(message, context);
+            self.tally.discards[Discard::Purged] += 1;
+        }
+    }
+
+    pub(super) fn request_routes(&mut self, context: &mut Context<'_, Effect>) {
+        let forwarding = &self.leader.forwarding;
+        if forwarding.paused_until.is_some() || !forwarding.routing.is_empty() {
+            return;
+        }
+        let (bytes, shares) = (self.letters.bytes(), context.busy_shards);
+        let window = if bytes < CROWDED_BYTES {
+            WINDOW / shares
+        } else {
+            0
+        };
+        let window = window
+            .max(WINDOW_MIN)
+            .saturating_sub(forwarding.moving(&self.letters));
+        let mut open = [bytes < POSTED_BYTES_MAX; Urgency::COUNT];
+        open[Urgency::Leaving as usize] = bytes < HURRIED_BYTES_MAX;
+        for _ in 0..STEP_MESSAGES.div_ceil(shares) {
+            let forwarding = &mut self.leader.forwarding;
+            forwarding.ration(&mut open, bytes, context);
+            if forwarding.expected >= window
+                || forwarding.expected_bytes >= EXPECTED_BYTES_MAX / shares as u64
+            {
+                return;
+            }
+            let Some(urgency) = forwarding.next_urgency(open) else {
+                return;
+            };
+            open[urgency as usize] = self.request_route(urgency, context);
+        }
+        if self.leader.forwarding.routing.is_empty() {
+            // No answer will come to continue the work.
+            self.leader.forwarding.route_again = Some(context.now.mono);
+        }
+    }
+
+    /// Returns false if the next message has to be read from disk first.
+    fn request_route(&mut self, urgency: Urgency, context: &mut Context<'_, Effect>) -> bool {
+        let forwarding = &mut self.leader.forwarding;
+        let Some((queue, id)) = forwarding.unrouted.next(urgency) else {
+            return true;
+        };
+        let slot = self.slots.get(queue);
+        let Some((slot, dead)) = slot.and_then(|slot| Some((slot, slot.queue.dead()?))) else {
+            forwarding.unrouted.remove(urgency, queue);
+            forwarding.forget(queue);
+            return true;
+        };
+        let Some(message) = dead.messages.get(id).filter(|it| !it.is_posted()) else {
+            forwarding.end_release(queue, id);
+            return true;
+        };
+        let (place, len) = (message.place, message.len);
+        if place.is_settled() {
+            forwarding.discard((queue, id), context);
+            return true;
+        }
+        let Some(bytes) = context.bodies.get(place, len) else {
+            if context.bodies.want(queue.0, id, place, len) {
+                // Reads for other queues could evict this body before its next turn.
+                forwarding.put_back((urgency, queue, id));
+                forwarding.unrouted.stay(urgency);
+                return false;
+            }
+            // The body is corrupt. The message stays until it is repaired or the queue is deleted.
+            forwarding.end_release(queue, id);
+            if forwarding.hurried.contains(&queue) {
+                self.tally.discards[Discard::Corrupt] += 1;
+                forwarding.discard((queue, id), context);
+            } else {
+                forwarding.damaged.push((urgency, queue, id));
+                let again = context.now.mono.plus_millis(DAMAGED_MILLIS);
+                forwarding.damaged_again.get_or_insert(again);
+            }
+            return true;
+        };
+        let (reason, time) = message.death();
+        let estimate = u64::from(len) + DEATH_BYTES;
+        forwarding
+            .routing
+            .push_back(((urgency, queue, id), estimate));
+        forwarding.expected += 1;
+        forwarding.expected_bytes += estimate;
+        context.effects.push(Effect::Died(DeadMessage {
+            shard: self.options.shard,
+            queue,
+            id: MessageId(id),
+            reason,
+            time,
+            was_letter: message.was_letter(),
+            targets: slot.queue.targets_of(message),
+            looked_up: forwarding.lookups.finished(queue, id),
+            message: bytes,
+        }));
+        true
+    }
+
+    /// Proposes the route of a message, unless the message has to wait.
+    pub(super) fn take_route(
+        &mut self,
+        (queue, message): (QueueId, MessageId),
+        (head, to): Route<'_>,
+        dropped: u32,
+        context: &mut Context<'_, Effect>,
+    ) {
+        let forwarding = &mut self.leader.forwarding;
+        let at = forwarding.position(queue, message);
+        let Some((_, estimate)) = at.and_then(|at| forwarding.routing.remove(at)) else {
+            return;
+        };
+        forwarding.expected -= 1;
+        forwarding.expected_bytes -= estimate;
+        let released_by = forwarding.end_release(queue, message.0);
+        let Some(slot) = self.slots.get(queue).filter(|it| !it.queue.is_dropped()) else {
+            return;
+        };
+        let can_wait = !forwarding.hurried.contains(&queue);
+        if to.is_empty() && can_wait && slot.queue.keeps_dead() && !broken!("unplaced_is_dropped") {
+            forwarding
+                .unroutable
+                .keep(queue, message.0, context.now.mono);
+            return;
+        }
+        for run in forwarding.unroutable.over(queue, message.0) {
+            forwarding.died(Urgency::Dead, queue, run);
+        }
+        if can_wait && let Some(outlet) = forwarding.blocking_outlet(to, released_by, &self.letters)
+        {
+            outlet
+                .parked
+                .push(Urgency::Dead, queue, (message.0, message.0));
+            return;
+        }
+        let discards = &mut self.tally.discards;
+        let reason = match Urgency::of(&slot.queue) {
+            Urgency::Passing => Discard::DeadLetterUnroutable,
+            _ => Discard::DeadLetterCycle,
+        };
+        discards[reason] += u64::from(dropped);
+        discards[Discard::DeadLetterUnroutable] += u64::from(to.is_empty() && dropped == 0);
+        let bytes = to
+            .iter()
+            .map(|(_, queues)| head.len() + size_of_val(&**queues));
+        let posting = Posting {
+            message: (queue, message),
+            letters: to.len().max(1),
+            bytes: estimate.max(bytes.sum::<usize>() as u64),
+            released_by,
+        };
+        forwarding.expected += posting.letters;
+        forwarding.expected_bytes += posting.bytes;
+        if let Some(target) = released_by {
+            forwarding.outlets.entry(target).or_default().posting += 1;
+        }
+        let is_large = posting.bytes > estimate;
+        forwarding.posting.push_back(posting);
+        context
+            .proposals
+            .push(|out| command::encode_post(out, queue, message, head, to));
+        context.urgent = true;
+        // A wide fanout makes letters far larger than was estimated for this batch.
+        if is_large
+            && forwarding.expected_bytes > context.allowance.map_or(EXPECTED_BYTES_MAX, |it| it.own)
+        {
+            forwarding.cancel_routing(|_| true);
+        }
+    }
+}

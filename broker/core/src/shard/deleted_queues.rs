@@ -1,0 +1,55 @@
+//! Remembers the most recently dropped queues, so that a shard does not create them again.
+//!
+//! A leader with stale definitions may still have the row of a queue that was dropped and whose
+//! tombstone is gone. Queue ids are never reused, so a request to create that queue must be
+//! outdated. The list is replicated, bounded, and ordered by the time of the drop.
+
+use std::collections::VecDeque;
+
+use crate::ids::QueueId;
+
+/// Drops that are remembered: leaders lag behind by seconds.
+const GONE_MAX: usize = 1024;
+
+const _: () = assert!(
+    GONE_MAX * size_of::<QueueId>() < 32 * 1024,
+    "part of one chunk"
+);
+
+#[derive(Debug, Default)]
+pub(super) struct DeletedQueues(VecDeque<QueueId>);
+
+impl DeletedQueues {
+    pub(super) fn push(&mut self, queue: QueueId) {
+        if self.0.len() == GONE_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(queue);
+    }
+
+    pub(super) fn contains(&self, queue: QueueId) -> bool {
+        self.0.contains(&queue)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = QueueId> {
+        self.0.iter().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_are_remembered() {
+        let mut gone = DeletedQueues::default();
+        (1..=GONE_MAX as u64 + 1).for_each(|id| gone.push(QueueId(id)));
+        assert_eq!(gone.len(), GONE_MAX);
+        assert!(!gone.contains(QueueId(1)));
+        assert!(gone.contains(QueueId(2)));
+    }
+}

@@ -1,0 +1,170 @@
+//! Detects consumers that leave a message unacknowledged for longer than the consumer timeout.
+//!
+//! The timeout is divided into [`ROUNDS`] rounds, and each delivery records only its round.
+//! Deliveries and acknowledgements therefore need no timer. A message times out after the full
+//! timeout, and at most a quarter of it later. A consumer with its own timeout has its own rounds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_cluster_core::ids::Instant;
+
+use crate::ids::Holder;
+
+use super::Delivery;
+use super::checked_out::State;
+use super::quarantine::NOBODY;
+
+/// Rounds in the time that a consumer has.
+const ROUNDS: u64 = 8;
+
+/// Whose rounds they are: those of the consumer in this slot, or of all others.
+pub(crate) type Counter = Option<u32>;
+
+/// The round in which messages go out, and when it ends, if that is waited for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct TimeoutRounds {
+    round: u8,
+    end: Option<Instant>,
+}
+
+/// A consumer's time for each message.
+#[derive(Debug)]
+pub(crate) struct OwnTimeout {
+    /// Milliseconds; 0 is as long as it takes.
+    timeout: u64,
+    rounds: TimeoutRounds,
+}
+
+impl OwnTimeout {
+    pub(super) fn new(timeout: u64) -> Self {
+        Self {
+            timeout,
+            rounds: TimeoutRounds::default(),
+        }
+    }
+}
+
+impl TimeoutRounds {
+    /// The end of the round, where it was not waited for before.
+    fn begin(&mut self, timeout: u64, now: Instant) -> Option<Instant> {
+        if self.end.is_some() || timeout == 0 {
+            return None;
+        }
+        // All rounds of one length end together, so that one look does for them.
+        let length = timeout.div_ceil(ROUNDS).saturating_mul(1000);
+        self.end = Some(Instant((now.0 / length + 1).saturating_mul(length)));
+        self.end
+    }
+
+    /// The next round, if this one is over.
+    fn end(&mut self, now: Instant) -> Option<u8> {
+        self.end.take_if(|end| *end <= now)?;
+        self.round = self.round.wrapping_add(1);
+        Some(self.round)
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.end = None;
+    }
+}
+
+impl Delivery {
+    /// The round in which a message goes out to the holder of this slot.
+    #[inline]
+    pub(super) fn round_of(&self, holder: Option<u32>) -> u8 {
+        if self.holders.are_timed()
+            && let Some(party) = holder.and_then(|slot| self.holders.party(slot))
+            && let Some(own) = &party.own_time
+        {
+            return own.rounds.round;
+        }
+        self.rounds.round
+    }
+
+    /// Messages are out: `set` hears when rounds end that nobody waited for. `timeout` is the
+    /// queue's.
+    #[inline]
+    pub(crate) fn begin_rounds(
+        &mut self,
+        timeout: Option<u64>,
+        now: Instant,
+        mut set: impl FnMut(Counter, Instant),
+    ) {
+        if self.held == 0 {
+            return;
+        }
+        let end = timeout.and_then(|timeout| self.rounds.begin(timeout, now));
+        end.into_iter().for_each(|end| set(None, end));
+        if self.holders.are_timed() {
+            for (slot, held, own) in self.holders.timed() {
+                let timeout = if held > 0 { own.timeout } else { 0 };
+                let end = own.rounds.begin(timeout, now);
+                end.into_iter().for_each(|end| set(Some(slot), end));
+            }
+        }
+    }
+
+    /// Rounds are over: gives who has held a message for too long, and its own time where it has
+    /// one. Whoever waits for the answer to a `basic.get` comes in a later round.
+    pub(crate) fn end_rounds(
+        &mut self,
+        counters: &[Counter],
+        now: Instant,
+    ) -> Vec<(Holder, Option<u64>)> {
+        let holders = &mut self.holders;
+        let rounds = counters.iter().filter_map(|counter| {
+            let round = match counter {
+                None => self.rounds.end(now),
+                Some(slot) => holders.party_mut(*slot).and_then(|party| {
+                    let own = party.own_time.as_mut()?;
+                    own.rounds.end(now)
+                }),
+            };
+            Some((*counter, round?))
+        });
+        let rounds: BTreeMap<Counter, u8> = rounds.collect();
+        if rounds.is_empty() {
+            return Vec::new();
+        }
+        let mut late = BTreeSet::new();
+        self.checked_out.for_range(0..=u64::MAX, |_, entry| {
+            let State::Held(slot) = entry.state else {
+                return;
+            };
+            let is_late = |round: &u8| u64::from(entry.rounds_until(*round)) > ROUNDS;
+            let party = holders.party(slot).filter(|party| party.waiting == 0);
+            let own = party.and_then(|party| party.own_time.as_ref().map(|_| slot));
+            if party.is_some() && rounds.get(&own).is_some_and(is_late) {
+                late.insert(slot);
+            }
+        });
+        let late = late.into_iter().filter_map(|slot| holders.party(slot));
+        let late = late.map(|party| {
+            let own = party.own_time.as_ref().map(|own| own.timeout);
+            (party.holder, own)
+        });
+        late.filter(|(holder, _)| *holder != NOBODY).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A round lasted 12 ms of 100: whoever had been given a message late in one had 97 ms for it.
+    #[test]
+    fn rounds_are_as_long_as_the_time_needs() {
+        for timeout in 1..100 {
+            let mut rounds = TimeoutRounds::default();
+            let mut ends = Vec::new();
+            let mut now = Instant(0);
+            for _ in 0..=ROUNDS {
+                now = rounds.begin(timeout, now).expect("it is waited for");
+                ends.push(now);
+                rounds.end(now);
+            }
+            let first = ends[0].plus_millis(timeout);
+            assert!(first <= now, "{timeout}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Delayed retry: if the queue's options ask for it, a requeued message waits before it is
+//! redelivered, with a backoff that grows each time.
+//!
+//! Only the leader knows the delays. A new leader redelivers these messages immediately.
+
+use warren_cluster_core::ids::{Instant, Time};
+
+use crate::definitions::DelayedRetry;
+use crate::shard::queue::Queue;
+
+use super::checked_out::State;
+use super::{Delivery, Limits};
+
+/// Milliseconds that a message rests that has failed so often, now or before.
+pub(super) fn millis(retry: &DelayedRetry, failed: bool, failures: u16) -> u64 {
+    let applies = if failed { retry.failed } else { retry.returned };
+    let millis = retry.min.saturating_mul(u64::from(failures.max(1)));
+    if applies { millis.min(retry.max) } else { 0 }
+}
+
+impl Delivery {
+    /// Messages that wait in the queue, those that rest included.
+    pub(crate) fn waiting(&self, queue: &Queue) -> u64 {
+        self.ready(queue) + self.awaiting_retry.len() as u64
+    }
+
+    pub(super) fn awaits_retry(&self, id: u64) -> bool {
+        let entry = self.checked_out.get(id);
+        entry.is_some_and(|entry| entry.state == State::AwaitingRetry)
+    }
+
+    /// A message that rests is ready.
+    pub(super) fn end_retry_delay(&mut self, id: u64) {
+        let entry = self.checked_out.get_mut(id);
+        if let Some(entry) = entry.filter(|entry| entry.state == State::AwaitingRetry) {
+            entry.state = State::Returned;
+            self.awaiting_retry.set(id, None);
+            self.returned.push(id);
+        }
+    }
+
+    /// Until when the message rests, if it does.
+    pub(crate) fn retry_at(&self, id: u64) -> Option<Instant> {
+        self.awaiting_retry.get(id)
+    }
+
+    /// When the first rest is over.
+    pub(crate) fn next_retry(&self) -> Option<Instant> {
+        self.awaiting_retry.first()
+    }
+
+    /// What has rested until `now` is ready, as far as there is room in this turn.
+    pub(crate) fn wake(&mut self, queue: &mut Queue, now: Instant, room: &mut u64) {
+        while *room > 0
+            && let Some(id) = self.awaiting_retry.take_due(now)
+        {
+            *room -= 1;
+            self.end_retry_delay(id);
+            self.look_again(queue, id..=id);
+        }
+        // Too many may have rested, where none of them could leave.
+        let limits = queue.options.as_ref().and_then(|it| Limits::of(it));
+        if limits.is_some_and(|limits| self.may_exceed(queue, limits)) {
+            self.due = Some(Time(0));
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Removes messages whose TTL has expired, or that exceed the length limit (`drop-head`).
+//!
+//! The leader selects them, because only it knows which messages are unacknowledged. A selected
+//! message is no longer delivered. Unacknowledged messages are checked when they are requeued.
+
+use warren_cluster_core::ids::Time;
+use warren_cluster_core::machine::Bodies;
+
+use crate::definitions::Overflow;
+use crate::shard::queue::blocks::NEVER;
+use crate::shard::queue::dead::DeathReason;
+use crate::shard::queue::reference::MessageRef;
+use crate::shard::queue::{OVER_BEFORE, Queue, rank_of};
+use crate::shard::stats::ShardCounters;
+
+use super::checked_out::State;
+use super::settling::{add_run, add_to_runs};
+use super::{Delivery, Limits, ServeContext};
+
+/// The message that goes out next.
+pub(super) struct Head<'a> {
+    pub(super) id: u64,
+    /// It was out before.
+    pub(super) returned: bool,
+    pub(super) message: &'a MessageRef,
+}
+
+impl Delivery {
+    /// A message came that expires. Whoever waits for one now may have it, however soon that is.
+    pub(crate) fn expects(&mut self, id: u64) {
+        if self.wants() {
+            self.fresh.get_or_insert(id);
+        }
+    }
+
+    /// Nobody waits any more for what had just come: it expires like everything else.
+    pub(super) fn end_of_fresh(&mut self, queue: &mut Queue) {
+        if let Some(fresh) = self.fresh.take()
+            && std::mem::take(&mut self.spared)
+        {
+            self.look_again(queue, fresh..=u64::MAX);
+        }
+    }
+
+    /// Messages came back, or were spared: they may expire.
+    pub(super) fn look_again(&mut self, queue: &mut Queue, ids: std::ops::RangeInclusive<u64>) {
+        if queue.expires
+            && let Some(time) = queue.look_again(ids)
+        {
+            self.due = Some(self.due.map_or(time, |due| due.min(time)));
+        }
+    }
+
+    /// The leader leads no more: what was out, or on its way out, is looked at like all else.
+    pub(crate) fn restore_times(&self, queue: &mut Queue) {
+        if queue.expires {
+            queue.look_again(0..=self.cursor);
+            for run in self.passed_over.iter() {
+                queue.look_again(run);
+            }
+            // Higher priorities were out from behind the cursor.
+            if queue.has_levels {
+                queue.look_again(self.cursor..=self.seen);
+            }
+        }
+    }
+
+    /// When the first of those that [`Delivery::look_again`] was told of expires.
+    pub(crate) fn take_due(&mut self) -> Option<Time> {
+        self.due.take()
+    }
+
+    /// Lets go of what has expired, wherever it is: looks at `room` messages or a block more. Gives
+    /// when there is more to do.
+    pub(crate) fn expire(
+        &mut self,
+        queue: &mut Queue,
+        serve: ServeContext,
+        bodies: &mut dyn Bodies,
+        room: &mut u64,
+    ) -> Option<Time> {
+        if self.closing {
+            return None;
+        }
+        if !self.is_sorted(queue) {
+            return Some(serve.now.wall);
+        }
+        let now = serve.now.wall.0;
+        let mut next = NEVER;
+        let mut expired = Vec::new();
+        let (by_rank, is_quorum) = (queue.has_levels, queue.is_quorum());
+        for block in queue.messages.blocks_from(0) {
+            if block.due > now {
+                next = next.min(block.due);
+                continue;
+            }
+            if *room == 0 {
+                next = now;
+                break;
+            }
+            *room = room.saturating_sub(u64::from(block.live()));
+            let mut due = NEVER;
+            for (id, message) in block.iter() {
+                let Some(expiry) = message.expiry() else {
+                    continue;
+                };
+                let rank = by_rank.then(|| rank_of(message.band, is_quorum));
+                let place = self.place_of(id, message, rank);
+                match place.or_else(|| self.awaits_retry(id).then_some(Ready::Returned)) {
+                    None => {}
+                    Some(_) if expiry.0 > now => due = due.min(expiry.0),
+                    Some(Ready::New) if self.is_spared(id, expiry) => self.spared = true,
+                    Some(_) => add_to_runs(&mut expired, id),
+                }
+            }
+            block.due = due;
+            next = next.min(due);
+        }
+        for run in expired {
+            if self.next_retry().is_some() {
+                (run.0..=run.1).for_each(|id| self.end_retry_delay(id));
+            }
+            self.let_go(queue, run, Some(DeathReason::Expired), serve, bodies);
+        }
+        (next != NEVER).then_some(Time(next))
+    }
+
+    /// Lets go of what the queue has too much of, from its head. True when there is more to do.
+    pub(crate) fn shorten(
+        &mut self,
+        queue: &mut Queue,
+        serve: ServeContext,
+        bodies: &mut dyn Bodies,
+        room: &mut u64,
+    ) -> bool {
+        if !self.is_sorted(queue) {
+            return true;
+        }
+        let options = queue.options.as_ref();
+        let Some(limits) = options
+            .filter(|options| options.overflow == Overflow::DropHead)
+            .and_then(|options| Limits::of(options))
+        else {
+            return false;
+        };
+        if limits.count_bytes() && !self.knows_bytes() {
+            // They are counted, which is this turn's work.
+            *room = room.saturating_sub(queue.messages.len());
+        }
+        while !self.closing && limits.are_exceeded_by(self.length(queue, limits)) {
+            if *room == 0 {
+                return true;
+            }
+            *room -= 1;
+            // As in RabbitMQ what would go out next, whatever its priority.
+            let Some(id) = self.head(queue).map(|head| head.id) else {
+                break;
+            };
+            self.let_go(queue, (id, id), Some(DeathReason::MaxLength), serve, bodies);
+        }
+        false
+    }
+
+    /// Whether somebody who waits may have the message though its time is over.
+    fn is_spared(&self, id: u64, expiry: Time) -> bool {
+        self.fresh.is_some_and(|fresh| fresh <= id) && expiry > OVER_BEFORE
+    }
+
+    /// Whether the message at the head has expired, and nobody is about to get it all the same.
+    pub(super) fn is_over(&self, head: &Head<'_>, now: Time) -> bool {
+        let expiry = head.message.expiry().filter(|expiry| *expiry <= now);
+        expiry.is_some_and(|expiry| head.returned || !self.is_spared(head.id, expiry))
+    }
+
+    /// Whether somebody can get the message.
+    pub(crate) fn is_ready(&self, id: u64, message: &MessageRef, queue: &Queue) -> bool {
+        let rank = queue.has_levels.then(|| queue.rank(message.band));
+        self.place_of(id, message, rank).is_some()
+    }
+
+    /// `None` for a message that is out or on its way out.
+    fn place_of(&self, id: u64, message: &MessageRef, rank: Option<u8>) -> Option<Ready> {
+        match self.checked_out.get(id) {
+            Some(entry) => (entry.state == State::Returned).then_some(Ready::Returned),
+            None if rank.is_some_and(|rank| self.levels.contains(rank, id)) => Some(Ready::New),
+            // It has its turn by rank, and is not there: it leaves.
+            None if message.band != 0 => None,
+            None if id < self.cursor || self.passed_over.contains(id) => None,
+            None => Some(Ready::New),
+        }
+    }
+
+    /// Ready messages, without a gap, are to leave: nobody gets them from here on. They may become
+    /// dead letters where there is a `reason`.
+    pub(super) fn let_go(
+        &mut self,
+        queue: &mut Queue,
+        (first, last): (u64, u64),
+        reason: Option<DeathReason>,
+        serve: ServeContext,
+        bodies: &mut dyn Bodies,
+    ) {
+        if let Some(reason) = reason {
+            self.have_died(reason, last - first + 1);
+        }
+        let death = reason.filter(|_| queue.has_letters());
+        let waits = serve.logged || death.is_some();
+        let head = queue.messages.first_from(self.cursor);
+        let is_head = head.is_some_and(|(id, _)| id == first);
+        for id in first..=last {
+            if self.waiting_bytes.is_some() {
+                self.take_bytes(queue, id);
+            }
+            let was_out = match self.checked_out.get_mut(id) {
+                Some(entry) => {
+                    entry.state = State::Leaving;
+                    true
+                }
+                None => false,
+            };
+            if (!was_out || !self.returned.remove(id))
+                && !self.levels.is_empty()
+                && let Some(message) = queue.messages.get(id)
+            {
+                self.levels.remove_at(queue.rank(message.band), id);
+            }
+            match (waits, was_out) {
+                (true, true) => self.leaving += 1,
+                (true, false) => {
+                    self.doomed += 1;
+                    if is_head {
+                        self.cursor = id + 1;
+                    } else if id >= self.cursor {
+                        self.passed_over.insert(id);
+                    }
+                }
+                (false, true) => drop(self.checked_out.remove(id)),
+                (false, false) => {}
+            }
+        }
+        if let Some(reason) = death {
+            self.deaths.add(reason, (first, last));
+        } else if serve.logged {
+            add_run(&mut self.settles, (first, last));
+        } else {
+            queue.remove(first..=last, bodies, |_| {});
+        }
+    }
+
+    pub(super) fn have_died(&mut self, reason: DeathReason, messages: u64) {
+        match self.uncounted.iter_mut().find(|(of, _)| *of == reason) {
+            Some((_, sum)) => *sum += messages,
+            None => self.uncounted.push((reason, messages)),
+        }
+    }
+
+    /// Hands on how many have died since the last call.
+    #[inline]
+    pub(in crate::shard) fn count_deaths(&mut self, queue: &Queue, tally: &mut ShardCounters) {
+        while let Some((reason, messages)) = self.uncounted.pop() {
+            tally.count_deaths(queue, reason, messages);
+        }
+    }
+
+    /// The message that goes out next.
+    #[inline]
+    pub(super) fn head<'a>(&mut self, queue: &'a Queue) -> Option<Head<'a>> {
+        if self.returned.is_empty() && self.levels.is_empty() && self.passed_over.is_empty() {
+            let (id, message) = queue.messages.first_from(self.cursor)?;
+            if message.band == 0 {
+                return Some(Head {
+                    id,
+                    returned: false,
+                    message,
+                });
+            }
+        }
+        self.head_by_turn(queue)
+    }
+
+    /// The same where not all go out in the order of their arrival.
+    #[inline(never)]
+    fn head_by_turn<'a>(&mut self, queue: &'a Queue) -> Option<Head<'a>> {
+        if let Some(id) = self.returned.first() {
+            return self.ready_at(id, queue);
+        }
+        let Some((rank, id)) = self.levels.first() else {
+            return self.next_in_order(queue);
+        };
+        let default = queue.rank(0);
+        if rank > default {
+            return self.ready_at(id, queue);
+        }
+        match self.next_in_order(queue) {
+            Some(next) if default > rank || (default == rank && next.id < id) => Some(next),
+            _ => self.ready_at(id, queue),
+        }
+    }
+
+    /// A message that is in `returned` or in `levels`.
+    fn ready_at<'a>(&self, id: u64, queue: &'a Queue) -> Option<Head<'a>> {
+        let message = queue.messages.get(id);
+        debug_assert!(message.is_some(), "a ready message is in the queue");
+        let returned = self.checked_out.get(id).is_some();
+        message.map(|message| Head {
+            id,
+            returned,
+            message,
+        })
+    }
+
+    /// The next message that has its turn by its arrival.
+    fn next_in_order<'a>(&mut self, queue: &'a Queue) -> Option<Head<'a>> {
+        loop {
+            let (id, message) = queue.messages.first_from(self.cursor)?;
+            if let Some(last) = self.passed_over.run_of(id) {
+                self.cursor = last + 1;
+            } else if message.band != 0 {
+                self.cursor = id + 1;
+            } else {
+                let returned = false;
+                return Some(Head {
+                    id,
+                    returned,
+                    message,
+                });
+            }
+        }
+    }
+}
+
+/// Where a message is that somebody can get.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ready {
+    /// It was not out yet.
+    New,
+    Returned,
+}

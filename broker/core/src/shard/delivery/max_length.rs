@@ -1,0 +1,123 @@
+//! Checks a queue against `max-length` and `max-length-bytes`. As in RabbitMQ, ready messages and
+//! messages waiting for a delayed retry both count.
+//!
+//! Body bytes are counted once and then updated as messages are requeued or removed. If an update
+//! would be complicated, the count is discarded and recomputed on demand.
+
+use crate::definitions::QueueOptions;
+use crate::shard::queue::Queue;
+
+use super::Delivery;
+
+/// What a queue may have waiting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    messages: Option<u64>,
+    bytes: Option<u64>,
+}
+
+/// Messages that wait, or are about to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Length {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Length {
+    pub(crate) fn and(self, other: Self) -> Self {
+        Self {
+            messages: self.messages + other.messages,
+            bytes: self.bytes + other.bytes,
+        }
+    }
+}
+
+impl Limits {
+    /// `None` for a queue that may be of any length.
+    pub(crate) fn of(options: &QueueOptions) -> Option<Self> {
+        let limits = Self {
+            messages: options.max_length,
+            bytes: options.max_length_bytes,
+        };
+        (limits.messages.is_some() || limits.bytes.is_some()).then_some(limits)
+    }
+
+    pub(crate) fn are_exceeded_by(self, length: Length) -> bool {
+        self.messages.is_some_and(|most| length.messages > most)
+            || self.bytes.is_some_and(|most| length.bytes > most)
+    }
+
+    pub(crate) fn count_bytes(self) -> bool {
+        self.bytes.is_some()
+    }
+}
+
+impl Delivery {
+    /// What waits in the queue; bytes are counted only where there is a limit of them.
+    pub(crate) fn length(&mut self, queue: &Queue, limits: Limits) -> Length {
+        if limits.count_bytes() && self.waiting_bytes.is_none() {
+            self.waiting_bytes = Some(self.count_waiting_bytes(queue));
+        }
+        Length {
+            messages: self.waiting(queue),
+            bytes: self.waiting_bytes.unwrap_or(0),
+        }
+    }
+
+    /// What goes on waiting once consumers have been given what they have room for; and how many
+    /// they would then be given of the messages that are on their way, each about so long.
+    pub(crate) fn length_once_served(
+        &mut self,
+        queue: &Queue,
+        limits: Limits,
+        (messages, len): (u64, usize),
+    ) -> (Length, u64) {
+        let mut length = self.length(queue, limits);
+        let ready = self.ready(queue);
+        let room = self.holders.room(ready + messages, len);
+        length.messages -= room.min(ready);
+        if length.messages == 0 {
+            length.bytes = 0;
+        }
+        (length, room.saturating_sub(ready))
+    }
+
+    /// Whether the queue may be too long, by what is known without a count.
+    pub(crate) fn may_exceed(&self, queue: &Queue, limits: Limits) -> bool {
+        let (messages, bytes) = (self.waiting(queue), self.waiting_bytes);
+        let is_unknown = limits.count_bytes() && bytes.is_none();
+        let bytes = bytes.unwrap_or(0);
+        is_unknown || limits.are_exceeded_by(Length { messages, bytes })
+    }
+
+    /// Whether the queue's bytes are known, which a new `Delivery` would have to count.
+    pub(crate) fn knows_bytes(&self) -> bool {
+        self.waiting_bytes.is_some()
+    }
+
+    /// Too much has happened to the queue at once, or perhaps it has no limit any more.
+    pub(super) fn forget_bytes(&mut self) {
+        self.waiting_bytes = None;
+    }
+
+    /// The message waits from here on.
+    pub(crate) fn add_bytes(&mut self, queue: &Queue, id: u64) {
+        if let Some(bytes) = &mut self.waiting_bytes {
+            *bytes += queue.counted_len(id);
+        }
+    }
+
+    /// The message waits no more.
+    pub(super) fn take_bytes(&mut self, queue: &Queue, id: u64) {
+        if let Some(bytes) = &mut self.waiting_bytes {
+            *bytes = bytes.saturating_sub(queue.counted_len(id));
+        }
+    }
+
+    fn count_waiting_bytes(&self, queue: &Queue) -> u64 {
+        let all = queue.messages.range(0..=u64::MAX);
+        let waiting = all
+            .filter(|(id, message)| self.awaits_retry(*id) || self.is_ready(*id, message, queue));
+        waiting.map(|(_, message)| message.counted_len()).sum()
+    }
+}

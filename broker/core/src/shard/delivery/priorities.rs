@@ -1,0 +1,126 @@
+//! Orders ready messages by priority. Holds messages with a non-default priority, and requeued
+//! messages that return to their position among them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::shard::queue::Queue;
+
+use super::Delivery;
+
+/// Ids by rank, the higher goes first.
+#[derive(Debug, Default)]
+pub(super) struct PriorityLevels(BTreeMap<u8, BTreeSet<u64>>);
+
+impl PriorityLevels {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn insert(&mut self, rank: u8, id: u64) {
+        self.0.entry(rank).or_default().insert(id);
+    }
+
+    /// True when it was there.
+    pub(super) fn remove(&mut self, id: u64) -> bool {
+        // What is taken out is mostly what comes next.
+        if let Some((rank, first)) = self.first()
+            && first == id
+        {
+            return self.remove_at(rank, id);
+        }
+        let mut levels = self.0.iter_mut();
+        let Some((&rank, ids)) =
+            levels.find_map(|(rank, ids)| ids.remove(&id).then_some((rank, ids)))
+        else {
+            return false;
+        };
+        if ids.is_empty() {
+            self.0.remove(&rank);
+        }
+        true
+    }
+
+    /// The same for one that can only have this rank.
+    pub(super) fn remove_at(&mut self, rank: u8, id: u64) -> bool {
+        let Some(ids) = self.0.get_mut(&rank) else {
+            return false;
+        };
+        let was_there = ids.remove(&id);
+        if ids.is_empty() {
+            self.0.remove(&rank);
+        }
+        was_there
+    }
+
+    pub(super) fn contains(&self, rank: u8, id: u64) -> bool {
+        self.0.get(&rank).is_some_and(|ids| ids.contains(&id))
+    }
+
+    /// The oldest of the highest rank.
+    pub(super) fn first(&self) -> Option<(u8, u64)> {
+        let (rank, ids) = self.0.last_key_value()?;
+        Some((*rank, *ids.first()?))
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
+/// What a new leader has not put into its levels yet.
+#[derive(Debug)]
+pub(super) struct Unsorted {
+    /// Messages from this id on.
+    next: u64,
+    /// Those below are ready also where they have the default priority.
+    below: u64,
+}
+
+impl Delivery {
+    /// Some messages have their turn by rank, and nobody has looked which.
+    pub(super) fn sort_from_start(&mut self, below: u64) {
+        self.unsorted = Some(Unsorted { next: 0, below });
+    }
+
+    /// Puts some of them into their levels, and says whether that was all: nothing goes out before.
+    pub(crate) fn is_sorted(&mut self, queue: &Queue) -> bool {
+        let Some(Unsorted { next, below }) = &mut self.unsorted else {
+            return true;
+        };
+        let mut messages = queue.messages.range(*next..=u64::MAX);
+        for (id, message) in messages.by_ref().take(SORTED_AT_ONCE) {
+            *next = id + 1;
+            let has_rank = message.band != 0 || id < *below;
+            if has_rank && self.checked_out.get(id).is_none() {
+                self.levels.insert(queue.rank(message.band), id);
+            }
+        }
+        let is_done = messages.next().is_none();
+        if is_done {
+            self.unsorted = None;
+        }
+        is_done
+    }
+}
+
+/// Messages that one turn puts into levels: a millisecond's work.
+const SORTED_AT_ONCE: usize = 8192;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_of_the_highest_rank_is_first() {
+        let mut levels = PriorityLevels::default();
+        for (rank, id) in [(1, 5), (9, 7), (9, 6), (0, 1)] {
+            levels.insert(rank, id);
+        }
+        assert_eq!(levels.first(), Some((9, 6)));
+        assert!(levels.remove(6) && !levels.remove(6) && levels.contains(9, 7));
+        assert!(!levels.remove_at(1, 7) && levels.remove_at(9, 7));
+        assert_eq!(levels.first(), Some((1, 5)));
+        assert!(levels.remove(5) && levels.remove(1) && levels.is_empty());
+    }
+}

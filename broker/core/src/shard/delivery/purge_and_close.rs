@@ -1,0 +1,249 @@
+//! Tracks purges and closes of a queue until they are applied, and answers the waiting requests.
+
+use std::collections::VecDeque;
+
+use warren_cluster_core::ids::Instant;
+use warren_cluster_core::machine::Context;
+
+use crate::ids::{Holder, MessageId, SessionId, Token};
+use crate::shard::command;
+use crate::shard::effect::{Effect, Reply};
+use crate::shard::queue::Queue;
+use crate::shard::queue::dead::DeathReason;
+
+use super::checked_out::State;
+use super::settling::add_to_runs;
+use super::{Delivery, ServeContext, Sessions, reply};
+
+/// Ids that one purge command covers at most: others are served between two of them, and it names
+/// few runs.
+const PIECE_IDS: u64 = 1024;
+
+/// A purge that is not applied yet, a piece at a time.
+#[derive(Debug)]
+pub(super) struct Purge {
+    /// Where the next piece begins, and where the one on its way ends.
+    next: u64,
+    piece: Option<u64>,
+    end: u64,
+    /// Messages that were out: runs of ids that stay, those that are behind `next`.
+    kept: VecDeque<(u64, u64)>,
+    messages: u64,
+    asker: SessionId,
+    token: Token,
+}
+
+/// Somebody who waits for the queue's close.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Closer {
+    asker: SessionId,
+    token: Token,
+    if_empty: bool,
+}
+
+impl Delivery {
+    /// Proposes to remove every ready message. From here on none of them goes out.
+    pub(crate) fn purge(
+        &mut self,
+        queue: &mut Queue,
+        asker: SessionId,
+        token: Token,
+        context: &mut Context<'_, Effect>,
+    ) {
+        self.wake(queue, Instant(u64::MAX), &mut { u64::MAX });
+        let messages = self.ready(queue);
+        let mut kept = Vec::new();
+        let mut back = 0;
+        self.checked_out.for_range(0..=u64::MAX, |id, entry| {
+            if entry.state == State::Returned {
+                entry.state = State::Leaving;
+                back += 1;
+            } else {
+                add_to_runs(&mut kept, id);
+            }
+        });
+        self.doomed += messages - back;
+        self.leaving += back;
+        self.waiting_bytes = self.waiting_bytes.map(|_| 0);
+        self.returned.clear();
+        self.levels.clear();
+        self.unsorted = None;
+        self.cursor = queue.next;
+        self.purges.push_back(Purge {
+            next: queue.messages.first_from(0).map_or(1, |(id, _)| id),
+            piece: None,
+            end: queue.next,
+            kept: kept.into(),
+            messages,
+            asker,
+            token,
+        });
+        self.propose_purge(queue, context);
+    }
+
+    /// Proposes to remove those of these messages that are ready or rest. Returns their number.
+    pub(crate) fn discard(
+        &mut self,
+        queue: &mut Queue,
+        messages: &[MessageId],
+        serve: ServeContext,
+        (asker, token): (SessionId, Token),
+        context: &mut Context<'_, Effect>,
+    ) -> u64 {
+        let mut count = 0;
+        for &MessageId(id) in messages {
+            self.end_retry_delay(id);
+            let message = queue.messages.get(id);
+            if message.is_some_and(|message| self.is_ready(id, message, queue)) {
+                self.let_go(queue, (id, id), None, serve, context.bodies);
+                count += 1;
+            }
+        }
+        if count == 0 {
+            let messages = 0;
+            let reply = reply(asker, token, Reply::Purged { messages });
+            context.effects.push(reply);
+            return 0;
+        }
+        self.propose(queue, context);
+        // A purge of nothing follows them through the log, and whoever asked is answered with it.
+        self.purges.push_back(Purge {
+            next: queue.next,
+            piece: None,
+            end: queue.next,
+            kept: VecDeque::new(),
+            messages: count,
+            asker,
+            token,
+        });
+        self.propose_purge(queue, context);
+        count
+    }
+
+    /// Proposes the next piece of the first purge, unless one is on its way.
+    pub(super) fn propose_purge(&mut self, queue: &Queue, context: &mut Context<'_, Effect>) {
+        let Some(purge) = self.purges.front_mut().filter(|it| it.piece.is_none()) else {
+            return;
+        };
+        // What was there long ago and is gone costs no pieces.
+        let next = queue.messages.first_from(purge.next);
+        let first = next.map_or(purge.end, |(id, _)| id.min(purge.end));
+        let end = purge.end.min(first + PIECE_IDS);
+        let mut kept = Vec::new();
+        while let Some(run) = purge.kept.pop_front_if(|run| run.0 < end) {
+            if run.1 >= end {
+                purge.kept.push_front((end, run.1));
+            }
+            kept.push(run);
+        }
+        purge.piece = Some(end);
+        let write = |out: &mut _| command::encode_purge(out, queue.id, (first, end), &kept);
+        context.proposals.push(write);
+        context.urgent = true;
+    }
+
+    /// A purge command was applied that ended before `end`. True when there is more to propose.
+    pub(crate) fn purged(&mut self, end: u64, effects: &mut Vec<Effect>) -> bool {
+        let Some(purge) = self.purges.front_mut().filter(|it| it.piece == Some(end)) else {
+            return false;
+        };
+        if end < purge.end {
+            (purge.next, purge.piece) = (end, None);
+            return true;
+        }
+        let messages = purge.messages;
+        effects.push(reply(purge.asker, purge.token, Reply::Purged { messages }));
+        self.purges.pop_front();
+        !self.purges.is_empty()
+    }
+
+    /// Proposes to close the queue, and stops handing out. `if_next` as in the command.
+    pub(crate) fn close(
+        &mut self,
+        queue: &Queue,
+        unused: bool,
+        if_next: MessageId,
+        context: &mut Context<'_, Effect>,
+    ) {
+        self.closing = true;
+        self.close = Some((unused, if_next));
+        self.propose_close(queue, context);
+    }
+
+    /// Proposes the close that waits, once it is known where all dead messages go: that takes the
+    /// queue's definition.
+    pub(super) fn propose_close(&mut self, queue: &Queue, context: &mut Context<'_, Effect>) {
+        if queue.has_unrouted() || !self.deaths.is_empty() {
+            return;
+        }
+        if let Some((unused, if_next)) = self.close.take() {
+            let write = |out: &mut _| command::encode_close(out, queue.id, unused, if_next);
+            context.proposals.push(write);
+            context.urgent = true;
+        }
+    }
+
+    /// Messages were made dead letters.
+    pub(crate) fn buried(&mut self, reason: DeathReason) {
+        self.deaths.applied(reason);
+    }
+
+    /// Somebody waits for the close.
+    pub(crate) fn await_close(&mut self, (asker, token): (SessionId, Token), if_empty: bool) {
+        self.closers.push(Closer {
+            asker,
+            token,
+            if_empty,
+        });
+    }
+
+    /// A drop is on its way: nothing goes out any more.
+    pub(crate) fn stop(&mut self) {
+        self.closing = true;
+    }
+
+    /// The close was applied and did nothing: a message had come before it. Who wants the queue
+    /// closed whatever it holds has another one, which goes into the log when the queue is served.
+    pub(crate) fn not_closed(&mut self, effects: &mut Vec<Effect>) {
+        let refused = self.closers.extract_if(.., |closer| closer.if_empty);
+        effects.extend(refused.map(|it| reply(it.asker, it.token, Reply::NotEmpty)));
+        let unused = self.closers.is_empty();
+        self.closing = !unused || std::mem::take(&mut self.left_unused);
+        self.close = self.closing.then_some((unused, MessageId(0)));
+    }
+
+    /// The last consumer of a queue that lives as long as it is consumed has gone while a close was
+    /// on its way: that may come to nothing.
+    pub(crate) fn leave_unused(&mut self) {
+        self.left_unused = true;
+    }
+
+    /// The queue is closed or dropped: everybody who waits for something hears of it.
+    pub(crate) fn end(self, queue: &Queue, sessions: &mut Sessions, effects: &mut Vec<Effect>) {
+        let messages = self.waiting(queue);
+        for (holder, consumes) in self.holders.iter() {
+            let Holder { session, number } = holder;
+            sessions.remove(&(session, queue.id, number));
+            if consumes {
+                effects.push(Effect::Cancelled {
+                    session,
+                    number,
+                    queue: queue.id,
+                });
+            }
+        }
+        for get in &self.gets {
+            if let Some(party) = self.holders.party(get.slot) {
+                effects.push(reply(party.holder.session, get.token, Reply::NoQueue));
+            }
+        }
+        for purge in &self.purges {
+            let messages = purge.messages;
+            effects.push(reply(purge.asker, purge.token, Reply::Purged { messages }));
+        }
+        for closer in self.closers {
+            let reply = reply(closer.asker, closer.token, Reply::Closed { messages });
+            effects.push(reply);
+        }
+    }
+}

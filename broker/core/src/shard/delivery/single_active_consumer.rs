@@ -1,0 +1,45 @@
+//! Chooses the active consumer of a queue with `x-single-active-consumer`.
+//!
+//! Invariant: the choice is logged before the consumer receives a message, so two leaders never
+//! deliver to different consumers.
+
+use warren_cluster_core::machine::Context;
+
+use crate::ids::Holder;
+use crate::shard::command;
+use crate::shard::effect::Effect;
+use crate::shard::queue::Queue;
+
+use super::Delivery;
+
+impl Delivery {
+    /// Sees to it that there is an active consumer, where there is to be one.
+    pub(super) fn choose_active(&mut self, queue: &Queue, context: &mut Context<'_, Effect>) {
+        if !self.holders.single {
+            return;
+        }
+        let choice = self.holders.choose(queue.active(), queue.is_quorum());
+        let wanted = choice.active;
+        if wanted == queue.active() {
+            self.holders.activate(wanted);
+            self.holders.set_paused(choice.paused);
+        } else if let Some(holder) = wanted {
+            // The one before gets nothing while the other one's turn is on its way into the log.
+            self.holders.set_paused(true);
+            if self.activating != Some(holder) {
+                self.activating = Some(holder);
+                let write = |out: &mut _| command::encode_activate(out, queue.id, holder);
+                context.proposals.push(write);
+                context.urgent = true;
+            }
+        }
+    }
+
+    /// The log has who it is.
+    pub(crate) fn activated(&mut self, holder: Holder) {
+        if self.activating == Some(holder) {
+            self.activating = None;
+        }
+        self.holders.activate(Some(holder));
+    }
+}

@@ -1,0 +1,231 @@
+//! The queue statistics that a shard's leader reports. They are not replicated.
+
+pub(super) mod head_timestamp;
+
+use warren_cluster_core::broken;
+use warren_cluster_core::ids::ShardId;
+
+use crate::discards::{Discard, Discards};
+use crate::ids::{Holder, QueueId};
+
+use super::Shard;
+use super::leader::Leader;
+use super::queue::Queue;
+use super::queue::dead::DeathReason;
+use super::queue::reference::MessageRef;
+use super::slots::Slot;
+
+/// A queue as its leader sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct QueueLevels {
+    pub id: QueueId,
+    pub shard: ShardId,
+    pub ready: u64,
+    pub unacked: u64,
+    /// Of the bodies of both. Messages that an earlier version stored in a queue without options
+    /// count with their properties.
+    pub bytes: u64,
+    /// Of those that are ready, the ones that rest before they go out again.
+    pub awaiting_retry: u64,
+    /// Beside them: messages that have died, and whose letters have not arrived.
+    pub dead: u64,
+    /// Messages that it has taken since it was made.
+    pub published: u64,
+    pub consumers: u32,
+    /// One of them could take a message now.
+    pub has_capacity: bool,
+    /// The one that is given messages, where there is to be but one.
+    pub active: Option<Holder>,
+    /// The `timestamp` property of the oldest message, or 0.
+    pub head_timestamp: u64,
+    pub attempts: Attempts,
+    /// When the statistics collector last saw a change, in seconds since 1970, or 0.
+    pub changed_at: u64,
+}
+
+/// Uses of a queue that did not change it, since its leader was elected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Attempts {
+    /// Publishes that were refused because the queue was full.
+    pub refused: u64,
+    pub empty_gets: u64,
+}
+
+impl QueueLevels {
+    /// What a queue keeps of each message.
+    pub const REFERENCE_BYTES: u64 = size_of::<MessageRef>() as u64;
+
+    #[must_use]
+    pub fn messages(&self) -> u64 {
+        self.ready.saturating_add(self.unacked)
+    }
+
+    /// All messages of the queue, including pending dead letters.
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        self.messages().saturating_add(self.dead)
+    }
+
+    /// Messages that are held are taken to be as long as those that wait.
+    #[must_use]
+    pub fn unacked_bytes(&self) -> u64 {
+        share(self.bytes, self.unacked, self.messages())
+    }
+
+    /// `figure` where its messages are in a log, else 0.
+    #[must_use]
+    pub fn on_disk(&self, figure: u64) -> u64 {
+        figure - self.in_memory(figure)
+    }
+
+    /// `figure` where its messages are in memory alone, else 0.
+    #[must_use]
+    pub fn in_memory(&self, figure: u64) -> u64 {
+        if self.shard.is_unlogged() { figure } else { 0 }
+    }
+
+    /// Bytes of memory that its messages take.
+    #[must_use]
+    pub fn memory(&self) -> u64 {
+        let references = self.total().saturating_mul(Self::REFERENCE_BYTES);
+        references.saturating_add(self.in_memory(self.bytes))
+    }
+}
+
+fn share(bytes: u64, some: u64, all: u64) -> u64 {
+    (u128::from(bytes) * u128::from(some) / u128::from(all.max(1))) as u64
+}
+
+/// What a queue does with messages that die, in the words of RabbitMQ's metrics.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Strategy {
+    Disabled,
+    AtMostOnce,
+    AtLeastOnce,
+}
+
+/// What has happened in a shard while this replica led it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ShardCounters {
+    pub queues_created: u64,
+    pub queues_deleted: u64,
+    /// Of classic and of quorum queues, by [`Strategy`] and [`DeathReason`].
+    pub deaths: [[[u64; DeathReason::ALL.len()]; 3]; 2],
+    /// Dead messages of queues with [`Strategy::AtLeastOnce`] whose letters have all arrived.
+    pub deaths_confirmed: u64,
+    pub discards: Discards,
+}
+
+impl ShardCounters {
+    /// Adds what a replica has counted between two looks; one that was replaced began at 0.
+    pub fn add_growth(&mut self, before: &Self, now: &Self) {
+        let growth = |before: u64, now: u64| now.checked_sub(before).unwrap_or(now);
+        self.queues_created += growth(before.queues_created, now.queues_created);
+        self.queues_deleted += growth(before.queues_deleted, now.queues_deleted);
+        self.deaths_confirmed += growth(before.deaths_confirmed, now.deaths_confirmed);
+        for reason in Discard::ALL {
+            self.discards[reason] += growth(before.discards[reason], now.discards[reason]);
+        }
+        let [before, now] = [before, now].map(|it| it.deaths.as_flattened().as_flattened());
+        let sums = self.deaths.as_flattened_mut().as_flattened_mut();
+        for (sum, (before, now)) in sums.iter_mut().zip(before.iter().zip(now)) {
+            *sum += growth(*before, *now);
+        }
+    }
+
+    pub(super) fn count_deaths(&mut self, queue: &Queue, reason: DeathReason, messages: u64) {
+        if let Some(strategy) = Strategy::of(queue) {
+            let of_kind = &mut self.deaths[usize::from(queue.is_quorum())];
+            of_kind[strategy as usize][reason as usize] += messages;
+            if strategy == Strategy::Disabled && !broken!("discard_not_counted") {
+                let reason = match reason {
+                    DeathReason::Rejected => Discard::Rejected,
+                    DeathReason::Expired => Discard::Expired,
+                    DeathReason::MaxLength => Discard::MaxLength,
+                    DeathReason::DeliveryLimit => Discard::DeliveryLimit,
+                };
+                self.discards[reason] += messages;
+            }
+        }
+    }
+
+    /// Counts the messages that are deleted with their queue. Routed dead letters are still sent.
+    pub(super) fn count_deletion(&mut self, queue: &Queue) {
+        let unrouted = queue.dead().map_or(0, |dead| dead.unrouted);
+        self.discards[Discard::QueueDeleted] += queue.messages.len() + unrouted;
+    }
+
+    pub(super) fn count_arrival(&mut self, queue: &Queue) {
+        self.deaths_confirmed += u64::from(Strategy::of(queue) == Some(Strategy::AtLeastOnce));
+    }
+}
+
+impl Strategy {
+    /// `None` for a queue of the server's own: what leaves it goes on its way, and has not died.
+    fn of(queue: &Queue) -> Option<Self> {
+        if queue.passes_on() || queue.options.as_ref().is_some_and(|it| it.remembers) {
+            return None;
+        }
+        Some(match (queue.has_letters(), queue.keeps_dead()) {
+            (false, _) => Self::Disabled,
+            (true, false) => Self::AtMostOnce,
+            (true, true) => Self::AtLeastOnce,
+        })
+    }
+}
+
+impl Shard {
+    /// Adds the levels of the queues in `slots` places from `from` on, of those that ever had a
+    /// message or have a consumer. Gives where to go on.
+    pub fn census(&self, from: u32, slots: u32, into: &mut Vec<QueueLevels>) -> Option<u32> {
+        let end = from.saturating_add(slots).min(self.slots.end());
+        let used = |slot: &&Slot| {
+            slot.queue.next > 1
+                || slot.delivery.is_some()
+                || self.leader.attempts.contains_key(&slot.queue.id)
+        };
+        let found = (from..end).filter_map(|at| self.slots.at(at));
+        let open = found.filter(used).filter(|it| !it.queue.closed);
+        into.extend(open.map(|slot| levels(self.options.shard, slot, &self.leader)));
+        (end < self.slots.end()).then_some(end)
+    }
+
+    /// How many queues it has, if this replica leads and knows who holds what.
+    #[must_use]
+    pub fn queues_led(&self) -> Option<usize> {
+        self.leader.leads.then(|| self.slots.len())
+    }
+
+    #[must_use]
+    pub fn tally(&self) -> &ShardCounters {
+        &self.tally
+    }
+}
+
+fn levels(shard: ShardId, slot: &Slot, leader: &Leader) -> QueueLevels {
+    let (queue, delivery) = (&slot.queue, slot.delivery.as_deref());
+    let all = queue.messages.len();
+    let ready = delivery.map_or(all, |it| it.waiting(queue));
+    let unacked = delivery.map_or(0, |it| it.unacked());
+    QueueLevels {
+        id: queue.id,
+        shard,
+        ready,
+        unacked,
+        // Those whose removal is on its way are taken to be as long as the others.
+        bytes: share(queue.bytes, ready + unacked, all),
+        awaiting_retry: delivery.map_or(0, |it| ready - it.ready(queue)),
+        dead: queue.dead().map_or(0, |it| it.messages.len()),
+        published: queue.next - 1,
+        consumers: delivery.map_or(0, |it| it.consumers()),
+        has_capacity: delivery.is_some_and(|it| it.wants()),
+        active: queue.active(),
+        head_timestamp: leader
+            .heads
+            .timestamp(queue.id)
+            .filter(|_| all > 0)
+            .unwrap_or(0),
+        attempts: leader.attempts.get(&queue.id).copied().unwrap_or_default(),
+        changed_at: 0,
+    }
+}

@@ -1,0 +1,121 @@
+//! The `timestamp` property of each queue's oldest message, for statistics.
+//!
+//! Queues keep no properties in memory, so the leader reads the oldest message when statistics are
+//! collected. Invariants: a message is read once, disk reads are rate-limited, and publishes and
+//! deliveries do no work for this.
+
+use std::collections::BTreeMap;
+
+use warren_cluster_core::ids::Instant;
+use warren_cluster_core::machine::{Bodies, Context};
+use warren_protocol::Properties;
+
+use crate::ids::QueueId;
+use crate::message::MessageParts;
+use crate::shard::Shard;
+use crate::shard::effect::Effect;
+use crate::shard::queue::Queue;
+
+/// Bytes per second that a shard reads from disk. The last message may exceed it.
+const READ_BYTES_PER_SECOND: u32 = 4 << 20;
+/// What the log reads for even the smallest message.
+const READ_BYTES_MIN: u32 = 128 << 10;
+/// A larger message is not read from disk, because it would evict the consumers' read-ahead.
+const MESSAGE_BYTES_MAX: u32 = 17 << 20;
+
+#[derive(Debug, Default)]
+pub(in crate::shard) struct HeadTimestamps {
+    /// At most one entry per queue.
+    known: BTreeMap<QueueId, Head>,
+    /// The bytes that may still be read, and when that budget is renewed.
+    budget: u32,
+    renewal: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Head {
+    /// `None` while the disk read is in flight. The previous timestamp is reported meanwhile.
+    message: Option<u64>,
+    timestamp: Option<u64>,
+}
+
+impl HeadTimestamps {
+    pub(in crate::shard) fn timestamp(&self, queue: QueueId) -> Option<u64> {
+        self.known.get(&queue)?.timestamp
+    }
+
+    pub(in crate::shard) fn forget(&mut self, queue: QueueId) {
+        self.known.remove(&queue);
+    }
+
+    fn is_stale(&self, queue: &Queue) -> bool {
+        let oldest = queue.messages.first_from(0).map(|(id, _)| Some(id));
+        oldest != self.known.get(&queue.id).map(|it| it.message)
+    }
+
+    /// Takes the timestamp if a disk read for this queue was in flight.
+    pub(in crate::shard) fn resume(&mut self, queue: &Queue, bodies: &mut dyn Bodies) {
+        if self
+            .known
+            .get(&queue.id)
+            .is_some_and(|it| it.message.is_none())
+        {
+            self.read(queue, bodies);
+        }
+    }
+
+    fn read(&mut self, queue: &Queue, bodies: &mut dyn Bodies) {
+        let previous = self.known.remove(&queue.id).unwrap_or_default();
+        let Some((id, message)) = queue.messages.first_from(0) else {
+            return;
+        };
+        let (place, len) = (message.place, message.len);
+        let bytes = bodies.get(place, len);
+        let parts = bytes.as_deref().and_then(MessageParts::decode);
+        let mut head = Head {
+            message: Some(id),
+            timestamp: parts.and_then(|it| Properties::from_raw(it.properties).timestamp()),
+        };
+        if bytes.is_none() && len <= MESSAGE_BYTES_MAX {
+            if self.budget == 0 {
+                return;
+            }
+            self.budget = self.budget.saturating_sub(len.max(READ_BYTES_MIN));
+            if bodies.want(queue.id.0, id, place, len) {
+                head = Head {
+                    message: None,
+                    ..previous
+                };
+            }
+        }
+        self.known.insert(queue.id, head);
+    }
+}
+
+impl Shard {
+    /// The queues in `slots` slots, starting at `from`, whose oldest message has changed since the
+    /// last [`crate::shard::input::Input::ReadHeads`].
+    #[must_use]
+    pub fn stale_heads(&self, from: u32, slots: u32) -> Vec<QueueId> {
+        let end = from.saturating_add(slots).min(self.slots.end());
+        let queues = (from..end).filter_map(|at| Some(&self.slots.at(at)?.queue));
+        let stale = queues.filter(|it| !it.closed && self.leader.heads.is_stale(it));
+        stale.map(|it| it.id).collect()
+    }
+
+    pub(in crate::shard) fn read_heads(
+        &mut self,
+        queues: &[QueueId],
+        context: &mut Context<'_, Effect>,
+    ) {
+        let (heads, now) = (&mut self.leader.heads, context.now.mono);
+        if heads.renewal.is_none_or(|renewal| renewal <= now) {
+            heads.budget = READ_BYTES_PER_SECOND;
+            heads.renewal = Some(now.plus_millis(1000));
+        }
+        let slots = queues.iter().filter_map(|id| self.slots.get(*id));
+        for slot in slots.filter(|slot| !slot.queue.closed) {
+            heads.read(&slot.queue, context.bodies);
+        }
+    }
+}

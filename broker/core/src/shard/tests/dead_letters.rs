@@ -1,0 +1,356 @@
+//! Tests how a leader forwards dead letters, including their order, missing routes and corrupt
+//! bodies.
+
+use bytes::Bytes;
+use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::machine::Allowance;
+
+use super::queue_of;
+use crate::definitions::{DeadLetterTarget, Deduplication, QueueOptions};
+use crate::ids::{MessageId, QueueId, SessionId, Token};
+use crate::shard::effect::Effect;
+use crate::shard::input::Input;
+use crate::shard::rig::Rig;
+
+/// Makes a queue in which all messages die at once.
+fn create(rig: &mut Rig, queue: QueueId, more: QueueOptions) {
+    let options = QueueOptions {
+        message_ttl: Some(0),
+        dead_letters: more
+            .dead_letters
+            .clone()
+            .or_else(|| Some(DeadLetterTarget::default())),
+        ..more
+    };
+    rig.create(queue, &options);
+}
+
+/// The messages that somebody was asked about since.
+fn asked(rig: &mut Rig) -> Vec<(QueueId, MessageId)> {
+    let effects = std::mem::take(&mut rig.effects).into_iter();
+    let dead = effects.filter_map(|effect| match effect {
+        Effect::Died(dead) => Some((dead.queue, dead.id)),
+        _ => None,
+    });
+    dead.collect()
+}
+
+/// Gives the queue other options, by which all messages die at once, and a message.
+fn die_into(rig: &mut Rig, queue: QueueId, exchange: Option<&str>) {
+    let options = QueueOptions {
+        message_ttl: Some(0),
+        dead_letters: exchange.map(|exchange| DeadLetterTarget {
+            exchange: Box::from(exchange.as_bytes()),
+            ..DeadLetterTarget::default()
+        }),
+        ..QueueOptions::default()
+    };
+    rig.create(queue, &options);
+    rig.publish(&[queue], None, b"x");
+    rig.commit();
+}
+
+/// The dead messages that somebody was asked about since, and the exchanges that they are for.
+fn targets(rig: &mut Rig) -> Vec<(u64, String)> {
+    let effects = std::mem::take(&mut rig.effects).into_iter();
+    let dead = effects.filter_map(|effect| match effect {
+        Effect::Died(dead) => Some((dead.id.0, dead.targets.first()?.exchange.clone())),
+        _ => None,
+    });
+    let text = |name: Box<[u8]>| String::from_utf8_lossy(&name).into_owned();
+    dead.map(|(id, exchange)| (id, text(exchange))).collect()
+}
+
+#[test]
+fn a_dead_message_goes_where_its_queue_sent_letters_when_it_died() {
+    let mut rig = Rig::new(true);
+    let queue = queue_of(0);
+    for exchange in [Some("a"), Some("b"), None, Some("b"), Some("a"), None] {
+        die_into(&mut rig, queue, exchange);
+    }
+    let died = [(1, "a"), (2, "b"), (4, "b"), (5, "a")];
+    let died = died.map(|(id, exchange)| (id, exchange.to_owned()));
+    assert_eq!(
+        targets(&mut rig),
+        died[..1],
+        "the others wait for its route"
+    );
+    rig.begin_checkpoint();
+    let chunks = rig.step_checkpoint(1 << 20).expect("all at once");
+    let before = rig.dump();
+    rig.restart(&chunks, rig.applied);
+    assert_eq!(rig.dump(), before);
+    rig.commit();
+    assert_eq!(targets(&mut rig), died, "at another leader");
+    for (id, _) in died {
+        rig.input(Input::Post {
+            dropped: 0,
+            queue,
+            message: MessageId(id),
+            head: Bytes::new(),
+            to: Vec::new(),
+        });
+    }
+    rig.commit();
+    let slot = rig.shard.slots.get(queue).expect("it is there");
+    assert!(slot.queue.former_targets().is_empty(), "nobody needs them");
+}
+
+/// Milliseconds pass, in which dead messages of all queues but this one are taken, and letters
+/// arrive. Gives how many messages were asked about, and how many letters went.
+fn pass(rig: &mut Rig, millis: u64, untaken: Option<QueueId>) -> (usize, usize) {
+    let (mut asked, mut sent) = (0, 0);
+    for _ in 0..millis {
+        for effect in std::mem::take(&mut rig.effects) {
+            match effect {
+                Effect::Died(dead) => {
+                    let is_taken = untaken != Some(dead.queue);
+                    asked += 1;
+                    rig.input(Input::Post {
+                        dropped: 0,
+                        queue: dead.queue,
+                        message: dead.id,
+                        head: Bytes::new(),
+                        to: Vec::from_iter(
+                            is_taken.then(|| (ShardId(2).into(), vec![queue_of(9)])),
+                        ),
+                    });
+                }
+                Effect::Letters { batch, letters, .. } => {
+                    sent += letters.len();
+                    let stored = true;
+                    rig.input(Input::Forwarded { batch, stored });
+                }
+                _ => {}
+            }
+        }
+        rig.commit();
+        rig.pass(1);
+        rig.commit();
+    }
+    (asked, sent)
+}
+
+#[test]
+fn what_nobody_takes_is_kept_and_holds_nobody_up() {
+    for end in ["is taken", "goes with its queue", "is not to be kept"] {
+        let mut rig = Rig::new(true);
+        let [kept, other] = [0, 1].map(queue_of);
+        let target = DeadLetterTarget {
+            at_least_once: true,
+            ..DeadLetterTarget::default()
+        };
+        let at_least_once = QueueOptions {
+            dead_letters: Some(target),
+            ..QueueOptions::default()
+        };
+        create(&mut rig, kept, at_least_once);
+        create(&mut rig, other, QueueOptions::default());
+        (0..2000).for_each(|_| rig.publish(&[kept], None, b"x"));
+        rig.publish(&[other], None, b"y");
+        rig.commit();
+        assert_eq!(pass(&mut rig, 1000, Some(kept)), (2001, 1));
+        assert_eq!(rig.store.held.len(), 2000);
+        rig.pass(9000);
+        rig.commit();
+        assert_eq!(pass(&mut rig, 1000, Some(kept)), (512, 0), "not all again");
+        assert!(!rig.pass(1000), "it rests");
+        match end {
+            "goes with its queue" => rig.input(Input::Close {
+                queue: kept,
+                if_unused: false,
+                if_empty: false,
+                asker: SessionId(9),
+                token: Token(0),
+            }),
+            "is not to be kept" => create(&mut rig, kept, QueueOptions::default()),
+            _ => {}
+        }
+        rig.pass(9000);
+        rig.commit();
+        let is_taken = end == "is taken";
+        let all = pass(&mut rig, 1000, (!is_taken).then_some(kept));
+        let sent = if is_taken { 2000 } else { 0 };
+        assert_eq!(all, (2000, sent), "one brings all along: it {end}");
+        assert_eq!(rig.store.held.len(), 0);
+    }
+}
+
+/// The bodies of the letters that went since; they arrive.
+fn sent(rig: &mut Rig) -> Vec<Bytes> {
+    let mut bodies = Vec::new();
+    for effect in std::mem::take(&mut rig.effects) {
+        if let Effect::Letters { batch, letters, .. } = effect {
+            let letters = letters.iter();
+            bodies.extend(letters.filter_map(|letter| crate::message::body(&letter.message)));
+            let stored = true;
+            rig.input(Input::Forwarded { batch, stored });
+            rig.commit();
+        }
+    }
+    bodies
+}
+
+#[test]
+fn a_letter_whose_body_is_damaged_waits_for_another_node() {
+    for comes_back in [true, false] {
+        let mut rig = Rig::new(true);
+        let queue = queue_of(0);
+        create(&mut rig, queue, QueueOptions::default());
+        for body in [b"a", b"b", b"c"] {
+            rig.publish(&[queue], None, body);
+        }
+        rig.commit();
+        let dead = asked(&mut rig);
+        assert_eq!(dead.len(), 3);
+        rig.lose(queue, 2);
+        for (queue, message) in dead {
+            rig.input(Input::Post {
+                dropped: 0,
+                queue,
+                message,
+                head: Bytes::new(),
+                to: vec![(ShardId(2).into(), vec![queue_of(1)])],
+            });
+        }
+        rig.commit();
+        assert_eq!(sent(&mut rig), [b"a".as_slice()]);
+        assert_eq!(rig.store.held.len(), 2, "the others are there");
+        if comes_back {
+            rig.repair(queue, 2);
+            rig.commit();
+            assert_eq!(sent(&mut rig), [b"b".as_slice(), b"c"]);
+        } else {
+            let mut bodies = Vec::new();
+            let mut seconds = 0;
+            while bodies.is_empty() {
+                assert!(rig.pass(30_000), "it looks again");
+                seconds += 30;
+                rig.commit();
+                bodies = sent(&mut rig);
+            }
+            assert_eq!((bodies, seconds), (vec![Bytes::from_static(b"c")], 120));
+        }
+        assert_eq!(rig.store.held.len(), 0);
+    }
+}
+
+#[test]
+fn what_only_passes_through_its_queue_waits_for_nobodys_dead_letters() {
+    let mut rig = Rig::new(true);
+    rig.busy_shards = 32;
+    let [first, second, own, going] = [0, 1, 2, 3].map(queue_of);
+    create(&mut rig, first, QueueOptions::default());
+    create(&mut rig, second, QueueOptions::default());
+    let deduplicates = QueueOptions {
+        deduplication: Some(Deduplication {
+            header: Box::from(&b"id"[..]),
+            size: 10,
+            ttl: None,
+        }),
+        ..QueueOptions::default()
+    };
+    create(&mut rig, own, deduplicates);
+    create(&mut rig, going, QueueOptions::default());
+    for queue in [first, second, own, going] {
+        (0..100).for_each(|_| rig.publish(&[queue], None, b"x"));
+    }
+    rig.commit();
+    let mut all = Vec::new();
+    let asker = SessionId(9);
+    rig.input(Input::Close {
+        queue: going,
+        if_unused: false,
+        if_empty: false,
+        asker,
+        token: Token(0),
+    });
+    rig.commit();
+    while all.len() < 250 {
+        let step = asked(&mut rig);
+        assert_eq!(
+            step.len(),
+            8,
+            "a share of the lane's budget, without a pause"
+        );
+        for &(queue, message) in &step {
+            rig.input(Input::Post {
+                queue,
+                message,
+                head: Bytes::new(),
+                to: Vec::new(),
+                dropped: 0,
+            });
+        }
+        rig.commit();
+        all.extend(step);
+    }
+    let place = |queue: QueueId, at: usize| {
+        let mut places = all.iter().enumerate().filter(|(_, it)| it.0 == queue);
+        places.nth(at).map_or(usize::MAX, |(place, _)| place)
+    };
+    assert!(place(going, 99) < 150, "it is to go");
+    assert!(place(own, 0) < 10 && place(own, 60) < 250);
+    assert!(place(first, 0) < 10 && place(second, 0) < 10, "turns");
+    let of_own = all.iter().filter(|it| it.0 == own).map(|it| it.1.0);
+    assert!(of_own.is_sorted());
+}
+
+/// How many letters of a thousand bytes are posted, to a shard that takes none, after more deaths.
+fn posted(rig: &mut Rig, queue: QueueId, deaths: usize) -> usize {
+    (0..deaths).for_each(|_| rig.publish(&[queue], None, &[0; 750]));
+    let mut posted = 0;
+    for _ in 0..2000 {
+        rig.commit();
+        for (queue, message) in asked(rig) {
+            posted += 1;
+            rig.input(Input::Post {
+                dropped: 0,
+                queue,
+                message,
+                head: vec![0; 956].into(),
+                to: vec![(ShardId(2).into(), vec![queue_of(9)])],
+            });
+        }
+        rig.pass(1);
+    }
+    posted
+}
+
+/// Letters that nobody takes would fill the room of settles, and of the checkpoint that holds them.
+#[test]
+fn letters_keep_to_the_allowance_of_a_full_disk() {
+    let mut rig = Rig::new(true);
+    let [queue, going] = [0, 1].map(queue_of);
+    create(&mut rig, queue, QueueOptions::default());
+    create(&mut rig, going, QueueOptions::default());
+    assert_eq!(posted(&mut rig, queue, 500), 500);
+    rig.allowance = Some(Allowance {
+        own: 99_999,
+        shared: 50_000,
+    });
+    assert_eq!(
+        posted(&mut rig, queue, 1000),
+        100,
+        "beside the earlier ones"
+    );
+    assert_eq!(posted(&mut rig, going, 60), 0);
+    rig.input(Input::Close {
+        queue: going,
+        if_unused: false,
+        if_empty: false,
+        asker: SessionId(9),
+        token: Token(0),
+    });
+    assert_eq!(
+        posted(&mut rig, going, 0),
+        50,
+        "more of a queue that is to go"
+    );
+    rig.allowance = None;
+    assert_eq!(
+        posted(&mut rig, queue, 0),
+        910,
+        "the rest, once there is room"
+    );
+}

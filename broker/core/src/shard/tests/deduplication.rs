@@ -1,0 +1,109 @@
+//! Tests message deduplication, also across restarts.
+
+use warren_protocol::{FieldTable, FieldValue, Properties};
+
+use super::queue_of;
+use crate::definitions::{Deduplication, QueueOptions};
+use crate::ids::{SessionId, Token};
+use crate::message::{DEATHS, MessageParts};
+use crate::shard::input::Input;
+use crate::shard::rig::Rig;
+
+fn publish(rig: &mut Rig, id: i32) {
+    publish_with(rig, &FieldTable::new().with("id", id));
+}
+
+fn publish_with(rig: &mut Rig, headers: &FieldTable) {
+    let properties = Properties::EMPTY.edit().headers_from(headers).finish();
+    let parts = MessageParts {
+        properties: &properties,
+        body: b"x",
+        ..MessageParts::default()
+    };
+    rig.publish_parts(&[queue_of(0)], None, &parts);
+    rig.commit();
+}
+
+fn options(header: &str, size: u32) -> QueueOptions {
+    QueueOptions {
+        deduplication: Some(Deduplication {
+            header: Box::from(header.as_bytes()),
+            size,
+            ttl: None,
+        }),
+        ..QueueOptions::default()
+    }
+}
+
+fn create(rig: &mut Rig, version: u64, options: &QueueOptions) {
+    rig.ask_create(queue_of(0), version, options);
+    rig.commit();
+}
+
+#[test]
+fn what_came_back_from_a_retry_queue_is_known() {
+    for size in [0, 10] {
+        let mut rig = Rig::new(true);
+        create(&mut rig, 1, &options("id", size));
+        publish(&mut rig, 7);
+        // It goes to a queue where it waits, and comes back.
+        rig.input(Input::Purge {
+            queue: queue_of(0),
+            asker: SessionId(9),
+            token: Token(0),
+        });
+        rig.commit();
+        assert_eq!(rig.store.held.len(), 0);
+        let headers = FieldTable::new().with("id", 7);
+        let headers = headers.with(DEATHS, Vec::<FieldValue>::new());
+        let properties = Properties::EMPTY.edit().headers_from(&headers).finish();
+        let parts = MessageParts {
+            properties: &properties,
+            ..MessageParts::default()
+        };
+        for number in 1..3 {
+            rig.letter(queue_of(0), number, &parts);
+            rig.commit();
+            assert_eq!(rig.store.held.len() as u64, number, "always let in");
+        }
+        publish(&mut rig, 7);
+        assert_eq!(rig.store.held.len(), 2, "its producer's second copy");
+    }
+}
+
+#[test]
+fn values_of_another_header_are_no_repetition() {
+    let mut rig = Rig::new(true);
+    create(&mut rig, 1, &options("id", 10));
+    publish(&mut rig, 7);
+    create(&mut rig, 2, &options("id", 20));
+    publish(&mut rig, 7);
+    assert_eq!(rig.store.held.len(), 1, "the same header");
+    create(&mut rig, 3, &options("order", 20));
+    publish_with(&mut rig, &FieldTable::new().with("order", 7));
+    assert_eq!(rig.store.held.len(), 2, "another one");
+}
+
+#[test]
+fn what_was_taken_is_known_after_a_checkpoint_and_a_replay() {
+    let mut rig = Rig::new(true);
+    create(&mut rig, 1, &options("id", 2000));
+    (0..2500).for_each(|id| publish(&mut rig, id));
+    rig.begin_checkpoint();
+    // It changes while it is being written.
+    publish(&mut rig, 2500);
+    let chunks = rig.step_checkpoint(1 << 20).expect("small");
+    let (dump, applied) = (rig.dump(), rig.applied - 1);
+    for (chunks, from) in [(chunks, applied), (Vec::new(), 0)] {
+        rig.restart(&chunks, from);
+        assert_eq!(rig.dump(), dump);
+        let held = rig.store.held.len();
+        for id in [501, 1500, 2500] {
+            publish(&mut rig, id);
+        }
+        assert_eq!(rig.store.held.len(), held, "all are known");
+    }
+    let held = rig.store.held.len();
+    publish(&mut rig, 500);
+    assert_eq!(rig.store.held.len(), held + 1, "that one is forgotten");
+}

@@ -1,0 +1,91 @@
+//! Tests the queue statistics that a leader reports.
+
+use warren_protocol::Properties;
+
+use super::queue_of;
+use crate::definitions::QueueOptions;
+use crate::message::MessageParts;
+use crate::shard::effect::DeathReason;
+use crate::shard::input::Input;
+use crate::shard::rig::Rig;
+use crate::shard::stats::{QueueLevels, Strategy};
+
+fn census(rig: &Rig) -> Vec<QueueLevels> {
+    let (mut all, mut next) = (Vec::new(), Some(0));
+    while let Some(from) = next {
+        next = rig.shard.census(from, 1, &mut all);
+    }
+    all
+}
+
+#[test]
+fn levels_follow_what_comes_and_dies_and_outlast_a_restart() {
+    let mut rig = Rig::new(true);
+    let options = QueueOptions {
+        max_length: Some(2),
+        ..QueueOptions::default()
+    };
+    for number in 0..3 {
+        rig.create(queue_of(number), &options);
+    }
+    for body in ["a", "bb", "cccc"] {
+        rig.publish(&[queue_of(1)], None, body.as_bytes());
+    }
+    rig.commit();
+    rig.pass(1);
+    rig.commit();
+    let figures = |it: &QueueLevels| (it.id, it.ready, it.bytes, it.published);
+    let levels = |rig: &Rig| census(rig).iter().map(figures).collect::<Vec<_>>();
+    assert_eq!(
+        levels(&rig),
+        [(queue_of(1), 2, 6, 3)],
+        "unused queues are left out"
+    );
+    let tally = rig.shard.tally();
+    let dropped = tally.deaths[0][Strategy::Disabled as usize][DeathReason::MaxLength as usize];
+    assert_eq!((tally.queues_created, dropped), (3, 1));
+
+    rig.begin_checkpoint();
+    let chunks = rig.step_checkpoint(1 << 20).expect("is whole");
+    rig.restart(&chunks, rig.applied);
+    assert_eq!(levels(&rig), [(queue_of(1), 2, 6, 3)]);
+}
+
+#[test]
+fn head_timestamps_are_read_within_a_budget_and_follow_the_oldest_message() {
+    let mut rig = Rig::new(true);
+    let queues: Vec<_> = (0..40).map(queue_of).collect();
+    for queue in &queues {
+        rig.create(*queue, &QueueOptions::default());
+    }
+    for (timestamp, ttl) in [(7, 5000), (9, 9000)] {
+        let properties = Properties::EMPTY.edit().timestamp(timestamp).finish();
+        let parts = MessageParts {
+            properties: &properties,
+            ..MessageParts::default()
+        };
+        rig.publish_parts(&queues, Some(ttl), &parts);
+    }
+    rig.commit();
+    // The time that passes, the stale queues, and the queues that then have the timestamp.
+    for (millis, stale, timestamp, known) in [
+        (0, 40, 7, 32),
+        (1, 8, 7, 32),
+        (1000, 8, 7, 40),
+        (1000, 0, 7, 40),
+        (4000, 40, 9, 32),
+        (4000, 32, 0, 40),
+    ] {
+        rig.pass(millis);
+        rig.commit();
+        let heads = rig.shard.stale_heads(0, u32::MAX);
+        assert_eq!(heads.len(), stale);
+        rig.store.cold = true;
+        rig.input(Input::ReadHeads(heads));
+        rig.warm();
+        let found = census(&rig)
+            .into_iter()
+            .filter(|it| it.head_timestamp == timestamp);
+        assert_eq!(found.count(), known);
+    }
+}

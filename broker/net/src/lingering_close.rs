@@ -1,0 +1,159 @@
+//! The last moment of a socket that the broker closes: nothing more is written, and what the client
+//! still sends is read and thrown away until it closes its end.
+//!
+//! A socket that is closed with unread bytes in it is reset, and a reset can take from the client
+//! what it has not read yet: the reason why it was sent away.
+//!
+//! Always holds: a farewell ends, whatever the client does.
+
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
+use tokio::time::{Instant, Sleep};
+
+use super::socket::Socket;
+
+/// For how long the client's end is waited for.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// The time that a slow reader has for what TLS still holds. The reason of the close comes last.
+const FLUSH_PATIENCE: Duration = Duration::from_secs(30);
+/// Bytes thrown away at once.
+const SINK_BYTES: usize = 4096;
+/// Reads before others get their turn.
+const READS: usize = 16;
+
+/// A socket that is shut down on this side.
+pub struct LingeringClose {
+    stream: Socket,
+    /// The client has been told that nothing more comes.
+    is_shut: bool,
+    timer: Pin<Box<Sleep>>,
+    /// The time until which whatever the client sends renews the patience.
+    lingers_until: Instant,
+}
+
+impl LingeringClose {
+    pub fn begin(stream: Socket) -> Self {
+        Self::lingering(stream, Duration::ZERO)
+    }
+
+    /// One that lasts up to this much longer for a client that goes on sending.
+    pub fn lingering(stream: Socket, longer: Duration) -> Self {
+        let timer = Box::pin(tokio::time::sleep(FLUSH_PATIENCE));
+        Self {
+            stream,
+            is_shut: false,
+            timer,
+            lingers_until: Instant::now() + longer,
+        }
+    }
+
+    /// Ready when the socket can be closed.
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.is_shut {
+            match Pin::new(&mut self.stream).poll_shutdown(cx) {
+                Poll::Ready(Err(_)) => return Poll::Ready(()),
+                Poll::Ready(Ok(())) => {
+                    self.is_shut = true;
+                    self.timer.as_mut().reset(Instant::now() + PATIENCE);
+                }
+                Poll::Pending => {}
+            }
+        }
+        if self.timer.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(());
+        }
+        for _ in 0..READS {
+            let mut sink = [MaybeUninit::uninit(); SINK_BYTES];
+            let mut input = ReadBuf::uninit(&mut sink);
+            // Records stay sealed: rustls may not find fault with one behind its own last alert.
+            match Pin::new(self.stream.tcp_mut()).poll_read(cx, &mut input) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Ok(())) if !input.filled().is_empty() => self.linger(),
+                // A client that has shut only its own side still reads what TLS holds.
+                Poll::Ready(_) if !self.is_shut => return Poll::Pending,
+                Poll::Ready(_) => return Poll::Ready(()),
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    fn linger(&mut self) {
+        let end = Instant::now().min(self.lingers_until) + PATIENCE;
+        if end > self.timer.deadline() {
+            self.timer.as_mut().reset(end);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::io::{Read as _, Write as _};
+
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Both ends of a connection: ours, and a client that blocks.
+    async fn pair() -> (TcpStream, std::net::TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let client = std::net::TcpStream::connect(address).expect("connects");
+        let (ours, _) = listener.accept().await.expect("accepts");
+        (ours, client)
+    }
+
+    #[tokio::test]
+    async fn what_was_said_is_read_by_a_client_that_talks_on() {
+        let (ours, mut client) = pair().await;
+        ours.writable().await.expect("writable");
+        assert_eq!(ours.try_write(b"why").expect("written"), 3);
+        client.write_all(&[7; 100_000]).expect("sent");
+        let mut lingering_close = LingeringClose::begin(Socket::Plain(ours));
+        let reader = tokio::task::spawn_blocking(move || {
+            client.write_all(&[7; 100_000]).expect("sent");
+            let mut said = Vec::new();
+            client.read_to_end(&mut said).expect("no reset");
+            said
+        });
+        poll_fn(|cx| lingering_close.poll(cx)).await;
+        drop(lingering_close);
+        assert_eq!(reader.await.expect("reads"), b"why");
+    }
+
+    #[tokio::test]
+    async fn a_client_that_talks_on_renews_the_patience_of_one_that_lingers() {
+        for longer in [Duration::ZERO, Duration::from_secs(3600)] {
+            let (ours, mut client) = pair().await;
+            let mut lingering_close = LingeringClose::lingering(Socket::Plain(ours), longer);
+            client.write_all(b"more").expect("sent");
+            lingering_close
+                .stream
+                .tcp()
+                .readable()
+                .await
+                .expect("has come");
+            // The state after the shutdown, with an end that is known.
+            let end = Instant::now() + PATIENCE;
+            lingering_close.is_shut = true;
+            lingering_close.timer.as_mut().reset(end);
+            drop(client);
+            poll_fn(|cx| lingering_close.poll(cx)).await;
+            assert_eq!(lingering_close.timer.deadline() > end, !longer.is_zero());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_that_stays_does_not_keep_its_socket() {
+        let (ours, mut client) = pair().await;
+        let mut lingering_close = LingeringClose::begin(Socket::Plain(ours));
+        poll_fn(|cx| lingering_close.poll(cx)).await;
+        drop(lingering_close);
+        assert_eq!(client.read(&mut [0; 8]).expect("the end"), 0);
+    }
+}

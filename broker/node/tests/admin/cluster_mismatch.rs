@@ -1,0 +1,177 @@
+//! A broker where another cluster looks for its node.
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use warren_cluster::link::{LinkEvents, LinkOptions, Links, TrafficClass};
+use warren_cluster::tls::Credentials;
+use warren_cluster_core::ids::NodeId;
+
+use super::events::{Watcher, joined};
+use super::nodes::eventually;
+use super::*;
+use warren_net::listener;
+use warren_runtime::tasks::cluster_mismatch;
+
+const CLIENTS_MAX: usize = 2;
+
+/// Nobody listens to what these links tell.
+struct Deaf;
+
+impl LinkEvents for Deaf {
+    fn message(&self, _: NodeId, _: TrafficClass, _: Bytes) {}
+
+    fn connected(&self, _: NodeId, _: u64) {}
+
+    fn lost(&self, _: NodeId) {}
+}
+
+/// A member of `other`'s cluster that believes its node 7 to be where `node` is.
+fn seek(other: &Node, node: &Node) -> Links {
+    let keys = other.files().node().expect("reads").expect("is there");
+    let credentials = Arc::new(Credentials::new(&keys).expect("credentials"));
+    let links = Links::start(LinkOptions::new(1, 1), credentials, Arc::new(Deaf));
+    let address = node.cluster.address().to_string();
+    links.set_peers(vec![(NodeId(7), vec![address])]);
+    links
+}
+
+/// What serves a node's clients, and watches who looks for it.
+struct Served {
+    amqp: SocketAddr,
+    http: SocketAddr,
+    accepting: JoinHandle<()>,
+    events: Watcher,
+}
+
+async fn serve(node: &Node) -> Served {
+    let bind = || TcpListener::bind("127.0.0.1:0");
+    let (amqp, http) = (bind().await.expect("a port"), bind().await.expect("a port"));
+    let address = |it: &TcpListener| it.local_addr().expect("is bound");
+    let (amqp_at, http_at) = (address(&amqp), address(&http));
+    node.broker.begin_serving(CLIENTS_MAX);
+    tokio::spawn(warren_http::serve(
+        Arc::clone(&node.broker),
+        node.broker.ports()[1].clone(),
+        http,
+        8,
+    ));
+    let events = Watcher::start(node).await;
+    let (broker, cluster) = (Arc::clone(&node.broker), Arc::clone(&node.cluster));
+    tokio::spawn(cluster_mismatch::watch(broker, cluster));
+    Served {
+        amqp: amqp_at,
+        http: http_at,
+        accepting: tokio::spawn(listener::accept(Arc::clone(&node.broker), amqp, None)),
+        events,
+    }
+}
+
+impl Served {
+    /// The status line of the check that load balancers ask.
+    async fn ready(&self) -> String {
+        let mut stream = TcpStream::connect(self.http).await.expect("connects");
+        // guest:guest
+        let request = "GET /api/health/checks/ready-to-serve-clients HTTP/1.1\r\nhost: a\r\n\
+                       authorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\nconnection: close\r\n\r\n";
+        stream.write_all(request.as_bytes()).await.expect("asks");
+        let mut answer = String::new();
+        let read = timeout(WITHIN, stream.read_to_string(&mut answer)).await;
+        read.expect("in time").expect("answers");
+        answer.lines().next().unwrap_or_default().to_owned()
+    }
+
+    /// The text of the next event of this kind.
+    async fn told(&mut self) -> String {
+        self.events.last("cluster-mismatch").await.text
+    }
+}
+
+/// Greets a broker, which answers: it serves.
+async fn greeted(at: SocketAddr) -> TcpStream {
+    let mut client = TcpStream::connect(at).await.expect("connects");
+    let hello = b"AMQP\x00\x00\x09\x01";
+    client.write_all(hello).await.expect("is let in");
+    let mut first = [0];
+    let read = timeout(WITHIN, client.read_exact(&mut first)).await;
+    read.expect("in time").expect("is answered");
+    assert_eq!(first, [1], "connection.start is a method");
+    client
+}
+
+/// What the first node of a cluster writes its tokens to.
+fn token_file(node: &Node) -> PathBuf {
+    node.folder.join("token")
+}
+
+fn with_token_file(config: &mut Config) {
+    config.bootstrap_token_file = Some(config.data_dir.with_file_name("token"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_node_that_lost_its_disk_starts_only_with_new_cluster() {
+    let first = Node::start(with_token_file).await;
+    let member = joined(&first).await;
+    let noted = first.folder.join("token.cluster");
+    eventually("the cluster is noted", async || noted.exists()).await;
+    let mut config = Config {
+        data_dir: first.folder.join("empty"),
+        cluster: "127.0.0.1:0".parse().expect("an address"),
+        bootstrap_token_file: Some(token_file(&first)),
+        ..Config::default()
+    };
+    let prepare = async |config: &Config| {
+        warren::node::cluster::prepare(config, now(), 8)
+            .await
+            .map(drop)
+    };
+    let text = prepare(&config).await.expect_err("refuses").to_string();
+    for part in [
+        "token.cluster",
+        "--join",
+        "node remove --force",
+        "--new-cluster",
+    ] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    assert!(!config.data_dir.exists());
+    config.new_cluster = true;
+    prepare(&config).await.expect("is allowed");
+    config.new_cluster = false;
+    prepare(&config).await.expect("a later start needs no flag");
+
+    std::fs::create_dir(&config.data_dir).expect("creates");
+    std::fs::write(config.data_dir.join("astray"), "").expect("writes");
+    prepare(&config)
+        .await
+        .expect_err("an earlier version's verdict holds");
+    member.stop().await;
+    first.stop().await;
+}
+
+/// Says that another cluster's node should be where a healthy node is, which is what anybody can
+/// say.
+async fn goes_on_serving(node: &Node, other: &Node) {
+    let mut served = serve(node).await;
+    let client = greeted(served.amqp).await;
+    let seeker = seek(other, node);
+    let text = served.told().await;
+    assert!(text.contains("goes on serving"), "{text}");
+    assert!(served.ready().await.contains(" 200 "));
+    drop(greeted(served.amqp).await);
+    assert!(!served.accepting.is_finished());
+    drop(client);
+    seeker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forged_hello_closes_no_broker_however_young() {
+    let (node, other) = (
+        Node::start(with_token_file).await,
+        Node::start(|_| {}).await,
+    );
+    goes_on_serving(&node, &other).await;
+    node.stop().await;
+    other.stop().await;
+}

@@ -1,0 +1,137 @@
+//! Every node keeps a copy of the other nodes' trail of administration, so that removing a node, or
+//! losing it, removes no evidence.
+//!
+//! Always holds: a copy has the files of its origin, byte for byte, so its end says where to go on.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use prost::Message as _;
+use warren_cluster::cluster::Cluster;
+use warren_cluster_core::ids::NodeId;
+
+use super::files::{self, Folder, Limit};
+use super::reader::Position;
+use super::record::Trail;
+use super::{Audit, Storage};
+
+const TOPIC: &str = "audit.tail";
+/// How often the others are asked for what is new.
+const PERIOD: Duration = Duration::from_secs(2);
+const PIECE_BYTES: u64 = 1 << 20;
+/// The names of the copies' folders begin so.
+pub(super) const PREFIX: &str = "node-";
+
+/// The next bytes of a trail; none where there are no more.
+#[derive(prost::Message)]
+struct TrailChunk {
+    #[prost(message, required, tag = "1")]
+    at: Position,
+    #[prost(bytes = "vec", tag = "2")]
+    bytes: Vec<u8>,
+    /// When its file was last written to: the copy ages with it.
+    #[prost(uint64, tag = "3")]
+    modified_ms: u64,
+}
+
+/// Answers the other nodes, and keeps this one's copies up to date, for as long as the node runs.
+pub(super) fn keep(audit: &Audit, cluster: &Arc<Cluster>) {
+    let storage = Arc::clone(&audit.storage);
+    cluster.answer(TOPIC, move |question| {
+        let folder = Folder(storage.folder.join(Trail::Administration.name()));
+        let storage = Arc::clone(&storage);
+        async move {
+            let from = Position::decode(question).map_err(|error| error.to_string())?;
+            let piece = storage.blocking(move || read(&folder, from)).await?;
+            Ok(Bytes::from(piece.encode_to_vec()))
+        }
+    });
+    let (storage, cluster) = (Arc::clone(&audit.storage), Arc::clone(cluster));
+    let queue = Arc::clone(&audit.queue);
+    tokio::spawn(async move {
+        let mut reachable = cluster.reachable();
+        let is_other = |node: &NodeId| *node != cluster.node();
+        // A node that is alone sleeps.
+        while reachable
+            .wait_for(|all| all.iter().any(is_other))
+            .await
+            .is_ok()
+        {
+            for node in cluster.running().into_iter().filter(is_other) {
+                if queue.is_closed() {
+                    return;
+                }
+                if let Err(why) = catch_up(&storage, &cluster, node).await {
+                    tracing::debug!(%node, why, "its audit records cannot be copied");
+                }
+            }
+            tokio::time::sleep(PERIOD).await;
+        }
+    });
+}
+
+async fn catch_up(storage: &Arc<Storage>, cluster: &Cluster, node: NodeId) -> Result<(), String> {
+    let folder = || Folder(storage.folder.join(format!("{PREFIX}{}", node.0)));
+    while storage.room() > 0 {
+        let copy = folder();
+        let last = storage.blocking(move || copy.last()).await?;
+        let end = last.map(|(file, metadata)| Position {
+            file,
+            offset: metadata.len(),
+        });
+        let question = end.unwrap_or_default().encode_to_vec();
+        let answer = cluster.ask(node, TOPIC, question.into()).await?;
+        let piece = TrailChunk::decode(answer).map_err(|error| error.to_string())?;
+        if piece.bytes.is_empty() {
+            break;
+        }
+        let (copy, shared) = (folder(), Arc::clone(storage));
+        let stored = storage.blocking(move || store(&shared, &copy, &piece));
+        stored.await?;
+    }
+    Ok(())
+}
+
+fn read(folder: &Folder, from: Position) -> io::Result<TrailChunk> {
+    for file in folder.numbers()?.into_iter().filter(|it| *it >= from.file) {
+        let opened = File::open(folder.path(file))?;
+        let metadata = opened.metadata()?;
+        let offset = if file == from.file { from.offset } else { 0 };
+        if metadata.len() > offset {
+            let mut bytes = vec![0; PIECE_BYTES.min(metadata.len() - offset) as usize];
+            opened.read_exact_at(&mut bytes, offset)?;
+            return Ok(TrailChunk {
+                at: Position { file, offset },
+                bytes,
+                modified_ms: files::modified(&metadata),
+            });
+        }
+    }
+    Ok(TrailChunk::default())
+}
+
+fn store(storage: &Storage, copy: &Folder, piece: &TrailChunk) -> io::Result<()> {
+    let mut file = copy.open(piece.at.file)?;
+    if file.metadata()?.len() != piece.at.offset {
+        return Err(io::Error::other("the copy has changed meanwhile"));
+    }
+    file.write_all(&piece.bytes)?;
+    if let Some(modified) = UNIX_EPOCH.checked_add(Duration::from_millis(piece.modified_ms)) {
+        file.set_modified(modified)?;
+    }
+    file.sync_all()?;
+    let mut copies = files::folders(&storage.folder);
+    copies.retain(|folder| {
+        let name = folder.0.file_name().and_then(|name| name.to_str());
+        name.is_some_and(|name| name.starts_with(PREFIX))
+    });
+    let limit = Limit {
+        bytes: storage.part_bytes() / copies.len().max(1) as u64,
+        may_grow: true,
+    };
+    copies.iter().try_for_each(|folder| folder.trim(limit))
+}

@@ -1,0 +1,326 @@
+//! Passwords that nobody has proved to know, and how long each has to wait for its turn.
+//!
+//! Always holds:
+//! - what is tried for one name from one network waits in a line of its own;
+//! - many mistakes for one name, or from one network, delay its other logins and refuse none;
+//! - none of this concerns a known password from a network where its user has logged in before;
+//! - the same password again is no other guess: a client that does not know of a new password may
+//!   try for as long as it likes;
+//! - one that was refused unchecked and comes again does not stand behind those that are new:
+//!   clients have one password, and who guesses has many.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use warren_broker_core::auth::LoginError;
+
+use super::expiring_map::ExpiringMap;
+
+/// Different passwords that do not wait.
+const FREE: u32 = 3;
+/// The pause in front of the next one; it doubles with each.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Who would have to wait for longer is refused: a client gives a handshake ten seconds.
+const WAIT_MAX: Duration = Duration::from_secs(8);
+/// What nobody has tried for so long, or for twice that, is forgotten.
+const REMEMBERED: Duration = Duration::from_secs(600);
+/// Turns that are remembered of one name and network, and half of how many such pairs are.
+const TURNS_MAX: usize = 8;
+const PAIRS_MAX: usize = 8192;
+/// Half of how many passwords are remembered in all.
+const PASSWORDS_MAX: usize = 32_768;
+
+/// Mistakes for a name, or from a network, that delay nothing; what each further one adds; and the
+/// most, which still fits into a handshake behind [`WAIT_MAX`].
+const SPREAD_FREE: u32 = 10;
+const DELAY_STEP: Duration = Duration::from_millis(100);
+const DELAY_MAX: Duration = Duration::from_millis(1500);
+/// How long it is known where a user has logged in, and half of how many such places are.
+const FAMILIAR_FOR: Duration = Duration::from_secs(30 * 86_400);
+const FAMILIAR_MAX: usize = 65_536;
+
+/// Who tries, as hashes.
+#[derive(Clone, Copy)]
+pub(super) struct Source {
+    pub(super) name: u64,
+    pub(super) network: u64,
+}
+
+/// Stands for a name and a network.
+type Pair = (u64, u64);
+/// Stands for a password, for as long as its user has the same one.
+pub(super) type Fingerprint = [u8; 16];
+
+pub(super) struct LoginThrottle {
+    tries: ExpiringMap<Pair, Tries>,
+    /// What is wrong with each; `None` of those that were refused unchecked.
+    passwords: ExpiringMap<Fingerprint, Option<LoginError>>,
+    /// Of each name, and of each network.
+    spread: ExpiringMap<u64, FailureCount>,
+    /// Who has logged in from where, and when that was news last.
+    familiar: ExpiringMap<Pair, Instant>,
+}
+
+/// How many mistakes there were, and the last one.
+struct FailureCount {
+    count: u32,
+    last: Fingerprint,
+    at: Instant,
+}
+
+#[derive(Default)]
+struct Tries {
+    /// The newest ones.
+    turns: VecDeque<(Fingerprint, Instant)>,
+    /// Of passwords that are new, and of those that come again.
+    lines: [WaitQueue; 2],
+}
+
+#[derive(Default)]
+struct WaitQueue {
+    last: Option<Instant>,
+    count: u32,
+}
+
+impl Default for LoginThrottle {
+    fn default() -> Self {
+        Self {
+            tries: ExpiringMap::new(REMEMBERED, PAIRS_MAX),
+            passwords: ExpiringMap::new(REMEMBERED, PASSWORDS_MAX),
+            spread: ExpiringMap::new(REMEMBERED, 2 * PAIRS_MAX),
+            familiar: ExpiringMap::new(FAMILIAR_FOR, FAMILIAR_MAX),
+        }
+    }
+}
+
+impl Source {
+    fn pair(self) -> Pair {
+        (self.name, self.network)
+    }
+}
+
+impl LoginThrottle {
+    /// Whether anything was tried for that name from there, or much for either.
+    pub(super) fn has_some(&mut self, source: Source, now: Instant) -> bool {
+        self.tries.get(&source.pair(), now).is_some() || !self.delay(source, now).is_zero()
+    }
+
+    /// Whether a password that is known to be right has to wait like any other: an answer at once
+    /// would tell somebody who guesses, without his waiting for a refusal.
+    pub(super) fn is_suspect(&mut self, source: Source, now: Instant) -> bool {
+        self.familiar.get(&source.pair(), now).is_none() && self.has_some(source, now)
+    }
+
+    /// A login was right. True unless another one from there was news a short while ago.
+    pub(super) fn was_right(&mut self, source: Source, now: Instant) -> bool {
+        match self.familiar.get(&source.pair(), now).copied() {
+            Some(news) if now < news + REMEMBERED => return false,
+            // Its turn was counted as a mistake.
+            None if self.tries.get(&source.pair(), now).is_some() => {
+                for key in [source.name, source.network] {
+                    if let Some(spread) = self.spread(key, now) {
+                        spread.count = spread.count.saturating_sub(1);
+                    }
+                }
+            }
+            _ => {}
+        }
+        self.familiar.insert(source.pair(), now, now);
+        true
+    }
+
+    fn spread(&mut self, key: u64, now: Instant) -> Option<&mut FailureCount> {
+        self.spread
+            .get(&key, now)
+            .filter(|it| now < it.at + REMEMBERED)
+    }
+
+    fn count(&mut self, source: Source, last: Fingerprint, at: Instant) {
+        for key in [source.name, source.network] {
+            // A fleet that comes back has one password.
+            let count = self
+                .spread(key, at)
+                .map_or(1, |it| it.count.saturating_add((it.last != last).into()));
+            self.spread
+                .insert(key, FailureCount { count, last, at }, at);
+        }
+    }
+
+    fn delay(&mut self, source: Source, now: Instant) -> Duration {
+        let mut count = |key| self.spread(key, now).map_or(0, |it| it.count);
+        let most = count(source.name).max(count(source.network));
+        DELAY_MAX.min(DELAY_STEP * most.saturating_sub(SPREAD_FREE))
+    }
+
+    /// When this password may be checked. It counts as a mistake from here on, so that many at a
+    /// time gain nothing.
+    ///
+    /// # Errors
+    /// It is known to be wrong, or would have to wait for too long.
+    pub(super) fn turn(
+        &mut self,
+        source: Source,
+        password: Fingerprint,
+        now: Instant,
+    ) -> Result<Instant, LoginError> {
+        let comes_again = match self.passwords.get(&password, now) {
+            Some(Some(error)) => return Err(*error),
+            Some(None) => true,
+            None => false,
+        };
+        let (pair, delay) = (source.pair(), self.delay(source, now));
+        if self.tries.get(&pair, now).is_none() {
+            self.tries.insert(pair, Tries::default(), now);
+        }
+        let Some(tries) = self.tries.get(&pair, now) else {
+            return Ok(now);
+        };
+        if let Some((_, at)) = tries.turns.iter().find(|(known, _)| *known == password) {
+            return Ok(*at);
+        }
+        let line = &mut tries.lines[usize::from(comes_again)];
+        let at = line.next(now);
+        if at > now + WAIT_MAX {
+            self.passwords.insert(password, None, now);
+            return Err(LoginError::Throttled);
+        }
+        line.last = Some(at);
+        line.count += 1;
+        if tries.turns.len() == TURNS_MAX {
+            tries.turns.pop_front();
+        }
+        tries.turns.push_back((password, at + delay));
+        self.count(source, password, now);
+        Ok(at + delay)
+    }
+
+    /// What is wrong with this password, if that is known.
+    pub(super) fn known(&mut self, password: &Fingerprint, now: Instant) -> Option<LoginError> {
+        *self.passwords.get(password, now)?
+    }
+
+    pub(super) fn was_wrong(&mut self, password: Fingerprint, error: LoginError, now: Instant) {
+        self.passwords.insert(password, Some(error), now);
+    }
+}
+
+impl WaitQueue {
+    fn next(&self, now: Instant) -> Instant {
+        let pause = match self.count.checked_sub(FREE) {
+            None => Duration::ZERO,
+            Some(more) => PAUSE_MAX.min(PAUSE_MIN * (1 << more.min(10))),
+        };
+        self.last.map_or(now, |last| now.max(last + pause))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn password(number: u128) -> Fingerprint {
+        number.to_le_bytes()
+    }
+
+    /// One name, from the network with this number.
+    fn from(network: u64) -> Source {
+        Source {
+            name: u64::MAX,
+            network,
+        }
+    }
+
+    #[test]
+    fn mistakes_that_are_spread_over_names_or_networks_are_delayed_and_not_refused() {
+        let as_name = |name| Source {
+            name,
+            network: u64::MAX,
+        };
+        for source in [from, as_name] {
+            let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+            throttle.was_right(source(500), now);
+            let waits = (0..100).map(|number| {
+                let turn = throttle.turn(source(number), password(number.into()), now);
+                (turn.expect("is checked") - now).as_millis()
+            });
+            let waits: Vec<u128> = waits.collect();
+            assert_eq!([10, 11, 12, 99].map(|at| waits[at]), [0, 100, 200, 1500]);
+            assert!(throttle.is_suspect(source(501), now));
+            assert!(!throttle.is_suspect(source(500), now), "it has logged in");
+            assert!(!throttle.is_suspect(
+                Source {
+                    name: 600,
+                    network: 601
+                },
+                now
+            ));
+            assert!(!throttle.is_suspect(source(501), now + REMEMBERED));
+        }
+    }
+
+    #[test]
+    fn right_passwords_delay_nobody_and_are_news_once_in_a_while() {
+        let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+        for network in 0..100 {
+            assert_eq!(throttle.turn(from(network), password(7), now), Ok(now));
+            assert!(throttle.was_right(from(network), now));
+        }
+        assert!(!throttle.was_right(from(1), now));
+        assert!(throttle.was_right(from(1), now + REMEMBERED));
+    }
+
+    /// Tries these passwords at once, each wrong; how many milliseconds each has to wait.
+    fn waits(
+        throttle: &mut LoginThrottle,
+        numbers: std::ops::Range<u128>,
+        now: Instant,
+    ) -> Vec<u64> {
+        let mut waits = Vec::new();
+        for password in numbers.map(password) {
+            if let Ok(at) = throttle.turn(from(1), password, now) {
+                waits.push(at.duration_since(now).as_millis() as u64);
+                throttle.was_wrong(password, LoginError::WrongPassword, now);
+            }
+        }
+        waits
+    }
+
+    #[test]
+    fn guesses_at_a_time_wait_for_each_other_and_for_nobody_else() {
+        let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+        let all = waits(&mut throttle, 0..1000, now);
+        assert_eq!(all, [0, 0, 0, 250, 750, 1750, 3750, 7750]);
+        assert_eq!(throttle.turn(from(2), password(2000), now), Ok(now));
+        let later = now + Duration::from_secs(60);
+        assert_eq!(waits(&mut throttle, 3000..4000, later), [0, 5000]);
+        let next_day = now + Duration::from_secs(86_400);
+        assert!(!throttle.has_some(from(1), next_day));
+    }
+
+    #[test]
+    fn the_same_mistake_again_counts_once() {
+        let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+        assert_eq!(waits(&mut throttle, 7..8, now), [0]);
+        for pair in 0..1000 {
+            // Wherever it comes from.
+            let again = throttle.turn(from(pair), password(7), now);
+            assert_eq!(again, Err(LoginError::WrongPassword));
+        }
+        assert_eq!(throttle.turn(from(1), password(8), now), Ok(now));
+        assert!(throttle.has_some(from(1), now) && !throttle.has_some(from(2), now));
+    }
+
+    #[test]
+    fn who_comes_again_does_not_stand_behind_those_who_guess() {
+        let (mut throttle, mut now) = (LoginThrottle::default(), Instant::now());
+        let right = password(u128::MAX);
+        waits(&mut throttle, 0..1000, now);
+        let refused = throttle.turn(from(1), right, now);
+        assert_eq!(refused, Err(LoginError::Throttled));
+        now += Duration::from_secs(5);
+        waits(&mut throttle, 1000..10_000, now);
+        assert_eq!(throttle.turn(from(1), right, now), Ok(now));
+    }
+}

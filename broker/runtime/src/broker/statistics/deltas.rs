@@ -1,0 +1,174 @@
+//! Editions of a part of the statistics: a node that says which one it has gets the differences.
+//!
+//! Always holds: a number names one value, through restarts too; who names one that is not kept
+//! gets the whole part.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::cache::Counted;
+use super::report::{Part, push};
+use crate::broker::random;
+use crate::lock::lock;
+
+/// An edition is kept for longer than a period, in which all who follow ask once; and so many are.
+const KEPT_FOR: Duration = Duration::from_secs(7);
+const KEPT_MAX: usize = 4;
+
+/// A part as it was at one moment. The default, with number 0, is the empty one.
+#[derive(Debug, Default)]
+pub(super) struct ReportVersion<T> {
+    number: u64,
+    pub(super) part: Arc<T>,
+}
+
+/// A question, and what stands ahead of its answer.
+#[derive(Clone, Copy, Message)]
+struct Numbers {
+    /// The edition that the one who asks has; in an answer, the one that it goes beyond.
+    #[prost(fixed64, tag = "1")]
+    known: u64,
+    #[prost(fixed64, tag = "2")]
+    newest: u64,
+}
+
+/// The editions that other nodes were given last, and when.
+#[derive(Default)]
+pub(super) struct SentVersions<T>(Mutex<VecDeque<(Instant, ReportVersion<T>)>>);
+
+impl<T: Counted> Counted for ReportVersion<T> {
+    fn objects(&self) -> usize {
+        self.part.objects()
+    }
+}
+
+impl<T> Clone for ReportVersion<T> {
+    fn clone(&self) -> Self {
+        Self {
+            number: self.number,
+            part: Arc::clone(&self.part),
+        }
+    }
+}
+
+impl<T: Part> ReportVersion<T> {
+    pub(super) fn question(&self) -> Bytes {
+        let (known, newest) = (self.number, 0);
+        Numbers { known, newest }.encode_to_vec().into()
+    }
+
+    /// The one that the answer to its question makes of it.
+    pub(super) fn next(&self, mut answer: Bytes) -> Result<Self, String> {
+        let numbers = Numbers::decode_length_delimited(&mut answer);
+        let Numbers { known, newest } = numbers.map_err(|error| error.to_string())?;
+        let part = match known {
+            0 => T::decode_beyond(&T::default(), answer),
+            _ if known != self.number => return Err("it answers another question".to_owned()),
+            _ if known == newest => return Ok(self.clone()),
+            _ => T::decode_beyond(&self.part, answer),
+        };
+        Ok(Self {
+            number: newest,
+            part: Arc::new(part.map_err(|error| error.to_string())?),
+        })
+    }
+}
+
+impl<T: Part> SentVersions<T> {
+    /// Long work where the part is large. `None` where the question cannot be read.
+    pub(super) fn answer(&self, part: &Arc<T>, question: Bytes) -> Option<Bytes> {
+        let wanted = Numbers::decode(question).ok()?.known;
+        let mut given = lock(&self.0);
+        let known = given.iter().find(|(_, it)| it.number == wanted);
+        let known = known.map(|(_, it)| it.clone()).unwrap_or_default();
+        let same = given.iter().position(|(_, it)| Arc::ptr_eq(&it.part, part));
+        let same = same.and_then(|at| given.remove(at));
+        let newest = same.map_or_else(|| random().max(1), |(_, it)| it.number);
+        let edition = ReportVersion {
+            number: newest,
+            part: Arc::clone(part),
+        };
+        let _oldest = (given.len() == KEPT_MAX).then(|| given.pop_front());
+        given.push_back((Instant::now(), edition));
+        drop(given);
+        let mut out = Vec::new();
+        let numbers = Numbers {
+            known: known.number,
+            newest,
+        };
+        push(&mut out, &numbers);
+        if known.number != newest {
+            part.encode_beyond(&known.part, &mut out);
+        }
+        Some(out.into())
+    }
+
+    /// Long work too.
+    pub(super) fn forget_unwanted(&self) {
+        lock(&self.0).retain(|(at, _)| at.elapsed() < KEPT_FOR);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_broker_core::ids::QueueId;
+    use warren_broker_core::shard::stats::QueueLevels;
+
+    use super::super::report::Queues;
+    use super::super::table::Table;
+    use super::*;
+
+    fn queues(count: u64) -> Arc<Queues> {
+        let levels = (0..count).map(|id| QueueLevels {
+            id: QueueId(id),
+            ready: 1,
+            ..QueueLevels::default()
+        });
+        Arc::new(Queues {
+            levels: Table::of(levels.map(|it| (it.id, it))),
+            ..Queues::default()
+        })
+    }
+
+    /// Gives the bytes of the answer.
+    fn follow(
+        had: &mut ReportVersion<Queues>,
+        given: &SentVersions<Queues>,
+        part: &Arc<Queues>,
+    ) -> usize {
+        let answer = given.answer(part, had.question()).expect("is understood");
+        *had = had.next(answer.clone()).expect("is read");
+        assert_eq!(had.part, *part);
+        answer.len()
+    }
+
+    #[test]
+    fn who_follows_gets_little_and_who_has_fallen_behind_gets_all() {
+        let given = SentVersions::default();
+        let (mut follower, mut idler) = (ReportVersion::default(), ReportVersion::default());
+        let first = queues(1000);
+        assert!(follow(&mut follower, &given, &first) > 1000);
+        assert!(follow(&mut idler, &given, &first) > 1000);
+        for count in [1001, 999, 1002, 1003] {
+            let part = queues(count);
+            assert!(follow(&mut follower, &given, &part) < 64);
+            let before = Arc::clone(&follower.part);
+            follow(&mut follower, &given, &part);
+            assert!(Arc::ptr_eq(&before, &follower.part));
+        }
+        assert!(follow(&mut idler, &given, &queues(900)) > 1000);
+    }
+
+    #[test]
+    fn a_node_that_has_restarted_gives_all() {
+        let mut had = ReportVersion::default();
+        follow(&mut had, &SentVersions::default(), &queues(10));
+        let (given, mut others) = (SentVersions::default(), ReportVersion::default());
+        follow(&mut others, &given, &queues(3));
+        follow(&mut had, &given, &queues(4));
+    }
+}

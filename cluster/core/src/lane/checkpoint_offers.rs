@@ -1,0 +1,107 @@
+//! Queues checkpoint offers that arrive while the lane is rebuilding another replica. Senders
+//! repeat offers rarely, so dropping them would delay each rebuild.
+//!
+//! Invariants:
+//! - Only the latest offer per shard is kept, and shards are served in order of arrival.
+//! - An offer expires when its sender would have repeated it.
+
+use std::collections::VecDeque;
+
+use super::transfer::OFFER_AGAIN_MILLIS;
+use crate::ids::{Index, Instant, NodeId, ReplicaId, ShardId};
+use crate::peer_message::{Transfer, TransferKind};
+
+/// How long an offer holds: a little longer than until the next one.
+const HOLDS_MILLIS: u64 = OFFER_AGAIN_MILLIS + 100;
+
+/// An offer of a checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Offered {
+    pub(super) shard: ShardId,
+    pub(super) from: NodeId,
+    pub(super) replica: ReplicaId,
+    pub(super) index: Index,
+    pub(super) number: u64,
+    pub(super) bytes: u64,
+    pub(super) now: Instant,
+}
+
+impl Offered {
+    /// A message to the sender about this offer.
+    pub(super) fn reply(&self, about: TransferKind) -> Transfer {
+        Transfer {
+            replica: self.replica,
+            index: self.index,
+            number: self.number,
+            about,
+        }
+    }
+}
+
+/// Offers that wait for their turn.
+#[derive(Default)]
+pub(super) struct Offers(VecDeque<Offered>);
+
+impl Offers {
+    pub(super) fn keep(&mut self, offer: Offered) {
+        match self.0.iter_mut().find(|it| it.shard == offer.shard) {
+            Some(before) => *before = offer,
+            None => self.0.push_back(offer),
+        }
+    }
+
+    /// The next one that still holds.
+    pub(super) fn next(&mut self, now: Instant) -> Option<Offered> {
+        while let Some(offer) = self.0.pop_front() {
+            if now < offer.now.plus_millis(HOLDS_MILLIS) {
+                return Some(Offered { now, ..offer });
+            }
+        }
+        None
+    }
+
+    /// When the first of them came: it can be taken up at once.
+    pub(super) fn since(&self) -> Option<Instant> {
+        self.0.front().map(|offer| offer.now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn offer(shard: u32, index: u64, millis: u64) -> Offered {
+        Offered {
+            shard: ShardId(shard),
+            from: NodeId(1),
+            replica: ReplicaId(7),
+            index: Index(index),
+            number: 1,
+            bytes: 100,
+            now: Instant(0).plus_millis(millis),
+        }
+    }
+
+    #[test]
+    fn shards_keep_their_turn_with_the_latest_offer() {
+        let mut offers = Offers::default();
+        offers.keep(offer(5, 10, 0));
+        offers.keep(offer(3, 10, 1));
+        offers.keep(offer(5, 12, 500));
+        let now = Instant(0).plus_millis(510);
+        let next = offers.next(now).map(|it| (it.shard, it.index, it.now));
+        assert_eq!(next, Some((ShardId(5), Index(12), now)));
+        assert_eq!(offers.next(now).map(|it| it.shard), Some(ShardId(3)));
+        assert_eq!(offers.next(now), None);
+    }
+
+    #[test]
+    fn an_offer_that_was_not_repeated_is_dropped() {
+        let mut offers = Offers::default();
+        offers.keep(offer(5, 10, 0));
+        offers.keep(offer(3, 10, 300));
+        let now = Instant(0).plus_millis(HOLDS_MILLIS);
+        assert_eq!(offers.next(now).map(|it| it.shard), Some(ShardId(3)));
+        assert_eq!(offers.since(), None);
+    }
+}

@@ -1,0 +1,151 @@
+//! Proposes this node's large entries one at a time.
+//!
+//! A 16 MiB message for ten queues can become ten large entries, which occupy a disk for a second.
+//! The log is sequential, so other publishes would wait for all of them. The next large entry is
+//! therefore sent only when the previous one has an outcome and the entries queued behind it are on
+//! disk.
+//!
+//! Invariant: an unanswered entry blocks the others for at most [`TURN_MILLIS`].
+
+use std::collections::VecDeque;
+
+use super::Lane;
+use crate::ids::{Instant, ShardId};
+use crate::log::Position;
+use crate::machine::Machine;
+use crate::origin::LargeEntryState;
+
+/// How long others wait for one entry.
+const TURN_MILLIS: u64 = 1_000;
+
+#[derive(Debug, Default)]
+pub(super) struct LargeEntryQueue {
+    /// Whose turn it is, and until when the others wait for it.
+    holder: Option<(ShardId, Instant)>,
+    /// In the order in which they came.
+    waiting: VecDeque<Waiting>,
+    /// All before this is to be on disk first.
+    behind: Position,
+    persisted: Position,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Waiting {
+    shard: ShardId,
+    /// Smaller batches wait behind it: they were not to notice.
+    followed: bool,
+    since: Instant,
+}
+
+impl LargeEntryQueue {
+    /// Notes where a shard that was moved stands; the log ends at `tail`.
+    fn note(&mut self, shard: ShardId, large: LargeEntryState, tail: Position, now: Instant) {
+        let holds = self.holder.is_some_and(|(holder, _)| holder == shard);
+        if holds && large != LargeEntryState::Goes {
+            self.holder = None;
+            self.behind = tail;
+        }
+        let place = self.waiting.iter().position(|it| it.shard == shard);
+        match (large, place) {
+            (LargeEntryState::Waits { followed }, Some(at)) => self.waiting[at].followed = followed,
+            (LargeEntryState::Waits { followed }, None) => self.waiting.push_back(Waiting {
+                shard,
+                followed,
+                since: now,
+            }),
+            (LargeEntryState::Nothing | LargeEntryState::Goes, Some(at)) => {
+                self.waiting.remove(at);
+            }
+            (LargeEntryState::Nothing | LargeEntryState::Goes, None) => {}
+        }
+    }
+
+    pub(super) fn persisted(&mut self, position: Position) {
+        self.persisted = position;
+    }
+
+    /// The shard whose turn begins now.
+    fn next(&mut self, now: Instant) -> Option<ShardId> {
+        let first = self.waiting.front()?;
+        let busy = self.holder.is_some_and(|(_, until)| now < until);
+        if busy || self.persisted < self.behind {
+            return None;
+        }
+        let is_old = first.since.plus_millis(TURN_MILLIS) <= now;
+        let followed = self.waiting.iter().position(|it| it.followed);
+        let at = followed.filter(|_| !is_old).unwrap_or(0);
+        let next = self.waiting.remove(at)?.shard;
+        self.holder = Some((next, now.plus_millis(TURN_MILLIS)));
+        Some(next)
+    }
+
+    /// When the others do not wait any more.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let (_, until) = self.holder?;
+        (!self.waiting.is_empty()).then_some(until)
+    }
+}
+
+impl<M: Machine, T: Copy> Lane<M, T> {
+    /// The queue shard at `at` was moved.
+    pub(super) fn note_large(&mut self, at: usize, now: Instant) {
+        let replica = &self.queues[at];
+        let (large, tail) = (replica.large(), self.store.log.tail());
+        if large != LargeEntryState::Nothing || self.large.holder.is_some() {
+            self.large.note(replica.shard(), large, tail, now);
+        }
+    }
+
+    /// The end of a step: lets the next one go.
+    pub(super) fn let_large_go(&mut self, now: Instant) {
+        if self.large.waiting.is_empty() {
+            return;
+        }
+        if self.store.log.pending_bytes() == 0 {
+            // The log may have gone on to its next segment, where nothing is yet.
+            self.large.persisted(self.store.log.tail());
+        }
+        let next = self.large.next(now);
+        if let Some((shard, at)) =
+            next.and_then(|it| Some((it, super::queue_at(it, &self.options)?)))
+        {
+            self.queues[at].let_large_go();
+            self.touched.insert(shard);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WAITS: LargeEntryState = LargeEntryState::Waits { followed: false };
+    const FOLLOWED: LargeEntryState = LargeEntryState::Waits { followed: true };
+
+    fn at(millis: u64) -> Instant {
+        Instant(millis * 1000)
+    }
+
+    #[test]
+    fn one_goes_at_a_time_and_others_that_wait_behind_one_bring_it_forward() {
+        let [one, two, three] = [1, 2, 3].map(ShardId);
+        let (start, end) = (Position::new(1, 8), Position::new(1, 80));
+        let mut turns = LargeEntryQueue::default();
+        assert_eq!(turns.next(at(0)), None);
+        for shard in [one, two, three] {
+            turns.note(shard, WAITS, start, at(0));
+        }
+        assert_eq!(turns.next(at(0)), Some(one));
+        turns.note(one, LargeEntryState::Goes, start, at(1));
+        turns.note(three, FOLLOWED, start, at(1));
+        assert_eq!(turns.next(at(1)), None, "one at a time");
+        turns.note(one, LargeEntryState::Nothing, end, at(2));
+        assert_eq!(turns.next(at(2)), None, "what gathered comes first");
+        turns.persisted(end);
+        assert_eq!(turns.next(at(3)), Some(three));
+        turns.note(three, LargeEntryState::Goes, end, at(3));
+        assert_eq!(turns.deadline(), Some(at(3 + TURN_MILLIS)));
+        assert_eq!(turns.next(at(3 + TURN_MILLIS)), Some(two), "no answer");
+        assert_eq!(turns.deadline(), None);
+    }
+}

@@ -1,0 +1,118 @@
+//! Holds batches from other nodes while this node lacks their definitions, is not yet ready to
+//! lead, or has no disk space.
+//!
+//! Invariants:
+//! - Each shard's batches are processed in order of arrival and do not block other shards.
+//! - The waiting time of each batch and the total size are bounded.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::Lane;
+use crate::ids::{Instant, NodeId, Now, ShardId};
+use crate::inbox::Outputs;
+use crate::machine::Machine;
+use crate::peer_message::PeerMessage;
+use crate::rows::Version;
+
+/// How long a batch may wait: definitions come around a broken link by then. And how many bytes.
+const WAIT_MILLIS_MAX: u64 = 2_000;
+const BYTES_MAX: usize = 64 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct StalledBatches {
+    batches: BTreeMap<ShardId, VecDeque<Batch>>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Batch {
+    from: NodeId,
+    known: Version,
+    entry: Bytes,
+    until: Instant,
+}
+
+impl StalledBatches {
+    /// Whether later batches of the shard have to wait behind others.
+    pub(super) fn has(&self, shard: ShardId) -> bool {
+        self.batches.contains_key(&shard)
+    }
+
+    /// What finds no room is sent again.
+    pub(super) fn put(
+        &mut self,
+        (from, shard): (NodeId, ShardId),
+        (known, entry): (Version, Bytes),
+        now: Instant,
+    ) {
+        if self.bytes > BYTES_MAX {
+            return;
+        }
+        self.bytes += entry.len();
+        self.batches.entry(shard).or_default().push_back(Batch {
+            from,
+            known,
+            entry,
+            until: now.plus_millis(WAIT_MILLIS_MAX),
+        });
+    }
+
+    /// The shard's next batch that has waited enough, and whether that is because it is `due`.
+    fn take(
+        &mut self,
+        shard: ShardId,
+        now: Instant,
+        due: impl Fn(Version) -> bool,
+    ) -> Option<(Batch, bool)> {
+        let batches = self.batches.get_mut(&shard)?;
+        let is_due = batches.front().is_some_and(|it| due(it.known));
+        let taken = batches.pop_front_if(|it| is_due || it.until <= now);
+        if batches.is_empty() {
+            self.batches.remove(&shard);
+        }
+        let batch = taken?;
+        self.bytes -= batch.entry.len();
+        Some((batch, is_due))
+    }
+}
+
+impl<M: Machine, T: Copy> Lane<M, T> {
+    /// Batches whose definitions are known by now.
+    pub(super) fn take_stalled(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
+        if self.stalled.batches.is_empty() {
+            return;
+        }
+        let shards: Vec<ShardId> = self.stalled.batches.keys().copied().collect();
+        for shard in shards {
+            while self.take_stalled_of(shard, now, outputs) {}
+        }
+    }
+
+    fn take_stalled_of(
+        &mut self,
+        shard: ShardId,
+        now: Now,
+        outputs: &mut Outputs<M::Effect, T>,
+    ) -> bool {
+        let (ours, acts) = (self.store.known, self.acts(shard));
+        let first = self.stalled.batches.get(&shard).and_then(VecDeque::front);
+        let fits = first.is_some_and(|it| !self.lacks_room_for(shard, &it.entry));
+        let due = |known| known <= ours && acts && fits;
+        let Some((batch, is_due)) = self.stalled.take(shard, now.mono, due) else {
+            return false;
+        };
+        let Batch {
+            from, known, entry, ..
+        } = batch;
+        if known > ours {
+            self.lag.shown(known, now.mono);
+        }
+        // Without them it is refused: whoever asked learns that and waits no more.
+        let room = is_due && self.admit(shard, &entry);
+        let propose = PeerMessage::Propose { known, entry };
+        self.hand_over(from, shard, propose, room, now, outputs);
+        true
+    }
+}

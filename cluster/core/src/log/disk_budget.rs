@@ -1,0 +1,327 @@
+//! Divides the remaining disk space between publishes, compaction, settles and checkpoints. The
+//! space for checkpoints is used last, because no segment can be freed without one.
+//!
+//! Invariants:
+//! - Publishes leave two segments for work that frees space, and that work leaves half a segment
+//!   for settles.
+//! - A log file uses the checkpoint reserve only if entries are waiting for the file.
+//! - While that reserve is short, a dead segment is kept for those entries or freed for a
+//!   checkpoint.
+
+use crate::ids::ShardId;
+use crate::log::Log;
+use crate::log::record::HEAD_BYTES;
+use crate::machine::Allowance;
+
+/// What a segment holds beside the payload of an only entry: its head, marks and a seal.
+const LARGE_MARGIN_BYTES: u64 = 1024;
+/// Bytes of a checkpoint for each body that it refers to, about.
+const REFERENCE_BYTES: u64 = 28;
+/// A block of the file system.
+const CHECKPOINT_BYTES_MIN: u64 = 4096;
+
+/// The next checkpoints of the queues' shards, in bytes.
+#[derive(Default)]
+pub(super) struct Estimate {
+    largest: u64,
+    /// What they have beyond those on disk, together.
+    growth: u64,
+    /// Their inline bytes; and those when publishes last found room, or the fewest since.
+    inline: u64,
+    inline_before: u64,
+    shards: u64,
+}
+
+/// The uses of a full disk's reserve. Each must leave some of it to the ones that follow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReserveUse {
+    /// Publishes that were in flight when the disk filled up.
+    LatePublishes,
+    DeadLetters,
+    /// Changes of definitions: deleting a queue frees space.
+    Definitions,
+    /// Batches that a leader has appended. They hold up all settles until a majority has them.
+    Uncommitted,
+}
+
+impl Log {
+    /// Bytes of disk that publishes may take. `None` means that the disk is full: what remains is
+    /// the reserve of two segments and the space for checkpoints.
+    #[must_use]
+    pub fn room_for_publishes(&self) -> Option<u64> {
+        let (free, kept) = (self.free_disk_bytes, self.kept_bytes());
+        // An entry that needs a segment of its own cannot use a recycled one.
+        let enough =
+            free.saturating_add(self.recycled_bytes()) >= kept && free >= self.free_disk_limit;
+        (enough && !self.full).then(|| free.saturating_sub(kept.max(self.free_disk_limit)))
+    }
+
+    fn kept_bytes(&self) -> u64 {
+        let segment = u64::from(self.options.segment_bytes);
+        // A margin, or the least growth of checkpoints would cost dead letters a whole segment.
+        let margin = self.checkpoints.bytes_max() + segment / 4;
+        2 * segment + self.checkpoint_reserve() + margin + self.promised_bytes()
+    }
+
+    fn recycled_bytes(&self) -> u64 {
+        u64::from(self.options.segment_bytes) * self.recycled.len() as u64
+    }
+
+    /// The free space below which the disk counts as full.
+    #[must_use]
+    pub fn full_below(&self) -> u64 {
+        self.kept_bytes()
+            .saturating_sub(self.recycled_bytes())
+            .max(self.free_disk_limit)
+    }
+
+    /// [`Self::room_for_publishes`] including the segments that wait to be reused.
+    #[must_use]
+    pub fn room_with_recycled(&self) -> Option<u64> {
+        self.room_for_publishes()
+            .map(|_| self.free_disk_bytes.saturating_sub(self.full_below()))
+    }
+
+    /// Sets the free space that the operator wants publishes to leave.
+    pub fn set_free_disk_limit(&mut self, bytes: u64) {
+        self.free_disk_limit = bytes;
+    }
+
+    /// While a replica waits for space, the log frees segments as eagerly as on a full disk.
+    pub fn set_space_wanted(&mut self, is_wanted: bool) {
+        self.is_space_wanted = is_wanted;
+    }
+
+    pub(super) fn is_short_of_space(&self) -> bool {
+        self.is_space_wanted || self.room_for_publishes().is_none()
+    }
+
+    /// Bytes that a replica may fetch to catch up.
+    #[must_use]
+    pub fn room_for_catch_up(&self, may_use_reserve: bool) -> u64 {
+        let segment = u64::from(self.options.segment_bytes);
+        let kept = match may_use_reserve {
+            true => segment + self.checkpoint_reserve(),
+            false => {
+                (self.kept_bytes() - self.recycled_bytes().min(segment)).max(self.free_disk_limit)
+            }
+        };
+        self.free_disk_bytes.saturating_sub(kept)
+    }
+
+    /// The disk space that fetched bodies take, with their records and two checkpoints.
+    #[must_use]
+    pub fn adopted_bytes(body_bytes: u64, references: u64) -> u64 {
+        body_bytes + references * (u64::from(HEAD_BYTES) + 2 * REFERENCE_BYTES)
+    }
+
+    /// Bytes of the shard's live messages. A body counts once for each queue that has it.
+    #[must_use]
+    pub fn referenced_bytes(&self, shard: ShardId) -> u64 {
+        self.references.get(&shard).map_or(0, |it| it.bytes)
+    }
+
+    /// Whether a publish of so many bytes finds room.
+    #[must_use]
+    pub fn has_room_for(&self, bytes: usize) -> bool {
+        let room = self.room_for_publishes();
+        room.is_some_and(|room| room >= self.room_wanted(bytes))
+    }
+
+    /// Bytes of the reserve that are left for this use.
+    #[must_use]
+    pub fn reserve_for(&self, purpose: ReserveUse) -> u64 {
+        let segment = u64::from(self.options.segment_bytes);
+        let kept = match purpose {
+            ReserveUse::LatePublishes => segment * 3 / 2,
+            ReserveUse::DeadLetters => segment / 2,
+            ReserveUse::Definitions => segment / 4,
+            ReserveUse::Uncommitted => segment / 8,
+        };
+        let mut left = self.left_beside(kept);
+        if self.main.wants_file().is_some() {
+            // The file may find no space. Entries for it would then hold up all settles.
+            left = left.min(
+                self.main
+                    .bytes_ahead()
+                    .saturating_sub(kept.min(self.main.capacity() / 4)),
+            );
+        }
+        left.saturating_sub(self.promised_bytes())
+    }
+
+    /// Bytes that a leader may still append of its own node's publishes, which it accepted earlier.
+    #[must_use]
+    pub fn room_for_accepted(&self) -> u64 {
+        self.left_beside(u64::from(self.options.segment_bytes) / 2)
+            .saturating_sub(self.promised_bytes())
+    }
+
+    /// The largest entry that leaves `kept` bytes. An entry cannot span two files.
+    fn left_beside(&self, kept: u64) -> u64 {
+        let segment = u64::from(self.options.segment_bytes);
+        let new_file = self
+            .free_disk_bytes
+            .saturating_sub(self.checkpoint_reserve() + segment / 8);
+        let largest = self
+            .main
+            .largest_gap()
+            .max(new_file)
+            .max(self.recycled_bytes().min(segment));
+        self.available_bytes().saturating_sub(kept).min(largest)
+    }
+
+    /// Whether a batch of this size fits, if necessary into the reserve.
+    #[must_use]
+    pub fn admits(&self, purpose: ReserveUse, bytes: usize) -> bool {
+        self.has_room_for(bytes)
+            || self.reserve_for(purpose) > self.room_wanted(bytes).max(bytes as u64)
+    }
+
+    /// Entries of this size will be appended before the step ends.
+    pub fn expect_entries(&mut self, bytes: usize) {
+        self.arriving_bytes += bytes as u64;
+    }
+
+    /// Bytes that are to be written, and that the disk does not show yet.
+    fn promised_bytes(&self) -> u64 {
+        self.arriving_bytes + self.main.unasked_bytes()
+    }
+
+    /// Bytes that the log can still take, in the files that exist and in those that can be made.
+    fn available_bytes(&self) -> u64 {
+        let new = self
+            .free_disk_bytes
+            .saturating_sub(self.checkpoint_reserve());
+        let mut files = self.main.bytes_ahead() + self.creating.unwrap_or(0);
+        if !self.checkpoints_lack_room() {
+            files += self.recycled_bytes();
+        }
+        files.saturating_add(if self.full { 0 } else { new })
+    }
+
+    /// Whether the open segment should be closed early, because it holds much of the reserve and
+    /// few live messages.
+    fn tail_holds_reserve(&self) -> bool {
+        let (tail, segment) = (self.main.tail(), u64::from(self.options.segment_bytes));
+        let used = u64::from(tail.offset());
+        self.available_bytes() < segment
+            && used > segment / 4
+            && self.store.segments.copy_bytes(tail.number()) < used / 4
+    }
+
+    /// Bytes that a publish of so many wants on this disk, and on those of other voters, beside
+    /// what is kept: none where it fits into a segment, else a segment of its own.
+    #[must_use]
+    pub fn room_wanted(&self, bytes: usize) -> u64 {
+        let fits = bytes as u64 + LARGE_MARGIN_BYTES <= u64::from(self.options.segment_bytes);
+        if fits { 0 } else { 2 * bytes as u64 }
+    }
+
+    /// What the file system has left.
+    pub fn set_free_disk(&mut self, bytes: u64) {
+        let was_short = self.room_for_publishes().is_none();
+        self.free_disk_bytes = bytes.saturating_sub(self.creating.unwrap_or(0));
+        if self.free_disk_bytes > 2 * u64::from(self.file_bytes_min()) {
+            self.full = false;
+        }
+        self.spend(self.compacted.pending_bytes());
+        if self.is_short_of_space() && self.has_dead_copies() {
+            self.abandon_copies();
+        }
+        if self.tail_holds_reserve() {
+            self.main.leave();
+        }
+        if was_short || self.is_short_of_space() {
+            self.looking = true;
+            self.copies.look = true;
+        }
+    }
+
+    /// An estimate of the next checkpoints, from the bodies that are held and the machines'
+    /// [`crate::machine::Machine::inline_bytes`]: the last ones may be far smaller.
+    pub fn estimate_checkpoints(&mut self, shards: impl IntoIterator<Item = (ShardId, u64)>) {
+        let mut next = Estimate::default();
+        for (shard, inline) in shards {
+            let references = self.references.get(&shard).map_or(0, |it| it.count);
+            let bytes = references * REFERENCE_BYTES + inline;
+            next.largest = next.largest.max(bytes);
+            next.growth += bytes.saturating_sub(self.checkpoints.bytes(shard));
+            next.inline += inline;
+            next.shards += 1;
+        }
+        next.inline_before = match self.room_for_publishes() {
+            Some(_) => next.inline,
+            None => next.inline.min(self.estimate.inline_before),
+        };
+        self.estimate = next;
+    }
+
+    /// See [`crate::machine::Context::allowance`]. `is_blocked`: other nodes' disks are full.
+    #[must_use]
+    pub fn allowance(&self, is_blocked: bool) -> Option<Allowance> {
+        (is_blocked || self.room_for_publishes().is_none()).then(|| {
+            let all = u64::from(self.options.segment_bytes) / 16;
+            let grown = self.estimate.inline - self.estimate.inline_before;
+            Allowance {
+                own: all / self.estimate.shards.max(1),
+                shared: if grown < 2 * all { all } else { 0 },
+            }
+        })
+    }
+
+    /// Bytes that checkpoints need: all may grow, and one is written beside its last.
+    fn checkpoint_need(&self) -> u64 {
+        self.estimate.growth + self.checkpoints.bytes_max().max(self.estimate.largest)
+    }
+
+    /// Bytes that a new file leaves them, as they go on growing.
+    fn checkpoint_reserve(&self) -> u64 {
+        self.checkpoint_need() + u64::from(self.options.segment_bytes) / 8
+    }
+
+    pub(super) fn checkpoints_lack_room(&self) -> bool {
+        self.free_disk_bytes <= self.checkpoint_need() + CHECKPOINT_BYTES_MIN
+    }
+
+    /// Whether a dead segment's room is wanted by what frees others. Without that it is kept:
+    /// another program may be filling the disk, and settles and the next start need a file.
+    pub(super) fn needs_recycled_room(&self) -> bool {
+        let covers = &self.checkpoints.covers;
+        let has_victim = || self.store.segments.victim(0, u64::MAX, covers).is_some();
+        !self.recycled.is_empty()
+            && self.checkpoints_lack_room()
+            && !self.main.waits_for_file()
+            && (self.due_to_free().is_some() || has_victim())
+    }
+
+    /// Whether checkpoints and the copies under way have their room after so many bytes are taken.
+    pub(super) fn leaves_reserve(&self, bytes: u64) -> bool {
+        let copies = self.copies.reserved_bytes();
+        self.free_disk_bytes >= bytes + copies + self.checkpoint_reserve()
+    }
+
+    /// Bytes that a segment's copies may take. They free more, but only if all of them fit beside
+    /// the checkpoints of that time.
+    pub(super) fn room_for_copies(&self) -> u64 {
+        let meanwhile = u64::from(self.options.segment_bytes) / 8;
+        self.free_disk_bytes
+            .saturating_sub(self.checkpoint_need().min(meanwhile))
+    }
+
+    /// A checkpoint is what makes room: it is tried as well where a segment found none.
+    pub(super) fn has_room_for_a_checkpoint(&self) -> bool {
+        !self.full || self.free_disk_bytes > self.checkpoints.bytes_max()
+    }
+
+    /// A file takes its room at once; how much there is, is looked at more seldom.
+    pub(super) fn spend(&mut self, bytes: u64) {
+        self.free_disk_bytes = self.free_disk_bytes.saturating_sub(bytes);
+    }
+
+    /// The disk said so; what it has left is not known before it is looked at again.
+    pub(super) fn found_full(&mut self) {
+        self.full = true;
+        self.free_disk_bytes = 0;
+    }
+}

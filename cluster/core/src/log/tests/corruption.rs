@@ -1,0 +1,167 @@
+//! Tests that corrupt bodies are never returned or copied, and that they can be repaired.
+
+use super::model::{Command, Model};
+use super::{publish, settle, small};
+use crate::ids::{SegmentId, ShardId};
+use crate::log::disk::FileName;
+use crate::log::record::SEGMENT_HEAD_BYTES;
+
+/// A log with many messages that are no longer in memory, one or two to an entry, in segments that
+/// no start reads.
+fn old(seed: u64) -> Model {
+    let mut model = Model::new(seed, 1, small());
+    let mut id = 0;
+    while id < 200 {
+        let commands: Vec<Command> = (0..1 + model.below(2))
+            .map(|_| {
+                id += 1;
+                publish(id % 3, id, 100 + model.below(900) as u32)
+            })
+            .collect();
+        model.append(0, &commands);
+        model.settle();
+    }
+    model.checkpoint_shard(ShardId(1));
+    model.settle();
+    model
+}
+
+/// Turns a bit of the `number`-th old segment; where.
+fn rot(model: &mut Model, number: usize) -> (FileName, u64) {
+    let file = model.disk.old_segments()[number];
+    let len = model.disk.len(file).expect("it is there");
+    let head = u64::from(SEGMENT_HEAD_BYTES);
+    let offset = head + model.below(len - head - 100);
+    assert!(model.disk.rot(file, offset, 3));
+    (file, offset)
+}
+
+#[test]
+fn a_rotten_body_is_not_given_out_and_the_others_are() {
+    let mut hits = 0;
+    for seed in 0..40 {
+        let mut model = old(seed);
+        rot(&mut model, 0);
+        // As it runs, and after a start that knows nothing of where records begin.
+        if seed % 2 == 0 {
+            model.disk.crash();
+            model
+                .recover()
+                .expect("old bodies do not matter to a start");
+        }
+        let damaged = model.count_damaged();
+        assert!(damaged <= 2, "seed {seed}: {damaged} share no record");
+        assert_eq!(model.damaged.len(), damaged, "seed {seed}: asked once each");
+        hits += damaged;
+    }
+    assert!(hits > 20, "{hits}");
+}
+
+#[test]
+fn what_another_node_has_takes_the_place_of_what_rotted() {
+    for seed in 0..20 {
+        let mut model = old(seed);
+        model.helped = true;
+        for number in 0..3 {
+            rot(&mut model, number);
+        }
+        model.check_bodies();
+        // For good, from the next checkpoint on: it is on this disk again.
+        model.checkpoint_shard(ShardId(1));
+        model.settle();
+        model.helped = false;
+        model.damaged.clear();
+        model.disk.crash();
+        model.recover().expect("opens");
+        model.check_bodies();
+        assert_eq!(model.damaged, []);
+    }
+}
+
+#[test]
+fn what_nobody_had_is_whole_once_somebody_has_it() {
+    let mut model = old(3);
+    for number in 0..4 {
+        rot(&mut model, number);
+    }
+    let damaged = model.count_damaged();
+    assert!(damaged > 0);
+    model.helped = true;
+    model.log.ask_for_lost_again();
+    model.settle();
+    model.check_bodies();
+}
+
+/// Else the copy had a checksum that says that all is well.
+#[test]
+fn a_rotten_body_is_not_copied() {
+    let mut hits = 0;
+    for seed in 0..20 {
+        let mut model = Model::new(seed, 1, small());
+        model.append(0, &[publish(1, 1, 3000), publish(1, 2, 30)]);
+        model.settle();
+        let first = FileName::Segment(SegmentId(1));
+        let offset = u64::from(SEGMENT_HEAD_BYTES) + 200 + model.below(2000);
+        model.disk.rot(first, offset, 1);
+        for id in 1..=80 {
+            model.append(0, &[publish(2, id, 2000), settle(2, id - 1)]);
+            model.settle();
+        }
+        let damaged = model.count_damaged();
+        assert_eq!(damaged, 2, "seed {seed}: of one record");
+        hits += damaged;
+        assert!(model.disk.len(first).is_some(), "the segment stays");
+        // Nothing else keeps it.
+        model.append(0, &[settle(1, 1), settle(1, 2)]);
+        for id in 81..=160 {
+            model.append(0, &[publish(2, id, 2000), settle(2, id - 1)]);
+            model.settle();
+        }
+        assert!(model.disk.len(first).is_none(), "seed {seed}");
+    }
+    assert!(hits > 0);
+}
+
+/// The segment that a checkpoint names is gone, and so is a good copy of what it held.
+#[test]
+fn a_start_that_finds_no_copy_for_rot_goes_on_without_the_message() {
+    for seed in 0..20 {
+        let mut model = Model::new(seed, 1, small());
+        model.append(0, &[publish(1, 1, 700), publish(1, 2, 700)]);
+        for id in 1..=80 {
+            model.append(0, &[publish(2, id, 2000), settle(2, id - 1)]);
+            model.settle();
+        }
+        let (place, _) = model.shards[0].queues[&1][&1];
+        assert!(place.segment.is_compacted());
+        let file = FileName::Segment(place.segment);
+        model.disk.rot(file, u64::from(place.offset) + 99, 2);
+        model.disk.crash();
+        model.recover().expect("opens");
+        assert_eq!(model.count_damaged(), 1, "seed {seed}");
+        model.helped = true;
+        model.log.ask_for_lost_again();
+        model.settle();
+        model.check_bodies();
+        model.disk.crash();
+        model.recover().expect("opens");
+        model.check_bodies();
+    }
+}
+
+#[test]
+fn a_sector_that_cannot_be_read_costs_what_lies_there() {
+    for seed in 0..20 {
+        let mut model = old(seed);
+        let file = model.disk.old_segments()[0];
+        let offset = u64::from(SEGMENT_HEAD_BYTES) + model.below(20_000);
+        model.disk.break_sector(file, offset);
+        let damaged = model.count_damaged();
+        // Records are read from one in 16 KiB on, and up to the next of these.
+        assert!((1..80).contains(&damaged), "seed {seed}: {damaged}");
+        model.helped = true;
+        model.log.ask_for_lost_again();
+        model.settle();
+        model.check_bodies();
+    }
+}

@@ -1,0 +1,112 @@
+//! Tests the recovery of files missing from `tls/`.
+
+use super::*;
+
+fn lose(folder: &Folder, file: &str) {
+    let path = folder.0.join("tls").join(file);
+    std::fs::remove_file(&path).expect("was there");
+}
+
+/// Whether all is there again, and fits.
+fn is_whole(folder: &Folder) -> bool {
+    let files = Files::new(&folder.0);
+    let node = files.node().expect("whole").expect("a member");
+    let authority = files.authority(node.cluster).expect("whole");
+    authority.is_some_and(|it| *it.certificate() == node.authority)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_that_was_lost_is_signed_anew_and_a_key_among_others_is_not() {
+    let folders = [1, 2].map(|at| Folder::new(&format!("lost-cert-{at}")));
+    let one = start(&folders[0], None).await;
+    let token = one.cluster.create_join_token(1, DAY).await;
+    let two = start(&folders[1], Some(&token.expect("a token"))).await;
+    settled(&[&one, &two], 1, 1).await;
+    let authority = one.cluster.directory().authority.clone();
+    let places = [&one, &two].map(|node| node.cluster.address());
+    drop(one);
+    drop(two);
+    for file in ["node.pem", "ca.pem"] {
+        for folder in &folders {
+            lose(folder, file);
+        }
+        let mut nodes = Vec::new();
+        for (folder, place) in folders.iter().zip(places) {
+            nodes.push(open(folder, listener_again(place).await).await);
+        }
+        for node in &nodes {
+            node.cluster.ready(PATIENCE).await.expect("is ready");
+        }
+        assert!(folders.iter().all(is_whole), "{file}");
+        assert_eq!(nodes[1].cluster.directory().authority, authority, "{file}");
+    }
+    lose(&folders[1], "node.pem");
+    lose(&folders[1], "ca.key");
+    let refused = try_open(&folders[1], listener().await).await;
+    let refused = refused.err().expect("refused").to_string();
+    assert!(
+        refused.contains("copy tls/ca.key from another node"),
+        "{refused}"
+    );
+    lose(&folders[0], "node.key");
+    let refused = try_open(&folders[0], listener().await).await;
+    let refused = refused.err().expect("refused").to_string();
+    assert!(refused.contains("join with an empty folder"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_have_all_lost_the_authoritys_key_say_so_until_a_rotation() {
+    let folders = [1, 2].map(|at| Folder::new(&format!("lost-all-{at}")));
+    let one = start(&folders[0], None).await;
+    let token = one.cluster.create_join_token(1, DAY).await;
+    let two = start(&folders[1], Some(&token.expect("a token"))).await;
+    settled(&[&one, &two], 1, 1).await;
+    assert_eq!(one.cluster.authority_warning(), None);
+    let places = [&one, &two].map(|node| node.cluster.address());
+    drop((one, two));
+    let mut nodes = Vec::new();
+    for (folder, place) in folders.iter().zip(places) {
+        lose(folder, "ca.key");
+        nodes.push(open(folder, listener_again(place).await).await);
+    }
+    for node in &nodes {
+        node.cluster.ready(PATIENCE).await.expect("is ready");
+        assert!(node.cluster.authority_warning().is_some());
+    }
+    nodes[0].cluster.rotate_authority().await.expect("rotates");
+    assert_eq!(nodes[0].cluster.authority_warning(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_alone_makes_itself_what_it_has_lost() {
+    let folders = [1, 2].map(|at| Folder::new(&format!("lost-alone-{at}")));
+    let one = start(&folders[0], None).await;
+    one.propose(1).await;
+    let token = one.cluster.create_join_token(1, DAY).await;
+    let two = start(&folders[1], Some(&token.expect("a token"))).await;
+    settled(&[&one, &two], 1, 1).await;
+    // The one that is left did not found the cluster.
+    let left = two.cluster.set_state(NodeId(1), NodeState::Leaving).await;
+    assert_eq!(left, Ok(()));
+    let left = tokio::time::timeout(PATIENCE, one.cluster.dismissed()).await;
+    left.expect("it has left");
+    drop(one);
+    drop(two);
+    for (file, keeps_authority) in [("node.key", true), ("node.pem", true), ("ca.key", false)] {
+        let two = start(&folders[1], None).await;
+        let before = two.cluster.directory().authority.clone();
+        drop(two);
+        lose(&folders[1], file);
+        let two = start(&folders[1], None).await;
+        assert!(is_whole(&folders[1]), "{file}");
+        let after = two.cluster.directory().authority.clone();
+        assert_eq!(after == before, keeps_authority, "{file}");
+        two.has(&[1]).await;
+    }
+    // It lets others in.
+    let two = start(&folders[1], None).await;
+    let token = two.cluster.create_join_token(1, DAY).await;
+    let third = Folder::new("lost-alone-3");
+    let three = start(&third, Some(&token.expect("a token"))).await;
+    three.has(&[1]).await;
+}

@@ -1,0 +1,68 @@
+//! What is taken from a user at one node ends its consumer at another.
+
+use anyhow::{Context as _, Result, ensure};
+use futures_lite::StreamExt as _;
+use tokio::runtime::Runtime;
+
+use crate::Context;
+use crate::admin::{done, said, verb, with_password};
+use crate::client::{Client, Kind, answer};
+use crate::transient_objects::{Trio, eventually, must_fail};
+
+pub(crate) fn a_consumer_ends_with_its_right_its_password_or_its_user(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let trio = Trio::start(context, "rights")?;
+    let operate = |words: &str, password: Option<&str>| {
+        let words: Vec<&str> = words.split(' ').collect();
+        let Some(password) = password else {
+            return done(trio.node(0), &words).map(drop);
+        };
+        let output = with_password(verb(trio.node(0), &words), password)?;
+        ensure!(output.status.success(), "{words:?}: {}", said(&output));
+        Ok(())
+    };
+    let reading = "--configure ^$ --write ^$ --read";
+    let cases = [
+        (
+            "ann",
+            format!("user permissions set ann {reading} ^$"),
+            None,
+        ),
+        (
+            "bob",
+            "user password bob --disconnect".to_owned(),
+            Some("new"),
+        ),
+        ("eve", "user delete eve".to_owned(), None),
+    ];
+    for (user, words, password) in cases {
+        operate(&format!("user add {user}"), Some("old"))?;
+        operate(&format!("user permissions set {user} {reading} .*"), None)?;
+        runtime.block_on(async {
+            let publisher = trio.client(1).await?;
+            publisher.declare(user, Kind::Durable).await?;
+            publisher.publish(user, b"before").await?;
+            let uri = format!("amqp://{user}:old@{}/%2f", trio.node(2).address("amqp"));
+            let reader = Client::connect(&uri).await?;
+            let mut consumer = reader.consume(user).await?;
+            let mut next =
+                async || answer("a delivery", async { consumer.next().await.transpose() }).await;
+            let held = next().await?.context("a delivery")?;
+            operate(&words, password)?;
+            publisher.publish(user, b"after").await?;
+            if user == "ann" {
+                ensure!(next().await?.is_none(), "she is not cancelled");
+                reader.close().await?;
+            } else {
+                must_fail("to read on", next().await, "CONNECTION_FORCED")?;
+                // It reaches nobody.
+                let _ = held.acker.ack(Default::default()).await;
+            }
+            eventually("both are in the queue", || publisher.must_hold(user, 2)).await?;
+            publisher.close().await
+        })?;
+    }
+    trio.stop()
+}

@@ -1,0 +1,50 @@
+//! Exchanges that remember messages: a queue that is bound later has the newest, each once.
+
+use std::collections::BTreeMap;
+
+use super::Checker;
+
+/// By the client whose exchange it is: how many it published, and how many of these were confirmed.
+pub(super) type RecentHistory = BTreeMap<u32, (u32, u32)>;
+
+impl Checker {
+    pub fn is_to_remember(&mut self, client: u32) {
+        self.remembered.entry(client).or_default().0 += 1;
+    }
+
+    pub fn will_remember(&mut self, client: u32) {
+        self.remembered.entry(client).or_default().1 += 1;
+    }
+
+    /// So many messages a queue has that was new when it was bound.
+    pub fn remembered(&mut self, client: u32, messages: u32, most: u32) {
+        let (published, confirmed) = self.remembered.get(&client).copied().unwrap_or_default();
+        let possible = confirmed.min(most)..=published.min(most);
+        // What is damaged is left out. Of other nodes some may not know the queue yet, and a leader
+        // that goes leaves it to the next one to send all of it again.
+        let is_certain = self.node == 0 && !self.rots;
+        if !possible.contains(&messages) && is_certain {
+            let text = format!("{messages} messages are remembered, and not {possible:?}");
+            self.violate("remembered", text);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_are_remembered_and_no_more() {
+        let mut checker = Checker::default();
+        checker.is_to_remember(1);
+        checker.will_remember(1);
+        checker.is_to_remember(1);
+        checker.remembered(1, 1, 3);
+        checker.remembered(1, 2, 3);
+        assert_eq!(checker.violations(), []);
+        checker.remembered(1, 0, 3);
+        checker.remembered(1, 3, 3);
+        assert_eq!(checker.violations().len(), 2);
+    }
+}
