@@ -279,7 +279,7 @@ impl Config {
             .set(self, &value.into())
     }
 
-    /// Threads that serve connections: by default a core is left to the log (decision 0022).
+    /// Threads that serve connections: by default a core is left to the log (decision 0007).
     pub fn io_threads(&self, cores: usize) -> usize {
         let default = cores.saturating_sub(1);
         self.io_threads.unwrap_or(default).max(1)

@@ -1,5 +1,5 @@
 //! `cargo xtask measure NAME`: measurements that start what they measure, print every command and
-//! end with a Markdown table for `docs/performance.md`.
+//! end with a Markdown table for `docs/reference/performance.md`.
 //!
 //! Brokers take turns within a round, so that what the machine does meanwhile meets all of them.
 
@@ -99,7 +99,7 @@ const MEASUREMENTS: &[Measurement] = &[
     ),
     (
         "users",
-        "three sizes of a made-up service, a connection and a queue each: for docs/capacity.md",
+        "three numbers of users, each with a connection and a queue: for docs/operate/capacity.md",
         users::run,
     ),
     (

@@ -1,6 +1,6 @@
 //! `measure users`: three sizes of a service on three nodes, in which each user has a connection
 //! with a channel, a durable replicated queue, a binding and a consumer, and is sent a message of
-//! 1 KiB every ten seconds. What it takes is what `docs/capacity.md` reckons with.
+//! 1 KiB every ten seconds. What it takes is what `docs/operate/capacity.md` reckons with.
 
 use std::path::Path;
 use std::thread;

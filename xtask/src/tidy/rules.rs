@@ -1,11 +1,11 @@
-//! Citations of the safety rules: "rule 7" stands for a section of `docs/safety.md`.
+//! Citations of the safety rules: "rule 7" stands for a section of `docs/internals/safety.md`.
 
 use std::collections::BTreeSet;
 
 use super::Finding;
 
 /// The page whose sections are the rules.
-pub(super) const PAGE: &str = "docs/safety.md";
+pub(super) const PAGE: &str = "docs/internals/safety.md";
 
 /// The numbers of the rules that the page has.
 pub(super) fn numbers(page: &str) -> BTreeSet<u32> {
@@ -52,6 +52,9 @@ mod tests {
         let text = "// as rule 1 says\n// (rule 12), and a rule of thumb\n// see rule 3.";
         check("a.rs", text, &known, &mut findings);
         let found: Vec<_> = findings.iter().map(ToString::to_string).collect();
-        assert_eq!(found, ["a.rs:3: [rule] docs/safety.md has no rule 3"]);
+        assert_eq!(
+            found,
+            ["a.rs:3: [rule] docs/internals/safety.md has no rule 3"]
+        );
     }
 }
