@@ -534,7 +534,7 @@ const KEYS: &[Key] = &[
     Key {
         name: "log.sync",
         set: |c, v| {
-            c.log_sync = match v.as_str() {
+            c.storage.log_sync = match v.as_str() {
                 Some("data") => true,
                 Some("os") => false,
                 _ => return Err(format!("{v} is neither 'data' nor 'os'")),
@@ -549,13 +549,13 @@ const KEYS: &[Key] = &[
             if !(1 << 20..=1 << 30).contains(&bytes) {
                 return Err(format!("{bytes} is not between 1 MiB and 1 GiB"));
             }
-            c.segment_bytes = bytes as u32;
+            c.storage.segment_bytes = bytes as u32;
             Ok(())
         },
     },
     Key {
         name: "log.recent_bytes",
-        set: |c, v| put(size(v), &mut c.recent_bytes),
+        set: |c, v| put(size(v), &mut c.storage.recent_bytes),
     },
 ];
 

@@ -21,6 +21,7 @@ mod values;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+pub use self::sections::Storage;
 pub use values::{LogFormat, MemoryLimit, TimeOfDay, log_level};
 use warren_broker_core::auth::sasl::Mechanism;
 use warren_broker_core::definitions::{HashingAlgorithm, QueueKind};
@@ -130,11 +131,7 @@ pub struct Config {
     pub replace_after_secs: u64,
     /// Bytes a second that a replica which is being rebuilt takes in.
     pub transfer_rate: u64,
-    /// Whether a confirm waits for fdatasync (`data`) or for the page cache (`os`).
-    pub log_sync: bool,
-    pub segment_bytes: u32,
-    /// Bodies kept in memory beside what queues without a log hold.
-    pub recent_bytes: u64,
+    pub storage: Storage,
 
     pub backup: Backup,
     pub audit: Audit,
@@ -213,9 +210,7 @@ impl Default for Config {
             shards: 64,
             replace_after_secs: 600,
             transfer_rate: 64 * 1024 * 1024,
-            log_sync: true,
-            segment_bytes: 64 * 1024 * 1024,
-            recent_bytes: 64 * 1024 * 1024,
+            storage: Storage::default(),
             backup: Backup::default(),
             audit: Audit::default(),
             limits: Default::default(),
@@ -514,11 +509,11 @@ mod tests {
     #[test]
     fn a_renamed_key_counts_under_its_old_name() {
         let config = from_text("log.young_bytes = 7").expect("the old name");
-        assert_eq!(config.recent_bytes, 7);
+        assert_eq!(config.storage.recent_bytes, 7);
         let mut config = Config::default();
         let old = ("WARREN_LOG_YOUNG_BYTES".to_owned(), "8".to_owned());
         let unknown = config.apply_environment([old].into_iter()).expect("fits");
-        assert_eq!((config.recent_bytes, unknown.len()), (8, 0));
+        assert_eq!((config.storage.recent_bytes, unknown.len()), (8, 0));
     }
 
     #[test]

@@ -94,3 +94,23 @@ pub struct Channels {
     pub timestamp_interceptor: Option<bool>,
     pub routing_node_interceptor: Option<bool>,
 }
+
+/// Settings of the message log.
+#[derive(Clone, Debug)]
+pub struct Storage {
+    /// Whether a confirm waits for fdatasync (`data`) or for the page cache (`os`).
+    pub log_sync: bool,
+    pub segment_bytes: u32,
+    /// The size of the cache of recently written bodies.
+    pub recent_bytes: u64,
+}
+
+impl Default for Storage {
+    fn default() -> Self {
+        Self {
+            log_sync: true,
+            segment_bytes: 64 * 1024 * 1024,
+            recent_bytes: 64 * 1024 * 1024,
+        }
+    }
+}

@@ -32,10 +32,10 @@ pub fn open(broker: &Arc<Broker>) -> anyhow::Result<()> {
     let options = warren_cluster::Options {
         unpaid_bytes_limit,
         shards: config.shards,
-        segment_bytes: config.segment_bytes,
-        recent_bytes: config.recent_bytes,
+        segment_bytes: config.storage.segment_bytes,
+        recent_bytes: config.storage.recent_bytes,
         transfer_bytes_per_second: config.transfer_rate.max(1),
-        sync_is_left_to_the_os: !config.log_sync,
+        sync_is_left_to_the_os: !config.storage.log_sync,
         ..warren_cluster::Options::new(config.data_dir.clone(), config.node_name.clone())
     };
     let machine = |shard: ShardId| Shard::new(ShardOptions::of(shard));

@@ -246,7 +246,7 @@ async fn watch_start(broker: Arc<Broker>) {
         }
         disks.look(&broker).await;
         broker.check_alarms();
-        let is_short = broker.disk_free() < u64::from(broker.config().segment_bytes);
+        let is_short = broker.disk_free() < u64::from(broker.config().storage.segment_bytes);
         if is_short && !was_short {
             tracing::warn!("the disk is full: the start may wait until there is room for the log");
         }

@@ -333,6 +333,7 @@ async fn changes_over_http_are_recorded_with_user_and_address() {
         "boss vhost.create success - administration",
         "boss definitions.import success - administration",
         "boss definitions.export success /api/definitions objects",
+        "boss user.read success /api/users objects",
         "boss connection.close success - objects",
         "ann login success - logins",
         "ann queue.create success - clients",
@@ -345,8 +346,8 @@ async fn changes_over_http_are_recorded_with_user_and_address() {
     ];
     let fields = ["/user/name", ACTION, OUTCOME, "/url/path", TRAIL];
     assert_eq!(told(&records, &fields), wanted);
-    assert_eq!(records[7]["warren"]["details"]["user"], "ann");
-    assert_eq!(records[15]["warren"]["details"]["routing_key"], "k");
+    assert_eq!(records[8]["warren"]["details"]["user"], "ann");
+    assert_eq!(records[16]["warren"]["details"]["routing_key"], "k");
     has_none_of(&node, &[PASSWORD]).await;
     node.stop().await;
 }

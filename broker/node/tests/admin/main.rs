@@ -73,7 +73,10 @@ impl Node {
             data_dir: folder.join("data"),
             cluster: any,
             shards: 4,
-            segment_bytes: 4 << 20,
+            storage: warren_config::Storage {
+                segment_bytes: 4 << 20,
+                ..Default::default()
+            },
             ..Config::default()
         };
         config.backup.time = None;

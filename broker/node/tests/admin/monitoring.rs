@@ -172,6 +172,7 @@ async fn requests_of_tools_for_older_versions_are_answered() {
             json!([])
         );
     }
+    api.node.broker.check_alarms();
     let node = api.node.broker.config().node_name.clone();
     let memory = api.get(&format!("nodes/{node}/memory")).await;
     assert!(memory["memory"]["total"]["erlang"].as_u64() > Some(0));

@@ -28,7 +28,7 @@ async fn listed(client: &mut PoliciesClient<Channel>) -> Vec<proto::Policy> {
     response.into_inner().policies
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn policies_are_set_listed_and_cleared() {
     let node = Node::start(|_| {}).await;
     let mut client = client(&node).await;

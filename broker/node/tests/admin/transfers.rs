@@ -141,7 +141,7 @@ fn code(outcome: Result<impl Sized, Error>) -> Option<ReplyCode> {
 async fn a_publish_is_routed_and_refused_as_a_clients_and_is_no_connection() {
     let file = json!({
         "users": [{ "name": "ann", "password": "a",
-            "limits": { "max-connections": 0, "max-channels": 0 } }],
+            "limits": { "max-connections": 1, "max-channels": 0 } }],
         "permissions": [{ "user": "ann", "vhost": "/",
             "configure": "", "write": "topic", "read": "^a$" }],
         "topic_permissions": [{ "user": "ann", "vhost": "/",
