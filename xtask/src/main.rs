@@ -12,6 +12,7 @@ mod deny;
 mod docker;
 mod features;
 mod layers;
+mod manual;
 mod measure;
 mod platforms;
 mod released;
@@ -37,6 +38,7 @@ cargo xtask TASK
   features [--check]    unifies the features of dependencies; run it after changing a dependency
   contracts             fails when a proto file or docs/openapi.json breaks what was published
       --publish         then takes what there is for published (xtask/published.txt)
+  manual [PAGE]         runs the manual's examples against real nodes
   platforms             type-checks the broker for macOS, musl and aarch64 (needs zig)
   deny                  checks dependencies: known faults, licences, sources (deny.toml)
   docker                lints docker/, and checks the command line of each service with `warren`
@@ -97,6 +99,11 @@ fn task(arguments: &mut Arguments) -> Result<()> {
         "contracts" => {
             let publish = arguments.flag("--publish");
             arguments.finish().and_then(|()| contracts::run(publish))
+        }
+        "manual" => {
+            let page = arguments.next_word();
+            arguments.finish()?;
+            manual::run(page.as_deref())
         }
         "bench" => bench::run(arguments),
         "measure" => measure::run(arguments),

@@ -1,6 +1,6 @@
 //! The reasons for which a message is discarded, and counters for them.
 //!
-//! Code that drops a message counts it here. `docs/reference/discarded-messages.md` explains each reason.
+//! Code that drops a message counts it here. See `docs/reference/discarded-messages.md`.
 
 use std::ops::{AddAssign, Index, IndexMut};
 

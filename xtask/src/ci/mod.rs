@@ -90,6 +90,7 @@ pub(crate) fn gate() -> Result<()> {
     let [.., latest] = &RELEASES;
     let warren = workspace.binary(PROFILE, "warren");
     let docker = own(&["docker"]).env("WARREN_BIN", warren.to_string_lossy());
+    let manual = own(&["manual"]).env("WARREN_BIN", warren.to_string_lossy());
     let quick = [
         fmt(),
         tidy(),
@@ -126,6 +127,7 @@ pub(crate) fn gate() -> Result<()> {
             ),
             Step::new("faults", faults.clone().args(["--skip", UPGRADES])),
             Step::new("docker", docker),
+            Step::new("examples of the manual", manual),
         ];
         runner.stage(&waiting, &builds)?;
         let others = SUITES.iter().flat_map(|name| ["--exclude", name]);

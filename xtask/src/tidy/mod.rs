@@ -14,6 +14,7 @@ mod source;
 mod tokens;
 mod words;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Context as _, Result, bail};
@@ -68,6 +69,7 @@ pub(crate) fn run() -> Result<()> {
     let mut findings = layers::check(&workspace);
     let mut sources = Vec::new();
     let files = files()?;
+    let mut markdown = BTreeMap::new();
     let safety = std::fs::read_to_string(workspace.root.join(rules::PAGE));
     let rules = rules::numbers(&safety.with_context(|| format!("cannot read {}", rules::PAGE))?);
     for path in &files {
@@ -92,17 +94,13 @@ pub(crate) fn run() -> Result<()> {
             manifests::check(path, &text, &mut findings);
         }
         if path.ends_with(".md") {
-            pages::check(
-                path,
-                &text,
-                |target| workspace.root.join(target).exists(),
-                &mut findings,
-            );
+            markdown.insert(path.as_str(), text.clone());
         }
         if path.ends_with(".rs") {
             sources.push(Source::new(path, &text));
         }
     }
+    pages::check(&markdown, &files, &mut findings);
     check_sources(&mut sources, &mut findings);
     breaks::check(
         &sources,

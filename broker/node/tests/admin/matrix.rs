@@ -1,5 +1,5 @@
-//! Every operation with every right on every surface, tried on a node. `docs/reference/access.md` is what
-//! came of it: a call that is added has its row there, or this fails.
+//! Tries every operation with every permission on a node, and compares the results with
+//! `docs/reference/access.md`. A new call fails this test until it has a row there.
 
 mod amqp;
 mod calls;
