@@ -31,9 +31,11 @@ pub enum DecodeError {
     HeartbeatOnChannel { channel: u16 },
     #[error("unimplemented method")]
     UnknownMethod { class_id: u16, method_id: u16 },
-    #[error("cannot decode method {class_id},{method_id}: it ends before its fields do")]
+    #[error("cannot decode method {class_id},{method_id}: the frame is truncated")]
     MethodTruncated { class_id: u16, method_id: u16 },
-    #[error("cannot decode method {class_id},{method_id}: {bytes} bytes behind its fields")]
+    #[error(
+        "cannot decode method {class_id},{method_id}: {bytes} unexpected bytes after its fields"
+    )]
     MethodTrailing {
         class_id: u16,
         method_id: u16,

@@ -91,12 +91,12 @@ impl Property {
 /// What can be wrong with properties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PropertyError {
-    #[error("they end inside a field")]
+    #[error("a field is truncated")]
     Truncated,
-    #[error("{bytes} bytes behind the last field")]
+    #[error("{bytes} unexpected bytes after the last field")]
     Trailing { bytes: usize },
     /// The two lowest bits have no property, and no class needs a second word of flags.
-    #[error("flags {flags:#06x} have no meaning")]
+    #[error("unknown property flags {flags:#06x}")]
     UnknownFlags { flags: u16 },
     #[error("headers: {0}")]
     Headers(#[from] TableError),

@@ -22,13 +22,13 @@ pub use owned::{FieldTable, FieldValue};
 /// What can be wrong inside a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TableError {
-    #[error("it ends inside a field")]
+    #[error("a field is truncated")]
     Truncated,
     #[error("field of unknown type {letter}")]
     UnknownType { letter: u8 },
     #[error("nested deeper than {depth_limit}")]
     TooDeep { depth_limit: usize },
-    #[error("{bytes} bytes, at most {bytes_limit} are allowed")]
+    #[error("{bytes} bytes exceed the limit of {bytes_limit}")]
     TooLarge { bytes: usize, bytes_limit: usize },
 }
 

@@ -98,9 +98,9 @@ fn frames() {
 fn methods() {
     check(&method(60, 99, b""), 503, "unimplemented method", (60, 99));
     check(&method(99, 1, b""), 503, "unimplemented method", (99, 1));
-    let text = "cannot decode method 50,10: it ends before its fields do";
+    let text = "cannot decode method 50,10: the frame is truncated";
     check(&method(50, 10, &[0, 0, 5, b'a', b'b']), 502, text, (50, 10));
-    let text = "cannot decode method 60,80: 2 bytes behind its fields";
+    let text = "cannot decode method 60,80: 2 unexpected bytes after its fields";
     check(&method(60, 80, &[0; 11]), 502, text, (60, 80));
     let declare = |queue: &[u8], arguments: &[u8]| {
         let len = (arguments.len() as u32).to_be_bytes();
@@ -116,7 +116,7 @@ fn methods() {
     );
     let text = "cannot decode table: field of unknown type 63";
     check(&declare(b"q", b"\x01a?"), 502, text, (0, 0));
-    let text = "cannot decode table: it ends inside a field";
+    let text = "cannot decode table: a field is truncated";
     check(&declare(b"q", b"\x09a"), 502, text, (0, 0));
 }
 
@@ -135,11 +135,11 @@ fn content_headers() {
     check(&header(1, 1, &[0, 0]), 505, text, none);
     let text = "content body size 536870913 exceeds maximum allowed size 536870912";
     check(&header(0, 536_870_913, &[0, 0]), 501, text, none);
-    let text = "cannot decode content properties: they end inside a field";
+    let text = "cannot decode content properties: a field is truncated";
     check(&header(0, 1, &[0x80, 0]), 502, text, none);
-    let text = "cannot decode content properties: 1 bytes behind the last field";
+    let text = "cannot decode content properties: 1 unexpected bytes after the last field";
     check(&header(0, 1, &[0, 0, 9]), 502, text, none);
-    let text = "cannot decode content properties: flags 0x0002 have no meaning";
+    let text = "cannot decode content properties: unknown property flags 0x0002";
     check(&header(0, 1, &[0, 2]), 502, text, none);
     let text = "cannot decode content properties: headers: field of unknown type 63";
     check(

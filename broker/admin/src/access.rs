@@ -115,7 +115,7 @@ impl Administrator {
                     let text = format!("the password of user '{name}' has changed");
                     return Err(Status::unauthenticated(text));
                 }
-                let text = format!("user '{name}' may not administrate any more");
+                let text = format!("user '{name}' is no longer an administrator");
                 Err(Status::permission_denied(text))
             }
         }
@@ -145,7 +145,8 @@ impl fmt::Display for Administrator {
 /// When that may not administrate any more.
 pub(super) fn who<T>(request: &tonic::Request<T>) -> Result<Administrator, Status> {
     let found = request.extensions().get::<Administrator>().cloned();
-    let found = found.ok_or_else(|| Status::internal("the call came past the guard"))?;
+    let found = found
+        .ok_or_else(|| Status::internal("internal error: the call bypassed authentication"))?;
     if !found.without_leader && found.broker.lane().is_behind() {
         return Err(stale());
     }
@@ -161,9 +162,9 @@ async fn fresh(broker: &Broker) -> Result<(), Status> {
 
 fn stale() -> Status {
     Status::unavailable(
-        "this node hears from no leader of the definitions, and cannot tell who may administrate: \
-         ask another node; `warren cluster status`, `warren cluster recover` and `warren shard` \
-         work here, too",
+        "cannot verify administrator access, because this node cannot reach the definitions \
+         leader; use another node. `warren cluster status`, `warren cluster recover` and `warren \
+         shard` still work on this node",
     )
 }
 
@@ -215,7 +216,9 @@ async fn administrator(
 ) -> Result<Administrator, Status> {
     let without_leader = WITHOUT_LEADER.iter().any(|it| path.starts_with(it));
     let Some(Contact { caller, address }) = contact else {
-        return Err(Status::unauthenticated("the call came from nowhere"));
+        return Err(Status::unauthenticated(
+            "cannot authenticate the call: its connection is unknown",
+        ));
     };
     let refuse = |who: Principal, status: Status| {
         let login = Event::login().failed(status.message());
@@ -227,11 +230,11 @@ async fn administrator(
         (Caller::Admin(key), _) => Ok(key),
         (Caller::Node(_) | Caller::Nobody, Some(login)) => Err(login),
         (Caller::Node(_), None) => {
-            let text = "a node's certificate is no administrator's";
+            let text = "a node certificate cannot be used as an administrator certificate";
             return Err(refuse(stranger(), Status::unauthenticated(text)));
         }
         (Caller::Nobody, None) => {
-            let text = "an administrator's certificate or a user's password is needed";
+            let text = "an administrator certificate or a user name and password is required";
             return Err(refuse(stranger(), Status::unauthenticated(text)));
         }
     };
@@ -247,7 +250,8 @@ async fn administrator(
                 if status.code() == Code::Unavailable {
                     return status;
                 }
-                warn_throttled!("admin API: refused", %address, why = status.message());
+                warn_throttled!("admin API: authentication \
+                                 failed", %address, why = status.message());
                 refuse(who.clone(), status)
             })?;
             broker.audit().record_login(who.clone(), Event::login());
@@ -289,8 +293,9 @@ async fn logged_in(
         }
     })?;
     if !identity.may(Right::Administration) {
-        warn_throttled!("admin API: not an administrator", %identity, %address);
-        let text = format!("{identity} has not the tag '{ADMINISTRATOR}'");
+        warn_throttled!("admin API: access denied, because the user is not an \
+                         administrator", %identity, %address);
+        let text = format!("{identity} does not have the tag '{ADMINISTRATOR}'");
         let who = Principal::caller(Via::Grpc, &identity, address);
         Call::new(broker.audit(), who, None, path, false).denied(&text);
         return Err(Status::permission_denied(text));

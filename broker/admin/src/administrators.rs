@@ -52,7 +52,8 @@ impl Administrators for Service {
             .with("seconds", seconds);
         describe(event.clone());
         if seconds > LIFE_SECONDS_MAX {
-            let text = format!("a certificate is for {LIFE_SECONDS_MAX} seconds at most");
+            let text =
+                format!("the certificate's lifetime must not exceed {LIFE_SECONDS_MAX} seconds");
             return Err(Status::invalid_argument(text));
         }
         let asked = SignRequest::parse(&certificate_request);
@@ -61,7 +62,7 @@ impl Administrators for Service {
         let added = self.node()?.add_administrator(&name, &asked, life).await;
         let added = added.map_err(|why| refused(&why))?;
         describe(event.with("id", added.key.to_string()));
-        tracing::info!(%who, ?name, id = %added.key, seconds, "an administrator was added");
+        tracing::info!(%who, ?name, id = %added.key, seconds, "administrator added");
         Ok(Response::new(proto::AddAdministratorResponse {
             id: added.key.to_string(),
             certificate: Bytes::copy_from_slice(&added.certificate),
@@ -96,7 +97,7 @@ impl Administrators for Service {
         describe(Event::new("administrator", "revoke").name(&administrator));
         let revoked = self.node()?.revoke_administrator(&administrator).await;
         let Revoked { keys, warning } = revoked.map_err(|why| refused(&why))?;
-        tracing::warn!(%who, ?administrator, keys, warning, "an administrator was revoked");
+        tracing::warn!(%who, ?administrator, keys, warning, "administrator revoked");
         let warning = warning.unwrap_or_default().to_owned();
         Ok(Response::new(proto::RevokeAdministratorResponse {
             warning,

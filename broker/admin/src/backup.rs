@@ -64,7 +64,7 @@ impl Backup for Service {
         request: Request<proto::VerifyRequest>,
     ) -> Result<Response<proto::VerifyResponse>, Status> {
         let who = who(&request)?.to_string();
-        let what = "a verification of a backup";
+        let what = "a backup verification";
         let held = self.backups.job().take(what, &who)?;
         let backups = Arc::clone(&self.backups);
         let name = request.into_inner().name;

@@ -66,7 +66,9 @@ impl Served for Service {
         let who = who(&request)?;
         let wanted = request.into_inner();
         let Ok(place) = Arc::clone(&self.exports).try_acquire_owned() else {
-            return Err(Status::resource_exhausted("too many exports at a time"));
+            return Err(Status::resource_exhausted(
+                "too many concurrent exports; try again later",
+            ));
         };
         let vhost = (!wanted.vhost.is_empty()).then_some(wanted.vhost);
         if let Some(vhost) = &vhost
@@ -99,8 +101,8 @@ impl Served for Service {
                 Ok(mut exported) => {
                     if exported.own_hashes > 0 {
                         exported.notes.push(format!(
-                            "RabbitMQ takes this file, but {} of its users need a new password \
-                             there (see password_hashing_module)",
+                            "RabbitMQ can import this file, but {} of its users will need a new \
+                             password there (see password_hashing_module)",
                             exported.own_hashes
                         ));
                     }
@@ -128,7 +130,9 @@ impl Served for Service {
         let mut stream = request.into_inner();
         let first = next(&mut stream).await?.and_then(|message| message.part);
         let Some(import_request::Part::Options(options)) = first else {
-            return Err(Status::invalid_argument("the options come first"));
+            return Err(Status::invalid_argument(
+                "the first message of the stream must contain `options`",
+            ));
         };
         let file = received(
             bytes_limit(&self.broker),
@@ -150,7 +154,7 @@ impl Served for Service {
             prune = options.prune,
             strict = options.strict,
             %who,
-            "import of definitions"
+            "definitions import started"
         );
         let options = ImportOptions {
             dry_run: options.dry_run,
@@ -179,7 +183,9 @@ impl Served for Service {
         let mut stream = request.into_inner();
         let first = next(&mut stream).await?.and_then(|message| message.part);
         let Some(diff_request::Part::Options(options)) = first else {
-            return Err(Status::invalid_argument("the options come first"));
+            return Err(Status::invalid_argument(
+                "the first message of the stream must contain `options`",
+            ));
         };
         let file = received(
             bytes_limit(&self.broker),
@@ -233,9 +239,9 @@ pub(super) fn imported(
                 changed = outcome.changed,
                 deleted = outcome.deleted,
                 blocked = outcome.blocked.len(),
-                "import ended"
+                "definitions import finished"
             ),
-            Err(error) => tracing::warn!(%error, "import ended"),
+            Err(error) => tracing::warn!(%error, "definitions import finished"),
         }
         outcome
     };
@@ -262,13 +268,19 @@ pub(super) fn imported(
 /// A task was cut short.
 #[expect(clippy::needless_pass_by_value, reason = "is handed to `map_err`")]
 pub(super) fn stopping(error: tokio::task::JoinError) -> Status {
-    tracing::error!(%error, "admin API: a call was cut short");
-    Status::unavailable("the call was cut short: the node is stopping, or see its log")
+    tracing::error!(%error, "admin API: call aborted");
+    Status::unavailable(
+        "the call was aborted by a shutdown or an internal error; see the node's log",
+    )
 }
 
 pub(super) async fn next<T>(stream: &mut Streaming<T>) -> Result<Option<T>, Status> {
     let next = tokio::time::timeout(PIECE_WAIT, stream.message()).await;
-    next.unwrap_or_else(|_| Err(Status::deadline_exceeded("the file does not go on")))
+    next.unwrap_or_else(|_| {
+        Err(Status::deadline_exceeded(
+            "timed out waiting for the next message of the request stream",
+        ))
+    })
 }
 
 /// The whole file.
@@ -280,10 +292,12 @@ async fn received<T>(
     let mut file = Vec::new();
     while let Some(message) = next(stream).await? {
         let Some(chunk) = chunk(message) else {
-            return Err(Status::invalid_argument("a piece of the file is expected"));
+            return Err(Status::invalid_argument(
+                "every message after `options` must contain a `chunk` of the file",
+            ));
         };
         if file.len() + chunk.len() > limit {
-            let text = format!("the file has more than {limit} bytes");
+            let text = format!("the file exceeds the limit of {limit} bytes");
             return Err(Status::invalid_argument(text));
         }
         file.extend_from_slice(&chunk);

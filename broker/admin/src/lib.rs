@@ -107,7 +107,7 @@ pub fn routes(broker: &Arc<Broker>, backups: &Arc<Backups>) -> anyhow::Result<Ro
         .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
-        .context("the services' descriptors cannot be read")?;
+        .context("cannot load the gRPC reflection descriptors")?;
     let routes = Routes::new(users.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
         .add_service(vhosts.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
         .add_service(policies.max_decoding_message_size(MESSAGE_BYTES_LIMIT))

@@ -28,7 +28,7 @@ pub(super) async fn of<T: Send + 'static>(
     let vhost = vhost.ok_or_else(|| Status::not_found(format!("no vhost '{name}'")))?;
     let broker = Arc::clone(broker);
     let listed = tokio::task::spawn_blocking(move || list(&broker, &vhost)).await;
-    listed.map_err(|_| Status::unavailable("the node stops"))
+    listed.map_err(|_| Status::unavailable("the node is shutting down"))
 }
 
 pub(super) fn queues(broker: &Broker, vhost: &Vhost) -> Vec<proto::Queue> {

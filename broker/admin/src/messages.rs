@@ -53,7 +53,9 @@ impl Messages for Service {
         let mut requests = request.into_inner();
         let first = next(&mut requests).await?.and_then(|it| it.part);
         let Some(get_messages_request::Part::Options(options)) = first else {
-            return Err(Status::invalid_argument("the options come first"));
+            return Err(Status::invalid_argument(
+                "the first message of the stream must contain `options`",
+            ));
         };
         if !(1..=Getter::COUNT_MAX).contains(&options.count) {
             let text = format!("the count must be from 1 to {}", Getter::COUNT_MAX);
@@ -69,7 +71,7 @@ impl Messages for Service {
         tokio::spawn(audit::inherit(async move {
             let got = get(&broker, getter, &options, &who, requests, &sender);
             let got = tokio::time::timeout(Getter::HOLD_MAX, got).await;
-            let late = "the messages were not settled in time, and go back";
+            let late = "the messages were not settled in time and are requeued";
             let last = got.unwrap_or_else(|_| Err(Status::deadline_exceeded(late)));
             if let Err(status) = &last {
                 let event = Event::new("message", "get").vhost(&options.vhost);
@@ -96,7 +98,11 @@ impl Messages for Service {
                 name: it.name,
                 routing_key: it.routing_key,
             },
-            None => return Err(Status::invalid_argument("there is no target")),
+            None => {
+                return Err(Status::invalid_argument(
+                    "missing target: specify a queue or an exchange",
+                ));
+            }
         };
         let (caller, queue) = (caller(&who, &request.vhost), request.queue.clone());
         let count = request.count.unwrap_or(u64::MAX);
@@ -148,7 +154,7 @@ async fn get(
     let answer = |part| proto::GetMessagesResponse { part: Some(part) };
     let send = async |part| {
         let sent = sender.send(Ok(answer(part))).await;
-        sent.map_err(|_| Status::cancelled("the caller has gone"))
+        sent.map_err(|_| Status::cancelled("the client has disconnected"))
     };
     while let Some(got) = getter.next().await? {
         who.check()?;
@@ -166,7 +172,7 @@ async fn get(
         proto::AckMode::Reject => AckMode::Reject,
         proto::AckMode::Unspecified => {
             return Err(Status::invalid_argument(
-                "no ack mode has come: the messages go back",
+                "no ack mode was received, so the messages are requeued",
             ));
         }
     };
@@ -175,7 +181,7 @@ async fn get(
     getter.settle(mode).await?;
     let (queue, vhost) = (String::from_utf8_lossy(&options.queue), &options.vhost);
     if mode != AckMode::Requeue && messages > 0 {
-        tracing::info!(?queue, vhost, messages, ?mode, %who, "messages got");
+        tracing::info!(?queue, vhost, messages, ?mode, %who, "messages fetched");
         let event = Event::new("message", "get").vhost(vhost).name(queue);
         broker.audit().record(
             event
@@ -212,12 +218,12 @@ fn from_proto(message: proto::Message) -> Result<Message, Status> {
     let fields = match message.properties.as_str() {
         "" => serde_json::Map::new(),
         text => serde_json::from_str(text).map_err(|error| {
-            Status::invalid_argument(format!("the properties are no JSON object: {error}"))
+            Status::invalid_argument(format!("`properties` must be a JSON object: {error}"))
         })?,
     };
     if let Some(name) = properties::unknown(&fields) {
         return Err(Status::invalid_argument(format!(
-            "there is no property '{name}'"
+            "unknown message property '{name}'"
         )));
     }
     let properties = properties::from_json(&fields);

@@ -117,7 +117,7 @@ impl Queues for Service {
         let who = who(&request)?;
         let proto::DiscardMessagesRequest { vhost, name, ids } = request.into_inner();
         if ids.len() > DISCARDED_MAX {
-            let text = format!("more than {DISCARDED_MAX} messages at once");
+            let text = format!("cannot discard more than {DISCARDED_MAX} messages in one call");
             return Err(Status::invalid_argument(text));
         }
         let queue = String::from_utf8_lossy(&name).into_owned();

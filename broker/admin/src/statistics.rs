@@ -56,7 +56,9 @@ impl Service {
             return Err(Status::not_found(format!("no vhost '{name}'")));
         }
         let place = Arc::clone(&self.lists).try_acquire_owned();
-        let place = place.map_err(|_| Status::resource_exhausted("many lists are being read"))?;
+        let place = place.map_err(|_| {
+            Status::resource_exhausted("too many concurrent list requests; try again later")
+        })?;
         let view = view.await;
         // The place goes with the work, which goes on without its caller.
         let choose = move || (Freed::new((choose(&view).into_iter(), view)), place);
@@ -171,7 +173,7 @@ impl Statistics for Service {
 }
 
 fn stops(_: JoinError) -> Status {
-    Status::unavailable("the node stops")
+    Status::unavailable("the node is shutting down")
 }
 
 fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhost>, Arc<Queue>)> {

@@ -118,7 +118,7 @@ impl Users for Service {
         let proto::SetTagsRequest { name, tags } = request.into_inner();
         let change = |topology: &Topology| users::set_tags(topology, &name, &tags);
         self.broker.change(change).await?;
-        tracing::info!(user = ?name, ?tags, %who, "tags set");
+        tracing::info!(user = ?name, ?tags, %who, "user tags set");
         Ok(Response::new(proto::SetTagsResponse {}))
     }
 
@@ -145,7 +145,9 @@ impl Users for Service {
     ) -> Result<Response<proto::SetPermissionsResponse>, Status> {
         let who = who(&request)?;
         let Some(permission) = request.into_inner().permission else {
-            return Err(Status::invalid_argument("there is no permission"));
+            return Err(Status::invalid_argument(
+                "missing required field `permission`",
+            ));
         };
         let proto::Permission {
             user,

@@ -8,35 +8,35 @@ pub struct ClusterStatusResponse {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub id: ::prost::alloc::string::String,
-    /// What all nodes can do.
+    /// The cluster version, which all nodes support.
     #[prost(uint32, tag = "3")]
     pub version: u32,
     #[prost(uint32, tag = "4")]
     pub shards: u32,
-    /// The node that answers.
+    /// The ID of the responding node.
     #[prost(uint64, tag = "5")]
     pub answered_by: u64,
     #[prost(message, repeated, tag = "6")]
     pub nodes: ::prost::alloc::vec::Vec<NodeStatus>,
-    /// Shards with all of their replicas, in step with their leader.
+    /// Shards whose replicas all exist and have caught up with the leader.
     #[prost(uint32, tag = "7")]
     pub shards_settled: u32,
-    /// Shards whose replicas are on their way.
+    /// Shards whose replicas are being moved.
     #[prost(uint32, tag = "8")]
     pub shards_moving: u32,
-    /// Shards that nobody leads.
+    /// Shards that have no leader.
     #[prost(uint32, tag = "9")]
     pub shards_without_leader: u32,
     /// Shards with a replica that does not respond or has not caught up.
     #[prost(uint32, tag = "10")]
     pub shards_degraded: u32,
-    /// Whether every shard has its replicas and all is where it belongs.
+    /// Whether every shard has all its replicas and no move is pending.
     #[prost(bool, tag = "11")]
     pub settled: bool,
-    /// On how many nodes' disks every confirmed message is, at least; 0: not known.
+    /// The minimum number of nodes that have each confirmed message on disk, or 0 if unknown.
     #[prost(uint32, tag = "12")]
     pub confirm_disks: u32,
-    /// The most urgent first.
+    /// Sorted by urgency, most urgent first.
     #[prost(message, repeated, tag = "13")]
     pub problems: ::prost::alloc::vec::Vec<Problem>,
 }
@@ -47,7 +47,7 @@ pub struct Problem {
     /// disk-slow or replicas-lagging.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
-    /// 0 if it is not about one node.
+    /// The affected node, or 0 if the problem is not specific to one node.
     #[prost(uint64, tag = "2")]
     pub node: u64,
     #[prost(uint32, repeated, tag = "3")]
@@ -56,7 +56,7 @@ pub struct Problem {
     #[prost(string, tag = "4")]
     pub text: ::prost::alloc::string::String,
 }
-/// A member. Nodes that have left are not listed: their ids are never given again.
+/// A cluster member. Removed nodes are not listed, and their IDs are never reused.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeStatus {
     #[prost(uint64, tag = "1")]
@@ -67,7 +67,7 @@ pub struct NodeStatus {
     pub zone: ::prost::alloc::string::String,
     #[prost(enumeration = "NodeState", tag = "4")]
     pub state: i32,
-    /// Whether the node that answers reaches it.
+    /// Whether the responding node can reach this node.
     #[prost(bool, tag = "5")]
     pub reachable: bool,
     #[prost(string, repeated, tag = "6")]
@@ -76,15 +76,15 @@ pub struct NodeStatus {
     pub amqp: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "8")]
     pub http: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Queue shards.
+    /// The number of queue shards with a replica on this node.
     #[prost(uint32, tag = "9")]
     pub replicas: u32,
     #[prost(uint32, tag = "10")]
     pub leaders: u32,
-    /// The newest cluster version that it can serve in; 0: not known.
+    /// The highest cluster version that the node supports, or 0 if unknown.
     #[prost(uint32, tag = "11")]
     pub version: u32,
-    /// Whether shards would lose their majority if it went now.
+    /// Whether a shard would lose its majority if this node stopped now.
     #[prost(bool, tag = "12")]
     pub quorum_critical: bool,
     /// Disk space left for publishes; absent if the node does not report it.
@@ -97,39 +97,39 @@ pub struct NodeStatus {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchEventsRequest {
-    /// Kinds of events by their present names. Else some have their first ones: cut-off (isolated),
-    /// clock (clock-skew), astray (cluster-mismatch).
+    /// Use the current event kinds `isolated`, `clock-skew` and `cluster-mismatch` instead of their
+    /// legacy names `cut-off`, `clock` and `astray`.
     #[prost(bool, tag = "1")]
     pub present_names: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Event {
-    /// Milliseconds since 1970, by the clock of the node that tells it.
+    /// Unix time in milliseconds, by the reporting node's clock.
     #[prost(uint64, tag = "1")]
     pub time_millis: u64,
-    /// What kind it is, for programs: node-up, node-down, node-joined, node-state, node-removed,
-    /// leader, shard-moving, alarm, cut-off, clock, astray, backup-failed; missed: events of a node
-    /// are not kept any more.
+    /// The machine-readable kind, such as node-up, node-down, node-joined, node-state, node-removed,
+    /// leader, shard-moving, alarm, cut-off, clock, astray or backup-failed. The kind `missed` means
+    /// that some of a node's events are no longer available.
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
-    /// Whom it is about; 0: none.
+    /// The affected node, or 0 if there is none.
     #[prost(uint64, tag = "3")]
     pub node: u64,
     #[prost(uint32, optional, tag = "4")]
     pub shard: ::core::option::Option<u32>,
-    /// For people.
+    /// A human-readable description.
     #[prost(string, tag = "5")]
     pub text: ::prost::alloc::string::String,
-    /// The node that saw it; of what all nodes see, the one that is asked.
+    /// The reporting node. For events that all nodes observe, this is the responding node.
     #[prost(uint64, tag = "6")]
     pub told_by: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateJoinTokenRequest {
-    /// 0: 1.
+    /// The number of nodes that can join with the token. Defaults to 1.
     #[prost(uint32, tag = "1")]
     pub uses: u32,
-    /// 0: an hour.
+    /// The token's lifetime. Defaults to one hour.
     #[prost(uint64, tag = "2")]
     pub ttl_seconds: u64,
 }
@@ -138,10 +138,10 @@ pub struct CreateJoinTokenRequest {
 pub struct CreateJoinTokenResponse {
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
-    /// By which it is listed and withdrawn.
+    /// The ID used to list and revoke the token.
     #[prost(string, tag = "2")]
     pub id: ::prost::alloc::string::String,
-    /// Not empty where the node that answers lacks the key of the authority.
+    /// Set if the responding node lacks the cluster CA key.
     #[prost(string, tag = "3")]
     pub warning: ::prost::alloc::string::String,
 }
@@ -152,7 +152,7 @@ pub struct ListJoinTokensResponse {
     #[prost(message, repeated, tag = "1")]
     pub tokens: ::prost::alloc::vec::Vec<JoinToken>,
 }
-/// A token that lets nodes in. Its secret is with whoever was given it.
+/// An active join token, without its secret.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinToken {
     #[prost(string, tag = "1")]
@@ -175,25 +175,25 @@ pub struct GetAuthorityRequest {}
 pub struct RotateAuthorityRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Authority {
-    /// PEM form, as in `ca.pem`.
+    /// The CA certificate in PEM format, as in `ca.pem`.
     #[prost(string, tag = "1")]
     pub certificate: ::prost::alloc::string::String,
-    /// Its SHA-256, in hexadecimal digits.
+    /// The certificate's SHA-256 hash in hexadecimal.
     #[prost(string, tag = "2")]
     pub fingerprint: ::prost::alloc::string::String,
-    /// Nodes that do not answer, or show a former authority. They follow by themselves.
+    /// Nodes that are unreachable or still use a previous CA. They switch automatically.
     #[prost(uint64, repeated, tag = "3")]
     pub pending_nodes: ::prost::alloc::vec::Vec<u64>,
-    /// Not empty where the node that answers lacks the key of the authority.
+    /// Set if the responding node lacks the cluster CA key.
     #[prost(string, tag = "4")]
     pub warning: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddNodeRequest {
-    /// host:port of its cluster port.
+    /// The new node's cluster address, as host:port.
     #[prost(string, tag = "1")]
     pub address: ::prost::alloc::string::String,
-    /// As the node prints it: the fingerprint of its certificate, a hyphen, its one-time code.
+    /// The value that the new node prints: its certificate fingerprint, a hyphen and a one-time code.
     #[prost(string, tag = "2")]
     pub fingerprint: ::prost::alloc::string::String,
 }
@@ -218,7 +218,8 @@ pub struct ResumeNodeResponse {}
 pub struct RemoveNodeRequest {
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// Although shards lose their majority, and though nothing can be moved away: it is gone at once.
+    /// Remove the node immediately, even if its replicas cannot be moved or shards lose their
+    /// majority.
     #[prost(bool, tag = "2")]
     pub force: bool,
 }
@@ -231,15 +232,15 @@ pub struct ReplaceNodeRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WorkProgress {
-    /// Units of the work, shards for example.
+    /// Completed units of work, such as shards.
     #[prost(uint32, tag = "1")]
     pub done: u32,
     #[prost(uint32, tag = "2")]
     pub total: u32,
-    /// What is being done, for people.
+    /// A human-readable description of the current step.
     #[prost(string, tag = "3")]
     pub text: ::prost::alloc::string::String,
-    /// The last message has it.
+    /// True in the last message of the stream.
     #[prost(bool, tag = "4")]
     pub finished: bool,
 }
@@ -254,7 +255,7 @@ pub struct ListShardsResponse {
 pub struct Shard {
     #[prost(uint32, tag = "1")]
     pub id: u32,
-    /// 0: nobody.
+    /// The leader's node ID, or 0 if the shard has no leader.
     #[prost(uint64, tag = "2")]
     pub leader: u64,
     #[prost(uint64, tag = "3")]
@@ -265,10 +266,10 @@ pub struct Shard {
     pub settled: bool,
     #[prost(uint64, tag = "6")]
     pub committed: u64,
-    /// Durable queues in it.
+    /// The number of durable queues in the shard.
     #[prost(uint32, tag = "7")]
     pub queues: u32,
-    /// Bytes of its messages. A message counts once for each queue that has it.
+    /// The size of the shard's messages. A message counts once for each queue that contains it.
     #[prost(uint64, tag = "8")]
     pub bytes: u64,
 }
@@ -278,18 +279,18 @@ pub struct Replica {
     pub node: u64,
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// voter, learner, coming (not there yet), going.
+    /// `voter`, `learner`, `coming` (not created yet) or `going` (being removed).
     #[prost(string, tag = "3")]
     pub role: ::prost::alloc::string::String,
-    /// How far it has the log; not known of one that does not answer.
+    /// The replica's last log index. Absent if the replica does not respond.
     #[prost(uint64, optional, tag = "4")]
     pub last: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "5")]
     pub last_term: ::core::option::Option<u64>,
-    /// It responds, and is at most about a second behind the leader.
+    /// Whether the replica responds and is at most about a second behind the leader.
     #[prost(bool, tag = "6")]
     pub caught_up: bool,
-    /// Progress while it catches up from a checkpoint; otherwise 0.
+    /// Progress while the replica catches up from a checkpoint; otherwise 0.
     #[prost(uint64, tag = "7")]
     pub catch_up_done_bytes: u64,
     #[prost(uint64, tag = "8")]
@@ -320,7 +321,7 @@ pub struct RebalanceRequest {
 pub struct RebalanceResponse {
     #[prost(string, repeated, tag = "1")]
     pub moves: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Shards for which nothing can be done, and why.
+    /// Shards that cannot be rebalanced, each with the reason.
     #[prost(string, repeated, tag = "2")]
     pub held: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -355,7 +356,7 @@ pub struct ShardRecovery {
     /// No replica has survived, so all messages of the shard are lost.
     #[prost(bool, tag = "3")]
     pub empty: bool,
-    /// As `vhost/name`. One response has at most 100,000 names.
+    /// The affected queues as `vhost/name`. One response has at most 100,000 names.
     #[prost(string, repeated, tag = "4")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, tag = "5")]
@@ -368,10 +369,10 @@ pub struct ShardRecovery {
 pub struct RecoverShardRequest {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// The node whose replica decides alone from here on. 0: only show what there is.
+    /// The node whose replica becomes the only voter. With 0, the call only lists the replicas.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// What is lost is understood.
+    /// Performs the recovery and accepts the loss of data.
     #[prost(bool, tag = "3")]
     pub confirm: bool,
 }
@@ -379,7 +380,7 @@ pub struct RecoverShardRequest {
 pub struct RecoverShardResponse {
     #[prost(message, repeated, tag = "1")]
     pub replicas: ::prost::alloc::vec::Vec<Replica>,
-    /// What would be lost, or was.
+    /// Describes the data that would be lost or was lost.
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
     #[prost(bool, tag = "3")]
@@ -389,7 +390,7 @@ pub struct RecoverShardResponse {
 pub struct PredictLossRequest {
     #[prost(uint64, repeated, tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<u64>,
-    /// Instead of nodes.
+    /// Selects all nodes in this zone, instead of `nodes`.
     #[prost(string, tag = "2")]
     pub zone: ::prost::alloc::string::String,
 }
@@ -397,7 +398,7 @@ pub struct PredictLossRequest {
 pub struct PredictLossResponse {
     #[prost(uint32, repeated, tag = "1")]
     pub shards: ::prost::alloc::vec::Vec<u32>,
-    /// At most 1000 of them, `vhost/name`.
+    /// Up to 1,000 affected queues, as `vhost/name`.
     #[prost(string, repeated, tag = "2")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, tag = "3")]
@@ -429,14 +430,14 @@ pub struct Queue {
     pub auto_delete: bool,
     #[prost(bool, tag = "5")]
     pub exclusive: bool,
-    /// JSON, as all arguments here.
+    /// The queue's arguments. All arguments in this API are JSON objects.
     #[prost(string, tag = "6")]
     pub arguments: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
     pub policy: ::prost::alloc::string::String,
     #[prost(string, tag = "8")]
     pub operator_policy: ::prost::alloc::string::String,
-    /// None while its leader does not answer.
+    /// Absent if the queue's leader does not respond.
     #[prost(message, optional, tag = "9")]
     pub counts: ::core::option::Option<QueueCounts>,
 }
@@ -487,7 +488,7 @@ pub struct Binding {
     #[prost(string, tag = "5")]
     pub arguments: ::prost::alloc::string::String,
 }
-/// What is not set has no limit.
+/// An unset field means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VhostLimits {
     #[prost(uint64, optional, tag = "1")]
@@ -528,11 +529,11 @@ pub struct ChangeVhostRequest {
     pub description: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "3")]
     pub tags: ::core::option::Option<VhostTags>,
-    /// Of queues that are declared without x-queue-type: classic, quorum, or empty.
+    /// The type of queues declared without x-queue-type: classic, quorum, or empty.
     #[prost(string, optional, tag = "4")]
     pub default_queue_type: ::core::option::Option<::prost::alloc::string::String>,
 }
-/// In place of those that there are.
+/// Tags that replace a vhost's current tags.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VhostTags {
     #[prost(string, repeated, tag = "1")]
@@ -551,10 +552,10 @@ pub struct DeleteVhostResponse {}
 pub struct ListVhostsRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListVhostsResponse {
-    /// By name.
+    /// Sorted by name.
     #[prost(message, repeated, tag = "1")]
     pub vhosts: ::prost::alloc::vec::Vec<Vhost>,
-    /// What holds at this node for vhosts whose own is empty. Empty from older nodes: classic.
+    /// This node's default for vhosts that set none. Older nodes leave it empty, which means classic.
     #[prost(string, tag = "2")]
     pub default_queue_type: ::prost::alloc::string::String,
 }
@@ -566,7 +567,7 @@ pub struct Vhost {
     pub description: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "3")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Of queues that are declared without x-queue-type: classic, quorum, or empty.
+    /// The type of queues declared without x-queue-type: classic, quorum, or empty.
     #[prost(string, tag = "4")]
     pub default_queue_type: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "5")]
@@ -578,7 +579,7 @@ pub struct Vhost {
 pub struct Parameter {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// As JSON.
+    /// The value as JSON.
     #[prost(string, tag = "2")]
     pub value: ::prost::alloc::string::String,
 }
@@ -600,7 +601,7 @@ pub struct ClearParameterResponse {}
 pub struct ListParametersRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListParametersResponse {
-    /// By name.
+    /// Sorted by name.
     #[prost(message, repeated, tag = "1")]
     pub parameters: ::prost::alloc::vec::Vec<Parameter>,
 }
@@ -610,19 +611,19 @@ pub struct Policy {
     pub vhost: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// An operator's: it holds beside those of the users.
+    /// Whether this is an operator policy, which applies in addition to a regular policy.
     #[prost(bool, tag = "3")]
     pub operator: bool,
-    /// A regular expression, for names of which any part matches.
+    /// A regular expression for queue or exchange names. It may match any part of a name.
     #[prost(string, tag = "4")]
     pub pattern: ::prost::alloc::string::String,
-    /// all, queues, classic_queues, quorum_queues, streams or exchanges; empty is all.
+    /// One of all (the default), queues, classic_queues, quorum_queues, streams or exchanges.
     #[prost(string, tag = "5")]
     pub apply_to: ::prost::alloc::string::String,
-    /// Of those that match, the one with the highest holds.
+    /// If several policies match a name, only the one with the highest priority applies.
     #[prost(int64, tag = "6")]
     pub priority: i64,
-    /// What it sets, as a JSON object with RabbitMQ's keys.
+    /// The policy's settings, as a JSON object with RabbitMQ's keys.
     #[prost(string, tag = "7")]
     pub definition: ::prost::alloc::string::String,
 }
@@ -646,22 +647,22 @@ pub struct ClearPolicyRequest {
 pub struct ClearPolicyResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPoliciesRequest {
-    /// Empty: of all vhosts.
+    /// If empty, the policies of all vhosts are listed.
     #[prost(string, tag = "1")]
     pub vhost: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListPoliciesResponse {
-    /// By vhost; operators' behind users', the highest priority first.
+    /// Sorted by vhost, then regular before operator policies, then by descending priority.
     #[prost(message, repeated, tag = "1")]
     pub policies: ::prost::alloc::vec::Vec<Policy>,
 }
-/// Messages a second, in the last five seconds that are over.
+/// Messages per second in the last complete five-second interval.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct MessageRates {
     #[prost(double, tag = "1")]
     pub publish: f64,
-    /// To consumers and by basic.get.
+    /// Includes deliveries to consumers and basic.get.
     #[prost(double, tag = "2")]
     pub deliver: f64,
     #[prost(double, tag = "3")]
@@ -692,12 +693,12 @@ pub struct Overview {
     #[prost(message, optional, tag = "9")]
     pub rates: ::core::option::Option<MessageRates>,
 }
-/// Sizes are bytes.
+/// A node's resource usage. Sizes are in bytes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeUsage {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Without this all below is empty.
+    /// Whether the node has reported statistics. If not, the following fields are empty.
     #[prost(bool, tag = "2")]
     pub reported: bool,
     #[prost(uint64, tag = "3")]
@@ -706,7 +707,7 @@ pub struct NodeUsage {
     pub memory_limit: u64,
     #[prost(uint64, tag = "5")]
     pub disk_free: u64,
-    /// `memory`, `disk`.
+    /// The active alarms: `memory`, `disk`.
     #[prost(string, repeated, tag = "6")]
     pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, tag = "7")]
@@ -716,14 +717,14 @@ pub struct NodeUsage {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListQueueStatusRequest {
-    /// What is not set is any.
+    /// An unset filter matches everything.
     #[prost(string, optional, tag = "1")]
     pub vhost: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub name: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(enumeration = "QueueOrder", tag = "3")]
     pub order: i32,
-    /// The first so many.
+    /// The maximum number of queues to return.
     #[prost(uint32, optional, tag = "4")]
     pub limit: ::core::option::Option<u32>,
 }
@@ -738,10 +739,10 @@ pub struct QueueStatus {
     pub vhost: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub queue: ::core::option::Option<Queue>,
-    /// Of the messages that are ready or unacknowledged.
+    /// The size of the ready and unacknowledged messages.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// Names of nodes.
+    /// The name of the leader's node. The other node fields also contain names.
     #[prost(string, tag = "4")]
     pub leader: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "5")]
@@ -750,13 +751,13 @@ pub struct QueueStatus {
     pub online: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "7")]
     pub rates: ::core::option::Option<MessageRates>,
-    /// Bytes of memory that the messages take.
+    /// Memory used by the queue's messages, in bytes.
     #[prost(uint64, tag = "8")]
     pub memory: u64,
     /// Messages that are on disk.
     #[prost(uint64, tag = "9")]
     pub persistent: u64,
-    /// A consumer could take a message now.
+    /// Whether a consumer can accept another message now.
     #[prost(bool, tag = "10")]
     pub has_capacity: bool,
     /// Dead letters and due delayed messages that have not reached their target queues.
@@ -765,24 +766,24 @@ pub struct QueueStatus {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListConnectionsRequest {
-    /// What is not set is any.
+    /// An unset filter matches everything.
     #[prost(string, optional, tag = "1")]
     pub vhost: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, optional, tag = "2")]
     pub user: ::core::option::Option<::prost::alloc::string::String>,
-    /// The whole name, or the client's `HOST:PORT`.
+    /// The full connection name, or the client's `HOST:PORT`.
     #[prost(string, optional, tag = "3")]
     pub name: ::core::option::Option<::prost::alloc::string::String>,
-    /// Those with a consumer of this queue.
+    /// Only connections that consume from this queue.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub queue: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Those of the node that is asked.
+    /// Only connections to the responding node.
     #[prost(bool, tag = "5")]
     pub local: bool,
-    /// Those with the most bytes a second first, not by name.
+    /// Sort by descending bytes per second instead of by name.
     #[prost(bool, tag = "6")]
     pub by_traffic: bool,
-    /// The first so many.
+    /// The maximum number of connections to return.
     #[prost(uint32, optional, tag = "7")]
     pub limit: ::core::option::Option<u32>,
 }
@@ -804,7 +805,7 @@ pub struct ClientConnection {
     pub user: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub vhost: ::prost::alloc::string::String,
-    /// RabbitMQ's word, such as `running`, `flow` or `blocked`.
+    /// The state as RabbitMQ names it, such as `running`, `flow` or `blocked`.
     #[prost(string, tag = "6")]
     pub state: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
@@ -817,10 +818,10 @@ pub struct ClientConnection {
     pub port: u32,
     #[prost(string, tag = "11")]
     pub mechanism: ::prost::alloc::string::String,
-    /// JSON.
+    /// The client's properties as a JSON object.
     #[prost(string, tag = "12")]
     pub client_properties: ::prost::alloc::string::String,
-    /// What the client calls it.
+    /// The connection name provided by the client.
     #[prost(string, tag = "13")]
     pub client_name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "14")]
@@ -837,14 +838,14 @@ pub struct ClientConnection {
     pub received_bytes: u64,
     #[prost(uint64, tag = "20")]
     pub sent_bytes: u64,
-    /// Not yet taken by the socket.
+    /// Bytes waiting to be written to the socket.
     #[prost(uint64, tag = "21")]
     pub pending_bytes: u64,
     #[prost(uint64, tag = "22")]
     pub reads: u64,
     #[prost(uint64, tag = "23")]
     pub writes: u64,
-    /// Bytes a second.
+    /// Bytes per second.
     #[prost(double, tag = "24")]
     pub receive_rate: f64,
     #[prost(double, tag = "25")]
@@ -860,7 +861,7 @@ pub struct ConnectionTls {
     pub cipher: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub key_exchange: ::prost::alloc::string::String,
-    /// Of the client's certificate; empty without one.
+    /// The subject of the client certificate, or empty if there is none.
     #[prost(string, tag = "4")]
     pub subject: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
@@ -903,7 +904,7 @@ pub struct ClientConsumer {
     pub ack_required: bool,
     #[prost(bool, tag = "4")]
     pub exclusive: bool,
-    /// Not while it waits for its turn as the single active one.
+    /// False while the consumer waits to become the single active consumer.
     #[prost(bool, tag = "5")]
     pub active: bool,
     #[prost(int32, tag = "6")]
@@ -917,7 +918,7 @@ pub struct ClientConsumer {
 pub struct CloseConnectionsRequest {
     #[prost(uint64, repeated, tag = "1")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
-    /// For the clients.
+    /// The reason to send to the clients.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -948,7 +949,7 @@ pub struct PublishRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PublishResponse {
-    /// Whether it went to any queue.
+    /// Whether the message was routed to at least one queue.
     #[prost(bool, tag = "1")]
     pub routed: bool,
 }
@@ -973,10 +974,10 @@ pub struct GetOptions {
     pub vhost: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub queue: ::prost::bytes::Bytes,
-    /// From 1 to 50,000. No more come than were ready at the beginning.
+    /// From 1 to 50,000. The call returns no more messages than were ready when it began.
     #[prost(uint64, tag = "3")]
     pub count: u64,
-    /// So many bytes of each body at most.
+    /// The maximum number of bytes to return of each body.
     #[prost(uint64, optional, tag = "4")]
     pub truncate: ::core::option::Option<u64>,
 }
@@ -993,7 +994,7 @@ pub mod get_messages_response {
         Message(super::GotMessage),
         #[prost(message, tag = "2")]
         End(super::EndOfMessages),
-        /// How many; the last answer.
+        /// The number of settled messages. This is the last response.
         #[prost(uint64, tag = "3")]
         Settled(u64),
     }
@@ -1002,12 +1003,12 @@ pub mod get_messages_response {
 pub struct GotMessage {
     #[prost(message, optional, tag = "1")]
     pub message: ::core::option::Option<Message>,
-    /// Of the whole body.
+    /// The size of the body before truncation.
     #[prost(uint64, tag = "2")]
     pub body_bytes: u64,
     #[prost(bool, tag = "3")]
     pub redelivered: bool,
-    /// Messages that were ready behind it.
+    /// The number of ready messages left in the queue.
     #[prost(uint64, tag = "4")]
     pub remaining: u64,
 }
@@ -1019,7 +1020,7 @@ pub struct MoveMessagesRequest {
     pub vhost: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub queue: ::prost::bytes::Bytes,
-    /// So many at most. No more are moved than were ready at the beginning.
+    /// The maximum number of messages. The call moves no more than were ready when it began.
     #[prost(uint64, optional, tag = "5")]
     pub count: ::core::option::Option<u64>,
     #[prost(oneof = "move_messages_request::Target", tags = "3, 4")]
@@ -1039,7 +1040,7 @@ pub mod move_messages_request {
 pub struct TargetExchange {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
-    /// Without one each message keeps its own.
+    /// If unset, each message keeps its own routing key.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub routing_key: ::core::option::Option<::prost::bytes::Bytes>,
 }
@@ -1054,7 +1055,7 @@ pub struct MoveMessagesResponse {
 pub struct PurgeQueueRequest {
     #[prost(string, tag = "1")]
     pub vhost: ::prost::alloc::string::String,
-    /// In AMQP a name is any bytes.
+    /// The queue name. AMQP names can contain arbitrary bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub name: ::prost::bytes::Bytes,
 }
@@ -1069,7 +1070,7 @@ pub struct DeleteQueueRequest {
     pub vhost: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub name: ::prost::bytes::Bytes,
-    /// Only a queue without messages, or without consumers.
+    /// Delete the queue only if it has no messages (`if_empty`) or no consumers (`if_unused`).
     #[prost(bool, tag = "3")]
     pub if_empty: bool,
     #[prost(bool, tag = "4")]
@@ -1077,10 +1078,10 @@ pub struct DeleteQueueRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteQueueResponse {
-    /// That it had.
+    /// The number of messages deleted with the queue.
     #[prost(uint64, tag = "1")]
     pub messages: u64,
-    /// There was no such queue, which is no error.
+    /// True if the queue did not exist, which is not an error.
     #[prost(bool, tag = "2")]
     pub was_missing: bool,
 }
@@ -1090,7 +1091,7 @@ pub struct ListMessagesRequest {
     pub vhost: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub name: ::prost::bytes::Bytes,
-    /// The first message of the page: 0, or what the page before says. A page has 1,024 at most.
+    /// 0 for the first page, then `next` from the previous response. A page has up to 1,024 messages.
     #[prost(uint64, tag = "3")]
     pub from: u64,
     #[prost(uint32, tag = "4")]
@@ -1098,26 +1099,25 @@ pub struct ListMessagesRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListMessagesResponse {
-    /// The oldest first. There may be fewer than asked for, or none, and more behind them.
+    /// Oldest first. A page can be short or empty even if more pages follow.
     #[prost(message, repeated, tag = "1")]
     pub messages: ::prost::alloc::vec::Vec<QueuedMessage>,
-    /// Where the next page begins; 0 when that was all.
+    /// The `from` value for the next page, or 0 after the last page.
     #[prost(uint64, tag = "2")]
     pub next: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueuedMessage {
-    /// Its own in its queue, for ever.
+    /// The message's ID, which is unique in its queue and never reused.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// When it goes on, if it waits for that (delayed, held until a time, or resting after a failure):
-    /// milliseconds since 1970, UTC.
+    /// When a delayed, held or retried message becomes due, as Unix time in milliseconds.
     #[prost(uint64, optional, tag = "2")]
     pub due_ms: ::core::option::Option<u64>,
-    /// Of its body.
+    /// The size of the body.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// Neither where no node has the message as it was published.
+    /// The exchange and routing key are absent if no node has an intact copy of the message.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub exchange: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "5")]
@@ -1129,17 +1129,17 @@ pub struct DiscardMessagesRequest {
     pub vhost: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub name: ::prost::bytes::Bytes,
-    /// 1,000 at most.
+    /// Up to 1,000 message IDs.
     #[prost(uint64, repeated, tag = "3")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiscardMessagesResponse {
-    /// How many of them were there.
+    /// The number of messages that were found and deleted.
     #[prost(uint64, tag = "1")]
     pub messages: u64,
 }
-/// Which routing keys a user may use at a topic exchange. Without one all are allowed.
+/// Restricts the routing keys that a user may use with a topic exchange. By default all are allowed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopicPermission {
     #[prost(string, tag = "1")]
@@ -1148,7 +1148,8 @@ pub struct TopicPermission {
     pub vhost: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub exchange: ::prost::alloc::string::String,
-    /// Regular expressions; {username} and {vhost} stand for the session's own.
+    /// `write` and `read` are regular expressions. {username} and {vhost} expand to the connection's
+    /// user and vhost.
     #[prost(string, tag = "4")]
     pub write: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
@@ -1174,16 +1175,16 @@ pub struct ClearTopicPermissionRequest {
 pub struct ClearTopicPermissionResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTopicPermissionsRequest {
-    /// Of this user alone, unless it is empty.
+    /// If set, only this user's topic permissions are listed.
     #[prost(string, tag = "1")]
     pub user: ::prost::alloc::string::String,
-    /// In this vhost alone, unless it is empty.
+    /// If set, only the topic permissions in this vhost are listed.
     #[prost(string, tag = "2")]
     pub vhost: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListTopicPermissionsResponse {
-    /// By user, vhost and exchange.
+    /// Sorted by user, vhost and exchange.
     #[prost(message, repeated, tag = "1")]
     pub permissions: ::prost::alloc::vec::Vec<TopicPermission>,
 }
@@ -1196,10 +1197,10 @@ pub struct AddUserRequest {
     pub password: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "3")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The user logs in by a certificate alone.
+    /// Create a user that can log in only with a certificate.
     #[prost(bool, tag = "4")]
     pub without_password: bool,
-    /// In place of a password: its salted hash in base64, as definitions files have it.
+    /// A salted hash in base64, as in definitions files, to use instead of `password`.
     #[prost(string, tag = "5")]
     pub password_hash: ::prost::alloc::string::String,
 }
@@ -1212,11 +1213,11 @@ pub struct ChangePasswordRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub password: ::prost::alloc::string::String,
-    /// Closes the connections of who logged in with the password before. Refused until all nodes of
-    /// the cluster can do that.
+    /// Close the connections that logged in with the old password. The call is refused until all nodes
+    /// support this option.
     #[prost(bool, tag = "3")]
     pub disconnect: bool,
-    /// The user has no password from now on, and logs in by a certificate alone.
+    /// Remove the password, so that the user can log in only with a certificate.
     #[prost(bool, tag = "4")]
     pub clear: bool,
 }
@@ -1233,7 +1234,7 @@ pub struct DeleteUserResponse {}
 pub struct ListUsersRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListUsersResponse {
-    /// By name.
+    /// Sorted by name.
     #[prost(message, repeated, tag = "1")]
     pub users: ::prost::alloc::vec::Vec<User>,
 }
@@ -1243,18 +1244,18 @@ pub struct User {
     pub name: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "2")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether there is a password to log in with.
+    /// Whether the user can log in with a password.
     #[prost(bool, tag = "3")]
     pub has_password: bool,
     #[prost(message, optional, tag = "4")]
     pub limits: ::core::option::Option<UserLimits>,
 }
-/// What is not set has no limit.
+/// An unset field means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UserLimits {
     #[prost(uint64, optional, tag = "1")]
     pub max_connections: ::core::option::Option<u64>,
-    /// In all connections together.
+    /// The limit applies across all of the user's connections.
     #[prost(uint64, optional, tag = "2")]
     pub max_channels: ::core::option::Option<u64>,
 }
@@ -1294,20 +1295,20 @@ pub struct ClearPermissionsRequest {
 pub struct ClearPermissionsResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPermissionsRequest {
-    /// Of this user alone, unless it is empty.
+    /// If set, only this user's topic permissions are listed.
     #[prost(string, tag = "1")]
     pub user: ::prost::alloc::string::String,
-    /// In this vhost alone, unless it is empty.
+    /// If set, only the topic permissions in this vhost are listed.
     #[prost(string, tag = "2")]
     pub vhost: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListPermissionsResponse {
-    /// By user and vhost.
+    /// Sorted by user and vhost.
     #[prost(message, repeated, tag = "1")]
     pub permissions: ::prost::alloc::vec::Vec<Permission>,
 }
-/// Regular expressions that names must match.
+/// A user's permissions in a vhost, as regular expressions for queue and exchange names.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Permission {
     #[prost(string, tag = "1")]
@@ -1323,10 +1324,10 @@ pub struct Permission {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportRequest {
-    /// Empty: the whole cluster.
+    /// The vhost to export, or empty for the whole cluster.
     #[prost(string, tag = "1")]
     pub vhost: ::prost::alloc::string::String,
-    /// RabbitMQ's files lack internal exchanges; those of backups have them.
+    /// Include internal exchanges. Backups include them, but RabbitMQ's exports do not.
     #[prost(bool, tag = "2")]
     pub internal_exchanges: bool,
 }
@@ -1339,10 +1340,10 @@ pub struct ExportResponse {
 pub mod export_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Part {
-        /// The file's next piece.
+        /// The next chunk of the file.
         #[prost(bytes, tag = "1")]
         Chunk(::prost::bytes::Bytes),
-        /// Once, at the end.
+        /// Sent once, as the last message.
         #[prost(message, tag = "2")]
         Done(super::Exported),
     }
@@ -1351,7 +1352,7 @@ pub mod export_response {
 pub struct Exported {
     #[prost(uint64, tag = "1")]
     pub objects: u64,
-    /// What the file cannot say.
+    /// Warnings about definitions that the file cannot represent.
     #[prost(string, repeated, tag = "2")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1364,7 +1365,7 @@ pub struct ImportRequest {
 pub mod import_request {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Part {
-        /// Once, at the beginning.
+        /// Send this once, as the first message.
         #[prost(message, tag = "1")]
         Options(super::ImportOptions),
         #[prost(bytes, tag = "2")]
@@ -1373,20 +1374,22 @@ pub mod import_request {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportOptions {
-    /// Say what would be done, and change nothing.
+    /// Report the planned changes without applying them.
     #[prost(bool, tag = "1")]
     pub dry_run: bool,
-    /// Delete what the file could have and has not.
+    /// Delete objects in the file's scope that it does not list, including queues and their messages.
     #[prost(bool, tag = "2")]
     pub prune: bool,
-    /// Where the items of a file of a single vhost belong.
+    /// The target vhost for a single-vhost file.
     #[prost(string, tag = "3")]
     pub vhost: ::prost::alloc::string::String,
-    /// Apply a unit whole or not at all, and refuse a file with an item that cannot be read.
+    /// Apply each unit (see `ImportResult.blocked`) completely or not at all, and refuse a file that
+    /// contains an invalid item.
     #[prost(bool, tag = "4")]
     pub strict: bool,
 }
-/// Entries, then progress, then the result. After a lost race all of it comes again, planned anew.
+/// The stream contains entries, then progress, then the result. After a conflict with a concurrent
+/// change, the import is planned again and the sequence restarts.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ImportResponse {
     #[prost(oneof = "import_response::Part", tags = "1, 2, 3")]
@@ -1409,24 +1412,24 @@ pub struct Entries {
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<Entry>,
 }
-/// An object and what is to be done with it. Those that are there already are counted only.
+/// An object and its planned action. Unchanged objects are only counted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Entry {
     #[prost(enumeration = "Action", tag = "1")]
     pub action: i32,
-    /// What people call it: "queue", "binding"..
+    /// The human-readable object kind, such as "queue" or "binding".
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
-    /// Empty for what belongs to the whole cluster.
+    /// Empty for cluster-wide objects.
     #[prost(string, tag = "3")]
     pub vhost: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
-    /// Why, or what changes.
+    /// The reason for the action, or a description of the change.
     #[prost(string, tag = "5")]
     pub cause: ::prost::alloc::string::String,
 }
-/// Of the transactions that the plan consists of.
+/// The progress of an import, counted in transactions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Progress {
     #[prost(uint32, tag = "1")]
@@ -1442,17 +1445,17 @@ pub struct ImportResult {
     pub changed: u64,
     #[prost(uint64, tag = "3")]
     pub deleted: u64,
-    /// Those that are as the file has them.
+    /// The number of objects that already match the file.
     #[prost(uint64, tag = "4")]
     pub same: u64,
-    /// What is left out, by unit (a vhost's contents; users, vhosts and permissions): some of its
-    /// objects, or the whole unit.
+    /// Units that were skipped partly or completely. One vhost's contents are a unit; users, vhosts
+    /// and permissions are another.
     #[prost(message, repeated, tag = "5")]
     pub blocked: ::prost::alloc::vec::Vec<Blocked>,
-    /// What was left out of the file without harm.
+    /// Notes about parts of the file that were safely ignored.
     #[prost(string, repeated, tag = "6")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Nothing was changed: it was asked for so.
+    /// True if this was a dry run, which changes nothing.
     #[prost(bool, tag = "7")]
     pub dry_run: bool,
 }
@@ -1472,7 +1475,7 @@ pub struct DiffRequest {
 pub mod diff_request {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Part {
-        /// Once, at the beginning.
+        /// Send this once, as the first message.
         #[prost(message, tag = "1")]
         Options(super::DiffOptions),
         #[prost(bytes, tag = "2")]
@@ -1481,7 +1484,7 @@ pub mod diff_request {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiffOptions {
-    /// Where the items of a file of a single vhost belong.
+    /// The target vhost for a single-vhost file.
     #[prost(string, tag = "1")]
     pub vhost: ::prost::alloc::string::String,
 }
@@ -1490,19 +1493,19 @@ pub struct DiffResponse {
     #[prost(message, repeated, tag = "1")]
     pub differences: ::prost::alloc::vec::Vec<Difference>,
 }
-/// What must be done to the broker's definitions for them to be the file's.
+/// A change that would make the broker's definitions match the file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Difference {
     #[prost(enumeration = "Change", tag = "1")]
     pub change: i32,
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
-    /// Empty for what belongs to the whole cluster.
+    /// Empty for cluster-wide objects.
     #[prost(string, tag = "3")]
     pub vhost: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
-    /// With CHANGE_CHANGED: "field: broker's -> file's".
+    /// For CHANGE_CHANGED, the differences as "field: broker value -> file value".
     #[prost(string, repeated, tag = "5")]
     pub fields: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1517,10 +1520,10 @@ pub struct CreateResponse {
 pub struct ListRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListResponse {
-    /// The folder on the node.
+    /// The backup directory on the node.
     #[prost(string, tag = "1")]
     pub folder: ::prost::alloc::string::String,
-    /// The oldest first.
+    /// Oldest first.
     #[prost(message, repeated, tag = "2")]
     pub backups: ::prost::alloc::vec::Vec<BackupInfo>,
 }
@@ -1528,15 +1531,15 @@ pub struct ListResponse {
 pub struct BackupInfo {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Milliseconds since 1970, UTC.
+    /// Unix time in milliseconds.
     #[prost(uint64, tag = "2")]
     pub created_ms: u64,
-    /// Of the definitions file.
+    /// The size of the definitions file.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
     #[prost(uint64, tag = "4")]
     pub objects: u64,
-    /// Why its manifest cannot be read; empty when it can.
+    /// The error from reading the backup's manifest, or empty if there is none.
     #[prost(string, tag = "5")]
     pub fault: ::prost::alloc::string::String,
 }
@@ -1549,7 +1552,7 @@ pub struct VerifyRequest {
 pub struct VerifyResponse {
     #[prost(message, optional, tag = "1")]
     pub backup: ::core::option::Option<BackupInfo>,
-    /// What is wrong; empty when all of it is as it was written.
+    /// The problems found. Empty if the backup is intact.
     #[prost(string, repeated, tag = "2")]
     pub faults: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1564,13 +1567,13 @@ pub struct RestoreRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddAdministratorRequest {
-    /// For people, and for the log.
+    /// The name shown in lists and logs.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// In DER form, signed with the person's key. Only its public key counts.
+    /// A DER certificate request signed with the administrator's key. Only its public key is used.
     #[prost(bytes = "bytes", tag = "2")]
     pub certificate_request: ::prost::bytes::Bytes,
-    /// 0: 30 days.
+    /// The certificate's lifetime. Defaults to 30 days.
     #[prost(uint64, tag = "3")]
     pub ttl_seconds: u64,
 }
@@ -1578,7 +1581,7 @@ pub struct AddAdministratorRequest {
 pub struct AddAdministratorResponse {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// DER forms.
+    /// Both certificates are in DER format.
     #[prost(bytes = "bytes", tag = "2")]
     pub certificate: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "3")]
@@ -1595,28 +1598,28 @@ pub struct ListAdministratorsResponse {
 pub struct Administrator {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// Of a node's folder `admin`: "node 2's folder".
+    /// The certificate in a node's `admin` directory has a name such as "node 2's folder".
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// Milliseconds since 1970, UTC.
+    /// The creation time, as Unix time in milliseconds.
     #[prost(uint64, tag = "3")]
     pub made_ms: u64,
-    /// 0: for as long as the node is a member.
+    /// The expiry time, or 0 if the certificate is valid while its node is a member.
     #[prost(uint64, tag = "4")]
     pub until_ms: u64,
-    /// 0: it counts.
+    /// The revocation time, or 0 if the certificate is not revoked.
     #[prost(uint64, tag = "5")]
     pub revoked_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeAdministratorRequest {
-    /// An id, or a name: all that have it.
+    /// A certificate ID, or a name to revoke all certificates with that name.
     #[prost(string, tag = "1")]
     pub administrator: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeAdministratorResponse {
-    /// Not empty: somebody may still let the administrator in, and until when. For people.
+    /// A human-readable warning, set if some nodes may still accept the certificate.
     #[prost(string, tag = "1")]
     pub warning: ::prost::alloc::string::String,
 }
@@ -1626,42 +1629,42 @@ pub struct SearchAuditRequest {
     pub filter: ::core::option::Option<AuditFilter>,
     #[prost(bool, tag = "2")]
     pub newest_first: bool,
-    /// Records at most; 0: all.
+    /// The maximum number of records, or 0 for all.
     #[prost(uint64, tag = "3")]
     pub limit: u64,
 }
-/// A record has to match all that is not empty.
+/// A record must match every field that is set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditFilter {
-    /// Milliseconds since 1970: from the one on, and before the other.
+    /// Unix time in milliseconds. `since_ms` is inclusive and `until_ms` is exclusive.
     #[prost(uint64, tag = "1")]
     pub since_ms: u64,
     #[prost(uint64, optional, tag = "2")]
     pub until_ms: ::core::option::Option<u64>,
-    /// `user.name`.
+    /// Matches `user.name`.
     #[prost(string, tag = "3")]
     pub user: ::prost::alloc::string::String,
-    /// `source.ip`.
+    /// Matches `source.ip`.
     #[prost(string, tag = "4")]
     pub address: ::prost::alloc::string::String,
-    /// `event.action`, or its part ahead of the dot.
+    /// Matches `event.action`, or the part of it before the dot.
     #[prost(string, tag = "5")]
     pub action: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub vhost: ::prost::alloc::string::String,
-    /// `warren.name` or `warren.exchange`.
+    /// Matches `warren.name` or `warren.exchange`.
     #[prost(string, tag = "7")]
     pub object: ::prost::alloc::string::String,
-    /// `success`, `failure`, `unknown`.
+    /// `success`, `failure` or `unknown`.
     #[prost(string, tag = "8")]
     pub outcome: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SearchAuditResponse {
-    /// A JSON object with ECS fields each, without line breaks.
+    /// Each record is a single-line JSON object with ECS fields.
     #[prost(string, repeated, tag = "1")]
     pub records: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// In the last message: an answer without it was cut short.
+    /// Set in the last message. A stream that ends without it is incomplete.
     #[prost(message, optional, tag = "2")]
     pub end: ::core::option::Option<SearchEnd>,
 }
@@ -1670,7 +1673,7 @@ pub struct SearchEnd {
     /// Members whose records are missing, in whole or in part.
     #[prost(message, repeated, tag = "1")]
     pub missing: ::prost::alloc::vec::Vec<MissingNode>,
-    /// Lines of the files that were no records.
+    /// The number of corrupt lines that were skipped.
     #[prost(uint64, tag = "2")]
     pub damaged_lines: u64,
 }
@@ -1680,7 +1683,7 @@ pub struct MissingNode {
     pub node: u64,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// For people.
+    /// A human-readable reason.
     #[prost(string, tag = "3")]
     pub cause: ::prost::alloc::string::String,
 }
@@ -1690,7 +1693,7 @@ pub struct ConfigureNodeRequest {
     /// or `log.default.level`, which sets the level of all log outputs.
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// As in the configuration file.
+    /// The value, in the syntax of the configuration file.
     #[prost(string, tag = "2")]
     pub value: ::prost::alloc::string::String,
 }
@@ -1708,16 +1711,16 @@ pub struct NodeDescription {
     pub version: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
     pub pid: u32,
-    /// It has started, and is not about to stop.
+    /// Whether the node has started and is not shutting down.
     #[prost(bool, tag = "4")]
     pub running: bool,
-    /// It runs, and is not drained.
+    /// Whether the node is running and not drained.
     #[prost(bool, tag = "5")]
     pub serving: bool,
-    /// `memory`, `disk`.
+    /// The active alarms: `memory`, `disk`.
     #[prost(string, repeated, tag = "6")]
     pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Those that are open.
+    /// The open listeners.
     #[prost(message, repeated, tag = "7")]
     pub listeners: ::prost::alloc::vec::Vec<Listener>,
     #[prost(uint64, tag = "8")]
@@ -1738,7 +1741,7 @@ pub struct Listener {
     /// ip:port.
     #[prost(string, tag = "2")]
     pub address: ::prost::alloc::string::String,
-    /// When the first of its certificates ends, in seconds since 1970.
+    /// The earliest expiry of the listener's certificates, as Unix time in seconds.
     #[prost(int64, optional, tag = "3")]
     pub certificate_expiry: ::core::option::Option<i64>,
 }
@@ -1777,7 +1780,7 @@ impl NodeState {
         }
     }
 }
-/// The largest come first; names decide among equal ones.
+/// The sort order of queues. Numbers are sorted in descending order, and ties by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum QueueOrder {
@@ -1815,13 +1818,13 @@ impl QueueOrder {
 #[repr(i32)]
 pub enum AckMode {
     Unspecified = 0,
-    /// The messages go back.
+    /// Requeue the messages.
     Requeue = 1,
-    /// They are deleted.
+    /// Acknowledge and remove the messages.
     Ack = 2,
-    /// They go back, and that counts towards a delivery limit.
+    /// Reject and requeue the messages, which counts towards a delivery limit.
     RejectAndRequeue = 3,
-    /// They become dead letters.
+    /// Reject the messages. They are dead-lettered, or dropped without a dead-letter exchange.
     Reject = 4,
 }
 impl AckMode {
@@ -1892,9 +1895,9 @@ impl Action {
 #[repr(i32)]
 pub enum Change {
     Unspecified = 0,
-    /// The file has it alone.
+    /// The object exists only in the file.
     Added = 1,
-    /// The broker has it alone.
+    /// The object exists only in the broker.
     Removed = 2,
     Changed = 3,
 }
@@ -1933,8 +1936,8 @@ pub mod cluster_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// Nodes and shards. Work that takes long is reported as it goes; whoever asks for the same again
-    /// watches it, and what is under way goes on without a watcher.
+    /// Manages nodes and shards. Long operations stream their progress and continue if the caller
+    /// disconnects. Repeat the call to resume watching.
     #[derive(Debug, Clone)]
     pub struct ClusterClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2003,6 +2006,7 @@ pub mod cluster_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Returns the nodes, the health of the shards and any problems.
         pub async fn cluster_status(
             &mut self,
             request: impl tonic::IntoRequest<super::ClusterStatusRequest>,
@@ -2019,7 +2023,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "ClusterStatus"));
             self.inner.unary(req, path, codec).await
         }
-        /// What happens from here on, on all nodes. RESOURCE_EXHAUSTED: many watch at this node already.
+        /// Streams new events from all nodes. Fails with RESOURCE_EXHAUSTED if this node has too many
+        /// watchers.
         pub async fn watch_events(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchEventsRequest>,
@@ -2037,6 +2042,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "WatchEvents"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Creates a token with which new nodes can join the cluster.
         pub async fn create_join_token(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateJoinTokenRequest>,
@@ -2055,6 +2061,7 @@ pub mod cluster_client {
             ));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the active join tokens.
         pub async fn list_join_tokens(
             &mut self,
             request: impl tonic::IntoRequest<super::ListJoinTokensRequest>,
@@ -2071,7 +2078,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "ListJoinTokens"));
             self.inner.unary(req, path, codec).await
         }
-        /// Whoever has the token is not let in any more. NOT_FOUND: there is no such token.
+        /// Revokes a join token. Fails with NOT_FOUND if the token does not exist.
         pub async fn revoke_join_token(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeJoinTokenRequest>,
@@ -2090,6 +2097,7 @@ pub mod cluster_client {
             ));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the cluster's CA certificate.
         pub async fn get_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::GetAuthorityRequest>,
@@ -2105,8 +2113,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "GetAuthority"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives the cluster another certificate authority while it serves, and withdraws all join tokens.
-        /// Clients that know the one before go on until the next rotation.
+        /// Replaces the cluster's certificate authority (CA) without downtime, and revokes all join
+        /// tokens. Clients that trust the previous CA keep working until the next rotation.
         pub async fn rotate_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::RotateAuthorityRequest>,
@@ -2124,7 +2132,7 @@ pub mod cluster_client {
             ));
             self.inner.unary(req, path, codec).await
         }
-        /// Offers the cluster to a node that was started with `--await-join`.
+        /// Adds a node that was started with `--await-join`.
         pub async fn add_node(
             &mut self,
             request: impl tonic::IntoRequest<super::AddNodeRequest>,
@@ -2139,7 +2147,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "AddNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// The node leads nothing and serves no clients until it is resumed.
+        /// Puts a node into maintenance mode: it leads no shards and serves no clients until resumed.
         pub async fn drain_node(
             &mut self,
             request: impl tonic::IntoRequest<super::DrainNodeRequest>,
@@ -2157,6 +2165,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "DrainNode"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Puts a drained node back into service.
         pub async fn resume_node(
             &mut self,
             request: impl tonic::IntoRequest<super::ResumeNodeRequest>,
@@ -2172,8 +2181,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "ResumeNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves everything away, then the node leaves for ever. FAILED_PRECONDITION: a shard would lose
-        /// its majority; the text names the queues.
+        /// Moves all replicas off a node, then removes it permanently. Fails with FAILED_PRECONDITION if a
+        /// shard would lose its majority; the error names the affected queues.
         pub async fn remove_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
@@ -2191,7 +2200,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "RemoveNode"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The same, where another node takes over.
+        /// Moves a node's replicas to another member, then removes the node permanently.
         pub async fn replace_node(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplaceNodeRequest>,
@@ -2209,6 +2218,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "ReplaceNode"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Lists the shards with their leaders and replicas.
         pub async fn list_shards(
             &mut self,
             request: impl tonic::IntoRequest<super::ListShardsRequest>,
@@ -2224,6 +2234,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "ListShards"));
             self.inner.unary(req, path, codec).await
         }
+        /// Moves a shard's replica from one node to another.
         pub async fn move_replica(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveReplicaRequest>,
@@ -2241,6 +2252,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "MoveReplica"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Transfers a shard's leadership to another of its voters.
         pub async fn transfer_leader(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeaderRequest>,
@@ -2259,7 +2271,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "TransferLeader"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// What is to be moved so that all nodes have the same; done by itself, and now when asked to.
+        /// Rebalances replicas and leaders now and returns the moves. The cluster also rebalances
+        /// automatically.
         pub async fn rebalance(
             &mut self,
             request: impl tonic::IntoRequest<super::RebalanceRequest>,
@@ -2310,7 +2323,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Cluster", "RecoverShard"));
             self.inner.unary(req, path, codec).await
         }
-        /// Which queues would lose their majority if these nodes went.
+        /// Reports which queues would lose their majority if the given nodes stopped.
         pub async fn predict_loss(
             &mut self,
             request: impl tonic::IntoRequest<super::PredictLossRequest>,
@@ -2341,6 +2354,7 @@ pub mod cluster_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the nodes, the health of the shards and any problems.
         async fn cluster_status(
             &self,
             request: tonic::Request<super::ClusterStatusRequest>,
@@ -2350,35 +2364,39 @@ pub mod cluster_server {
                 Item = std::result::Result<super::Event, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// What happens from here on, on all nodes. RESOURCE_EXHAUSTED: many watch at this node already.
+        /// Streams new events from all nodes. Fails with RESOURCE_EXHAUSTED if this node has too many
+        /// watchers.
         async fn watch_events(
             &self,
             request: tonic::Request<super::WatchEventsRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchEventsStream>, tonic::Status>;
+        /// Creates a token with which new nodes can join the cluster.
         async fn create_join_token(
             &self,
             request: tonic::Request<super::CreateJoinTokenRequest>,
         ) -> std::result::Result<tonic::Response<super::CreateJoinTokenResponse>, tonic::Status>;
+        /// Lists the active join tokens.
         async fn list_join_tokens(
             &self,
             request: tonic::Request<super::ListJoinTokensRequest>,
         ) -> std::result::Result<tonic::Response<super::ListJoinTokensResponse>, tonic::Status>;
-        /// Whoever has the token is not let in any more. NOT_FOUND: there is no such token.
+        /// Revokes a join token. Fails with NOT_FOUND if the token does not exist.
         async fn revoke_join_token(
             &self,
             request: tonic::Request<super::RevokeJoinTokenRequest>,
         ) -> std::result::Result<tonic::Response<super::RevokeJoinTokenResponse>, tonic::Status>;
+        /// Returns the cluster's CA certificate.
         async fn get_authority(
             &self,
             request: tonic::Request<super::GetAuthorityRequest>,
         ) -> std::result::Result<tonic::Response<super::Authority>, tonic::Status>;
-        /// Gives the cluster another certificate authority while it serves, and withdraws all join tokens.
-        /// Clients that know the one before go on until the next rotation.
+        /// Replaces the cluster's certificate authority (CA) without downtime, and revokes all join
+        /// tokens. Clients that trust the previous CA keep working until the next rotation.
         async fn rotate_authority(
             &self,
             request: tonic::Request<super::RotateAuthorityRequest>,
         ) -> std::result::Result<tonic::Response<super::Authority>, tonic::Status>;
-        /// Offers the cluster to a node that was started with `--await-join`.
+        /// Adds a node that was started with `--await-join`.
         async fn add_node(
             &self,
             request: tonic::Request<super::AddNodeRequest>,
@@ -2388,11 +2406,12 @@ pub mod cluster_server {
                 Item = std::result::Result<super::WorkProgress, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// The node leads nothing and serves no clients until it is resumed.
+        /// Puts a node into maintenance mode: it leads no shards and serves no clients until resumed.
         async fn drain_node(
             &self,
             request: tonic::Request<super::DrainNodeRequest>,
         ) -> std::result::Result<tonic::Response<Self::DrainNodeStream>, tonic::Status>;
+        /// Puts a drained node back into service.
         async fn resume_node(
             &self,
             request: tonic::Request<super::ResumeNodeRequest>,
@@ -2402,8 +2421,8 @@ pub mod cluster_server {
                 Item = std::result::Result<super::WorkProgress, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// Moves everything away, then the node leaves for ever. FAILED_PRECONDITION: a shard would lose
-        /// its majority; the text names the queues.
+        /// Moves all replicas off a node, then removes it permanently. Fails with FAILED_PRECONDITION if a
+        /// shard would lose its majority; the error names the affected queues.
         async fn remove_node(
             &self,
             request: tonic::Request<super::RemoveNodeRequest>,
@@ -2413,11 +2432,12 @@ pub mod cluster_server {
                 Item = std::result::Result<super::WorkProgress, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// The same, where another node takes over.
+        /// Moves a node's replicas to another member, then removes the node permanently.
         async fn replace_node(
             &self,
             request: tonic::Request<super::ReplaceNodeRequest>,
         ) -> std::result::Result<tonic::Response<Self::ReplaceNodeStream>, tonic::Status>;
+        /// Lists the shards with their leaders and replicas.
         async fn list_shards(
             &self,
             request: tonic::Request<super::ListShardsRequest>,
@@ -2427,6 +2447,7 @@ pub mod cluster_server {
                 Item = std::result::Result<super::WorkProgress, tonic::Status>,
             > + std::marker::Send
             + 'static;
+        /// Moves a shard's replica from one node to another.
         async fn move_replica(
             &self,
             request: tonic::Request<super::MoveReplicaRequest>,
@@ -2436,11 +2457,13 @@ pub mod cluster_server {
                 Item = std::result::Result<super::WorkProgress, tonic::Status>,
             > + std::marker::Send
             + 'static;
+        /// Transfers a shard's leadership to another of its voters.
         async fn transfer_leader(
             &self,
             request: tonic::Request<super::TransferLeaderRequest>,
         ) -> std::result::Result<tonic::Response<Self::TransferLeaderStream>, tonic::Status>;
-        /// What is to be moved so that all nodes have the same; done by itself, and now when asked to.
+        /// Rebalances replicas and leaders now and returns the moves. The cluster also rebalances
+        /// automatically.
         async fn rebalance(
             &self,
             request: tonic::Request<super::RebalanceRequest>,
@@ -2457,14 +2480,14 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::RecoverShardRequest>,
         ) -> std::result::Result<tonic::Response<super::RecoverShardResponse>, tonic::Status>;
-        /// Which queues would lose their majority if these nodes went.
+        /// Reports which queues would lose their majority if the given nodes stopped.
         async fn predict_loss(
             &self,
             request: tonic::Request<super::PredictLossRequest>,
         ) -> std::result::Result<tonic::Response<super::PredictLossResponse>, tonic::Status>;
     }
-    /// Nodes and shards. Work that takes long is reported as it goes; whoever asks for the same again
-    /// watches it, and what is under way goes on without a watcher.
+    /// Manages nodes and shards. Long operations stream their progress and continue if the caller
+    /// disconnects. Repeat the call to resume watching.
     #[derive(Debug)]
     pub struct ClusterServer<T> {
         inner: Arc<T>,
@@ -3350,6 +3373,7 @@ pub mod vhosts_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    /// Manages virtual hosts and lists their contents.
     #[derive(Debug, Clone)]
     pub struct VhostsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3418,7 +3442,7 @@ pub mod vhosts_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// ALREADY_EXISTS when there is a vhost of that name.
+        /// Creates a vhost. Fails with ALREADY_EXISTS if the name is taken.
         pub async fn add_vhost(
             &mut self,
             request: impl tonic::IntoRequest<super::AddVhostRequest>,
@@ -3433,7 +3457,7 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "AddVhost"));
             self.inner.unary(req, path, codec).await
         }
-        /// What is not set stays as it is, and so do the queues that there are.
+        /// Updates a vhost. Unset fields and existing queues are not changed.
         pub async fn change_vhost(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeVhostRequest>,
@@ -3449,7 +3473,7 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "ChangeVhost"));
             self.inner.unary(req, path, codec).await
         }
-        /// With all that is in it. Connections to it are closed.
+        /// Deletes a vhost with all its contents, and closes its connections.
         pub async fn delete_vhost(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteVhostRequest>,
@@ -3465,6 +3489,7 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "DeleteVhost"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists all vhosts.
         pub async fn list_vhosts(
             &mut self,
             request: impl tonic::IntoRequest<super::ListVhostsRequest>,
@@ -3480,7 +3505,7 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "ListVhosts"));
             self.inner.unary(req, path, codec).await
         }
-        /// In place of the limits that there are.
+        /// Replaces a vhost's limits.
         pub async fn set_vhost_limits(
             &mut self,
             request: impl tonic::IntoRequest<super::SetVhostLimitsRequest>,
@@ -3497,7 +3522,7 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "SetVhostLimits"));
             self.inner.unary(req, path, codec).await
         }
-        /// Copies of all that is published and delivered go to the exchange amq.rabbitmq.trace.
+        /// Enables or disables copying published and delivered messages to amq.rabbitmq.trace.
         pub async fn set_vhost_tracing(
             &mut self,
             request: impl tonic::IntoRequest<super::SetVhostTracingRequest>,
@@ -3514,7 +3539,7 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "SetVhostTracing"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks the leader of each queue; that is no use of the queue for `x-expires`.
+        /// Lists queues with counts from their leaders. This does not reset the `x-expires` timer.
         pub async fn list_queues(
             &mut self,
             request: impl tonic::IntoRequest<super::ListContentsRequest>,
@@ -3530,6 +3555,7 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "ListQueues"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the exchanges in a vhost.
         pub async fn list_exchanges(
             &mut self,
             request: impl tonic::IntoRequest<super::ListContentsRequest>,
@@ -3546,6 +3572,7 @@ pub mod vhosts_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Vhosts", "ListExchanges"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the bindings in a vhost.
         pub async fn list_bindings(
             &mut self,
             request: impl tonic::IntoRequest<super::ListContentsRequest>,
@@ -3576,49 +3603,53 @@ pub mod vhosts_server {
     /// Generated trait containing gRPC methods that should be implemented for use with VhostsServer.
     #[async_trait]
     pub trait Vhosts: std::marker::Send + std::marker::Sync + 'static {
-        /// ALREADY_EXISTS when there is a vhost of that name.
+        /// Creates a vhost. Fails with ALREADY_EXISTS if the name is taken.
         async fn add_vhost(
             &self,
             request: tonic::Request<super::AddVhostRequest>,
         ) -> std::result::Result<tonic::Response<super::AddVhostResponse>, tonic::Status>;
-        /// What is not set stays as it is, and so do the queues that there are.
+        /// Updates a vhost. Unset fields and existing queues are not changed.
         async fn change_vhost(
             &self,
             request: tonic::Request<super::ChangeVhostRequest>,
         ) -> std::result::Result<tonic::Response<super::ChangeVhostResponse>, tonic::Status>;
-        /// With all that is in it. Connections to it are closed.
+        /// Deletes a vhost with all its contents, and closes its connections.
         async fn delete_vhost(
             &self,
             request: tonic::Request<super::DeleteVhostRequest>,
         ) -> std::result::Result<tonic::Response<super::DeleteVhostResponse>, tonic::Status>;
+        /// Lists all vhosts.
         async fn list_vhosts(
             &self,
             request: tonic::Request<super::ListVhostsRequest>,
         ) -> std::result::Result<tonic::Response<super::ListVhostsResponse>, tonic::Status>;
-        /// In place of the limits that there are.
+        /// Replaces a vhost's limits.
         async fn set_vhost_limits(
             &self,
             request: tonic::Request<super::SetVhostLimitsRequest>,
         ) -> std::result::Result<tonic::Response<super::SetVhostLimitsResponse>, tonic::Status>;
-        /// Copies of all that is published and delivered go to the exchange amq.rabbitmq.trace.
+        /// Enables or disables copying published and delivered messages to amq.rabbitmq.trace.
         async fn set_vhost_tracing(
             &self,
             request: tonic::Request<super::SetVhostTracingRequest>,
         ) -> std::result::Result<tonic::Response<super::SetVhostTracingResponse>, tonic::Status>;
-        /// Asks the leader of each queue; that is no use of the queue for `x-expires`.
+        /// Lists queues with counts from their leaders. This does not reset the `x-expires` timer.
         async fn list_queues(
             &self,
             request: tonic::Request<super::ListContentsRequest>,
         ) -> std::result::Result<tonic::Response<super::ListQueuesResponse>, tonic::Status>;
+        /// Lists the exchanges in a vhost.
         async fn list_exchanges(
             &self,
             request: tonic::Request<super::ListContentsRequest>,
         ) -> std::result::Result<tonic::Response<super::ListExchangesResponse>, tonic::Status>;
+        /// Lists the bindings in a vhost.
         async fn list_bindings(
             &self,
             request: tonic::Request<super::ListContentsRequest>,
         ) -> std::result::Result<tonic::Response<super::ListBindingsResponse>, tonic::Status>;
     }
+    /// Manages virtual hosts and lists their contents.
     #[derive(Debug)]
     pub struct VhostsServer<T> {
         inner: Arc<T>,
@@ -4083,7 +4114,7 @@ pub mod parameters_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// Parameters of the whole cluster: notes for people and their tools.
+    /// Manages global parameters: cluster-wide values for operators and their tools.
     #[derive(Debug, Clone)]
     pub struct ParametersClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4152,7 +4183,7 @@ pub mod parameters_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Sets a parameter, in place of the one of that name.
+        /// Creates or replaces a global parameter.
         pub async fn set_parameter(
             &mut self,
             request: impl tonic::IntoRequest<super::SetParameterRequest>,
@@ -4171,6 +4202,7 @@ pub mod parameters_client {
             ));
             self.inner.unary(req, path, codec).await
         }
+        /// Deletes a global parameter.
         pub async fn clear_parameter(
             &mut self,
             request: impl tonic::IntoRequest<super::ClearParameterRequest>,
@@ -4189,6 +4221,7 @@ pub mod parameters_client {
             ));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the global parameters.
         pub async fn list_parameters(
             &mut self,
             request: impl tonic::IntoRequest<super::ListParametersRequest>,
@@ -4222,21 +4255,23 @@ pub mod parameters_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ParametersServer.
     #[async_trait]
     pub trait Parameters: std::marker::Send + std::marker::Sync + 'static {
-        /// Sets a parameter, in place of the one of that name.
+        /// Creates or replaces a global parameter.
         async fn set_parameter(
             &self,
             request: tonic::Request<super::SetParameterRequest>,
         ) -> std::result::Result<tonic::Response<super::SetParameterResponse>, tonic::Status>;
+        /// Deletes a global parameter.
         async fn clear_parameter(
             &self,
             request: tonic::Request<super::ClearParameterRequest>,
         ) -> std::result::Result<tonic::Response<super::ClearParameterResponse>, tonic::Status>;
+        /// Lists the global parameters.
         async fn list_parameters(
             &self,
             request: tonic::Request<super::ListParametersRequest>,
         ) -> std::result::Result<tonic::Response<super::ListParametersResponse>, tonic::Status>;
     }
-    /// Parameters of the whole cluster: notes for people and their tools.
+    /// Manages global parameters: cluster-wide values for operators and their tools.
     #[derive(Debug)]
     pub struct ParametersServer<T> {
         inner: Arc<T>,
@@ -4476,6 +4511,7 @@ pub mod policies_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    /// Manages policies for queues and exchanges.
     #[derive(Debug, Clone)]
     pub struct PoliciesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4544,7 +4580,7 @@ pub mod policies_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Sets a policy, in place of the one of that name.
+        /// Creates or replaces a policy.
         pub async fn set_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::SetPolicyRequest>,
@@ -4559,6 +4595,7 @@ pub mod policies_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Policies", "SetPolicy"));
             self.inner.unary(req, path, codec).await
         }
+        /// Deletes a policy.
         pub async fn clear_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::ClearPolicyRequest>,
@@ -4575,6 +4612,7 @@ pub mod policies_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Policies", "ClearPolicy"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists regular and operator policies.
         pub async fn list_policies(
             &mut self,
             request: impl tonic::IntoRequest<super::ListPoliciesRequest>,
@@ -4606,20 +4644,23 @@ pub mod policies_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PoliciesServer.
     #[async_trait]
     pub trait Policies: std::marker::Send + std::marker::Sync + 'static {
-        /// Sets a policy, in place of the one of that name.
+        /// Creates or replaces a policy.
         async fn set_policy(
             &self,
             request: tonic::Request<super::SetPolicyRequest>,
         ) -> std::result::Result<tonic::Response<super::SetPolicyResponse>, tonic::Status>;
+        /// Deletes a policy.
         async fn clear_policy(
             &self,
             request: tonic::Request<super::ClearPolicyRequest>,
         ) -> std::result::Result<tonic::Response<super::ClearPolicyResponse>, tonic::Status>;
+        /// Lists regular and operator policies.
         async fn list_policies(
             &self,
             request: tonic::Request<super::ListPoliciesRequest>,
         ) -> std::result::Result<tonic::Response<super::ListPoliciesResponse>, tonic::Status>;
     }
+    /// Manages policies for queues and exchanges.
     #[derive(Debug)]
     pub struct PoliciesServer<T> {
         inner: Arc<T>,
@@ -4853,8 +4894,8 @@ pub mod statistics_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// The whole cluster as its nodes have reported it: a few seconds ago, where it is large. Lists come
-    /// in pages. RESOURCE_EXHAUSTED: many lists are being read at this node.
+    /// Cluster-wide statistics, which can be a few seconds old in a large cluster. Lists are streamed in
+    /// pages. Calls fail with RESOURCE_EXHAUSTED if this node is serving too many lists.
     #[derive(Debug, Clone)]
     pub struct StatisticsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4923,6 +4964,7 @@ pub mod statistics_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Returns cluster-wide totals and each node's resource usage.
         pub async fn get_overview(
             &mut self,
             request: impl tonic::IntoRequest<super::GetOverviewRequest>,
@@ -4938,6 +4980,7 @@ pub mod statistics_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Statistics", "GetOverview"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists queues with their message counts and rates.
         pub async fn list_queue_status(
             &mut self,
             request: impl tonic::IntoRequest<super::ListQueueStatusRequest>,
@@ -4958,7 +5001,7 @@ pub mod statistics_client {
             ));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// With their channels and consumers.
+        /// Lists connections with their channels and consumers.
         pub async fn list_connections(
             &mut self,
             request: impl tonic::IntoRequest<super::ListConnectionsRequest>,
@@ -4979,7 +5022,7 @@ pub mod statistics_client {
             ));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// At whichever nodes they are, with 320 CONNECTION_FORCED. Ids of no connection are passed over.
+        /// Closes connections on any node with 320 CONNECTION_FORCED. Unknown IDs are ignored.
         pub async fn close_connections(
             &mut self,
             request: impl tonic::IntoRequest<super::CloseConnectionsRequest>,
@@ -5014,6 +5057,7 @@ pub mod statistics_server {
     /// Generated trait containing gRPC methods that should be implemented for use with StatisticsServer.
     #[async_trait]
     pub trait Statistics: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns cluster-wide totals and each node's resource usage.
         async fn get_overview(
             &self,
             request: tonic::Request<super::GetOverviewRequest>,
@@ -5023,6 +5067,7 @@ pub mod statistics_server {
                 Item = std::result::Result<super::ListQueueStatusResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
+        /// Lists queues with their message counts and rates.
         async fn list_queue_status(
             &self,
             request: tonic::Request<super::ListQueueStatusRequest>,
@@ -5032,19 +5077,19 @@ pub mod statistics_server {
                 Item = std::result::Result<super::ListConnectionsResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// With their channels and consumers.
+        /// Lists connections with their channels and consumers.
         async fn list_connections(
             &self,
             request: tonic::Request<super::ListConnectionsRequest>,
         ) -> std::result::Result<tonic::Response<Self::ListConnectionsStream>, tonic::Status>;
-        /// At whichever nodes they are, with 320 CONNECTION_FORCED. Ids of no connection are passed over.
+        /// Closes connections on any node with 320 CONNECTION_FORCED. Unknown IDs are ignored.
         async fn close_connections(
             &self,
             request: tonic::Request<super::CloseConnectionsRequest>,
         ) -> std::result::Result<tonic::Response<super::CloseConnectionsResponse>, tonic::Status>;
     }
-    /// The whole cluster as its nodes have reported it: a few seconds ago, where it is large. Lists come
-    /// in pages. RESOURCE_EXHAUSTED: many lists are being read at this node.
+    /// Cluster-wide statistics, which can be a few seconds old in a large cluster. Lists are streamed in
+    /// pages. Calls fail with RESOURCE_EXHAUSTED if this node is serving too many lists.
     #[derive(Debug)]
     pub struct StatisticsServer<T> {
         inner: Arc<T>,
@@ -5331,8 +5376,9 @@ pub mod messages_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// Messages, by the way that those of clients take. The caller needs no permissions in the vhost.
-    /// RESOURCE_EXHAUSTED: an alarm blocks publishers, a queue rejects, or many such calls are under way.
+    /// Publishes, fetches and moves messages. The caller needs no permissions in the vhost. Calls fail
+    /// with RESOURCE_EXHAUSTED if an alarm blocks publishers, a queue rejects a message, or too many
+    /// such calls are in progress.
     #[derive(Debug, Clone)]
     pub struct MessagesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5401,7 +5447,7 @@ pub mod messages_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Answers when all queues of the message have it.
+        /// Publishes a message, and returns when all its destination queues have confirmed it.
         pub async fn publish(
             &mut self,
             request: impl tonic::IntoRequest<super::PublishRequest>,
@@ -5416,8 +5462,8 @@ pub mod messages_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Messages", "Publish"));
             self.inner.unary(req, path, codec).await
         }
-        /// The caller sends `options`, receives messages up to `end`, and then sends `settle`. A call that
-        /// ends in another way, or lasts for two minutes, leaves all messages in the queue.
+        /// Fetches messages. Send `options`, receive messages until `end`, then send `settle`. If the call
+        /// ends in any other way or lasts two minutes, all messages are requeued.
         pub async fn get_messages(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::GetMessagesRequest>,
@@ -5436,9 +5482,9 @@ pub mod messages_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Messages", "GetMessages"));
             self.inner.streaming(req, path, codec).await
         }
-        /// A message leaves its queue when the target has confirmed it; the move ends at the first batch
-        /// with one that is not, or when the caller goes away. The last answer has the final count, also
-        /// ahead of an error.
+        /// Moves messages. A message is removed from the source only after the target has confirmed it.
+        /// The move stops at the first batch with an unconfirmed message, or when the caller disconnects.
+        /// The last response has the final count, even if an error follows.
         pub async fn move_messages(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveMessagesRequest>,
@@ -5472,7 +5518,7 @@ pub mod messages_server {
     /// Generated trait containing gRPC methods that should be implemented for use with MessagesServer.
     #[async_trait]
     pub trait Messages: std::marker::Send + std::marker::Sync + 'static {
-        /// Answers when all queues of the message have it.
+        /// Publishes a message, and returns when all its destination queues have confirmed it.
         async fn publish(
             &self,
             request: tonic::Request<super::PublishRequest>,
@@ -5482,8 +5528,8 @@ pub mod messages_server {
                 Item = std::result::Result<super::GetMessagesResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// The caller sends `options`, receives messages up to `end`, and then sends `settle`. A call that
-        /// ends in another way, or lasts for two minutes, leaves all messages in the queue.
+        /// Fetches messages. Send `options`, receive messages until `end`, then send `settle`. If the call
+        /// ends in any other way or lasts two minutes, all messages are requeued.
         async fn get_messages(
             &self,
             request: tonic::Request<tonic::Streaming<super::GetMessagesRequest>>,
@@ -5493,16 +5539,17 @@ pub mod messages_server {
                 Item = std::result::Result<super::MoveMessagesResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// A message leaves its queue when the target has confirmed it; the move ends at the first batch
-        /// with one that is not, or when the caller goes away. The last answer has the final count, also
-        /// ahead of an error.
+        /// Moves messages. A message is removed from the source only after the target has confirmed it.
+        /// The move stops at the first batch with an unconfirmed message, or when the caller disconnects.
+        /// The last response has the final count, even if an error follows.
         async fn move_messages(
             &self,
             request: tonic::Request<super::MoveMessagesRequest>,
         ) -> std::result::Result<tonic::Response<Self::MoveMessagesStream>, tonic::Status>;
     }
-    /// Messages, by the way that those of clients take. The caller needs no permissions in the vhost.
-    /// RESOURCE_EXHAUSTED: an alarm blocks publishers, a queue rejects, or many such calls are under way.
+    /// Publishes, fetches and moves messages. The caller needs no permissions in the vhost. Calls fail
+    /// with RESOURCE_EXHAUSTED if an alarm blocks publishers, a queue rejects a message, or too many
+    /// such calls are in progress.
     #[derive(Debug)]
     pub struct MessagesServer<T> {
         inner: Arc<T>,
@@ -5743,6 +5790,7 @@ pub mod queues_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    /// Inspects, purges and deletes queues.
     #[derive(Debug, Clone)]
     pub struct QueuesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5811,7 +5859,7 @@ pub mod queues_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Deletes the messages that are ready.
+        /// Deletes a queue's ready messages.
         pub async fn purge_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::PurgeQueueRequest>,
@@ -5827,7 +5875,7 @@ pub mod queues_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Queues", "PurgeQueue"));
             self.inner.unary(req, path, codec).await
         }
-        /// FAILED_PRECONDITION when it has what it may not have.
+        /// Deletes a queue. Fails with FAILED_PRECONDITION if `if_empty` or `if_unused` is not met.
         pub async fn delete_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteQueueRequest>,
@@ -5843,7 +5891,7 @@ pub mod queues_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Queues", "DeleteQueue"));
             self.inner.unary(req, path, codec).await
         }
-        /// A page of the messages that wait in a queue. They stay there.
+        /// Returns a page of the messages waiting in a queue, without removing them.
         pub async fn list_messages(
             &mut self,
             request: impl tonic::IntoRequest<super::ListMessagesRequest>,
@@ -5859,7 +5907,7 @@ pub mod queues_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Queues", "ListMessages"));
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes single messages that no consumer has. They do not become dead letters.
+        /// Deletes individual messages without dead-lettering them. Unacknowledged messages are kept.
         pub async fn discard_messages(
             &mut self,
             request: impl tonic::IntoRequest<super::DiscardMessagesRequest>,
@@ -5891,27 +5939,28 @@ pub mod queues_server {
     /// Generated trait containing gRPC methods that should be implemented for use with QueuesServer.
     #[async_trait]
     pub trait Queues: std::marker::Send + std::marker::Sync + 'static {
-        /// Deletes the messages that are ready.
+        /// Deletes a queue's ready messages.
         async fn purge_queue(
             &self,
             request: tonic::Request<super::PurgeQueueRequest>,
         ) -> std::result::Result<tonic::Response<super::PurgeQueueResponse>, tonic::Status>;
-        /// FAILED_PRECONDITION when it has what it may not have.
+        /// Deletes a queue. Fails with FAILED_PRECONDITION if `if_empty` or `if_unused` is not met.
         async fn delete_queue(
             &self,
             request: tonic::Request<super::DeleteQueueRequest>,
         ) -> std::result::Result<tonic::Response<super::DeleteQueueResponse>, tonic::Status>;
-        /// A page of the messages that wait in a queue. They stay there.
+        /// Returns a page of the messages waiting in a queue, without removing them.
         async fn list_messages(
             &self,
             request: tonic::Request<super::ListMessagesRequest>,
         ) -> std::result::Result<tonic::Response<super::ListMessagesResponse>, tonic::Status>;
-        /// Deletes single messages that no consumer has. They do not become dead letters.
+        /// Deletes individual messages without dead-lettering them. Unacknowledged messages are kept.
         async fn discard_messages(
             &self,
             request: tonic::Request<super::DiscardMessagesRequest>,
         ) -> std::result::Result<tonic::Response<super::DiscardMessagesResponse>, tonic::Status>;
     }
+    /// Inspects, purges and deletes queues.
     #[derive(Debug)]
     pub struct QueuesServer<T> {
         inner: Arc<T>,
@@ -6185,6 +6234,7 @@ pub mod users_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    /// Manages users and their permissions.
     #[derive(Debug, Clone)]
     pub struct UsersClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -6253,7 +6303,7 @@ pub mod users_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// ALREADY_EXISTS when there is a user of that name.
+        /// Creates a user. Fails with ALREADY_EXISTS if the name is taken.
         pub async fn add_user(
             &mut self,
             request: impl tonic::IntoRequest<super::AddUserRequest>,
@@ -6268,6 +6318,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "AddUser"));
             self.inner.unary(req, path, codec).await
         }
+        /// Changes or removes a user's password.
         pub async fn change_password(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangePasswordRequest>,
@@ -6284,7 +6335,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "ChangePassword"));
             self.inner.unary(req, path, codec).await
         }
-        /// With all of the user's permissions.
+        /// Deletes a user and the user's permissions.
         pub async fn delete_user(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteUserRequest>,
@@ -6300,6 +6351,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "DeleteUser"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists all users.
         pub async fn list_users(
             &mut self,
             request: impl tonic::IntoRequest<super::ListUsersRequest>,
@@ -6314,7 +6366,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "ListUsers"));
             self.inner.unary(req, path, codec).await
         }
-        /// In place of the tags that there are.
+        /// Replaces a user's tags.
         pub async fn set_tags(
             &mut self,
             request: impl tonic::IntoRequest<super::SetTagsRequest>,
@@ -6329,7 +6381,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "SetTags"));
             self.inner.unary(req, path, codec).await
         }
-        /// In place of the limits that there are.
+        /// Replaces a user's limits.
         pub async fn set_user_limits(
             &mut self,
             request: impl tonic::IntoRequest<super::SetUserLimitsRequest>,
@@ -6345,7 +6397,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "SetUserLimits"));
             self.inner.unary(req, path, codec).await
         }
-        /// In place of the user's permissions in the vhost, if there are any.
+        /// Creates or replaces a user's permissions in a vhost.
         pub async fn set_permissions(
             &mut self,
             request: impl tonic::IntoRequest<super::SetPermissionsRequest>,
@@ -6362,6 +6414,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "SetPermissions"));
             self.inner.unary(req, path, codec).await
         }
+        /// Revokes a user's permissions in a vhost.
         pub async fn clear_permissions(
             &mut self,
             request: impl tonic::IntoRequest<super::ClearPermissionsRequest>,
@@ -6378,6 +6431,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "ClearPermissions"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists users' permissions.
         pub async fn list_permissions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListPermissionsRequest>,
@@ -6394,7 +6448,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Users", "ListPermissions"));
             self.inner.unary(req, path, codec).await
         }
-        /// In place of the user's topic permission at the exchange, if there is one.
+        /// Creates or replaces a user's topic permission for an exchange.
         pub async fn set_topic_permission(
             &mut self,
             request: impl tonic::IntoRequest<super::SetTopicPermissionRequest>,
@@ -6413,6 +6467,7 @@ pub mod users_client {
             ));
             self.inner.unary(req, path, codec).await
         }
+        /// Removes a user's topic permission for an exchange.
         pub async fn clear_topic_permission(
             &mut self,
             request: impl tonic::IntoRequest<super::ClearTopicPermissionRequest>,
@@ -6431,6 +6486,7 @@ pub mod users_client {
             ));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists users' topic permissions.
         pub async fn list_topic_permissions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTopicPermissionsRequest>,
@@ -6464,61 +6520,68 @@ pub mod users_server {
     /// Generated trait containing gRPC methods that should be implemented for use with UsersServer.
     #[async_trait]
     pub trait Users: std::marker::Send + std::marker::Sync + 'static {
-        /// ALREADY_EXISTS when there is a user of that name.
+        /// Creates a user. Fails with ALREADY_EXISTS if the name is taken.
         async fn add_user(
             &self,
             request: tonic::Request<super::AddUserRequest>,
         ) -> std::result::Result<tonic::Response<super::AddUserResponse>, tonic::Status>;
+        /// Changes or removes a user's password.
         async fn change_password(
             &self,
             request: tonic::Request<super::ChangePasswordRequest>,
         ) -> std::result::Result<tonic::Response<super::ChangePasswordResponse>, tonic::Status>;
-        /// With all of the user's permissions.
+        /// Deletes a user and the user's permissions.
         async fn delete_user(
             &self,
             request: tonic::Request<super::DeleteUserRequest>,
         ) -> std::result::Result<tonic::Response<super::DeleteUserResponse>, tonic::Status>;
+        /// Lists all users.
         async fn list_users(
             &self,
             request: tonic::Request<super::ListUsersRequest>,
         ) -> std::result::Result<tonic::Response<super::ListUsersResponse>, tonic::Status>;
-        /// In place of the tags that there are.
+        /// Replaces a user's tags.
         async fn set_tags(
             &self,
             request: tonic::Request<super::SetTagsRequest>,
         ) -> std::result::Result<tonic::Response<super::SetTagsResponse>, tonic::Status>;
-        /// In place of the limits that there are.
+        /// Replaces a user's limits.
         async fn set_user_limits(
             &self,
             request: tonic::Request<super::SetUserLimitsRequest>,
         ) -> std::result::Result<tonic::Response<super::SetUserLimitsResponse>, tonic::Status>;
-        /// In place of the user's permissions in the vhost, if there are any.
+        /// Creates or replaces a user's permissions in a vhost.
         async fn set_permissions(
             &self,
             request: tonic::Request<super::SetPermissionsRequest>,
         ) -> std::result::Result<tonic::Response<super::SetPermissionsResponse>, tonic::Status>;
+        /// Revokes a user's permissions in a vhost.
         async fn clear_permissions(
             &self,
             request: tonic::Request<super::ClearPermissionsRequest>,
         ) -> std::result::Result<tonic::Response<super::ClearPermissionsResponse>, tonic::Status>;
+        /// Lists users' permissions.
         async fn list_permissions(
             &self,
             request: tonic::Request<super::ListPermissionsRequest>,
         ) -> std::result::Result<tonic::Response<super::ListPermissionsResponse>, tonic::Status>;
-        /// In place of the user's topic permission at the exchange, if there is one.
+        /// Creates or replaces a user's topic permission for an exchange.
         async fn set_topic_permission(
             &self,
             request: tonic::Request<super::SetTopicPermissionRequest>,
         ) -> std::result::Result<tonic::Response<super::SetTopicPermissionResponse>, tonic::Status>;
+        /// Removes a user's topic permission for an exchange.
         async fn clear_topic_permission(
             &self,
             request: tonic::Request<super::ClearTopicPermissionRequest>,
         ) -> std::result::Result<tonic::Response<super::ClearTopicPermissionResponse>, tonic::Status>;
+        /// Lists users' topic permissions.
         async fn list_topic_permissions(
             &self,
             request: tonic::Request<super::ListTopicPermissionsRequest>,
         ) -> std::result::Result<tonic::Response<super::ListTopicPermissionsResponse>, tonic::Status>;
     }
+    /// Manages users and their permissions.
     #[derive(Debug)]
     pub struct UsersServer<T> {
         inner: Arc<T>,
@@ -7106,8 +7169,8 @@ pub mod definitions_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// Definitions files, in RabbitMQ's JSON. One import, comparison or restore runs at a time: ABORTED
-    /// says who runs the one that does.
+    /// Exports and imports definitions in RabbitMQ's JSON format. Only one import, comparison or restore
+    /// runs at a time. Another one fails with ABORTED, which names the current caller.
     #[derive(Debug, Clone)]
     pub struct DefinitionsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7176,6 +7239,7 @@ pub mod definitions_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Streams a definitions file in chunks.
         pub async fn export(
             &mut self,
             request: impl tonic::IntoRequest<super::ExportRequest>,
@@ -7193,7 +7257,8 @@ pub mod definitions_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Definitions", "Export"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// INVALID_ARGUMENT names the place in a file that cannot be read; then nothing has changed.
+        /// Imports a file. If the file cannot be parsed, nothing changes and INVALID_ARGUMENT gives the
+        /// location of the error.
         pub async fn import(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ImportRequest>,
@@ -7211,7 +7276,7 @@ pub mod definitions_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Definitions", "Import"));
             self.inner.streaming(req, path, codec).await
         }
-        /// How the file differs from what is there.
+        /// Compares a file with the broker's definitions.
         pub async fn diff(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::DiffRequest>,
@@ -7249,6 +7314,7 @@ pub mod definitions_server {
                 Item = std::result::Result<super::ExportResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
+        /// Streams a definitions file in chunks.
         async fn export(
             &self,
             request: tonic::Request<super::ExportRequest>,
@@ -7258,7 +7324,8 @@ pub mod definitions_server {
                 Item = std::result::Result<super::ImportResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// INVALID_ARGUMENT names the place in a file that cannot be read; then nothing has changed.
+        /// Imports a file. If the file cannot be parsed, nothing changes and INVALID_ARGUMENT gives the
+        /// location of the error.
         async fn import(
             &self,
             request: tonic::Request<tonic::Streaming<super::ImportRequest>>,
@@ -7268,14 +7335,14 @@ pub mod definitions_server {
                 Item = std::result::Result<super::DiffResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// How the file differs from what is there.
+        /// Compares a file with the broker's definitions.
         async fn diff(
             &self,
             request: tonic::Request<tonic::Streaming<super::DiffRequest>>,
         ) -> std::result::Result<tonic::Response<Self::DiffStream>, tonic::Status>;
     }
-    /// Definitions files, in RabbitMQ's JSON. One import, comparison or restore runs at a time: ABORTED
-    /// says who runs the one that does.
+    /// Exports and imports definitions in RabbitMQ's JSON format. Only one import, comparison or restore
+    /// runs at a time. Another one fails with ABORTED, which names the current caller.
     #[derive(Debug)]
     pub struct DefinitionsServer<T> {
         inner: Arc<T>,
@@ -7514,8 +7581,9 @@ pub mod backup_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// Backups of all definitions, in a folder of the node that holds the duty. One backup is made or
-    /// verified at a time: ABORTED says who does.
+    /// Manages backups of all definitions, which are stored on the node that creates them. Only one
+    /// backup is created or verified at a time. Another call fails with ABORTED, which names the current
+    /// caller.
     #[derive(Debug, Clone)]
     pub struct BackupClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7584,6 +7652,7 @@ pub mod backup_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Creates and verifies a backup.
         pub async fn create(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateRequest>,
@@ -7598,6 +7667,7 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Backup", "Create"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the backups.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
@@ -7612,7 +7682,7 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Backup", "List"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads everything back. What is wrong with the backup is an answer, not an error.
+        /// Verifies a backup. Corruption is reported in the response, not as an error status.
         pub async fn verify(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyRequest>,
@@ -7627,8 +7697,8 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("warren.admin.v1.Backup", "Verify"));
             self.inner.unary(req, path, codec).await
         }
-        /// Verifies the backup, then imports it. DATA_LOSS says what is wrong with it; then nothing has
-        /// changed.
+        /// Verifies a backup, then imports it. If it is corrupt, the call fails with DATA_LOSS and changes
+        /// nothing.
         pub async fn restore(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreRequest>,
@@ -7661,15 +7731,17 @@ pub mod backup_server {
     /// Generated trait containing gRPC methods that should be implemented for use with BackupServer.
     #[async_trait]
     pub trait Backup: std::marker::Send + std::marker::Sync + 'static {
+        /// Creates and verifies a backup.
         async fn create(
             &self,
             request: tonic::Request<super::CreateRequest>,
         ) -> std::result::Result<tonic::Response<super::CreateResponse>, tonic::Status>;
+        /// Lists the backups.
         async fn list(
             &self,
             request: tonic::Request<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status>;
-        /// Reads everything back. What is wrong with the backup is an answer, not an error.
+        /// Verifies a backup. Corruption is reported in the response, not as an error status.
         async fn verify(
             &self,
             request: tonic::Request<super::VerifyRequest>,
@@ -7679,15 +7751,16 @@ pub mod backup_server {
                 Item = std::result::Result<super::ImportResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// Verifies the backup, then imports it. DATA_LOSS says what is wrong with it; then nothing has
-        /// changed.
+        /// Verifies a backup, then imports it. If it is corrupt, the call fails with DATA_LOSS and changes
+        /// nothing.
         async fn restore(
             &self,
             request: tonic::Request<super::RestoreRequest>,
         ) -> std::result::Result<tonic::Response<Self::RestoreStream>, tonic::Status>;
     }
-    /// Backups of all definitions, in a folder of the node that holds the duty. One backup is made or
-    /// verified at a time: ABORTED says who does.
+    /// Manages backups of all definitions, which are stored on the node that creates them. Only one
+    /// backup is created or verified at a time. Another call fails with ABORTED, which names the current
+    /// caller.
     #[derive(Debug)]
     pub struct BackupServer<T> {
         inner: Arc<T>,
@@ -7956,8 +8029,8 @@ pub mod administrators_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// People with an administrator's certificate of their own. What is revoked does not count any more
-    /// a moment later, on any node.
+    /// Manages personal administrator certificates. A revocation takes effect on all nodes within
+    /// moments.
     #[derive(Debug, Clone)]
     pub struct AdministratorsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8026,7 +8099,8 @@ pub mod administrators_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// FAILED_PRECONDITION: the name is none, or the key has a certificate already.
+        /// Issues a certificate. Fails with FAILED_PRECONDITION if the name is invalid or the key already
+        /// has a certificate.
         pub async fn add_administrator(
             &mut self,
             request: impl tonic::IntoRequest<super::AddAdministratorRequest>,
@@ -8046,6 +8120,7 @@ pub mod administrators_client {
             ));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the administrator certificates.
         pub async fn list_administrators(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAdministratorsRequest>,
@@ -8065,7 +8140,7 @@ pub mod administrators_client {
             ));
             self.inner.unary(req, path, codec).await
         }
-        /// NOT_FOUND: there is none.
+        /// Revokes certificates. Fails with NOT_FOUND if no administrator matches.
         pub async fn revoke_administrator(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeAdministratorRequest>,
@@ -8100,23 +8175,25 @@ pub mod administrators_server {
     /// Generated trait containing gRPC methods that should be implemented for use with AdministratorsServer.
     #[async_trait]
     pub trait Administrators: std::marker::Send + std::marker::Sync + 'static {
-        /// FAILED_PRECONDITION: the name is none, or the key has a certificate already.
+        /// Issues a certificate. Fails with FAILED_PRECONDITION if the name is invalid or the key already
+        /// has a certificate.
         async fn add_administrator(
             &self,
             request: tonic::Request<super::AddAdministratorRequest>,
         ) -> std::result::Result<tonic::Response<super::AddAdministratorResponse>, tonic::Status>;
+        /// Lists the administrator certificates.
         async fn list_administrators(
             &self,
             request: tonic::Request<super::ListAdministratorsRequest>,
         ) -> std::result::Result<tonic::Response<super::ListAdministratorsResponse>, tonic::Status>;
-        /// NOT_FOUND: there is none.
+        /// Revokes certificates. Fails with NOT_FOUND if no administrator matches.
         async fn revoke_administrator(
             &self,
             request: tonic::Request<super::RevokeAdministratorRequest>,
         ) -> std::result::Result<tonic::Response<super::RevokeAdministratorResponse>, tonic::Status>;
     }
-    /// People with an administrator's certificate of their own. What is revoked does not count any more
-    /// a moment later, on any node.
+    /// Manages personal administrator certificates. A revocation takes effect on all nodes within
+    /// moments.
     #[derive(Debug)]
     pub struct AdministratorsServer<T> {
         inner: Arc<T>,
@@ -8361,7 +8438,7 @@ pub mod audit_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// The record of every change and login attempt, on all nodes.
+    /// Searches the audit log of changes and login attempts on all nodes.
     #[derive(Debug, Clone)]
     pub struct AuditClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8430,7 +8507,8 @@ pub mod audit_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Ends with what was recorded when it began. RESOURCE_EXHAUSTED: many search at this node.
+        /// Streams the matching records that existed when the call began. Fails with RESOURCE_EXHAUSTED if
+        /// this node is serving too many searches.
         pub async fn search_audit(
             &mut self,
             request: impl tonic::IntoRequest<super::SearchAuditRequest>,
@@ -8468,13 +8546,14 @@ pub mod audit_server {
                 Item = std::result::Result<super::SearchAuditResponse, tonic::Status>,
             > + std::marker::Send
             + 'static;
-        /// Ends with what was recorded when it began. RESOURCE_EXHAUSTED: many search at this node.
+        /// Streams the matching records that existed when the call began. Fails with RESOURCE_EXHAUSTED if
+        /// this node is serving too many searches.
         async fn search_audit(
             &self,
             request: tonic::Request<super::SearchAuditRequest>,
         ) -> std::result::Result<tonic::Response<Self::SearchAuditStream>, tonic::Status>;
     }
-    /// The record of every change and login attempt, on all nodes.
+    /// Searches the audit log of changes and login attempts on all nodes.
     #[derive(Debug)]
     pub struct AuditServer<T> {
         inner: Arc<T>,
@@ -8635,7 +8714,7 @@ pub mod diagnostics_client {
     )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
-    /// The node that is asked.
+    /// Inspects and controls the responding node.
     #[derive(Debug, Clone)]
     pub struct DiagnosticsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8704,6 +8783,7 @@ pub mod diagnostics_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Returns the node's state, alarms and listeners.
         pub async fn describe_node(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeNodeRequest>,
@@ -8721,8 +8801,8 @@ pub mod diagnostics_client {
             ));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads the files of clients' TLS again; connections stay. FAILED_PRECONDITION: some cannot be
-        /// used, and their ports go on with what they had.
+        /// Reloads the listeners' TLS files without closing connections. Fails with FAILED_PRECONDITION if
+        /// some files are unusable; those listeners keep their current certificates.
         pub async fn reload_certificates(
             &mut self,
             request: impl tonic::IntoRequest<super::ReloadCertificatesRequest>,
@@ -8791,12 +8871,13 @@ pub mod diagnostics_server {
     /// Generated trait containing gRPC methods that should be implemented for use with DiagnosticsServer.
     #[async_trait]
     pub trait Diagnostics: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the node's state, alarms and listeners.
         async fn describe_node(
             &self,
             request: tonic::Request<super::DescribeNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::NodeDescription>, tonic::Status>;
-        /// Reads the files of clients' TLS again; connections stay. FAILED_PRECONDITION: some cannot be
-        /// used, and their ports go on with what they had.
+        /// Reloads the listeners' TLS files without closing connections. Fails with FAILED_PRECONDITION if
+        /// some files are unusable; those listeners keep their current certificates.
         async fn reload_certificates(
             &self,
             request: tonic::Request<super::ReloadCertificatesRequest>,
@@ -8813,7 +8894,7 @@ pub mod diagnostics_server {
             request: tonic::Request<super::StopNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::NodeDescription>, tonic::Status>;
     }
-    /// The node that is asked.
+    /// Inspects and controls the responding node.
     #[derive(Debug)]
     pub struct DiagnosticsServer<T> {
         inner: Arc<T>,

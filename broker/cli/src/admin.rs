@@ -15,7 +15,7 @@ use super::output::{self, EXIT_NO};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::administrators_client::AdministratorsClient;
 
-/// People with an administrator's certificate.
+/// Manage administrator certificates.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -26,22 +26,22 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Make a certificate for a person. Its key is made here, and stays here.
+    /// Issue an administrator certificate. The private key is generated locally and never sent.
     Add {
-        /// For the log, and for those who list administrators.
+        /// The administrator's name, as shown in logs and by `warren admin list`.
         name: String,
-        /// How long it is good for: 12h, 30d.
+        /// How long the certificate is valid, such as 12h or 30d.
         #[arg(long, default_value = "30d", value_parser = seconds)]
         ttl: u64,
-        /// Where it goes: `--data-dir DIR` uses it from then on.
+        /// Directory for the certificate and key. To use them, pass `--data-dir DIR`.
         #[arg(long, value_name = "DIR")]
         output: PathBuf,
     },
-    /// List them, and the nodes' folders that have one.
+    /// List administrator certificates, including those in the nodes' data directories.
     List,
-    /// Let an administrator do nothing more, on open connections neither.
+    /// Revoke an administrator certificate. This also applies to open connections.
     Revoke {
-        /// A name, for all that have it, or an ID.
+        /// A certificate ID, or a name to revoke all certificates with that name.
         administrator: String,
     },
 }
@@ -92,10 +92,13 @@ async fn add(
         let administrator = added.id.clone();
         let request = proto::RevokeAdministratorRequest { administrator };
         let what = match admins.revoke_administrator(request).await {
-            Ok(_) => "is revoked",
-            Err(_) => "is to be revoked (`warren admin revoke`)",
+            Ok(_) => "has been revoked",
+            Err(_) => "must be revoked with `warren admin revoke`",
         };
-        return Err(error.context(format!("{} has no key, and {what}", added.id)));
+        return Err(error.context(format!(
+            "cannot save the key of administrator {}, so the certificate {what}",
+            added.id
+        )));
     }
     println!("{} is in {}", added.id, folder.display());
     Ok(())
@@ -106,17 +109,17 @@ fn make_folder(output: &Path) -> anyhow::Result<PathBuf> {
     let folder = output.join("admin");
     anyhow::ensure!(
         !folder.exists(),
-        "{} is there already: choose another folder",
+        "{} already exists; choose another directory",
         folder.display()
     );
-    files::make_folder(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    files::make_folder(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     Ok(folder)
 }
 
 fn store(output: &Path, added: &proto::AddAdministratorResponse, key: Key) -> anyhow::Result<()> {
     let certificate = CertificateDer::from(added.certificate.to_vec());
     let Name::Admin { cluster } = name_of(&certificate)? else {
-        anyhow::bail!("the node answers with a certificate that is no administrator's");
+        anyhow::bail!("the node returned a certificate that is not an administrator certificate");
     };
     Files::new(output).store_admin(&AdminKeys {
         cluster,
@@ -181,6 +184,6 @@ mod tests {
     #[test]
     fn a_folder_that_cannot_be_made_is_named() {
         let refused = make_folder(Path::new("/dev/null/ann")).expect_err("no folder");
-        assert_eq!(refused.to_string(), "cannot make /dev/null/ann/admin");
+        assert_eq!(refused.to_string(), "cannot create /dev/null/ann/admin");
     }
 }

@@ -21,37 +21,37 @@ const LAST_MAX: u64 = 100_000;
 /// Characters of what a table says of a record's reason or change.
 const NOTE_CHARS_MAX: usize = 120;
 
-/// Who has changed what, and who has tried to log in. A table has the last 100 records; `--json`
-/// and `--output` give all that match, as JSON lines with ECS fields.
+/// Search the audit log. The table shows the last 100 records; `--json` and `--output` return all
+/// matching records as JSON lines with ECS fields.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     target: Target,
-    /// From this time on: 2026-11-28, 2026-11-28T04:21:14Z, or so long ago (30m, 12h, 7d).
+    /// Only records since this time: 2026-11-28, 2026-11-28T04:21:14Z, or an age (30m, 12h, 7d).
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<u64>,
-    /// Before this time.
+    /// Only records before this time, in the format of --since.
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<u64>,
-    /// Done or tried by this user or administrator.
+    /// Only actions by this user or administrator.
     #[arg(long, value_name = "NAME")]
     by: Option<String>,
-    /// From this IP address.
+    /// Only actions from this IP address.
     #[arg(long, value_name = "IP")]
     address: Option<std::net::IpAddr>,
-    /// Such as `login` or `queue.delete`; `queue` is all that is done to queues.
+    /// Only this action, such as `login` or `queue.delete`; `queue` matches all queue actions.
     #[arg(long)]
     action: Option<String>,
-    /// In this vhost.
+    /// Only actions in this vhost.
     #[arg(long)]
     vhost: Option<String>,
-    /// Done to the queue, exchange, user, policy or other object of this name.
+    /// Only actions on the queue, exchange, user, policy or other object with this name.
     #[arg(long, value_name = "NAME")]
     object: Option<String>,
-    /// With this outcome.
+    /// Only actions with this outcome.
     #[arg(long, value_parser = ["success", "failure", "unknown"])]
     outcome: Option<String>,
-    /// Only so many of the newest.
+    /// Show only this many of the newest records.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=LAST_MAX))]
     last: Option<u64>,
     /// Write JSON lines to this file.
@@ -78,7 +78,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<i32> {
         let mut newest = Vec::new();
         let end = loop {
             let Some(message) = stream.message().await.map_err(refused)? else {
-                bail!("the node ended its answer before the end of the records");
+                bail!("the response ended before all audit records were received");
             };
             match last {
                 Some(_) => newest.extend(message.records),
@@ -116,7 +116,10 @@ fn filter(arguments: &Arguments) -> proto::AuditFilter {
 /// Gives the exit code.
 fn tell_of_gaps(end: &proto::SearchEnd) -> i32 {
     if end.damaged_lines > 0 {
-        eprintln!("note: {} damaged lines were passed over", end.damaged_lines);
+        eprintln!(
+            "note: skipped {} corrupt lines of the audit log",
+            end.damaged_lines
+        );
     }
     for proto::MissingNode { node, name, cause } in &end.missing {
         let (name, cause) = (printable(name), printable(cause));
@@ -127,7 +130,8 @@ fn tell_of_gaps(end: &proto::SearchEnd) -> i32 {
 
 fn table(records: &[String]) -> anyhow::Result<()> {
     let row = |record: &String| {
-        let record: Value = serde_json::from_str(record).context("the node sends no JSON")?;
+        let record: Value = serde_json::from_str(record)
+            .context("the node sent an audit record that is not valid JSON")?;
         let cell = |path| record.pointer(path).map(plain);
         let object = match (cell("/warren/exchange"), cell("/warren/name")) {
             (Some(exchange), Some(name)) => Some(format!("{exchange} -> {name}")),
@@ -179,7 +183,7 @@ fn time(text: &str) -> Result<u64, String> {
         return Ok(u64::try_from(at.unix_timestamp_nanos() / 1_000_000).unwrap_or(0));
     }
     let expected = "a day (2026-11-28), a time (2026-11-28T04:21:14Z) or an age (30m, 12h, 7d)";
-    let ago = seconds(text).map_err(|_| format!("{expected} is expected"))?;
+    let ago = seconds(text).map_err(|_| format!("expected {expected}"))?;
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
     let now = u64::try_from(now).unwrap_or(u64::MAX);
     Ok(now.saturating_sub(ago.saturating_mul(1000)))

@@ -23,19 +23,23 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Make a backup now, and read it back.
+    /// Create and verify a backup of all definitions. Messages are not included.
     Create,
-    /// List the backups, the oldest first.
+    /// List backups, oldest first.
     List,
-    /// Read a backup back. Exits with 3 when it is not as it was written.
-    Verify { name: String },
+    /// Verify a backup. Exits with 3 if it is corrupt.
+    Verify {
+        /// The backup's name, as listed by `warren backup list`.
+        name: String,
+    },
     /// Verify a backup, then import its definitions.
     Restore {
+        /// The backup's name, as listed by `warren backup list`.
         name: String,
-        /// Say what would be done, and change nothing.
+        /// Show the planned changes without applying them.
         #[arg(long)]
         dry_run: bool,
-        /// Delete what the backup has not.
+        /// Delete objects that are not in the backup, including queues and their messages.
         #[arg(long)]
         prune: bool,
     },
@@ -71,7 +75,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
 async fn create(backups: &mut BackupClient<Connection>, is_json: bool) -> anyhow::Result<i32> {
     let answer = backups.create(proto::CreateRequest {}).await;
     let made = answer.map_err(refused)?.into_inner().backup;
-    let made = made.context("the node does not say what it made")?;
+    let made = made.context("the node's response does not name the new backup")?;
     if is_json {
         output::json(&as_json(&made))?;
     } else {

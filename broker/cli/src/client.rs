@@ -26,22 +26,21 @@ pub(super) const ANSWER_BYTES_MAX: usize = 1 << 30;
 /// Where a node says what its addresses are.
 const NODE_FILE: &str = "node.json";
 
-/// Which node, and who asks it.
+/// The node to connect to, and the credentials.
 #[derive(Clone, clap::Args)]
 pub(crate) struct Target {
-    /// The node's cluster address (default: that of the node in the data folder, else
-    /// 127.0.0.1:25672).
+    /// The node's cluster address (default: read from the data directory, or 127.0.0.1:25672).
     #[arg(long, value_name = "HOST[:PORT]", env = "WARREN_SERVER", global = true)]
     server: Option<String>,
-    /// Data folder of a node, with the administrator's certificate (default: ./warren-data).
+    /// Data directory that contains the administrator certificate (default: ./warren-data).
     #[arg(long, value_name = "DIR", env = "WARREN_DATA_DIR", global = true)]
     data_dir: Option<PathBuf>,
-    /// Log in as this user, with the password in WARREN_PASSWORD or one that is asked for.
+    /// Log in as this user. The password is read from WARREN_PASSWORD or a prompt.
     #[arg(long, value_name = "NAME", global = true)]
     user: Option<String>,
     #[arg(skip)]
     password: Option<String>,
-    /// The cluster's authority, to know the node by (default: DATA/admin/ca.pem).
+    /// The cluster's CA certificate, used to verify the node (default: DATA/admin/ca.pem).
     #[arg(long, value_name = "FILE", requires = "user", global = true)]
     ca: Option<PathBuf>,
     /// Print JSON.
@@ -118,7 +117,8 @@ impl Target {
         let address = self.address()?;
         let channel = match grpc::connect(&[address], &dial, CONNECT_WAIT).await {
             Err(error @ grpc::ConnectError::Tls { .. }) if self.ca.is_none() => anyhow::bail!(
-                "{error} (we want the cluster of {}: WARREN_DATA_DIR names another data folder)",
+                "{error} (expected a node of the cluster in {}; set WARREN_DATA_DIR to use another \
+                 data directory)",
                 self.data_dir().display()
             ),
             connected => connected?,
@@ -130,9 +130,9 @@ impl Target {
         let Some(user) = &self.user else {
             let keys = Files::new(&self.data_dir()).admin()?.with_context(|| {
                 format!(
-                    "there is no administrator's certificate in {} (wait until its node has \
-                     started, or name the data folder of a node in WARREN_DATA_DIR; \
-                     `warren` also takes --data-dir, or --user)",
+                    "no administrator certificate found in {} (wait until the node has started, or \
+                     set WARREN_DATA_DIR to a node's data directory; `warren` also accepts \
+                     --data-dir or --user)",
                     self.data_dir().join("admin").display()
                 )
             })?;
@@ -140,8 +140,9 @@ impl Target {
         };
         let default = || self.data_dir().join("admin").join("ca.pem");
         let path = self.ca.clone().unwrap_or_else(default);
-        let authority = tls::read_authority(&path)
-            .context("cannot know the node (name the cluster's authority with --ca)")?;
+        let authority = tls::read_authority(&path).context(
+            "cannot verify the node's identity (pass the cluster's CA certificate with --ca)",
+        )?;
         let dial = tls::user_client(&authority).with_context(|| path.display().to_string())?;
         let password = match self
             .password
@@ -150,7 +151,7 @@ impl Target {
         {
             Ok(password) => password,
             Err(_) => ask(&format!("Password of {user}: "))
-                .context("cannot ask for the password (set WARREN_PASSWORD)")?,
+                .context("cannot prompt for the password (set WARREN_PASSWORD)")?,
         };
         let pair = format!("{user}:{password}");
         let encoded = base64::engine::general_purpose::STANDARD.encode(pair);
@@ -177,8 +178,15 @@ impl Target {
 /// The cluster address in a node's `node.json`.
 fn of_node(text: &str) -> anyhow::Result<String> {
     let document: serde_json::Value = serde_json::from_str(text)?;
-    let address = document["cluster"].as_str().context("has no address")?;
-    Ok(reached_at(address.parse().context("has no address")?).to_string())
+    let address = document["cluster"]
+        .as_str()
+        .context("missing or invalid cluster address")?;
+    Ok(reached_at(
+        address
+            .parse()
+            .context("missing or invalid cluster address")?,
+    )
+    .to_string())
 }
 
 /// Where this machine reaches a port that listens there.
@@ -219,13 +227,13 @@ pub(crate) fn new_password() -> anyhow::Result<String> {
         io::stdin().lock().read_line(&mut line)?;
         let password = line.trim_end_matches(['\r', '\n']);
         if password.is_empty() {
-            bail!("the password is expected as a line of standard input");
+            bail!("expected the password as a line on standard input");
         }
         return Ok(password.to_owned());
     }
     let password = ask("New password: ")?;
     if ask("Once more: ")? != password {
-        bail!("these are two passwords");
+        bail!("the passwords do not match");
     }
     Ok(password)
 }
@@ -235,12 +243,12 @@ pub(crate) fn new_password() -> anyhow::Result<String> {
 pub(crate) fn refused(status: Status) -> anyhow::Error {
     let text = status.message();
     match status.code() {
-        Code::Unauthenticated => anyhow!("not let in: {text}"),
-        Code::PermissionDenied => anyhow!("not allowed: {text}"),
-        Code::Aborted => anyhow!("not now: {text}"),
-        Code::Unimplemented => anyhow!("the node does not know this command"),
+        Code::Unauthenticated => anyhow!("authentication failed: {text}"),
+        Code::PermissionDenied => anyhow!("permission denied: {text}"),
+        Code::Aborted => anyhow!("the node is busy: {text}"),
+        Code::Unimplemented => anyhow!("the node does not support this command; upgrade the node"),
         Code::Unknown | Code::Unavailable if text.is_empty() || text == "transport error" => {
-            anyhow!("the connection is lost")
+            anyhow!("lost the connection to the node")
         }
         _ => anyhow!("{text}"),
     }

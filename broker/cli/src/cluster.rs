@@ -8,7 +8,7 @@ use super::output::{self, EXIT_NO};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_client::ClusterClient;
 
-/// The cluster as a whole.
+/// Manage the cluster.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -19,46 +19,46 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Nodes and shards, and whether all is where it belongs.
+    /// Show the nodes, the health of the shards and any problems.
     Status,
-    /// What happens on all nodes from here on, a line each, until interrupted.
+    /// Print new events from all nodes, one per line, until interrupted.
     Events,
-    /// Make a token that lets nodes join.
+    /// Create a join token for adding nodes.
     Token {
-        /// How many nodes.
+        /// Number of nodes that can join with the token.
         #[arg(long, default_value_t = 1)]
         uses: u32,
-        /// How long: 90s, 15m, 1h, 7d.
+        /// How long the token is valid, such as 90s, 15m, 1h or 7d.
         #[arg(long, default_value = "1h", value_parser = seconds)]
         ttl: u64,
     },
-    /// List the tokens that let nodes join.
+    /// List active join tokens.
     Tokens,
-    /// Withdraw a token: it lets nobody join any more.
+    /// Revoke a join token.
     TokenRevoke {
-        /// As `warren cluster tokens` has it.
+        /// The token ID, as listed by `warren cluster tokens`.
         id: String,
     },
-    /// Print the certificate that clients know the cluster by: the content of `ca.pem`.
+    /// Print the cluster's CA certificate (`ca.pem`), which admin clients use to verify nodes.
     Authority,
-    /// Give the cluster another certificate authority, without a pause. Join tokens are withdrawn.
+    /// Replace the cluster's certificate authority without downtime, and revoke all join tokens.
     RotateAuthority,
-    /// Even out replicas and leaders now. Done by itself, too.
+    /// Rebalance replicas and leaders now. The cluster also does this automatically.
     Rebalance {
-        /// Show what would be moved.
+        /// Show the planned moves without starting them.
         #[arg(long)]
         dry_run: bool,
     },
     /// Recover from the permanent loss of nodes. Without --confirm it only shows the affected
     /// queues, and exits with 3 if there is something to do.
     Recover(super::recover::Arguments),
-    /// Say which queues would lose their majority if nodes went. Exits with 3 when some would.
+    /// Show which queues would lose their majority if nodes stopped. Exits with 3 if any would.
     #[command(alias = "loss")]
     QuorumCheck {
-        /// Of these nodes.
+        /// The nodes to treat as stopped, by number or name.
         #[arg(required_unless_present = "zone")]
         nodes: Vec<NodeName>,
-        /// Of all nodes of a zone.
+        /// Treat all nodes in this zone as stopped.
         #[arg(long, conflicts_with = "nodes")]
         zone: Option<String>,
     },
@@ -89,8 +89,8 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                 let answer = cluster.rotate_authority(proto::RotateAuthorityRequest {});
                 let answer = answer.await.map_err(refused)?.into_inner();
                 let text = format!(
-                    "the cluster's authority is {}: replace copies of ca.pem by what `warren \
-                     cluster authority` prints",
+                    "the cluster's authority is {}: replace copies of ca.pem with the output of \
+                     `warren cluster authority`",
                     answer.fingerprint
                 );
                 authority(&answer, &text, is_json)
@@ -125,7 +125,9 @@ fn authority(answer: &proto::Authority, text: &str, is_json: bool) -> anyhow::Re
     }
     println!("{text}");
     for node in &answer.pending_nodes {
-        eprintln!("node {node} does not answer, or has a former authority: it follows by itself");
+        eprintln!(
+            "node {node} is unreachable or still uses a previous CA; it will switch automatically"
+        );
     }
     Ok(0)
 }
@@ -177,9 +179,9 @@ fn find(name: &str, nodes: &[proto::NodeStatus]) -> anyhow::Result<u64> {
                 .iter()
                 .map(|node| format!("{} ({})", node.id, node.name));
             let known = known.collect::<Vec<_>>().join(", ");
-            anyhow::bail!("no node is called '{name}'; there are {known}")
+            anyhow::bail!("unknown node '{name}'; the cluster's nodes are {known}")
         }
-        _ => anyhow::bail!("nodes {numbers:?} are all called '{name}': give the number"),
+        _ => anyhow::bail!("nodes {numbers:?} are all named '{name}'; use the node number"),
     }
 }
 
@@ -194,11 +196,13 @@ pub(super) fn seconds(text: &str) -> Result<u64, String> {
         "m" => 60,
         "h" => 3600,
         "d" => 24 * 3600,
-        _ => return Err("a number with s, m, h or d is expected".to_owned()),
+        _ => return Err("expected a number followed by s, m, h or d".to_owned()),
     };
-    let number: u64 = number.parse().map_err(|_| "no number".to_owned())?;
+    let number: u64 = number
+        .parse()
+        .map_err(|_| "expected a duration such as 90s, 15m, 1h or 7d".to_owned())?;
     let seconds = number.checked_mul(unit).filter(|it| *it > 0);
-    seconds.ok_or_else(|| "out of range".to_owned())
+    seconds.ok_or_else(|| "the duration is zero or too large".to_owned())
 }
 
 pub(super) fn state_name(state: i32) -> &'static str {
@@ -453,9 +457,9 @@ mod tests {
         let refused = |name| find(name, &nodes).expect_err("refused").to_string();
         assert_eq!(
             refused("n2"),
-            "nodes [3, 4] are all called 'n2': give the number"
+            "nodes [3, 4] are all named 'n2'; use the node number"
         );
-        let none = "no node is called 'n4'; there are 1 (n1), 2 (n3), 3 (n2), 4 (n2)";
+        let none = "unknown node 'n4'; the cluster's nodes are 1 (n1), 2 (n3), 3 (n2), 4 (n2)";
         assert_eq!(refused("n4"), none);
     }
 

@@ -12,7 +12,7 @@ use super::statistics::{Statistics, channels, consumers};
 use super::tables::{self, Details};
 use warren_api::admin_v1 as proto;
 
-/// What the three commands take.
+/// Arguments of the connection, channel and consumer commands.
 #[derive(clap::Args)]
 pub(crate) struct Arguments<Verb: Subcommand> {
     #[command(flatten)]
@@ -21,15 +21,15 @@ pub(crate) struct Arguments<Verb: Subcommand> {
     verb: Verb,
 }
 
-/// Which connections: those of which all holds that is given.
+/// Selects the connections that match all given filters.
 #[derive(clap::Args)]
 pub(crate) struct Filter {
-    /// The client's HOST:PORT, or the connection's whole name.
+    /// The client's HOST:PORT, or the full connection name.
     connection: Option<String>,
-    /// Those to this vhost.
+    /// Only connections to this vhost.
     #[arg(long, value_name = "NAME")]
     vhost: Option<String>,
-    /// Those of this user.
+    /// Only connections of this user.
     #[arg(long, value_name = "NAME")]
     of_user: Option<String>,
 }
@@ -40,16 +40,16 @@ pub(crate) enum Connections {
     List(Filter),
     /// Show a connection with its channels and consumers.
     Show {
-        /// The client's HOST:PORT, or the connection's whole name.
+        /// The client's HOST:PORT, or the full connection name.
         connection: String,
     },
-    /// Close connections. What their consumers hold goes back to its queues.
+    /// Close connections. Their unacknowledged messages are requeued.
     #[command(group = clap::ArgGroup::new("which").required(true).multiple(true)
         .args(["connection", "vhost", "of_user"]))]
     Close {
         #[command(flatten)]
         filter: Filter,
-        /// What the clients are told.
+        /// The reason to send to the clients.
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
     },
@@ -61,8 +61,9 @@ pub(crate) enum Channels {
     List(Filter),
     /// Show a channel with its consumers.
     Show {
-        /// The client's HOST:PORT, or the connection's whole name.
+        /// The client's HOST:PORT, or the full connection name.
         connection: String,
+        /// The channel number.
         number: u32,
     },
 }
@@ -71,7 +72,7 @@ pub(crate) enum Channels {
 pub(crate) enum Consumers {
     /// List consumers.
     List(ConsumerFilter),
-    /// Show each consumer that has a tag.
+    /// Show all consumers with the given tag.
     Show {
         /// The consumer tag, which clients on different channels may share.
         tag: String,
@@ -84,7 +85,7 @@ pub(crate) enum Consumers {
 pub(crate) struct ConsumerFilter {
     #[command(flatten)]
     filter: Filter,
-    /// Those of this queue.
+    /// Only consumers of this queue.
     #[arg(long, value_name = "NAME")]
     queue: Option<String>,
 }
@@ -110,7 +111,10 @@ async fn named(statistics: &mut Statistics, name: String) -> Result<[proto::Clie
     ensure!(!found.is_empty(), "no connection '{name}'");
     let one = found.try_into().ok();
     one.with_context(|| {
-        format!("several connections are '{name}': `list --json` has their whole names")
+        format!(
+            "several connections match '{name}'; use the full name from `warren connection list \
+             --json`"
+        )
     })
 }
 
@@ -202,10 +206,7 @@ pub(crate) fn run_consumers(arguments: Arguments<Consumers>) -> Result<i32> {
             return Ok(tables::list(&found, is_json)?);
         };
         found.retain(|it| it.consumer.tag == tag);
-        ensure!(
-            !found.is_empty(),
-            "no consumer '{tag}' among those asked for"
-        );
+        ensure!(!found.is_empty(), "no consumer '{tag}' matches the filters");
         Ok(tables::show_each(&found, is_json)?)
     })
 }

@@ -33,42 +33,44 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Write a file.
+    /// Export definitions in RabbitMQ's JSON format.
     Export {
-        /// Of this vhost alone.
+        /// Export only this vhost.
         #[arg(long, value_name = "NAME")]
         vhost: Option<String>,
-        /// Where to (default: standard output).
+        /// The file to write (default: standard output).
         #[arg(long, short, value_name = "FILE")]
         output: Option<PathBuf>,
-        /// With internal exchanges, which RabbitMQ's files lack.
+        /// Include internal exchanges, which RabbitMQ does not export.
         #[arg(long)]
         internal: bool,
     },
-    /// Read a file in, as far as it can be: what is left out is listed, with the reason. Exits with
-    /// 3 when something is that the file asks for.
+    /// Import a definitions file. Objects that cannot be imported are skipped and listed with the
+    /// reason, and the command then exits with 3.
     Import {
-        /// The file, or - for standard input.
+        /// The definitions file, or - for standard input.
         file: PathBuf,
-        /// Where the items of a file of a single vhost belong.
+        /// The target vhost for a single-vhost file.
         #[arg(long, value_name = "NAME")]
         vhost: Option<String>,
-        /// Say what would be done, and change nothing.
+        /// Show the planned changes without applying them.
         #[arg(long)]
         dry_run: bool,
-        /// Delete what the file could have and has not.
+        /// Delete objects in the file's scope that it does not list, including queues and their
+        /// messages.
         #[arg(long)]
         prune: bool,
-        /// Take each vhost's contents, and users with vhosts and permissions, as a whole or not at
-        /// all; more than some 10,000 objects of one vhost in parts.
+        /// Import each unit completely or not at all. One vhost's contents are a unit; users,
+        /// vhosts and permissions are another. Vhosts with more than about 10,000 objects are
+        /// applied in parts.
         #[arg(long)]
         strict: bool,
     },
-    /// Say how a file differs from what is there. Exits with 3 when it does.
+    /// Compare a file with the broker's definitions. Exits with 3 if they differ.
     Diff {
-        /// The file, or - for standard input.
+        /// The definitions file, or - for standard input.
         file: PathBuf,
-        /// Where the items of a file of a single vhost belong.
+        /// The target vhost for a single-vhost file.
         #[arg(long, value_name = "NAME")]
         vhost: Option<String>,
     },
@@ -129,7 +131,7 @@ pub(super) async fn export(
     let mut file = Output::open(output)?;
     loop {
         let Some(message) = stream.message().await.map_err(refused)? else {
-            bail!("the node ended its answer before the end of the file");
+            bail!("the response ended before the export was complete");
         };
         match message.part {
             Some(export_response::Part::Chunk(piece)) => {

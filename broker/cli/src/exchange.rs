@@ -8,11 +8,12 @@ use super::tables::{self, Details};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::vhosts_client::VhostsClient;
 
-/// What both commands take.
+/// Arguments of the exchange and binding commands.
 #[derive(clap::Args)]
 pub(crate) struct Arguments<Verb: Subcommand> {
     #[command(flatten)]
     target: Target,
+    /// The virtual host.
     #[arg(long, value_name = "NAME", default_value = "/", global = true)]
     vhost: String,
     #[command(subcommand)]
@@ -24,27 +25,30 @@ pub(crate) enum Exchanges {
     /// List the exchanges of a vhost.
     List,
     /// Show an exchange with the bindings from and to it.
-    Show { name: String },
+    Show {
+        /// The exchange name.
+        name: String,
+    },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Bindings {
     /// List the bindings of a vhost.
     List {
-        /// Those from this exchange.
+        /// Only bindings from this exchange.
         #[arg(long, value_name = "NAME")]
         source: Option<String>,
-        /// Those to a queue or exchange of this name.
+        /// Only bindings to the queue or exchange with this name.
         #[arg(long, value_name = "NAME")]
         destination: Option<String>,
     },
     /// Show each binding from an exchange to a queue or exchange.
     Show {
-        /// The exchange; '' is the default one.
+        /// The source exchange; use '' for the default exchange.
         source: String,
-        /// The queue or exchange.
+        /// The destination queue or exchange.
         destination: String,
-        /// Those with this routing key.
+        /// Only bindings with this routing key.
         #[arg(long, value_name = "KEY")]
         routing_key: Option<String>,
     },

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-/// Where to ask, and how long to wait.
+/// The address and timeout of the health check.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// The node's metrics address.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:15692")]
     metrics_addr: SocketAddr,
-    /// Seconds to wait for each step of the answer.
+    /// Timeout in seconds for each of connecting, sending and receiving.
     #[arg(long, value_name = "SECONDS", default_value_t = 2,
         value_parser = clap::value_parser!(u64).range(1..=60))]
     timeout: u64,
@@ -28,7 +28,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<i32> {
     let status = ask(address, Duration::from_secs(arguments.timeout))
         .with_context(|| format!("no healthy node at {address}"))?;
     if status != 200 {
-        anyhow::bail!("the node at {address} answers with status {status}");
+        anyhow::bail!("the node at {address} responded with HTTP status {status}");
     }
     println!("ok");
     Ok(0)
@@ -58,7 +58,7 @@ fn ask(address: SocketAddr, timeout: Duration) -> io::Result<u16> {
         .strip_prefix(b"HTTP/1.1 ")
         .and_then(|code| std::str::from_utf8(code).ok());
     let status = status.and_then(|code| code.parse().ok());
-    status.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the answer is not HTTP"))
+    status.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the response is not HTTP"))
 }
 
 /// Whether something takes connections there.

@@ -9,13 +9,14 @@ use clap::Command;
 /// Prints a script for a shell to read at its start, e.g. `source <(warren completions bash)`.
 #[derive(clap::Args)]
 pub(crate) struct Completions {
+    /// The shell, as in `source <(warren completions bash)`.
     shell: clap_complete::Shell,
 }
 
 /// Writes a page for each command, such as `warren-queue-list.1`.
 #[derive(clap::Args)]
 pub(crate) struct Man {
-    /// The folder for them, e.g. /usr/local/share/man/man1.
+    /// The output directory, such as /usr/local/share/man/man1.
     folder: PathBuf,
 }
 

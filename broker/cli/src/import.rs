@@ -23,7 +23,7 @@ pub(super) async fn show(
     let mut entries = Vec::new();
     let result = loop {
         let Some(message) = stream.message().await.map_err(refused)? else {
-            bail!("the node ended its answer before the result");
+            bail!("the response ended before the import result was received");
         };
         match message.part {
             Some(Part::Entries(some)) => {

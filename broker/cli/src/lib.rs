@@ -11,6 +11,7 @@ mod connection;
 mod definitions;
 mod dev;
 pub mod error_chain;
+mod examples;
 mod exchange;
 mod health;
 mod help;
@@ -35,7 +36,7 @@ mod vhost;
 
 use std::io::Write as _;
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 pub use self::start::Server;
 
@@ -43,7 +44,7 @@ pub use self::start::Server;
 #[command(
     name = "warren",
     version,
-    about = "A message broker that RabbitMQ's clients work with unchanged"
+    about = "A replicated message broker that is compatible with RabbitMQ clients"
 )]
 struct CommandLine {
     #[command(subcommand)]
@@ -52,61 +53,61 @@ struct CommandLine {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a node (what `warren` does when it is given no command).
+    /// Run a node. This is the default command.
     Start(start::Arguments),
-    /// The cluster as a whole: status, events, join tokens, balance.
+    /// Show cluster status and events, manage join tokens, rebalance and recover.
     Cluster(cluster::Arguments),
-    /// Nodes: add, drain, resume, remove, replace.
+    /// Add, drain, resume, remove and replace nodes.
     Node(node::Arguments),
-    /// Shards: list, move a replica, transfer a lead, recover.
+    /// List, move and recover shards, the Raft groups that store queues.
     Shard(shard::Arguments),
-    /// Run a cluster of nodes on this machine, to try things out.
+    /// Run a development cluster on this machine.
     Dev(dev::Arguments),
-    /// People with an administrator's certificate: add, list, revoke.
+    /// Issue, list and revoke administrator certificates.
     Admin(admin::Arguments),
-    /// Users and what they may do.
+    /// Manage users and their permissions.
     User(user::Arguments),
-    /// Vhosts: add, set, delete, limits, trace, list.
+    /// Manage virtual hosts.
     Vhost(vhost::Arguments),
-    /// Policies: set, clear, list.
+    /// Manage policies for queues and exchanges.
     Policy(policy::Arguments),
-    /// Parameters of the whole cluster: set, clear, list.
+    /// Manage global parameters.
     Parameter(parameter::Arguments),
-    /// Queues: list, show, messages, discard, purge, delete.
+    /// Inspect, purge and delete queues.
     Queue(queue::Arguments),
-    /// Exchanges: list, show.
+    /// Inspect exchanges.
     Exchange(exchange::Arguments<exchange::Exchanges>),
-    /// Bindings: list, show.
+    /// Inspect bindings.
     Binding(exchange::Arguments<exchange::Bindings>),
-    /// Clients' connections at all nodes: list, show, close.
+    /// Inspect and close client connections on all nodes.
     Connection(connection::Arguments<connection::Connections>),
-    /// Channels: list, show.
+    /// Inspect channels.
     Channel(connection::Arguments<connection::Channels>),
-    /// Consumers: list, show.
+    /// Inspect consumers.
     Consumer(connection::Arguments<connection::Consumers>),
     /// Watch nodes, queues and connections.
     Top(top::Arguments),
-    /// Messages: publish, get, move.
+    /// Publish, get and move messages.
     Message(message::Arguments),
-    /// Definitions files: write, read in, compare.
+    /// Export, import and compare definitions files.
     Definitions(definitions::Arguments),
-    /// Backups of all definitions: make, list, verify, restore.
+    /// Create, verify and restore backups of the definitions.
     Backup(backup::Arguments),
-    /// The audit log: who has changed what, and who has tried to log in.
+    /// Search the audit log of changes and login attempts.
     Audit(audit::Arguments),
-    /// Certificates for clients: status, reload.
+    /// Inspect and reload the TLS certificates of a node's listeners.
     Tls(tls::Arguments),
-    /// Say whether the node on this machine answers.
+    /// Check that the local node responds.
     Health(health::Arguments),
-    /// Put load on a broker and measure what it does.
+    /// Run a load test against any AMQP 0-9-1 broker.
     Perf(warren_perf::Arguments),
-    /// Print completions for a shell.
+    /// Print a shell completion script.
     Completions(help::Completions),
     /// Write man pages.
     Man(help::Man),
-    /// Run a node by RabbitMQ's files, variables and defaults.
+    /// Run a node with RabbitMQ's configuration files, environment variables and defaults.
     RabbitmqServer(rabbitmq::server::Arguments),
-    /// RabbitMQ's commands. A link to this program by the name of one of them is that command.
+    /// Run RabbitMQ's CLI commands. A symlink to `warren` with one of these names also works.
     #[command(visible_aliases = ["rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues"])]
     Rabbitmqctl(rabbitmq::Arguments),
 }
@@ -118,7 +119,9 @@ pub fn run(server: &Server) -> i32 {
         // The parser reads the variables of a verb only where the verb is given.
         words.push("start".into());
     }
-    let parsed = CommandLine::try_parse_from(&words);
+    let parsed = command_line()
+        .try_get_matches_from(&words)
+        .and_then(|matches| CommandLine::from_arg_matches(&matches));
     let command = match parsed.map_err(|error| process_list::without_secrets(error, &words)) {
         Ok(line) => line.command,
         Err(error) if error.use_stderr() && rabbitmq::is_meant(&words) => {
@@ -148,8 +151,8 @@ pub fn run(server: &Server) -> i32 {
         Some(Command::Consumer(arguments)) => connection::run_consumers(arguments),
         Some(Command::Top(arguments)) => top::run(&arguments),
         Some(Command::Message(arguments)) => message::run(arguments),
-        Some(Command::Completions(it)) => help::completions(&it, CommandLine::command()),
-        Some(Command::Man(arguments)) => help::man(&arguments, CommandLine::command()),
+        Some(Command::Completions(it)) => help::completions(&it, command_line()),
+        Some(Command::Man(arguments)) => help::man(&arguments, command_line()),
         Some(Command::Definitions(arguments)) => definitions::run(arguments),
         Some(Command::Backup(arguments)) => backup::run(arguments),
         Some(Command::Audit(arguments)) => audit::run(&arguments),
@@ -171,6 +174,11 @@ pub fn run(server: &Server) -> i32 {
             1
         }
     }
+}
+
+/// The definition of the command line, including its examples.
+fn command_line() -> clap::Command {
+    examples::attach(CommandLine::command())
 }
 
 fn is_broken_pipe(error: &anyhow::Error) -> bool {

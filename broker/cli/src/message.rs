@@ -17,11 +17,12 @@ use warren_api::admin_v1::messages_client::MessagesClient;
 use warren_api::admin_v1::{get_messages_request, get_messages_response, move_messages_request};
 use warren_config::rabbitmq::payload::Encoding;
 
-/// Messages, by the way that those of clients take.
+/// Publish, get and move messages.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     target: Target,
+    /// The virtual host.
     #[arg(long, value_name = "NAME", default_value = "/", global = true)]
     vhost: String,
     #[command(subcommand)]
@@ -30,44 +31,46 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Publish a message and wait until its queues have it. Exit code 3: it went to no queue.
+    /// Publish a message and wait for its confirm. Exits with 3 if it is unroutable.
     Publish(Publish),
-    /// Print messages of a queue. They go back, marked as redelivered, unless --ackmode says else.
+    /// Print messages from a queue. By default they are requeued and marked as redelivered.
     Get(Get),
-    /// Move the messages that are ready in a queue, in their order and with their properties. A
-    /// message leaves the queue when the target has confirmed it.
+    /// Move a queue's ready messages, keeping their order and properties. A message is removed from
+    /// the source only after the target has confirmed it.
     Move(Move),
 }
 
 #[derive(clap::Args)]
 struct Publish {
-    /// With the default exchange, the name of a queue.
+    /// The routing key. With the default exchange, this is the queue name.
     routing_key: String,
-    /// The body (default: standard input).
+    /// The message body (default: standard input).
     body: Option<String>,
     /// Read the body from a file.
     #[arg(long, value_name = "FILE", conflicts_with = "body")]
     file: Option<PathBuf>,
-    /// Publish to this exchange, not to the default one.
+    /// Publish to this exchange instead of the default exchange.
     #[arg(long, value_name = "NAME")]
     exchange: Option<String>,
-    /// Such as {"content_type":"text/plain","headers":{"a":1}}.
+    /// Message properties as JSON, such as {"content_type":"text/plain","headers":{"a":1}}.
     #[arg(long, value_name = "JSON")]
     properties: Option<String>,
 }
 
 #[derive(clap::Args)]
 struct Get {
+    /// The queue name.
     queue: String,
-    /// So many at most.
+    /// Maximum number of messages.
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     count: u64,
-    /// What becomes of them once all are printed.
+    /// How to settle the messages after printing them.
     #[arg(long, value_name = "MODE", default_value = "ack_requeue_true")]
     ackmode: AckMode,
-    /// Print so many bytes of each body at most.
+    /// Print at most this many bytes of each body.
     #[arg(long, value_name = "BYTES")]
     truncate: Option<u64>,
+    /// How to print message bodies.
     #[arg(long, default_value = "auto")]
     encoding: Encoding,
 }
@@ -75,28 +78,31 @@ struct Get {
 #[derive(Clone, Copy, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum AckMode {
-    /// They go back.
+    /// Requeue the messages.
     AckRequeueTrue,
-    /// They are deleted.
+    /// Acknowledge and remove the messages.
     AckRequeueFalse,
-    /// They go back, and that counts towards a delivery limit.
+    /// Reject and requeue the messages, which counts towards a delivery limit.
     RejectRequeueTrue,
-    /// They become dead letters.
+    /// Reject the messages. They are dead-lettered, or dropped without a dead-letter exchange.
     RejectRequeueFalse,
 }
 
 #[derive(clap::Args)]
 #[command(group = clap::ArgGroup::new("to").required(true))]
 struct Move {
+    /// The source queue.
     queue: String,
+    /// Move the messages to this queue.
     #[arg(long, value_name = "NAME", group = "to")]
     to_queue: Option<String>,
+    /// Publish the messages to this exchange.
     #[arg(long, value_name = "NAME", group = "to")]
     to_exchange: Option<String>,
-    /// For the exchange (default: that of each message).
+    /// The routing key for --to-exchange (default: each message's own routing key).
     #[arg(long, value_name = "KEY", conflicts_with = "to_queue")]
     routing_key: Option<String>,
-    /// So many at most.
+    /// Maximum number of messages.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 }
@@ -192,7 +198,7 @@ async fn get(mut messages: Client, vhost: String, it: Get, is_json: bool) -> Res
             None => {}
         }
     }
-    bail!("the connection is lost")
+    bail!("lost the connection to the node")
 }
 
 impl AckMode {
@@ -281,7 +287,7 @@ async fn move_messages(
         }
     };
     progress.finish();
-    ended.with_context(|| format!("the move has stopped after at least {moved} messages"))?;
+    ended.with_context(|| format!("the move stopped after at least {moved} messages"))?;
     match is_json {
         true => output::json(&json!({ "messages": moved }))?,
         false => writeln!(io::stdout(), "{moved} messages moved")?,

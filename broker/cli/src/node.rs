@@ -10,7 +10,7 @@ use super::cluster::{NodeName, connect, node_json};
 use super::output::{self, Progress};
 use warren_api::admin_v1 as proto;
 
-/// Nodes that come, rest and go.
+/// Manage the cluster's nodes.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -21,30 +21,39 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Let a node in that was started with `--await-join`.
+    /// Add a node that was started with `--await-join`.
     Add {
-        /// Its cluster port.
+        /// The address of the new node's cluster port.
         #[arg(value_name = "HOST:PORT")]
         address: String,
-        /// As the node prints it, with the one-time code at its end.
+        /// The fingerprint that the new node prints, including the one-time code at its end.
         #[arg(long, value_name = "FINGERPRINT-CODE")]
         fingerprint: String,
     },
-    /// Take a node out of service: it leads nothing and serves no clients until it is resumed.
-    Drain { node: NodeName },
-    /// Put a drained node back into service.
-    Resume { node: NodeName },
-    /// Move everything away from a node, then take it out of the cluster for ever.
-    Remove {
+    /// Put a node into maintenance mode: it leads no shards and serves no clients until resumed.
+    Drain {
+        /// The node's number or name.
         node: NodeName,
-        /// At once, although queues lose their majority: for a node that is lost.
+    },
+    /// Put a drained node back into service.
+    Resume {
+        /// The node's number or name.
+        node: NodeName,
+    },
+    /// Move all replicas off a node, then remove it from the cluster permanently.
+    Remove {
+        /// The node's number or name.
+        node: NodeName,
+        /// Remove the node immediately, even if queues lose their majority. Use this for a lost
+        /// node.
         #[arg(long)]
         force: bool,
     },
-    /// The same, where another node takes over.
+    /// Move a node's replicas to another node, then remove it from the cluster permanently.
     Replace {
+        /// The node's number or name.
         node: NodeName,
-        /// The node that takes over, which has joined before.
+        /// The replacement node, which must already be a member.
         #[arg(long, value_name = "NODE")]
         by: NodeName,
     },
@@ -67,7 +76,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                 };
                 let answer = cluster.add_node(request).await;
                 let added = answer.map_err(refused)?.into_inner().node;
-                let added = added.context("the node does not say whom it added")?;
+                let added = added.context("the node's response does not name the added node")?;
                 if is_json {
                     output::json(&node_json(&added))?;
                 } else {
@@ -120,5 +129,7 @@ pub(super) async fn watch(
             return Ok(());
         }
     }
-    anyhow::bail!("the node stopped telling how far it is; run the same command again to watch")
+    anyhow::bail!(
+        "the node stopped reporting progress; run the same command again to keep watching"
+    )
 }

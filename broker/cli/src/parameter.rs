@@ -19,15 +19,19 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Set a parameter, in place of the one of that name.
+    /// Create or replace a global parameter.
     Set {
+        /// The parameter name.
         name: String,
-        /// As JSON: 5, '"text"' or '{"a": 1}'.
+        /// The value as JSON: 5, '"text"' or '{"a": 1}'.
         value: String,
     },
-    /// Take a parameter away.
-    Clear { name: String },
-    /// List the parameters.
+    /// Delete a global parameter.
+    Clear {
+        /// The parameter name.
+        name: String,
+    },
+    /// List global parameters.
     List,
 }
 

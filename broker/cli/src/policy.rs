@@ -19,36 +19,41 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Set a policy, in place of the one of that name.
+    /// Create or replace a policy.
     Set {
+        /// The policy name.
         name: String,
-        /// A regular expression, for names of which any part matches.
+        /// A regular expression for queue or exchange names. It may match any part of a name.
         pattern: String,
-        /// What it sets, as JSON: '{"message-ttl": 60000}'.
+        /// The policy's settings as JSON, such as '{"message-ttl": 60000}'.
         definition: String,
+        /// The virtual host.
         #[arg(long, value_name = "VHOST", default_value = "/")]
         vhost: String,
-        /// Of those that match a name, the one with the highest holds.
+        /// If several policies match a name, only the one with the highest priority applies.
         #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
         priority: i64,
-        /// all, queues, classic_queues, quorum_queues, streams or exchanges.
+        /// The objects to match: all, queues, classic_queues, quorum_queues, streams or exchanges.
         #[arg(long, value_name = "WHAT", default_value = "all")]
         apply_to: String,
-        /// An operator's policy, which holds beside those of the users.
+        /// Set an operator policy, which applies in addition to a regular policy.
         #[arg(long)]
         operator: bool,
     },
-    /// Take a policy away.
+    /// Delete a policy.
     Clear {
+        /// The policy name.
         name: String,
+        /// The virtual host.
         #[arg(long, value_name = "VHOST", default_value = "/")]
         vhost: String,
-        /// An operator's policy.
+        /// Delete an operator policy.
         #[arg(long)]
         operator: bool,
     },
-    /// List the policies of all vhosts, or of one.
+    /// List policies.
     List {
+        /// Only the policies in this vhost (default: all vhosts).
         #[arg(long, value_name = "VHOST", default_value = "")]
         vhost: String,
     },

@@ -27,16 +27,16 @@ pub(crate) struct Arguments {
     verb: Verb,
 }
 
-/// The largest come first.
+/// The sort order of queues. Numbers are sorted in descending order.
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub(super) enum Order {
     /// By vhost and name.
     Name,
-    /// Ready and unacknowledged ones.
+    /// By the number of ready and unacknowledged messages.
     Messages,
-    /// Messages a second that come.
+    /// By publish rate.
     In,
-    /// Messages a second that are delivered.
+    /// By delivery rate.
     Out,
 }
 
@@ -61,20 +61,23 @@ enum Verb {
 
 #[derive(Subcommand)]
 enum Look {
-    /// List queues with their messages and rates.
+    /// List queues with their message counts and rates.
     List {
-        /// Of this vhost alone.
+        /// Export only this vhost.
         #[arg(long, value_name = "NAME")]
         vhost: Option<String>,
+        /// The sort order. Numbers are sorted in descending order.
         #[arg(long, default_value = "name")]
         sort: Order,
-        /// The first so many.
+        /// Maximum number of queues to list.
         #[arg(long, value_name = "COUNT")]
         limit: Option<u32>,
     },
     /// Show a queue with its bindings and consumers.
     Show {
+        /// The queue name.
         name: String,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
     },
@@ -82,42 +85,50 @@ enum Look {
 
 #[derive(Subcommand)]
 enum Contents {
-    /// Delete a queue's messages that are ready; those that a consumer has stay.
+    /// Delete a queue's ready messages. Unacknowledged messages are kept.
     Purge {
+        /// The queue name.
         name: String,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
     },
-    /// List messages that wait in a queue, the oldest first. They stay there.
+    /// List the messages waiting in a queue, oldest first, without removing them.
     Messages {
+        /// The queue name.
         name: String,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
-        /// So many at most.
+        /// Maximum number of messages to list.
         #[arg(long, value_name = "COUNT", default_value_t = 100)]
         limit: u32,
-        /// Begin with the message of this id, or the next one.
+        /// List only messages with this ID or a higher one.
         #[arg(long, value_name = "ID", default_value_t = 0)]
         from: u64,
     },
-    /// Delete single messages, by the ids that `messages` lists; not those that a consumer has.
-    /// They do not become dead letters.
+    /// Delete individual messages without dead-lettering them. Unacknowledged messages are kept.
     Discard {
+        /// The queue name.
         name: String,
+        /// The message IDs, as listed by `warren queue messages`.
         #[arg(required = true, value_name = "ID")]
         ids: Vec<u64>,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
     },
     /// Delete a queue with its messages. Its consumers are cancelled.
     Delete {
+        /// The queue name.
         name: String,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
-        /// Only if it has no messages.
+        /// Delete the queue only if it has no messages.
         #[arg(long)]
         if_empty: bool,
-        /// Only if it has no consumers.
+        /// Delete the queue only if it has no consumers.
         #[arg(long)]
         if_unused: bool,
     },
@@ -197,7 +208,7 @@ fn contents(verb: Contents, target: &Target) -> anyhow::Result<i32> {
                 };
                 let answer = queues.delete_queue(request).await.map_err(refused)?;
                 if answer.get_ref().was_missing {
-                    eprintln!("warren: warning: there was no such queue");
+                    eprintln!("warren: warning: the queue did not exist");
                 }
                 answer.into_inner().messages
             }

@@ -25,16 +25,21 @@ enum Verb {
     List,
     /// Move a replica from one node to another.
     Move {
+        /// The shard number, as listed by `warren shard list`.
         shard: u32,
+        /// The node that has the replica now, by number or name.
         #[arg(long, value_name = "NODE")]
         from: NodeName,
+        /// The destination node, by number or name.
         #[arg(long, value_name = "NODE")]
         to: NodeName,
     },
-    /// Hand the leadership of a shard to another of its nodes.
+    /// Transfer a shard's leadership to another of its replicas.
     #[command(alias = "transfer")]
     TransferLeadership {
+        /// The shard number, as listed by `warren shard list`.
         shard: u32,
+        /// The destination node, by number or name.
         #[arg(long, value_name = "NODE")]
         to: NodeName,
     },
@@ -42,11 +47,12 @@ enum Verb {
     /// empty. Acts only with --node and --confirm, and otherwise exits with 3. To recover all
     /// shards, use `warren cluster recover`.
     Recover {
+        /// The shard number, as listed by `warren shard list`.
         shard: u32,
         /// The node on which the shard continues.
         #[arg(long)]
         node: Option<NodeName>,
-        /// Do it, whatever is lost.
+        /// Perform the recovery and accept the loss of data.
         #[arg(long, requires = "node")]
         confirm: bool,
     },

@@ -7,60 +7,62 @@ use clap::builder::NonEmptyStringValueParser;
 
 use warren_config::{Config, LogFormat, environment, log_level};
 
-/// Flags win over `WARREN_*` variables, those over the file, that over the defaults.
+/// The order of precedence is flags, `WARREN_*` variables, the configuration file, defaults.
 #[derive(clap::Args, Default)]
 pub(crate) struct Arguments {
     /// Configuration file: TOML, or a rabbitmq.conf.
     #[arg(long, value_name = "FILE", env = "WARREN_CONFIG")]
     config: Option<PathBuf>,
-    /// Folder of the node's data (default: ./warren-data).
+    /// The node's data directory (default: ./warren-data).
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// The node's name (default: warren@HOST).
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     node_name: Option<String>,
-    /// Where AMQP clients connect (default: 127.0.0.1:5672). Port 0 is any free one.
+    /// Listen address for AMQP (default: 127.0.0.1:5672). Port 0 picks a free port.
     #[arg(long, value_name = "IP:PORT")]
     amqp_addr: Option<SocketAddr>,
-    /// Where the HTTP API answers (default: 127.0.0.1:15672).
+    /// Listen address for the HTTP API (default: 127.0.0.1:15672).
     #[arg(long, value_name = "IP:PORT")]
     http_addr: Option<SocketAddr>,
-    /// Where Prometheus reads metrics (default: 127.0.0.1:15692).
+    /// Listen address for Prometheus metrics (default: 127.0.0.1:15692).
     #[arg(long, value_name = "IP:PORT")]
     metrics_addr: Option<SocketAddr>,
-    /// Where other nodes connect (default: 127.0.0.1:25672).
+    /// Listen address for other nodes and admin commands (default: 127.0.0.1:25672).
     #[arg(long, value_name = "IP:PORT")]
     cluster_addr: Option<SocketAddr>,
-    /// Where other nodes reach this one's cluster port (default: where it listens).
+    /// The address at which other nodes reach this node (default: --cluster-addr).
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// The zone (availability zone, rack) that the node is in.
+    /// The node's availability zone or rack. Replicas are spread across zones.
     #[arg(long, value_name = "ZONE")]
     zone: Option<String>,
-    /// Join the cluster of the node there (ignored on a folder that has joined).
+    /// Join a cluster through the member at this address. Ignored if the node has already joined.
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "await_join")]
     join: Vec<String>,
-    /// The file that the join token is in.
+    /// Read the join token from this file.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["token", "await_join"])]
     token_file: Option<PathBuf>,
-    /// The join token (or in the environment: WARREN_JOIN_TOKEN). The process list may show it.
+    /// The join token. It may be visible in the process list, so prefer --token-file or
+    /// WARREN_JOIN_TOKEN.
     #[arg(long, value_name = "TOKEN", conflicts_with = "await_join")]
     token: Option<String>,
-    /// The first node of a cluster writes a join token there; one that joins waits for it.
+    /// A shared file. The first node writes a join token to it, and joining nodes wait for it.
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
-    /// Nodes that the cluster is to have: that token and its file go when they have joined.
+    /// The expected cluster size. When it is reached, the bootstrap token and its file are deleted.
     #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u16).range(1..))]
     bootstrap_expect: Option<u16>,
-    /// Wait for `warren node add`, which is given the fingerprint and code that this prints.
+    /// Print a fingerprint and wait until it is passed to `warren node add`.
     #[arg(long)]
     await_join: bool,
-    /// Start a new cluster on an empty data folder, although the node belonged to another one.
+    /// Start a new cluster on an empty data directory, even if the node belonged to another one.
     #[arg(long, conflicts_with_all = ["join", "token", "await_join"])]
     new_cluster: bool,
-    /// error, warn, info, debug, trace or filter directives (default: info).
+    /// The log level: error, warn, info, debug, trace or filter directives (default: info).
     #[arg(long, value_name = "LEVEL", value_parser = log_level)]
     log_level: Option<String>,
+    /// The format of log lines (default: text).
     #[arg(long, value_name = "FORMAT")]
     log_format: Option<LogFormat>,
     /// Check the configuration and exit.

@@ -10,7 +10,7 @@ use super::output;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::diagnostics_client::DiagnosticsClient;
 
-/// The TLS of one node's clients.
+/// Manage the TLS certificates of a node's listeners.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -21,9 +21,9 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List the ports with TLS, and when their certificates end.
+    /// List the TLS listeners and when their certificates expire.
     Status,
-    /// Read the files now, and say if they cannot be used. Connections stay open.
+    /// Reload the certificate files and report any errors. Connections stay open.
     Reload,
 }
 

@@ -23,25 +23,25 @@ const USUAL_ROWS: u32 = 10;
 /// Lines of a picture beside its rows: totals, three heads with a blank line each, the cursor's.
 const OTHER_LINES: usize = 9;
 
-/// Watch nodes, queues and connections. Ctrl-C ends it.
+/// Watch nodes, queues and connections until Ctrl-C.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     target: Target,
-    /// Queues and connections of this vhost alone.
+    /// Show only the queues and connections of this vhost.
     #[arg(long, value_name = "NAME")]
     vhost: Option<String>,
-    /// The order of queues.
+    /// The sort order of queues.
     #[arg(long, default_value = "messages")]
     sort: Order,
-    /// Between two pictures. Rates change every five seconds.
+    /// Time between refreshes. Rates are updated every five seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 2,
         value_parser = clap::value_parser!(u64).range(1..=86_400))]
     interval: u64,
-    /// End after so many pictures.
+    /// Exit after this many refreshes.
     #[arg(long, value_name = "COUNT")]
     count: Option<u64>,
-    /// So many queues, and connections (default: what fits the terminal, else 10).
+    /// Number of queues and connections to show (default: as many as fit the terminal, or 10).
     #[arg(long, value_name = "COUNT")]
     rows: Option<u32>,
 }

@@ -19,68 +19,87 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Add a user. The password is asked for, or is a line of standard input.
+    /// Add a user. The password is read from a prompt or standard input.
     Add {
+        /// The user name.
         name: String,
         /// A tag, such as administrator; may be given more than once.
         #[arg(long = "tag", value_name = "TAG")]
         tags: Vec<String>,
     },
-    /// Give a user another password. It is asked for, or is a line of standard input.
+    /// Change a user's password. The new password is read from a prompt or standard input.
     Password {
+        /// The user name.
         name: String,
-        /// Close the connections of who logged in with the password before.
+        /// Close the connections that logged in with the old password.
         #[arg(long)]
         disconnect: bool,
     },
-    /// Delete a user, with all permissions.
-    Delete { name: String },
+    /// Delete a user and the user's permissions.
+    Delete {
+        /// The user name.
+        name: String,
+    },
     /// List the users.
     List,
-    /// Set a user's tags, in place of those that there are.
-    Tags { name: String, tags: Vec<String> },
-    /// Set a user's limits, in place of those that there are. What is not given has none.
-    Limits {
+    /// Replace a user's tags.
+    Tags {
+        /// The user name.
         name: String,
+        /// The new tags, such as administrator. Omit them to remove all tags.
+        tags: Vec<String>,
+    },
+    /// Replace a user's limits. Any limit you omit is removed.
+    Limits {
+        /// The user name.
+        name: String,
+        /// Maximum number of connections.
         #[arg(long, value_name = "NUMBER")]
         max_connections: Option<u64>,
-        /// In all connections together.
+        /// Maximum number of channels across all of the user's connections.
         #[arg(long, value_name = "NUMBER")]
         max_channels: Option<u64>,
     },
-    /// What users may do.
+    /// Manage users' permissions in vhosts.
     #[command(subcommand)]
     Permissions(Permissions),
-    /// Which routing keys users may use at topic exchanges.
+    /// Manage the routing keys that users may use with topic exchanges.
     #[command(subcommand)]
     TopicPermissions(TopicPermissions),
 }
 
 #[derive(Subcommand)]
 enum Permissions {
-    /// Set what a user may do in a vhost: expressions that names must match.
+    /// Replace a user's permissions in a vhost. An omitted pattern allows nothing.
     Set {
+        /// The user name.
         name: String,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
+        /// A regular expression for the queues and exchanges that the user may declare and delete.
         #[arg(long, value_name = "REGEX", default_value = "")]
         configure: String,
+        /// A regular expression for the names that the user may publish to or bind to.
         #[arg(long, value_name = "REGEX", default_value = "")]
         write: String,
+        /// A regular expression for the names that the user may consume, purge or bind from.
         #[arg(long, value_name = "REGEX", default_value = "")]
         read: String,
     },
-    /// Take away what a user may do in a vhost.
+    /// Revoke a user's permissions in a vhost.
     Clear {
+        /// The user name.
         name: String,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
     },
     /// List permissions.
     List {
-        /// Of this user alone.
+        /// Only the permissions of this user.
         name: Option<String>,
-        /// In this vhost alone.
+        /// Only the permissions in this vhost.
         #[arg(long, value_name = "NAME")]
         vhost: Option<String>,
     },
@@ -88,30 +107,38 @@ enum Permissions {
 
 #[derive(Subcommand)]
 enum TopicPermissions {
-    /// Set which routing keys a user may use at a topic exchange: expressions that they must
-    /// match. {username} and {vhost} in them stand for the connection's own.
+    /// Restrict the routing keys that a user may use with a topic exchange. In the patterns,
+    /// {username} and {vhost} expand to the connection's user and vhost.
     Set {
+        /// The user name.
         name: String,
+        /// The topic exchange.
         exchange: String,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
+        /// A regular expression for the routing keys that the user may publish with.
         #[arg(long, value_name = "REGEX", default_value = "")]
         write: String,
+        /// A regular expression for the routing keys that the user may bind with.
         #[arg(long, value_name = "REGEX", default_value = "")]
         read: String,
     },
-    /// Allow all routing keys there again.
+    /// Remove a topic permission, which allows all routing keys again.
     Clear {
+        /// The user name.
         name: String,
+        /// The topic exchange.
         exchange: String,
+        /// The virtual host.
         #[arg(long, value_name = "NAME", default_value = "/")]
         vhost: String,
     },
     /// List topic permissions.
     List {
-        /// Of this user alone.
+        /// Only the permissions of this user.
         name: Option<String>,
-        /// In this vhost alone.
+        /// Only the permissions in this vhost.
         #[arg(long, value_name = "NAME")]
         vhost: Option<String>,
     },

@@ -21,44 +21,56 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Add a vhost. Nobody may do anything in it yet: see `warren user permissions set`.
+    /// Add a vhost. Grant access to it with `warren user permissions set`.
     Add {
+        /// The vhost name.
         name: String,
+        /// A description of the vhost.
         #[arg(long, value_name = "TEXT", default_value = "")]
         description: String,
         /// A tag; may be given more than once.
         #[arg(long = "tag", value_name = "TAG")]
         tags: Vec<String>,
-        /// Of queues that are declared without x-queue-type: classic or quorum.
+        /// The type of queues declared without x-queue-type: classic or quorum.
         #[arg(long, value_name = "TYPE", default_value = "")]
         default_queue_type: String,
     },
-    /// Change a vhost. What is not given stays as it is, and so do the queues that there are.
+    /// Change a vhost. Omitted settings and existing queues are not changed.
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Set {
+        /// The vhost name.
         name: String,
+        /// A description of the vhost.
         #[arg(long, value_name = "TEXT", group = "change")]
         description: Option<String>,
-        /// A tag, in place of those that there are; may be given more than once, or empty for none.
+        /// Replace the tags. Repeat the flag for several tags, or pass '' to remove all.
         #[arg(long = "tag", value_name = "TAG", group = "change")]
         tags: Vec<String>,
-        /// Of queues that are declared without x-queue-type: classic or quorum.
+        /// The type of queues declared without x-queue-type: classic or quorum.
         #[arg(long, value_name = "TYPE", group = "change")]
         default_queue_type: Option<String>,
     },
     /// Delete a vhost with all its queues and messages. Connections to it are closed.
-    Delete { name: String },
-    /// Set a vhost's limits, in place of those that there are. What is not given has none.
-    Limits {
+    Delete {
+        /// The vhost name.
         name: String,
+    },
+    /// Replace a vhost's limits. Any limit you omit is removed.
+    Limits {
+        /// The vhost name.
+        name: String,
+        /// Maximum number of connections.
         #[arg(long, value_name = "NUMBER")]
         max_connections: Option<u64>,
+        /// Maximum number of queues.
         #[arg(long, value_name = "NUMBER")]
         max_queues: Option<u64>,
     },
-    /// Send copies of all that is published and delivered to the exchange amq.rabbitmq.trace.
+    /// Copy all published and delivered messages to the exchange amq.rabbitmq.trace.
     Trace {
+        /// The vhost name.
         name: String,
+        /// Whether tracing is enabled.
         #[arg(value_parser = ["on", "off"])]
         state: String,
     },

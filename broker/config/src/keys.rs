@@ -518,7 +518,7 @@ const KEYS: &[Key] = &[
         name: "warren.audit.max_size",
         set: |c, v| {
             let enough = |bytes| match bytes < 16 << 20 {
-                true => Err("the audit log needs 16MiB at least".to_owned()),
+                true => Err("the audit log needs at least 16MiB".to_owned()),
                 false => Ok(bytes),
             };
             put(size(v).and_then(enough), &mut c.audit.max_bytes)

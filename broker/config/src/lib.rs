@@ -230,7 +230,7 @@ pub enum Error {
         cause: std::io::Error,
     },
     /// Without the line itself, which may have a password in it.
-    #[error("{path}, line {line}, column {column}, is not TOML{hint}: {cause}")]
+    #[error("{path}, line {line}, column {column}: invalid TOML{hint}: {cause}")]
     Syntax {
         path: PathBuf,
         line: usize,
@@ -304,7 +304,7 @@ impl Config {
         self.notes.extend(
             unknown
                 .iter()
-                .map(|it| format!("environment variable {it} is not known")),
+                .map(|it| format!("unknown environment variable {it} is ignored")),
         );
         Ok(self)
     }
@@ -396,7 +396,7 @@ fn table_of(text: &str, path: &Path) -> Result<toml::Table, Error> {
             line: before.matches('\n').count() + 1,
             column: line.chars().count() + 1,
             hint: if has_bare_text(text) {
-                " (put text into quotes; RabbitMQ's format is read from files that end in .conf)"
+                " (quote string values; for RabbitMQ's format, use a file name that ends in .conf)"
             } else {
                 ""
             },
@@ -493,7 +493,7 @@ mod tests {
         assert_eq!(config.loopback_users, [""; 0], "this one says: nobody");
         for key in ["cluster_name", "warren.node_name"] {
             let error = from_text(&format!("{key} = ' '")).expect_err("no name");
-            assert!(error.to_string().contains("at least one"), "{error}");
+            assert!(error.to_string().contains("must not be empty"), "{error}");
         }
     }
 

@@ -15,12 +15,12 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "warren.node_name",
                 "",
-                "The node's name: `warren@` and the machine's name unless set.",
+                "The node's name. Default: `warren@` followed by the host name.",
             ),
             (
                 "warren.data_dir",
                 "./warren-data",
-                "The folder with all data of the node.",
+                "The directory that contains all of the node's data.",
             ),
             (
                 "warren.pid_file",
@@ -30,14 +30,18 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "warren.io_threads",
                 "",
-                "Threads that serve connections: one less than there are cores unless set.",
+                "The number of connection threads. Default: the number of CPU cores minus one.",
             ),
             (
                 "warren.shutdown_timeout",
                 "8000",
-                "Milliseconds that a stop may take.",
+                "The time limit for a graceful shutdown, in milliseconds.",
             ),
-            ("shutdown_timeout", "8000", "The same."),
+            (
+                "shutdown_timeout",
+                "8000",
+                "An alias of `warren.shutdown_timeout`.",
+            ),
         ],
     ),
     (
@@ -46,12 +50,12 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "listeners.tcp.default",
                 "127.0.0.1:5672",
-                "Where AMQP clients connect: a port, or an address with a port.",
+                "The AMQP listener: a port, or an IP address and port.",
             ),
             (
                 "listeners.tcp",
                 "",
-                "`none`, or more such addresses as `listeners.tcp.NAME`.",
+                "`none` disables plain AMQP. `listeners.tcp.NAME` adds another listener.",
             ),
             (
                 "proxy_protocol",
@@ -61,18 +65,18 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "warren.listeners.tcp",
                 "",
-                "Several such addresses, as a list.",
+                "A list of AMQP listener addresses.",
             ),
             ("management.tcp.port", "15672", "The port of the HTTP API."),
             (
                 "management.tcp.ip",
                 "127.0.0.1",
-                "The address that it listens at.",
+                "The IP address of the HTTP API.",
             ),
             (
                 "management.path_prefix",
                 "",
-                "A path in front of its `/api`.",
+                "A prefix for the URL paths of the HTTP API.",
             ),
             (
                 "management.http.max_body_size",
@@ -87,14 +91,18 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "management.cors.allow_origins",
                 "",
-                "Sites whose pages may call it, as a list, or `*`.",
+                "A list of origins that may call the HTTP API from a browser (CORS), or `*`.",
             ),
             (
                 "management.cors.max_age",
                 "1800",
-                "Seconds for which browsers remember that.",
+                "How long browsers may cache a CORS preflight response, in seconds.",
             ),
-            ("prometheus.tcp.port", "15692", "The port of the metrics."),
+            (
+                "prometheus.tcp.port",
+                "15692",
+                "The port of the metrics endpoint.",
+            ),
             (
                 "prometheus.path",
                 "/metrics",
@@ -108,32 +116,33 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "prometheus.tcp.ip",
                 "127.0.0.1",
-                "The address that they listen at.",
+                "The IP address of the metrics endpoint.",
             ),
             (
                 "warren.cluster_addr",
                 "127.0.0.1:25672",
-                "Where other nodes and the admin commands connect.",
+                "The address of the cluster port, used by other nodes and by admin commands.",
             ),
             (
                 "distribution.listener.interface",
                 "127.0.0.1",
-                "That address without its port.",
+                "The IP address of the cluster port.",
             ),
             (
                 "distribution.listener.port_range.min",
                 "",
-                "Raises that port to this number.",
+                "A lower bound for the cluster port. A lower port is raised to this number.",
             ),
             (
                 "distribution.listener.port_range.max",
                 "",
-                "Lowers that port to this number.",
+                "An upper bound for the cluster port. A higher port is lowered to this number.",
             ),
             (
                 "warren.advertise",
                 "",
-                "Where other nodes reach that port, if elsewhere: `HOST:PORT`.",
+                "The `HOST:PORT` at which other nodes reach the cluster port. Default: its listen \
+                 address.",
             ),
         ],
     ),
@@ -143,42 +152,42 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "listeners.ssl.default",
                 "",
-                "Where AMQP clients connect with [TLS](../operate/tls.md): 5671 is the usual port.",
+                "The AMQP listener with [TLS](../operate/tls.md). The usual port is 5671.",
             ),
             (
                 "listeners.ssl",
                 "",
-                "More such addresses, as `listeners.ssl.NAME`.",
+                "`listeners.ssl.NAME` adds another AMQP listener with TLS.",
             ),
             (
                 "ssl_options.certfile",
                 "",
-                "The node's certificate in PEM form, and those of its issuers.",
+                "A PEM file with the server certificate and its intermediate CA certificates.",
             ),
             (
                 "ssl_options.keyfile",
                 "",
-                "Its key, unless that is in the same file.",
+                "A PEM file with the private key. Not needed if `certfile` contains the key.",
             ),
             (
                 "ssl_options.password",
                 "",
-                "What the key is encrypted with.",
+                "The password of an encrypted private key.",
             ),
             (
                 "ssl_options.cacertfile",
                 "",
-                "The authorities of clients, and the issuers that `certfile` lacks.",
+                "CA certificates for verifying clients and for completing the server's chain.",
             ),
             (
                 "ssl_options.verify",
                 "verify_none",
-                "`verify_peer` asks clients for a certificate, and checks it.",
+                "`verify_peer` requests and verifies client certificates.",
             ),
             (
                 "ssl_options.fail_if_no_peer_cert",
                 "",
-                "`false` lets clients without one in, too.",
+                "With `verify_peer`, `false` also accepts clients without a certificate.",
             ),
             (
                 "ssl_options.depth",
@@ -188,58 +197,64 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "ssl_options.versions",
                 "tlsv1.3,tlsv1.2",
-                "Versions that are allowed. Older ones are never offered.",
+                "The allowed TLS versions. Versions before 1.2 are not supported.",
             ),
             (
                 "ssl_options.ciphers",
                 "",
-                "Ciphers that are allowed, by OpenSSL's names. AES-GCM and ChaCha20 are offered.",
+                "The allowed cipher suites, by OpenSSL name. AES-GCM and ChaCha20 are supported.",
             ),
             (
                 "ssl_options.honor_cipher_order",
                 "true",
-                "Their order counts, and not the client's. Without a list AES-128 goes first.",
+                "Prefer the server's cipher order to the client's. By default AES-128 is first.",
             ),
             (
                 "ssl_handshake_timeout",
                 "5000",
-                "Milliseconds for a PROXY header and TLS's handshake on AMQP's ports.",
+                "The time limit for the PROXY header and TLS handshake on AMQP ports, in \
+                 milliseconds.",
             ),
             (
                 "auth_mechanisms",
                 "PLAIN,AMQPLAIN",
-                "How clients may log in; `EXTERNAL` is by their certificate.",
+                "The allowed SASL mechanisms. `EXTERNAL` authenticates by client certificate.",
             ),
             (
                 "ssl_cert_login_from",
                 "distinguished_name",
-                "What of it names the user; or `common_name`, `subject_alternative_name`.",
+                "The certificate field that contains the user name: `distinguished_name`, \
+                 `common_name` or `subject_alternative_name`.",
             ),
             (
                 "ssl_cert_login_san_type",
                 "dns",
-                "The kind of that alternative name; or `ip`, `email`, `uri`.",
+                "The type of subject alternative name to use: `dns`, `ip`, `email` or `uri`.",
             ),
-            ("ssl_cert_login_san_index", "0", "Which one of that kind."),
+            (
+                "ssl_cert_login_san_index",
+                "0",
+                "The index of the subject alternative name to use, among names of its type.",
+            ),
             (
                 "management.ssl.port",
                 "",
-                "The HTTP API's port with TLS. `management.ssl` has all keys of `ssl_options`.",
+                "The HTTPS port of the API. `management.ssl` accepts all keys of `ssl_options`.",
             ),
             (
                 "management.ssl.ip",
                 "",
-                "The address that it listens at: 127.0.0.1 unless set.",
+                "The IP address of the HTTPS listener. Default: 127.0.0.1.",
             ),
             (
                 "prometheus.ssl.port",
                 "",
-                "The metrics' port with TLS. `prometheus.ssl` has all keys of `ssl_options`.",
+                "The HTTPS port for metrics. `prometheus.ssl` accepts all keys of `ssl_options`.",
             ),
             (
                 "prometheus.ssl.ip",
                 "",
-                "The address that it listens at: 127.0.0.1 unless set.",
+                "The IP address of the HTTPS listener. Default: 127.0.0.1.",
             ),
         ],
     ),
@@ -249,74 +264,81 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "cluster_name",
                 "",
-                "The name that clients and operators see: that of the first node unless set.",
+                "The cluster name shown to clients and operators. Default: the first node's name.",
             ),
             (
                 "vhost_max",
                 "infinity",
                 "The maximum number of vhosts. Set the same value on all nodes.",
             ),
-            ("cluster_queue_limit", "infinity", "The same for queues."),
+            (
+                "cluster_queue_limit",
+                "infinity",
+                "The maximum number of queues. Set the same value on all nodes.",
+            ),
             (
                 "cluster_exchange_limit",
                 "infinity",
-                "The same for exchanges, including the predeclared ones.",
+                "The maximum number of exchanges, including the predeclared ones. Set the same \
+                 value on all nodes.",
             ),
             (
                 "warren.zone",
                 "",
-                "The zone (rack, building) that the node is in: replicas are spread over zones.",
+                "The node's availability zone or rack. Replicas are spread across zones.",
             ),
             (
                 "warren.join",
                 "",
-                "Members of the cluster that a new node joins, `HOST:PORT` each.",
+                "The `HOST:PORT` addresses of cluster members that a new node contacts to join.",
             ),
-            ("warren.join_token", "", "The token that lets it in."),
+            ("warren.join_token", "", "The join token for a new node."),
             (
                 "warren.join_token_file",
                 "",
-                "The file that this token is in.",
+                "A file that contains the join token.",
             ),
             (
                 "warren.bootstrap_token_file",
                 "",
-                "A file in which the first node writes a token and others find theirs.",
+                "A shared file. The first node writes a join token to it, and new nodes read it.",
             ),
             (
                 "warren.bootstrap_expect",
                 "",
-                "Nodes that the cluster is to have: that token goes when they have joined.",
+                "The expected cluster size. The bootstrap token is revoked when it is reached.",
             ),
             (
                 "warren.await_join",
                 "false",
-                "A new node waits until a member adds it.",
+                "A new node waits until it is added with `warren node add`.",
             ),
             (
                 "warren.new_cluster",
                 "false",
-                "Start a new cluster on an empty data folder, even if the node was in another.",
+                "Start a new cluster on an empty data directory, even if the node belonged to \
+                 another cluster.",
             ),
             (
                 "warren.cluster.fence_after",
                 "10000",
-                "Milliseconds until a node out of reach loses its exclusive and transient queues.",
+                "Milliseconds until an unreachable node is fenced, which deletes its exclusive and \
+                 transient queues.",
             ),
             (
                 "cluster.shards",
                 "64",
-                "Shards that queues are spread over. It is fixed when the cluster is made.",
+                "The number of queue shards. It cannot be changed after the cluster is created.",
             ),
             (
                 "cluster.replace_after",
                 "600",
-                "Seconds after which the replicas of a node that is away are made elsewhere.",
+                "Seconds until the replicas of an unreachable node are rebuilt on other nodes.",
             ),
             (
                 "cluster.transfer_rate",
                 "64MiB",
-                "Bytes a second with which a replica is rebuilt.",
+                "The rate limit for rebuilding a replica, in bytes per second.",
             ),
         ],
     ),
@@ -326,59 +348,84 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "load_definitions",
                 "",
-                "A definitions file, or a folder of them, that each start imports.",
+                "A definitions file, or a directory of such files, to import at every start.",
             ),
             (
                 "definitions.skip_if_unchanged",
                 "false",
-                "They are imported only when they have changed.",
+                "Skip `load_definitions` if the files have not changed since the last import.",
             ),
             (
                 "default_user",
                 "",
-                "The user that a new node begins with: `guest` unless set.",
+                "The name of the first user of a new cluster. Default: `guest`.",
             ),
             (
                 "default_pass",
                 "",
-                "The user's password: `guest` unless set.",
+                "The first user's password. Default: `guest`.",
             ),
             (
                 "default_vhost",
                 "/",
-                "The vhost that a new node begins with.",
+                "The name of the first vhost of a new cluster.",
             ),
             (
                 "default_user_tags",
                 "administrator",
-                "The user's tags, as a list.",
+                "The first user's tags, as a list.",
             ),
             (
                 "default_user_tags.administrator",
                 "true",
-                "The user has this tag.",
+                "Whether the first user has the tag `administrator`.",
             ),
-            ("default_user_tags.management", "false", "The same."),
-            ("default_user_tags.monitoring", "false", "The same."),
-            ("default_user_tags.policymaker", "false", "The same."),
-            ("default_user_tags.impersonator", "false", "The same."),
+            (
+                "default_user_tags.management",
+                "false",
+                "Whether the first user has the tag `management`.",
+            ),
+            (
+                "default_user_tags.monitoring",
+                "false",
+                "Whether the first user has the tag `monitoring`.",
+            ),
+            (
+                "default_user_tags.policymaker",
+                "false",
+                "Whether the first user has the tag `policymaker`.",
+            ),
+            (
+                "default_user_tags.impersonator",
+                "false",
+                "Whether the first user has the tag `impersonator`.",
+            ),
             (
                 "default_permissions.configure",
                 ".*",
-                "What the user may declare and delete, as a regular expression.",
+                "The first user's configure permission, as a regular expression.",
             ),
-            ("default_permissions.write", ".*", "Where it may publish."),
-            ("default_permissions.read", ".*", "What it may consume."),
+            (
+                "default_permissions.write",
+                ".*",
+                "The first user's write permission, as a regular expression.",
+            ),
+            (
+                "default_permissions.read",
+                ".*",
+                "The first user's read permission, as a regular expression.",
+            ),
             (
                 "loopback_users",
                 "guest",
-                "Users that can log in from the node's machine alone; `none`: nobody.",
+                "Users that may log in only over loopback. `none` removes the restriction.",
             ),
             (
                 "password_hashing_module",
                 "warren_password_hashing_argon2id",
-                "How passwords are hashed that are set at this node. RabbitMQ can check \
-                 `rabbit_password_hashing_sha256` and `rabbit_password_hashing_sha512`.",
+                "The hashing algorithm for passwords set through this node. For hashes that \
+                 RabbitMQ can import, use `rabbit_password_hashing_sha256` or \
+                 `rabbit_password_hashing_sha512`.",
             ),
         ],
     ),
@@ -388,72 +435,81 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "heartbeat",
                 "60",
-                "Seconds between heartbeats that the node suggests to clients; 0: none.",
+                "The heartbeat timeout proposed to clients, in seconds. 0 proposes no heartbeats.",
             ),
-            ("frame_max", "131072", "Bytes of the largest AMQP frame."),
-            ("channel_max", "2047", "Channels of a connection."),
+            (
+                "frame_max",
+                "131072",
+                "The maximum AMQP frame size, in bytes.",
+            ),
+            (
+                "channel_max",
+                "2047",
+                "The maximum number of channels per connection.",
+            ),
             (
                 "connection_max",
                 "infinity",
-                "Connections of the node. File descriptors limit them, too.",
+                "The maximum number of connections per node. The open file limit also applies.",
             ),
             (
                 "ranch_connection_max",
                 "infinity",
-                "The same. The lower limit applies.",
+                "Works like `connection_max`. If both are set, the lower limit applies.",
             ),
             (
                 "channel_max_per_node",
                 "infinity",
-                "Channels of all connections of the node.",
+                "The maximum number of channels per node.",
             ),
             (
                 "tcp_listen_options.backlog",
                 "",
-                "The accept backlog of AMQP listeners: 4096 unless set.",
+                "The accept backlog of AMQP listeners. Default: 4096.",
             ),
             (
                 "tcp_listen_options.sndbuf",
                 "",
-                "Bytes of an AMQP socket's send buffer: automatic unless set.",
+                "The send buffer size of AMQP sockets, in bytes. Default: automatic.",
             ),
             (
                 "tcp_listen_options.recbuf",
                 "",
-                "The same for the receive buffer.",
+                "The receive buffer size of AMQP sockets, in bytes. Default: automatic.",
             ),
             (
                 "max_message_size",
                 "16MiB",
-                "Bytes of the largest message; at most 512 MiB.",
+                "The maximum message size, up to 512 MiB.",
             ),
             (
                 "consumer_max_per_channel",
                 "infinity",
-                "Consumers of a channel.",
+                "The maximum number of consumers per channel.",
             ),
             (
                 "consumer_timeout",
                 "1800000",
-                "Milliseconds that a consumer of a quorum queue may hold a message, unless an \
-                 argument or a policy says another time; 0: no limit. The value of the node that \
-                 leads the queue counts: give all nodes the same.",
+                "The acknowledgement timeout for consumers of quorum queues, in milliseconds. 0 \
+                 disables it. An argument or policy overrides it. The queue leader's value \
+                 applies, so set the same value on all nodes.",
             ),
             (
                 "default_consumer_prefetch",
                 "0",
-                "The prefetch count of consumers on a channel without `basic.qos`; 0: no limit.",
+                "The prefetch count per consumer if `basic.qos` is not used. 0 means no limit.",
             ),
             (
                 "warren.default_global_prefetch",
                 "0",
-                "The channel-wide prefetch count of a channel without `basic.qos`; 0: no limit.",
+                "The prefetch count per channel if `basic.qos` is not used. 0 means no limit.",
             ),
             (
                 "warren.delivery_limit_counts_nack",
                 "false",
                 "Count `basic.nack` towards the delivery limit, as RabbitMQ did before 4.3. The \
-                 policy key `delivery-limit-counts-nack` overrides it. Give all nodes the same.",
+                 policy key `delivery-limit-counts-nack` overrides it. Set the same value on all \
+                 nodes.",
             ),
             (
                 "message_interceptors.incoming.set_header_timestamp.overwrite",
@@ -471,12 +527,13 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "default_queue_type",
                 "classic",
                 "`classic` or `quorum`: the type of a durable queue that is declared without one, \
-                 unless its vhost has a default. Both are replicated. Give all nodes the same.",
+                 unless its vhost has a default. Both types are replicated. Set the same value on \
+                 all nodes.",
             ),
             (
                 "handshake_timeout",
                 "10000",
-                "Milliseconds that a client has to log in.",
+                "The time limit for the AMQP handshake and login, in milliseconds.",
             ),
         ],
     ),
@@ -486,42 +543,44 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "total_memory_available_override_value",
                 "",
-                "The node's memory: that of the machine or control group unless set.",
+                "The memory available to the node. Default: the machine's memory or cgroup limit.",
             ),
             (
                 "vm_memory_high_watermark.relative",
                 "0.6",
-                "Publishers are blocked above this part of the node's memory.",
+                "Publishers are blocked when the node uses more than this fraction of its memory.",
             ),
             (
                 "vm_memory_high_watermark.absolute",
                 "",
-                "The same in bytes.",
+                "Publishers are blocked when the node uses more than this many bytes of memory.",
             ),
             (
                 "disk_free_limit.relative",
                 "",
-                "Publishers wait while less disk is free than so many times the memory.",
+                "Publishers are blocked when free disk space is below this multiple of the node's \
+                 memory.",
             ),
             (
                 "disk_free_limit.absolute",
                 "50000000",
-                "Publishers are blocked when the disk has fewer bytes free.",
+                "Publishers are blocked when free disk space is below this many bytes.",
             ),
             (
                 "log.sync",
                 "data",
-                "A publish is confirmed once it is on disk (`data`), or the system has it (`os`).",
+                "`data` confirms a publish after it is synced to disk. `os` confirms it after it \
+                 is written to the operating system's cache, which a power failure can lose.",
             ),
             (
                 "log.segment_bytes",
                 "64MiB",
-                "Bytes of a file of the message log, from 1 MiB to 1 GiB.",
+                "The size of each segment file of the message log, from 1 MiB to 1 GiB.",
             ),
             (
                 "log.recent_bytes",
                 "64MiB",
-                "Bytes of recent messages that are kept in memory.",
+                "The size of the in-memory cache of recent messages.",
             ),
         ],
     ),
@@ -531,17 +590,17 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "warren.backup.folder",
                 "",
-                "Where backups of the definitions go: `backups` in the data folder unless set.",
+                "The directory for definitions backups. Default: `backups` in the data directory.",
             ),
             (
                 "warren.backup.time",
                 "02:00",
-                "When one is made every day; `off`: never.",
+                "The time of the daily backup, as `HH:MM` in UTC. `off` disables daily backups.",
             ),
             (
                 "warren.backup.keep_days",
                 "30",
-                "Days for which they are kept.",
+                "The number of days to keep backups.",
             ),
         ],
     ),
@@ -551,22 +610,22 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "warren.audit.max_size",
                 "512MiB",
-                "Disk that the [audit log](../operate/audit.md) takes on each node at most; 16MiB or more.",
+                "The [audit log](../operate/audit.md) size limit per node. At least 16MiB.",
             ),
             (
                 "warren.audit.keep_days",
                 "90",
-                "Days after which its records are deleted.",
+                "The number of days to keep audit records.",
             ),
         ],
     ),
     (
-        "Log lines",
+        "Logging",
         &[
             (
                 "log.default.level",
                 "",
-                "`error`, `warn`, `info`, `debug`, `trace` or `none`: `info` unless set.",
+                "The log level: `error`, `warn`, `info` (the default), `debug`, `trace` or `none`.",
             ),
             (
                 "log.dir",
@@ -581,13 +640,17 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "log.file.level",
                 "",
-                "The level for the file, if it differs from the default.",
+                "The log level for the log file. Default: `log.default.level`.",
             ),
-            ("log.file.formatter", "text", "`text` or `json`."),
+            (
+                "log.file.formatter",
+                "text",
+                "The format of the log file: `text` or `json`.",
+            ),
             (
                 "log.file.rotation.size",
                 "0",
-                "The size at which the file is rotated; 0: never.",
+                "The size at which the log file is rotated. 0 disables rotation by size.",
             ),
             (
                 "log.file.rotation.date",
@@ -599,16 +662,16 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "0",
                 "The number of rotated files that are kept.",
             ),
-            ("motd_file", "", "A file whose text is logged at the start."),
+            ("motd_file", "", "A file whose text is logged at startup."),
             (
                 "log.console.level",
                 "",
-                "The level for standard error, if it differs from the default.",
+                "The log level for standard error. Default: `log.default.level`.",
             ),
             (
                 "log.console.formatter",
                 "text",
-                "The form of its log lines: `text` or `json`.",
+                "The log format for standard error: `text` or `json`.",
             ),
         ],
     ),
@@ -630,7 +693,7 @@ fn table() -> String {
     for (title, rows) in SECTIONS {
         let _ = write!(
             text,
-            "\n## {title}\n\n| key | default | what it is |\n|---|---|---|\n"
+            "\n## {title}\n\n| key | default | description |\n|---|---|---|\n"
         );
         for (key, default, about) in *rows {
             let default = match *default {

@@ -109,7 +109,9 @@ pub(super) fn size(value: &toml::Value) -> Result<u64, String> {
         "ti" | "tib" => 1 << 40,
         "pi" | "pib" => 1 << 50,
         fraction if fraction.starts_with(['.', ',']) => {
-            return Err(format!("'{text}' is no whole number: take a smaller unit"));
+            return Err(format!(
+                "'{text}' is not a whole number; use a smaller unit"
+            ));
         }
         other => {
             return Err(format!(
@@ -132,7 +134,7 @@ pub(super) fn text(value: &toml::Value) -> Result<String, String> {
         other => {
             let found = other.type_str();
             Err(format!(
-                "text belongs here, not {found}: put it into quotes"
+                "expected a string, not {found}; put the value in quotes"
             ))
         }
     }
@@ -158,7 +160,7 @@ pub fn log_level(text: &str) -> Result<String, String> {
     };
     if level.is_empty() || level.parse::<LevelFilter>().is_err() {
         return Err(format!(
-            "'{text}' is no level (error, warn, info, debug, trace or none)"
+            "'{text}' is not a log level (error, warn, info, debug, trace or none)"
         ));
     }
     Ok(level.to_owned())
@@ -184,7 +186,7 @@ fn with_current_targets(filter: &str) -> String {
 pub(super) fn name(value: &toml::Value) -> Result<String, String> {
     let text = text(value)?;
     if text.trim().is_empty() {
-        return Err("a name has at least one character: leave the key out for the default".into());
+        return Err("the name must not be empty; omit the key to use the default".into());
     }
     Ok(text)
 }
@@ -204,7 +206,8 @@ pub(super) fn hashing(value: &toml::Value) -> Result<HashingAlgorithm, String> {
     let algorithm = HashingAlgorithm::from_name(text.trim());
     // It is there for old files alone.
     let algorithm = algorithm.filter(|algorithm| *algorithm != HashingAlgorithm::Md5);
-    algorithm.ok_or_else(|| format!("'{text}' is no way to hash new passwords"))
+    algorithm
+        .ok_or_else(|| format!("'{text}' is not a supported hashing algorithm for new passwords"))
 }
 
 pub(super) fn queue_kind(value: &toml::Value) -> Result<QueueKind, String> {
@@ -225,7 +228,7 @@ pub(super) fn one_of<T: Copy>(value: &toml::Value, all: &[(&str, T)]) -> Result<
         .find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
     found.map(|(_, it)| *it).ok_or_else(|| {
         let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
-        format!("'{text}' is none of {}", names.join(", "))
+        format!("'{text}' is not one of {}", names.join(", "))
     })
 }
 
@@ -280,7 +283,9 @@ pub(super) fn path_prefix(value: &toml::Value) -> Result<String, String> {
     match text.trim_matches('/') {
         "" => Ok(String::new()),
         path if path.chars().all(is_plain) => Ok(format!("/{path}")),
-        _ => Err(format!("'{text}' has more than letters, digits and /-._~")),
+        _ => Err(format!(
+            "'{text}' may contain only letters, digits and /-._~"
+        )),
     }
 }
 

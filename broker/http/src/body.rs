@@ -46,9 +46,12 @@ async fn receive_within(time: Duration, body: Body, limit: usize) -> Result<Rece
             Ok(Some(Ok(piece))) => piece,
             Ok(None) => break,
             Ok(Some(Err(_))) | Err(_) if is_too_long => break,
-            Ok(Some(Err(_))) => return Err(Error::bad_request("the request's body is cut off")),
+            Ok(Some(Err(_))) => return Err(Error::bad_request("the request body is incomplete")),
             Err(_) => {
-                let (status, reason) = (StatusCode::REQUEST_TIMEOUT, "the body comes too slowly");
+                let (status, reason) = (
+                    StatusCode::REQUEST_TIMEOUT,
+                    "timed out reading the request body",
+                );
                 return Err(Error::new(status, "request_timeout", reason));
             }
         };
@@ -61,7 +64,9 @@ async fn receive_within(time: Duration, body: Body, limit: usize) -> Result<Rece
         while let Some((_, class)) = SIZE_CLASSES.get(permits.len()).filter(|it| seen > it.0) {
             let free = timeout_at(deadline, class.acquire()).await;
             let free = free.ok().and_then(Result::ok);
-            permits.push(free.ok_or_else(|| Error::unavailable("too many large requests"))?);
+            permits.push(free.ok_or_else(|| {
+                Error::unavailable("too many large requests are in progress; try again later")
+            })?);
         }
         kept.extend_from_slice(&piece);
     }

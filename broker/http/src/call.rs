@@ -193,7 +193,7 @@ impl Call {
     fn log(&self) {
         let path = self.segments.join(&b'/');
         let (method, path) = (&self.route.method, String::from_utf8_lossy(&path));
-        tracing::info!(%method, ?path, who = %self.caller, "changed over HTTP");
+        tracing::info!(%method, ?path, who = %self.caller, "change made through the HTTP API");
     }
 }
 
@@ -226,7 +226,9 @@ pub(super) fn retain_matching<R>(
         !is_late && pattern.matches(name(row))
     });
     match is_late {
-        true => Err(refuse(&"the expression takes too long")),
+        true => Err(refuse(
+            &"the regular expression takes too long to match; simplify it",
+        )),
         false => Ok(()),
     }
 }

@@ -129,14 +129,16 @@ impl From<Undecided> for Error {
 
 impl From<JoinError> for Error {
     fn from(error: JoinError) -> Self {
-        tracing::error!(%error, "HTTP: a request was cut short");
-        Self::unavailable("the request was cut short: the node is stopping, or see its log")
+        tracing::error!(%error, "HTTP: request aborted");
+        Self::unavailable(
+            "the request was aborted by a shutdown or an internal error; see the node's log",
+        )
     }
 }
 
 impl From<serde_json::Error> for Error {
     fn from(error: serde_json::Error) -> Self {
-        tracing::error!(%error, "HTTP: an answer cannot be written");
+        tracing::error!(%error, "HTTP: cannot serialise a response");
         Self::bare(StatusCode::INTERNAL_SERVER_ERROR)
     }
 }

@@ -65,7 +65,9 @@ impl Fields {
         if count > FEW_VALUES {
             let acquired = timeout(VALUES_WAIT, PARSED_VALUES.acquire_many(count as u32)).await;
             permit = acquired
-                .map_err(|_| Error::unavailable("too many large requests"))?
+                .map_err(|_| {
+                    Error::unavailable("too many large requests are in progress; try again later")
+                })?
                 .ok();
         }
         Ok(Self {

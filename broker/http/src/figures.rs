@@ -130,7 +130,9 @@ impl Figures {
         }
         let has_all_pasts = key.is_none() && ranges.iter().any(Option::is_some);
         let turn = timeout(TURN_TIMEOUT, PASTS.acquire_many(u32::from(has_all_pasts))).await;
-        let turn = turn.map_err(|_| Error::unavailable("too many lists with samples"))?;
+        let turn = turn.map_err(|_| {
+            Error::unavailable("too many concurrent list requests with samples; try again later")
+        })?;
         let view = call.broker.view(parts).await;
         let ages = ranges.iter().flatten();
         let past = match ages.map(|it| it.age_millis + it.step_millis).max() {

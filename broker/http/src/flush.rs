@@ -49,7 +49,11 @@ impl BodyWriter {
                 Some(Step::Piece(piece)) => return Poll::Ready(Some(Ok(piece))),
                 Some(Step::Flush(writer)) => (writer, Poll::Pending),
                 Some(Step::End(writer)) => (writer, Poll::Ready(None)),
-                None => return Poll::Ready(Some(Err(io::Error::other("a body was cut short")))),
+                None => {
+                    return Poll::Ready(Some(Err(io::Error::other(
+                        "the response body was truncated",
+                    ))));
+                }
             };
             WAITING.with(|it| it.borrow_mut().push(writer));
             // Another round: hyper may have had this one's flush already.

@@ -94,7 +94,7 @@ async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) {
         .set_nodelay(true)
         .and_then(|()| warren_platform::set_unacknowledged_timeout(&stream, UNREAD_MAX));
     if let Err(error) = tuned {
-        tracing::debug!(%peer, %error, "connection lost before it began");
+        tracing::debug!(%peer, %error, "connection lost during socket setup");
         return;
     }
     let stream = match Socket::accept(stream, tls, tokio::time::Instant::now() + silence).await {

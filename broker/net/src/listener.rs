@@ -95,7 +95,11 @@ pub async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Option<Arc<
                 let limit = broker.clients_max();
                 let free = broker.free_places();
                 if free == 0 {
-                    note_refusal("amqp", peer, &format_args!("the limit is {limit}"));
+                    note_refusal(
+                        "amqp",
+                        peer,
+                        &format_args!("the connection limit of {limit} is reached"),
+                    );
                     continue;
                 }
                 match broker.strangers.take(peer.ip(), free) {
@@ -133,7 +137,7 @@ fn open(
     tls: Option<Arc<Tls>>,
 ) {
     if let Err(error) = tune(&stream) {
-        tracing::debug!(%peer, %error, "connection lost before it began");
+        tracing::debug!(%peer, %error, "connection lost during socket setup");
         return;
     }
     if tls.is_none() && !broker.config().proxy_protocol {

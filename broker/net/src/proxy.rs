@@ -26,7 +26,7 @@ pub(super) async fn read_header(
         read_binary(stream).await?
     } else {
         return Err(io::Error::other(
-            "proxy_protocol is on, and it sends no PROXY header",
+            "proxy_protocol is enabled, but the client sent no PROXY header",
         ));
     };
     Ok(client.map(without_loopback))
@@ -41,7 +41,7 @@ pub fn without_loopback(client: SocketAddr) -> SocketAddr {
 }
 
 fn malformed(cause: &str) -> io::Error {
-    io::Error::other(format!("its PROXY header is malformed: {cause}"))
+    io::Error::other(format!("the PROXY header is malformed: {cause}"))
 }
 
 /// Reads the rest of a version 1 header. It never asks for more than the header must still have.

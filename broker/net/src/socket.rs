@@ -104,7 +104,10 @@ impl Socket {
 /// Counts and logs a connection for which its port has no capacity.
 pub fn note_refusal(protocol: &'static str, peer: SocketAddr, why: &dyn std::fmt::Display) {
     const REFUSED: &str = "warren_connections_refused_total";
-    metrics::describe_counter!(REFUSED, "Connections refused because their port was full.");
+    metrics::describe_counter!(
+        REFUSED,
+        "Connections refused because the listener's connection limit was reached."
+    );
     metrics::counter!(REFUSED, "protocol" => protocol).increment(1);
     warn_throttled!("connection refused", %peer, protocol, %why);
 }

@@ -10,7 +10,7 @@ use super::uri::Uri;
 /// Flags of every load.
 #[derive(clap::Args, Debug)]
 pub(super) struct Common {
-    /// Brokers, given several times or separated by commas; connections take them in turn.
+    /// Broker URIs, repeated or separated by commas. Connections use them round-robin.
     #[arg(
         long,
         value_name = "URI",
@@ -18,13 +18,13 @@ pub(super) struct Common {
         value_delimiter = ','
     )]
     pub(super) uri: Vec<Uri>,
-    /// Processes of the broker: their CPU time and memory are reported.
+    /// Process IDs of the broker, to report its CPU time and memory.
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub(super) pid: Vec<u32>,
     /// Print the summary as one JSON object.
     #[arg(long)]
     pub(super) json: bool,
-    /// Percentiles of the latencies.
+    /// The latency percentiles to report.
     #[arg(
         long,
         value_name = "LIST",
@@ -33,7 +33,7 @@ pub(super) struct Common {
         value_parser = percentile
     )]
     pub(super) percentiles: Vec<f64>,
-    /// Threads that carry the load [default: 2, or 1 where latency counts].
+    /// Number of load-generating threads [default: 2, or 1 when measuring latency].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) threads: Option<u16>,
 }
@@ -43,43 +43,43 @@ pub(super) struct Common {
 pub(super) struct Traffic {
     #[command(flatten)]
     pub(super) common: Common,
-    /// Producers, each with its own connection.
+    /// Number of producers, each with its own connection.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(super) producers: u32,
-    /// Consumers, each with its own connection [default: 1; fanout: one a queue].
+    /// Number of consumers, each with its own connection [default: 1; fanout: one per queue].
     #[arg(long, value_name = "N")]
     pub(super) consumers: Option<u32>,
-    /// Queues; producers and consumers share them out [default: 1; fanout: 10].
+    /// Number of queues, divided among producers and consumers [default: 1; fanout: 10].
     #[arg(long, value_name = "N", value_parser = at_least_one())]
     pub(super) queues: Option<u32>,
-    /// Bytes of a message's body, as 16, 1k (1024) or 10m; below 16 there is no latency.
+    /// Message body size, such as 16, 1k (1024) or 10m. Measuring latency requires at least 16.
     #[arg(long, value_name = "BYTES", default_value = "1k", value_parser = size)]
     pub(super) size: usize,
-    /// Messages per second of all producers together; latency then counts from when a message was
-    /// due [default: as fast as it goes; latency: 1000].
+    /// Total publish rate in messages per second. Latency is then measured from each message's
+    /// scheduled send time [default: unlimited; latency: 1000].
     #[arg(long, value_name = "RATE", value_parser = positive)]
     pub(super) rate: Option<f64>,
-    /// Publisher confirms, with at most so many messages outstanding for each producer.
+    /// Use publisher confirms, with at most this many unconfirmed messages per producer.
     #[arg(long, value_name = "WINDOW", value_parser = window)]
     pub(super) confirm: Option<usize>,
-    /// auto (none), each, or multiple:N (one for every N messages).
+    /// Acknowledgement mode: auto (no acks), each, or multiple:N (one ack per N messages).
     #[arg(long, value_name = "MODE", default_value = "auto")]
     pub(super) ack: Ack,
-    /// Messages of each of its queues that a consumer may hold unacknowledged; 0 is no limit.
+    /// Prefetch count per consumer and queue; 0 means no limit.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(super) prefetch: u16,
     /// Publish with delivery mode 2.
     #[arg(long)]
     pub(super) persistent: bool,
-    /// Publish as mandatory; what comes back is counted as returned.
+    /// Publish with the mandatory flag, and count returned messages.
     #[arg(long)]
     pub(super) mandatory: bool,
     #[command(flatten)]
     pub(super) declare: Declare,
-    /// Do not declare the queues: they are there, named PREFIX-0, PREFIX-1, ..
+    /// Use existing queues named PREFIX-0, PREFIX-1 and so on, instead of declaring them.
     #[arg(long, requires = "prefix")]
     pub(super) predeclared: bool,
-    /// Leave the queues behind.
+    /// Do not delete the queues after the run.
     #[arg(long)]
     pub(super) keep: bool,
     /// Each producer publishes to all queues, in random order.
@@ -88,19 +88,19 @@ pub(super) struct Traffic {
     /// Consumers use all brokers but the first, which declares the queues.
     #[arg(long)]
     pub(super) consume_elsewhere: bool,
-    /// How long to publish, warm-up not counted [default: 10, without --messages].
+    /// How long to publish, excluding the warm-up [default: 10, without --messages].
     #[arg(long, value_name = "SECS", value_parser = time)]
     pub(super) time: Option<Duration>,
-    /// How many messages to publish in all; then wait until they are consumed.
+    /// Publish this many messages in total, then wait until they are consumed.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) messages: Option<u64>,
-    /// Load before measuring begins.
+    /// How long to run the load before measuring begins.
     #[arg(long, value_name = "SECS", default_value = "0", value_parser = time)]
     pub(super) warmup: Duration,
-    /// Check by sequence numbers that nothing is lost, doubled, out of order or never sent.
+    /// Use sequence numbers to detect lost, duplicated, reordered and unexpected messages.
     #[arg(long)]
     pub(super) check: bool,
-    /// Connect again when a connection is lost; publish again what was not confirmed.
+    /// Reconnect after a lost connection, and republish unconfirmed messages.
     #[arg(long)]
     pub(super) reconnect: bool,
     /// Give up after this long without a message or confirm: at the end of a load, or while the
@@ -109,16 +109,16 @@ pub(super) struct Traffic {
     pub(super) patience: Duration,
 }
 
-/// Flags that say what queues are like.
+/// Flags for declaring queues.
 #[derive(clap::Args, Debug)]
 pub(super) struct Declare {
-    /// Names of queues (and of the exchange) begin with it [default: perf-PID].
+    /// Prefix for queue and exchange names [default: perf-PID].
     #[arg(long, value_name = "NAME")]
     pub(super) prefix: Option<String>,
     /// Declare durable queues.
     #[arg(long)]
     pub(super) durable: bool,
-    /// An argument of the queues: numbers and true or false are sent as such, `K=str:V` as text.
+    /// A queue argument. Numbers and booleans keep their type; `K=str:V` forces a string.
     #[arg(long, value_name = "K=V")]
     pub(super) queue_arg: Vec<QueueArgument>,
 }
@@ -158,7 +158,7 @@ impl FromStr for Ack {
             "each" => Ok(Self::Each),
             _ => match text.strip_prefix("multiple:").map(str::parse) {
                 Some(Ok(count)) if count > 0 => Ok(Self::Multiple(count)),
-                _ => Err("auto, each or multiple:N is expected".to_owned()),
+                _ => Err("expected auto, each or multiple:N".to_owned()),
             },
         }
     }
@@ -172,7 +172,7 @@ impl FromStr for QueueArgument {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, value) = text.split_once('=').ok_or("K=V is expected")?;
+        let (name, value) = text.split_once('=').ok_or("expected K=V")?;
         let name = ShortString::try_from(name).map_err(|_| "the name is too long")?;
         let text = |text: &str| FieldValue::LongStr(text.as_bytes().to_vec());
         let value = match (value.strip_prefix("str:"), value.parse(), value.parse()) {
@@ -201,7 +201,7 @@ pub(super) fn size(text: &str) -> Result<usize, String> {
     let number: usize = digits.parse().map_err(|_| "not a number of bytes")?;
     let bytes = number.saturating_mul(unit);
     if bytes as u64 > warren_protocol::limits::BODY_BYTES_MAX {
-        return Err("larger than a message may be (512m)".to_owned());
+        return Err("exceeds the maximum message size (512m)".to_owned());
     }
     Ok(bytes)
 }
@@ -215,21 +215,21 @@ pub(super) fn time(text: &str) -> Result<Duration, String> {
 fn positive(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(number) if number > 0.0 && number <= 1e9 => Ok(number),
-        _ => Err("a number above 0 is expected".to_owned()),
+        _ => Err("expected a number above 0".to_owned()),
     }
 }
 
 fn percentile(text: &str) -> Result<f64, String> {
     match text.trim_start_matches('p').parse() {
         Ok(number) if number > 0.0 && number <= 100.0 => Ok(number),
-        _ => Err("a number above 0, up to 100, is expected".to_owned()),
+        _ => Err("expected a number above 0 and at most 100".to_owned()),
     }
 }
 
 fn window(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(window) if (1..=1_000_000).contains(&window) => Ok(window),
-        _ => Err("a number from 1 to 1000000 is expected".to_owned()),
+        _ => Err("expected a number from 1 to 1000000".to_owned()),
     }
 }
 

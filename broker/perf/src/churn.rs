@@ -23,22 +23,22 @@ use super::uri::Uri;
 pub(super) struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// Clients that do it at the same time.
+    /// Number of concurrent clients.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = at_least_one())]
     workers: u32,
-    /// Bytes of the message's body.
+    /// Message body size in bytes.
     #[arg(long, value_name = "BYTES", default_value = "16", value_parser = size)]
     size: usize,
-    /// How long.
+    /// How long to run.
     #[arg(long, value_name = "SECS", default_value = "10", value_parser = time)]
     time: Duration,
-    /// How many times in all, at most.
+    /// Maximum total number of cycles.
     #[arg(long, value_name = "N")]
     cycles: Option<u64>,
-    /// Cycles per second of all clients together, as an open loop [default: as fast as it goes].
+    /// Total cycles per second, on a fixed schedule (open loop) [default: unlimited].
     #[arg(long, value_name = "R")]
     rate: Option<f64>,
-    /// Bind each queue to this exchange by its name, and publish there.
+    /// Bind each queue to this exchange with its name as the key, and publish to the exchange.
     #[arg(long, value_name = "EXCHANGE")]
     bind: Option<String>,
 }
@@ -134,7 +134,7 @@ async fn cycle(uri: &Uri, exchange: &ShortString, body: &[u8]) -> Result<()> {
     };
     let declare = Method::QueueDeclare(declare);
     let Answer::Queue(queue) = connection.call(CHANNEL, &declare).await? else {
-        bail!("no declare-ok for a declare");
+        bail!("the broker did not respond with queue.declare-ok");
     };
     if !exchange.as_bytes().is_empty() {
         let bind = QueueBind {

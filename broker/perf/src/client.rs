@@ -91,7 +91,10 @@ impl Connection {
             .with_context(|| format!("cannot connect to {}", uri.address))?;
         if stream.local_addr()? == stream.peer_addr()? {
             // Nobody listens, and the system chose that very port for our side.
-            bail!("cannot connect to {}: it is our own address", uri.address);
+            bail!(
+                "cannot connect to {}: the socket connected to itself",
+                uri.address
+            );
         }
         stream.set_nodelay(true)?;
         let mut connection = Self {
@@ -106,7 +109,7 @@ impl Connection {
         connection
             .shake_hands(uri, options.heartbeat)
             .await
-            .with_context(|| format!("no AMQP connection to {}", uri.address))?;
+            .with_context(|| format!("AMQP handshake with {} failed", uri.address))?;
         Ok(connection)
     }
 
@@ -114,7 +117,7 @@ impl Connection {
         self.out.extend_from_slice(&PROTOCOL_HEADER);
         match self.wait_method().await? {
             Method::ConnectionStart(_) => {}
-            method => bail!("the broker begins with {method}"),
+            method => bail!("expected connection.start, but received {method}"),
         }
         let properties = client_properties().to_bytes();
         let response = format!("\0{}\0{}", uri.user, uri.password);
@@ -125,9 +128,9 @@ impl Connection {
             locale: ShortStr::from_static("en_US"),
         };
         self.put(0, &Method::ConnectionStartOk(start_ok));
-        let tune = match self.wait_method().await.context("refused to log in")? {
+        let tune = match self.wait_method().await.context("login failed")? {
             Method::ConnectionTune(tune) => tune,
-            method => bail!("{method} in place of tune"),
+            method => bail!("expected connection.tune, but received {method}"),
         };
         self.frame_max = match tune.frame_max {
             0 => FRAME_MAX_BYTES_DEFAULT,
@@ -148,7 +151,7 @@ impl Connection {
         self.put(0, &Method::ConnectionOpen(ConnectionOpen { virtual_host }));
         match self.wait_method().await? {
             Method::ConnectionOpenOk(_) => Ok(()),
-            method => bail!("{method} in place of open-ok"),
+            method => bail!("expected connection.open-ok, but received {method}"),
         }
     }
 
@@ -216,9 +219,9 @@ impl Connection {
         }
         let frame = self
             .next_frame()?
-            .context("a frame that was there is gone")?;
+            .context("internal error: a buffered frame is missing")?;
         if frame.kind != FrameKind::Method {
-            bail!("content where a method was expected");
+            bail!("expected a method frame, but received content");
         }
         let method = Method::parse(frame.payload)?;
         match refusal(&method) {
@@ -233,7 +236,8 @@ impl Connection {
     /// When the connection is lost or the broker sends what is not AMQP.
     pub(super) async fn wait_frame(&mut self) -> Result<Frame<'_>> {
         self.wait_input().await?;
-        self.next_frame()?.context("a frame that was there is gone")
+        self.next_frame()?
+            .context("internal error: a buffered frame is missing")
     }
 
     /// Writes `out` and reads until a whole frame is there.
@@ -337,7 +341,7 @@ pub(super) fn refusal(method: &Method<'_>) -> Option<anyhow::Error> {
         _ => return None,
     };
     let text = String::from_utf8_lossy(text.as_bytes());
-    Some(anyhow!("the broker closes the {what}: {text}"))
+    Some(anyhow!("the broker closed the {what}: {text}"))
 }
 
 /// How many bytes were read; none are the connection's end.

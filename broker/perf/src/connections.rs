@@ -32,23 +32,23 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 pub(super) struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// How many to open.
+    /// Number of connections to open.
     #[arg(long, value_name = "N", default_value_t = 1000)]
     connections: u32,
-    /// Channels to open on each.
+    /// Number of channels per connection.
     #[arg(long, value_name = "N", default_value_t = 0)]
     channels: u16,
-    /// How many are being opened at the same time.
+    /// Number of connections to open concurrently.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = at_least_one())]
     concurrency: u32,
-    /// How long to keep them once all are open.
+    /// How long to keep the connections after all are open.
     #[arg(long, value_name = "SECS", default_value = "0", value_parser = time)]
     time: Duration,
-    /// Seconds between heartbeats, if the broker does not want fewer; 0 for none.
+    /// Heartbeat timeout in seconds, unless the broker proposes a lower one; 0 disables heartbeats.
     #[arg(long, value_name = "SECS", default_value_t = 60)]
     heartbeat: u16,
-    /// Local addresses to connect from, in turn: A, or A-B for all from A to B. An address has
-    /// some 28,000 ports.
+    /// Local addresses to connect from, round-robin: an address A or a range A-B. Each address
+    /// provides about 28,000 ports.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     source_addresses: Vec<Sources>,
 }
@@ -103,7 +103,7 @@ impl FromStr for Sources {
         };
         let (first, last) = (number(first)?, number(last)?);
         if last < first || last - first > 0xffff {
-            return Err("A-B with at most 65536 addresses is expected".to_owned());
+            return Err("expected a range A-B of at most 65536 addresses".to_owned());
         }
         Ok(Self(first, last))
     }
@@ -122,7 +122,9 @@ impl Sources {
 pub(super) fn run(arguments: &Arguments) -> Result<i32> {
     let limit = warren_platform::raise_descriptor_limit();
     if limit < u64::from(arguments.connections) + 50 {
-        bail!("this process may open {limit} descriptors only");
+        bail!(
+            "the open file limit of {limit} is too low for --connections; raise it with ulimit -n"
+        );
     }
     let (over, _) = watch::channel(false);
     let shared = Arc::new(Shared {

@@ -232,7 +232,7 @@ impl Reader<'_> {
     fn content(&mut self, frame: &Frame<'_>, now: u64, latency: &mut Histogram) -> Result<bool> {
         if frame.kind == FrameKind::Header {
             if !self.arriving.header {
-                bail!("a content header that no delivery announced");
+                bail!("received a content header without basic.deliver");
             }
             self.arriving.header = false;
             self.arriving.body_bytes = ContentHeader::parse(frame.payload)?.body_size;
@@ -247,7 +247,8 @@ impl Reader<'_> {
         }
         let bytes = frame.payload.len() as u64;
         let rest = self.arriving.body_bytes.checked_sub(bytes);
-        self.arriving.body_bytes = rest.context("a body longer than its header said")?;
+        self.arriving.body_bytes =
+            rest.context("received a body that is longer than its header states")?;
         Ok(self.arriving.body_bytes == 0)
     }
 

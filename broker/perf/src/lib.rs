@@ -43,19 +43,19 @@ pub struct Arguments {
 
 #[derive(Subcommand)]
 enum Load {
-    /// Publish and consume as fast as it goes.
+    /// Publish and consume as fast as possible.
     Throughput(arguments::Traffic),
-    /// Publish at a steady rate; how long do messages take?
+    /// Publish at a steady rate and measure end-to-end latency.
     Latency(arguments::Traffic),
-    /// Publish to one exchange that hands each message to all queues.
+    /// Publish to a fanout exchange that routes each message to all queues.
     Fanout(arguments::Traffic),
     /// Publish a number of messages, then consume them.
     Backlog(arguments::Traffic),
-    /// Open connections and keep them.
+    /// Open many connections and keep them open.
     Connections(connections::Arguments),
-    /// Declare queues.
+    /// Declare many queues and measure the rate.
     Queues(queues::Arguments),
-    /// Connect, declare an exclusive queue, publish, get, close, again and again.
+    /// Repeatedly connect, declare an exclusive queue, publish, get and close.
     Churn(churn::Arguments),
 }
 

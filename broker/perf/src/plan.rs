@@ -134,7 +134,7 @@ impl Plan {
             (self.check && self.consumers == 0, "--check needs consumers"),
             (
                 self.check && self.reconnect && self.confirm.is_none(),
-                "--check with --reconnect needs --confirm: without, loss cannot be told",
+                "--check with --reconnect needs --confirm to detect lost messages",
             ),
             (
                 self.load == Load::Latency && (!stamped || self.consumers == 0),
@@ -146,11 +146,11 @@ impl Plan {
             ),
             (
                 self.load == Load::Backlog && !self.warmup.is_zero(),
-                "a backlog has no --warmup: each of its phases is measured from its start",
+                "backlog does not support --warmup, because each phase is measured from its start",
             ),
             (
                 self.producers + self.consumers == 0,
-                "there is nothing to do",
+                "--producers and --consumers cannot both be 0",
             ),
             (
                 self.consume_elsewhere && self.uris.len() < 2,
@@ -158,7 +158,7 @@ impl Plan {
             ),
             (
                 self.streams() > STREAMS_MAX,
-                "too many producers times queues (16777216)",
+                "--producers multiplied by --queues must not exceed 16777216",
             ),
         ];
         rules
@@ -312,8 +312,11 @@ mod tests {
             ("--ack multiple:10 --prefetch 5", "--prefetch"),
             ("--check --size 8", "--size"),
             ("--check --reconnect", "--confirm"),
-            ("--producers 0 --consumers 0", "nothing to do"),
-            ("--random --producers 17 --queues 1000000", "too many"),
+            ("--producers 0 --consumers 0", "cannot both be 0"),
+            (
+                "--random --producers 17 --queues 1000000",
+                "must not exceed",
+            ),
         ] {
             let error = plan(Load::Throughput, line).expect_err(line);
             assert!(error.contains(word), "{line}: {error}");

@@ -47,7 +47,7 @@ impl Usage {
                 fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
             };
             let one = Self::parse(&read("stat")?, &read("status")?)
-                .with_context(|| format!("cannot make sense of /proc/{pid}"))?;
+                .with_context(|| format!("cannot parse /proc/{pid}"))?;
             sum.cpu_seconds += one.cpu_seconds;
             sum.rss_bytes += one.rss_bytes;
             sum.rss_peak_bytes += one.rss_peak_bytes;

@@ -23,21 +23,21 @@ const INPUT_BYTES: usize = 64 * 1024;
 pub(super) struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// How many to declare.
+    /// Number of queues to declare.
     #[arg(long, value_name = "N", default_value_t = 1000)]
     queues: u32,
     #[command(flatten)]
     declare: Declare,
-    /// Declare transient queues; durable ones otherwise.
+    /// Declare transient instead of durable queues.
     #[arg(long, conflicts_with = "durable")]
     transient: bool,
-    /// Connections that declare at the same time.
+    /// Number of connections that declare concurrently.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = at_least_one())]
     connections: u32,
-    /// Channels of each connection.
+    /// Number of channels per connection.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = channel())]
     channels: u16,
-    /// Declares on their way on each channel.
+    /// Maximum number of declarations in flight per channel.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = at_least_one())]
     window: u32,
     /// Delete the queues afterwards, and measure that too.
@@ -170,10 +170,10 @@ async fn pipeline(shared: &Shared, turn: usize) -> Result<()> {
         }
         let waiting = began
             .get_mut(usize::from(channel))
-            .context("an unknown channel")?;
+            .context("received a frame on an unknown channel")?;
         let began_ns = waiting
             .pop_front()
-            .context("an answer that nobody asked for")?;
+            .context("received a response without a pending request")?;
         shared.bulk.finish(began_ns);
         outstanding -= 1;
         outstanding += put_next(shared, &mut connection, channel, &mut began)?;

@@ -147,7 +147,7 @@ impl<'a> Leader<'a> {
         self.watch(None, DRAIN_POLL, all_sent).await;
         let unfinished = plan.producers - self.finished;
         if unfinished > 0 && self.errors.is_empty() && !self.interrupted {
-            let text = format!("{unfinished} producers wait for confirms that do not come");
+            let text = format!("{unfinished} producers timed out waiting for confirms");
             self.errors.push(text);
         }
         if backlog {
@@ -225,7 +225,7 @@ impl<'a> Leader<'a> {
         }
         if self.ready < workers {
             bail!(
-                "only {} of {workers} connections in {SETUP_LIMIT:?}",
+                "only {} of {workers} connections were ready within {SETUP_LIMIT:?}",
                 self.ready
             );
         }

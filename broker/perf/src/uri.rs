@@ -29,7 +29,7 @@ impl FromStr for Uri {
         let (has_tls, rest) = match text.split_once("://") {
             Some(("amqp", rest)) => (false, rest),
             Some(("amqps", rest)) => (true, rest),
-            _ => return Err("it begins with neither amqp:// nor amqps://".to_owned()),
+            _ => return Err("the URI must begin with amqp:// or amqps://".to_owned()),
         };
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, vhost) = match rest.split_once('/') {
@@ -61,7 +61,7 @@ fn tls(host: &str, query: &str) -> Result<Tls, String> {
             .transpose()
     };
     let cacertfile =
-        value("cacertfile")?.ok_or("amqps wants ?cacertfile=FILE to know the broker by")?;
+        value("cacertfile")?.ok_or("amqps requires ?cacertfile=FILE to verify the broker")?;
     let name = value("server_name_indication")?;
     let name = name
         .as_deref()
@@ -97,11 +97,11 @@ fn decode(text: &str) -> Result<String, String> {
         }
         let mut digit = || char::from(bytes.next()?).to_digit(16);
         let (Some(high), Some(low)) = (digit(), digit()) else {
-            return Err("a % that two hex digits do not follow".to_owned());
+            return Err("% must be followed by two hexadecimal digits".to_owned());
         };
         out.push((high << 4 | low) as u8);
     }
-    String::from_utf8(out).map_err(|_| "it is not UTF-8".to_owned())
+    String::from_utf8(out).map_err(|_| "the decoded URI is not valid UTF-8".to_owned())
 }
 
 #[cfg(test)]
@@ -138,7 +138,7 @@ mod tests {
         for (text, why) in [
             ("http://a", "amqp://"),
             ("amqps://127.0.0.1", "cacertfile"),
-            ("amqp://%4@127.0.0.1", "hex digits"),
+            ("amqp://%4@127.0.0.1", "hexadecimal digits"),
             ("amqp://127.0.0.1:port", "cannot resolve"),
         ] {
             let error = text.parse::<Uri>().expect_err(text);

@@ -34,7 +34,10 @@ pub struct ConnectionPermit {
 
 /// A network that has too many connections for the places that are left.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the last {free} places are not for {network}, which has {connections}")]
+#[error(
+    "the last {free} connection slots are reserved for other networks: {network} already has \
+     {connections} connections"
+)]
 pub struct NetworkOverLimit {
     network: IpAddr,
     connections: usize,
@@ -122,6 +125,6 @@ mod tests {
         assert_eq!(back.len(), 76);
         let refused = places.take("192.0.2.1".parse().expect("an address"), 24);
         let why = refused.err().expect("is refused").to_string();
-        assert!(why.contains("192.0.2.1, which has 76"), "{why}");
+        assert!(why.contains("192.0.2.1 already has 76"), "{why}");
     }
 }

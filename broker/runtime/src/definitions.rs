@@ -69,8 +69,10 @@ pub async fn first_definitions(broker: &Broker) -> anyhow::Result<()> {
     let committed = async { broker.commit(Store::Replicated, transaction).await };
     match on_behalf_of(Principal::CONFIGURATION, committed).await {
         Some(Committed::Yes { .. }) => Ok(()),
-        Some(Committed::Conflict { row, .. }) => bail!("first definitions: {row:?} exists"),
-        None => bail!("the node could not store its first definitions"),
+        Some(Committed::Conflict { row, .. }) => {
+            bail!("cannot create the initial definitions: {row:?} already exists")
+        }
+        None => bail!("cannot store the initial definitions"),
     }
 }
 
@@ -79,11 +81,15 @@ pub fn first_user(config: &Config) -> anyhow::Result<(&str, &str)> {
     let (user, password) = match (&config.default_user, &config.default_pass) {
         (None, None) => (GUEST, GUEST),
         (Some(user), Some(password)) => (user.as_str(), password.as_str()),
-        (Some(_), None) => bail!("default_user is set and default_pass is not"),
-        (None, Some(_)) => bail!("default_pass is set and default_user is not"),
+        (Some(_), None) => {
+            bail!("default_user is set and default_pass is not; set both or neither")
+        }
+        (None, Some(_)) => {
+            bail!("default_pass is set and default_user is not; set both or neither")
+        }
     };
     if password.is_empty() {
-        bail!("default_pass is empty: nobody could log in with it");
+        bail!("default_pass is empty; set a password, because blank passwords cannot log in");
     }
     Ok((user, password))
 }

@@ -73,13 +73,15 @@ pub struct Outcome {
 /// Why an import did not come to its end.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    #[error("nobody waits for the import any more; nothing has changed")]
+    #[error("the import was cancelled because the client disconnected; nothing has changed")]
     Unheard,
-    #[error("the node takes no changes: it is stopping, or its disk is full")]
+    #[error("cannot change definitions: the node is shutting down or its disk is full")]
     Refused,
     #[error("{}", .0.message())]
     NotAllowed(Status),
-    #[error("others changed the same definitions {TRIES} times in a row; run the import again")]
+    #[error(
+        "the import conflicted with concurrent changes {TRIES} times in a row; run the import again"
+    )]
     Contended,
     #[error("cannot import the definitions: {0}")]
     Limit(String),
@@ -149,7 +151,7 @@ async fn plan_and_commit(
         if options.dry_run || commit(broker, transactions, listener).await? {
             return first.ok_or(ImportError::Contended);
         }
-        tracing::info!("import: a race is lost; planning again");
+        tracing::info!("the import conflicted with a concurrent change; retrying");
     }
     Err(ImportError::Contended)
 }

@@ -78,7 +78,7 @@ impl Port {
         let has_amqp = ports.iter().any(|it| it.service == Service::Amqp);
         anyhow::ensure!(
             has_amqp,
-            "listeners.tcp is none, and there is no listeners.ssl"
+            "no AMQP listener is configured: listeners.tcp is none, and listeners.ssl is not set"
         );
         Ok(ports)
     }

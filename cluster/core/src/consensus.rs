@@ -130,9 +130,9 @@ pub struct Ready {
 pub enum Error {
     #[error("this replica does not lead its shard")]
     NotLeading,
-    #[error("consensus refused: {0}")]
+    #[error("Raft refused the operation: {0}")]
     Refused(String),
-    #[error("message of a peer cannot be read: {0}")]
+    #[error("cannot decode a peer's Raft message: {0}")]
     Malformed(String),
     #[error(transparent)]
     Conflict(#[from] Conflict),
@@ -143,12 +143,12 @@ pub enum Error {
 pub enum Conflict {
     #[error(
         "this node acknowledged entries up to {acknowledged}, but its log ends at {last}: it runs \
-         on an old copy of the data folder, or its disk lost synced writes"
+         on an old copy of the data directory, or its disk lost synced writes"
     )]
     MissingEntries { acknowledged: Index, last: Index },
     #[error(
         "this node has committed entries up to {committed}, and the leader lacks some of them: \
-         another node has lost data, and this data folder may have the only copy of confirmed \
+         another node has lost data, and this data directory may have the only copy of confirmed \
          messages"
     )]
     LeaderLacksEntries { committed: Index },
@@ -301,7 +301,8 @@ impl Consensus {
     /// One that has no place here.
     pub fn step(&mut self, message: Message, now: Instant) -> Result<(), Error> {
         let group = self.group_mut();
-        let group = group.ok_or_else(|| Error::Refused("no replica here".into()))?;
+        let group =
+            group.ok_or_else(|| Error::Refused("this node has no replica of the shard".into()))?;
         group.step(message, now)
     }
 
@@ -337,7 +338,7 @@ impl Consensus {
     pub fn propose_members(&mut self, changes: &[MemberChange]) -> Result<(), Error> {
         let group = self.group_mut().ok_or(Error::NotLeading)?;
         if group.changes_members() {
-            return Err(Error::Refused("a change of members is under way".into()));
+            return Err(Error::Refused("a membership change is in progress".into()));
         }
         let entry = members::entry_of(&members::change_of(changes));
         group.propose(EntryType::EntryConfChangeV2, entry)
@@ -440,7 +441,8 @@ impl Consensus {
     /// An entry that is none, or that the consensus library does not take.
     pub fn change_members(&mut self, entry: &Entry) -> Result<Members, Error> {
         let group = self.group_mut();
-        let group = group.ok_or_else(|| Error::Malformed("no members here".into()))?;
+        let group =
+            group.ok_or_else(|| Error::Malformed("the replica has no membership yet".into()))?;
         group.change_members(entry)
     }
 

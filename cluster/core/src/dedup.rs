@@ -199,7 +199,7 @@ impl Open {
 }
 
 fn read(rest: &mut &[u8]) -> Result<Origins, &'static str> {
-    const SHORT: &str = "ends too early";
+    const SHORT: &str = "truncated";
     let version = rest.try_get_u8().map_err(|_| SHORT)?;
     if version != VERSION && version != VERSION_1 {
         return Err("unknown version");
@@ -230,12 +230,12 @@ fn read(rest: &mut &[u8]) -> Result<Origins, &'static str> {
             outcomes: outcomes.iter().map(outcome).collect::<Result<_, _>>()?,
         };
         if acked_below.0.checked_add(count as u64).is_none() {
-            return Err("numbers overflow");
+            return Err("sequence number overflow");
         }
         origins.open.insert(origin, open);
     }
     if !rest.is_empty() {
-        return Err("bytes left over");
+        return Err("unexpected trailing bytes");
     }
     Ok(origins)
 }

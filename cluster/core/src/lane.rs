@@ -142,7 +142,7 @@ pub struct Options {
 pub enum Error {
     #[error("shard {shard}: {cause}")]
     Malformed { shard: ShardId, cause: Malformed },
-    #[error("shard {shard} has no such state as its log says: {cause}")]
+    #[error("cannot restore the Raft state of shard {shard} from its log: {cause}")]
     Consensus {
         shard: ShardId,
         cause: crate::consensus::Error,

@@ -403,5 +403,5 @@ impl<I, E> ShardClient<I, E> for NoClient {
 const NOBODY: Malformed = Malformed {
     what: "message",
     at: 0,
-    cause: "no session has to do with this shard",
+    cause: "this shard does not accept session messages",
 };

@@ -325,7 +325,7 @@ impl PeerMessage {
                 again: match rest.try_get_u8() {
                     Ok(0) => false,
                     Ok(1) => true,
-                    Ok(_) => return Err("neither true nor false"),
+                    Ok(_) => return Err("invalid boolean"),
                     Err(_) => return Err(SHORT),
                 },
             },
@@ -355,7 +355,7 @@ impl PeerMessage {
             POST => Self::Post {
                 bytes: detached(std::mem::take(rest), whole),
             },
-            _ => return Err("a message of unknown kind"),
+            _ => return Err("unknown message type"),
         })
     }
 
@@ -393,7 +393,7 @@ impl PeerMessage {
                 outcome: match rest.try_get_u8() {
                     Ok(0) => Outcome::Stored,
                     Ok(1) => Outcome::Refused,
-                    Ok(_) => return Err("an unknown outcome"),
+                    Ok(_) => return Err("unknown outcome"),
                     Err(_) => return Err(SHORT),
                 },
             },
@@ -419,12 +419,12 @@ impl PeerMessage {
         if rest.is_empty() {
             Ok((shard, peer_message))
         } else {
-            Err("something follows a message's end")
+            Err("unexpected bytes after the message")
         }
     }
 }
 
-const SHORT: &str = "ends too early";
+const SHORT: &str = "truncated";
 /// Of a heartbeat, about; and messages that room is made for before any is read.
 const SMALL_BYTES: usize = 96;
 const PARCELS_AHEAD: usize = 64;
@@ -437,7 +437,7 @@ pub fn open(envelope: &Bytes) -> Result<Vec<(ShardId, PeerMessage)>, Malformed> 
     let mut rest = envelope.clone();
     let read = open_all(&mut rest);
     read.map_err(|cause| Malformed {
-        what: "envelope of a node",
+        what: "envelope from another node",
         at: envelope.len() - rest.len(),
         cause,
     })

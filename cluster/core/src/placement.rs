@@ -185,9 +185,9 @@ pub struct Move {
 pub enum Hold {
     #[error("only {alive} of {voters} voters are alive: no majority")]
     NoMajority { alive: usize, voters: usize },
-    #[error("nobody leads it")]
+    #[error("the shard has no leader")]
     NoLeader,
-    #[error("no node can take what node {0} has of it")]
+    #[error("no other node can take over the replica on node {0}")]
     NoRoom(NodeId),
     #[error("no node has enough free disk space for another replica")]
     NoDiskSpace,
@@ -224,16 +224,16 @@ pub fn layout(cluster: &Cluster, options: &Options, now: Time) -> Layout {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Missing => write!(f, "too few copies"),
+            Self::Missing => write!(f, "too few replicas"),
             Self::Down(node) => write!(f, "node {node} is down"),
             Self::Removed(node) => write!(f, "node {node} is being removed"),
-            Self::Voters => write!(f, "other voters are wanted"),
-            Self::Zones => write!(f, "spreads over zones"),
-            Self::Copies(node) => write!(f, "node {node} has more copies than others"),
-            Self::Weight(node) => write!(f, "node {node} has more weight than others"),
-            Self::Draining(node) => write!(f, "node {node} drains"),
-            Self::Replaced => write!(f, "the leader's copy is to go"),
-            Self::Leaders(node) => write!(f, "node {node} leads more than others"),
+            Self::Voters => write!(f, "the set of voters must change"),
+            Self::Zones => write!(f, "spreading replicas across zones"),
+            Self::Copies(node) => write!(f, "node {node} has more replicas than other nodes"),
+            Self::Weight(node) => write!(f, "node {node} stores more data than other nodes"),
+            Self::Draining(node) => write!(f, "node {node} is draining"),
+            Self::Replaced => write!(f, "the leader's replica is being removed"),
+            Self::Leaders(node) => write!(f, "node {node} leads more shards than other nodes"),
         }
     }
 }

@@ -411,9 +411,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             self.consensus
                 .change_members(entry)
                 .map_err(|_| Malformed {
-                    what: "change of members",
+                    what: "membership change",
                     at: 0,
-                    cause: "consensus does not take it",
+                    cause: "rejected by Raft",
                 })?;
         }
         self.consensus.applied(entry.index);

@@ -24,7 +24,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Why a cluster does not do what it is asked.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refused {
-    #[error("node {0} is no member of this cluster")]
+    #[error("node {0} is not a member of this cluster")]
     UnknownNode(NodeId),
     #[error("there is no shard {0}")]
     UnknownShard(ShardId),
@@ -38,7 +38,7 @@ pub enum Refused {
     #[error("{0}")]
     NotNow(String),
     /// Shard 0 cannot be changed now.
-    #[error("the cluster cannot decide now: {0}")]
+    #[error("the cluster is unavailable: {0}")]
     Unavailable(String),
 }
 
@@ -100,7 +100,10 @@ impl Cluster {
                 let mut others = others.filter(|(id, _)| *id != node);
                 let active = NodeState::Active;
                 if !others.any(|(id, other)| other.state == active && self.answers(id)) {
-                    let text = format!("node {node} is the last one that could lead");
+                    let text = format!(
+                        "node {node} is the last active node that can lead shards; resume or add \
+                         another node first"
+                    );
                     return Err(Refused::NotNow(text));
                 }
             }
@@ -128,7 +131,8 @@ impl Cluster {
                 return Ok(None);
             }
             if shard == ShardId::DEFINITIONS {
-                let text = "every node has a replica of shard 0".to_owned();
+                let text = "shard 0 cannot be moved, because every node has a replica of shard 0"
+                    .to_owned();
                 return Err(Refused::Never(text));
             }
             if !has(from) {
@@ -136,7 +140,7 @@ impl Cluster {
                 return Err(Refused::NotNow(text));
             }
             if has(to) {
-                let text = format!("node {to} has a replica of shard {shard} already");
+                let text = format!("node {to} already has a replica of shard {shard}");
                 return Err(Refused::NotNow(text));
             }
             give_place(&mut wanted, from, to);
@@ -193,7 +197,7 @@ impl Cluster {
                 return Ok(None);
             }
             let Some(at) = wanted.voters.iter().position(|node| *node == to) else {
-                let text = format!("node {to} has no vote in shard {shard}");
+                let text = format!("node {to} is not a voter of shard {shard}");
                 return Err(Refused::NotNow(text));
             };
             wanted.voters.swap(0, at);
@@ -243,7 +247,10 @@ impl Cluster {
         let token = self.create_join_token(1, Duration::from_secs(600)).await?;
         if let Err(error) = join::offer(address, pairing, &token, within).await {
             if let Err(why) = self.revoke_join_token(token.id).await {
-                tracing::warn!(%why, "a token that nobody has was not taken back: it expires");
+                tracing::warn!(
+                    %why,
+                    "cannot revoke an unused join token; it stays valid until it expires"
+                );
             }
             return Err(error.into());
         }
@@ -288,7 +295,8 @@ impl Cluster {
             let decided = self.registrar.transact(transaction, changed).await;
             decided.map_err(Refused::Unavailable)?;
             if Instant::now() >= until {
-                let text = "others change the same all the time".to_owned();
+                let text =
+                    "the change keeps conflicting with concurrent changes; try again".to_owned();
                 return Err(Refused::Unavailable(text));
             }
         }
@@ -302,7 +310,7 @@ pub enum AddError {
     Token(#[from] crate::cluster::TokenError),
     #[error(transparent)]
     Offer(#[from] OfferError),
-    #[error("the node took the offer, and did not join in time")]
+    #[error("the node accepted the invitation but did not join in time; see its log")]
     Late,
 }
 
@@ -337,7 +345,7 @@ fn may_have(
     match row.filter(|row| row.is_member()).map(|row| row.state) {
         None => Err(Refused::UnknownNode(node)),
         Some(NodeState::Active) if answers(node) => Ok(()),
-        Some(NodeState::Active) => Err(Refused::NotNow(format!("node {node} does not answer"))),
+        Some(NodeState::Active) => Err(Refused::NotNow(format!("node {node} does not respond"))),
         Some(_) => Err(Refused::NotNow(format!("node {node} is not active"))),
     }
 }

@@ -62,7 +62,10 @@ impl Cluster {
         match row {
             Some(admin) if directory.counts(admin, (self.registrar.wall)()) => Ok(called(admin)),
             Some(admin) => {
-                let text = format!("{} may not administrate any more", called(admin));
+                let text = format!(
+                    "{} no longer has access: the certificate was revoked or has expired",
+                    called(admin)
+                );
                 Err(Refused::Never(text))
             }
             None if version < ADMINS_SINCE => {
@@ -70,7 +73,7 @@ impl Cluster {
                 Ok("an administrator's certificate".to_owned())
             }
             None => {
-                let text = "the cluster does not know this administrator's certificate";
+                let text = "this administrator certificate is not registered in the cluster";
                 Err(Refused::Never(text.to_owned()))
             }
         }
@@ -97,8 +100,10 @@ impl Cluster {
         life: Duration,
     ) -> Result<Certified, Refused> {
         if name.is_empty() || name.len() > NAME_BYTES_LIMIT || name.chars().any(char::is_control) {
-            let text =
-                format!("a name has 1 to {NAME_BYTES_LIMIT} bytes, and no control characters");
+            let text = format!(
+                "the name must be 1 to {NAME_BYTES_LIMIT} bytes long and contain no control \
+                 characters"
+            );
             return Err(Refused::Never(text));
         }
         if is_reserved(name) {
@@ -123,18 +128,19 @@ impl Cluster {
             match directory.admins.get(&key) {
                 Some(row) if row.value == admin => return Ok(None),
                 Some(_) => {
-                    let text = "this key has a certificate already".to_owned();
+                    let text = "this key already has a certificate; use a new key".to_owned();
                     return Err(Refused::Never(text));
                 }
                 None => {}
             }
             let version = directory.cluster.as_ref().map(|row| row.value.version);
             if version.is_none_or(|version| version < ADMINS_SINCE) {
-                let text = "not until all nodes of the cluster know of administrators' names";
+                let text = "named administrators are not supported until all nodes of the cluster \
+                            have been upgraded";
                 return Err(Refused::NotNow(text.to_owned()));
             }
             if is_full(directory, now) {
-                let text = format!("there are {ADMINS_MAX} administrators already");
+                let text = format!("the limit of {ADMINS_MAX} administrators is reached");
                 return Err(Refused::NotNow(text));
             }
             Ok(Some(directory.put_admin(key, &admin, now)))
@@ -167,7 +173,7 @@ impl Cluster {
         Ok(Revoked {
             keys: keys.len(),
             warning: is_mixed.then_some(
-                "nodes that are not upgraded yet still let the certificate in: upgrade all",
+                "nodes that are not upgraded yet still accept the certificate; upgrade all nodes",
             ),
         })
     }

@@ -54,11 +54,14 @@ pub(crate) struct Registrar {
 pub enum TokenError {
     #[error(transparent)]
     Issue(#[from] IssueError),
-    #[error("a token is for 1 use at least, and for some time")]
+    #[error("a join token needs at least 1 use and a lifetime above 0")]
     Useless,
-    #[error("{TOKENS_MAX} join tokens let nodes in: withdraw some")]
+    #[error(
+        "the limit of {TOKENS_MAX} active join tokens is reached; revoke some with `warren cluster \
+         token-revoke`"
+    )]
     TooMany,
-    #[error("the cluster cannot keep the token now: {0}")]
+    #[error("cannot store the join token: {0}")]
     Unavailable(String),
 }
 
@@ -98,8 +101,8 @@ impl Registrar {
         let waited = directory.wait_for(|directory| decided(directory));
         match tokio::time::timeout(DECISION_TIMEOUT, waited).await {
             Ok(Ok(directory)) => Ok(directory.clone()),
-            Ok(Err(_)) => Err("the node stops".to_owned()),
-            Err(_) => Err("a majority of the voters of shard 0 does not answer".to_owned()),
+            Ok(Err(_)) => Err("the node is shutting down".to_owned()),
+            Err(_) => Err("a majority of the voters of shard 0 does not respond".to_owned()),
         }
     }
 
@@ -178,7 +181,9 @@ impl Registrar {
             let node = self.row_of(&request);
             let admission = directory.admit(&node, request.token.0, spent.encode().into());
             let Some(admission) = admission else {
-                return Err(Refusal::Unavailable("no id is left".to_owned()));
+                return Err(Refusal::Unavailable(
+                    "the cluster has run out of node IDs".to_owned(),
+                ));
             };
             let (token, before) = (request.token.0, versions(&directory, request.token.0));
             debug_assert!(before.0 == Some(next.version));
@@ -210,7 +215,8 @@ impl Registrar {
         key: &SignRequest,
         directory: &Directory,
     ) -> Result<Admitted, Refusal> {
-        let unavailable = |what: &str| Refusal::Unavailable(format!("{what} is not known here"));
+        let unavailable =
+            |what: &str| Refusal::Unavailable(format!("this node has no record of {what} yet"));
         let cluster = directory.cluster.as_ref();
         let cluster = cluster.ok_or_else(|| unavailable("the cluster"))?;
         let row = directory.replicas.get(&ShardId::DEFINITIONS);
@@ -266,7 +272,7 @@ fn check_version(directory: &Directory, theirs: u32) -> Result<(), Refusal> {
 }
 
 pub(crate) fn not_a_member(node: NodeId) -> Refusal {
-    Refusal::NotAdmitted(format!("node {node} is no member of this cluster"))
+    Refusal::NotAdmitted(format!("node {node} is not a member of this cluster"))
 }
 
 impl Admission for Registrar {

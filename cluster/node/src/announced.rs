@@ -99,7 +99,7 @@ impl Announced {
                     self.add(node, &Bytes::new());
                 }
                 if !rows.may_be_old || !self.is_believed(node, rows) {
-                    let cause = format!("node {node} is not known here yet");
+                    let cause = format!("this node has no record of node {node} yet");
                     return Err(Refusal::Unavailable(cause));
                 }
             }

@@ -98,17 +98,20 @@ pub enum Error {
     #[error(transparent)]
     Join(#[from] JoinError),
     /// What it holds must not come under another cluster's definitions.
-    #[error("data folder {} cannot join: {cause}", folder.display())]
+    #[error("cannot join with data directory {}: {cause}", folder.display())]
     NotBlank { folder: PathBuf, cause: String },
-    #[error("data folder {}: {cause}", folder.display())]
+    #[error("data directory {}: {cause}", folder.display())]
     Foreign { folder: PathBuf, cause: String },
-    #[error("the cluster cannot be founded: {0}")]
+    #[error("cannot bootstrap the cluster: {0}")]
     Unfounded(String),
-    #[error("no leader of the definitions was heard of within {seconds} s")]
+    #[error(
+        "cannot reach the definitions leader within {seconds} s; check that a majority of nodes is \
+         running"
+    )]
     NotReady { seconds: u64 },
-    #[error("this lane has a cluster already")]
+    #[error("clustering was already started for this lane")]
     Started,
-    #[error("the cluster cannot be asked now: {0}")]
+    #[error("the cluster is unavailable: {0}")]
     Unavailable(String),
 }
 
@@ -144,7 +147,9 @@ pub async fn become_member(
         folder: folder.to_owned(),
         cause,
     };
-    let holds = || not_blank("it holds definitions or messages of its own".to_owned());
+    let holds = || {
+        not_blank("it already contains definitions or messages; use an empty directory".to_owned())
+    };
     let place = local::membership(folder)?;
     let was_let_in = place.as_ref().is_some_and(|place| place.replica.is_some());
     // Also one that has lost something since: its start sees to that.
@@ -153,7 +158,7 @@ pub async fn become_member(
         (Some(place), true) if place.cluster == token.cluster => return Ok(()),
         (Some(place), true) => {
             let cluster = place.cluster;
-            return Err(not_blank(format!("it is of cluster {cluster}")));
+            return Err(not_blank(format!("it belongs to cluster {cluster}")));
         }
         // Its join was cut short.
         (Some(place), false) if was_let_in && place.cluster == token.cluster => {}
@@ -269,12 +274,12 @@ fn spawn_tasks(
     let reconnecting = cluster.rpc.clone().follow_links(cluster.reachable.clone());
     let telling = say_where(cluster.rpc.clone(), credentials, options, cached);
     vec![
-        tokio::spawn(vital("who follows the members", following)),
+        tokio::spawn(vital("the membership watcher", following)),
         tokio::spawn(vital("the placement driver", driver)),
-        tokio::spawn(vital("who renews certificates", renewing)),
-        tokio::spawn(vital("who erases the authority's key", erasing)),
-        tokio::spawn(vital("who says where this node is", telling)),
-        tokio::spawn(vital("who forgets connections", reconnecting)),
+        tokio::spawn(vital("the certificate renewal task", renewing)),
+        tokio::spawn(vital("the CA key erasure task", erasing)),
+        tokio::spawn(vital("the address announcement task", telling)),
+        tokio::spawn(vital("the peer connection cleanup task", reconnecting)),
     ]
 }
 
@@ -329,7 +334,8 @@ where
     };
     if (keys.cluster, keys.node) != (handle.cluster(), handle.node()) {
         return Err(foreign(format!(
-            "it holds data of node {} of cluster {}, and the certificate of node {} of cluster {}",
+            "it contains the data of node {} of cluster {}, but the certificate of node {} of \
+             cluster {}",
             handle.node(),
             handle.cluster(),
             keys.node,
@@ -354,7 +360,7 @@ async fn found(
     let authority = files.authority(keys.cluster)?;
     let authority = authority.ok_or_else(|| Error::Foreign {
         folder: options.folder.clone(),
-        cause: "the key of the cluster's authority is missing".to_owned(),
+        cause: "the cluster CA key is missing".to_owned(),
     })?;
     let now = (registrar.wall)();
     let request = SignRequest::parse(&keys.key.sign_request()?)?;
@@ -564,10 +570,18 @@ async fn announce(
         match told.await {
             Ok(believed) => registrar.heard(believed, credentials.node()),
             Err(JoinError::Refused { refusal, .. }) => {
-                tracing::warn!(%node, %refusal, "another node refuses this one");
+                tracing::warn!(
+                    %node, %refusal,
+                    "another node rejected this node's address announcement"
+                );
                 refused |= matches!(refusal, join::Refusal::NotAdmitted(_));
             }
-            Err(error) => tracing::debug!(%node, %error, "cannot say where this node is"),
+            Err(error) => {
+                tracing::debug!(
+                    %node, %error,
+                    "cannot announce this node's address to another node"
+                )
+            }
         }
     }
     refused

@@ -112,7 +112,10 @@ fn patiently<T>(what: FileName, mut call: impl FnMut() -> io::Result<T>) -> io::
             Err(error) if error.raw_os_error().is_some_and(|it| passing.contains(&it)) => {
                 tries += 1;
                 if tries.is_power_of_two() {
-                    tracing::warn!(file = %what, %error, tries, "the log waits for its file");
+                    tracing::warn!(
+                        file = %what, %error, tries,
+                        "temporary error on a file of the message log; retrying"
+                    );
                 }
                 std::thread::sleep(RETRY_PERIOD);
             }

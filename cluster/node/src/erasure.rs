@@ -57,22 +57,26 @@ pub(crate) async fn erase_key(registrar: Arc<Registrar>, data: PathBuf) {
                 if let Some(file) = files.first().filter(|_| pause == PAUSE_MAX) {
                     tracing::warn!(
                         %file,
-                        "the authority's key is still in the log: erasing it takes free disk, and \
-                         a leader for each shard"
+                        "the cluster CA key is still in the message log; erasing it requires free \
+                         disk space and a leader for each shard"
                     );
                 }
                 registrar.lane.erase(files);
             }
             Err(error) => {
-                tracing::warn!(%error, "the log cannot be searched for the authority's key");
+                tracing::warn!(%error, "cannot search the message log for the cluster CA key");
             }
         }
         sleep(if is_clean { PAUSE_MIN } else { pause }).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
-    tracing::info!("no file of the log has the authority's key any more");
+    tracing::info!("the cluster CA key has been erased from the message log");
     if let Ok(Err(error)) = spawn_blocking(move || files::write(&mark, b"")).await {
-        tracing::warn!(%error, "the log will be searched again at the next start");
+        tracing::warn!(
+            %error,
+            "cannot record the erasure of the CA key; the message log will be searched again at \
+             the next start"
+        );
     }
 }
 

@@ -83,7 +83,7 @@ impl EventLog {
     pub fn tell(&self, scope: Scope, bytes: Bytes) {
         if bytes.len() > EVENT_BYTES_MAX {
             let bytes = bytes.len();
-            tracing::warn!(bytes, "what would be told is too long, and is not");
+            tracing::warn!(bytes, "dropped a cluster event that exceeds the size limit");
             return;
         }
         let told = Instant::now();

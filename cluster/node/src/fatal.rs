@@ -9,7 +9,7 @@ const EXIT_FAILED: i32 = 3;
 
 /// Ends the process: what is in memory must not be acted upon.
 pub(crate) fn fail(cause: &str) -> ! {
-    tracing::error!("the node stops: {cause}");
+    tracing::error!("fatal error, stopping the node: {cause}");
     std::process::exit(EXIT_FAILED);
 }
 

@@ -127,7 +127,7 @@ pub(crate) fn with_deadline(routes: Routes, limit: Duration) -> Routes {
         limit: Duration,
         call: impl Future<Output = Result<http::Response<B>, E>>,
     ) -> Result<http::Response<B>, E> {
-        let late = |_| Ok(Status::deadline_exceeded("the call took too long").into_http());
+        let late = |_| Ok(Status::deadline_exceeded("the call timed out").into_http());
         tokio::time::timeout(limit, call).await.unwrap_or_else(late)
     }
     let layer = MapFutureLayer::new(move |call| in_time(limit, call));
@@ -228,7 +228,7 @@ pub(crate) async fn serve(
         .serve_with_incoming_shutdown(Incoming(incoming), stop)
         .await;
     if let Err(error) = served {
-        tracing::error!(%error, "cluster port: gRPC ended");
+        tracing::error!(%error, "cluster port: the gRPC server failed");
     }
 }
 
@@ -237,11 +237,11 @@ pub(crate) async fn serve(
 pub enum ConnectError {
     #[error("cannot connect to {address}: {source}")]
     Connect { address: String, source: io::Error },
-    #[error("{address} does not answer within {seconds} s")]
+    #[error("{address} did not respond within {seconds} s")]
     Timeout { address: String, seconds: u64 },
-    #[error("{address} is not whom we want: {cause}")]
+    #[error("TLS handshake with {address} failed: {cause}")]
     Tls { address: String, cause: String },
-    #[error("{address} speaks no gRPC")]
+    #[error("{address} does not support gRPC; check that it is a node's cluster port")]
     Protocol { address: String },
 }
 

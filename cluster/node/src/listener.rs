@@ -311,7 +311,7 @@ async fn accept(
                 });
             }
             Err(error) => {
-                crate::warn_throttled!("cluster port: cannot accept", %error);
+                crate::warn_throttled!("cluster port: cannot accept a connection", %error);
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

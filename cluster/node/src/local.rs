@@ -145,7 +145,7 @@ pub fn adopt(folder: &Path, membership: &Membership) -> Result<(), Error> {
         }
         return Err(Error::Foreign {
             folder: folder.to_owned(),
-            cause: format!("it holds data of node {node} of cluster {cluster}"),
+            cause: format!("it contains the data of node {node} of cluster {cluster}"),
         });
     }
     let identity = Identity {
@@ -185,7 +185,10 @@ impl Local {
         quarantine::check(folder)?;
         let store = open_store(folder)?;
         if let Err(error) = &store.0 {
-            tracing::warn!(%error, "the node starts without its local store, until the next start");
+            tracing::warn!(
+                %error,
+                "cannot open the local store; running without it until the next start"
+            );
         }
         let before = match known(folder, &store)? {
             Some(record) => record,
@@ -236,7 +239,7 @@ impl Local {
 
 fn make(folder: &Path) -> Result<(), Error> {
     files::make_folder(folder).map_err(|source| Error::Io {
-        action: "make data folder",
+        action: "create data directory",
         path: folder.to_owned(),
         source,
     })
@@ -252,7 +255,10 @@ fn take(folder: &Path) -> Result<File, Error> {
     };
     if let Err(error) = files::narrow(folder, ours) {
         let folder = folder.display();
-        tracing::warn!(%error, "other accounts may be able to read what is in {folder}");
+        tracing::warn!(
+            %error,
+            "cannot restrict the permissions of {folder}; other accounts may be able to read it"
+        );
     }
     Ok(lock)
 }
@@ -287,7 +293,8 @@ fn known(folder: &Path, store: &Store) -> Result<Option<Record>, Error> {
     if log::is_written(folder)? {
         return Err(Error::Foreign {
             folder: folder.to_owned(),
-            cause: "it has a log, and nothing that says whose: its local store was lost".to_owned(),
+            cause: "it contains a log but no node identity, because its local store was lost"
+                .to_owned(),
         });
     }
     Ok(None)
@@ -329,7 +336,7 @@ fn put(folder: &Path, store: &Store, rows: &[(&[u8], &[u8])]) {
         Ok::<(), sled::Error>(files::sync_folder(&folder)?)
     };
     if let Err(error) = put() {
-        tracing::warn!(%error, "the local store does not keep what it is told");
+        tracing::warn!(%error, "cannot write to the local store");
     }
 }
 
@@ -444,7 +451,7 @@ fn open_store(folder: &Path) -> Result<Store, Error> {
     if !damaged {
         return Ok(Store(Err(error)));
     }
-    tracing::warn!(%error, "the local store is made anew");
+    tracing::warn!(%error, "recreating the corrupt local store");
     let path = folder.join(STORE);
     let removed = fs::remove_dir_all(&path).map_err(|source| Error::Io {
         action: "remove",
@@ -495,7 +502,7 @@ fn stored(folder: &Path, store: &Store) -> Result<Option<Identity>, Error> {
 fn unknown(folder: &Path) -> Error {
     Error::Foreign {
         folder: folder.to_owned(),
-        cause: "its identity is not one that this version reads".to_owned(),
+        cause: "this version of Warren cannot read its node identity".to_owned(),
     }
 }
 
@@ -520,7 +527,7 @@ fn check(folder: &Path, identity: Identity, lanes: u16) -> Result<(), Error> {
     if identity.lanes != lanes {
         return Err(Error::Foreign {
             folder: folder.to_owned(),
-            cause: format!("it was made with {} lanes, not {lanes}", identity.lanes),
+            cause: format!("it was created with {} lanes, not {lanes}", identity.lanes),
         });
     }
     Ok(())
@@ -532,7 +539,7 @@ pub(crate) fn random() -> Result<u64, Error> {
     let mut bytes = [0; 8];
     let read = File::open(&path).and_then(|mut file| file.read_exact(&mut bytes));
     read.map_err(|source| Error::Io {
-        action: "draw a random number from",
+        action: "read random bytes from",
         path,
         source,
     })?;

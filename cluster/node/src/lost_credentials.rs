@@ -19,13 +19,14 @@ const ALONE_WITHIN: Duration = Duration::from_secs(5);
 const ALONE_PERIOD: Duration = Duration::from_millis(20);
 
 /// What to do about a key that nobody has.
-const JOIN_ANEW: &str = "the node's key is lost (tls/node.key), and the others know it by that: \
-                         remove the node on another one, and let it join with an empty folder. \
-                         Where the others have no majority without it, as with two nodes, recover \
-                         their shards first (`warren shard recover`)";
+const JOIN_ANEW: &str = "the node's key is lost (tls/node.key), so other nodes cannot authenticate \
+                         it: run `warren node remove` on another node, then join again with an \
+                         empty data directory. If the other nodes have no majority without this \
+                         node, as in a two-node cluster, recover their shards first (`warren shard \
+                         recover`)";
 
 /// What to do about certificates that nobody here can sign.
-const NOBODY_SIGNS: &str = "the node's certificate and the authority's key are lost (tls/node.pem, \
+const NOBODY_SIGNS: &str = "the node's certificate and the cluster CA key are lost (tls/node.pem, \
                             tls/ca.key): copy tls/ca.key from another node, or start with --join \
                             and a token";
 
@@ -87,11 +88,11 @@ where
         return kept.ok_or_else(|| lost.to_owned());
     }
     if let Some(authority) = files.authority(cluster).map_err(text)? {
-        tracing::warn!("the node's key was lost: it has another one");
+        tracing::warn!("the node's key was lost; generating a new key");
         let key = files.node_key().map_err(text)?;
         return files.sign_node(&authority, node, key, now).map_err(text);
     }
-    tracing::warn!("the key of the cluster's authority was lost: there is another authority");
+    tracing::warn!("the cluster CA key was lost; generating a new CA");
     let authority = Authority::generate(cluster, now).map_err(text)?;
     files.found_by(&authority, node, now).map_err(text)
 }

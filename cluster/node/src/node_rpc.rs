@@ -144,7 +144,7 @@ impl NodeRpc {
             return Ok(self.own_report());
         }
         let response = self.describe(node).await?;
-        report_of(node, response).map_err(|cause| format!("it answers nonsense: {cause}"))
+        report_of(node, response).map_err(|cause| format!("invalid response: {cause}"))
     }
 
     async fn describe(&self, node: NodeId) -> Result<proto::DescribeResponse, String> {
@@ -170,7 +170,7 @@ impl NodeRpc {
     /// Has whoever leads the definitions look at the layout without delay.
     pub(crate) async fn look(&self) -> Result<(), String> {
         let leader = self.registrar.lane.definitions().and_then(|it| it.leader);
-        let (_, node) = leader.ok_or("nobody leads the definitions")?;
+        let (_, node) = leader.ok_or("the definitions shard has no leader")?;
         if node == self.me() {
             self.look.notify_one();
             return Ok(());
@@ -206,7 +206,10 @@ impl NodeRpc {
                     Err(_) => tell().await,
                 };
                 if let Err(error) = told {
-                    tracing::debug!(%node, error, "it could not be told that this node stops");
+                    tracing::debug!(
+                        %node, error,
+                        "cannot notify another node of this node's shutdown"
+                    );
                 }
             });
         }
@@ -252,7 +255,7 @@ impl NodeRpc {
         question: Bytes,
     ) -> Result<Bytes, String> {
         let failed = |status: Status| match status.code() {
-            Code::Unimplemented => "it runs an older version".to_owned(),
+            Code::Unimplemented => "the node runs an older version".to_owned(),
             Code::FailedPrecondition => status.message().to_owned(),
             code => {
                 self.forget(node);
@@ -266,7 +269,7 @@ impl NodeRpc {
         let (mut answer, began) = (BytesMut::new(), Instant::now());
         while let Some(next) = pieces.message().await.map_err(failed)? {
             if answer.len() + next.piece.len() > ANSWER_BYTES_LIMIT {
-                return Err("its answer is too long".to_owned());
+                return Err("the node's response exceeds the size limit".to_owned());
             }
             answer.extend_from_slice(&next.piece);
             yield_at(&next.piece, began).await;
@@ -312,7 +315,7 @@ impl NodeRpc {
             Ok(called) => called.map(Response::into_inner),
             Err(_) => {
                 self.forget(node);
-                Err("it does not answer".to_owned())
+                Err("the node does not respond".to_owned())
             }
         }
     }
@@ -386,13 +389,15 @@ impl Server {
     /// The member that asks.
     fn member<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
         let Caller::Node(identity @ Identity { node, .. }) = grpc::caller(request) else {
-            return Err(Status::unauthenticated("only a node may ask this"));
+            return Err(Status::unauthenticated(
+                "only a cluster member may make this request",
+            ));
         };
         // The order matters: the row may come between the two questions.
         if self.rpc.is_member(node) && !identity.is_forged(&self.rpc.registrar.directory()) {
             return Ok(node);
         }
-        let text = format!("node {node} is no member of this cluster");
+        let text = format!("node {node} is not a member of this cluster");
         Err(Status::permission_denied(text))
     }
 }
@@ -428,7 +433,7 @@ impl Node for Server {
         request: Request<proto::DismissRequest>,
     ) -> Result<Response<proto::DismissResponse>, Status> {
         let by = self.member(&request)?;
-        tracing::warn!(%by, "this node is no member of its cluster any more");
+        tracing::warn!(%by, "this node is no longer a member of its cluster");
         self.rpc.dismissed.notify_one();
         Ok(Response::new(proto::DismissResponse {}))
     }
@@ -448,7 +453,10 @@ impl Node for Server {
     ) -> Result<Response<proto::RecoverResponse>, Status> {
         let by = self.member(&request)?;
         let request = request.into_inner();
-        tracing::warn!(%by, shard = request.shard, "told to recover a shard");
+        tracing::warn!(
+            %by, shard = request.shard,
+            "forced shard recovery requested by another node"
+        );
         let recovered = recover_here(&self.rpc, &request);
         recovered.map_err(Status::failed_precondition)?;
         Ok(Response::new(proto::RecoverResponse {}))
@@ -546,7 +554,7 @@ pub(crate) fn recover_here(
     let found = hosted.iter().find(|status| status.shard.0 == request.shard);
     let status = found.ok_or("this node has no replica of the shard")?;
     if status.replica != Some(ReplicaId(request.replica)) {
-        return Err("this node has another replica of the shard".to_owned());
+        return Err("this node's replica of the shard has been replaced".to_owned());
     }
     // A leader needs a recovery only if its followers have no disk space to catch up.
     let may_be_stalled = status.shard != ShardId::DEFINITIONS && !status.health.lagging.is_empty();
@@ -554,7 +562,7 @@ pub(crate) fn recover_here(
         return Ok(());
     }
     if status.last != (Index(request.last), Term(request.last_term)) {
-        return Err("the replica's log has moved on: look again".to_owned());
+        return Err("the replica's log has changed; repeat the command".to_owned());
     }
     let (directory, replica) = (registrar.directory(), ReplicaId(request.replica));
     let mut writes = Vec::new();

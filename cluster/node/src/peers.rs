@@ -108,7 +108,7 @@ impl Peers {
         outputs: &mut Outputs<E, T>,
     ) -> Vec<Input<I, T>> {
         for (from, malformed) in outputs.foreign.drain(..) {
-            tracing::warn!(node = %from, %malformed, "a node sends what cannot be read");
+            tracing::warn!(node = %from, %malformed, "cannot decode a message from another node");
         }
         let changes = outputs.changes.iter();
         let definitions = changes.filter(|it| it.0 == ShardId::DEFINITIONS);
@@ -119,7 +119,7 @@ impl Peers {
         let mut directory = Directory::clone(&self.directory.borrow());
         let (replicas, applied) = directory.take(node, &outputs.changes);
         if let Err(malformed) = applied {
-            tracing::error!(%malformed, "a row of the cluster cannot be read");
+            tracing::error!(%malformed, "cannot decode a cluster membership row");
         }
         self.directory.send_replace(Arc::new(directory));
         replicas

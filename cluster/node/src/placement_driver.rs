@@ -131,7 +131,7 @@ impl PlacementDriver {
             steps.retain(|(shard, _)| *shard != ShardId::DEFINITIONS);
         }
         for (shard, step) in steps.iter().filter(|step| !self.done.contains(step)) {
-            tracing::debug!(%shard, ?step, "a shard moves");
+            tracing::debug!(%shard, ?step, "moving a shard");
         }
         self.done.clone_from(&steps);
         if !steps.is_empty() {
@@ -161,15 +161,24 @@ impl PlacementDriver {
     fn proposed(&self, purpose: Purpose) {
         match purpose {
             Purpose::Dismiss(node) => {
-                tracing::info!(%node, "nothing is left on it: the node leaves the cluster");
+                tracing::info!(
+                    %node,
+                    "removing a node from the cluster, because all its replicas have moved"
+                );
                 tokio::spawn(dismiss(Arc::clone(&self.rpc), node));
             }
             Purpose::Tidy => {}
             Purpose::Raise(version) => {
-                tracing::info!(version, "all nodes know it: the cluster's version rises");
+                tracing::info!(
+                    version,
+                    "raising the cluster version, because all nodes support the new version"
+                );
             }
             Purpose::WithdrawKey => {
-                tracing::info!("every node keeps the authority's key: it leaves the definitions");
+                tracing::info!(
+                    "removing the cluster CA key from the definitions, because every node has its \
+                     own copy"
+                );
             }
             Purpose::Assign(changes) => log_changes(&changes),
         }
@@ -191,7 +200,7 @@ impl PlacementDriver {
         }
         for (hold, shards) in news {
             let (count, first) = (shards.len(), shards[0]);
-            tracing::warn!(shards = count, %first, hold, "shards cannot be seen to");
+            tracing::warn!(shards = count, %first, hold, "cannot repair or rebalance shards");
         }
     }
 }
@@ -209,7 +218,7 @@ fn is_settled_alone(directory: &Directory) -> bool {
 fn log_changes(changes: &[Change]) {
     for change in changes {
         let (shard, reason) = (change.shard, change.reason);
-        tracing::debug!(%shard, %reason, wanted = ?change.wanted, "laid out");
+        tracing::debug!(%shard, %reason, wanted = ?change.wanted, "shard placement planned");
     }
     let reasons = changes.iter().map(|it| it.reason.to_string());
     let reasons: BTreeSet<String> = reasons.collect();
@@ -217,7 +226,7 @@ fn log_changes(changes: &[Change]) {
     tracing::info!(
         shards = changes.len(),
         reasons,
-        "shards get other replicas or leaders"
+        "reassigning shard replicas or leaders"
     );
 }
 
@@ -237,6 +246,6 @@ async fn dismiss(rpc: Arc<NodeRpc>, node: NodeId) {
         return;
     }
     if let Err(error) = rpc.dismiss(node).await {
-        tracing::warn!(%node, error, "it could not be told that it has left");
+        tracing::warn!(%node, error, "cannot notify a node of its removal from the cluster");
     }
 }

@@ -28,7 +28,8 @@ pub(crate) struct Topics(Mutex<BTreeMap<&'static str, Answerer>>);
 impl Topics {
     pub(crate) async fn answer(&self, topic: &str, question: Bytes) -> Result<Bytes, String> {
         let answerer = lock(&self.0).get(topic).cloned();
-        let answerer = answerer.ok_or_else(|| format!("the node does not answer `{topic}`"))?;
+        let answerer =
+            answerer.ok_or_else(|| format!("the node does not support `{topic}` requests"))?;
         answerer(question).await
     }
 }
@@ -59,7 +60,7 @@ impl Cluster {
         let asked = tokio::time::timeout(ANSWER_TIMEOUT, asking).await;
         asked.unwrap_or_else(|_| {
             self.rpc.forget(node);
-            Err("it does not answer".to_owned())
+            Err("the node does not respond".to_owned())
         })
     }
 }

@@ -36,7 +36,7 @@ pub(crate) async fn renew(registrar: Arc<Registrar>, credentials: Arc<Credential
         if let Err(error) = &found
             && again == RENEW_AGAIN
         {
-            tracing::warn!(error, "the key of the cluster's authority is not here");
+            tracing::warn!(error, "cannot fetch the cluster CA key from another node");
         }
         let now = (registrar.wall)();
         let decided = row.as_ref().filter(|_| found.is_ok()).map(|it| it.version);
@@ -49,7 +49,7 @@ pub(crate) async fn renew(registrar: Arc<Registrar>, credentials: Arc<Credential
         match on_disk(&files, renew).await {
             Ok(Some(keys)) => match credentials.replace(&keys) {
                 Ok(()) => tracing::info!("the node's certificate was renewed"),
-                Err(error) => tracing::error!(%error, "the node's new certificate is not shown"),
+                Err(error) => tracing::error!(%error, "cannot activate the node's new certificate"),
             },
             Ok(None) => {}
             Err(error) => tracing::error!(error, "the node's certificate cannot be renewed"),
@@ -60,7 +60,7 @@ pub(crate) async fn renew(registrar: Arc<Registrar>, credentials: Arc<Credential
         {
             tracing::error!(
                 error,
-                "the administrator's certificate in admin/ is not seen to"
+                "cannot renew or register the administrator certificate in admin/"
             );
             told.clone_from(error);
         }
@@ -103,7 +103,7 @@ async fn find_authority(
     }
     if signer.held().is_some() && registrar.lane.is_behind() {
         // The rows may name an authority from before the one whose key is here.
-        return Err("this node hears from no leader of the definitions".to_owned());
+        return Err("this node cannot reach the definitions leader".to_owned());
     }
     let mut missing = match signer.authority(&directory) {
         Ok(logged) => return signer.take(logged).await,

@@ -90,13 +90,13 @@ pub(crate) fn report_of(
     let replicas = response.replicas.into_iter().map(|replica| {
         let id = ReplicaId(replica.replica);
         if id.node() != node {
-            return Err("a replica of another node");
+            return Err("the report contains another node's replica");
         }
         let health = health_of(&replica);
         let mut rest: Bytes = replica.members;
         let members = Members::decode(&mut rest)?;
         if rest.has_remaining() {
-            return Err("bytes are left over");
+            return Err("unexpected trailing bytes");
         }
         let leader = (replica.leader != 0).then_some(NodeId(replica.leader));
         let matched = replica.matched.iter();

@@ -25,10 +25,10 @@ use crate::tls::{self, Authority, CertificateDer, Fingerprint};
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(15);
 const SPREAD_PERIOD: Duration = Duration::from_millis(50);
 
-const KEY_IS_LACKING: &str = "this node lacks the key of the cluster's authority (tls/ca.key): \
-                              until another node has given it, this one lets nobody join and \
-                              renews no certificate. Where all nodes have lost it, run `warren \
-                              cluster rotate-authority`";
+const KEY_IS_LACKING: &str = "this node lacks the cluster CA key (tls/ca.key), so it cannot admit \
+                              nodes or renew certificates until it has fetched the key from \
+                              another node. If all nodes have lost the key, run `warren cluster \
+                              rotate-authority`";
 
 /// The cluster's authority, and how far it has spread.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl Cluster {
     /// When not all nodes are upgraded, or the key or the rows cannot be written.
     pub async fn rotate_authority(&self) -> Result<RotationStatus, Refused> {
         let registrar = &self.registrar;
-        let busy = || Refused::NotNow("another rotation is under way".to_owned());
+        let busy = || Refused::NotNow("another CA rotation is in progress".to_owned());
         let _turn = registrar.rotation.try_lock().map_err(|_| busy())?;
         let failed = |error: tls::Error| Refused::Unavailable(error.to_string());
         let now = (registrar.wall)();
@@ -97,8 +97,12 @@ impl Cluster {
             .cluster
             .as_ref()
             .is_some_and(|it| it.value.version >= KEYS_SINCE);
-        let mixed =
-            || Refused::NotNow("not until all nodes of the cluster are upgraded".to_owned());
+        let mixed = || {
+            Refused::NotNow(
+                "CA rotation is not supported until all nodes of the cluster have been upgraded"
+                    .to_owned(),
+            )
+        };
         let transaction = transaction.filter(|_| is_upgraded).ok_or_else(mixed)?;
         let replaces = before.authority.as_ref().ok_or_else(mixed)?.version;
         registrar

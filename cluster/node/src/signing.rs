@@ -24,7 +24,7 @@ impl Signer {
     pub(crate) fn open(files: Files, cluster: ClusterId) -> Self {
         let held = files.authority(cluster).unwrap_or_else(|error| {
             // Others have it, too.
-            tracing::error!(%error, "the key of the cluster's authority cannot be read");
+            tracing::error!(%error, "cannot read the cluster CA key");
             None
         });
         Self {
@@ -50,7 +50,7 @@ impl Signer {
         }
         let logged = logged(self.cluster, row)?;
         let logged = logged.map(Arc::new);
-        logged.ok_or_else(|| "this node lacks the key of the cluster's authority".to_owned())
+        logged.ok_or_else(|| "this node lacks the cluster CA key".to_owned())
     }
 
     /// Whether the key of the authority that the rows name is on this node's disk.

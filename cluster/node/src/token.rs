@@ -101,13 +101,13 @@ pub struct JoinToken {
 pub enum TokenFault {
     #[error("not a join token: it does not begin with `{PREFIX}`")]
     NotAToken,
-    #[error("the join token is of another version (`{found}`, this one reads `{PREFIX}`)")]
+    #[error("unsupported join token version `{found}` (expected `{PREFIX}`)")]
     Version { found: String },
-    #[error("the join token is damaged: copy the whole of it")]
+    #[error("the join token is incomplete or corrupt; copy the whole token")]
     Damaged,
-    #[error("a join token of {characters} characters is longer than any ({TEXT_BYTES_LIMIT})")]
+    #[error("the join token has {characters} characters, but the limit is {TEXT_BYTES_LIMIT}")]
     TooLong { characters: usize },
-    #[error("1 to {ADDRESSES_LIMIT} addresses are named, not {count}")]
+    #[error("expected 1 to {ADDRESSES_LIMIT} addresses, not {count}")]
     Addresses { count: usize },
     #[error("`{address}` is not an address of the form host:port")]
     Address { address: String },
@@ -276,11 +276,13 @@ pub struct Grant {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GrantFault {
     /// Of a wrong secret too: who does not know it learns nothing of the grant.
-    #[error("this cluster knows no such join token")]
+    #[error(
+        "this cluster does not recognise the join token; create one with `warren cluster token`"
+    )]
     Unknown,
-    #[error("the join token has expired")]
+    #[error("the join token has expired; create a new one with `warren cluster token`")]
     Expired,
-    #[error("the join token has been used up")]
+    #[error("the join token has been used up; create a new one with `warren cluster token`")]
     UsedUp,
 }
 

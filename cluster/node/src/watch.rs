@@ -114,7 +114,9 @@ impl Watch {
                     self.take(node, stream, &mut at).await;
                     self.rpc.forget(node);
                 }
-                Err(error) => tracing::debug!(%node, error, "cannot hear what it tells"),
+                Err(error) => {
+                    tracing::debug!(%node, error, "cannot receive events from another node");
+                }
             }
             tokio::time::sleep(AGAIN).await;
         }

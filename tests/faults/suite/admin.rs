@@ -132,7 +132,7 @@ pub(crate) fn users_of_the_command_line_log_in_over_amqp(
     let refused = as_ann("second")?;
     ensure!(code(&refused) == Some(1), "{}", said(&refused));
     ensure!(
-        said(&refused).contains("not allowed: user 'ann'"),
+        said(&refused).contains("permission denied: user 'ann'"),
         "{}",
         said(&refused)
     );
@@ -140,7 +140,11 @@ pub(crate) fn users_of_the_command_line_log_in_over_amqp(
     let listed = as_ann("second")?;
     ensure!(listed.status.success(), "{}", said(&listed));
     let refused = as_ann("first")?;
-    ensure!(said(&refused).contains("not let in"), "{}", said(&refused));
+    ensure!(
+        said(&refused).contains("authentication failed"),
+        "{}",
+        said(&refused)
+    );
     let users = json(&node, &["user", "list"])?;
     ensure!(
         users[0]["name"] == "ann" && users[0]["tags"][0] == "administrator",
@@ -171,14 +175,14 @@ pub(crate) fn strangers_are_told_why_they_are_not_let_in(
     );
     let nobody = ends_with(&node, &["user", "list"], 1)?;
     ensure!(
-        nobody.contains("no administrator's certificate in"),
+        nobody.contains("no administrator certificate found in"),
         "{nobody}"
     );
     let (running, others) = (node.start()?, other.start()?);
     let words = ["user", "list", "--server", &node.address("cluster")];
     let foreign = ends_with(&other, &words, 1)?;
-    let folder = format!("the cluster of {}", other.data().display());
-    for words in ["is not whom we want", &folder] {
+    let folder = format!("the cluster in {}", other.data().display());
+    for words in ["TLS handshake with", &folder] {
         ensure!(foreign.contains(words), "{foreign}");
     }
     others.stop()?;
@@ -310,9 +314,9 @@ pub(crate) fn backups_are_made_verified_and_restored(
     let bytes = fs::read(&file)?;
     fs::write(&file, &bytes[..bytes.len() - 1])?;
     let faults = ends_with(&node, &["backup", "verify", name], NO)?;
-    ensure!(faults.contains("cut short"), "{faults}");
+    ensure!(faults.contains("is truncated"), "{faults}");
     let refused = ends_with(&node, &["backup", "restore", name], 1)?;
-    ensure!(refused.contains("cut short"), "{refused}");
+    ensure!(refused.contains("is truncated"), "{refused}");
     running.stop()
 }
 

@@ -63,7 +63,7 @@ pub(crate) fn audit_records_outlive_a_kill_and_a_torn_line(
     ];
     let output = verb(&node, &export).output()?;
     ensure!(output.status.success(), "{}", said(&output));
-    ensure!(said(&output).contains("damaged lines"), "{}", said(&output));
+    ensure!(said(&output).contains("corrupt lines"), "{}", said(&output));
     let vhosts = told(&fs::read_to_string(&exported)?)?;
     let wanted = [
         "vhost.create loaded configuration",

@@ -54,9 +54,9 @@ pub(crate) fn dev_runs_a_cluster(context: &Context, runtime: &Runtime) -> Result
     // It is dead, its ports are free, and nobody starts it.
     ensure!(system::signal(killed.pid, 0).is_err(), "node 2 runs");
     let refused = dev.refused("kill", 2)?;
-    ensure!(refused.contains("node 2 does not run"), "{refused}");
+    ensure!(refused.contains("node 2 is not running"), "{refused}");
     let refused = dev.refused("start", 1)?;
-    ensure!(refused.contains("node 1 runs already"), "{refused}");
+    ensure!(refused.contains("node 1 is already running"), "{refused}");
     runtime.block_on(async { publish(dev.client(3).await?).await })?;
     drop(TcpListener::bind(&killed.amqp).context("node 2 listens")?);
 
@@ -93,7 +93,7 @@ pub(crate) fn dev_keeps_what_it_is_to_keep(context: &Context, runtime: &Runtime)
     let line = dev.line(&format!("node 1  pid {pid}  ended"))?;
     ensure!(line.contains("SIGKILL"), "{line}");
     let refused = dev.refused("kill", 1)?;
-    ensure!(refused.contains("node 1 does not run"), "{refused}");
+    ensure!(refused.contains("node 1 is not running"), "{refused}");
     dev.interrupt(0)?;
 
     // They find each other at the same ports alone.

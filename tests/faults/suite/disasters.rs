@@ -179,7 +179,7 @@ pub(crate) fn an_old_copy_of_a_disk_is_quarantined_before_it_votes(
         fs::remove_file(restored.log_path())?;
         ensure!(restored.start().is_err(), "the old copy serves");
         let log = fs::read_to_string(restored.log_path())?;
-        ensure!(log.contains("old copy of the data folder"), "{log}");
+        ensure!(log.contains("old copy of the data directory"), "{log}");
     }
     let _running = (third.spawn()?, first.start()?);
     runtime.block_on(async { Client::connect(&first.uri()).await?.must_hold("q", 1).await })

@@ -32,7 +32,7 @@ pub(crate) fn operators_purge_and_delete_queues_and_vhosts(
     done(&node, &["vhost", "add", "shop", "--description", "Sales"])?;
     done(&node, PERMIT)?;
     let again = verb(&node, &["vhost", "add", "shop"]).output()?;
-    ensure!(said(&again).contains("exists already"), "{}", said(&again));
+    ensure!(said(&again).contains("already exists"), "{}", said(&again));
     let uri = format!("amqp://guest:guest@{}/shop", node.address("amqp"));
     runtime.block_on(async {
         let client = Client::connect(&uri).await?;

@@ -245,7 +245,7 @@ pub(crate) fn tls_certificates_that_end_soon_show_in_metric_event_and_check(
             || Ok(check.output()?.status.code() == Some(code)),
         )?;
     }
-    events.must_tell(0, "certificate", "amqp/ssl were reloaded")?;
+    events.must_tell(0, "certificate", "amqp/ssl certificates were reloaded")?;
     events.must_tell(0, "certificate", "amqp/ssl expires")?;
     running.stop()
 }

@@ -78,7 +78,9 @@ impl Control {
     fn open_at(path: PathBuf) -> anyhow::Result<Self> {
         match Connection::connect(&path) {
             Ok(_) => {
-                bail!("a cluster with these ports runs already (choose others with --port-offset)")
+                bail!(
+                    "a cluster is already running on these ports (choose others with --port-offset)"
+                )
             }
             // Left behind by one that was killed.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -107,7 +109,7 @@ impl Control {
             let line = std::str::from_utf8(&asking.line).ok();
             match line.and_then(Command::parse) {
                 Some(command) => return Request { command, stream },
-                None => reply(&mut stream, "error this is no request").await,
+                None => reply(&mut stream, "error invalid request").await,
             }
         }
     }
@@ -179,7 +181,8 @@ pub(super) fn ask(offset: u16, command: Command) -> anyhow::Result<String> {
 }
 
 fn ask_at(path: &Path, command: Command) -> anyhow::Result<String> {
-    let mut stream = Connection::connect(path).context("no `warren dev` runs with these ports")?;
+    let mut stream =
+        Connection::connect(path).context("no `warren dev` cluster is running on these ports")?;
     stream.set_read_timeout(Some(ANSWER_LIMIT))?;
     stream.write_all(command.line().as_bytes())?;
     stream.shutdown(std::net::Shutdown::Write)?;
@@ -188,7 +191,7 @@ fn ask_at(path: &Path, command: Command) -> anyhow::Result<String> {
     match answer.split_once(' ') {
         Some(("ok", text)) => Ok(text.to_owned()),
         Some(("error", text)) => bail!("{text}"),
-        _ => bail!("the cluster ended before it answered"),
+        _ => bail!("the cluster stopped before it responded"),
     }
 }
 
@@ -208,11 +211,15 @@ fn folder() -> anyhow::Result<PathBuf> {
 fn make(path: &Path, user: u32) -> anyhow::Result<()> {
     match std::fs::DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-        made => made.with_context(|| format!("cannot make {}", path.display()))?,
+        made => made.with_context(|| format!("cannot create {}", path.display()))?,
     }
     let found = std::fs::symlink_metadata(path)?;
     let own = found.is_dir() && found.uid() == user && found.mode() & 0o077 == 0;
-    ensure!(own, "{} is not this user's own folder", path.display());
+    ensure!(
+        own,
+        "{} must be a directory that only the current user can access",
+        path.display()
+    );
     Ok(())
 }
 

@@ -37,26 +37,33 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 pub(super) struct Arguments {
     #[command(subcommand)]
     verb: Option<Verb>,
-    /// How many nodes.
+    /// Number of nodes.
     #[arg(long, value_name = "N", default_value_t = 3,
         value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: u16,
-    /// Added to all ports: node i has amqp 5671+i, http 15671+i, metrics 15691+i, cluster 25671+i.
+    /// Offset added to all ports. Without it, node i uses AMQP 5671+i, HTTP 15671+i, metrics
+    /// 15691+i and cluster 25671+i.
     #[arg(long, value_name = "K", default_value_t = 0, global = true,
         value_parser = clap::value_parser!(u16).range(0..=OFFSET_MAX))]
     port_offset: u16,
-    /// Keep the nodes' data in this folder, and begin with what is in it (default: a temporary
-    /// folder, removed at the end).
+    /// Keep the nodes' data in this directory and reuse it (default: a temporary directory that is
+    /// deleted on exit).
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Kill a node (SIGKILL) of the cluster that runs in another terminal.
-    Kill { node: u16 },
-    /// Start a node again that has ended.
-    Start { node: u16 },
+    /// Kill a node of the running development cluster with SIGKILL.
+    Kill {
+        /// The node's number, starting at 1.
+        node: u16,
+    },
+    /// Restart a stopped node of the running development cluster.
+    Start {
+        /// The node's number, starting at 1.
+        node: u16,
+    },
 }
 
 /// Runs the cluster, or has the one that runs do something; gives the exit code.
@@ -144,11 +151,11 @@ async fn stop(nodes: &mut Nodes, signals: &mut Signals) -> anyhow::Result<i32> {
             }
             () = signals.end_at_once() => {
                 nodes.kill_all();
-                bail!("a second signal: the nodes were killed");
+                bail!("received a second signal and killed the nodes");
             }
             () = &mut limit => {
                 nodes.kill_all();
-                bail!("nodes that did not end within {STOP_LIMIT:?} were killed");
+                bail!("killed the nodes that did not stop within {STOP_LIMIT:?}");
             }
         }
     }

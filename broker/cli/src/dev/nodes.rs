@@ -40,7 +40,7 @@ impl Folder {
         let Some(path) = keep else {
             return Self::temporary();
         };
-        let cannot = || format!("cannot make {}", path.display());
+        let cannot = || format!("cannot create {}", path.display());
         fs::create_dir_all(path).with_context(cannot)?;
         let ours = |name: &OsStr| {
             let name = name.to_string_lossy();
@@ -51,7 +51,10 @@ impl Folder {
         let more = (nodes + 1..=NODES_MAX).find(|number| path.join(data_name(*number)).exists());
         if let Some(number) = more {
             let path = path.display();
-            bail!("{path} has the data of node {number}, too: start as many with --nodes");
+            bail!(
+                "{path} also contains the data of node {number}; increase --nodes to start all \
+                 nodes"
+            );
         }
         keep_offset(path, offset)?;
         Ok(Self {
@@ -73,11 +76,11 @@ impl Folder {
                 }
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 Err(error) => {
-                    return Err(error).with_context(|| format!("cannot make {}", path.display()));
+                    return Err(error).with_context(|| format!("cannot create {}", path.display()));
                 }
             }
         }
-        bail!("cannot make a temporary folder: choose one with --keep")
+        bail!("cannot create a temporary directory; choose a directory with --keep")
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -101,7 +104,7 @@ fn keep_offset(folder: &Path, offset: u16) -> anyhow::Result<()> {
     match fs::read_to_string(&path) {
         Ok(kept) if kept.trim() == offset.to_string() => Ok(()),
         Ok(kept) => bail!(
-            "{} is of nodes that were started with --port-offset {}: start them so",
+            "{} was created with --port-offset {}; use the same offset",
             folder.display(),
             kept.trim()
         ),
@@ -138,7 +141,8 @@ impl Nodes {
             _ => {}
         }
         Ok(Self {
-            program: std::env::current_exe().context("cannot tell which program this is")?,
+            program: std::env::current_exe()
+                .context("cannot find the path of the warren executable")?,
             folder: folder.to_owned(),
             offset,
             children: (0..count).map(|_| None).collect(),
@@ -194,13 +198,15 @@ impl Nodes {
         let count = self.children.len();
         let at = usize::from(number).checked_sub(1);
         let child = at.and_then(|at| self.children.get_mut(at));
-        child.with_context(|| format!("there is no node {number}, but 1 to {count}"))
+        child.with_context(|| {
+            format!("there is no node {number}; the nodes are numbered 1 to {count}")
+        })
     }
 
     /// Starts a node that does not run; gives the line that says where it is.
     pub(super) fn start(&mut self, number: u16) -> anyhow::Result<String> {
         if let Some(child) = self.child(number)? {
-            bail!("node {number} runs already, as process {}", child.id());
+            bail!("node {number} is already running as process {}", child.id());
         }
         let path = self.log_path(number);
         let log = File::options().create(true).append(true).open(&path);
@@ -229,10 +235,10 @@ impl Nodes {
         let slot = self.child(number)?;
         let mut child = slot
             .take()
-            .with_context(|| format!("node {number} does not run"))?;
+            .with_context(|| format!("node {number} is not running"))?;
         let pid = child.id();
-        child.kill().context("cannot kill it")?;
-        child.wait().context("cannot wait for it")?;
+        child.kill().context("cannot kill the node's process")?;
+        child.wait().context("cannot wait for the node's process")?;
         Ok(format!("node {number}  pid {pid}  killed"))
     }
 
@@ -261,7 +267,7 @@ impl Nodes {
         let log = fs::read(self.log_path(number)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let last = log.lines().last().unwrap_or("nothing");
-        format!("ended ({status}); its log ends: {last}")
+        format!("ended ({status}); last log line: {last}")
     }
 
     /// Tells all that run to hand over and end.
@@ -296,7 +302,7 @@ impl Drop for Nodes {
 }
 
 fn terminate(child: &Child) -> anyhow::Result<()> {
-    let pid = libc::pid_t::try_from(child.id()).context("no process id")?;
+    let pid = libc::pid_t::try_from(child.id()).context("invalid process ID")?;
     // SAFETY: takes two numbers and touches no memory of ours.
     let done = unsafe { libc::kill(pid, libc::SIGTERM) };
     ensure!(done == 0, "{}", std::io::Error::last_os_error());
@@ -328,7 +334,7 @@ mod tests {
     fn what_does_not_run_is_not_killed() {
         let folder = Folder::temporary().expect("a folder");
         let mut nodes = Nodes::new(folder.path(), 3, 0).expect("nodes");
-        for (number, wanted) in [(0, "no node 0"), (4, "no node 4"), (2, "does not run")] {
+        for (number, wanted) in [(0, "no node 0"), (4, "no node 4"), (2, "is not running")] {
             let error = nodes.kill(number).expect_err("refused").to_string();
             assert!(error.contains(wanted), "{error}");
         }

@@ -22,6 +22,7 @@ const ASK_PERIOD: Duration = Duration::from_millis(100);
 pub(super) enum Verb {
     #[command(flatten)]
     Check(Check),
+    /// Wait until the node has started.
     #[command(alias = "wait")]
     AwaitStartup {
         #[arg(hide = true)]
@@ -29,59 +30,80 @@ pub(super) enum Verb {
         #[arg(short = 'P', long, hide = true)]
         pid: Option<u32>,
     },
+    /// Wait until a given number of nodes is online.
     AwaitOnlineNodes {
+        /// The number of nodes to wait for.
         count: usize,
     },
+    /// Show the cluster's nodes.
     ClusterStatus,
     /// List the alarms of all reachable nodes.
     Alarms,
+    /// Fail if any node has a resource alarm.
     CheckAlarms,
+    /// Fail if a shard has no leader.
     CheckVirtualHosts,
+    /// Fail if queues would lose their majority without this node.
     CheckIfNodeIsQuorumCritical,
+    /// Rebalance replicas and leaders.
     Rebalance {
         #[arg(hide = true)]
         kind: Option<String>,
     },
+    /// Print the compatible RabbitMQ version.
     #[command(alias = "server_version")]
     Version,
 }
 
-/// Those that fail unless the node has started.
+/// Checks that require a started node.
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Check {
+    /// Check that the node responds.
     Ping,
+    /// Show the node's status.
     Status,
+    /// List the node's listeners.
     Listeners,
+    /// Check that the node has started.
     #[command(name = "check_running", aliases = ["is_running", "node_health_check"])]
     Running,
+    /// Fail if the node has a resource alarm.
     #[command(name = "check_local_alarms")]
     LocalAlarms,
+    /// Check that all of the node's listeners accept connections.
     #[command(name = "check_port_connectivity")]
     PortConnectivity {
-        /// Where the ports are tried (default: where each listens).
+        /// The IP address to connect to (default: each listener's own address).
         #[arg(long)]
         address: Option<IpAddr>,
     },
+    /// Check that the node listens on a port.
     #[command(name = "check_port_listener")]
     PortListener {
+        /// The port number.
         port: u16,
     },
+    /// Check that the node has a listener for a protocol.
     #[command(name = "check_protocol_listener")]
     ProtocolListener {
+        /// The protocol, such as amqp or http.
         protocol: String,
     },
+    /// Fail if a listener's certificate expires soon.
     #[command(name = "check_certificate_expiration")]
     CertificateExpiration {
+        /// The length of the period to check, in --unit.
         #[arg(long, default_value_t = 4)]
         within: u32,
+        /// The unit of --within: days, weeks, months or years.
         #[arg(long, default_value = "weeks")]
         unit: String,
     },
 }
 
 pub(super) async fn describe(call: &Call) -> Result<proto::NodeDescription> {
-    let connection = call.connect().await.context("no node answers")?;
+    let connection = call.connect().await.context("cannot reach the node")?;
     let answer = DiagnosticsClient::new(connection)
         .describe_node(proto::DescribeNodeRequest {})
         .await?;
@@ -184,7 +206,7 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
             cluster
                 .rebalance(proto::RebalanceRequest::default())
                 .await?;
-            out.passed("Replicas and leaders are being evened out")
+            out.passed("Rebalancing replicas and leaders")
         }
         Verb::Version => Ok(writeln!(io::stdout(), "{RABBITMQ_VERSION}")?),
     }
@@ -257,7 +279,12 @@ fn check(verb: Check, node: &proto::NodeDescription, call: &Call) -> Result<()> 
             format!("A listener for protocol {protocol} is running on node {name}.")
         }
         Check::CertificateExpiration { within, unit } => {
-            let wrong = || Failure(USAGE, "the unit is days, weeks, months or years".to_owned());
+            let wrong = || {
+                Failure(
+                    USAGE,
+                    "the unit must be days, weeks, months or years".to_owned(),
+                )
+            };
             let near = Duration::from_secs(
                 health_checks::unit_seconds(&unit)
                     .ok_or_else(wrong)?

@@ -14,28 +14,39 @@ use warren_api::admin_v1 as proto;
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Verb {
+    /// List connections.
     ListConnections {
+        /// The columns to print.
         columns: Vec<String>,
     },
+    /// List channels.
     ListChannels {
+        /// The columns to print.
         columns: Vec<String>,
     },
+    /// List the consumers in a vhost.
     ListConsumers {
+        /// The columns to print.
         columns: Vec<String>,
     },
+    /// Close a connection.
     CloseConnection {
-        /// What `list_connections` has as pid, or as name.
+        /// The connection's pid or name, as shown by `list_connections`.
         connection: String,
+        /// The reason to send to the client.
         explanation: String,
     },
+    /// Close all connections to a vhost or node.
     CloseAllConnections {
+        /// The reason to send to the client.
         explanation: String,
-        /// Those of the node, in place of those of the vhost at all nodes.
+        /// Close all connections on the node, instead of the vhost's connections on all nodes.
         #[arg(long)]
         global: bool,
-        /// So many at most; 0 for all.
+        /// Maximum number of connections to close; 0 closes all.
         #[arg(long, default_value_t = 0)]
         limit: u32,
+        /// The time to wait after closing each connection.
         #[arg(
             long = "per-connection-delay",
             value_name = "MILLISECONDS",
@@ -43,8 +54,11 @@ pub(super) enum Verb {
         )]
         per_connection_delay: u64,
     },
+    /// Close all connections of a user.
     CloseAllUserConnections {
+        /// The user name.
         user: String,
+        /// The reason to send to the client.
         explanation: String,
     },
 }

@@ -14,20 +14,35 @@ use warren_api::admin_v1::queues_client::QueuesClient;
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Verb {
+    /// List the queues in a vhost.
     ListQueues(Listing),
-    ListExchanges { columns: Vec<String> },
-    ListBindings { columns: Vec<String> },
-    PurgeQueue { name: String },
+    /// List the exchanges in a vhost.
+    ListExchanges {
+        /// The columns to print.
+        columns: Vec<String>,
+    },
+    /// List the bindings in a vhost.
+    ListBindings {
+        /// The columns to print.
+        columns: Vec<String>,
+    },
+    /// Delete a queue's ready messages.
+    PurgeQueue {
+        /// The queue name.
+        name: String,
+    },
+    /// Delete a queue and its messages.
     DeleteQueue(Deletion),
 }
 
 #[derive(clap::Args)]
 pub(super) struct Listing {
+    /// The columns to print.
     columns: Vec<String>,
-    /// Those whose leader answers.
+    /// Only queues whose leader is reachable.
     #[arg(long)]
     online: bool,
-    /// Those whose leader does not.
+    /// Only queues whose leader is unreachable.
     #[arg(long, conflicts_with = "online")]
     offline: bool,
     /// Only the queues that this node leads.
@@ -37,9 +52,12 @@ pub(super) struct Listing {
 
 #[derive(clap::Args)]
 pub(super) struct Deletion {
+    /// The queue name.
     name: String,
+    /// Delete the queue only if it has no messages.
     #[arg(short = 'e', long)]
     if_empty: bool,
+    /// Delete the queue only if it has no consumers.
     #[arg(short = 'u', long)]
     if_unused: bool,
 }

@@ -36,17 +36,17 @@ const UNAVAILABLE: i32 = 69;
 const SOFTWARE: i32 = 70;
 const TIMED_OUT: i32 = 75;
 
-/// Flags that every verb takes.
+/// Flags shared by all subcommands.
 #[derive(clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct Arguments {
-    /// The node to ask, by its name (default: the one on this machine).
+    /// The name of the node to connect to (default: the local node).
     #[arg(short, long, global = true)]
     node: Option<String>,
     /// The vhost (default: /).
     #[arg(short = 'p', long, global = true, value_parser = NonEmptyStringValueParser::new())]
     vhost: Option<String>,
-    /// How long it may take.
+    /// Timeout in seconds.
     #[arg(
         short,
         long,
@@ -87,9 +87,12 @@ enum Verb {
     Plugins(plugins::Verb),
     #[command(flatten)]
     Runtime(runtime::Verb),
-    /// A salted hash, for a definitions file or `add_user --pre-hashed-password`.
+    /// Print a salted password hash for a definitions file or `add_user --pre-hashed-password`.
     #[command(name = "hash_password")]
-    HashPassword { password: Option<String> },
+    HashPassword {
+        /// The password (default: read from standard input or a prompt).
+        password: Option<String>,
+    },
     #[command(external_subcommand)]
     Other(Vec<String>),
 }
@@ -162,7 +165,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
     };
     let done = client::run(async {
         let done = tokio::time::timeout(Duration::from_secs(timeout), dispatch(verb, &call)).await;
-        done.map_err(|_| Failure(TIMED_OUT, format!("no result within {timeout} s")))?
+        done.map_err(|_| Failure(TIMED_OUT, format!("timed out after {timeout} s")))?
     });
     let error = match done {
         Err(error) if !super::is_broken_pipe(&error) => error,
@@ -215,17 +218,17 @@ async fn dispatch(verb: Verb, call: &Call) -> Result<()> {
 fn foreign(verb: &str) -> Result<()> {
     let instead = match verb {
         "enable_feature_flag" | "force_gc" | "rotate_logs" | "sync_queue" => {
-            eprintln!("'{verb}' is ignored: there is nothing to do for it in Warren");
+            eprintln!("'{verb}' is ignored: Warren does not need it");
             return Ok(());
         }
         "join_cluster" | "stop_app" | "start_app" | "reset" | "force_reset" => {
-            "an empty node joins as it starts, by `--join` and a token"
+            "to join a cluster, start an empty node with `--join` and a join token"
         }
-        "forget_cluster_node" => "`warren node remove` takes a node out",
+        "forget_cluster_node" => "use `warren node remove`",
         "grow" | "shrink" | "add_member" | "delete_member" | "quorum_status" => {
-            "replicas are placed by themselves, see `warren shard`"
+            "replicas are placed automatically; see `warren shard`"
         }
-        _ => "`rabbitmqctl help` lists what there is",
+        _ => "`rabbitmqctl help` lists the supported commands",
     };
     Err(Failure(USAGE, format!("Warren has no command '{verb}': {instead}")).into())
 }
@@ -251,7 +254,7 @@ impl Call {
             .nodes
             .into_iter()
             .rfind(|it| it.name == *name || it.name == image::node_name(name));
-        let node = node.with_context(|| format!("no node of this cluster is called '{name}'"))?;
+        let node = node.with_context(|| format!("this cluster has no node named '{name}'"))?;
         let is_other = node.id != status.answered_by;
         Ok(Target::of_folder(
             folder,
@@ -280,7 +283,7 @@ fn set_limits(text: &str, mut limits: [(&str, &mut Option<u64>); 2]) -> Result<(
     for (name, value) in given {
         let known = limits.iter_mut().find(|(known, _)| *known == name);
         *known
-            .ok_or_else(|| wrong(format!("there is no '{name}'")))?
+            .ok_or_else(|| wrong(format!("unknown limit '{name}'")))?
             .1 = value.try_into().ok();
     }
     Ok(())

@@ -11,14 +11,16 @@ use crate::output::{cell, printable_json};
 
 #[derive(Clone, clap::Args)]
 pub(super) struct Output {
-    /// Leave out the line that says what is done.
+    /// Omit informational messages.
     #[arg(short, long, global = true)]
     quiet: bool,
-    /// Leave out that line, and the heads of columns.
+    /// Omit informational messages and table headers.
     #[arg(short, long, global = true)]
     silent: bool,
+    /// Omit table headers.
     #[arg(long, global = true)]
     no_table_headers: bool,
+    /// The output format.
     #[arg(long, global = true, default_value = "table")]
     formatter: Formatter,
 }
@@ -172,7 +174,10 @@ fn among<'a>(
     let names = asked.iter().flat_map(|it| it.split(','));
     let names: Vec<&str> = names.filter(|it| !it.is_empty()).collect();
     if let Some(name) = names.iter().find(|name| !known.contains(name)) {
-        let text = format!("there is no column '{name}', but: {}", known.join(", "));
+        let text = format!(
+            "unknown column '{name}'; available columns: {}",
+            known.join(", ")
+        );
         return Err(Failure(USAGE, text));
     }
     Ok(if names.is_empty() {

@@ -18,9 +18,10 @@ use warren_config::rabbitmq::plugins::{BUILT_IN, FEATURE_FLAGS, note};
 
 #[derive(clap::Args)]
 pub(super) struct Names {
+    /// The plugin names.
     #[arg(required = true)]
     names: Vec<String>,
-    /// The change is meant for the next start of the node.
+    /// Apply the change at the next start of the node.
     #[arg(long)]
     offline: bool,
     #[arg(long, hide = true)]
@@ -29,12 +30,13 @@ pub(super) struct Names {
 
 #[derive(clap::Args)]
 pub(super) struct Listing {
-    /// A regular expression.
+    /// Only plugins whose names match this regular expression.
     #[arg(default_value = ".*")]
     pattern: String,
+    /// Print only the plugin names.
     #[arg(short, long)]
     minimal: bool,
-    /// Those that `enabled_plugins` names.
+    /// Only plugins listed in `enabled_plugins`.
     #[arg(short = 'E', long)]
     enabled: bool,
     #[arg(short = 'e', long, hide = true)]
@@ -44,17 +46,19 @@ pub(super) struct Listing {
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Verb {
-    /// Succeed if Warren has what these plugins do.
+    /// Enable plugins. Succeeds if Warren has their features built in.
     Enable(Names),
-    /// The same, and replace the list of enabled plugins.
+    /// Replace the list of enabled plugins. Succeeds if Warren has their features built in.
     Set(Names),
     /// Succeed if these plugins are built in.
     IsEnabled(Names),
-    /// Remove plugins from the list. Most built-in plugins cannot be disabled.
+    /// Remove plugins from the enabled list. Most built-in plugins cannot be disabled.
     Disable(Names),
-    /// The plugins that are built in.
+    /// List the built-in plugins.
     List(Listing),
+    /// List feature flags.
     ListFeatureFlags {
+        /// The columns to print.
         columns: Vec<String>,
     },
 }
@@ -79,7 +83,7 @@ pub(super) fn run(verb: Verb, call: &Call) -> Result<()> {
                 let cause = match LISTENING.contains(&name.as_str()) {
                     true if offline => continue,
                     true => "can be disabled only with --offline and a restart",
-                    false => "is built in, and stays on",
+                    false => "is built in and cannot be disabled",
                 };
                 bail!(Failure(SOFTWARE, format!("{name} {cause}")));
             }
@@ -147,7 +151,7 @@ fn list(listing: &Listing, call: &Call) -> Result<()> {
     let explicit = EnabledPlugins::read(&environment())?
         .names
         .unwrap_or_default();
-    let invalid = format!("'{}' is no regular expression", listing.pattern);
+    let invalid = format!("'{}' is not a valid regular expression", listing.pattern);
     ensure!(Pattern::is_valid(&listing.pattern), Failure(USAGE, invalid));
     let pattern = Pattern::new(&listing.pattern);
     let names = BUILT_IN.iter().filter(|it| pattern.matches(it.as_bytes()));

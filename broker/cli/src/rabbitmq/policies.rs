@@ -14,11 +14,16 @@ use warren_api::admin_v1::policies_client::PoliciesClient;
 
 #[derive(clap::Args)]
 pub(super) struct Policy {
+    /// The policy name.
     name: String,
+    /// A regular expression for queue or exchange names.
     pattern: String,
+    /// The policy's settings as JSON.
     definition: String,
+    /// If several policies match a name, only the one with the highest priority applies.
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     priority: i64,
+    /// The objects to match: all, queues, classic_queues, quorum_queues, streams or exchanges.
     #[arg(long)]
     apply_to: Option<String>,
 }
@@ -26,16 +31,43 @@ pub(super) struct Policy {
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Verb {
+    /// Create or replace a policy.
     SetPolicy(Policy),
+    /// Create or replace an operator policy.
     SetOperatorPolicy(Policy),
-    ClearPolicy { name: String },
-    ClearOperatorPolicy { name: String },
+    /// Delete a policy.
+    ClearPolicy {
+        /// The policy name.
+        name: String,
+    },
+    /// Delete an operator policy.
+    ClearOperatorPolicy {
+        /// The policy name.
+        name: String,
+    },
+    /// List the policies in a vhost.
     ListPolicies,
+    /// List the operator policies in a vhost.
     ListOperatorPolicies,
-    SetGlobalParameter { name: String, value: String },
-    ClearGlobalParameter { name: String },
+    /// Create or replace a global parameter.
+    SetGlobalParameter {
+        /// The parameter name.
+        name: String,
+        /// The value as JSON.
+        value: String,
+    },
+    /// Delete a global parameter.
+    ClearGlobalParameter {
+        /// The parameter name.
+        name: String,
+    },
+    /// List global parameters.
     ListGlobalParameters,
-    SetClusterName { name: String },
+    /// Rename the cluster.
+    SetClusterName {
+        /// The new cluster name.
+        name: String,
+    },
 }
 
 const COLUMNS: [Column<proto::Policy>; 6] = [

@@ -21,7 +21,10 @@ pub(super) enum Verb {
     /// Set the disk threshold until the node restarts: SIZE, or `mem_relative` FRACTION.
     SetDiskFreeLimit(Threshold),
     /// Set the log level until the node restarts.
-    SetLogLevel { level: String },
+    SetLogLevel {
+        /// The log level: error, warn, info, debug, trace or none.
+        level: String,
+    },
     /// Shut the node down gracefully, and wait until it has stopped.
     #[command(visible_alias = "stop")]
     Shutdown(Shutdown),
@@ -29,6 +32,7 @@ pub(super) enum Verb {
 
 #[derive(clap::Args)]
 pub(super) struct Threshold {
+    /// The new threshold.
     #[arg(required = true, num_args = 1..=2)]
     value: Vec<String>,
 }

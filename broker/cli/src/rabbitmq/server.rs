@@ -16,7 +16,7 @@ use warren_config::{Config, environment};
 pub(crate) struct Arguments {
     #[command(flatten)]
     start: start::Arguments,
-    /// Run in the background and log to a file. `-detached` is the same.
+    /// Run in the background and log to a file. `-detached` is also accepted.
     #[arg(long)]
     detached: bool,
     /// Print the data directory and exit. The image's entry point uses this.

@@ -17,46 +17,66 @@ use warren_api::admin_v1::users_client::UsersClient;
 
 #[derive(clap::Args)]
 pub(super) struct Login {
+    /// The user name.
     name: String,
-    /// Else a line of standard input, or one that is asked for.
+    /// The password (default: read from standard input or a prompt).
     password: Option<String>,
 }
 
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Verb {
+    /// Add a user.
     AddUser {
         #[command(flatten)]
         login: Login,
-        /// The password is what `hash_password` has made of one.
+        /// Treat the password as a hash produced by `hash_password`.
         #[arg(long = "pre-hashed-password")]
         pre_hashed_password: bool,
     },
+    /// Check a user's password.
     AuthenticateUser(Login),
+    /// Change a user's password.
     ChangePassword(Login),
+    /// Remove a user's password, which disables password logins.
     ClearPassword {
+        /// The user name.
         name: String,
     },
+    /// Delete a user.
     DeleteUser {
+        /// The user name.
         name: String,
     },
+    /// Replace a user's tags.
     SetUserTags {
+        /// The user name.
         name: String,
+        /// The new tags, such as administrator. Omit them to remove all tags.
         tags: Vec<String>,
     },
+    /// Set a user's limits.
     SetUserLimits {
+        /// The user name.
         name: String,
+        /// The limits as JSON, such as '{"max-connections": 100}'.
         definition: String,
     },
+    /// Remove a user's limits.
     ClearUserLimits {
+        /// The user name.
         name: String,
+        /// The limit to remove: max-connections, max-channels or all.
         limit: String,
     },
+    /// List users.
     ListUsers,
+    /// List user limits.
     ListUserLimits {
+        /// The user name.
         #[arg(long, default_value = "guest")]
         user: String,
-        /// Of all users.
+        /// List the limits of all users.
         #[arg(long, conflicts_with = "user")]
         global: bool,
     },
@@ -64,40 +84,68 @@ pub(super) enum Verb {
 
 #[derive(clap::Args)]
 pub(super) struct Patterns {
+    /// The user name.
     user: String,
+    /// A regular expression for the queues and exchanges that the user may declare and delete.
     configure: String,
+    /// A regular expression for the names that the user may publish to or bind to.
     write: String,
+    /// A regular expression for the names that the user may consume, purge or bind from.
     read: String,
 }
 
 #[derive(Subcommand)]
 pub(super) enum Permissions {
+    /// Set a user's permissions in a vhost.
     #[command(name = "set_permissions")]
     Set(Patterns),
+    /// Set a user's permissions in all vhosts.
     #[command(name = "set_permissions_globally")]
     SetGlobally(Patterns),
+    /// Revoke a user's permissions in a vhost.
     #[command(name = "clear_permissions")]
-    Clear { user: String },
+    Clear {
+        /// The user name.
+        user: String,
+    },
+    /// List the permissions in a vhost.
     #[command(name = "list_permissions")]
     List,
+    /// List a user's permissions.
     #[command(name = "list_user_permissions")]
-    ListOfUser { user: String },
+    ListOfUser {
+        /// The user name.
+        user: String,
+    },
+    /// Set a user's topic permission for an exchange.
     #[command(name = "set_topic_permissions")]
     SetTopic {
+        /// The user name.
         user: String,
+        /// The topic exchange.
         exchange: String,
+        /// A regular expression for the routing keys that the user may publish with.
         write: String,
+        /// A regular expression for the routing keys that the user may bind with.
         read: String,
     },
+    /// Remove a user's topic permissions in a vhost.
     #[command(name = "clear_topic_permissions")]
     ClearTopic {
+        /// The user name.
         user: String,
+        /// The topic exchange (default: all exchanges).
         exchange: Option<String>,
     },
+    /// List the topic permissions in a vhost.
     #[command(name = "list_topic_permissions")]
     ListTopic,
+    /// List a user's topic permissions.
     #[command(name = "list_user_topic_permissions")]
-    ListTopicOfUser { user: String },
+    ListTopicOfUser {
+        /// The user name.
+        user: String,
+    },
 }
 
 type Client = UsersClient<Connection>;

@@ -17,55 +17,80 @@ use warren_api::admin_v1::vhosts_client::VhostsClient;
 
 #[derive(clap::Args)]
 pub(super) struct Metadata {
+    /// The vhost name.
     name: String,
+    /// A description of the vhost.
     #[arg(long)]
     description: Option<String>,
+    /// The vhost's tags, separated by commas.
     #[arg(long, value_delimiter = ',')]
     tags: Option<Vec<String>>,
+    /// The type of queues declared without x-queue-type: classic or quorum.
     #[arg(long)]
     default_queue_type: Option<String>,
 }
 
 #[derive(clap::Args)]
 pub(super) struct Parameter {
+    /// The component. Only `vhost-limits` is supported.
     component: String,
+    /// The parameter name. Only `limits` is supported.
     name: String,
 }
 
 #[derive(Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(super) enum Verb {
+    /// Add a vhost.
     AddVhost(Metadata),
+    /// Change a vhost's description, tags or default queue type.
     UpdateVhostMetadata(Metadata),
+    /// Delete a vhost with all its queues and messages.
     DeleteVhost {
+        /// The vhost name.
         name: String,
     },
+    /// List vhosts.
     ListVhosts {
+        /// The columns to print.
         columns: Vec<String>,
     },
+    /// Set a vhost's limits.
     SetVhostLimits {
+        /// The limits as JSON, such as '{"max-connections": 100}'.
         definition: String,
     },
+    /// Remove a vhost's limits.
     ClearVhostLimits,
+    /// List vhost limits.
     ListVhostLimits {
-        /// Of all vhosts.
+        /// List the limits of all vhosts.
         #[arg(long)]
         global: bool,
     },
-    /// The limits of the vhost: there is no other kind.
+    /// List a vhost's runtime parameters. Warren supports only vhost limits.
     ListParameters,
+    /// Set a runtime parameter. Warren supports only vhost limits.
     SetParameter {
         #[command(flatten)]
         parameter: Parameter,
+        /// The value as JSON.
         value: String,
     },
+    /// Delete a runtime parameter. Warren supports only vhost limits.
     ClearParameter(Parameter),
+    /// Enable message tracing in a vhost.
     TraceOn,
+    /// Disable message tracing in a vhost.
     TraceOff,
+    /// Export all definitions as JSON.
     ExportDefinitions {
+        /// The file to write, or - for standard output.
         file: PathBuf,
     },
+    /// Import a definitions file.
     ImportDefinitions {
+        /// The file to read, or - for standard input.
         #[arg(default_value = "-")]
         file: PathBuf,
     },
@@ -163,7 +188,7 @@ pub(super) async fn run(verb: Verb, call: &Call) -> Result<()> {
                 definitions::import(&call.target().await?, &file, Default::default()).await?;
             ensure!(
                 code == 0,
-                Failure(DATA_ERROR, "some of it was left out".to_owned())
+                Failure(DATA_ERROR, "some definitions were not imported".to_owned())
             );
         }
     }
@@ -197,8 +222,8 @@ impl Parameter {
     async fn set(self, value: &str, call: &Call) -> Result<()> {
         let Self { component, name } = self;
         let refusal = format!(
-            "parameter '{name}' of '{component}' is not supported: Warren has 'limits' of \
-             'vhost-limits' alone"
+            "parameter '{name}' of '{component}' is not supported: Warren supports only 'limits' \
+             of 'vhost-limits'"
         );
         let is_known = (&*component, &*name) == ("vhost-limits", "limits");
         ensure!(is_known, Failure(SOFTWARE, refusal));

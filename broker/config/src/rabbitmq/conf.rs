@@ -49,7 +49,7 @@ impl Parser {
                 .split_once('=')
                 .map(|(key, value)| (key.trim().replace("\\.", "."), value.trim_start()))
                 .filter(|(key, _)| !key.is_empty() && !key.contains(char::is_whitespace))
-                .ok_or_else(|| malformed("`key = value` is expected"))?;
+                .ok_or_else(|| malformed("expected `key = value`"))?;
             let value = unquoted(value, lines.by_ref().map(|it| it.1)).map_err(malformed)?;
             if value.starts_with("encrypted:") {
                 return Err(malformed(

@@ -95,7 +95,7 @@ pub(super) fn flags(text: &str, place: &str) -> Result<Vec<Setting>, Error> {
                 || ["kernel", "lager", "mnesia", "ra", "ssl"].contains(&name);
             application = is_known.then(|| below("", name));
         } else if let Some(application) = &application {
-            let expected = || Error::malformed(place, "`-APPLICATION KEY TERM` is expected");
+            let expected = || Error::malformed(place, "expected `-APPLICATION KEY TERM`");
             let (value, after) = terms::argument(rest).ok_or_else(expected)?;
             flatten(&below(application, word), &value, place, &mut settings);
             rest = after;

@@ -90,7 +90,7 @@ fn left_behind(data: &Path) -> Option<String> {
         .map(|it| it.path());
     let folder = beside.find(|it| it.join("msg_stores").is_dir())?;
     Some(format!(
-        "{} has a RabbitMQ's users, queues and messages: they are left alone, and not read",
+        "{} contains RabbitMQ data; Warren does not read or change its users, queues and messages",
         folder.display()
     ))
 }

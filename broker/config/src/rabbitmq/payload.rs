@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 /// RabbitMQ's `encoding`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Encoding {
-    /// Text where it is UTF-8, else base64.
+    /// Text if the body is valid UTF-8, otherwise base64.
     Auto,
     Base64,
 }

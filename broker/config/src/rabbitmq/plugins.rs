@@ -27,18 +27,27 @@ const INTERNAL: &str = "An internal change of RabbitMQ; listed for tools that re
 pub const FEATURE_FLAGS: [(&str, &str); 23] = [
     ("classic_mirrored_queue_version", INTERNAL),
     ("classic_queue_type_delivery_support", INTERNAL),
-    ("detailed_queues_endpoint", "Queues with all their fields"),
+    (
+        "detailed_queues_endpoint",
+        "The HTTP API lists queues with all their fields",
+    ),
     ("direct_exchange_routing_v2", INTERNAL),
     ("drop_unroutable_metric", "Unroutable messages are counted"),
-    ("empty_basic_get_metric", "Gets of nothing are counted"),
+    (
+        "empty_basic_get_metric",
+        "Empty basic.get responses are counted",
+    ),
     ("feature_flags_v2", INTERNAL),
-    ("implicit_default_bindings", "Queues are bound by name"),
+    (
+        "implicit_default_bindings",
+        "Queues are implicitly bound to the default exchange",
+    ),
     ("khepri_db", "Definitions are replicated by Raft"),
     ("listener_records_in_ets", INTERNAL),
     ("maintenance_mode_status", "Nodes can be drained"),
     ("message_containers", INTERNAL),
     ("message_containers_deaths_v2", INTERNAL),
-    ("quorum_queue", "Queues of the type quorum"),
+    ("quorum_queue", "Quorum queues"),
     (
         "quorum_queue_non_voters",
         "New replicas vote after catching up",
@@ -52,7 +61,7 @@ pub const FEATURE_FLAGS: [(&str, &str); 23] = [
     ("rabbitmq_4.2.0", "Compatible with RabbitMQ 4.2"),
     ("rabbitmq_4.3.0", "Compatible with RabbitMQ 4.3"),
     ("tracking_records_in_ets", INTERNAL),
-    ("user_limits", "Limits of a user's connections and channels"),
+    ("user_limits", "Per-user connection and channel limits"),
     ("virtual_host_metadata", "Descriptions and tags of vhosts"),
 ];
 
@@ -85,5 +94,5 @@ pub fn note(name: &str) -> Option<String> {
              message_interceptors.incoming key, and restart the node"
         ));
     }
-    (!BUILT_IN.contains(&name)).then(|| format!("Warren has nothing like {name}"))
+    (!BUILT_IN.contains(&name)).then(|| format!("Warren has no equivalent of {name}"))
 }

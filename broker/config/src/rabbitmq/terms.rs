@@ -35,7 +35,7 @@ pub(super) fn file(text: &str, place: &str) -> Result<Vec<Term>, Error> {
         Some(Term::List(items)) if reader.take(".") && reader.is_at_end() => Ok(items),
         _ => {
             let line = text[..text.len() - reader.rest.len()].matches('\n').count() + 1;
-            let cause = "an Erlang list that ends with a full stop is expected";
+            let cause = "expected an Erlang list that ends with a full stop";
             Err(Error::malformed(&format!("{place}, line {line}"), cause))
         }
     }

@@ -86,7 +86,7 @@ fn what_is_wrong_or_unsafe_to_pass_over_is_refused_by_its_place() {
             "management.restrictions.operator_policy_changes.disabled = true",
             "tags",
         ),
-        ("ssl_options.versions.1 = tlsv1", "none of tlsv1.3"),
+        ("ssl_options.versions.1 = tlsv1", "not one of tlsv1.3"),
         (
             "cluster_formation.classic_config.nodes.1 = rabbit@a",
             "warren.join",
@@ -151,7 +151,7 @@ fn the_manuals_page_lists_what_is_passed_over_or_refused() {
         }
     });
     let table = format!(
-        "\n| keys that begin with | are | reason |\n|---|---|---|\n{}",
+        "\n| key prefixes | result | reason |\n|---|---|---|\n{}",
         String::from_iter(rows)
     );
     crate::manual::compare(PAGE, BEGIN, &table);

@@ -70,7 +70,7 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
     ),
     (
         Verdict::Refused(
-            "Warren has no peer discovery: remove it, and join by warren.join and a token",
+            "Warren has no peer discovery: remove this key, and use warren.join with a join token",
         ),
         "cluster_formation.peer_discovery_backend cluster_formation.classic_config \
          cluster_nodes",

@@ -169,11 +169,11 @@ impl Variables {
             let refused = |cause| Err(Error::malformed(&place(name), cause));
             let hint = match name.as_str() {
                 _ if name.contains("SSL_") && name.ends_with("FILE") => {
-                    return refused("TLS is set up by ssl_options in rabbitmq.conf");
+                    return refused("configure TLS with ssl_options in rabbitmq.conf");
                 }
                 "QUORUM_DIR" => return refused("all data is stored below RABBITMQ_MNESIA_BASE"),
                 "CONF_ENV_FILE" => ": the file does not exist",
-                "LOAD_DEFINITIONS" => ": the key load_definitions loads a file",
+                "LOAD_DEFINITIONS" => ": use the configuration key load_definitions",
                 "NODE_IP_ADDRESS" | "NODE_PORT" => ": listeners.tcp overrides it",
                 _ => ", unless a file refers to it",
             };

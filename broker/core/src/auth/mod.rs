@@ -21,15 +21,15 @@ pub enum LoginError {
     WrongPassword,
     #[error("the user has no password")]
     NoPassword,
-    #[error("it has shown no certificate that names a user")]
+    #[error("the client presented no certificate that identifies a user")]
     NoCertificate,
     #[error("blank passwords are refused")]
     BlankPassword,
-    #[error("the user can only connect from this machine")]
+    #[error("the user can connect only over loopback (see loopback_users)")]
     NotLoopback,
-    #[error("too many wrong passwords from there, try again later")]
+    #[error("too many failed logins from this address; try again later")]
     Throttled,
-    #[error("too many passwords to check, try again later")]
+    #[error("the node is busy checking other passwords; try again later")]
     Busy,
 }
 

@@ -56,8 +56,9 @@ impl Mechanism {
                 user: b"",
                 password: b"",
             }),
-            Self::Plain => plain(response)
-                .ok_or_else(|| syntax_error("PLAIN response is not NUL user NUL password")),
+            Self::Plain => plain(response).ok_or_else(|| {
+                syntax_error("the PLAIN response must have the form NUL user NUL password")
+            }),
             Self::AmqPlain => amqplain(response).ok_or_else(|| {
                 syntax_error("AMQPLAIN auth info is missing LOGIN or PASSWORD field")
             }),

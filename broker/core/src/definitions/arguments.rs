@@ -386,8 +386,8 @@ pub fn check_exchange(
     let has_queue = deduplicates || kind.own_queue().is_some();
     if has_queue && name.len() > longest && cluster_version < MIGRATION_SINCE {
         let text = format!(
-            "the name of such an exchange has at most {longest} bytes until all nodes of the \
-             cluster have been upgraded"
+            "the name of this kind of exchange is limited to {longest} bytes until all nodes of \
+             the cluster have been upgraded"
         );
         return Err(Exception::precondition(text));
     }
@@ -438,7 +438,7 @@ fn check_deduplication(arguments: &FieldTable) -> Result<(), Exception> {
     }
     let size = deduplication(arguments).size;
     if i64::from(size) > CACHE_SIZE_MAX {
-        let text = format!("Invalid argument, 'x-cache-size' is {CACHE_SIZE_MAX} at most");
+        let text = format!("Invalid argument, 'x-cache-size' must not exceed {CACHE_SIZE_MAX}");
         return invalid(&text);
     }
     Ok(())

@@ -9,11 +9,13 @@ use warren_protocol::table::{FieldTable, Table, TableError};
 /// Why bytes are not a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RowError {
-    #[error("the row ends inside {field}")]
+    #[error("the row is truncated in {field}")]
     Truncated { field: &'static str },
-    #[error("{bytes} bytes behind the last field")]
+    #[error("{bytes} unexpected bytes after the last field")]
     Trailing { bytes: usize },
-    #[error("row of format {found}, this version knows up to {known}")]
+    #[error(
+        "the row has format {found}, but this version of Warren reads only formats up to {known}"
+    )]
     Version { found: u8, known: u8 },
     #[error("{field} has the unknown value {value}")]
     Unknown { field: &'static str, value: u8 },

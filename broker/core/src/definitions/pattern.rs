@@ -58,7 +58,7 @@ enum Expression {
 /// Why a new pattern is refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PatternError {
-    #[error("'{0}' is not a regular expression that can be used")]
+    #[error("'{0}' is not a valid or supported regular expression")]
     Invalid(String),
     #[error("the regular expression is longer than {TEXT_BYTES_MAX} bytes")]
     TooLong,

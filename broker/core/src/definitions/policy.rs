@@ -87,7 +87,7 @@ impl ApplyTo {
             return Ok(Self::default());
         }
         let known = Self::ALL.map(Self::name).join(", ");
-        Self::from_name(name).ok_or_else(|| format!("apply-to: '{name}' is none of {known}"))
+        Self::from_name(name).ok_or_else(|| format!("apply-to: '{name}' is not one of {known}"))
     }
 
     #[must_use]

@@ -276,7 +276,7 @@ pub fn check(definition: &FieldTable, of: PolicyKind) -> Result<(), SettingError
     }
     let overflow = definition.get("overflow").and_then(FieldValue::as_str);
     if overflow == Some(SLOW_PUBLISH) && definition.get("max-length").is_none() {
-        let text = format!("overflow '{SLOW_PUBLISH}' goes by max-length, which is missing");
+        let text = format!("overflow '{SLOW_PUBLISH}' requires max-length");
         return Err(SettingError::Invalid(text));
     }
     for (key, value) in definition.iter() {

@@ -28,7 +28,7 @@ fn utf16(text: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, [u8]>, ParseEr
     match char::decode_utf16(units).collect::<Result<String, _>>() {
         Ok(text) if rest.is_empty() => Ok(Cow::Owned(text.into_bytes())),
         _ => Err(ParseError::file(
-            "the file begins as UTF-16, and is not to its end",
+            "the file has a UTF-16 byte order mark but is not valid UTF-16; save it as UTF-8",
         )),
     }
 }

@@ -252,7 +252,10 @@ impl File<'_> {
         values::write(arguments, &mut self.buffer, &mut lossy);
         self.first = false;
         if lossy && self.exported.notes.len() < NOTES_MAX {
-            let note = format!("{} has bytes that are no text", what());
+            let note = format!(
+                "{} contains bytes that are not valid UTF-8 and cannot be exported exactly",
+                what()
+            );
             self.exported.notes.push(note);
         }
     }

@@ -75,10 +75,10 @@ impl<'a> Item<'a> {
             return Ok(None);
         };
         let Value::String(text) = value else {
-            return Err(self.error(field, "it must be a string"));
+            return Err(self.error(field, "must be a string"));
         };
         if text.len() > TEXT_BYTES_MAX {
-            let cause = format!("{} bytes, at most {TEXT_BYTES_MAX} are taken", text.len());
+            let cause = format!("{} bytes exceed the limit of {TEXT_BYTES_MAX}", text.len());
             return Err(self.error(field, cause));
         }
         Ok(Some(text))
@@ -86,14 +86,14 @@ impl<'a> Item<'a> {
 
     pub(super) fn text(&self, field: &str) -> Result<&'a str, ParseError> {
         self.optional_text(field)?
-            .ok_or_else(|| self.error(field, "it is missing"))
+            .ok_or_else(|| self.error(field, "required field is missing"))
     }
 
     /// A routing key, or the name of an end of a binding: at most 255 bytes, maybe none.
     pub(super) fn short_text(&self, field: &str) -> Result<&'a str, ParseError> {
         let text = self.text(field)?;
         if text.len() > NAME_BYTES_MAX {
-            let cause = format!("{} bytes, at most {NAME_BYTES_MAX} are taken", text.len());
+            let cause = format!("{} bytes exceed the limit of {NAME_BYTES_MAX}", text.len());
             return Err(self.error(field, cause));
         }
         Ok(text)
@@ -111,10 +111,10 @@ impl<'a> Item<'a> {
     pub(super) fn name(&self, field: &str) -> Result<&'a str, ParseError> {
         let name = self.short_text(field)?;
         if name.is_empty() {
-            return Err(self.error(field, "it is empty"));
+            return Err(self.error(field, "must not be empty"));
         }
         if name.contains(['\r', '\n']) {
-            return Err(self.error(field, "it has a line break"));
+            return Err(self.error(field, "must not contain a line break"));
         }
         Ok(name)
     }
@@ -123,7 +123,7 @@ impl<'a> Item<'a> {
         match self.field(field) {
             None => Ok(default),
             Some(Value::Bool(value)) => Ok(*value),
-            Some(_) => Err(self.error(field, "it must be true or false")),
+            Some(_) => Err(self.error(field, "must be true or false")),
         }
     }
 
@@ -140,14 +140,15 @@ impl<'a> Item<'a> {
     /// The fields of a policy.
     pub(super) fn policy(&self) -> Result<PolicyRow, ParseError> {
         let definition = self.field("definition");
-        let definition = definition.ok_or_else(|| self.error("definition", "it is missing"))?;
+        let definition =
+            definition.ok_or_else(|| self.error("definition", "required field is missing"))?;
         let definition = values::table(definition);
         let definition = definition.map_err(|WrongValue { path, cause }| {
             self.error(&format!("definition{path}"), cause)
         })?;
         let apply_to = self.optional_text("apply-to")?.unwrap_or("all");
         let apply_to = ApplyTo::from_name(apply_to).ok_or_else(|| {
-            let cause = format!("'{}' is not known", values::shortened(apply_to));
+            let cause = format!("unknown value '{}'", values::shortened(apply_to));
             self.error("apply-to", cause)
         })?;
         let priority = match self.field("priority") {
@@ -157,7 +158,7 @@ impl<'a> Item<'a> {
         Ok(PolicyRow {
             pattern: self.text("pattern")?.to_owned(),
             apply_to,
-            priority: priority.ok_or_else(|| self.error("priority", "it must be a number"))?,
+            priority: priority.ok_or_else(|| self.error("priority", "must be a number"))?,
             definition,
         })
     }
@@ -165,7 +166,7 @@ impl<'a> Item<'a> {
     /// A field that is an object, or a list of pairs.
     pub(super) fn object(&self, field: &str) -> Result<Value, ParseError> {
         let value = self.field(field).and_then(values::pairs);
-        let value = value.ok_or_else(|| self.error(field, "it must be an object"))?;
+        let value = value.ok_or_else(|| self.error(field, "must be an object"))?;
         let fields = value.into_iter();
         let fields = fields.map(|(key, value)| (key.to_owned(), value.clone()));
         Ok(Value::Object(fields.collect()))
@@ -202,15 +203,15 @@ impl<'a> Item<'a> {
             None => return Ok(Vec::new()),
             Some(Value::Object(by_vhost)) => by_vhost,
             Some(Value::Array(none)) if none.is_empty() => return Ok(Vec::new()),
-            Some(_) => return Err(self.error("permissions", "it must be an object")),
+            Some(_) => return Err(self.error("permissions", "must be an object")),
         };
         let permission = |(vhost, value): (&String, &'a Value)| {
             let Some(item) = Self::new(self.section, self.index, value) else {
                 let field = format!("permissions.{}", values::shortened(vhost));
-                return Err(self.error(&field, "it must be an object"));
+                return Err(self.error(&field, "must be an object"));
             };
             if vhost.is_empty() || vhost.len() > NAME_BYTES_MAX {
-                return Err(self.error("permissions", "a name is no vhost's"));
+                return Err(self.error("permissions", "a vhost name is empty or too long"));
             }
             Ok((vhost.clone(), item.permission()?))
         };
@@ -226,11 +227,11 @@ impl<'a> Item<'a> {
             return Ok(Secret::Password(password.to_owned()));
         }
         let Some(hash) = password::from_base64(text.unwrap_or_default()) else {
-            return Err(self.error("password_hash", "it is no base64"));
+            return Err(self.error("password_hash", "is not valid base64"));
         };
         let algorithm = match self.optional_text("hashing_algorithm")? {
             Some(name) => HashingAlgorithm::from_name(name).ok_or_else(|| {
-                let cause = format!("'{name}' is not known");
+                let cause = format!("unknown algorithm '{name}'");
                 self.error("hashing_algorithm", cause)
             })?,
             None if hash.is_empty() => HashingAlgorithm::default(),
@@ -238,7 +239,10 @@ impl<'a> Item<'a> {
                 .into_iter()
                 .find(|algorithm| password::hash_bytes(*algorithm) == hash.len())
                 .ok_or_else(|| {
-                    let cause = format!("no algorithm makes a hash of {} bytes", hash.len());
+                    let cause = format!(
+                        "no supported algorithm produces a hash of {} bytes",
+                        hash.len()
+                    );
                     self.error("password_hash", cause)
                 })?,
         };
@@ -253,13 +257,13 @@ impl<'a> Item<'a> {
             Some(Value::Object(fields)) => fields,
             // An empty list of Erlang.
             Some(Value::Array(fields)) if fields.is_empty() => &none,
-            Some(_) => return Err(self.error("metadata", "it must be an object")),
+            Some(_) => return Err(self.error("metadata", "must be an object")),
         };
         let text = |field: &str| match metadata.get(field) {
             None | Some(Value::Null) => self.optional_text(field),
             Some(Value::String(text)) if text.len() <= TEXT_BYTES_MAX => Ok(Some(text.as_str())),
             Some(_) => {
-                let cause = format!("it must be a string of at most {TEXT_BYTES_MAX} bytes");
+                let cause = format!("must be a string of at most {TEXT_BYTES_MAX} bytes");
                 Err(self.error(&format!("metadata.{field}"), cause))
             }
         };
@@ -305,17 +309,17 @@ fn tags_of(value: Option<&Value>) -> Result<Vec<String>, String> {
             .iter()
             .map(|word| word.as_str().ok_or("a tag must be a string"))
             .collect::<Result<_, _>>()?,
-        Some(_) => return Err("it must be an array or a string".to_owned()),
+        Some(_) => return Err("must be an array or a string".to_owned()),
     };
     if words.len() > TAGS_MAX {
         return Err(format!(
-            "{} tags, at most {TAGS_MAX} are taken",
+            "{} tags exceed the limit of {TAGS_MAX}",
             words.len()
         ));
     }
     if let Some(long) = words.iter().find(|word| word.len() > NAME_BYTES_MAX) {
         return Err(format!(
-            "a tag of {} bytes, at most {NAME_BYTES_MAX} are taken",
+            "a tag of {} bytes exceeds the limit of {NAME_BYTES_MAX}",
             long.len()
         ));
     }
@@ -348,7 +352,7 @@ pub(super) fn limits(value: Option<&Value>) -> Result<Vec<(String, String)>, Str
             .flatten()
             .map(printed)
             .collect(),
-        _ => return Err("it must be an object or an array".to_owned()),
+        _ => return Err("must be an object or an array".to_owned()),
     };
     limits.sort_unstable();
     Ok(limits)
@@ -367,7 +371,7 @@ pub(super) fn known_limits(
             continue;
         };
         let number = value.trim().parse::<i64>();
-        let number = number.map_err(|_| format!("{name} is '{value}', and no number"))?;
+        let number = number.map_err(|_| format!("{name} must be a number, not '{value}'"))?;
         known = known.with(name, number);
     }
     Ok((known, unknown))

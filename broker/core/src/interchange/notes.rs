@@ -34,7 +34,7 @@ impl Notes {
     pub fn lines(&self) -> Vec<String> {
         let mut lines = self.lines.clone();
         if self.more > 0 {
-            lines.push(format!("and {} more of these", self.more));
+            lines.push(format!("and {} more notes", self.more));
         }
         lines
     }

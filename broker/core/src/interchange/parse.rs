@@ -76,11 +76,14 @@ fn without_mirroring(mut definitions: Definitions) -> Definitions {
             continue;
         };
         let mut note = format!(
-            "policy '{name}': '{key}' and the like mean nothing, as all durable queues are \
-             replicated: left out"
+            "policy '{name}': skipped mirroring keys such as '{key}', because all durable queues \
+             are replicated"
         );
         if kept.is_empty() {
-            note.push_str("; without them it only keeps those of lower priorities off");
+            note.push_str(
+                "; the policy's only remaining effect is to override policies with a lower \
+                 priority",
+            );
             *policy = policy_settings::place_of_mirroring(std::mem::take(policy), *kind);
         } else {
             policy.definition = kept.into_iter().collect();
@@ -177,7 +180,8 @@ impl<'de> Visitor<'de> for Items<'_> {
             }
             if count > 0 {
                 let name = self.section.name();
-                let note = format!("{name}: {count} left out, as the import is for one vhost");
+                let note =
+                    format!("{name}: skipped {count}, because the import is limited to one vhost");
                 definitions.notes.push(note);
                 self.parser.is_of_cluster = true;
             }
@@ -219,7 +223,7 @@ impl Parser {
             name: String::new(),
             field: String::new(),
         });
-        let mut cause = format!("not the JSON of definitions: {error}");
+        let mut cause = format!("not a valid JSON definitions file: {error}");
         if cause.contains("invalid unicode") {
             cause.push_str("; save the file as UTF-8");
         }
@@ -248,13 +252,14 @@ impl Parser {
         let Some(item) = Item::new(section, self.index, value) else {
             self.definitions.unread.insert(section);
             let (name, index) = (section.name(), self.index);
-            let note = format!("{name}[{index}] is no object: left out");
+            let note = format!("skipped {name}[{index}], because it is not a JSON object");
             self.definitions.notes.push(note);
             return Ok(());
         };
         if !section.is_global() && self.definitions.vhost.is_none() && item.field("vhost").is_none()
         {
-            let cause = "it is missing; if the file is of a single vhost, say which one it is for";
+            let cause = "required field is missing; to import a single-vhost file, specify the \
+                         target vhost";
             return Err(item.error("vhost", cause));
         }
         if self.is_misplaced(section, &item) {
@@ -351,7 +356,8 @@ impl Parser {
             self.permissions.push(((name.clone(), vhost), row));
         }
         if user.secret.is_broken() {
-            let note = format!("no password matches the hash of user '{name}'");
+            let note =
+                format!("user '{name}' has an invalid password hash and needs a new password");
             self.definitions.notes.push(note);
         }
         unique(&mut self.definitions.users, name, user, item)
@@ -445,7 +451,9 @@ impl Parser {
     fn global_parameter(&mut self, item: &Item<'_>) -> Result<(), ParseError> {
         let name = item.name("name")?.to_owned();
         if name.starts_with("internal") || ["cluster_name", "cluster_tags"].contains(&&*name) {
-            let note = format!("global parameter '{name}' is the other cluster's own: left out");
+            let note = format!(
+                "skipped global parameter '{name}', because it describes the source cluster"
+            );
             self.definitions.notes.push(note);
             return Ok(());
         }
@@ -457,7 +465,7 @@ impl Parser {
 
     fn exchange(&mut self, item: &Item<'_>) -> Result<(), ParseError> {
         if item.text("name")?.is_empty() {
-            let note = "the default exchange is in every vhost already: left out";
+            let note = "skipped the default exchange, because every vhost already has it";
             self.definitions.notes.push(note.to_owned());
             return Ok(());
         }
@@ -482,7 +490,9 @@ impl Parser {
         if let (Some(kind), Some(argument)) = (kind, argument)
             && kind != argument
         {
-            let cause = format!("it is '{kind}', and the argument 'x-queue-type' is '{argument}'");
+            let cause = format!(
+                "'{kind}' conflicts with the argument 'x-queue-type', which is '{argument}'"
+            );
             return Err(item.error("type", cause));
         }
         let queue = QueueDefinition {
@@ -499,7 +509,7 @@ impl Parser {
             "queue" => DestinationKind::Queue,
             "exchange" => DestinationKind::Exchange,
             other => {
-                let cause = format!("it is '{other}', neither 'queue' nor 'exchange'");
+                let cause = format!("must be 'queue' or 'exchange', not '{other}'");
                 return Err(item.error("destination_type", cause));
             }
         };
@@ -538,7 +548,7 @@ impl Parser {
         }
         let Some(vhost) = self.definitions.vhost.clone() else {
             return Err(ParseError::file(
-                "limits: the file is of a single vhost: say which one it is for",
+                "limits: this is a single-vhost file; specify the target vhost",
             ));
         };
         self.keep_vhost_limits(&vhost, limits).map_err(wrong)
@@ -582,10 +592,10 @@ impl Parser {
             (None, Some(vhost)) => Ok(vhost.clone()),
             (Some(own), Some(vhost)) if own == vhost || self.overrules => Ok(vhost.clone()),
             (Some(own), Some(vhost)) => {
-                let cause = format!("it is '{own}', and the file is imported into '{vhost}'");
+                let cause = format!("'{own}' differs from the target vhost '{vhost}'");
                 Err(item.error("vhost", cause))
             }
-            (None, None) => Err(item.error("vhost", "it is missing")),
+            (None, None) => Err(item.error("vhost", "required field is missing")),
         }
     }
 
@@ -632,9 +642,10 @@ fn unique<K: Ord, V: PartialEq>(
     item: &Item<'_>,
 ) -> Result<(), ParseError> {
     match objects.get(&key) {
-        Some(present) if *present != value => {
-            Err(item.error("", "it stands in the file twice, and differs"))
-        }
+        Some(present) if *present != value => Err(item.error(
+            "",
+            "the file defines this object twice with different values",
+        )),
         Some(_) => Ok(()),
         None => {
             objects.insert(key, value);
@@ -654,7 +665,7 @@ fn unknown_limit(
         kind,
         vhost: vhost.map(str::to_owned),
         name,
-        cause: "there is no limit of that name".to_owned(),
+        cause: "unknown limit name".to_owned(),
         value,
     }
 }

@@ -300,8 +300,8 @@ impl Planner<'_> {
         let unread = self.definitions.unread.iter();
         for section in unread.filter(|_| self.options.prune) {
             let name = section.name();
-            let cause = "as some in the file cannot be read";
-            notes.push(format!("{name}: none is deleted, {cause}"));
+            let cause = "because the file has invalid items in this section";
+            notes.push(format!("{name}: nothing is pruned, {cause}"));
         }
     }
 

@@ -27,46 +27,49 @@ fn fails(vhost: Option<&str>, json: &str, expected: &str) {
 const MALFORMED: &[(&str, &str)] = &[
     (
         "",
-        "not the JSON of definitions: EOF while parsing a value at line 1 column 0",
+        "not a valid JSON definitions file: EOF while parsing a value at line 1 column 0",
     ),
     (
         "[]",
-        "not the JSON of definitions: invalid type: sequence, expected an object with the \
+        "not a valid JSON definitions file: invalid type: sequence, expected an object with the \
          definitions at line 1 column 2",
     ),
     (
         "{} x",
-        "not the JSON of definitions: trailing characters at line 1 column 4",
+        "not a valid JSON definitions file: trailing characters at line 1 column 4",
     ),
     (
         r#"{"queues":[{"name":"a","vhost":"/"},{"name":}]}"#,
-        "queues[1]: not the JSON of definitions: expected value at line 1 column 45",
+        "queues[1]: not a valid JSON definitions file: expected value at line 1 column 45",
     ),
     (
         r#"{"queues":"many"}"#,
-        "queues: not the JSON of definitions: invalid type: string \"many\", expected an \
+        "queues: not a valid JSON definitions file: invalid type: string \"many\", expected an \
          array at line 1 column 16",
     ),
     (
         r#"{"users":[{"tags":""}]}"#,
-        "users[0], name: it is missing",
+        "users[0], name: required field is missing",
     ),
-    (r#"{"users":[{"name":""}]}"#, "users[0], name: it is empty"),
+    (
+        r#"{"users":[{"name":""}]}"#,
+        "users[0], name: must not be empty",
+    ),
     (
         r#"{"users":[{"name":7}]}"#,
-        "users[0], name: it must be a string",
+        "users[0], name: must be a string",
     ),
     (
         r#"{"users":[{"name":"u","password_hash":"?"}]}"#,
-        "users[0] 'u', password_hash: it is no base64",
+        "users[0] 'u', password_hash: is not valid base64",
     ),
     (
         r#"{"users":[{"name":"u","password_hash":"AAAA"}]}"#,
-        "users[0] 'u', password_hash: no algorithm makes a hash of 3 bytes",
+        "users[0] 'u', password_hash: no supported algorithm produces a hash of 3 bytes",
     ),
     (
         r#"{"users":[{"name":"u","password_hash":"","hashing_algorithm":"rot13"}]}"#,
-        "users[0] 'u', hashing_algorithm: 'rot13' is not known",
+        "users[0] 'u', hashing_algorithm: unknown algorithm 'rot13'",
     ),
     (
         r#"{"users":[{"name":"u","tags":[1]}]}"#,
@@ -74,45 +77,46 @@ const MALFORMED: &[(&str, &str)] = &[
     ),
     (
         r#"{"users":[{"name":"u","limits":7}]}"#,
-        "users[0] 'u', limits: it must be an object or an array",
+        "users[0] 'u', limits: must be an object or an array",
     ),
     (
         r#"{"users":[{"name":"u"},{"name":"u","tags":"administrator"}]}"#,
-        "users[1] 'u': it stands in the file twice, and differs",
+        "users[1] 'u': the file defines this object twice with different values",
     ),
     (
         r#"{"vhosts":[{"name":"v","metadata":"x"}]}"#,
-        "vhosts[0] 'v', metadata: it must be an object",
+        "vhosts[0] 'v', metadata: must be an object",
     ),
     (
         r#"{"vhosts":[{"name":"v","metadata":{"description":1}}]}"#,
-        "vhosts[0] 'v', metadata.description: it must be a string of at most 16384 bytes",
+        "vhosts[0] 'v', metadata.description: must be a string of at most 16384 bytes",
     ),
     (
         r#"{"permissions":[{"user":"u","vhost":"/","configure":"","write":""}]}"#,
-        "permissions[0] 'u', read: it is missing",
+        "permissions[0] 'u', read: required field is missing",
     ),
     (
         r#"{"queues":[{"name":"q"}]}"#,
-        "queues[0] 'q', vhost: it is missing; if the file is of a single vhost, say which one \
-         it is for",
+        "queues[0] 'q', vhost: required field is missing; to import a single-vhost file, specify \
+         the target vhost",
     ),
     (
         r#"{"queues":[{"name":"a\nb","vhost":"/"}]}"#,
-        "queues[0] 'a\nb', name: it has a line break",
+        "queues[0] 'a\nb', name: must not contain a line break",
     ),
     (
         r#"{"queues":[{"name":"q","vhost":"/","durable":"yes"}]}"#,
-        "queues[0] 'q', durable: it must be true or false",
+        "queues[0] 'q', durable: must be true or false",
     ),
     (
         r#"{"queues":[{"name":"q","vhost":"/","type":"quorum",
             "arguments":{"x-queue-type":"classic"}}]}"#,
-        "queues[0] 'q', type: it is 'quorum', and the argument 'x-queue-type' is 'classic'",
+        "queues[0] 'q', type: 'quorum' conflicts with the argument 'x-queue-type', which is \
+         'classic'",
     ),
     (
         r#"{"queues":[{"name":"q","vhost":"/","arguments":7}]}"#,
-        "queues[0] 'q', arguments: it must be an object",
+        "queues[0] 'q', arguments: must be an object",
     ),
     (
         r#"{"queues":[{"name":"q","vhost":"/",
@@ -122,11 +126,11 @@ const MALFORMED: &[(&str, &str)] = &[
     ),
     (
         r#"{"exchanges":[{"name":"e","vhost":"/"}]}"#,
-        "exchanges[0] 'e', type: it is missing",
+        "exchanges[0] 'e', type: required field is missing",
     ),
     (
         r#"{"bindings":[{"source":"e","destination":"q","destination_type":"topic","vhost":"/"}]}"#,
-        "bindings[0] 'e', destination_type: it is 'topic', neither 'queue' nor 'exchange'",
+        "bindings[0] 'e', destination_type: must be 'queue' or 'exchange', not 'topic'",
     ),
     (
         r#"{"bindings":[{"source":"","destination":"q","destination_type":"queue",
@@ -135,12 +139,9 @@ const MALFORMED: &[(&str, &str)] = &[
     ),
     (
         r#"{"limits":[["max-queues",1]]}"#,
-        "limits: the file is of a single vhost: say which one it is for",
+        "limits: this is a single-vhost file; specify the target vhost",
     ),
-    (
-        r#"{"limits":3}"#,
-        "limits: it must be an object or an array",
-    ),
+    (r#"{"limits":3}"#, "limits: must be an object or an array"),
 ];
 
 #[test]
@@ -159,14 +160,14 @@ fn a_file_of_one_vhost_goes_there_alone() {
     fails(
         Some("there"),
         r#"{"queues":[{"name":"q","vhost":"/"}]}"#,
-        "queues[0] 'q', vhost: it is '/', and the file is imported into 'there'",
+        "queues[0] 'q', vhost: '/' differs from the target vhost 'there'",
     );
     let json = br#"{"users":[{"name":"u"}],"vhosts":[],"permissions":[{},3]}"#;
     let found = parse(json, Some("there")).expect("the rest is for others");
     assert!(found.is_empty() && found.sections.is_empty());
     let notes = [
-        "users: 1 left out, as the import is for one vhost",
-        "permissions: 2 left out, as the import is for one vhost",
+        "users: skipped 1, because the import is limited to one vhost",
+        "permissions: skipped 2, because the import is limited to one vhost",
     ];
     assert_eq!(found.notes.lines(), notes);
 }
@@ -210,7 +211,7 @@ fn limits_are_named() {
     fails(
         None,
         &queue(&format!(r#""name":"{long}""#)),
-        &format!("queues[0] '{shown}', name: 256 bytes, at most 255 are taken"),
+        &format!("queues[0] '{shown}', name: 256 bytes exceed the limit of 255"),
     );
     fails(
         None,
@@ -221,7 +222,7 @@ fn limits_are_named() {
     fails(
         None,
         &queue(&format!(r#""name":"q","arguments":{{"a":"{large}"}}"#)),
-        "queues[0] 'q', arguments: 131079 bytes, at most 131072 are taken",
+        "queues[0] 'q', arguments: 131079 bytes exceed the limit of 131072",
     );
     let deep = format!("{}{}", "[".repeat(65), "]".repeat(65));
     let error = whole(
@@ -238,18 +239,18 @@ fn limits_are_named() {
     fails(
         None,
         &format!(r#"{{"users":[{{"name":"u","password":"{text}"}}]}}"#),
-        "users[0] 'u', password: 16385 bytes, at most 16384 are taken",
+        "users[0] 'u', password: 16385 bytes exceed the limit of 16384",
     );
     let tags = vec![r#""t""#; TAGS_MAX + 1].join(",");
     fails(
         None,
         &format!(r#"{{"users":[{{"name":"u","tags":[{tags}]}}]}}"#),
-        "users[0] 'u', tags: 1001 tags, at most 1000 are taken",
+        "users[0] 'u', tags: 1001 tags exceed the limit of 1000",
     );
     fails(
         None,
         &format!(r#"{{"users":[{{"name":"u","tags":"a,{long}"}}]}}"#),
-        "users[0] 'u', tags: a tag of 256 bytes, at most 255 are taken",
+        "users[0] 'u', tags: a tag of 256 bytes exceeds the limit of 255",
     );
 }
 
@@ -329,8 +330,9 @@ fn what_is_left_out_has_its_default() {
     assert_eq!(
         file.notes.lines(),
         [
-            "global parameter 'internal_cluster_id' is the other cluster's own: left out",
-            "global parameter 'cluster_name' is the other cluster's own: left out",
+            "skipped global parameter 'internal_cluster_id', because it describes the source \
+             cluster",
+            "skipped global parameter 'cluster_name', because it describes the source cluster",
         ]
     );
     assert!(!file.sections.contains(&Section::TopicPermissions));
@@ -376,17 +378,17 @@ fn what_is_odd_keeps_nothing_else_out() {
     ];
     assert_eq!(file.unread, BTreeSet::from(unread));
     let notes = [
-        "users[0] is no object: left out",
-        "no password matches the hash of user 'short'",
-        "vhosts[0] is no object: left out",
-        "global parameter 'cluster_tags' is the other cluster's own: left out",
-        "the default exchange is in every vhost already: left out",
-        "queues[0] is no object: left out",
+        "skipped users[0], because it is not a JSON object",
+        "user 'short' has an invalid password hash and needs a new password",
+        "skipped vhosts[0], because it is not a JSON object",
+        "skipped global parameter 'cluster_tags', because it describes the source cluster",
+        "skipped the default exchange, because every vhost already has it",
+        "skipped queues[0], because it is not a JSON object",
     ];
     assert_eq!(file.notes.lines(), notes);
     let error = file.check().expect_err("two items are wrong").to_string();
-    let expected = "users[2] 'template', password_hash: it is no base64; exchanges[2] 'e': it \
-                    stands in the file twice, and differs";
+    let expected = "users[2] 'template', password_hash: is not valid base64; exchanges[2] 'e': the \
+                    file defines this object twice with different values";
     assert_eq!(error, expected);
 }
 
@@ -396,7 +398,7 @@ fn notes_have_an_end() {
     (0..300).for_each(|number| notes.push(format!("{}", number % 150)));
     let lines = notes.lines();
     assert_eq!((lines.len(), &*lines[99]), (101, "99"));
-    assert_eq!(lines[100], "and 100 more of these");
+    assert_eq!(lines[100], "and 100 more notes");
 }
 
 /// As Windows' shell and editors save them.
@@ -416,7 +418,8 @@ fn a_file_may_be_utf16_or_marked() {
         assert!(read(json).contents["/"].queues.contains_key("Zürich 🐇"));
     }
     let error = parse(&little[..little.len() - 1], None).expect_err("it is cut");
-    let expected = "the file begins as UTF-16, and is not to its end";
+    let expected =
+        "the file has a UTF-16 byte order mark but is not valid UTF-16; save it as UTF-8";
     assert_eq!(error.to_string(), expected);
 }
 

@@ -105,12 +105,12 @@ pub(super) fn table(json: &Value) -> Result<FieldTable, WrongValue> {
     let table = match pairs(json) {
         // The outermost table counts as a level, as it does on the wire.
         Some(pairs) => fields(pairs, 1)?,
-        None => return Err(WrongValue::new("it must be an object")),
+        None => return Err(WrongValue::new("must be an object")),
     };
     let bytes = table.to_bytes().len();
     if bytes > ARGUMENTS_BYTES_MAX {
         return Err(WrongValue::new(format!(
-            "{bytes} bytes, at most {ARGUMENTS_BYTES_MAX} are taken"
+            "{bytes} bytes exceed the limit of {ARGUMENTS_BYTES_MAX}"
         )));
     }
     Ok(table)

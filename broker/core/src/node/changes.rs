@@ -17,7 +17,7 @@ use crate::session::event::{Deletion, Event};
 use crate::topology::{ApplyError, Topology};
 
 /// What connections with exclusive queues are told where the cluster has ruled this node out.
-const RULED_OUT_TEXT: &str = "broker forced connection closure with reason 'node was ruled out'";
+const RULED_OUT_TEXT: &str = "broker forced connection closure with reason 'node was fenced'";
 
 /// Puts the next topology in place. What queues' shards must do before a session names the queues
 /// is in `follow_ups`.

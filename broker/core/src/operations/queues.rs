@@ -309,7 +309,8 @@ impl Step<'_, '_> {
         };
         let is_known = self.scene.topology.cluster_version() >= OPTIONS_SINCE;
         if !is_known && !matches!(input, Input::Purge { .. }) {
-            let text = "not possible until all nodes of the cluster have been upgraded";
+            let text =
+                "this operation is not supported until all nodes of the cluster have been upgraded";
             return Err(Exception::precondition(text));
         }
         self.work.ask(shard, input);

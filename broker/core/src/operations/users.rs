@@ -61,18 +61,20 @@ impl Secret {
         hash: &str,
     ) -> Result<Self, Refusal> {
         let wrong = |cause: &str| Refusal::Invalid(format!("password_hash: {cause}"));
-        let hash = password::from_base64(hash).ok_or_else(|| wrong("it is no base64"))?;
+        let hash = password::from_base64(hash).ok_or_else(|| wrong("is not valid base64"))?;
         let fits = |it: &HashingAlgorithm| {
             password::hash_bytes(*it) == hash.len()
                 && algorithm.is_none_or(|name| name == it.name())
         };
         let found = HashingAlgorithm::ALL.into_iter().find(fits);
         let algorithm = found.ok_or_else(|| match algorithm {
-            Some(name) => wrong(&format!("it is no hash of '{name}'")),
-            None => wrong("no algorithm makes a hash of its length"),
+            Some(name) => wrong(&format!("not a valid '{name}' hash")),
+            None => wrong("no supported algorithm produces a hash of this length"),
         })?;
         if !topology.knows_hashing(algorithm) {
-            return Err(wrong("not all nodes of the cluster know its algorithm"));
+            return Err(wrong(
+                "the algorithm is not supported until all nodes of the cluster have been upgraded",
+            ));
         }
         Ok(Self { hash, algorithm })
     }
@@ -104,7 +106,7 @@ pub fn add(
 ) -> Result<Transaction, Refusal> {
     check_name("the user's name", name)?;
     if topology.user(name).is_some() {
-        return Err(Refusal::Exists(format!("user '{name}' exists already")));
+        return Err(Refusal::Exists(format!("user '{name}' already exists")));
     }
     let mut row = UserRow {
         tags: checked_tags(tags)?,
@@ -155,8 +157,8 @@ pub fn set_password(
     let mut transaction = change(topology, name, |row| secret.put_into(row))?;
     if disconnect {
         if topology.cluster_version() < DISCONNECTS_SINCE {
-            let text = "connections cannot be closed until all nodes of the cluster have been \
-                        upgraded: the password is as before";
+            let text = "the password was not changed: closing the user's connections is not \
+                        supported until all nodes of the cluster have been upgraded";
             return Err(Refusal::Invalid(text.to_owned()));
         }
         let row = UserKey { name }.encode();
@@ -332,7 +334,7 @@ pub fn clear_topic_permission(
     let Some(permission) = grants.and_then(|grants| grants.topic(key.exchange)) else {
         let exchange = String::from_utf8_lossy(key.exchange);
         let text = format!(
-            "user '{}' has no topic permission at exchange '{exchange}' in vhost '{}'",
+            "user '{}' has no topic permission for exchange '{exchange}' in vhost '{}'",
             key.user, key.vhost
         );
         return Err(Refusal::NotFound(text));
@@ -354,9 +356,9 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
     let wrong = if name.is_empty() {
         "is empty".to_owned()
     } else if name.len() > NAME_BYTES_MAX {
-        format!("has more than {NAME_BYTES_MAX} bytes")
+        format!("is longer than {NAME_BYTES_MAX} bytes")
     } else if name.chars().any(char::is_control) {
-        "has control characters".to_owned()
+        "contains control characters".to_owned()
     } else {
         return Ok(());
     };
@@ -366,7 +368,7 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
 /// In order, each once.
 pub(super) fn checked_tags(tags: &[String]) -> Result<Vec<String>, Refusal> {
     if tags.len() > TAGS_MAX {
-        let text = format!("there are more than {TAGS_MAX} tags");
+        let text = format!("too many tags: the limit is {TAGS_MAX}");
         return Err(Refusal::Invalid(text));
     }
     for tag in tags {

@@ -27,7 +27,7 @@ pub fn add(
     check_name("the vhost's name", name)?;
     let value = checked(row.clone())?.encode();
     if topology.vhost(name).is_some() {
-        return Err(Refusal::Exists(format!("vhost '{name}' exists already")));
+        return Err(Refusal::Exists(format!("vhost '{name}' already exists")));
     }
     let allowed = topology.check_object_limits(NewObjects::VHOST);
     allowed.map_err(|cause| Refusal::Invalid(format!("cannot create vhost '{name}': {cause}")))?;

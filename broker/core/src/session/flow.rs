@@ -21,7 +21,7 @@ use super::room::{Silence, Unfinished};
 /// How often a session whose publishes wait for definitions looks whether they are fresh again.
 const RECHECK_MILLIS: u64 = 50;
 /// What its client is told if they are not by then.
-const STALE: &str = "this node does not hear from the cluster's leader";
+const STALE: &str = "this node cannot reach the cluster's leader";
 
 /// How long its client waits for an answer to what it asked; publishes wait for as long as it
 /// takes. Elsewhere it may have one at once.

@@ -475,7 +475,7 @@ fn server_properties(options: &SessionOptions) -> FieldTable {
         .with("copyright", "The Warren authors")
         .with(
             "information",
-            "This is Warren, which speaks as RabbitMQ does",
+            "Warren, a RabbitMQ-compatible message broker",
         )
         .with("platform", format!("Warren {}", options.version))
         .with("product", "RabbitMQ")

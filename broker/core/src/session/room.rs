@@ -27,7 +27,7 @@ const AGAIN_MILLIS: u64 = 100;
 /// Who has waited for so long is told why.
 const TOLD_AFTER_MILLIS: u64 = 1_000;
 /// What clients are told for whom there is no room.
-const CROWDED: &str = "this node has too many unfinished messages";
+const CROWDED: &str = "this node's memory for partial messages and open transactions is full";
 
 /// For so long one connection may keep others waiting.
 const FIRST_MILLIS_MAX: u64 = 30_000;
@@ -222,7 +222,8 @@ impl Common {
             return Ok(());
         };
         if unfinished.is_in_the_way(could_end, turn.now) {
-            let text = "others wait for the end of what this connection has begun";
+            let text = "this connection's partial message or open transaction blocked other \
+                        publishers for too long";
             return Err(Fault::new(ReplyCode::ResourceError, text));
         }
         let Some(since) = unfinished.waits_since.take() else {
@@ -259,7 +260,7 @@ impl Session {
         common.flow.look_by(turn.now.plus_millis(LOOK_MILLIS));
         if common.flow.silence.is_over(could_send, turn.now) {
             let number = channel.number;
-            let text = format!("the rest of a message on channel {number} does not come");
+            let text = format!("timed out waiting for the rest of a message on channel {number}");
             return Err(Fault::new(ReplyCode::ResourceError, text));
         }
         common.look_for_room(turn)

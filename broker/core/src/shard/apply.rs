@@ -107,7 +107,7 @@ impl Shard {
         }
         match reader.is_empty() {
             true => Ok(()),
-            false => Err(reader.malformed("more bytes than commands")),
+            false => Err(reader.malformed("unexpected bytes after the last command")),
         }
     }
 

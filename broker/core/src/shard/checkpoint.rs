@@ -289,7 +289,7 @@ impl CheckpointState {
                 SHARD => {
                     let queues = reader.u64()?;
                     if state.queues.replace(queues).is_some() {
-                        return Err(reader.malformed("second head"));
+                        return Err(reader.malformed("duplicate header"));
                     }
                 }
                 QUEUE => state.headers.push(read_queue(slots, &mut reader)?),
@@ -335,7 +335,7 @@ impl CheckpointState {
         };
         state.headers.sort_unstable();
         if state.headers.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-            return Err(broken("a queue came twice"));
+            return Err(broken("duplicate queue"));
         }
         let headers = state.headers.len();
         if slots.len() != headers {
@@ -356,7 +356,7 @@ impl CheckpointState {
                 return Err(broken("messages are missing"));
             }
             if slot.queue.messages.first_from(slot.queue.next).is_some() {
-                return Err(broken("a message from the future"));
+                return Err(broken("a message ID is beyond the queue's next ID"));
             }
         }
         Ok(())
@@ -540,7 +540,7 @@ fn read_block(tag: u8, slots: &mut Slots, reader: &mut Reader<'_>) -> Result<(),
     if inserted {
         Ok(())
     } else {
-        Err(reader.malformed("block came twice"))
+        Err(reader.malformed("duplicate block"))
     }
 }
 

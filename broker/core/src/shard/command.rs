@@ -629,7 +629,7 @@ fn decode_enqueue<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed>
     let len = reader.u32()? as usize;
     let message = reader.take(len)?;
     if !message::is_known(message) {
-        return Err(reader.malformed("a message in a format of a later version"));
+        return Err(reader.malformed("a message has the format of a newer version of Warren"));
     }
     let when_full = match flags & WHEN_FULL {
         0 => WhenFull::Refuse,

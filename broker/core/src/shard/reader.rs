@@ -37,7 +37,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
         let rest = &self.bytes[self.at..];
         let Some((taken, _)) = rest.split_at_checked(len) else {
-            return Err(self.malformed("cut short"));
+            return Err(self.malformed("truncated"));
         };
         self.at += len;
         Ok(taken)
@@ -47,7 +47,7 @@ impl<'a> Reader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
         let rest = &self.bytes[self.at..];
         let Some((taken, _)) = rest.split_first_chunk::<N>() else {
-            return Err(self.malformed("cut short"));
+            return Err(self.malformed("truncated"));
         };
         self.at += N;
         Ok(*taken)

@@ -278,12 +278,12 @@ fn put_name(name: &[u8], out: &mut impl BufMut) {
 /// # Errors
 /// Bytes that no node of this version sends.
 pub fn decode_input(bytes: &Bytes) -> Result<Input, Malformed> {
-    let mut reader = Reader::new("input of another node", bytes);
+    let mut reader = Reader::new("input from another node", bytes);
     let input = read_input(&mut reader)?;
     if reader.is_empty() {
         Ok(input)
     } else {
-        Err(reader.malformed("something follows its end"))
+        Err(reader.malformed("unexpected trailing bytes"))
     }
 }
 
@@ -390,7 +390,7 @@ fn flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
     match reader.u8()? {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(reader.malformed("neither true nor false")),
+        _ => Err(reader.malformed("invalid boolean")),
     }
 }
 
@@ -459,7 +459,7 @@ fn claim(reader: &mut Reader<'_>) -> Result<Claim, Malformed> {
             let run = (reader.u64()?, reader.u64()?);
             let follows = held.last().is_none_or(|last| last.1 < run.0);
             if run.0 > run.1 || !follows {
-                return Err(reader.malformed("runs out of order"));
+                return Err(reader.malformed("ID ranges are out of order"));
             }
             held.push(run);
         }
@@ -624,12 +624,12 @@ fn put_reply(reply: &Reply, out: &mut impl BufMut) {
 /// # Errors
 /// Bytes that no node of this version sends.
 pub fn decode_effect(bytes: &Bytes) -> Result<Effect, Malformed> {
-    let mut reader = Reader::new("effect of another node", bytes);
+    let mut reader = Reader::new("effect from another node", bytes);
     let effect = read_effect(&mut reader, bytes)?;
     if reader.is_empty() {
         Ok(effect)
     } else {
-        Err(reader.malformed("something follows its end"))
+        Err(reader.malformed("unexpected trailing bytes"))
     }
 }
 

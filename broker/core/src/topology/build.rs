@@ -76,7 +76,7 @@ impl Topology {
             kind::CONNECTION,
         ];
         if step.store == Store::Local && !of_node.contains(&kind) {
-            let field = "the kind of a node's own row";
+            let field = "the kind of a node-local row";
             return Err(RowError::Unknown { field, value: kind });
         }
         match kind {

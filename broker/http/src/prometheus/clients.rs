@@ -24,7 +24,7 @@ const PUBLISHES: [([&str; 2], &str, Count); 3] = [
             "exchange_messages_unroutable_returned_total",
             "channel_messages_unroutable_returned_total",
         ],
-        "Mandatory messages that no queue took.",
+        "Unroutable mandatory messages returned to publishers.",
         Count::ReturnUnroutable,
     ),
     (
@@ -32,25 +32,27 @@ const PUBLISHES: [([&str; 2], &str, Count); 3] = [
             "exchange_messages_unroutable_dropped_total",
             "channel_messages_unroutable_dropped_total",
         ],
-        "Other messages that no queue took.",
+        "Unroutable non-mandatory messages dropped.",
         Count::DropUnroutable,
     ),
 ];
 
 #[rustfmt::skip]
 const CONNECTION_LEVELS: [Level<Connection>; 2] = [
-    ("connection_pending_packets", "Bytes that wait for the socket.", |it| it.socket.pending_bytes),
+    ("connection_pending_packets", "Bytes waiting to be sent.", |it| it.socket.pending_bytes),
     ("connection_channels", "Open channels.", |it| it.channels.len() as u64),
 ];
 #[rustfmt::skip]
 const CHANNEL_LEVELS: [Level<Channel>; 7] = [
     ("channel_consumers", "Consumers of the channel.", |it| it.consumers.len() as u64),
-    ("channel_messages_unacked", "Messages that it holds.", |it| it.unacked),
-    ("channel_messages_unconfirmed", "Publishes without a confirm.", |it| it.unconfirmed),
-    ("channel_messages_uncommitted", "Publishes in its transaction.", |it| it.messages_uncommitted),
-    ("channel_acks_uncommitted", "Acknowledgements in its transaction.", |it| it.acks_uncommitted),
-    ("consumer_prefetch", "The prefetch of each of its next consumers.", |it| it.prefetch.into()),
-    ("channel_prefetch", "The prefetch of all its consumers together.",
+    ("channel_messages_unacked", "Unacknowledged deliveries.", |it| it.unacked),
+    ("channel_messages_unconfirmed", "Publishes not yet confirmed.", |it| it.unconfirmed),
+    ("channel_messages_uncommitted",
+        "Publishes in open transactions.", |it| it.messages_uncommitted),
+    ("channel_acks_uncommitted",
+        "Acknowledgements in open transactions.", |it| it.acks_uncommitted),
+    ("consumer_prefetch", "Prefetch limit for each new consumer.", |it| it.prefetch.into()),
+    ("channel_prefetch", "Channel-wide prefetch limit.",
         |it| it.global_prefetch.into()),
 ];
 
@@ -192,9 +194,9 @@ pub(super) fn bytes(scrape: &Scrape, text: &mut Text<'_>) {
 }
 
 pub(super) fn connections(scrape: &Scrape, text: &mut Text<'_>) {
-    let reads = counter("connection_incoming_packets_total", "Reads of the socket.");
+    let reads = counter("connection_incoming_packets_total", "Socket reads.");
     scrape.of_sockets(text, reads, |it| it.reads);
-    let writes = counter("connection_outgoing_packets_total", "Writes to the socket.");
+    let writes = counter("connection_outgoing_packets_total", "Socket writes.");
     scrape.of_sockets(text, writes, |it| it.writes);
     let sums = scrape.client_sums().of_connections;
     for ((name, help, read), sum) in CONNECTION_LEVELS.into_iter().zip(sums) {

@@ -154,12 +154,12 @@ async fn scrape(
     let is_large = matches!(endpoint, Endpoint::PerObject | Endpoint::Detailed);
     let turn = LARGE_SCRAPES.acquire_many(u32::from(is_large));
     let Ok(turn) = tokio::time::timeout(TURN_TIMEOUT, turn).await else {
-        let text = "too many scrapes with a series for each object are under way";
+        let text = "too many concurrent per-object scrapes; try again later";
         return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
     };
     let watched = Arc::clone(&broker);
     let Ok(live) = tokio::task::spawn_blocking(move || Live::of(&watched)).await else {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the node stops").into_response();
+        return (StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down").into_response();
     };
     let scrape = Scrape {
         endpoint,
@@ -206,7 +206,7 @@ fn streamed(place: Option<Class>, write: impl FnOnce(&mut Text<'_>) + Send + 'st
         continue_on(None).await;
         match is_whole.await {
             Ok(true) => Ok(Bytes::new()),
-            _ => Err(io::Error::other("a scrape was cut short")),
+            _ => Err(io::Error::other("the metrics response was truncated")),
         }
     });
     Body::from_stream(pieces.chain(last))

@@ -6,7 +6,11 @@ use warren_runtime::broker::statistics::report::{Logins, Replica};
 
 pub(super) fn identity(scrape: &Scrape, text: &mut Text<'_>) {
     let (broker, version) = (&scrape.broker, env!("CARGO_PKG_VERSION").as_bytes());
-    text.begin(Metric("build_info", Kind::Untyped, "Versions."));
+    text.begin(Metric(
+        "build_info",
+        Kind::Untyped,
+        "Product and version information.",
+    ));
     let labels = [
         ("rabbitmq_version", &b"4.3.0"[..]),
         ("prometheus_plugin_version", version),
@@ -30,7 +34,7 @@ pub(super) fn identity(scrape: &Scrape, text: &mut Text<'_>) {
     text.begin(Metric(
         "identity_info",
         Kind::Untyped,
-        "The node and its cluster.",
+        "Node and cluster identity.",
     ));
     let labels = [
         ("rabbitmq_node", broker.config().node_name.as_bytes()),
@@ -63,7 +67,7 @@ pub(super) fn churn(scrape: &Scrape, text: &mut Text<'_>) {
         ),
         (
             "queues_declared_total",
-            "Declares of queues by clients.",
+            "Queue declarations by clients.",
             churn.queues_declared,
         ),
         (
@@ -91,12 +95,12 @@ pub(super) fn usage(scrape: &Scrape, text: &mut Text<'_>) {
         ),
         (
             "process_resident_memory_bytes",
-            "Memory in use.",
+            "Resident memory in bytes.",
             scrape.broker.resident(),
         ),
         (
             "disk_space_available_bytes",
-            "Free disk space.",
+            "Free disk space in bytes.",
             process.disk_free,
         ),
     ] {
@@ -110,17 +114,17 @@ pub(super) fn limits(scrape: &Scrape, text: &mut Text<'_>) {
     for (name, help, value) in [
         (
             "process_max_fds",
-            "The limit of file descriptors.",
+            "File descriptor limit.",
             process.descriptors_max,
         ),
         (
             "resident_memory_limit_bytes",
-            "Memory that raises the alarm.",
+            "Memory alarm threshold in bytes.",
             memory,
         ),
         (
             "disk_space_available_limit_bytes",
-            "Free disk space that raises the alarm.",
+            "Disk alarm threshold in free bytes.",
             disk,
         ),
     ] {
@@ -128,22 +132,22 @@ pub(super) fn limits(scrape: &Scrape, text: &mut Text<'_>) {
     }
     let uptime = scrape.broker.gauges().uptime().as_secs_f64();
     text.one(
-        gauge("erlang_uptime_seconds", "Since the node started."),
+        gauge("erlang_uptime_seconds", "Node uptime in seconds."),
         uptime,
     );
 }
 
 pub(super) fn disk(scrape: &Scrape, text: &mut Text<'_>) {
     let process = &scrape.snapshot.summary.process;
-    let written = counter("io_write_bytes_total", "Bytes written to the log.");
+    let written = counter("io_write_bytes_total", "Bytes written to the message log.");
     text.one(written, process.written_bytes);
     text.one(
-        counter("io_sync_ops_total", "Syncs of the log."),
+        counter("io_sync_ops_total", "Disk syncs of the message log."),
         process.syncs,
     );
     let time = counter(
         "io_sync_time_seconds_total",
-        "Time of the log's writes and syncs.",
+        "Seconds spent writing and syncing the message log.",
     );
     text.one(time, process.sync_micros as f64 / 1e6);
 }
@@ -151,7 +155,7 @@ pub(super) fn disk(scrape: &Scrape, text: &mut Text<'_>) {
 pub(super) fn logins(scrape: &Scrape, text: &mut Text<'_>) {
     type Read = fn(&Logins) -> u64;
     const METRICS: [(&str, &str, Read); 3] = [
-        ("auth_attempts_total", "Logins.", |it| {
+        ("auth_attempts_total", "Login attempts.", |it| {
             it.succeeded + it.failed
         }),
         (
@@ -180,36 +184,39 @@ pub(super) fn raft(scrape: &Scrape, text: &mut Text<'_>) {
     const CHECKPOINT: Read = |it| it.checkpoint.map_or(-1.0, |index| index as f64);
     const LATENCY: Read = |it| it.commit_micros as f64 / 1e6;
     let metrics: [(Metric, Read); 9] = [
-        (counter("raft_term", "The term."), |it| it.term as f64),
+        (counter("raft_term", "Raft term."), |it| it.term as f64),
         (
-            counter("raft_commit_index", "The last committed entry."),
+            counter("raft_commit_index", "Raft commit index."),
             COMMITTED,
         ),
         (
-            counter("raft_log_commit_index", "The last committed entry."),
+            counter("raft_log_commit_index", "Raft commit index."),
             COMMITTED,
         ),
-        (counter("raft_last_written_index", "The last entry."), LAST),
         (
-            counter("raft_log_last_written_index", "The last entry."),
+            counter("raft_last_written_index", "Last Raft log index."),
             LAST,
         ),
         (
-            counter("raft_snapshot_index", "The entry of the checkpoint."),
+            counter("raft_log_last_written_index", "Last Raft log index."),
+            LAST,
+        ),
+        (
+            counter("raft_snapshot_index", "Last checkpoint index."),
             CHECKPOINT,
         ),
         (
-            counter("raft_log_snapshot_index", "The entry of the checkpoint."),
+            counter("raft_log_snapshot_index", "Last checkpoint index."),
             CHECKPOINT,
         ),
         (
-            gauge("raft_last_applied", "The last applied entry."),
+            gauge("raft_last_applied", "Index of the last applied entry."),
             |it| it.applied as f64,
         ),
         (
             gauge(
                 "raft_commit_latency_seconds",
-                "What the leader's last commit took.",
+                "Latency of the leader's last commit.",
             ),
             LATENCY,
         ),
@@ -235,7 +242,7 @@ pub(super) fn raft(scrape: &Scrape, text: &mut Text<'_>) {
     }
     text.begin(gauge(
         "raft_max_commit_latency_seconds",
-        "The longest of all shards.",
+        "Highest last-commit latency of all shards.",
     ));
     for of in replicas.chunk_by(|a, b| system(a) == system(b)) {
         let longest = of.iter().map(LATENCY).fold(0.0, f64::max);
@@ -248,22 +255,22 @@ pub(super) fn memory(scrape: &Scrape, text: &mut Text<'_>) {
     for (name, help, value) in [
         (
             "memory_code_module_bytes",
-            "The program.",
+            "Memory used by program code.",
             process.memory_of_code,
         ),
         (
             "memory_binary_heap_bytes",
-            "Bodies of messages.",
+            "Memory used by message bodies.",
             process.memory_of_bodies,
         ),
         (
             "memory_message_index_bytes",
-            "Messages in queues.",
+            "Memory used by the queues' message indexes.",
             process.memory_of_index,
         ),
         (
             "memory_other_system_bytes",
-            "All else.",
+            "Memory not counted in another category.",
             process.other_memory(),
         ),
     ] {

@@ -16,17 +16,17 @@ use warren_runtime::background::yielding;
 pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
     (
         ["queue_get_ack_total", "channel_get_ack_total"],
-        "Messages got, to be acknowledged.",
+        "Messages fetched by basic.get with manual ack.",
         Count::Get,
     ),
     (
         ["queue_get_total", "channel_get_total"],
-        "Messages got with auto-ack.",
+        "Messages fetched by basic.get with auto-ack.",
         Count::GetNoAck,
     ),
     (
         ["queue_get_empty_total", "channel_get_empty_total"],
-        "Gets that found nothing.",
+        "basic.get calls that found no message.",
         Count::GetEmpty,
     ),
     (
@@ -34,7 +34,7 @@ pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
             "queue_messages_delivered_ack_total",
             "channel_messages_delivered_ack_total",
         ],
-        "Messages delivered, to be acknowledged.",
+        "Messages delivered with manual ack.",
         Count::Deliver,
     ),
     (
@@ -50,7 +50,7 @@ pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
             "queue_messages_redelivered_total",
             "channel_messages_redelivered_total",
         ],
-        "Messages that went out marked as redelivered.",
+        "Messages delivered with the redelivered flag.",
         Count::Redeliver,
     ),
     (
@@ -152,28 +152,33 @@ pub(super) struct Sums {
 
 #[rustfmt::skip]
 const LENGTHS: [Level<QueueLevels>; 3] = [
-    ("queue_messages_ready", "Messages that wait for a consumer.", |it| it.ready),
-    ("queue_messages_unacked", "Messages that consumers hold.", |it| it.unacked),
-    ("queue_messages", "Ready, unacknowledged and pending dead letters.", QueueLevels::total),
+    ("queue_messages_ready", "Messages ready for delivery.", |it| it.ready),
+    ("queue_messages_unacked", "Messages delivered but not acknowledged.", |it| it.unacked),
+    ("queue_messages",
+        "Sum of ready, unacknowledged and pending dead-lettered messages.", QueueLevels::total),
 ];
 const CONSUMERS: [Level<QueueLevels>; 1] = [("queue_consumers", "Consumers of the queue.", |it| {
     it.consumers.into()
 })];
-const CAPACITY: &str = "1 while a consumer could take a message.";
+const CAPACITY: &str = "1 while a consumer can accept another message.";
 #[rustfmt::skip]
 const OTHERS: [Level<QueueLevels>; 12] = [
     ("queue_consumer_capacity", CAPACITY, |it| it.has_capacity.into()),
     ("queue_consumer_utilisation", CAPACITY, |it| it.has_capacity.into()),
-    ("queue_messages_bytes", "Bytes of the messages.", |it| it.bytes),
-    ("queue_messages_ready_bytes", "Bytes of those that wait.", |it| it.bytes - it.unacked_bytes()),
-    ("queue_messages_unacked_bytes", "Bytes of those that are held.", QueueLevels::unacked_bytes),
+    ("queue_messages_bytes", "Bytes of queued messages.", |it| it.bytes),
+    ("queue_messages_ready_bytes", "Bytes of ready messages.", |it| it.bytes - it.unacked_bytes()),
+    ("queue_messages_unacked_bytes",
+        "Bytes of unacknowledged messages.", QueueLevels::unacked_bytes),
     ("queue_messages_persistent", "Messages on disk.", |it| it.on_disk(it.messages())),
-    ("queue_messages_persistent_bytes", "Bytes of those on disk.", |it| it.on_disk(it.bytes)),
-    ("queue_messages_ram", "Messages that are in memory alone.", |it| it.in_memory(it.messages())),
-    ("queue_messages_ready_ram", "Those of them that wait.", |it| it.in_memory(it.ready)),
-    ("queue_messages_unacked_ram", "Those of them that are held.", |it| it.in_memory(it.unacked)),
-    ("queue_messages_ram_bytes", "Bytes of those in memory alone.", |it| it.in_memory(it.bytes)),
-    ("queue_process_memory_bytes", "Memory that the messages take.", QueueLevels::memory),
+    ("queue_messages_persistent_bytes", "Bytes of messages on disk.", |it| it.on_disk(it.bytes)),
+    ("queue_messages_ram", "Messages stored only in memory.", |it| it.in_memory(it.messages())),
+    ("queue_messages_ready_ram",
+        "Ready messages stored only in memory.", |it| it.in_memory(it.ready)),
+    ("queue_messages_unacked_ram",
+        "Unacknowledged messages stored only in memory.", |it| it.in_memory(it.unacked)),
+    ("queue_messages_ram_bytes",
+        "Bytes of messages stored only in memory.", |it| it.in_memory(it.bytes)),
+    ("queue_process_memory_bytes", "Memory used by the queue's messages.", QueueLevels::memory),
 ];
 
 pub(super) fn lengths(scrape: &Scrape, text: &mut Text<'_>) {
@@ -234,7 +239,7 @@ pub(super) fn published_through_exchanges(scrape: &Scrape, text: &mut Text<'_>) 
 
 /// By which channel and exchange a message came into a queue is not counted. `vhost` is a label.
 fn enqueued(scrape: &Scrape, text: &mut Text<'_>, name: &'static str, vhost: &'static str) {
-    text.begin(counter(name, "Messages put into the queue."));
+    text.begin(counter(name, "Messages routed to the queue."));
     if scrape.is_aggregated() {
         return text.sample(&[], scrape.snapshot.totals.published[Count::Routed]);
     }
@@ -250,7 +255,7 @@ pub(super) fn info(scrape: &Scrape, text: &mut Text<'_>) {
     }
     text.begin(gauge(
         "queue_info",
-        "The queues that this node has a replica of.",
+        "Queues that have a replica on this node.",
     ));
     let led: BTreeSet<u32> = scrape.snapshot.queues.led.iter().copied().collect();
     let replicas = scrape.snapshot.summary.replicas.iter();

@@ -52,7 +52,10 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
     let uptime = scrape.broker.gauges().uptime().as_millis() as u64;
     let started = events::now_millis().saturating_sub(uptime) / 1000;
     text.one(
-        gauge("process_start_time_seconds", "When the node started."),
+        gauge(
+            "process_start_time_seconds",
+            "Unix time of the node's start.",
+        ),
         started,
     );
 }
@@ -63,7 +66,7 @@ fn objects(scrape: &Scrape, text: &mut Text<'_>) {
     let connections = scrape.live.connections;
     text.one(gauge("connections", "Open connections."), connections);
     text.one(gauge("channels", "Open channels."), channels);
-    text.one(gauge("consumers", "Consumers."), consumers);
+    text.one(gauge("consumers", "Connected consumers."), consumers);
     text.one(
         gauge("queues", "Queues that this node leads."),
         scrape
@@ -72,7 +75,7 @@ fn objects(scrape: &Scrape, text: &mut Text<'_>) {
             .saturating_sub(scrape.queue_sums().internal_queues),
     );
     for (metric, value) in [
-        (gauge("global_consumers", "Consumers."), consumers),
+        (gauge("global_consumers", "Connected consumers."), consumers),
         (
             gauge("global_publishers", "Channels that have published."),
             publishers,
@@ -93,7 +96,7 @@ fn health(scrape: &Scrape, text: &mut Text<'_>) {
         let alarm = Metric(
             name,
             Kind::Untyped,
-            "1 while publishers are blocked for it.",
+            "1 while this resource alarm is in effect.",
         );
         text.one(alarm, u8::from(is_on));
     }
@@ -104,7 +107,7 @@ fn health(scrape: &Scrape, text: &mut Text<'_>) {
     });
     let peers = gauge(
         "unreachable_cluster_peers_count",
-        "Members that are not heard.",
+        "Cluster members that this node cannot reach.",
     );
     text.one(peers, unreachable);
 }
@@ -119,12 +122,12 @@ fn publishes(scrape: &Scrape, text: &mut Text<'_>) {
         ),
         (
             "global_messages_received_confirm_total",
-            "Those of them that want a confirm.",
+            "Messages published in confirm mode.",
             Count::PublishConfirm,
         ),
         (
             "global_messages_routed_total",
-            "Their copies in queues.",
+            "Messages routed, counted once per destination queue.",
             Count::Routed,
         ),
         (
@@ -134,12 +137,12 @@ fn publishes(scrape: &Scrape, text: &mut Text<'_>) {
         ),
         (
             "global_messages_unroutable_returned_total",
-            "Mandatory messages that no queue took.",
+            "Unroutable mandatory messages returned to publishers.",
             Count::ReturnUnroutable,
         ),
         (
             "global_messages_unroutable_dropped_total",
-            "Other messages that no queue took.",
+            "Unroutable non-mandatory messages dropped.",
             Count::DropUnroutable,
         ),
     ] {
@@ -150,7 +153,7 @@ fn publishes(scrape: &Scrape, text: &mut Text<'_>) {
     text.begin(Metric(
         "message_size_bytes",
         Kind::Histogram,
-        "Published bodies.",
+        "Body sizes of published messages.",
     ));
     let bounds = BUCKETS.iter().map(|(_, bound)| (*bound).to_owned());
     text.histogram(&[AMQP], bounds, &totals.sizes.counts, totals.sizes.bytes);
@@ -178,7 +181,10 @@ fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {
         ("global_messages_acknowledged_total", &[Ack]),
     ];
     for (name, counts) in metrics {
-        text.begin(counter(name, "Of this node's clients."));
+        text.begin(counter(
+            name,
+            "Consumer operations by this node's clients, per queue type.",
+        ));
         for (kind, traffic) in KINDS.into_iter().zip(&scrape.snapshot.totals.delivered) {
             let sum: u64 = counts.iter().map(|count| traffic[*count]).sum();
             text.sample(&[AMQP, type_label(kind)], sum);
@@ -198,7 +204,7 @@ fn deaths(scrape: &Scrape, text: &mut Text<'_>) {
         };
         text.begin(counter(
             name,
-            "Messages that died in queues that this node led.",
+            "Messages dead-lettered in queues that this node led.",
         ));
         for (kind, deaths) in KINDS.into_iter().zip(&scrape.snapshot.shards.deaths) {
             for (strategy, deaths) in STRATEGIES.into_iter().zip(deaths) {
@@ -209,7 +215,7 @@ fn deaths(scrape: &Scrape, text: &mut Text<'_>) {
     }
     text.begin(counter(
         "global_messages_dead_lettered_confirmed_total",
-        "Those of them that were kept until their letters had arrived.",
+        "At-least-once dead-lettered messages confirmed by their target queues.",
     ));
     let strategy = ("dead_letter_strategy", STRATEGIES[2].as_bytes());
     let confirmed = scrape.snapshot.shards.deaths_confirmed;
@@ -245,7 +251,7 @@ pub(super) fn vhost_status(scrape: &Scrape, text: &mut Text<'_>) {
 }
 
 pub(super) fn exchange_names(scrape: &Scrape, text: &mut Text<'_>) {
-    text.begin(gauge("exchange_name", "The exchanges."));
+    text.begin(gauge("exchange_name", "One series per exchange."));
     scrape.of_exchanges(text, |_, _| 1);
 }
 

@@ -21,50 +21,54 @@ fn log(scrape: &Scrape, text: &mut Text<'_>) {
     let status = &scrape.live.status;
     let dead_bytes = status.log_bytes - status.live_bytes;
     for (name, help, value) in [
-        ("log_bytes", "The log on disk.", status.log_bytes),
+        ("log_bytes", "Log size on disk.", status.log_bytes),
         (
             "log_live_bytes",
-            "Of that, messages that queues have.",
+            "Log bytes of messages that are still queued.",
             status.live_bytes,
         ),
-        ("log_dead_bytes", "Of that, all else.", dead_bytes),
-        ("log_segments", "Files of the log.", status.segments.into()),
+        (
+            "log_dead_bytes",
+            "Log bytes other than queued messages.",
+            dead_bytes,
+        ),
+        ("log_segments", "Log segment files.", status.segments.into()),
         (
             "bodies_recent_bytes",
-            "Recent messages in memory.",
+            "Bytes of recent messages cached in memory.",
             status.recent_bytes,
         ),
         (
             "bodies_young_bytes",
-            "The same by its earlier name.",
+            "Alias of warren_bodies_recent_bytes.",
             status.recent_bytes,
         ),
         (
             "bodies_unlogged_bytes",
-            "Messages of transient queues.",
+            "Bytes of messages in transient queues.",
             status.memory_bytes,
         ),
     ] {
         text.one(gauge(name, help), value);
     }
     text.one(
-        counter("log_syncs_total", "Syncs of the log."),
+        counter("log_syncs_total", "Disk syncs of the message log."),
         status.syncs,
     );
     let turn = gauge(
         "turn_longest_seconds",
-        "The message path's longest turn of late.",
+        "Longest recent processing step on the message path.",
     );
     text.one(turn, status.turn_micros as f64 / 1e6);
     for (name, help, latencies) in [
         (
             "commit_latency_seconds",
-            "From an entry's append to its commit, where this node leads.",
+            "Time from append to commit in shards that this node leads.",
             &status.commit_latencies,
         ),
         (
             "sync_latency_seconds",
-            "A write of the log with its sync.",
+            "Time to write and sync the message log.",
             &status.sync_latencies,
         ),
     ] {
@@ -85,31 +89,31 @@ fn shards(scrape: &Scrape, text: &mut Text<'_>) {
     let lane = scrape.broker.lane();
     let leads = &scrape.live.leads;
     for (name, help, value) in [
-        ("shards", "Shards of the cluster.", lane.shards() + 1),
-        ("shards_led", "Those that this node leads.", leads.shards),
+        ("shards", "Shards in the cluster.", lane.shards() + 1),
+        ("shards_led", "Shards that this node leads.", leads.shards),
         (
             "shards_led_replicas",
-            "Their replicas that have caught up.",
+            "Caught-up replicas of shards that this node leads.",
             leads.replicas,
         ),
         (
             "shards_led_replicas_lagging",
-            "Their replicas that lag or are unreachable.",
+            "Lagging or unreachable replicas of shards that this node leads.",
             leads.lagging,
         ),
         (
             "shards_led_blocked",
-            "Led shards whose publishes wait for disk space.",
+            "Shards led by this node whose publishes wait for disk space.",
             leads.blocked,
         ),
         (
             "shards_led_unsettled",
-            "Those that lack replicas or have too many.",
+            "Shards led by this node that have too few or too many replicas.",
             leads.unsettled,
         ),
         (
             "definitions_stale",
-            "1 while it is cut off from them.",
+            "1 while this node's definitions may be out of date.",
             lane.is_behind().into(),
         ),
     ] {
@@ -117,7 +121,7 @@ fn shards(scrape: &Scrape, text: &mut Text<'_>) {
     }
     let clock = gauge(
         "clock_off_milliseconds",
-        "Its clock, if that is too far off to lead.",
+        "Clock skew from other nodes if it is too large for leadership, otherwise 0.",
     );
     text.one(clock, lane.clock_off_millis().unwrap_or(0));
 }
@@ -127,7 +131,7 @@ fn disk(scrape: &Scrape, text: &mut Text<'_>) {
     for (name, help, value) in [
         (
             "disk_full",
-            "1 while this node's disk takes no publishes.",
+            "1 while this node's disk is too full to accept publishes.",
             disk.room.is_none().into(),
         ),
         (
@@ -164,21 +168,21 @@ fn links(scrape: &Scrape, text: &mut Text<'_>) {
             text.sample(&labels, read(link));
         }
     };
-    write(gauge("link_up", "1 while the link holds."), &|it| {
+    write(gauge("link_up", "1 while the peer is connected."), &|it| {
         it.connected.is_some().into()
     });
-    let waiting = gauge("link_waiting_bytes", "What waits to be sent to the peer.");
+    let waiting = gauge("link_waiting_bytes", "Bytes queued for the peer.");
     write(waiting, &|it| it.waiting_bytes.iter().sum::<usize>() as u64);
     let lag = gauge(
         "link_lag_entries",
-        "What the peer lacks of the shards that this node leads.",
+        "Log entries that the peer lacks in shards that this node leads.",
     );
     write(lag, &|it| {
         scrape.snapshot.lags.get(&it.peer).copied().unwrap_or(0)
     });
     let dropped = counter(
         "link_dropped_total",
-        "Messages that could not be sent to the peer.",
+        "Inter-node messages that could not be sent to the peer.",
     );
     write(dropped, &|it| it.dropped.iter().sum());
 }

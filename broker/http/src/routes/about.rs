@@ -31,10 +31,13 @@ const SESSION: Schema = Object("Session", &[("user", CALLER), ("token", Map)]);
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/openapi.json", Nothing, "This description", description).gives(&Map),
-        Route::get("/api/version", Nothing, "The RabbitMQ whose API this is", version).gives(&Text),
-        Route::get("/api/whoami", Management, "The caller's name and tags", whoami).gives(&CALLER),
-        Route::post("/api/login", Nothing, "Checks a form with username and password", login)
+        Route::get("/api/openapi.json", Nothing,
+            "Returns this OpenAPI document", description).gives(&Map),
+        Route::get("/api/version", Nothing,
+            "Returns the compatible RabbitMQ version", version).gives(&Text),
+        Route::get("/api/whoami", Management,
+            "Returns the caller's name and tags", whoami).gives(&CALLER),
+        Route::post("/api/login", Nothing, "Checks the username and password in a form", login)
             .takes_form(&LOGIN).gives(&SESSION).body_limit(|_| FORM_BYTES_LIMIT),
         Route::delete("/api/login", Nothing, "Logs out; the node keeps no session", logout)
             .body_limit(|_| FORM_BYTES_LIMIT),

@@ -46,15 +46,15 @@ const SETTINGS: Schema = Object(
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     let mut routes = vec![
-        Route::get("/api/bindings", Management, "Bindings", all).lists(&BINDING),
-        Route::get("/api/bindings/{vhost}", Management, "The bindings of a vhost", all)
+        Route::get("/api/bindings", Management, "Lists all bindings", all).lists(&BINDING),
+        Route::get("/api/bindings/{vhost}", Management, "Lists the bindings in a vhost", all)
             .lists(&BINDING),
         Route::get("/api/exchanges/{vhost}/{name}/bindings/source", Management,
-            "The bindings from an exchange", from_exchange).lists(&BINDING),
+            "Lists the bindings from an exchange", from_exchange).lists(&BINDING),
         Route::get("/api/exchanges/{vhost}/{name}/bindings/destination", Management,
-            "The bindings to an exchange", to_exchange).lists(&BINDING),
+            "Lists the bindings to an exchange", to_exchange).lists(&BINDING),
         Route::get("/api/queues/{vhost}/{name}/bindings", Management,
-            "The bindings to a queue", to_queue).lists(&BINDING),
+            "Lists the bindings to a queue", to_queue).lists(&BINDING),
     ];
     for (both_ends, named) in [
         ("/api/bindings/{vhost}/e/{source}/q/{queue}",
@@ -63,12 +63,14 @@ pub(super) fn routes() -> Vec<Route> {
             "/api/bindings/{vhost}/e/{source}/e/{destination}/{properties_key}"),
     ] {
         routes.extend([
-            Route::get(both_ends, Management, "The bindings between the two", between)
+            Route::get(both_ends, Management,
+                "Lists the bindings between a source and a destination", between)
                 .lists(&BINDING),
-            Route::post(both_ends, Management, "Binds; Location names the binding", bind)
+            Route::post(both_ends, Management,
+                "Creates a binding; the Location header identifies it", bind)
                 .takes(&SETTINGS).creates(),
-            Route::get(named, Management, "One binding", one).gives(&BINDING),
-            Route::delete(named, Management, "Unbinds", unbind),
+            Route::get(named, Management, "Returns a binding", one).gives(&BINDING),
+            Route::delete(named, Management, "Deletes a binding", unbind),
         ]);
     }
     routes

@@ -66,17 +66,19 @@ pub(super) const CONSUMER: Schema = Object(
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     let channels = [
-        Route::get("/api/channels", Management, "Open channels", all).pages(&CHANNEL),
-        Route::get("/api/vhosts/{vhost}/channels", Management, "Those in a vhost", all)
+        Route::get("/api/channels", Management, "Lists open channels", all).pages(&CHANNEL),
+        Route::get("/api/vhosts/{vhost}/channels", Management, "Lists the channels in a vhost", all)
             .pages(&CHANNEL),
-        Route::get("/api/connections/{name}/channels", Management, "Those of a connection",
+        Route::get("/api/connections/{name}/channels", Management,
+            "Lists the channels of a connection",
             of_connection).lists(&CHANNEL),
-        Route::get("/api/channels/{name}", Management, "One channel with its consumers", one)
+        Route::get("/api/channels/{name}", Management, "Returns a channel and its consumers", one)
             .gives(&CHANNEL),
     ];
     let consumers = [
-        Route::get("/api/consumers", Management, "All consumers", consumers).lists(&CONSUMER),
-        Route::get("/api/consumers/{vhost}", Management, "Those in a vhost", consumers)
+        Route::get("/api/consumers", Management, "Lists all consumers", consumers).lists(&CONSUMER),
+        Route::get("/api/consumers/{vhost}", Management,
+            "Lists the consumers in a vhost", consumers)
             .lists(&CONSUMER),
     ];
     let all = channels.map(|it| it.query(&OPTIONS)).into_iter().chain(consumers);

@@ -27,21 +27,23 @@ pub(super) fn routes() -> Vec<Route> {
     });
     checks([
         Route::get("/api/health/checks/is-in-service", Nothing,
-            "Fails while this node starts, stops or is drained", is_in_service),
+            "Fails while this node is starting, stopping or drained", is_in_service),
         Route::get("/api/health/checks/below-node-connection-limit", Nothing,
-            "Fails while this node has as many connections as it may", below_connection_limit),
+            "Fails while this node is at its connection limit", below_connection_limit),
         Route::get("/api/health/checks/reached-target-cluster-size", Nothing,
             "Fails until the cluster has warren.bootstrap_expect nodes", reached_size),
         Route::get("/api/health/checks/virtual-hosts", Management,
-            "Fails until this node has started: its vhosts run with it", has_started),
+            "Fails until this node and its vhosts have started", has_started),
         Route::get("/api/health/checks/metadata-store/initialized", Management,
             "Fails until this node has started", has_started),
         Route::get("/api/health/checks/metadata-store/initialized/with-data", Management,
-            "Fails until this node has started and knows of a vhost", has_data),
+            "Fails until this node has started and has at least one vhost", has_data),
         Route::get("/api/healthchecks/node", Management,
             "Fails while this node has a resource alarm", node),
         Route::get("/api/healthchecks/node/{node}", Management,
-            "The same; of another node, while it is out of reach", node),
+            "Fails while this node has a resource alarm or, for another node, while that node is \
+             unreachable",
+            node),
         Route::get("/api/aliveness-test/{vhost}", Management,
             "Fails while this node does not serve the vhost's clients", aliveness),
     ].into_iter().chain(leaderless))

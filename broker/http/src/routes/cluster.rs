@@ -14,15 +14,15 @@ use crate::route::Route;
 use crate::route::Schema::Map;
 use warren_runtime::broker::Broker;
 
-const BY_SHARD: &str = "replicas belong to shards, which are spread over the nodes by themselves: \
-                        see `warren shard move` and `warren node remove`";
+const BY_SHARD: &str = "replicas belong to shards, which are placed automatically; see `warren \
+                        shard move` and `warren node remove`";
 
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
-    let refused = "Refused: replicas belong to shards";
+    let refused = "Not supported, because replicas belong to shards; always returns an error";
     vec![
         Route::post("/api/rebalance/queues", Administrator,
-            "Spreads replicas and leaders over the nodes", rebalance),
+            "Rebalances replicas and leaders across the nodes", rebalance),
         Route::post("/api/queues/quorum/{vhost}/{name}/replicas/add", Administrator,
             refused, of_queue),
         Route::delete("/api/queues/quorum/{vhost}/{name}/replicas/delete", Administrator,
@@ -31,7 +31,7 @@ pub(super) fn routes() -> Vec<Route> {
         Route::delete("/api/queues/quorum/replicas/on/{node}/shrink", Administrator,
             refused, of_node),
         Route::get("/api/config/effective", Administrator,
-            "This node's main settings, without secrets", configuration)
+            "Returns this node's main settings, without secrets", configuration)
             .gives(&Map).without_leader(),
     ]
 }

@@ -58,20 +58,23 @@ const BRIEF: Schema = Object(
 pub(super) fn routes() -> Vec<Route> {
     let shown = |route: Route| route.query(&OPTIONS).without_leader();
     vec![
-        shown(Route::get("/api/connections", Management, "Open connections", all)
+        shown(Route::get("/api/connections", Management, "Lists open connections", all)
             .pages(&CONNECTION)),
-        shown(Route::get("/api/vhosts/{vhost}/connections", Management, "Those in a vhost", all)
+        shown(Route::get("/api/vhosts/{vhost}/connections", Management,
+            "Lists the connections to a vhost", all)
             .pages(&CONNECTION)),
         Route::get("/api/connections/username/{user}", OwnOr(Right::Monitoring),
-            "Those of a user", of_user).lists(&BRIEF).without_leader(),
+            "Lists a user's connections", of_user).lists(&BRIEF).without_leader(),
         Route::delete("/api/connections/username/{user}", OwnOr(Right::Administration),
-            "Closes them; X-Reason says why", close_of_user),
-        shown(Route::get("/api/connections/{name}", Management, "One connection", one)
+            "Closes a user's connections; the X-Reason header sets the reason", close_of_user),
+        shown(Route::get("/api/connections/{name}", Management, "Returns a connection", one)
             .gives(&CONNECTION)),
         Route::delete("/api/connections/{name}", Management,
-            "Closes it; X-Reason says why. Another user's wants an administrator", close_one),
+            "Closes a connection; the X-Reason header sets the reason. Only administrators may \
+             close another user's connection",
+            close_one),
         Route::get("/api/connections/{name}/sessions", Management,
-            "Refused: sessions are AMQP 1.0's", sessions),
+            "Always returns an error, because only AMQP 1.0 has sessions", sessions),
     ]
 }
 

@@ -42,10 +42,11 @@ pub(super) fn routes() -> Vec<Route> {
     ];
     [
         ("/api/definitions", "Exports all definitions",
-            "Imports a file: JSON, or the field `file` of a multipart form"),
-        ("/api/definitions/{vhost}", "Exports what is in a vhost", "Imports a file into a vhost"),
-        ("/api/all-configuration", "The old name of /api/definitions",
-            "The old name of /api/definitions"),
+            "Imports definitions from a JSON body or the multipart field `file`"),
+        ("/api/definitions/{vhost}", "Exports the definitions of a vhost",
+            "Imports definitions into a vhost"),
+        ("/api/all-configuration", "Legacy alias of /api/definitions",
+            "Legacy alias of /api/definitions"),
     ]
     .into_iter().flat_map(both).collect()
 }
@@ -68,7 +69,7 @@ fn vhost_name(call: &Call) -> Result<Option<String>, Error> {
 }
 
 async fn get(call: Call) -> Answer {
-    let busy = |_| Error::unavailable("too many exports at a time");
+    let busy = |_| Error::unavailable("too many concurrent exports; try again later");
     let place = EXPORTS.try_acquire().map_err(busy)?;
     let (broker, vhost) = (Arc::clone(&call.broker), vhost_name(&call)?);
     let written = blocking(move || {
@@ -129,7 +130,11 @@ async fn post(call: Call) -> Answer {
     });
     let definitions = Arc::new(parsed.await??);
     guard::confirm(&call).await?;
-    tracing::info!(objects = definitions.len(), who, "import of definitions");
+    tracing::info!(
+        objects = definitions.len(),
+        who,
+        "definitions import started"
+    );
     let (listener, steps) = mpsc::channel(1);
     let importing = async {
         let (listener, options) = (listener, ImportOptions::default());
@@ -145,7 +150,7 @@ async fn post(call: Call) -> Answer {
     }
     if count > 0 {
         let named = named.join("; ");
-        let reason = format!("{count} left out, all else is imported: {named}");
+        let reason = format!("{count} skipped, everything else was imported: {named}");
         return Err(Error::bad_request(reason));
     }
     answer::done()
@@ -172,7 +177,7 @@ async fn omissions(before: Arc<Topology>, mut steps: mpsc::Receiver<Step>) -> (u
             let place = entry.vhost.as_ref().map(|it| format!(" in vhost '{it}'"));
             let (kind, name, place) = (entry.kind, &entry.name, place.unwrap_or_default());
             let omission = format!("{kind} '{name}'{place}: {}", entry.cause);
-            tracing::warn!(?omission, "not imported");
+            tracing::warn!(?omission, "definition not imported");
             if !is_there(entry) {
                 count += 1;
                 named.extend((count <= NAMED_MAX).then_some(omission));

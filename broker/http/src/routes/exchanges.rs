@@ -50,12 +50,12 @@ const SETTINGS: Schema = Object(
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/exchanges", Management, "Exchanges", all)
+        Route::get("/api/exchanges", Management, "Lists all exchanges", all)
             .pages(&EXCHANGE).query(&OPTIONS),
-        Route::get("/api/exchanges/{vhost}", Management, "The exchanges of a vhost", all)
+        Route::get("/api/exchanges/{vhost}", Management, "Lists the exchanges in a vhost", all)
             .pages(&EXCHANGE).query(&OPTIONS),
         Route::get("/api/exchanges/{vhost}/{name}", Management,
-            "One exchange; amq.default is the one without a name", one)
+            "Returns an exchange; use amq.default for the default exchange", one)
             .gives(&EXCHANGE).query(&OPTIONS),
         Route::put("/api/exchanges/{vhost}/{name}", Management, "Declares an exchange", put)
             .takes(&SETTINGS),

@@ -45,13 +45,14 @@ const FEATURE: Schema = Object(
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/feature-flags", Management, "Feature flags", flags).lists(&FLAG),
+        Route::get("/api/feature-flags", Management, "Lists feature flags", flags).lists(&FLAG),
         Route::put("/api/feature-flags/{name}/enable", Administrator,
             "Succeeds for the listed flags, which are always enabled", enable),
         Route::get("/api/deprecated-features", Management,
-            "What RabbitMQ has deprecated, and whether Warren has it", deprecated).lists(&FEATURE),
+            "Lists RabbitMQ's deprecated features and whether Warren supports them",
+            deprecated).lists(&FEATURE),
         Route::get("/api/deprecated-features/used", Management,
-            "Those of them that definitions make use of", used).lists(&FEATURE),
+            "Lists the deprecated features that the current definitions use", used).lists(&FEATURE),
     ]
 }
 

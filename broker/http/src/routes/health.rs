@@ -33,13 +33,14 @@ pub(super) fn routes() -> Vec<Route> {
         Route::get("/api/health/checks/local-alarms", Management,
             "Fails while this node has a resource alarm", local_alarms),
         Route::get("/api/health/checks/node-is-quorum-critical", Management,
-            "Fails if shards would lose their majority with this node", node_is_quorum_critical),
+            "Fails if a shard would lose its majority without this node", node_is_quorum_critical),
         Route::get("/api/health/checks/node-is-mirror-sync-critical", Management,
-            "RabbitMQ 3's check, answered as node-is-quorum-critical", node_is_quorum_critical),
+            "RabbitMQ 3 check; an alias of node-is-quorum-critical", node_is_quorum_critical),
         Route::get("/api/health/checks/replication", Management,
             "Fails while a node is down, a replica lags, or a disk is full or slow", replication),
         Route::get("/api/health/checks/ready-to-serve-clients", Nothing,
-            "Fails unless this node is in service and has room", ready_to_serve_clients),
+            "Fails unless this node is in service and below its connection limit",
+            ready_to_serve_clients),
     ])
 }
 
@@ -144,7 +145,7 @@ async fn ready_to_serve_clients(Call { broker, .. }: Call) -> Answer {
         return ok();
     }
     let reason = if serves {
-        "the node has as many connections as connection_max or its file descriptors allow"
+        "the node has reached its connection limit (connection_max or the file descriptor limit)"
     } else {
         "the node is starting, stopping or in maintenance mode"
     };

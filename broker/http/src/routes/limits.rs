@@ -23,20 +23,22 @@ const LIMIT: Schema = Object("Limit", &[("value", Integer)]);
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/vhost-limits", Management, "Limits of vhosts", of_vhosts).lists(&OF_VHOST),
-        Route::get("/api/vhost-limits/{vhost}", Management, "Limits of one vhost", of_vhosts)
+        Route::get("/api/vhost-limits", Management,
+            "Lists the limits of all vhosts", of_vhosts).lists(&OF_VHOST),
+        Route::get("/api/vhost-limits/{vhost}", Management, "Lists a vhost's limits", of_vhosts)
             .lists(&OF_VHOST),
         Route::put("/api/vhost-limits/{vhost}/{name}", Administrator,
-            "Sets max-connections or max-queues", set_of_vhost).takes(&LIMIT),
+            "Sets a vhost's max-connections or max-queues limit", set_of_vhost).takes(&LIMIT),
         Route::delete("/api/vhost-limits/{vhost}/{name}", Administrator,
-            "Lifts a limit of a vhost", set_of_vhost),
-        Route::get("/api/user-limits", Administrator, "Limits of users", of_users).lists(&OF_USER),
+            "Removes a vhost limit", set_of_vhost),
+        Route::get("/api/user-limits", Administrator,
+            "Lists the limits of all users", of_users).lists(&OF_USER),
         Route::get("/api/user-limits/{user}", OwnOr(Right::Monitoring),
-            "Limits of one user", of_users).lists(&OF_USER),
+            "Lists a user's limits", of_users).lists(&OF_USER),
         Route::put("/api/user-limits/{user}/{name}", Administrator,
-            "Sets max-connections or max-channels", set_of_user).takes(&LIMIT),
+            "Sets a user's max-connections or max-channels limit", set_of_user).takes(&LIMIT),
         Route::delete("/api/user-limits/{user}/{name}", Administrator,
-            "Lifts a limit of a user", set_of_user),
+            "Removes a user limit", set_of_user),
     ]
 }
 
@@ -79,7 +81,7 @@ async fn wanted(call: &Call, names: [&str; 2]) -> Result<Option<(usize, Option<u
     }
     let fields = call.fields().await?;
     fields.require(&["value"])?;
-    let unknown = || Error::bad_request(format!("'{name}' is none of {}", names.join(", ")));
+    let unknown = || Error::bad_request(format!("'{name}' is not one of {}", names.join(", ")));
     let which = which.ok_or_else(unknown)?;
     let value = fields.get("value").and_then(Value::as_i64);
     let value = value.ok_or_else(|| Error::bad_request(format!("{name} should be a number")))?;

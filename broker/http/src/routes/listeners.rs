@@ -19,7 +19,7 @@ const MISSING: &str = "No active listener";
 pub(super) fn routes() -> Vec<Route> {
     checks([
         Route::get("/api/health/checks/certificate-expiration/{within}/{unit}", Management,
-            "Fails if a certificate ends within that time", certificate_expiration),
+            "Fails if a certificate expires within the given period", certificate_expiration),
         Route::get("/api/health/checks/port-listener/{port}", Management,
             "Fails unless this node listens on the port", port_listener),
         Route::get("/api/health/checks/protocol-listener/{protocols}", Management,

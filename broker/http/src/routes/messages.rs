@@ -92,7 +92,7 @@ pub(super) fn routes() -> Vec<Route> {
         Route::post(
             "/api/queues/{vhost}/{queue}/get",
             Management,
-            "Gets messages",
+            "Fetches messages from a queue",
             get,
         )
         .takes(&GET)
@@ -222,7 +222,10 @@ async fn get(call: Call) -> Answer {
         sent.await.ok()??;
         let _settling = SETTLING.try_acquire().ok()?;
         if let Err(error) = settle(list.getter, mode, &call).await {
-            tracing::warn!(?error, "messages that were got over HTTP may come again");
+            tracing::warn!(
+                ?error,
+                "cannot settle messages fetched over HTTP; they may be redelivered"
+            );
         }
         writer.write(b"]".to_vec()).await?;
         writer.end().await
@@ -296,7 +299,7 @@ async fn settle(getter: Getter, mode: AckMode, call: &Call) -> Result<(), Error>
     if mode != AckMode::Requeue && messages > 0 {
         let (queue, who) = (String::from_utf8_lossy(call.bytes("queue")), &call.caller);
         let vhost = call.text("vhost")?;
-        tracing::info!(?queue, vhost, messages, ?mode, %who, "messages got");
+        tracing::info!(?queue, vhost, messages, ?mode, %who, "messages fetched");
         let event = Event::new("message", "get").vhost(vhost).name(queue);
         let event = event
             .with("messages", messages)
@@ -329,7 +332,9 @@ impl Listing {
         {
             if got.message.body.len() > SMALL_BYTES_MAX && self.place.is_none() {
                 let free = tokio::time::timeout(LARGE_WAIT, LARGE.acquire()).await;
-                let busy = || Error::unavailable("too many large messages are being read");
+                let busy = || {
+                    Error::unavailable("too many large messages are being read; try again later")
+                };
                 self.place = Some(free.ok().and_then(Result::ok).ok_or_else(busy)?);
             }
             let form = self.form;

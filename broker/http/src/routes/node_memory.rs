@@ -40,16 +40,20 @@ const ABSENT: [&str; 22] = [
 
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
-    const TABLES: &str = "Erlang's tables: there are none";
+    const TABLES: &str = "Erlang ETS tables; always empty in Warren";
     let routes = [
-        Route::get("/api/nodes/{node}/memory", Monitoring, "Memory by category", absolute),
-        Route::get("/api/nodes/{node}/memory/relative", Monitoring, "In percent", relative),
+        Route::get("/api/nodes/{node}/memory", Monitoring,
+            "Returns a node's memory use by category", absolute),
+        Route::get("/api/nodes/{node}/memory/relative", Monitoring,
+            "Returns a node's memory use by category, in percent", relative),
         Route::get("/api/nodes/{node}/memory/ets", Monitoring, TABLES, tables),
         Route::get("/api/nodes/{node}/memory/ets/{filter}", Monitoring, TABLES, tables),
         Route::get("/api/nodes/{node}/memory/ets/{filter}/relative", Monitoring, TABLES, tables),
         Route::get("/api/top/ets/{node}", Administrator, TABLES, top_tables),
-        Route::get("/api/top/{node}", Administrator, "Erlang's processes: there are none", top),
-        Route::get("/api/process/{pid}", Administrator, "One of them: not found", process),
+        Route::get("/api/top/{node}", Administrator,
+            "Erlang processes; always empty in Warren", top),
+        Route::get("/api/process/{pid}", Administrator,
+            "An Erlang process; always returns 404 in Warren", process),
     ];
     routes.map(|it| it.gives(&Schema::Map).without_leader()).into()
 }

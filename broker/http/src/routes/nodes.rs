@@ -93,19 +93,23 @@ const ABSENT: [Names; 19] = [
 pub(super) fn routes() -> Vec<Route> {
     let shown = |route: Route| route.query(&OPTIONS).without_leader();
     vec![
-        shown(Route::get("/api/nodes", Monitoring, "All nodes", all).lists(&NODE)),
-        shown(Route::get("/api/nodes/{node}", Monitoring, "One node", one).gives(&NODE)
+        shown(Route::get("/api/nodes", Monitoring, "Lists all nodes", all).lists(&NODE)),
+        shown(Route::get("/api/nodes/{node}", Monitoring, "Returns a node", one).gives(&NODE)
             .query(&[("memory", Boolean)])),
-        Route::get("/api/auth/attempts/{node}", Monitoring, "A node's logins by protocol", logins)
+        Route::get("/api/auth/attempts/{node}", Monitoring,
+            "Lists a node's login attempts by protocol", logins)
             .lists(&ATTEMPTS).without_leader(),
         Route::get("/api/auth/attempts/{node}/source", Monitoring,
-            "Empty: logins by address and user are in the audit log", sources).lists(&ATTEMPTS),
-        Route::delete("/api/auth/attempts/{node}", Administrator, "Counts them from 0 again",
+            "Always empty; the audit log records logins by address and user",
+            sources).lists(&ATTEMPTS),
+        Route::delete("/api/auth/attempts/{node}", Administrator, "Resets a node's login counters",
             reset_logins),
-        Route::delete("/api/auth/attempts/{node}/source", Administrator, "The same", reset_logins),
+        Route::delete("/api/auth/attempts/{node}/source", Administrator,
+            "Resets a node's login counters", reset_logins),
         Route::delete("/api/reset", Administrator,
-            "Forgets samples, and the message counts of vhosts, exchanges and channels", reset),
-        Route::delete("/api/reset/{node}", Administrator, "The same at one node", reset),
+            "Resets samples and the message counters of vhosts, exchanges and channels", reset),
+        Route::delete("/api/reset/{node}", Administrator,
+            "Resets samples and message counters on one node", reset),
     ]
 }
 
@@ -255,7 +259,8 @@ impl NodeRow<'_> {
         let mut software = json!({
             "applications": [
                 { "name": "warren", "description": "Warren", "version": process.version },
-                { "name": "rabbit", "description": "Its API", "version": RABBITMQ_VERSION },
+                { "name": "rabbit", "description": "RabbitMQ-compatible \
+                                                    API", "version": RABBITMQ_VERSION },
             ],
             "enabled_plugins": plugins::BUILT_IN,
             "exchange_types": exchange_types(),

@@ -35,7 +35,12 @@ const OVERVIEW: Schema = Object(
 );
 
 pub(super) fn routes() -> Vec<Route> {
-    let route = Route::get("/api/overview", Management, "Versions and totals", overview);
+    let route = Route::get(
+        "/api/overview",
+        Management,
+        "Returns versions and cluster-wide totals",
+        overview,
+    );
     vec![route.gives(&OVERVIEW).query(&OPTIONS).without_leader()]
 }
 

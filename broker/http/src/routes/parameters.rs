@@ -33,27 +33,28 @@ const NAME: Schema = Object("ClusterName", &[("name", Text)]);
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/parameters", Policymaker, "Parameters of vhosts", all).lists(&PARAMETER),
+        Route::get("/api/parameters", Policymaker,
+            "Lists all vhost parameters", all).lists(&PARAMETER),
         Route::get("/api/parameters/{component}", Policymaker,
-            "The parameters of a component", all).lists(&PARAMETER),
+            "Lists the parameters of a component", all).lists(&PARAMETER),
         Route::get("/api/parameters/{component}/{vhost}", Policymaker,
-            "The parameters of a component in a vhost", all).lists(&PARAMETER),
+            "Lists the parameters of a component in a vhost", all).lists(&PARAMETER),
         Route::get("/api/parameters/{component}/{vhost}/{name}", Policymaker,
-            "One parameter", one).gives(&PARAMETER),
+            "Returns a vhost parameter", one).gives(&PARAMETER),
         Route::put("/api/parameters/{component}/{vhost}/{name}", Policymaker,
-            "Sets vhost-limits, for administrators; other components are refused", put)
+            "Sets vhost-limits (administrators only); other components are refused", put)
             .takes(&VALUE),
         Route::delete("/api/parameters/{component}/{vhost}/{name}", Policymaker,
-            "Deletes vhost-limits, for administrators", delete),
+            "Deletes vhost-limits (administrators only)", delete),
         Route::get("/api/global-parameters", Policymaker,
-            "Parameters of the cluster", globals).lists(&GLOBAL),
+            "Lists global parameters", globals).lists(&GLOBAL),
         Route::get("/api/global-parameters/{name}", Policymaker,
-            "One parameter of the cluster", global).gives(&GLOBAL),
+            "Returns a global parameter", global).gives(&GLOBAL),
         Route::put("/api/global-parameters/{name}", Policymaker,
-            "Sets a parameter of the cluster", put_global).takes(&VALUE),
+            "Sets a global parameter", put_global).takes(&VALUE),
         Route::delete("/api/global-parameters/{name}", Policymaker,
-            "Deletes a parameter of the cluster", delete_global),
-        Route::get("/api/cluster-name", Management, "The cluster's name", cluster_name)
+            "Deletes a global parameter", delete_global),
+        Route::get("/api/cluster-name", Management, "Returns the cluster name", cluster_name)
             .gives(&NAME).without_leader(),
         Route::put("/api/cluster-name", Administrator, "Renames the cluster", rename).takes(&NAME),
     ]
@@ -98,8 +99,8 @@ async fn put(call: Call) -> Answer {
     if !names_limits(&call) {
         let (component, name) = (call.text("component")?, call.text("name")?);
         return Err(Error::bad_request(format!(
-            "parameter '{name}' of component '{component}' is not supported: Warren has 'limits' \
-             of 'vhost-limits' alone"
+            "parameter '{name}' of component '{component}' is not supported: Warren supports only \
+             'limits' of 'vhost-limits'"
         )));
     }
     let value = fields.table("value")?;
@@ -107,7 +108,8 @@ async fn put(call: Call) -> Answer {
         let name = String::from_utf8_lossy(name.as_bytes());
         if !VhostLimits::NAMES.contains(&&*name) || limit.as_i64().is_none() {
             let names = VhostLimits::NAMES.join(" and ");
-            let reason = format!("value.{name}: there are {names}, which are numbers");
+            let reason =
+                format!("value.{name}: only {names} are allowed, and they must be numbers");
             return Err(Error::bad_request(reason));
         }
     }

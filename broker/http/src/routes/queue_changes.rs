@@ -30,7 +30,7 @@ pub(super) fn routes() -> Vec<Route> {
             .query(&[("if-empty", Boolean), ("if-unused", Boolean)]),
         Route::delete("/api/queues/{vhost}/{name}/contents", Management, "Purges a queue", purge),
         Route::post("/api/queues/{vhost}/{name}/actions", Administrator,
-            "Refused: as in RabbitMQ 4, no action is left", act),
+            "Always returns an error; as in RabbitMQ 4, there are no queue actions", act),
     ]
 }
 

@@ -64,18 +64,20 @@ const REPLICA: Schema = Object("Replica", &[("Node Name", Text), ("Raft State", 
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     let routes = [
-        Route::get("/api/queues", Management, "All queues", all).pages(&QUEUE),
-        Route::get("/api/queues/detailed", Management, "The same", all).pages(&QUEUE),
-        Route::get("/api/queues/{vhost}", Management, "The queues of a vhost", all).pages(&QUEUE),
-        Route::get("/api/queues/{vhost}/{name}", Management, "One queue with its consumers", one)
+        Route::get("/api/queues", Management, "Lists all queues", all).pages(&QUEUE),
+        Route::get("/api/queues/detailed", Management, "Alias of /api/queues", all).pages(&QUEUE),
+        Route::get("/api/queues/{vhost}", Management,
+            "Lists the queues in a vhost", all).pages(&QUEUE),
+        Route::get("/api/queues/{vhost}/{name}", Management,
+            "Returns a queue and its consumers", one)
             .gives(&QUEUE),
     ];
     let mut routes = Vec::from(routes.map(|it| it.query(&OPTIONS).without_leader()));
     routes.extend([
         Route::get("/api/queues/quorum/{vhost}/{name}/status", Management,
-            "The replicas of a queue's shard", status).lists(&REPLICA).without_leader(),
+            "Lists the replicas of a queue's shard", status).lists(&REPLICA).without_leader(),
         Route::get("/api/users/{user}/queues", Management,
-            "Refused: who declared a queue is in the audit log alone", of_user),
+            "Not supported; only the audit log records which user declared a queue", of_user),
     ]);
     routes
 }

@@ -65,8 +65,9 @@ const OBJECTS: [(Method, Needs, &str); 17] = [
 
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
-    let (empty, missing) = ("Empty: Warren has none", "Not found: Warren has none");
-    let refused = "Refused: Warren has none";
+    let (empty, missing) = ("Not supported by Warren; always returns an empty result",
+        "Not supported by Warren; always returns 404");
+    let refused = "Not supported by Warren; always returns an error";
     let mut routes = Vec::from(PAGES.map(|it| Route::get(it, Management, empty, none).pages(&Map)));
     for (needs, paths) in LISTS {
         routes.extend(paths.iter().map(|path| Route::get(path, needs, empty, none).lists(&Map)));
@@ -98,7 +99,7 @@ async fn no_streams(_: Call) -> Answer {
 
 async fn no_traces(_: Call) -> Answer {
     Err(Error::bad_request(
-        "traces into files are not supported: set `tracing` of the vhost, and bind a queue to \
+        "tracing to files is not supported: enable `tracing` on the vhost, and bind a queue to \
          amq.rabbitmq.trace",
     ))
 }

@@ -48,18 +48,18 @@ const HASH: Schema = Object("PasswordHash", &[("ok", Text)]);
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/users", Administrator, "All users", all).pages(&USER),
+        Route::get("/api/users", Administrator, "Lists all users", all).pages(&USER),
         Route::get("/api/users/without-permissions", Administrator,
-            "Users that may use no vhost", without_permissions).lists(&USER),
-        Route::post("/api/users/bulk-delete", Administrator, "Deletes users", delete_many)
+            "Lists users that have no permissions in any vhost", without_permissions).lists(&USER),
+        Route::post("/api/users/bulk-delete", Administrator, "Deletes several users", delete_many)
             .takes(&NAMES),
-        Route::get("/api/users/{user}", Administrator, "One user", one).gives(&USER),
+        Route::get("/api/users/{user}", Administrator, "Returns a user", one).gives(&USER),
         Route::put("/api/users/{user}", Administrator,
-            "Makes or changes a user; without a password or hash it has none afterwards", put)
+            "Creates or updates a user; omitting both password and hash clears the password", put)
             .takes(&SETTINGS),
         Route::delete("/api/users/{user}", Administrator, "Deletes a user", delete),
         Route::get("/api/auth/hash_password/{password}", Administrator,
-            "A salted hash of the password", hash_password).gives(&HASH),
+            "Returns a salted hash of the password", hash_password).gives(&HASH),
     ]
 }
 

@@ -51,21 +51,21 @@ const SETTINGS: Schema = Object(
 #[rustfmt::skip]
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::get("/api/vhosts", Management, "The vhosts that the caller sees", all)
+        Route::get("/api/vhosts", Management, "Lists the vhosts visible to the caller", all)
             .pages(&VHOST).query(&OPTIONS),
-        Route::get("/api/vhosts/{vhost}", Administrator, "One vhost", one)
+        Route::get("/api/vhosts/{vhost}", Administrator, "Returns a vhost", one)
             .gives(&VHOST).query(&OPTIONS),
         Route::put("/api/vhosts/{vhost}", Administrator,
-            "Makes or changes a vhost; who makes it gets all permissions in it", put)
+            "Creates or updates a vhost; its creator gets full permissions in it", put)
             .takes(&SETTINGS),
         Route::delete("/api/vhosts/{vhost}", Administrator,
-            "Deletes a vhost with all that is in it; 412 while it is protected", delete),
+            "Deletes a vhost and its contents; returns 412 if it is protected", delete),
         Route::post("/api/vhosts/{vhost}/deletion/protection", Administrator,
             "Protects a vhost from deletion", |call| protect(call, true)),
         Route::delete("/api/vhosts/{vhost}/deletion/protection", Administrator,
-            "Lifts a vhost's protection", |call| protect(call, false)),
+            "Removes a vhost's deletion protection", |call| protect(call, false)),
         Route::post("/api/vhosts/{vhost}/start/{node}", Administrator,
-            "Succeeds if the node runs: its vhosts run with it", start),
+            "Succeeds if the node is running; vhosts start with their node", start),
     ]
 }
 

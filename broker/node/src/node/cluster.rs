@@ -58,7 +58,7 @@ pub async fn prepare(config: &Config, now: Time, connections: usize) -> anyhow::
         }
         if place.is_some() && !is_let_in {
             bail!(
-                "{} holds a cluster of its own: --await-join wants an empty data folder",
+                "{} already contains a cluster; --await-join requires an empty data directory",
                 config.data_dir.display()
             );
         }
@@ -73,7 +73,10 @@ pub async fn prepare(config: &Config, now: Time, connections: usize) -> anyhow::
     }
     if has_joined && let Err(error) = token(config).await {
         // Whoever has joined needs none.
-        tracing::warn!(error = format!("{error:#}"), "the token is ignored");
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "ignoring an unusable join token, because this node has already joined"
+        );
         return Ok(listener);
     }
     join(config, None, listener.address()).await?;
@@ -108,7 +111,7 @@ async fn bare_token(config: &Config) -> anyhow::Result<JoinToken> {
         return JoinToken::parse(&text).with_context(|| path.display().to_string());
     }
     let Some(path) = &config.bootstrap_token_file else {
-        bail!("--join wants a token: --token-file, or --bootstrap-token-file with one in it");
+        bail!("--join requires a join token; use --token-file or --bootstrap-token-file");
     };
     let mut period = tokio::time::interval(TOKEN_FILE_PERIOD);
     let mut report = Some(Instant::now() + TOKEN_FILE_REPORT);
@@ -121,8 +124,8 @@ async fn bare_token(config: &Config) -> anyhow::Result<JoinToken> {
         if report.take_if(|at| now >= *at).is_some() {
             let path = path.display();
             tracing::warn!(
-                "waiting for a token in {path} ({missing}): the first node writes one when it \
-                 starts, and `warren cluster token > {path}` at any time"
+                "waiting for a token in {path} ({missing}); the first node writes it at startup, \
+                 or you can run `warren cluster token > {path}`"
             );
         }
     }
@@ -132,10 +135,10 @@ async fn bare_token(config: &Config) -> anyhow::Result<JoinToken> {
 /// of what it writes.
 fn written_token(path: &Path) -> anyhow::Result<Result<JoinToken, String>> {
     match fs::read_to_string(path) {
-        Ok(text) if text.trim().is_empty() => Ok(Err("it is empty".to_owned())),
+        Ok(text) if text.trim().is_empty() => Ok(Err("the file is empty".to_owned())),
         Ok(text) => Ok(JoinToken::parse(&text).map_err(|error| error.to_string())),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            Ok(Err("there is no such file".to_owned()))
+            Ok(Err("the file does not exist".to_owned()))
         }
         Err(error) => bail!("cannot read {}: {error}", path.display()),
     }
@@ -166,7 +169,7 @@ async fn join(config: &Config, offered: Option<JoinToken>, at: SocketAddr) -> an
         match joined {
             Ok(()) => return Ok(()),
             Err(cluster::Error::Join(error)) if !error.is_final() => {
-                tracing::warn!(%error, "cannot join yet");
+                tracing::warn!(%error, "cannot join yet; retrying");
             }
             Err(error) => return Err(error).context("cannot join the cluster"),
         }
@@ -242,15 +245,17 @@ pub async fn start(
                 Err(error) => tracing::warn!(%error, "waiting for the cluster"),
             },
             () = cluster.dismissed() => bail!(
-                "this node was removed from its cluster: start it with an empty data folder"
+                "this node was removed from its cluster; start it with an empty data directory"
             ),
         }
     }
     match cluster.make_admin(&config.data_dir).await {
-        Ok(true) => tracing::info!("an administrator's certificate is in the data folder's admin/"),
+        Ok(true) => {
+            tracing::info!("wrote an administrator certificate to admin/ in the data directory");
+        }
         Ok(false) => {}
         Err(error) => {
-            tracing::error!(%error, "the administrator's certificate in admin/ does not count");
+            tracing::error!(%error, "cannot set up the administrator certificate in admin/");
         }
     }
     check_version(&cluster)?;
@@ -273,8 +278,8 @@ fn check_version(cluster: &Cluster) -> anyhow::Result<()> {
         .map_or(0, |row| row.value.version);
     if version > CLUSTER_VERSION {
         bail!(
-            "the cluster is of version {version}, and this program knows {CLUSTER_VERSION}: \
-             start the newer one"
+            "the cluster has version {version}, but this binary supports only versions up to \
+             {CLUSTER_VERSION}; run a newer release of Warren"
         );
     }
     Ok(())

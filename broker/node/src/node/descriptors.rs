@@ -30,8 +30,8 @@ impl DescriptorBudget {
     fn of(limit: usize) -> anyhow::Result<Self> {
         ensure!(
             limit >= LEAST,
-            "this process may open {limit} files, a node needs {LEAST} and one for each client \
-             (ulimit -n, or LimitNOFILE of systemd)"
+            "the open file limit is {limit}, but a node needs {LEAST} plus one per client; raise \
+             it with ulimit -n or systemd's LimitNOFILE"
         );
         let free = limit - KEPT;
         let cluster = (free / 8).clamp(26, 1664);

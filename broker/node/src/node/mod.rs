@@ -69,7 +69,8 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
         .map(supervisor::PidFile::create)
         .transpose()?;
     let registry = Registry::default();
-    metrics::set_global_recorder(registry.clone()).context("a recorder is set already")?;
+    metrics::set_global_recorder(registry.clone())
+        .context("a metrics recorder is already installed")?;
 
     let began = tokio::select! {
         began = start(config, registry, &mut listeners, shares) => Some(began?),
@@ -91,7 +92,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
         () = wait_for(&mut interrupt, &mut terminate) => true,
         () = control::STOP.notified() => true,
         () = cluster.dismissed() => {
-            tracing::warn!("this node was removed from its cluster: it stops");
+            tracing::warn!("this node was removed from its cluster and is shutting down");
             false
         }
     };
@@ -100,7 +101,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<i32> {
     let code = tokio::select! {
         code = stop(&broker, &cluster, is_member) => code,
         () = wait_for(&mut interrupt, &mut terminate) => {
-            tracing::warn!("second signal: stopping at once");
+            tracing::warn!("second signal received: stopping immediately");
             EXIT_INTERRUPTED
         }
     };
@@ -155,7 +156,7 @@ async fn start(
         }
     }
     tokio::spawn(vital(
-        "the watch on certificates",
+        "the certificate monitor",
         certificates::watch(Arc::clone(&broker)),
     ));
     let backups = Arc::new(Backups::new(Arc::clone(&broker), broker.lane().cluster()));
@@ -208,13 +209,16 @@ fn serve(
         accepting.push(accept.abort_handle());
     }
     let alarms = watch_alarms(Arc::clone(broker), disks);
-    tokio::spawn(vital("the watch on memory and disk", alarms));
-    tokio::spawn(vital("the cleanup", cleanup::serve(Arc::clone(broker))));
+    tokio::spawn(vital("the memory and disk monitor", alarms));
+    tokio::spawn(vital(
+        "the cleanup task",
+        cleanup::serve(Arc::clone(broker)),
+    ));
     tokio::spawn(warren_runtime::tasks::patterns::report_disabled(
         Arc::clone(broker),
     ));
     let incarnations = incarnations::watch(Arc::clone(broker));
-    tokio::spawn(vital("the watch on incarnations", incarnations));
+    tokio::spawn(vital("the fencing task", incarnations));
     Ok(accepting)
 }
 
@@ -248,7 +252,7 @@ async fn watch_start(broker: Arc<Broker>) {
         broker.check_alarms();
         let is_short = broker.disk_free() < u64::from(broker.config().storage.segment_bytes);
         if is_short && !was_short {
-            tracing::warn!("the disk is full: the start may wait until there is room for the log");
+            tracing::warn!("the disk is full; startup may wait until you free disk space");
         }
         was_short = is_short;
     }
@@ -286,7 +290,10 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
     broker.begin_leaving();
     let left = cluster.hand_over().await;
     if left > 0 {
-        tracing::warn!(shards = left, "nobody took the lead of these in time");
+        tracing::warn!(
+            shards = left,
+            "leadership transfer timed out during shutdown"
+        );
     }
     // Half of the time is for clients, the rest for the checkpoints.
     let clients_until = tokio::time::Instant::now() + within / 2;
@@ -301,7 +308,9 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
     let is_done = || broker.sessions().count() == 0 && warren_http::routes::gets_have_ended();
     poll_until(is_done, clients_until).await;
     if !warren_http::routes::gets_have_ended() {
-        tracing::warn!("a get over HTTP is cut off ahead of its closing bracket");
+        tracing::warn!(
+            "shutdown interrupted an HTTP request to get messages; its response is incomplete"
+        );
     }
     if !is_member {
         // Nobody answers it any more what its lane waits for, and its folder is of no more use.
@@ -317,7 +326,10 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
     let kept_by = kept_by.await.unwrap_or_default();
     cluster.stop().await;
     if let Some(by) = kept_by {
-        tracing::warn!(by, "not all was done in time: the next start replays more");
+        tracing::warn!(
+            by,
+            "graceful shutdown timed out; the next start will replay more of the log"
+        );
     } else {
         tracing::info!("stopped");
     }

@@ -42,7 +42,7 @@ impl Preload {
         let is_hollow = paths.is_empty() && path.extension().is_some_and(|it| it == "json");
         anyhow::ensure!(
             !is_hollow,
-            "load_definitions: {} is an empty folder",
+            "load_definitions: {} is an empty directory",
             path.display()
         );
         let (mut files, mut digest) = (Vec::new(), Sha256::new());
@@ -104,7 +104,11 @@ impl Preload {
             tracing::warn!("no client can log in: add users to the definitions file");
         }
         if skips && let Err(error) = warren_cluster::files::write(&mark, self.digest.as_bytes()) {
-            tracing::warn!(%error, "the definitions will be loaded again at the next start");
+            tracing::warn!(
+                %error,
+                "cannot save the definitions checksum; the definitions will be loaded again at the \
+                 next start"
+            );
         }
         Ok(())
     }
@@ -143,7 +147,7 @@ async fn warn_of_omissions(mut steps: mpsc::Receiver<Step>) {
         for entry in entries {
             if matches!(entry.action, Action::Conflict | Action::Unsupported) {
                 let (name, vhost, cause) = (entry.name, entry.vhost.as_deref(), entry.cause);
-                tracing::warn!(kind = ?entry.kind, name, vhost, cause, "not loaded");
+                tracing::warn!(kind = ?entry.kind, name, vhost, cause, "definition not loaded");
             }
         }
     }

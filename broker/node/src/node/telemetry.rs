@@ -89,7 +89,12 @@ fn spawn_writer(
     lines: &'static LogLines,
     target: impl Write + Send + 'static,
 ) -> anyhow::Result<()> {
-    let tell = |lines| tracing::warn!(lines, "log lines are missing: nobody took them in time");
+    let tell = |lines| {
+        tracing::warn!(
+            lines,
+            "log lines were dropped because the log output was too slow"
+        )
+    };
     let thread = std::thread::Builder::new().name("warren-logs".to_owned());
     thread
         .spawn(move || lines.write_to(target, tell))
@@ -145,6 +150,6 @@ pub(crate) fn announce(line: String) {
     };
     let printing = std::thread::Builder::new().spawn(print);
     if let Err(error) = printing {
-        tracing::warn!(%error, "cannot print that the node is there");
+        tracing::warn!(%error, "cannot print the startup announcement");
     }
 }

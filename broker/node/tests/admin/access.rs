@@ -54,7 +54,10 @@ async fn without_a_credential_nothing_answers() {
     let anonymous = user_client(&keys.authority).expect("a client");
     let credentials = Arc::new(Credentials::new(&keys).expect("credentials"));
     let as_node = credentials.grpc_to(None).expect("a client");
-    for (dial, why) in [(anonymous, "is needed"), (as_node, "no administrator's")] {
+    for (dial, why) in [
+        (anonymous, "is required"),
+        (as_node, "cannot be used as an administrator"),
+    ] {
         let channel = node.channel(&dial).await.expect("connects");
         let users = UsersClient::new(channel.clone()).list_users(LIST).await;
         let refused = users.expect_err("is refused");

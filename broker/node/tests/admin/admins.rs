@@ -61,7 +61,10 @@ async fn who_is_revoked_does_nothing_more_on_an_open_connection() {
     let [ann, bob] = &mut users;
     let refused = ann.list_users(LIST).await.expect_err("refused");
     assert_eq!(refused.code(), Code::Unauthenticated);
-    assert!(refused.message().contains("\"ann\" may not"), "{refused}");
+    assert!(
+        refused.message().contains("\"ann\" no longer has access"),
+        "{refused}"
+    );
     bob.list_users(LIST).await.expect("is another one");
     let text = "the disk is full".to_owned();
     node.broker.events().tell("test-late", None, None, text);
@@ -94,6 +97,6 @@ async fn the_authoritys_signature_alone_makes_nobody_an_administrator() {
     let refused = UsersClient::new(channel).list_users(LIST).await;
     let refused = refused.expect_err("refused");
     assert_eq!(refused.code(), Code::Unauthenticated);
-    assert!(refused.message().contains("does not know"), "{refused}");
+    assert!(refused.message().contains("is not registered"), "{refused}");
     node.stop().await;
 }

@@ -84,15 +84,19 @@ async fn what_is_wrong_with_a_backup_is_said() {
     let manifest_text = String::from_utf8(manifest_bytes.clone()).expect("is text");
     let other_sum = manifest_text.replace("\"objects\": 3", "\"objects\": 4");
     let cases: [(&Path, Option<&[u8]>, &str); 7] = [
-        (&file, Some(half), "cut short"),
-        (&file, Some(&other_user), "definitions.json was changed"),
-        (&file, Some(&more), "1 bytes more"),
+        (&file, Some(half), "is truncated"),
+        (
+            &file,
+            Some(&other_user),
+            "definitions.json is corrupt or was modified",
+        ),
+        (&file, Some(&more), "1 bytes longer"),
         (&file, None, "definitions.json is missing"),
         (&manifest, Some(b"{"), "manifest.json cannot be read"),
         (
             &manifest,
             Some(other_sum.as_bytes()),
-            "manifest.json was changed",
+            "manifest.json is corrupt or was modified",
         ),
         (&manifest, None, "manifest.json is missing"),
     ];

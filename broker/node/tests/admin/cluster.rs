@@ -82,7 +82,7 @@ async fn what_would_break_the_cluster_is_refused() {
         .await;
     let (kind, text) = code(drained);
     assert_eq!(kind, Code::FailedPrecondition);
-    assert!(text.contains("the last one"), "{text}");
+    assert!(text.contains("the last active node"), "{text}");
     let request = proto::RemoveNodeRequest {
         node: 1,
         force: false,
@@ -291,7 +291,10 @@ async fn a_token_that_is_withdrawn_lets_nobody_in_and_the_first_nodes_file_goes_
         ..Config::default()
     };
     let refused = prepared(&late).await.expect_err("refused");
-    assert!(refused.contains("no such join token"), "{refused}");
+    assert!(
+        refused.contains("does not recognise the join token"),
+        "{refused}"
+    );
     let request = proto::RevokeJoinTokenRequest { id: "7".to_owned() };
     let refused = cluster.revoke_join_token(request).await;
     assert_eq!(code(refused).0, Code::InvalidArgument);

@@ -157,7 +157,7 @@ async fn goes_on_serving(node: &Node, other: &Node) {
     let client = greeted(served.amqp).await;
     let seeker = seek(other, node);
     let text = served.told().await;
-    assert!(text.contains("goes on serving"), "{text}");
+    assert!(text.contains("continues to serve"), "{text}");
     assert!(served.ready().await.contains(" 200 "));
     drop(greeted(served.amqp).await);
     assert!(!served.accepting.is_finished());

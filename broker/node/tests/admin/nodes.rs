@@ -177,7 +177,7 @@ async fn a_shard_is_recovered_only_where_no_majority_is_left_and_with_consent() 
         let recovered = recover(&mut cluster, shard, 1, true).await;
         let recovered = recovered.expect("acts");
         assert!(recovered.recovered);
-        let leads = format!("Node 1 leads shard {shard} alone");
+        let leads = format!("Node 1 now leads shard {shard} as its only replica");
         assert!(recovered.text.contains(&leads), "{}", recovered.text);
     }
     assert!(shards(&mut cluster).await.iter().all(|it| it.leader == 1));
@@ -204,7 +204,7 @@ async fn a_node_that_hears_from_no_leader_shows_what_there_is_and_changes_nothin
     .await;
     let refused = users.list_users(list).await.expect_err("is refused");
     assert_eq!(refused.code(), Code::Unavailable);
-    assert!(refused.message().contains("cannot tell"), "{refused}");
+    assert!(refused.message().contains("cannot verify"), "{refused}");
     let mut cluster = ClusterClient::new(channel);
     assert_eq!(ids(&status(&mut cluster).await), [1, 2]);
     assert_eq!(shards(&mut cluster).await.len(), 3);

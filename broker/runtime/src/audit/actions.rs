@@ -43,13 +43,17 @@ pub fn check(action: &str) -> Result<(), String> {
         known.sort_unstable();
         known.dedup();
         let kinds = known.join(", ");
-        return Err(format!("no action '{action}': they begin with {kinds}"));
+        return Err(format!(
+            "unknown audit action '{action}'; actions begin with {kinds}"
+        ));
     }
     let verbs = Vec::from_iter(known.iter().flat_map(|it| it.split_whitespace()));
     if verb.is_some_and(|verb| !verbs.contains(&verb)) {
         let whole = verbs.iter().map(|verb| format!(", {kind}.{verb}"));
         let whole = String::from_iter(whole);
-        return Err(format!("no action '{action}': try {kind}{whole}"));
+        return Err(format!(
+            "unknown audit action '{action}'; try {kind}{whole}"
+        ));
     }
     Ok(())
 }

@@ -139,7 +139,7 @@ impl Folder {
         if let Some(before) = before
             && let Err(error) = self.trim_to(limit.ceiling(total(&before)))
         {
-            warren_cluster::warn_throttled!("old audit records cannot be removed", %error);
+            warren_cluster::warn_throttled!("cannot delete old audit records", %error);
         }
         Ok(())
     }

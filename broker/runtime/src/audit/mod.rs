@@ -101,7 +101,7 @@ impl Storage {
             work()
         });
         let done = done.await.unwrap_or_else(|error| Err(error.into()));
-        done.map_err(|error| format!("its audit files: {error}"))
+        done.map_err(|error| format!("cannot read the node's audit files: {error}"))
     }
 }
 

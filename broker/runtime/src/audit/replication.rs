@@ -66,7 +66,7 @@ pub(super) fn keep(audit: &Audit, cluster: &Arc<Cluster>) {
                     return;
                 }
                 if let Err(why) = catch_up(&storage, &cluster, node).await {
-                    tracing::debug!(%node, why, "its audit records cannot be copied");
+                    tracing::debug!(%node, why, "cannot copy the audit records of another node");
                 }
             }
             tokio::time::sleep(PERIOD).await;
@@ -117,7 +117,9 @@ fn read(folder: &Folder, from: Position) -> io::Result<TrailChunk> {
 fn store(storage: &Storage, copy: &Folder, piece: &TrailChunk) -> io::Result<()> {
     let mut file = copy.open(piece.at.file)?;
     if file.metadata()?.len() != piece.at.offset {
-        return Err(io::Error::other("the copy has changed meanwhile"));
+        return Err(io::Error::other(
+            "the local copy of the audit log changed during the transfer",
+        ));
     }
     file.write_all(&piece.bytes)?;
     if let Some(modified) = UNIX_EPOCH.checked_add(Duration::from_millis(piece.modified_ms)) {

@@ -29,7 +29,7 @@ pub(super) fn answer(audit: &Audit, cluster: &Cluster) {
             let request = PageRequest::decode(question).map_err(|error| error.to_string())?;
             let is_plain = |it: char| it.is_ascii_alphanumeric() || it == '-';
             if !request.folder.chars().all(is_plain) {
-                return Err("no trail has such a name".to_owned());
+                return Err("invalid audit trail name".to_owned());
             }
             if request.cursor.is_none() {
                 queue.flush().await;

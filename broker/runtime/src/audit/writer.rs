@@ -193,7 +193,10 @@ impl Writer {
             unwritten.lost += records;
             self.queue.count_dropped(trail, records);
             if !unwritten.is_failing {
-                tracing::warn!(trail = trail.name(), %error, "audit records are dropped");
+                tracing::warn!(
+                    trail = trail.name(), %error,
+                    "cannot write the audit log; dropping audit records"
+                );
             }
         }
         unwritten.is_failing = stored.is_err();
@@ -220,6 +223,6 @@ pub(super) fn expire(storage: &Storage, now: u64) {
     let removed = old.try_for_each(|(path, _)| files::remove(path));
     if let Err(error) = removed.and_then(|()| warren_cluster::files::write(&clock, text.as_bytes()))
     {
-        tracing::warn!(%error, "old audit records cannot be removed");
+        tracing::warn!(%error, "cannot delete old audit records");
     }
 }

@@ -59,7 +59,9 @@ pub(super) fn read(path: &Path, limit: u64) -> Result<Vec<u8>, String> {
         Ok((bytes, count as u64))
     };
     match read() {
-        Ok((_, count)) if count > limit => Err(format!("{name} has more than {limit} bytes")),
+        Ok((_, count)) if count > limit => {
+            Err(format!("{name} exceeds the limit of {limit} bytes"))
+        }
         Ok((bytes, _)) => Ok(bytes),
         Err(error) if io::Error::kind(&error) == io::ErrorKind::NotFound => {
             Err(format!("{name} is missing"))

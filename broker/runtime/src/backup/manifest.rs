@@ -79,7 +79,9 @@ impl Manifest {
             return Err(format!("{MANIFEST} has format {format}, not {FORMAT}"));
         }
         if manifest.sum() != manifest.checksum {
-            return Err(format!("{MANIFEST} was changed: its checksum is another"));
+            return Err(format!(
+                "{MANIFEST} is corrupt or was modified: checksum mismatch"
+            ));
         }
         Ok(manifest)
     }
@@ -93,22 +95,26 @@ impl Manifest {
     /// What is wrong with the contents of a file.
     pub(super) fn faults_of(&self, name: &str, contents: &[u8]) -> Vec<String> {
         let Some(file) = self.files.iter().find(|file| file.name == name) else {
-            return vec![format!("{MANIFEST} does not know {name}")];
+            return vec![format!("{MANIFEST} does not list {name}")];
         };
         let bytes = contents.len() as u64;
         if bytes < file.bytes {
             let missing = file.bytes - bytes;
             let all = file.bytes;
             return vec![format!(
-                "{name} is cut short: {missing} of {all} bytes are missing"
+                "{name} is truncated: {missing} of {all} bytes are missing"
             )];
         }
         if bytes > file.bytes {
             let more = bytes - file.bytes;
-            return vec![format!("{name} has {more} bytes more than were written")];
+            return vec![format!(
+                "{name} is {more} bytes longer than the manifest states"
+            )];
         }
         if hex(&Sha256::digest(contents)) != file.sha256 {
-            return vec![format!("{name} was changed: its checksum is another")];
+            return vec![format!(
+                "{name} is corrupt or was modified: checksum mismatch"
+            )];
         }
         Vec::new()
     }

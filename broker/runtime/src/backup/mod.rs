@@ -50,7 +50,7 @@ pub struct Info {
 /// Why something cannot be done with backups.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("'{name}' is not the name of a backup")]
+    #[error("'{name}' is not a valid backup name; see `warren backup list`")]
     Name { name: String },
     #[error("there is no backup '{name}' in {}", folder.display())]
     Unknown { name: String, folder: PathBuf },
@@ -74,8 +74,8 @@ pub struct Backups {
 
 impl Backups {
     pub fn new(broker: Arc<Broker>, cluster: ClusterId) -> Self {
-        describe_counter!(FAILED, "Backups that could not be made.");
-        describe_gauge!(LAST_SUCCESS, "When the last backup was made.");
+        describe_counter!(FAILED, "Failed backups.");
+        describe_gauge!(LAST_SUCCESS, "Unix time of the last successful backup.");
         counter!(FAILED).increment(0);
         let config = broker.config();
         let folder = config.backup.folder.clone();
@@ -107,7 +107,7 @@ impl Backups {
                     backup = info.name,
                     objects = info.objects,
                     bytes = info.bytes,
-                    "backup made"
+                    "backup created"
                 );
                 self.prune(info);
             }
@@ -261,7 +261,7 @@ impl Backups {
         let found = match self.list() {
             Ok(found) => found,
             Err(error) => {
-                tracing::warn!(%error, "backups that are too old stay");
+                tracing::warn!(%error, "cannot list backups to delete the expired ones");
                 return;
             }
         };
@@ -271,9 +271,9 @@ impl Backups {
             let gone = self.folder.join(format!("{}old", self.part_prefix()));
             match files::remove(&self.folder.join(&old.name), &gone) {
                 Ok(()) => {
-                    tracing::info!(backup = old.name.as_str(), "backup deleted: it is too old");
+                    tracing::info!(backup = old.name.as_str(), "expired backup deleted");
                 }
-                Err(error) => tracing::warn!(%error, "a backup that is too old stays"),
+                Err(error) => tracing::warn!(%error, "cannot delete an expired backup"),
             }
         }
     }

@@ -34,7 +34,7 @@ impl Broker {
         let (data, log) = match measured {
             Ok(measured) => measured,
             Err(error) => {
-                tracing::warn!(%error, "cannot measure the disk");
+                tracing::warn!(%error, "cannot measure free disk space");
                 return;
             }
         };
@@ -66,7 +66,7 @@ impl Broker {
         let resident = match warren_platform::memory::resident_bytes() {
             Ok(resident) => resident,
             Err(error) => {
-                tracing::warn!(%error, "cannot measure memory");
+                tracing::warn!(%error, "cannot measure memory usage");
                 return;
             }
         };
@@ -91,7 +91,7 @@ impl Broker {
             );
             let text = match after.reason() {
                 Some(reason) => format!("resource alarm: {reason}"),
-                None => "no resource alarm is in effect any more".to_owned(),
+                None => "all resource alarms have cleared".to_owned(),
             };
             self.tell_of_itself("alarm", text);
             self.announce_alarms(before, after);

@@ -14,9 +14,12 @@ const LOST: &str = "warren_messages_damaged_lost_total";
 pub(crate) fn describe() {
     describe_counter!(
         DAMAGED,
-        "Messages that this node's disk had not as they were written."
+        "Messages that were found corrupt on this node's disk."
     );
-    describe_counter!(LOST, "Of these, those that no other node had.");
+    describe_counter!(
+        LOST,
+        "Corrupt messages that could not be repaired from another node."
+    );
     counter!(DAMAGED).increment(0);
     counter!(LOST).increment(0);
 }
@@ -43,14 +46,14 @@ fn describe_one(damage: &Damage, topology: &Topology) -> String {
         None => format!("queue {}", body.key),
     };
     let message = format!(
-        "message {} of {queue} is damaged on this node's disk ({}, {} bytes)",
+        "message {} of {queue} is corrupt on this node's disk ({}, {} bytes)",
         body.id, body.place, body.len
     );
     match damage.helper {
-        Some(node) => format!("{message}: node {node} had it, and nothing is lost"),
+        Some(node) => format!("{message}: it was repaired from node {node}, and nothing is lost"),
         None => format!(
-            "{message}, and no other node has it: it is not delivered, and stays in the queue as \
-             unacknowledged until that is purged or deleted"
+            "{message}, and no other node has a copy: it will not be delivered, and counts as \
+             unacknowledged until the queue is purged or deleted"
         ),
     }
 }

@@ -115,7 +115,7 @@ pub fn heard(told: NodeEvent, present_names: bool) -> Option<Event> {
             ..event
         }),
         Err(error) => {
-            tracing::warn!(%node, %error, "a node tells what cannot be read");
+            tracing::warn!(%node, %error, "cannot decode an event from another node");
             None
         }
     }
@@ -153,11 +153,11 @@ pub async fn follow(broker: Arc<Broker>, cluster: Arc<Cluster>) {
         let (linked, heard) = (reachable.borrow().clone(), cluster.running());
         let there = hearing.look(&linked, heard, Instant::now());
         for node in hearing.there.difference(&there) {
-            let text = format!("node {node} is reached");
+            let text = format!("node {node} is reachable");
             broker.events().tell("node-up", Some(*node), None, text);
         }
         for node in there.difference(&hearing.there) {
-            let text = format!("node {node} is not reached any more");
+            let text = format!("node {node} is unreachable");
             broker.events().tell("node-down", Some(*node), None, text);
         }
     }
@@ -244,7 +244,7 @@ fn tell_rows(events: &Events, before: &Directory, now: &Directory) {
             let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
             ids.join(", ")
         };
-        let mut text = format!("shard {shard} is to be on nodes {}", list(&voters));
+        let mut text = format!("shard {shard} is assigned to nodes {}", list(&voters));
         if !learners.is_empty() {
             text.push_str(&format!(", learning {}", list(&learners)));
         }

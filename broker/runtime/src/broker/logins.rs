@@ -40,7 +40,7 @@ const REFUSED_AFTER: Duration = Duration::from_secs(1);
 
 /// Of a name that somebody claims to have, so much is said.
 const NAME_CHARS_MAX: usize = 255;
-const LEFT: &str = "the client has left before the answer";
+const LEFT: &str = "the client disconnected before the login completed";
 
 /// What this node knows of those who have tried to log in.
 pub struct Logins {

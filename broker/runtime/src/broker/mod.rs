@@ -399,7 +399,11 @@ impl Broker {
         let available = self.memory.available();
         let before = self.available.swap(available, Ordering::Relaxed);
         if available != before {
-            tracing::info!(before, available, "the memory that there is has changed");
+            tracing::info!(
+                before,
+                available,
+                "the memory available to the node has changed"
+            );
         }
     }
 
@@ -430,7 +434,7 @@ impl Broker {
     pub fn set_draining(&self, draining: bool) {
         let before = self.draining.swap(draining, Ordering::AcqRel);
         if draining && !before {
-            tracing::info!("this node is put into maintenance: clients are sent away");
+            tracing::info!("entering maintenance mode: closing client connections");
             self.sessions.put_all(&close_event(DRAIN_TEXT));
         }
     }
@@ -500,7 +504,7 @@ impl Broker {
         tracing::debug!(%shard, leads, "role changed");
         if leads && !shard.is_unlogged() {
             let me = self.lane.get().map(Handle::node);
-            let text = format!("this node leads shard {shard} from here on");
+            let text = format!("this node is now the leader of shard {shard}");
             self.events.tell("leader", me, Some(shard), text);
         }
     }
@@ -669,16 +673,16 @@ impl Driver for &Broker {
             }
             Notice::Refused => self.operations.refused(),
             Notice::Fenced => tracing::warn!(
-                "this node was ruled out: connections with exclusive queues are closed"
+                "this node was fenced by the cluster: closing connections that own exclusive queues"
             ),
             Notice::Damaged(damage) => {
                 corruption::tell(&damage, &self.topology.load(), &self.events);
             }
             Notice::UnreadableRow(error) => {
-                tracing::error!(error, "a definition cannot be read");
+                tracing::error!(error, "cannot decode a stored definition");
             }
             Notice::UnreadablePost { from } => {
-                tracing::warn!(node = %from, "a node posts what cannot be read");
+                tracing::warn!(node = %from, "cannot decode a broker message from another node");
             }
         }
     }

@@ -68,9 +68,9 @@ enum Waiting {
 pub enum ChangeError {
     #[error(transparent)]
     Refused(#[from] Refusal),
-    #[error("the node takes no changes: it is stopping, or its disk is full")]
+    #[error("cannot change definitions: the node is shutting down or its disk is full")]
     Unavailable,
-    #[error("others change the same; try again")]
+    #[error("the change conflicted with concurrent changes; try again")]
     Contended,
     #[error(transparent)]
     Undecided(#[from] Undecided),
@@ -78,7 +78,7 @@ pub enum ChangeError {
 
 /// A change that was handed over, and whose outcome is not known.
 #[derive(Debug, thiserror::Error)]
-#[error("no majority has answered in time; it may still be done")]
+#[error("timed out waiting for a majority of nodes; the operation may still take effect")]
 pub struct Undecided;
 
 /// Waits for the outcome of a change on behalf of a caller of the APIs.
@@ -117,8 +117,8 @@ impl Operations {
         }
         inner.warned = Some(Instant::now());
         tracing::warn!(
-            "definitions cannot be changed: no node that could lead them has room on its disk, or \
-             this node stops"
+            "cannot change definitions: every eligible leader has a full disk, or this node is \
+             shutting down"
         );
     }
 

@@ -70,13 +70,13 @@ pub enum Error {
     Refused { code: ReplyCode, text: String },
     #[error("publishers are blocked: {0}")]
     Blocked(String),
-    #[error("a queue has rejected a message: it is full, or out of reach")]
+    #[error("a queue rejected the message because the queue is full or unreachable")]
     Rejected,
-    #[error("a message is routed to no queue")]
+    #[error("the message was not routed to any queue")]
     Unroutable,
-    #[error("too many calls publish, get or move messages at this node")]
+    #[error("too many concurrent publish, get or move calls on this node; try again later")]
     Busy,
-    #[error("a queue has not answered in time")]
+    #[error("timed out waiting for a queue to respond")]
     TimedOut,
 }
 

@@ -7,9 +7,9 @@ use warren_protocol::{Properties, PropertiesEditor, Property, ShortStr};
 /// A property whose value does not fit.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WrongProperty {
-    #[error("property {0}: it must be an integer from 0 to {1}")]
+    #[error("property {0}: must be an integer from 0 to {1}")]
     NotInteger(&'static str, u64),
-    #[error("property {0}: it must be a string of 255 bytes at most")]
+    #[error("property {0}: must be a string of at most 255 bytes")]
     NotString(&'static str),
     #[error("property headers{0}")]
     Headers(String),

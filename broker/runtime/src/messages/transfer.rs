@@ -146,7 +146,9 @@ impl Transfer {
                 && matches!(headers.get(&deduplication.header), Ok(Some(_)))
             {
                 let name = String::from_utf8_lossy(&queue.name);
-                let text = format!("queue '{name}' deduplicates, and might drop a message");
+                let text = format!(
+                    "queue '{name}' has deduplication enabled and might drop a moved message"
+                );
                 return Err(Exception::precondition(text));
             }
         }
@@ -173,7 +175,7 @@ impl Target {
         };
         let missing = match self {
             Self::Queue(name) if name == source => {
-                let text = "the source is the target";
+                let text = "the source and target queues must differ";
                 return Err(Error::refused(ReplyCode::PreconditionFailed, text));
             }
             Self::Queue(name) if contents.queue(name).is_none() => {

@@ -32,7 +32,7 @@ pub async fn begin(
     let row = directory
         .cluster
         .as_ref()
-        .context("there is no cluster yet")?;
+        .context("the cluster is not initialised yet")?;
     let cluster_id = ClusterId(row.value.id);
     let left = fs::read_to_string(path).ok();
     let left = left.and_then(|text| JoinToken::parse(&text).ok());
@@ -47,7 +47,7 @@ pub async fn begin(
         }
         uses => {
             let token = create_token(cluster, uses).await;
-            let token = token.context("cannot make the bootstrap token")?;
+            let token = token.context("cannot create the bootstrap token")?;
             let written = files::write(path, format!("{token}\n").as_bytes());
             written.with_context(|| format!("cannot write {}", path.display()))?;
             Some(token)
@@ -109,7 +109,10 @@ fn note(path: &Path, cluster: ClusterId) {
     let path = note_path(path);
     if let Err(error) = files::write(&path, format!("{cluster}\n").as_bytes()) {
         let path = path.display();
-        tracing::warn!(%error, "cannot write {path}: the node is not warned when its disk is lost");
+        tracing::warn!(
+            %error,
+            "cannot write {path}; without it the node cannot detect the loss of its data directory"
+        );
     }
 }
 
@@ -138,6 +141,9 @@ async fn end(cluster: Weak<Cluster>, path: PathBuf, token: JoinToken, expected: 
     // An operator may have put another one there.
     let is_there = fs::read_to_string(&path).is_ok_and(|text| text.trim() == token.to_string());
     if is_there && let Err(error) = fs::remove_file(&path) {
-        tracing::warn!(%error, path = %path.display(), "a token that is over cannot be removed");
+        tracing::warn!(
+            %error, path = %path.display(),
+            "cannot delete the obsolete bootstrap token file"
+        );
     }
 }

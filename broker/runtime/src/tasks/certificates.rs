@@ -39,7 +39,10 @@ pub async fn reload(broker: &Broker, protocol: &'static str, tls: &Arc<Tls>) -> 
         .map_err(|error| format!("{error:#}"))?
     {
         tracing::info!(protocol, "certificates were reloaded");
-        broker.tell_of_itself("certificate", format!("those of {protocol} were reloaded"));
+        broker.tell_of_itself(
+            "certificate",
+            format!("the {protocol} certificates were reloaded"),
+        );
         let event = Event::new("certificate", "change").name(protocol);
         broker.audit().record_by(Principal::SYSTEM, event);
     }
@@ -60,7 +63,9 @@ pub async fn watch(broker: Arc<Broker>) {
             let failed = reload(&broker, protocol, tls).await.err();
             unusable.set(
                 &broker,
-                failed.map(|why| format!("{protocol} keeps its certificates: {why}")),
+                failed.map(|why| {
+                    format!("reload failed, so {protocol} keeps its certificates: {why}")
+                }),
             );
             let near = tls
                 .loaded()
@@ -68,7 +73,7 @@ pub async fn watch(broker: Arc<Broker>) {
                 .filter(|it| it.is_within(NEAR_SECONDS));
             ending.set(
                 &broker,
-                near.map(|at| format!("a certificate of {protocol} expires: {at} UTC")),
+                near.map(|at| format!("a certificate of {protocol} expires at {at} UTC")),
             );
         }
         tokio::time::sleep(LOOK_PERIOD).await;

@@ -19,7 +19,7 @@ const FILE: &str = "astray";
 /// The minimum time between two warnings, because any client of the cluster port can cause one.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 const JOIN_AGAIN: &str = "remove the lost node from its cluster with `warren node remove --force`, \
-                          and start this one with an empty data folder, --join and a token";
+                          and start this node with an empty data directory, --join and a token";
 
 /// Refuses to replace an earlier cluster without `--new-cluster`. `bootstraps` says whether this
 /// start would create a cluster.
@@ -54,8 +54,9 @@ pub async fn watch(broker: Arc<Broker>, cluster: Arc<Cluster>) {
         let sought = *seekers.borrow_and_update();
         if let Some(sought) = sought {
             let text = format!(
-                "an unauthenticated peer expects {sought} at the address of this node, which goes \
-                 on serving. If this was that node and it has lost its disk, {JOIN_AGAIN}"
+                "an unauthenticated peer expects {sought} at this node's address. This node \
+                 continues to serve clients. If it was that node and has lost its disk, \
+                 {JOIN_AGAIN}"
             );
             tracing::warn!("{text}");
             broker.tell_of_itself("cluster-mismatch", text);

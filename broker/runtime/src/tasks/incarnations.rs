@@ -50,7 +50,7 @@ fn go_on_in_new(broker: &Broker) {
     broker.lane().submit(&mut vec![renew]);
     tracing::warn!(
         incarnation,
-        "this node was ruled out; it goes on in a new incarnation"
+        "this node was fenced by the cluster and has rejoined as a new incarnation"
     );
 }
 
@@ -64,8 +64,10 @@ async fn take_new(broker: &Broker) {
                 broker.set_incarnation(incarnation);
                 return;
             }
-            Ok(Err(error)) => tracing::error!(%error, "this node cannot take a new incarnation"),
-            Err(error) => tracing::error!(%error, "this node cannot take a new incarnation"),
+            Ok(Err(error)) => {
+                tracing::error!(%error, "cannot register a new incarnation of this node");
+            }
+            Err(error) => tracing::error!(%error, "cannot register a new incarnation of this node"),
         }
         tokio::time::sleep(AGAIN).await;
     }
@@ -178,7 +180,10 @@ pub async fn watch(broker: Arc<Broker>) {
         for (node, transactions) in gone.look(&topology, now, after, is_gone) {
             // The one before may have taken a while, and this one be back.
             if broker.lane().is_gone(node) && commit(&broker, transactions).await {
-                tracing::warn!(%node, "a node is gone, and what lived with it");
+                tracing::warn!(
+                    %node,
+                    "fenced an unreachable node and deleted its exclusive and transient queues"
+                );
             }
         }
     }

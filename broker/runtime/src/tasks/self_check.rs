@@ -19,9 +19,9 @@ impl SelfCheck {
         if stale != self.stale {
             self.stale = stale;
             let text = if stale {
-                "does not hear from the leader of the definitions: its publishers wait"
+                "cannot reach the definitions leader: publishers are blocked"
             } else {
-                "hears from the leader of the definitions again"
+                "can reach the definitions leader again"
             };
             if stale {
                 tracing::warn!("this node {text}");
@@ -44,11 +44,12 @@ impl SelfCheck {
             self.clock_off = off.is_some();
             let text = match off {
                 Some(off) => format!(
-                    "its clock is {} ms {} of the other nodes': it leads nothing",
+                    "the clock is {} ms {} the other nodes, so this node cannot lead shards; check \
+                     time synchronisation",
                     off.unsigned_abs(),
-                    if off > 0 { "ahead" } else { "behind" },
+                    if off > 0 { "ahead of" } else { "behind" },
                 ),
-                None => "its clock agrees with the other nodes' again".to_owned(),
+                None => "the clock agrees with the other nodes again".to_owned(),
             };
             if off.is_some() {
                 tracing::warn!("this node: {text}");

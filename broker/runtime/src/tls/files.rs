@@ -42,7 +42,7 @@ impl Contents {
         let certfile = options
             .certfile
             .as_ref()
-            .with_context(|| format!("{listener} is set, and {section}.certfile is not"))?;
+            .with_context(|| format!("{listener} requires {section}.certfile"))?;
         Ok(Self {
             certificate: read("certfile", certfile)?,
             key: read("keyfile", options.keyfile.as_ref().unwrap_or(certfile))?,

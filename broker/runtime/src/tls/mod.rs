@@ -114,7 +114,12 @@ impl Loaded {
         let shown = CertifiedKey::new(x509::chain(&own, &authorities), key);
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&options.usable_versions())
-            .with_context(|| format!("{0}.versions and {0}.ciphers", options.section))?
+            .with_context(|| {
+                format!(
+                    "no usable combination of {0}.versions and {0}.ciphers",
+                    options.section
+                )
+            })?
             .with_client_cert_verifier(verifier(options, &authorities)?)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));
         config.ignore_client_order = options.honor_cipher_order;
@@ -141,7 +146,7 @@ fn verifier(
     let section = options.section;
     match (options.verify_peer, options.fail_if_no_peer_cert) {
         (false, Some(true)) => {
-            bail!("{section}.fail_if_no_peer_cert wants {section}.verify = verify_peer")
+            bail!("{section}.fail_if_no_peer_cert requires {section}.verify = verify_peer")
         }
         (false, _) => Ok(WebPkiClientVerifier::no_client_auth()),
         (true, _) => match verifier::Verifier::new(options, authorities) {

@@ -381,7 +381,9 @@ impl Group {
         let may_lead = !self.is_unfit() && self.can_stand();
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !may_lead {
             // Whoever wanted to hand the lead over keeps it.
-            return Err(Error::Refused("it cannot lead now".into()));
+            return Err(Error::Refused(
+                "the replica is not eligible for leadership now".into(),
+            ));
         }
         self.check_history(&message)?;
         let stepped = self.node.step(message).map_err(refused);
@@ -636,7 +638,7 @@ impl Group {
         let malformed = |error: protobuf::ProtobufError| Error::Malformed(error.to_string());
         let state = match entry.kind {
             EntryKind::Normal => {
-                return Err(Error::Malformed("not a change of members".into()));
+                return Err(Error::Malformed("not a membership change".into()));
             }
             EntryKind::MemberChange => {
                 let change = ConfChange::parse_from_bytes(&entry.data).map_err(malformed)?;

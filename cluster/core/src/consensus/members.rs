@@ -140,7 +140,7 @@ impl Members {
     }
 }
 
-const SHORT: &str = "ends too early";
+const SHORT: &str = "truncated";
 
 fn ids(rest: &mut impl Buf) -> Result<Vec<ReplicaId>, &'static str> {
     let count = rest.try_get_u16_le().map_err(|_| SHORT)?;

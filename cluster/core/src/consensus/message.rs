@@ -163,7 +163,7 @@ impl Message {
         let mut rest = bytes.clone();
         let read = read(&mut rest, whole);
         read.map_err(|cause| Malformed {
-            what: "message of a replica",
+            what: "Raft message",
             at: bytes.len() - rest.len(),
             cause,
         })
@@ -254,7 +254,7 @@ fn peer_kind(kind: u8) -> Option<MessageType> {
     all.into_iter().find(|it| *it as u8 == kind)
 }
 
-const SHORT: &str = "ends too early";
+const SHORT: &str = "truncated";
 
 fn read(rest: &mut Bytes, whole: usize) -> Result<Message, &'static str> {
     if rest.len() < FIXED_BYTES {
@@ -262,7 +262,7 @@ fn read(rest: &mut Bytes, whole: usize) -> Result<Message, &'static str> {
     }
     let kind = rest.get_u8();
     if peer_kind(kind).is_none() {
-        return Err("a kind that no peer sends");
+        return Err("invalid message type");
     }
     let flags = rest.get_u8();
     if rest.get_u16_le() != 0 || flags & !(REJECT | SNAPSHOT | AT_REST) != 0 {
@@ -270,7 +270,7 @@ fn read(rest: &mut Bytes, whole: usize) -> Result<Message, &'static str> {
     }
     let (context, entries) = (rest.get_u32_le(), rest.get_u32_le());
     if context > CONTEXT_BYTES_MAX {
-        return Err("a context too long");
+        return Err("the context is too long");
     }
     let mut message = Message {
         kind,
@@ -298,7 +298,7 @@ fn read(rest: &mut Bytes, whole: usize) -> Result<Message, &'static str> {
             members: Members::decode(rest)?,
         });
     } else if kind == MessageType::MsgSnapshot as u8 {
-        return Err("a snapshot without its index");
+        return Err("the snapshot has no index");
     }
     if rest.len() < context as usize {
         return Err(SHORT);
@@ -313,7 +313,7 @@ fn read(rest: &mut Bytes, whole: usize) -> Result<Message, &'static str> {
     if rest.is_empty() {
         Ok(message)
     } else {
-        Err("something follows its end")
+        Err("unexpected trailing bytes")
     }
 }
 
@@ -329,7 +329,7 @@ fn read_entry(rest: &mut Bytes, whole: usize) -> Result<Entry, &'static str> {
         return Err(SHORT);
     }
     if kind != EntryKind::Normal && length > CHANGE_BYTES_MAX {
-        return Err("a change of members too long");
+        return Err("the membership change is too long");
     }
     Ok(Entry {
         term,

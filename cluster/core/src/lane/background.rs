@@ -248,10 +248,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             })
             .collect();
         if self.awaits_nodes() {
-            all.push("other nodes have not answered".to_owned());
+            all.push("other nodes have not responded".to_owned());
         }
         if self.writes() {
-            all.push("the disk writes".to_owned());
+            all.push("disk writes are pending".to_owned());
         }
         all.join("; ")
     }

@@ -415,7 +415,7 @@ impl<M: Machine> Shard<M> {
 
     /// The members after this change, as consensus reckons them.
     fn change_members(&mut self, entry: &Entry) -> Result<(), Malformed> {
-        let refused = |_| unlike("consensus does not take a change of members");
+        let refused = |_| unlike("Raft rejected a membership change");
         let mut consensus = Consensus::new(Start {
             replica: self.replica.unwrap_or_default(),
             hard: DurableState::default(),
@@ -438,7 +438,7 @@ impl<M: Machine> Returning for Shard<M> {
         }
         let head = Head::decode(bytes)?;
         if head.shard != self.state.shard() {
-            return Err(unlike("its head is of another shard"));
+            return Err(unlike("its header belongs to another shard"));
         }
         if head.replica == ReplicaId(0) {
             self.replica = None;
@@ -456,7 +456,7 @@ impl<M: Machine> Returning for Shard<M> {
 
     fn whole(&mut self, header: &Header, bodies: &mut View<'_>) -> Result<(), Malformed> {
         if self.restored != Some((header.index, header.term)) {
-            return Err(unlike("its head is of another entry than its file"));
+            return Err(unlike("its header and its file name different log entries"));
         }
         self.state.machine_mut().restored()?;
         self.state.machine().retain_all(bodies);
@@ -471,7 +471,7 @@ impl<M: Machine> Returning for Shard<M> {
     ) -> Result<(), Malformed> {
         if self.replica.is_none() {
             return Err(unlike(
-                "an entry of a shard that this node has no replica of",
+                "an entry belongs to a shard that has no replica on this node",
             ));
         }
         let replaced = |open: &(Entry, BodyLocation)| open.0.index >= entry.index;
@@ -480,7 +480,7 @@ impl<M: Machine> Returning for Shard<M> {
         }
         let last = self.open.back().map(|(last, _)| last.index);
         if entry.index.0 != last.unwrap_or_else(|| self.state.applied().0).0 + 1 {
-            return Err(unlike("an entry does not follow the one before"));
+            return Err(unlike("log entries are not consecutive"));
         }
         self.open.push_back((entry.clone(), place));
         self.settle(bodies)

@@ -46,7 +46,7 @@ pub struct Header {
 /// Why a file is no checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Error {
-    #[error("frame at {at} is cut short")]
+    #[error("frame at {at} is truncated")]
     Short { at: u64 },
     #[error("frame at {at} has checksum {found:#010x}, expected {expected:#010x}")]
     Checksum { at: u64, found: u32, expected: u32 },
@@ -209,7 +209,7 @@ impl Reader {
         };
         let length = u32_at(front, 0);
         if length > PART_BYTES_LIMIT {
-            let cause = "its length is beyond the limit";
+            let cause = "the length exceeds the limit";
             return Err(Error::Malformed { at, cause });
         }
         let end = FRAME_BYTES + length as usize;
@@ -247,17 +247,17 @@ impl Reader {
             return Ok(Step::Part { kind, bytes });
         }
         if frame != Frame::Footer as u8 || bytes.len() != FOOTER_BYTES {
-            return Err(malformed("it is neither part nor footer"));
+            return Err(malformed("expected a part or the footer"));
         }
         if u64_at(bytes, 0) != self.frames - 1 || u64_at(bytes, 8) != self.part_bytes {
-            return Err(malformed("the footer counts other parts"));
+            return Err(malformed("the footer does not match the parts"));
         }
         Ok(Step::End)
     }
 }
 
 fn header(at: u64, bytes: &[u8]) -> Result<Header, Error> {
-    let cause = "the header is not one of a checkpoint";
+    let cause = "invalid checkpoint header";
     if bytes.len() < 12 || bytes[..8] != MAGIC {
         return Err(Error::Malformed { at, cause });
     }
@@ -306,7 +306,7 @@ pub fn read(number: u64, bytes: &[u8]) -> Result<Checkpoint<'_>, Error> {
         }
     }
     let at = reader.offset();
-    let cause = "something follows the footer";
+    let cause = "unexpected bytes after the footer";
     match header {
         Some(header) if at == bytes.len() as u64 => Ok(Checkpoint { header, parts }),
         _ => Err(Error::Malformed { at, cause }),

@@ -149,7 +149,7 @@ pub enum Error {
         file: FileName,
         source: DiskError,
     },
-    #[error("{file} is damaged at byte {offset}: {cause}")]
+    #[error("{file} is corrupt at byte {offset}: {cause}")]
     Corrupt {
         file: FileName,
         offset: u64,

@@ -63,9 +63,9 @@ pub struct Record<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Error {
     /// So many bytes are needed to tell.
-    #[error("record needs {0} bytes")]
+    #[error("the record is truncated: {0} bytes are needed")]
     Short(u32),
-    #[error("record length {0} is beyond the limit of {PAYLOAD_BYTES_LIMIT}")]
+    #[error("record length {0} exceeds the limit of {PAYLOAD_BYTES_LIMIT}")]
     Length(u32),
     #[error("record has checksum {found:#010x}, expected {expected:#010x}")]
     Checksum { found: u32, expected: u32 },

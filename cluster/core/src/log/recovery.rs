@@ -164,7 +164,7 @@ impl Recovery {
             let at = Position::new(number, SEGMENT_HEAD_BYTES);
             if self.newest_mark(number, 0, len, disk)? > at {
                 let file = FileName::Segment(SegmentId(number));
-                return Err(corrupt(file, 0, "its head is damaged"));
+                return Err(corrupt(file, 0, "the segment header is corrupt"));
             }
             let usual = len == u64::from(self.log.options.segment_bytes);
             if usual && self.log.recycled.is_empty() {
@@ -256,7 +256,7 @@ impl Recovery {
                 }
                 Step::End if reader.offset() == found.file_bytes => return Ok(()),
                 Step::End => {
-                    let cause = "something follows the footer";
+                    let cause = "unexpected bytes after the footer";
                     return Err(damaged(at, checkpoint::Error::Malformed { at, cause }));
                 }
             }
@@ -311,7 +311,11 @@ impl Recovery {
                     .map_err(disk_error("read", file))?;
                 self.cursor.chunk_at = offset;
                 if self.cursor.chunk.len() < size as usize {
-                    return Err(corrupt(file, u64::from(offset), "the file became shorter"));
+                    return Err(corrupt(
+                        file,
+                        u64::from(offset),
+                        "the file was truncated during recovery",
+                    ));
                 }
                 return Ok(Read::Nothing);
             }
@@ -337,7 +341,7 @@ impl Recovery {
                     corrupt(
                         file,
                         u64::from(at.offset),
-                        "its hard state has another length",
+                        "the Raft hard state has the wrong length",
                     )
                 })?;
                 let position = Position::new(at.segment.number(), at.offset);
@@ -352,7 +356,7 @@ impl Recovery {
             Kind::CompactedBody => Err(corrupt(
                 file,
                 u64::from(at.offset),
-                "it holds a compacted body's record",
+                "unexpected record of a compacted message body",
             )),
         }
     }

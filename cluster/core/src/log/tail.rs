@@ -407,7 +407,7 @@ impl Copy {
         let length = payload.len() as u32;
         let file = FileName::Segment(self.at.segment);
         if self.end().checked_add(record::size(length)).is_none() {
-            let cause = "more follows what is known to be on disk than a segment holds";
+            let cause = "the unsynced tail of the log is larger than a segment";
             return Err(corrupt(file, u64::from(self.end()), cause));
         }
         let at = At {

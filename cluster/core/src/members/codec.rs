@@ -18,7 +18,7 @@ use crate::rows::RowKey;
 
 /// The version that this build writes.
 const VERSION: u8 = 1;
-const SHORT: &str = "ends too early";
+const SHORT: &str = "truncated";
 
 /// A value of a row.
 pub(super) trait Value: Sized {
@@ -40,7 +40,7 @@ pub(super) trait Value: Sized {
         });
         let read = read.and_then(|value| match rest.is_empty() {
             true => Ok(value),
-            false => Err("bytes left over"),
+            false => Err("unexpected trailing bytes"),
         });
         read.map_err(|cause| Malformed {
             what: Self::WHAT,
@@ -88,9 +88,9 @@ pub(super) fn admin_key(key: AdminKey) -> RowKey {
 /// The number in a key.
 pub(super) fn number<const N: usize>(row: &RowKey) -> Result<[u8; N], Malformed> {
     row.key[..].try_into().map_err(|_| Malformed {
-        what: "key of a cluster's row",
+        what: "key of a cluster row",
         at: row.key.len(),
-        cause: "not a number of this length",
+        cause: "the key has the wrong length",
     })
 }
 
@@ -148,7 +148,7 @@ fn put_texts(out: &mut Vec<u8>, texts: &[String]) {
 }
 
 impl Value for Cluster {
-    const WHAT: &'static str = "row of the cluster";
+    const WHAT: &'static str = "cluster row";
 
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u128_le(self.id);
@@ -170,7 +170,7 @@ impl Value for Cluster {
 }
 
 impl Value for Authority {
-    const WHAT: &'static str = "row of the cluster's authority";
+    const WHAT: &'static str = "cluster CA row";
 
     fn put(&self, out: &mut Vec<u8>) {
         put_blob(out, &self.certificate);
@@ -197,7 +197,7 @@ impl Value for Authority {
 }
 
 impl Value for Node {
-    const WHAT: &'static str = "row of a node";
+    const WHAT: &'static str = "node row";
 
     fn put(&self, out: &mut Vec<u8>) {
         put_blob(out, self.name.as_bytes());
@@ -227,7 +227,7 @@ impl Value for Node {
                 2 => NodeState::Draining,
                 3 => NodeState::Removed,
                 4 => NodeState::Leaving,
-                _ => return Err("an unknown state"),
+                _ => return Err("unknown node state"),
             },
             joined: Time(word(rest)?),
             key: blob(rest)?,
@@ -236,7 +236,7 @@ impl Value for Node {
 }
 
 impl Value for Next {
-    const WHAT: &'static str = "row of what is given next";
+    const WHAT: &'static str = "ID allocation row";
 
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u64_le(self.node.0);
@@ -253,7 +253,7 @@ impl Value for Next {
 
 /// Nodes and times are 0 where there is none.
 impl Value for Administrator {
-    const WHAT: &'static str = "row of an administrator";
+    const WHAT: &'static str = "administrator row";
 
     fn put(&self, out: &mut Vec<u8>) {
         put_blob(out, self.name.as_bytes());
@@ -276,7 +276,7 @@ impl Value for Administrator {
 }
 
 impl Value for Replicas {
-    const WHAT: &'static str = "row of a shard's replicas";
+    const WHAT: &'static str = "shard replicas row";
 
     fn put(&self, out: &mut Vec<u8>) {
         for ids in [

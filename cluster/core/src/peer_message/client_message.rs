@@ -93,17 +93,17 @@ impl ClientMessage {
                 again: match rest.try_get_u8() {
                     Ok(0) => false,
                     Ok(1) => true,
-                    Ok(_) => return Err("neither true nor false"),
+                    Ok(_) => return Err("invalid boolean"),
                     Err(_) => return Err(SHORT),
                 },
             },
-            _ => return Err("a message of unknown kind"),
+            _ => return Err("unknown message type"),
         };
         Ok((term, incarnation, message))
     }
 }
 
-const SHORT: &str = "ends too early";
+const SHORT: &str = "truncated";
 
 fn word(rest: &mut Bytes) -> Result<u64, &'static str> {
     rest.try_get_u64_le().map_err(|_| SHORT)

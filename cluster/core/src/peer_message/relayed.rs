@@ -55,7 +55,7 @@ impl Relayed {
         let mut rest = self.peer_messages.clone();
         let read = peer_messages(&mut rest);
         read.map_err(|cause| Malformed {
-            what: "relayed messages of a node",
+            what: "relayed messages from another node",
             at: self.peer_messages.len() - rest.len(),
             cause,
         })
@@ -82,7 +82,7 @@ impl Relayed {
             0 => TrafficClass::Control,
             1 => TrafficClass::Data,
             2 => TrafficClass::Effects,
-            _ => return Err("an unknown class"),
+            _ => return Err("unknown traffic class"),
         };
         Ok(Self {
             from,

@@ -160,7 +160,7 @@ impl Transfer {
                 term: Term(word(rest)?),
                 members: Members::decode(rest)?,
             },
-            _ => return Err("a transfer of unknown kind"),
+            _ => return Err("unknown transfer type"),
         };
         Ok(Self {
             replica,
@@ -189,7 +189,7 @@ impl BodyOf {
     }
 }
 
-const SHORT: &str = "ends too early";
+const SHORT: &str = "truncated";
 
 fn word(rest: &mut Bytes) -> Result<u64, &'static str> {
     rest.try_get_u64_le().map_err(|_| SHORT)

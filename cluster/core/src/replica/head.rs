@@ -14,7 +14,7 @@ use crate::machine::Malformed;
 
 const VERSION: u8 = 2;
 const VERSION_OF_SOLE_VOTERS: u8 = 1;
-const SHORT: &str = "ends too early";
+const SHORT: &str = "truncated";
 
 /// What a checkpoint is of.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,7 +57,7 @@ impl Head {
         let mut rest = bytes;
         let fixed = fixed(&mut rest);
         let head = fixed.map_err(|cause| Malformed {
-            what: "checkpoint head",
+            what: "checkpoint header",
             at: bytes.len() - rest.len(),
             cause,
         })?;

@@ -45,7 +45,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// The consensus library's own.
     pub(crate) fn host(&mut self, id: ReplicaId, seed: u64) -> Result<(), Error> {
         if self.is_here() {
-            return Err(Error::Refused("there is a replica here".into()));
+            return Err(Error::Refused(
+                "this node already has a replica of the shard".into(),
+            ));
         }
         if id <= self.forgotten {
             return Ok(());

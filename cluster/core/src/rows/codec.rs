@@ -46,7 +46,7 @@ impl Reader {
 
     fn need(&self, bytes: usize) -> Result<(), Malformed> {
         if self.rest.len() < bytes {
-            return Err(self.malformed("ends too early"));
+            return Err(self.malformed("truncated"));
         }
         Ok(())
     }
@@ -81,7 +81,7 @@ impl Reader {
 
     pub(super) fn end(&self) -> Result<(), Malformed> {
         if !self.rest.is_empty() {
-            return Err(self.malformed("bytes left over"));
+            return Err(self.malformed("unexpected trailing bytes"));
         }
         Ok(())
     }
@@ -249,7 +249,7 @@ pub(crate) fn changes(what: &'static str, bytes: Bytes) -> Result<Vec<Change>, M
         let value = match reader.u8()? {
             0 => None,
             1 => Some(Bytes::copy_from_slice(&reader.bytes()?)),
-            _ => return Err(reader.malformed("neither there nor gone")),
+            _ => return Err(reader.malformed("invalid row presence flag")),
         };
         let key = Bytes::copy_from_slice(&key);
         let row = RowKey { kind, key };

@@ -262,7 +262,7 @@ impl Machine for Rows {
             return Err(Malformed {
                 what: "rows checkpoint",
                 at: 0,
-                cause: "rows do not add up to its head",
+                cause: "the rows do not match the checkpoint header",
             });
         }
         self.restoring = None;

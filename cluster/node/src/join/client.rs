@@ -46,14 +46,14 @@ pub struct Joined {
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The cluster has decided; asking elsewhere changes nothing.
-    #[error("{address} refuses: {refusal}")]
+    #[error("{address} refused the request: {refusal}")]
     Refused { address: String, refusal: Refusal },
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("{address} fails: {cause}")]
+    #[error("the request to {address} failed: {cause}")]
     Call { address: String, cause: String },
     /// What it answers is not what the token speaks of. Nothing of it is used.
-    #[error("{address} answers what cannot be trusted: {cause}")]
+    #[error("cannot trust the response from {address}: {cause}")]
     Distrusted { address: String, cause: String },
     #[error(transparent)]
     Tls(#[from] tls::Error),
@@ -240,7 +240,11 @@ async fn answered<T>(
     within: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, JoinError> {
-    let late = |_| Err(Status::deadline_exceeded("no answer in time"));
+    let late = |_| {
+        Err(Status::deadline_exceeded(
+            "timed out waiting for a response",
+        ))
+    };
     let called = tokio::time::timeout(within, call)
         .await
         .unwrap_or_else(late);
@@ -262,7 +266,7 @@ fn refused_by(address: &str, refused: proto::Refused) -> JoinError {
 fn undecided(address: &str) -> JoinError {
     JoinError::Distrusted {
         address: address.to_owned(),
-        cause: "it says neither yes nor no".to_owned(),
+        cause: "the response contains no result".to_owned(),
     }
 }
 
@@ -276,7 +280,7 @@ fn nowhere() -> JoinError {
 /// A status for people.
 pub(super) fn said(status: &Status) -> String {
     match status.code() {
-        Code::Unimplemented => "it is no node that could let another in".to_owned(),
+        Code::Unimplemented => "the server is not a cluster member that can admit nodes".to_owned(),
         code => format!("{code}: {}", status.message()),
     }
 }
@@ -329,11 +333,15 @@ fn trusted(
         cause,
     };
     if admitted.cluster[..] != token.cluster.0.to_le_bytes() {
-        return Err(distrusted("it is of another cluster".to_owned()));
+        return Err(distrusted(
+            "the server belongs to another cluster".to_owned(),
+        ));
     }
     let authority = CertificateDer::from(admitted.authority.to_vec());
     if tls::Fingerprint::of(&authority) != token.authority {
-        return Err(distrusted("its authority is not the token's".to_owned()));
+        return Err(distrusted(
+            "the server's CA does not match the join token".to_owned(),
+        ));
     }
     let signer = signer(token.cluster, &authority, &admitted.authority_key);
     let signer = signer.map_err(distrusted)?;
@@ -343,7 +351,9 @@ fn trusted(
     let keys = keys.map_err(distrusted)?;
     let replica = ReplicaId(admitted.replica);
     if replica.node() != node {
-        return Err(distrusted("its replica is another node's".to_owned()));
+        return Err(distrusted(
+            "the assigned replica belongs to another node".to_owned(),
+        ));
     }
     let peers = peers(admitted.peers).map_err(distrusted)?.into_iter();
     Ok(Joined {
@@ -381,7 +391,7 @@ fn believed(
     keys.check(cluster)?;
     if keys.node != node {
         return Err(format!(
-            "it should be of node {node}, and is of node {}",
+            "expected a certificate for node {node}, but received one for node {}",
             keys.node
         ));
     }

@@ -120,24 +120,29 @@ pub struct Admitted {
 /// Why a node is not let in.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
-    #[error("this cluster knows no such join token")]
+    #[error(
+        "this cluster does not recognise the join token; create one with `warren cluster token`"
+    )]
     UnknownToken,
-    #[error("the join token has expired")]
+    #[error("the join token has expired; create a new one with `warren cluster token`")]
     Expired,
-    #[error("the join token has been used up")]
+    #[error("the join token has been used up; create a new one with `warren cluster token`")]
     UsedUp,
-    #[error("the join token is of another cluster")]
+    #[error("the join token belongs to another cluster")]
     ForeignCluster,
-    #[error("the node speaks version {theirs} of joining, the cluster {ours}")]
+    #[error("the node uses join protocol version {theirs}, but the cluster uses version {ours}")]
     Incompatible { ours: u32, theirs: u32 },
-    #[error("the cluster is of version {ours}, and the node can serve in version {theirs}")]
+    #[error(
+        "the cluster has version {ours}, but the node supports only version {theirs}; upgrade the \
+         node"
+    )]
     TooOld { ours: u32, theirs: u32 },
-    #[error("only a node of the cluster may ask this")]
+    #[error("only a cluster member may make this request")]
     NotANode,
     #[error("the request is malformed: {0}")]
     Malformed(String),
     /// Another node, or the same one a little later, may know better.
-    #[error("the cluster cannot decide now: {0}")]
+    #[error("the cluster is unavailable: {0}")]
     Unavailable(String),
     #[error("not admitted: {0}")]
     NotAdmitted(String),

@@ -113,9 +113,12 @@ impl fmt::Display for Pairing {
 /// Why a text is not what a node that waits prints.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PairingFault {
-    #[error("a fingerprint has 64 hexadecimal digits, and the node's one-time code behind them")]
+    #[error(
+        "the fingerprint must be 64 hexadecimal digits followed by the one-time code, as the node \
+         prints it"
+    )]
     Fingerprint,
-    #[error("the one-time code behind the fingerprint has {CODE_DIGITS} digits")]
+    #[error("the one-time code after the fingerprint must have {CODE_DIGITS} digits")]
     Code,
 }
 

@@ -128,7 +128,8 @@ impl Join for Server {
                 Outcome::Known(proto::Known { peers })
             }
             Err(refusal) => {
-                crate::warn_throttled!("join: address not taken", from, ?caller, why = %refusal);
+                crate::warn_throttled!("join: rejected a node's address \
+                                        update", from, ?caller, why = %refusal);
                 Outcome::Refused(refused(&refusal))
             }
         };
@@ -149,11 +150,14 @@ fn parse(cluster: ClusterId, message: proto::JoinRequest) -> Result<Request, Ref
     }
     let malformed = |what: &str| Refusal::Malformed(what.to_owned());
     let said = <[u8; 16]>::try_from(&message.cluster[..]);
-    let said = said.map_err(|_| malformed("the cluster's id"))?;
+    let said = said.map_err(|_| malformed("invalid cluster ID"))?;
     if ClusterId(u128::from_le_bytes(said)) != cluster {
         return Err(Refusal::ForeignCluster);
     }
-    for (what, text) in [("the name", &message.name), ("the zone", &message.zone)] {
+    for (what, text) in [
+        ("invalid node name", &message.name),
+        ("invalid zone", &message.zone),
+    ] {
         if text.len() > NAME_BYTES_LIMIT || text.chars().any(char::is_control) {
             return Err(malformed(what));
         }
@@ -162,7 +166,8 @@ fn parse(cluster: ClusterId, message: proto::JoinRequest) -> Result<Request, Ref
     let key = sign_request(&message.certificate_request)?;
     Ok(Request {
         token: TokenId(message.token),
-        secret: Secret::from_slice(&message.secret).ok_or_else(|| malformed("the secret"))?,
+        secret: Secret::from_slice(&message.secret)
+            .ok_or_else(|| malformed("invalid token secret"))?,
         key,
         name: message.name,
         zone: message.zone,

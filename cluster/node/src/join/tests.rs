@@ -260,7 +260,7 @@ async fn tokens_that_are_wrong_are_refused_each_for_its_reason() {
     let mut foreign = good;
     foreign.cluster = crate::tls::ClusterId(9);
     let error = join_with(&foreign).await.expect_err("not believed");
-    assert!(error.to_string().contains("is of cluster"), "{error}");
+    assert!(error.to_string().contains("belongs to cluster"), "{error}");
     assert_eq!(registrar.state.lock().expect("a lock").admitted.len(), 1);
 }
 
@@ -381,7 +381,7 @@ async fn answers_that_lie_are_not_believed() {
     let cases: [(Answer, &str); 6] = [
         (
             |_, request| Ok(Registrar::sign(&Cluster::new(1), 2, request)),
-            "authority is not the token's",
+            "CA does not match the join token",
         ),
         (
             |cluster, request| {
@@ -398,7 +398,7 @@ async fn answers_that_lie_are_not_believed() {
                 admitted.certificate = cluster.keys(2, wall_clock()).certificate;
                 Ok(admitted)
             },
-            "for another key",
+            "does not match the node's key",
         ),
         (
             |cluster, request| {
@@ -406,7 +406,7 @@ async fn answers_that_lie_are_not_believed() {
                 admitted.node = NodeId(4);
                 Ok(admitted)
             },
-            "should be of node 4, and is of node 2",
+            "for node 4, but received one for node 2",
         ),
         (
             |cluster, request| {
@@ -414,7 +414,7 @@ async fn answers_that_lie_are_not_believed() {
                 admitted.replica = ReplicaId::new(NodeId(3), 1);
                 Ok(admitted)
             },
-            "replica is another node's",
+            "replica belongs to another node",
         ),
         (
             |cluster, request| {
@@ -504,13 +504,13 @@ async fn strangers_offer_a_waiting_node_nothing_and_do_not_keep_the_operator_out
     };
     // As a cluster of the first version offers it.
     let text = refused(None).await;
-    for part in ["no one-time code", "upgrade it first", "--join"] {
+    for part in ["no one-time code", "upgrade the cluster first", "--join"] {
         assert!(text.contains(part), "{part}: {text}");
     }
     let another = OneTimeCode::draw().expect("random bytes");
     for _ in 1..10 {
         let text = refused(Some(another)).await;
-        assert!(text.contains("another one-time code"), "{text}");
+        assert!(text.contains("one-time code is wrong"), "{text}");
     }
     let guessing = Instant::now();
     refused(Some(another)).await;

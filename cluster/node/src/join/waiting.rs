@@ -100,14 +100,12 @@ struct Server {
 enum OfferRefusal {
     /// Clusters of the first version know of no code, and operators may leave it out.
     #[error(
-        "the offer has no one-time code: give `warren node add` all that the node prints as its \
-         fingerprint. If the cluster does not take that, upgrade it first, or start the node with \
-         --join and a token"
+        "the invitation has no one-time code: pass the complete fingerprint that the node prints \
+         to `warren node add`. If the cluster rejects it, upgrade the cluster first, or start the \
+         node with --join and a token"
     )]
     NoCode,
-    #[error(
-        "the offer has another one-time code than the node, which prints a new one at its start"
-    )]
+    #[error("the one-time code is wrong; the node prints a new code at each start")]
     WrongCode,
 }
 
@@ -124,9 +122,9 @@ impl Server {
 
     fn take(&self, token: &str) -> Result<(), String> {
         let token = JoinToken::parse(token).map_err(|fault| fault.to_string())?;
-        tracing::info!(cluster = %token.cluster, "join: a token was offered");
+        tracing::info!(cluster = %token.cluster, "join: received an invitation");
         let sent = self.accepted.try_send(token);
-        sent.map_err(|_| "another offer has been accepted".to_owned())
+        sent.map_err(|_| "the node has already accepted another invitation".to_owned())
     }
 }
 
@@ -142,9 +140,9 @@ impl Await for Server {
         let taken = match self.check(&code) {
             Ok(()) => self
                 .take(&token)
-                .inspect(|_| tracing::info!(from, "join: an offer was accepted")),
+                .inspect(|_| tracing::info!(from, "join: accepted an invitation")),
             Err(stranger) => {
-                crate::warn_throttled!("join: an offer was refused", from, why = %stranger);
+                crate::warn_throttled!("join: refused an invitation", from, why = %stranger);
                 // Only strangers wait: nobody can keep the operator's offer out by guessing.
                 if self.wrong.fetch_add(1, Ordering::Relaxed) >= WRONG_FREE {
                     tokio::time::sleep(WRONG_PAUSE).await;
@@ -163,9 +161,9 @@ impl Await for Server {
 pub enum OfferError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("{address} fails: {cause}")]
+    #[error("the request to {address} failed: {cause}")]
     Call { address: String, cause: String },
-    #[error("{address} does not take the offer: {text}")]
+    #[error("{address} declined the invitation: {text}")]
     Declined { address: String, text: String },
     #[error(transparent)]
     Tls(#[from] tls::Error),
@@ -190,7 +188,11 @@ pub async fn offer(
         code: pairing.code.map_or_else(String::new, |it| it.to_string()),
     };
     let called = tokio::time::timeout(within, client.offer(request)).await;
-    let late = |_| Err(Status::deadline_exceeded("no answer in time"));
+    let late = |_| {
+        Err(Status::deadline_exceeded(
+            "timed out waiting for a response",
+        ))
+    };
     match called.unwrap_or_else(late).map(Response::into_inner) {
         Ok(answer) if answer.accepted => Ok(()),
         Ok(answer) => {

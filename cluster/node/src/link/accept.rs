@@ -30,36 +30,39 @@ pub enum Refusal {
     #[error("TLS: {0}")]
     Tls(String),
     /// A member of another cluster is believed to be here.
-    #[error("it looks for {0}")]
+    #[error("the peer expects {0} at this address")]
     Sought(ClusterMismatch),
-    #[error("it did not finish its handshake in time")]
+    #[error("the peer did not finish its handshake in time")]
     Timeout,
-    #[error("it speaks neither links nor gRPC")]
+    #[error("the peer supports neither the inter-node protocol nor gRPC")]
     NoProtocol,
-    #[error("its network has the most connections, and others want room")]
+    #[error("the port is at its connection limit, and the peer's network has the most connections")]
     Crowded,
-    #[error("it shows no certificate")]
+    #[error("the peer presented no certificate")]
     NoCertificate,
-    #[error("an administrator is no node")]
+    #[error("an administrator certificate cannot open an inter-node link")]
     NotANode,
     /// A node of the cluster, but one that this node does not know (yet, or any more).
     #[error("node {0} is not a peer of this node")]
     NotAPeer(NodeId),
-    #[error("its greeting is none: {0}")]
+    #[error("invalid handshake: {0}")]
     Greeting(String),
-    #[error("it speaks versions {oldest} to {newest} of links, this node {OLDEST} to {NEWEST}")]
+    #[error(
+        "the peer supports link protocol versions {oldest} to {newest}, but this node supports \
+         {OLDEST} to {NEWEST}"
+    )]
     Version { oldest: u16, newest: u16 },
-    #[error("it is of cluster {0}")]
+    #[error("the peer belongs to another cluster, {0}")]
     ForeignCluster(ClusterId),
-    #[error("it says that it is node {said}, and its certificate is node {shown}'s")]
+    #[error("the peer claims to be node {said}, but presented the certificate of node {shown}")]
     Forged { said: NodeId, shown: NodeId },
-    #[error("it looks for node {0}")]
+    #[error("the peer expects node {0} at this address")]
     Misled(NodeId),
     /// Two processes with one data folder, or one that should be gone.
-    #[error("incarnation {said} of node {node} is over, {known} is here")]
+    #[error("incarnation {said} of node {node} has been superseded by incarnation {known}")]
     Stale { node: NodeId, said: u64, known: u64 },
     /// It was a peer, and then sent what no peer sends.
-    #[error("node {node} broke the {class} link: {fault}")]
+    #[error("protocol error from node {node} on the {class} link: {fault}")]
     Broken {
         node: NodeId,
         class: TrafficClass,
@@ -69,7 +72,7 @@ pub enum Refusal {
 
 impl Refusal {
     pub(crate) fn log(&self, from: SocketAddr) {
-        crate::warn_throttled!("cluster port: refused", %from, why = %self);
+        crate::warn_throttled!("cluster port: refused a connection", %from, why = %self);
     }
 }
 
@@ -220,7 +223,7 @@ async fn serve(
     let node = peer.node;
     match fault {
         Fault::Closed | Fault::Io(_) => {
-            tracing::debug!(peer = %node, %class, %fault, "link: not read any more");
+            tracing::debug!(peer = %node, %class, %fault, "link: incoming connection closed");
         }
         Fault::Oversize { .. } | Fault::Kind(_) | Fault::Unexpected { .. } | Fault::Garbled(_) => {
             let fault = fault.to_string();

@@ -32,33 +32,33 @@ const SAVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Why a peer could not be linked, or is not any more.
 #[derive(Debug, thiserror::Error)]
 enum Fault {
-    #[error("no address of it is known")]
+    #[error("the peer's address is unknown")]
     NoAddress,
-    #[error("cannot find {address}: {source}")]
+    #[error("cannot resolve {address}: {source}")]
     Lookup { address: String, source: io::Error },
     #[error("cannot connect to {address}: {source}")]
     Connect {
         address: SocketAddr,
         source: io::Error,
     },
-    #[error("no answer from {address} in time")]
+    #[error("timed out connecting to {address}")]
     Timeout { address: SocketAddr },
-    #[error("{address} is not the peer: {cause}")]
+    #[error("TLS handshake with {address} failed: {cause}")]
     Tls { address: SocketAddr, cause: String },
-    #[error("{address} speaks no links")]
+    #[error("{address} does not support the inter-node protocol")]
     Protocol { address: SocketAddr },
-    #[error("{address} refuses: {text}")]
+    #[error("{address} refused the connection: {text}")]
     Refused { address: SocketAddr, text: String },
-    #[error("greeting {address}: {fault}")]
+    #[error("handshake with {address} failed: {fault}")]
     Greeting {
         address: SocketAddr,
         fault: frame::Fault,
     },
-    #[error("{address} was restarted between two connections")]
+    #[error("{address} restarted while the link was being established")]
     Restarted { address: SocketAddr },
     #[error("the {class} connection ended: {cause}")]
     Ended { class: TrafficClass, cause: String },
-    #[error("a writer failed: {0}")]
+    #[error("the link's writer task failed: {0}")]
     Writer(tokio::task::JoinError),
 }
 
@@ -126,9 +126,9 @@ impl Absence {
         let text = fault.to_string();
         let since = *self.since.get_or_insert_with(Instant::now);
         if since.elapsed() < AWAY_LONG || self.told.as_ref() == Some(&text) {
-            tracing::debug!(peer = %peer.node, fault = text, "link: not there");
+            tracing::debug!(peer = %peer.node, fault = text, "link: peer unreachable");
         } else {
-            tracing::warn!(peer = %peer.node, fault = text, "link: not there");
+            tracing::warn!(peer = %peer.node, fault = text, "link: peer unreachable");
             self.told = Some(text);
         }
     }
@@ -392,8 +392,8 @@ async fn hold(
 /// Waits for the end of a connection on which nothing may come.
 async fn watch(reader: &mut ReadHalf<TlsStream<TcpStream>>) -> String {
     match reader.read(&mut [0]).await {
-        Ok(0) => "closed by the other side".to_owned(),
-        Ok(_) => "the other side said something where it may not".to_owned(),
+        Ok(0) => "closed by the peer".to_owned(),
+        Ok(_) => "the peer sent unexpected data".to_owned(),
         Err(error) => explain(&error),
     }
 }

@@ -50,17 +50,17 @@ impl Kind {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Fault {
     /// The connection ended between two frames.
-    #[error("closed by the other side")]
+    #[error("closed by the peer")]
     Closed,
     #[error("{0}")]
     Io(#[source] io::Error),
-    #[error("a frame of {bytes} bytes, the limit is {limit}")]
+    #[error("a frame of {bytes} bytes exceeds the limit of {limit}")]
     Oversize { bytes: u32, limit: u32 },
-    #[error("a frame of unknown kind {0}")]
+    #[error("unknown frame type {0}")]
     Kind(u8),
-    #[error("{found:?} instead of {wanted}")]
+    #[error("received {found:?} instead of {wanted}")]
     Unexpected { found: Kind, wanted: &'static str },
-    #[error("the {0:?} cannot be read")]
+    #[error("cannot decode the {0:?} frame")]
     Garbled(Kind),
 }
 

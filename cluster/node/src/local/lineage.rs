@@ -105,7 +105,7 @@ impl Lineage {
         if self.lacks(seen) {
             let cause = format!(
                 "node {peer} has seen a start of this node (incarnation {}) that is not recorded \
-                 here: this is an old copy of the data folder",
+                 here: this is an old copy of the data directory",
                 seen.incarnation
             );
             quarantine::stop(&self.folder, &cause);

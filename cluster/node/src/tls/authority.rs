@@ -39,7 +39,7 @@ impl Key {
     /// # Errors
     /// When the system has no random bytes.
     pub fn generate() -> Result<Self, Error> {
-        let pair = KeyPair::generate().map_err(Error::certificate("make a key"))?;
+        let pair = KeyPair::generate().map_err(Error::certificate("generate a key"))?;
         Ok(Self(pair))
     }
 
@@ -146,7 +146,7 @@ impl Authority {
         let params = authority_params(cluster, now)?;
         let certificate = params
             .self_signed(&key)
-            .map_err(Error::certificate("sign the cluster's authority"))?;
+            .map_err(Error::certificate("sign the cluster CA certificate"))?;
         Ok(Self {
             cluster,
             certificate: certificate.der().clone(),
@@ -163,9 +163,9 @@ impl Authority {
         certificate: CertificateDer<'static>,
         key: Key,
     ) -> Result<Self, Error> {
-        let action = "take up the cluster's authority";
+        let action = "load the cluster CA";
         if !key.is_of(&certificate) {
-            let cause = "its key is not that of its certificate".to_owned();
+            let cause = "the key does not match the certificate".to_owned();
             return Err(Error::Certificate { action, cause });
         }
         let issuer =
@@ -209,7 +209,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         let signed = params
             .signed_by(successor.issuer.key(), &self.issuer)
-            .map_err(Error::certificate("sign for the next authority"))?;
+            .map_err(Error::certificate("cross-sign the next cluster CA"))?;
         Ok(signed.der().clone())
     }
 

@@ -110,7 +110,10 @@ impl Credentials {
         if (keys.node, keys.cluster) != (self.node, self.cluster) {
             return Err(Error::Certificate {
                 action: "replace the node's certificate",
-                cause: format!("it is of node {} of cluster {}", keys.node, keys.cluster),
+                cause: format!(
+                    "it belongs to node {} of cluster {}",
+                    keys.node, keys.cluster
+                ),
             });
         }
         self.shown.0.store(Arc::new(Current::new(keys)?));
@@ -129,7 +132,7 @@ impl Credentials {
         };
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
-            .map_err(Error::tls("serve TLS"))?
+            .map_err(Error::tls("configure the TLS server"))?
             .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(Arc::new(served));
         config.alpn_protocols = vec![alpn::LINK.to_vec(), alpn::GRPC.to_vec()];
@@ -216,7 +219,7 @@ impl Dial {
     ) -> Result<Self, Error> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
-            .map_err(Error::tls("dial with TLS"))?
+            .map_err(Error::tls("configure the TLS client"))?
             .dangerous()
             .with_custom_certificate_verifier(verifier);
         let mut config = match shown {
@@ -254,7 +257,7 @@ pub(crate) fn plain_server(
     }));
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
-        .map_err(Error::tls("serve TLS"))?
+        .map_err(Error::tls("configure the TLS server"))?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(shown));
     config.alpn_protocols = vec![alpn::GRPC.to_vec()];
@@ -280,7 +283,7 @@ fn certified(chain: &[&CertificateDer<'static>], key: &Key) -> Result<CertifiedK
         .collect();
     let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.0.serialize_der()));
     CertifiedKey::from_der(chain, der, &provider())
-        .map_err(Error::tls("show a certificate with its key"))
+        .map_err(Error::tls("load a certificate and its key"))
 }
 
 fn name(cluster: ClusterId, node: Option<NodeId>) -> Result<ServerName<'static>, Error> {

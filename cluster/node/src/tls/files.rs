@@ -26,13 +26,13 @@ const FILE_BYTES_LIMIT: u64 = 64 << 10;
 const STAGED: &str = "next-ca";
 
 /// What to do about a file of `DATA/tls` that cannot be used.
-const NODE_REMEDY: &str = "restore it from a copy, or start the node without it: the node makes it \
-                           anew, or says what else to do";
+const NODE_REMEDY: &str = "restore the file from a backup, or start the node without it: the node \
+                           then recreates the file or prints further instructions";
 /// And about one of an administrator's.
-const ADMIN_REMEDY: &str = "delete its folder; a node makes a new one at its next start, and \
-                            `warren admin add` one for a person";
+const ADMIN_REMEDY: &str = "delete its directory; a node recreates its own certificate at the next \
+                            start, and `warren admin add` creates a personal one";
 /// And about a copy of the authority's certificate.
-const COPY_REMEDY: &str = "`warren cluster authority` prints what belongs into it";
+const COPY_REMEDY: &str = "replace the file with the output of `warren cluster authority`";
 
 /// What makes a node a member of its cluster.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl NodeKeys {
         if !key.is_of(&certificate) {
             return Err(Error::Certificate {
                 action: "use the node's certificate",
-                cause: "it is for another key".to_owned(),
+                cause: "it does not match the node's key".to_owned(),
             });
         }
         Ok(Self {
@@ -146,7 +146,7 @@ impl Files {
         if self.node()?.is_some() {
             return Err(Error::File {
                 path: self.tls.join("node.pem"),
-                cause: "this folder is a member of a cluster already".to_owned(),
+                cause: "this data directory already belongs to a cluster".to_owned(),
             });
         }
         self.found_by(&Authority::generate(cluster, now)?, NodeId(1), now)
@@ -368,7 +368,7 @@ impl Files {
         let keys = NodeKeys::new(keys.authority, certificate, keys.key)?;
         if let Err(error) = self.store_node(&keys) {
             // On a full disk it is signed again and again, and counts all the same.
-            tracing::error!(%error, "the node's new certificate is shown, and not kept");
+            tracing::error!(%error, "cannot save the node's new certificate; using it from memory");
         }
         Ok(Some(keys))
     }
@@ -507,7 +507,7 @@ pub(crate) async fn on_disk<T: Send + 'static>(
 pub fn read_authority(path: &Path) -> Result<CertificateDer<'static>, Error> {
     read_certificate(path, COPY_REMEDY)?.ok_or_else(|| Error::File {
         path: path.to_owned(),
-        cause: "there is no such file".to_owned(),
+        cause: "the file does not exist".to_owned(),
     })
 }
 
@@ -533,18 +533,24 @@ fn needed<T>(
     path: &Path,
     remedy: &str,
 ) -> Result<T, Error> {
-    read(path, remedy)?.ok_or_else(|| unusable(path, "it is missing beside the others", remedy))
+    read(path, remedy)?.ok_or_else(|| {
+        unusable(
+            path,
+            "the file is missing, although related TLS files exist",
+            remedy,
+        )
+    })
 }
 
 fn read_certificate(path: &Path, remedy: &str) -> Result<Option<CertificateDer<'static>>, Error> {
     let parsed = read(path)?.map(|text| CertificateDer::from_pem_slice(text.as_bytes()));
-    let why = "it has no whole certificate in PEM form";
+    let why = "the file contains no complete PEM certificate";
     parsed.transpose().map_err(|_| unusable(path, why, remedy))
 }
 
 fn read_key(path: &Path, remedy: &str) -> Result<Option<Key>, Error> {
     let parsed = read(path)?.map(|text| Key::from_pem(&text));
-    let why = "it has no whole private key in PEM form";
+    let why = "the file contains no complete PEM private key";
     parsed.transpose().map_err(|_| unusable(path, why, remedy))
 }
 
@@ -566,7 +572,10 @@ fn read(path: &Path) -> Result<Option<String>, Error> {
         Ok(metadata) if metadata.len() > FILE_BYTES_LIMIT => {
             return Err(Error::File {
                 path: path.to_owned(),
-                cause: format!("{} bytes are no key or certificate", metadata.len()),
+                cause: format!(
+                    "a file of {} bytes is too large for a key or certificate",
+                    metadata.len()
+                ),
             });
         }
         Ok(_) => {}

@@ -121,8 +121,8 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     let filled = provider().secure_random.fill(&mut bytes);
     filled.map_err(|_| Error::Certificate {
-        action: "draw random bytes",
-        cause: "the system has none".to_owned(),
+        action: "generate random bytes",
+        cause: "the system's random number generator failed".to_owned(),
     })?;
     Ok(bytes)
 }

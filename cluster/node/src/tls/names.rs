@@ -93,7 +93,7 @@ impl Name {
     /// What a client asks TLS for. Our verifiers look at the certificate instead.
     pub(super) fn server_name(self) -> Result<ServerName<'static>, Error> {
         ServerName::try_from(self.to_string()).map_err(|_| Error::Certificate {
-            action: "name a server",
+            action: "build a TLS server name",
             cause: format!("{self} is not a DNS name"),
         })
     }
@@ -120,20 +120,21 @@ pub enum NameFault {
     Unreadable,
     #[error("the certificate does not name a node or an administrator of a Warren cluster")]
     Nobody,
-    #[error("the certificate is not that of a Warren cluster's authority")]
+    #[error("the certificate is not a Warren cluster CA certificate")]
     NoAuthority,
-    #[error("the certificate is of cluster {found}, not {wanted}")]
+    #[error("the certificate belongs to cluster {found}, not {wanted}")]
     ForeignCluster { found: ClusterId, wanted: ClusterId },
-    #[error("an administrator's certificate is no node's")]
+    #[error("an administrator certificate cannot be used as a node certificate")]
     NotANode,
     #[error("reached node {found}, not node {wanted}")]
     WrongNode { found: NodeId, wanted: NodeId },
-    #[error("the certificate names node {0}, and is for another key than that node's")]
+    #[error("the certificate names node {0}, but does not match that node's registered key")]
     WrongKey(NodeId),
-    #[error("the certificate's fingerprint is not the one that was given")]
+    #[error("the certificate does not match the given fingerprint")]
     WrongFingerprint,
     #[error(
-        "its fingerprint is not the token's, which is another cluster's or from before a rotation"
+        "the CA fingerprint does not match the join token; the token belongs to another cluster or \
+         predates a CA rotation"
     )]
     WrongAuthority,
 }

@@ -114,7 +114,7 @@ fn strangers_and_other_clusters_are_refused() {
     let mut config = (*dial.config).clone();
     config.dangerous().set_certificate_verifier(Arc::new(pin));
     dial.config = Arc::new(config);
-    refused(&credentials(&shown), &dial, "server", "of cluster");
+    refused(&credentials(&shown), &dial, "server", "belongs to cluster");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_certificate_of_our_authority_with_another_clusters_name_is_refused() {
     let rogue = Authority::new(ClusterId(0xbad), ours.certificate().clone(), key).expect("takes");
     let (one, rogue) = (credentials(&keys(&ours, 1)), keys(&rogue, 2));
     let dial = one.grpc_to(None).expect("a dial");
-    refused(&credentials(&rogue), &dial, "client", "is of cluster");
+    refused(&credentials(&rogue), &dial, "client", "belongs to cluster");
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn joiners_pin_the_authority() {
     let wrong = dial(Fingerprint([0; 32]), CLUSTER);
     refused(&one, &wrong, "client", "fingerprint");
     let wrong = dial(authority.fingerprint(), ClusterId(5));
-    refused(&one, &wrong, "client", "is of cluster");
+    refused(&one, &wrong, "client", "belongs to cluster");
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn a_folder_founds_one_cluster() {
         .found(wall_clock())
         .expect_err("only once")
         .to_string();
-    assert!(again.contains("member of a cluster already"), "{again}");
+    assert!(again.contains("already belongs to a cluster"), "{again}");
     let held = files.authority(keys.cluster).expect("reads").expect("held");
     assert_eq!(held.certificate(), &keys.authority);
     let admin = files.admin().expect("reads").expect("there");
@@ -356,7 +356,7 @@ fn damaged_files_are_named() {
     let cases = [
         ("", "node.key"),
         ("garbage", "node.key"),
-        (&other, "another key"),
+        (&other, "does not match"),
     ];
     for (text, said) in cases {
         std::fs::write(&path, text).expect("writes");
@@ -395,7 +395,7 @@ fn users_know_a_node_by_the_authority() {
     assert!(handshake(&server, &dial).is_err());
     let leaf = keys(&authority, 1).certificate;
     let error = user_client(&leaf).expect_err("no authority's");
-    assert!(error.to_string().contains("authority"), "{error}");
+    assert!(error.to_string().contains("cluster CA"), "{error}");
 }
 
 #[test]
@@ -484,8 +484,8 @@ fn a_file_that_is_cut_short_is_restored_or_named_with_a_remedy() {
         ("tls/node.pem", Some("start the node without it")),
         ("tls/node.key", Some("start the node without it")),
         ("tls/ca.key", Some("start the node without it")),
-        ("admin/cert.pem", Some("delete its folder")),
-        ("admin/key.pem", Some("delete its folder")),
+        ("admin/cert.pem", Some("delete its directory")),
+        ("admin/key.pem", Some("delete its directory")),
     ] {
         let path = folder.path().join(name);
         let whole = std::fs::read(&path).expect("reads");
@@ -573,13 +573,13 @@ fn a_node_that_has_a_row_is_known_by_its_key_alone() {
             &server,
             &to(1)(&forged),
             "server",
-            "another key than that node's",
+            "does not match that node's registered key",
         );
         refused(
             &forged,
             &to(node)(&server),
             "client",
-            "another key than that node's",
+            "does not match that node's registered key",
         );
     }
     // One that was removed may hear of it; nodes without a row have joined meanwhile.
@@ -603,7 +603,7 @@ fn a_node_that_a_member_has_named_is_known_by_that_key() {
     server.hear_of(told.into());
     assert!(handshake(&server, &dial(&four)).is_ok());
     let forged = keys(&authority, 4);
-    refused(&server, &dial(&forged), "server", "another key");
+    refused(&server, &dial(&forged), "server", "does not match");
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl Trust {
         authority: &CertificateDer<'static>,
     ) -> Result<Self, super::Error> {
         let readable = RootCertStore::empty().add(authority.clone());
-        readable.map_err(super::Error::tls("trust the cluster's authority"))?;
+        readable.map_err(super::Error::tls("trust the cluster CA"))?;
         Ok(Self {
             cluster,
             authority: ArcSwap::from_pointee(authority.clone()),

@@ -55,7 +55,7 @@ pub(super) fn fault(fault: NameFault) -> Error {
 pub(crate) fn explain(error: &std::io::Error) -> String {
     if error.kind() == std::io::ErrorKind::UnexpectedEof {
         // A process that ends says no farewell; the library's text is for who writes one.
-        return "closed by the other side".to_owned();
+        return "closed by the peer".to_owned();
     }
     let inner = error
         .get_ref()

@@ -121,5 +121,5 @@ async fn a_certificate_that_is_there_counts_without_the_authoritys_key() {
     std::fs::remove_dir_all(folders[0].0.join("admin")).expect("is there");
     let made = one.cluster.make_admin(&folders[0].0).await;
     let error = made.expect_err("cannot be signed").to_string();
-    assert!(error.contains("authority"), "{error}");
+    assert!(error.contains("cluster CA"), "{error}");
 }

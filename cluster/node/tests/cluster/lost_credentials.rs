@@ -51,7 +51,10 @@ async fn a_certificate_that_was_lost_is_signed_anew_and_a_key_among_others_is_no
     lose(&folders[0], "node.key");
     let refused = try_open(&folders[0], listener().await).await;
     let refused = refused.err().expect("refused").to_string();
-    assert!(refused.contains("join with an empty folder"), "{refused}");
+    assert!(
+        refused.contains("join again with an empty data directory"),
+        "{refused}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,10 @@ async fn answers_come_whole_and_what_nobody_answers_is_an_error() {
         assert!(answer.expect("answers") == question.repeat(2 << 20));
     }
     let unknown = one.cluster.ask(NodeId(3), "long", question.clone()).await;
-    assert_eq!(unknown, Err("the node does not answer `long`".to_owned()));
+    assert_eq!(
+        unknown,
+        Err("the node does not support `long` requests".to_owned())
+    );
     drop(three);
     assert!(one.cluster.ask(NodeId(3), "long", question).await.is_err());
 }

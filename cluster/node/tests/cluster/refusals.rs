@@ -49,7 +49,7 @@ async fn who_may_not_join_changes_nothing() {
     }
     drop(member);
     let error = eventually_refused(&folders[2].0, &foreign).await;
-    assert!(error.to_string().contains("is of cluster"), "{error}");
+    assert!(error.to_string().contains("belongs to cluster"), "{error}");
     assert_eq!(one.cluster.directory(), before, "nothing changed");
 
     // And a member is left as it is, whatever token of its cluster it shows.

@@ -209,7 +209,7 @@ impl Site {
         for at in 0..FIRST {
             let text = format!("node {id} ({name}) has joined");
             self.must_tell(at, 0, "node-joined", &text)?;
-            self.must_tell(at, 0, "node-up", &format!("node {id} is reached"))?;
+            self.must_tell(at, 0, "node-up", &format!("node {id} is reachable"))?;
         }
         Ok(())
     }
@@ -334,7 +334,7 @@ impl Site {
                 leader = self.asks(0).shards()?[shard].leader;
                 Ok(leader != 0)
             })?;
-            let text = format!("node {leader}: this node leads shard {shard} from");
+            let text = format!("node {leader}: this node is now the leader of shard {shard}");
             for at in [self.place(leader)?, 0] {
                 self.must_tell(at, marks[at], "leader", &text)?;
             }
@@ -409,7 +409,7 @@ impl Site {
             operator.does_in_steps(&words)?;
             is_there(operator.shards()?)?;
         }
-        let text = format!("leads shard {shard} from");
+        let text = format!("is now the leader of shard {shard}");
         self.must_tell(at, marks[at], "leader", &text)?;
         self.settle()?;
         is_there(operator.shards()?).context("once all is settled")
@@ -514,7 +514,7 @@ impl Site {
                 *other,
                 marks[*other],
                 "node-down",
-                &format!("node {id} is not"),
+                &format!("node {id} is unreachable"),
             )?;
         }
         load.goes_on(since, FAILOVER_LIMIT).await?;
@@ -524,7 +524,7 @@ impl Site {
         self.members[at].running = Some(self.members[at].node.start()?);
         self.members[at].events = Some(self.asks(at).watches()?);
         for (other, mark) in others.iter().zip(marks) {
-            self.must_tell(*other, mark, "node-up", &format!("node {id} is reached"))?;
+            self.must_tell(*other, mark, "node-up", &format!("node {id} is reachable"))?;
         }
         self.must_be_fit()?;
         load.goes_on(Instant::now(), FAILOVER_LIMIT).await?;

@@ -171,7 +171,9 @@ pub(crate) fn management_streams_long_lists_and_files(
     let uploader = api.with("content-type", "multipart/form-data; boundary=B");
     let reply = uploader.must(400, "POST /api/definitions", &form)?;
     ensure!(
-        reply.text.contains("1 left out, all else is imported"),
+        reply
+            .text
+            .contains("1 skipped, everything else was imported"),
         "{reply:?}"
     );
 

@@ -13,7 +13,7 @@ use crate::http::{Api, Reply};
 use crate::transient_objects::{Trio, eventually};
 
 /// What is said of a change that was handed over.
-const UNDECIDED: &str = "it may still be done";
+const UNDECIDED: &str = "the operation may still take effect";
 
 /// Requests with their bodies.
 const CHANGES: [(&str, &str); 4] = [
@@ -92,8 +92,8 @@ pub(crate) fn management_counts_a_node_that_hangs_as_down(
     };
     shows(true)?;
     for (signal, kind, text, runs) in [
-        (libc::SIGSTOP, "node-down", "node 3 is not", false),
-        (libc::SIGCONT, "node-up", "node 3 is reached", true),
+        (libc::SIGSTOP, "node-down", "node 3 is unreachable", false),
+        (libc::SIGCONT, "node-up", "node 3 is reachable", true),
     ] {
         let mark = events.mark();
         trio.signal(2, signal)?;

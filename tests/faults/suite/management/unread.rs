@@ -116,7 +116,7 @@ pub(crate) fn management_ends_a_settled_get_ahead_of_a_stop(
         let api = Api::of(&node).login("guest", "guest");
         let mut slow = api.leave_unread("POST /api/queues/%2F/large/get", &taking(1))?;
         let mut text = String::new();
-        while !std::fs::read_to_string(node.log_path())?.contains("messages got")
+        while !std::fs::read_to_string(node.log_path())?.contains("messages fetched")
             && (&slow).take(32 << 10).read_to_string(&mut text)? > 0
         {
             // The reader's pace.

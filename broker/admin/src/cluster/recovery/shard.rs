@@ -42,7 +42,10 @@ pub(in crate::cluster) async fn recover(
     let recovered = request.node != 0 && request.confirm;
     let text = if recovered {
         carry_out(cluster, shard, node, chosen.is_none()).await?;
-        format!("Node {node} leads shard {shard} alone; new replicas follow. {loss}")
+        format!(
+            "Node {node} now leads shard {shard} as its only replica; new replicas are added \
+             automatically. {loss}"
+        )
     } else {
         format!("{loss} Nothing was done. To recover the shard, use --node and --confirm.")
     };
@@ -63,7 +66,7 @@ fn best_survivor<'a>(
         Diagnosis::Minority(best) => return Ok(Some(best)),
         Diagnosis::Lost => return Ok(None),
         Diagnosis::Led(node) => format!("shard {shard} is led by node {node}"),
-        Diagnosis::Electing => format!("a majority of shard {shard}'s replicas answers"),
+        Diagnosis::Electing => format!("a majority of shard {shard}'s replicas is reachable"),
     };
     Err(Status::failed_precondition(format!(
         "{text}: there is nothing to recover"

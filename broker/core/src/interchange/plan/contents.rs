@@ -69,7 +69,7 @@ impl Planner<'_> {
         if present.is_none() && wanted_row.is_none() {
             unit.blocked = Some(format!("vhost '{name}' not found"));
         } else if present.is_none() && cluster_is_blocked {
-            let cause = "because users, vhosts and permissions are not applied";
+            let cause = "because the import of users, vhosts and permissions is blocked";
             unit.blocked = Some(format!("vhost '{name}' is not created, {cause}"));
         }
         let coming = wanted_row.filter(|_| !cluster_is_blocked);
@@ -103,11 +103,8 @@ impl Planner<'_> {
             let draw = mix(self.options.random, at as u64);
             if room.is_passed_over(name) {
                 left_out.passed_over.insert(name);
-                let cause = "it has a name of the server's";
-                let note = format!(
-                    "queue '{name}' in vhost '{}' is left out: {cause}",
-                    room.name
-                );
+                let cause = "its name is reserved for the server";
+                let note = format!("skipped queue '{name}' in vhost '{}': {cause}", room.name);
                 unit.notes.push(note);
             } else if !room.queue(name, wanted, (draw, self.options.shards), unit) {
                 left_out.queues.insert(name);
@@ -160,9 +157,9 @@ impl VhostImport<'_> {
         });
         // RabbitMQ has them without a declaration, and passes over them in files.
         if name.starts_with("amq.") && !matches!(same, Some(Ok(()))) {
-            let cause = "it has a name of the server's";
+            let cause = "its name is reserved for the server";
             let vhost = self.name;
-            let note = format!("exchange '{name}' in vhost '{vhost}' is left out: {cause}");
+            let note = format!("skipped exchange '{name}' in vhost '{vhost}': {cause}");
             unit.notes.push(note);
             return present.is_some();
         }
@@ -259,7 +256,8 @@ impl VhostImport<'_> {
             _ if wanted.durable => {}
             Ok(alive) => piece.preconditions.extend(alive.clone()),
             Err(()) => {
-                let cause = "it is not durable, and this node begins anew: import it again";
+                let cause = "cannot create a non-durable queue while this node is rejoining the \
+                             cluster; repeat the import";
                 unit.entry(kind, name, Action::Conflict, cause);
                 return false;
             }
@@ -321,9 +319,9 @@ impl VhostImport<'_> {
             }
         }
         if to_nobody > 0 {
-            let what = "bindings to exclusive queues with names of the server's";
+            let what = "bindings to server-named exclusive queues";
             let vhost = self.name;
-            let note = format!("{what} in vhost '{vhost}': {to_nobody} left out");
+            let note = format!("{what} in vhost '{vhost}': {to_nobody} skipped");
             unit.notes.push(note);
         }
     }
@@ -409,7 +407,7 @@ impl VhostImport<'_> {
         }
         let mut exception = Exception::no_such("exchange", bytes, vhost);
         let hint =
-            ", nor has the file one of that name (those of RabbitMQ lack internal exchanges)";
+            ", and the file does not define it (RabbitMQ does not export internal exchanges)";
         exception.text.push_str(hint);
         Err(exception)
     }
@@ -434,7 +432,7 @@ impl VhostImport<'_> {
             return Ok(BindingEnd::queue(vhost, bytes, Store::Replicated));
         }
         let mut exception = Exception::no_such("queue", bytes, vhost);
-        let hint = ", nor has the file one of that name (those of RabbitMQ lack exclusive queues)";
+        let hint = ", and the file does not define it (RabbitMQ does not export exclusive queues)";
         exception.text.push_str(hint);
         Err(exception)
     }
@@ -460,7 +458,7 @@ fn unknown(wanted: &ExchangeDefinition) -> Exception {
 
 /// A binding has nothing wrong, but one of its ends.
 fn goes_with(kind: &str, name: &str) -> Exception {
-    let text = format!("{kind} '{name}' is left out");
+    let text = format!("{kind} '{name}' was skipped");
     Exception::new(ReplyCode::NotImplemented, text)
 }
 
@@ -505,6 +503,6 @@ fn refuse(unit: &mut UnitPlan, kind: ObjectKind, name: &str, exception: &Excepti
 }
 
 fn transient(unit: &mut UnitPlan, kind: ObjectKind, name: &str) {
-    let cause = "what is not durable lives on the node that a client declared it on";
+    let cause = "the destination exists only on one node, so a client must create this binding";
     unit.entry(kind, name, Action::Unsupported, cause);
 }

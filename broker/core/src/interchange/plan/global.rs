@@ -165,12 +165,13 @@ impl Planner<'_> {
             let (row, changes) = self.user_row(at, wanted, present);
             let was_administrator = present.is_some_and(|user| user.row.has_tag(ADMINISTRATOR));
             if no_administrator && was_administrator {
-                let cause = "no user who can log in would be left with the tag 'administrator'";
+                let cause = "this would leave no user with the tag 'administrator' who can log in";
                 unit.entry(ObjectKind::User, name, Action::Conflict, cause);
                 continue;
             }
             if !self.topology.knows_hashing(row.algorithm) {
-                let cause = "nodes of an older version do not know how its password is hashed";
+                let cause = "the password hashing algorithm is not supported until all nodes of \
+                             the cluster have been upgraded";
                 unit.entry(ObjectKind::User, name, Action::Conflict, cause);
                 continue;
             }
@@ -306,7 +307,9 @@ impl Planner<'_> {
         let Some(kind) = kind else {
             return (row, None);
         };
-        let cause = format!("default queue type '{kind}' is not supported yet: it has its own");
+        let cause = format!(
+            "default queue type '{kind}' is not supported yet; the vhost keeps its current default"
+        );
         (row, Some(cause))
     }
 
@@ -417,7 +420,7 @@ impl Planner<'_> {
             leave_topics(user, vhost, grants, lacks, unit);
         }
         for name in &leaving.kept {
-            let cause = "the file lacks it; kept, because no administrator would be left";
+            let cause = "not in the file, but kept because no administrator would be left";
             unit.entry(ObjectKind::User, &**name, Action::Same, cause);
         }
         for name in &leaving.users {
@@ -447,7 +450,9 @@ fn check_patterns<const N: usize>(
         match Pattern::new(pattern).check(topology.cluster_version()) {
             Ok(()) => {}
             Err(error @ PatternError::Invalid(_)) => {
-                notes.push(format!("{name}: {what} matches nothing, as {error}"));
+                notes.push(format!(
+                    "{name}: the {what} pattern matches nothing, because {error}"
+                ));
             }
             Err(error) => return Some(format!("{what}: {error}")),
         }

@@ -19,7 +19,8 @@ impl VhostImport<'_> {
         for ((kind, name), wanted) in &self.wanted.policies {
             let object = object_kind(*kind);
             if self.cluster_version < OPTIONS_SINCE {
-                let cause = "not before all nodes of the cluster have been upgraded";
+                let cause =
+                    "policies are not supported until all nodes of the cluster have been upgraded";
                 unit.entry(object, name, Action::Unsupported, cause);
                 continue;
             }

@@ -142,9 +142,9 @@ fn delete_binding(binding: &Binding, unit: &mut UnitPlan) {
 
 fn delete_queue(queue: &Queue, unit: &mut UnitPlan) {
     let cause = match (&queue.row.owner, queue.store) {
-        (Some(_), _) => "exclusive; its messages go with it",
-        (None, _) if !queue.row.durable => "transient; its messages go with it",
-        (None, _) => "its messages go with it",
+        (Some(_), _) => "exclusive; its messages are deleted too",
+        (None, _) if !queue.row.durable => "transient; its messages are deleted too",
+        (None, _) => "its messages are deleted too",
     };
     unit.entry(
         ObjectKind::Queue,

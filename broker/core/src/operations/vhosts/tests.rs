@@ -123,7 +123,7 @@ fn a_vhost_that_cannot_be_is_refused() {
     let invalid = |text: &str| Some(Refusal::Invalid(text.to_owned()));
     let none = VhostRow::default;
     assert_eq!(refused("", none()), invalid("the vhost's name is empty"));
-    let control = invalid("the vhost's name has control characters");
+    let control = invalid("the vhost's name contains control characters");
     assert_eq!(refused("a\n", none()), control);
     let row = VhostRow {
         default_queue_type: "stream".to_owned(),

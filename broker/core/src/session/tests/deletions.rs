@@ -132,7 +132,7 @@ fn a_declare_that_ends_after_its_node_was_ruled_out_closes_the_connection() {
     world.queue_of("late", 1, Some(owner));
     let said = world.said(client);
     assert_eq!(said.len(), 1, "{said:?}");
-    assert!(said[0].contains("node was ruled out"), "{said:?}");
+    assert!(said[0].contains("node was fenced"), "{said:?}");
     assert!(world.said(other).is_empty());
 }
 

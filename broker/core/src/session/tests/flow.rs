@@ -105,7 +105,7 @@ fn what_is_to_be_routed_waits_for_definitions() {
     world.wait_ms(100);
     assert_eq!(
         world.said(publisher),
-        ["0 connection.blocked(reason=\"this node does not hear from the cluster's leader\")"]
+        ["0 connection.blocked(reason=\"this node cannot reach the cluster's leader\")"]
     );
     assert_eq!(world.session(publisher).info().state, State::Blocked);
     world.wait_ms(100);
@@ -651,7 +651,7 @@ fn nobody_waits_for_events() {
 #[test]
 fn slow_publish_needs_a_length() {
     let definition = FieldTable::new().with("overflow", "slow-publish");
-    let text = "overflow 'slow-publish' goes by max-length, which is missing";
+    let text = "overflow 'slow-publish' requires max-length";
     let refused = policy_settings::check(&definition, PolicyKind::User);
     assert_eq!(refused, Err(SettingError::Invalid(text.to_owned())));
 }

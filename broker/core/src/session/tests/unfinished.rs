@@ -43,7 +43,8 @@ fn who_has_much_unfinished_waits_for_those_before_it_and_nobody_else_does() {
         assert!(world.said(second).is_empty(), "it may be over soon");
         world.wait_ms(100);
     }
-    let told = "0 connection.blocked(reason=\"this node has too many unfinished messages\")";
+    let told = "0 connection.blocked(reason=\"this node's memory for partial messages and open \
+                transactions is full\")";
     assert_eq!(world.said(second), [told]);
     world.bytes(first, &end);
     world.wait_ms(100);

@@ -77,13 +77,13 @@ fn step<const COUNTED: bool>(
     let more = reader.varint()?;
     let count = if COUNTED { reader.varint()? } else { 0 };
     if distance == 0 {
-        return Err(reader.malformed("runs do not ascend"));
+        return Err(reader.malformed("ID ranges are not ascending"));
     }
     let run = end
         .checked_add(distance)
         .and_then(|first| Some((first, first.checked_add(more)?)));
     let Some((first, last)) = run else {
-        return Err(reader.malformed("run goes beyond the last id"));
+        return Err(reader.malformed("an ID range exceeds the last ID"));
     };
     let Ok(count) = u16::try_from(count) else {
         return Err(reader.malformed("count too large"));

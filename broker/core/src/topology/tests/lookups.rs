@@ -242,8 +242,8 @@ fn rows_that_are_not_understood_are_reported_and_the_rest_is_applied() {
         .expect_err("one is bad");
     assert_eq!(
         error.to_string(),
-        "definitions row '\\x00\\x03bad' of kind 1 and version 1: row of format 200, \
-         this version knows up to 1"
+        "definitions row '\\x00\\x03bad' of kind 1 and version 1: the row has format 200, \
+         but this version of Warren reads only formats up to 1"
     );
     assert!(topology.vhost("good").is_some());
     assert!(topology.vhost("bad").is_none());

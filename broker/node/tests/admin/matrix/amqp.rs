@@ -21,18 +21,18 @@ const OPERATIONS: &[(&str, &[&str])] = &[
     ("connection.update-secret", &[""]),
     ("queue.declare", &["C"]),
     ("queue.declare, passive", &["C", "W", "R"]),
-    ("queue.declare, dead letters", &["CWR"]),
-    ("queue.declare, another's exclusive queue", &[]),
+    ("queue.declare, dead-letter exchange", &["CWR"]),
+    ("queue.declare, another connection's exclusive queue", &[]),
     ("queue.delete", &["C"]),
-    ("queue.delete, another's exclusive queue", &[]),
-    ("queue.delete, the server's own queue", &[]),
+    ("queue.delete, another connection's exclusive queue", &[]),
+    ("queue.delete, system queue", &[]),
     ("queue.purge", &["R"]),
-    ("queue.purge, another's exclusive queue", &[]),
-    ("queue.purge, the server's own queue", &[]),
+    ("queue.purge, another connection's exclusive queue", &[]),
+    ("queue.purge, system queue", &[]),
     ("queue.bind", &["WR"]),
     ("queue.bind, forbidden topic", &[]),
-    ("queue.bind, another's exclusive queue", &[]),
-    ("queue.bind, the server's own queue", &[]),
+    ("queue.bind, another connection's exclusive queue", &[]),
+    ("queue.bind, system queue", &[]),
     ("queue.unbind", &["WR"]),
     ("queue.unbind, forbidden topic", &[]),
     ("exchange.declare", &["C"]),
@@ -44,15 +44,15 @@ const OPERATIONS: &[(&str, &[&str])] = &[
     ("exchange.unbind", &["WR"]),
     ("exchange.unbind, forbidden topic", &[]),
     ("basic.get", &["R"]),
-    ("basic.get, another's exclusive queue", &[]),
-    ("basic.get, the server's own queue", &[]),
+    ("basic.get, another connection's exclusive queue", &[]),
+    ("basic.get, system queue", &[]),
     ("basic.consume", &["R"]),
-    ("basic.consume, another's exclusive queue", &[]),
-    ("basic.consume, the server's own queue", &[]),
+    ("basic.consume, another connection's exclusive queue", &[]),
+    ("basic.consume, system queue", &[]),
     ("basic.consume, direct reply", &[""]),
     ("basic.publish", &["W"]),
     ("basic.publish, forbidden topic", &[]),
-    ("basic.publish, another's user-id", &[]),
+    ("basic.publish, another user's user-id", &[]),
     ("basic.publish, direct reply", &["W"]),
 ];
 
@@ -151,8 +151,8 @@ async fn attempt(uri: &str, operation: &str) -> lapin::Result<()> {
 
 async fn declare(channel: &Channel, method: &str, case: &str) -> lapin::Result<()> {
     let (name, argument) = match case {
-        "another's exclusive queue" => ("owned", None),
-        "dead letters" => ("with-letters", Some("x-dead-letter-exchange")),
+        "another connection's exclusive queue" => ("owned", None),
+        "dead-letter exchange" => ("with-letters", Some("x-dead-letter-exchange")),
         "alternate exchange" => ("with-alternate", Some("alternate-exchange")),
         _ => ("new", None),
     };
@@ -184,8 +184,8 @@ async fn declare(channel: &Channel, method: &str, case: &str) -> lapin::Result<(
 
 async fn call(c: &Channel, method: &str, case: &str) -> lapin::Result<()> {
     let [queue, from, key] = match case {
-        "another's exclusive queue" => ["owned", "amq.topic", "open"],
-        "the server's own queue" => ["amq.history.kept", "amq.topic", "open"],
+        "another connection's exclusive queue" => ["owned", "amq.topic", "open"],
+        "system queue" => ["amq.history.kept", "amq.topic", "open"],
         "forbidden topic" => ["q", "amq.topic", "closed"],
         "direct reply" => [REPLY_TO, "", "amq.rabbitmq.reply-to.nobody"],
         _ if method == "queue.delete" => ["new", "", ""],
@@ -213,7 +213,7 @@ async fn call(c: &Channel, method: &str, case: &str) -> lapin::Result<()> {
         }
         "basic.publish" => {
             let mut properties = BasicProperties::default();
-            if case == "another's user-id" {
+            if case == "another user's user-id" {
                 properties = properties.with_user_id("guest".into());
             }
             c.confirm_select(usual()).await?;

@@ -67,7 +67,9 @@ impl<T: Part> ReportVersion<T> {
         let Numbers { known, newest } = numbers.map_err(|error| error.to_string())?;
         let part = match known {
             0 => T::decode_beyond(&T::default(), answer),
-            _ if known != self.number => return Err("it answers another question".to_owned()),
+            _ if known != self.number => {
+                return Err("the statistics delta is based on an unexpected version".to_owned());
+            }
             _ if known == newest => return Ok(self.clone()),
             _ => T::decode_beyond(&self.part, answer),
         };

@@ -81,7 +81,9 @@ async fn fetch<T: Part>(
         next.map_err(|error| error.to_string())?
     };
     let fetched = fetching.await;
-    let fetched = fetched.inspect_err(|why| tracing::debug!(%node, why, "no statistics"));
+    let fetched = fetched.inspect_err(
+        |why| tracing::debug!(%node, why, "cannot fetch statistics from another node"),
+    );
     fetched.ok().map(Arc::new)
 }
 
@@ -178,8 +180,8 @@ fn answer_with<F>(
     cluster.answer(topic, move |question| {
         let answering = broker.upgrade().map(|broker| answerer(broker, question));
         async move {
-            let answer = answering.ok_or("the node stops")?.await;
-            answer.ok_or_else(|| "the node cannot answer that".to_owned())
+            let answer = answering.ok_or("the node is shutting down")?.await;
+            answer.ok_or_else(|| "the node cannot handle this statistics request".to_owned())
         }
     });
 }
@@ -282,7 +284,7 @@ impl Broker {
         let cluster = self.cluster().ok_or("this node is starting")?;
         let told = cluster.ask(node, COMMAND, command.encode_to_vec().into());
         told.await
-            .map_err(|why| format!("node {node} cannot be told: {why}"))?;
+            .map_err(|why| format!("cannot send the request to node {node}: {why}"))?;
         self.statistics.summaries.expire(node);
         self.statistics.queues.expire(node);
         self.statistics.connections.expire(node);

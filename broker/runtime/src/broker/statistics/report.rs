@@ -38,7 +38,7 @@ pub(super) trait Part: Counted + Send + Sync + Default + 'static {
 pub(super) enum Unreadable {
     #[error(transparent)]
     Message(#[from] DecodeError),
-    #[error("a row of a table is cut short, or there twice")]
+    #[error("a statistics row is truncated or duplicated")]
     Table,
 }
 

@@ -197,7 +197,7 @@ impl View {
         self.nodes.iter().find(is_silent).map_or(Ok(()), |node| {
             let name = &node.name;
             Err(format!(
-                "node {name} does not answer: its connections stay open"
+                "node {name} does not respond, so its connections were not closed"
             ))
         })
     }

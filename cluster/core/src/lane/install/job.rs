@@ -161,18 +161,18 @@ impl<M: Machine> Install<M> {
             let before = reader.offset();
             let step = reader
                 .step(&rest[..])
-                .map_err(|_| unlike("it is damaged"))?;
+                .map_err(|_| unlike("the data is corrupt"))?;
             match step {
                 Step::Need(_) => return Ok(()),
                 Step::Header(header) => {
                     if (header.shard, header.index) != (self.source.shard, self.index) {
-                        return Err(unlike("it is of another shard or entry"));
+                        return Err(unlike("it belongs to another shard or log entry"));
                     }
                 }
                 Step::Part { kind, bytes } if kind == HEAD_PART => {
                     let head = Head::decode(bytes)?;
                     if (head.shard, head.applied.0) != (self.source.shard, self.index) {
-                        return Err(unlike("its head is of another shard or entry"));
+                        return Err(unlike("its header belongs to another shard or log entry"));
                     }
                     self.head = Some(head);
                 }
@@ -188,7 +188,10 @@ impl<M: Machine> Install<M> {
 
     /// The whole checkpoint has arrived.
     fn whole(&mut self) -> Result<(), Malformed> {
-        let head = self.head.clone().ok_or_else(|| unlike("it has no head"))?;
+        let head = self
+            .head
+            .clone()
+            .ok_or_else(|| unlike("the header is missing"))?;
         self.state.restore(head);
         self.state.machine_mut().restored()?;
         self.phase = Phase::Comparing(None);
@@ -366,7 +369,7 @@ impl<M: Machine> Install<M> {
 
 fn unlike(cause: &'static str) -> Malformed {
     Malformed {
-        what: "checkpoint of a peer",
+        what: "checkpoint from a peer",
         at: 0,
         cause,
     }

@@ -179,28 +179,28 @@ impl RowReceiver {
 
     fn read(&self, bytes: &Bytes) -> Result<(u8, Version, Vec<Change>), Malformed> {
         let malformed = |cause| Malformed {
-            what: "rows of a node",
+            what: "node-local rows",
             at: 0,
             cause,
         };
         let mut rest = bytes.clone();
-        let flags = rest.try_get_u8().map_err(|_| malformed("ends too early"))?;
+        let flags = rest.try_get_u8().map_err(|_| malformed("truncated"))?;
         let version = rest.try_get_u64_le();
-        let version = Version(version.map_err(|_| malformed("ends too early"))?);
+        let version = Version(version.map_err(|_| malformed("truncated"))?);
         if flags & !(BEGINS | WHOLE) != 0 {
             return Err(malformed("unknown flags"));
         }
-        let changes = codec::changes("rows of a node", rest)?;
+        let changes = codec::changes("node-local rows", rest)?;
         let foreign = |change: &&Change| change.version.node() != Some(self.node);
         if version.node() != Some(self.node) || changes.iter().find(foreign).is_some() {
-            return Err(malformed("a version of another node"));
+            return Err(malformed("a row version belongs to another node"));
         }
         let new = changes.iter().map(|it| {
             let value = it.value.as_ref().map_or(0, Bytes::len);
             it.row.key.len() + value + ROW_BYTES
         });
         if self.bytes + new.sum::<usize>() > BYTES_MAX {
-            return Err(malformed("more rows than a node may have"));
+            return Err(malformed("the rows exceed the size limit per node"));
         }
         Ok((flags, version, changes))
     }
@@ -346,7 +346,7 @@ mod tests {
         mirror.bytes = BYTES_MAX - 10_000;
         let piece = pieces(&mut RowSender::new(1, &rows(2))).remove(0);
         let taken = mirror.take(&piece, &mut Vec::new());
-        assert!(taken.is_err_and(|it| it.cause.contains("more rows")));
+        assert!(taken.is_err_and(|it| it.cause.contains("exceed the size limit")));
         assert_eq!(mirror.bytes, BYTES_MAX - 10_000);
     }
 }

@@ -473,7 +473,7 @@ fn an_old_copy_of_a_data_folder_is_told_from_the_one_that_was_here() {
     pair.start(1);
     pair.pass(400);
     let why = pair.ended.expect("it ends");
-    assert!(why.contains("old copy of the data folder"), "{why}");
+    assert!(why.contains("old copy of the data directory"), "{why}");
     assert!(pair.nodes[0].lane.is_some());
 }
 

@@ -115,7 +115,7 @@ async fn other_clusters_nodes_are_refused_on_both_sides() {
         // It dials us: it does not believe us, and tells us so.
         let three = Node::start(foreign, 3).await;
         three.links.set_peers(vec![one.place()]);
-        three.fault(1, "is not the peer").await;
+        three.fault(1, "TLS handshake with").await;
         let mut refusal = one.refused().await;
         if foreign.id() == cluster.id() {
             // The one before may have tried more than once.
@@ -133,7 +133,7 @@ async fn other_clusters_nodes_are_refused_on_both_sides() {
         }
         // We dial it.
         two.links.set_peers(vec![one.place(), three.place()]);
-        two.fault(3, "is not the peer").await;
+        two.fault(3, "TLS handshake with").await;
         two.links.set_peers(vec![one.place()]);
         three.stop().await;
     }
@@ -261,11 +261,11 @@ async fn greetings_that_are_wrong_are_answered_with_why() {
         ),
         (
             raw(1 << 30, 1),
-            greeting("a frame of 1073741824 bytes, the limit is 1024"),
+            greeting("a frame of 1073741824 bytes exceeds the limit of 1024"),
         ),
-        (raw(0, 77), greeting("a frame of unknown kind 77")),
-        (raw(0, 1), greeting("the Hello cannot be read")),
-        (raw(0, 4), greeting("Message instead of a hello")),
+        (raw(0, 77), greeting("unknown frame type 77")),
+        (raw(0, 1), greeting("cannot decode the Hello frame")),
+        (raw(0, 4), greeting("received Message instead of a hello")),
     ];
     for (bytes, refusal) in cases {
         let mut stream = dial_as(&one, &keys(&cluster, 2)).await;
@@ -296,9 +296,9 @@ async fn a_peer_that_breaks_the_rules_loses_that_connection() {
     let limit = one.links.shared.options.message_bytes_limit;
     let head = |bytes, kind| Head { bytes, kind }.encode().to_vec();
     let cases = [
-        (head(limit + 1, Kind::Message), "the limit is"),
+        (head(limit + 1, Kind::Message), "exceeds the limit"),
         (head(3, Kind::Refused), "Refused instead of a message"),
-        (vec![0, 0, 0, 0, 200], "unknown kind 200"),
+        (vec![0, 0, 0, 0, 200], "unknown frame type 200"),
         (hello(id).encode().to_vec(), "Hello instead of a message"),
     ];
     for (bytes, why) in cases {
@@ -357,7 +357,7 @@ async fn a_newer_connection_takes_the_place_of_an_older() {
     let mut of_old = hello(id);
     of_old.class = TrafficClass::Control;
     let text = answer(&mut late, &of_old.encode()).await;
-    assert!(text.is_err_and(|text| text.contains("incarnation 1 of node 2 is over")));
+    assert!(text.is_err_and(|text| text.contains("incarnation 1 of node 2 has been superseded")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -97,9 +97,9 @@ fn what_warren_lacks_is_named_and_left_out() {
     let mut world = World::with(CLUSTER);
     let before = world.export(Scope::Cluster);
     let plan = world.plan(&file, &STRICT);
-    let hint = ", nor has the file one of that name (those of RabbitMQ lack internal exchanges)";
+    let hint = ", and the file does not define it (RabbitMQ does not export internal exchanges)";
     let expected = [
-        "unsupported user limit 'bob/max-ports': there is no limit of that name",
+        "unsupported user limit 'bob/max-ports': unknown limit name",
         "create topic permission 'bob/shop/amq.topic'",
         "create vhost limit 'shop'",
         "create global parameter 'site'",

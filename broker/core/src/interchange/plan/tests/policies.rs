@@ -34,8 +34,9 @@ fn a_policy_that_only_mirrored_queues_keeps_its_place() {
     let mirrors = r#""ha-mode":"all","queue-master-locator":"min-masters""#;
     let (found, notes) = lives(&[ttl(), policy("ha-all", 2, mirrors)]);
     assert_eq!(found, [None, Some(1000)]);
-    let note = "policy 'ha-all': 'ha-mode' and the like mean nothing, as all durable queues are \
-                replicated: left out; without them it only keeps those of lower priorities off";
+    let note = "policy 'ha-all': skipped mirroring keys such as 'ha-mode', because all durable \
+                queues are replicated; the policy's only remaining effect is to override policies \
+                with a lower priority";
     assert_eq!(notes, [note]);
     // Of equals RabbitMQ takes any; below the other it never held.
     for priority in [0, 1] {

@@ -46,10 +46,10 @@ fn what_the_file_lacks_goes() {
             "delete binding 'amq.topic' -> queue 'a' in vhost '/'",
             "delete binding 'e' -> queue 'b' with key 'k' in vhost '/'",
             "delete binding 'x' -> exchange 'e' in vhost '/'",
-            "delete queue 'b' in vhost '/': its messages go with it",
+            "delete queue 'b' in vhost '/': its messages are deleted too",
             "delete exchange 'x' in vhost '/'",
             "delete binding 'e' -> queue 'c' in vhost 'old'",
-            "delete queue 'c' in vhost 'old': its messages go with it",
+            "delete queue 'c' in vhost 'old': its messages are deleted too",
             "delete exchange 'e' in vhost 'old'",
         ]
     );
@@ -71,7 +71,7 @@ fn sections_that_the_file_lacks_are_left_alone() {
         shown(&plan),
         [
             "delete binding 'e' -> queue 'b' with key 'k' in vhost '/'",
-            "delete queue 'b' in vhost '/': its messages go with it",
+            "delete queue 'b' in vhost '/': its messages are deleted too",
         ]
     );
     let file = parse(br#"{"queues":[],"exchanges":[]}"#, Some("old")).expect("the file is right");
@@ -80,7 +80,7 @@ fn sections_that_the_file_lacks_are_left_alone() {
         shown(&plan),
         [
             "delete binding 'e' -> queue 'c' in vhost 'old'",
-            "delete queue 'c' in vhost 'old': its messages go with it",
+            "delete queue 'c' in vhost 'old': its messages are deleted too",
             "delete exchange 'e' in vhost 'old'",
         ]
     );
@@ -101,7 +101,7 @@ fn the_last_administrator_stays() {
         shown(&plan),
         [
             "delete permission 'u' in vhost '/'",
-            "same user 'root': the file lacks it; kept, because no administrator would be left",
+            "same user 'root': not in the file, but kept because no administrator would be left",
             "delete user 'w'",
         ]
     );
@@ -252,9 +252,9 @@ fn an_item_that_cannot_be_read_keeps_its_section_from_being_pruned() {
     assert!(vhost.queue(b"b").is_some() && vhost.exchange(b"x").is_none());
     assert!(world.topology.user("w").is_some() && world.topology.vhost("old").is_none());
     let notes = [
-        "users[1] is no object: left out",
-        "users: none is deleted, as some in the file cannot be read",
-        "queues: none is deleted, as some in the file cannot be read",
+        "skipped users[1], because it is not a JSON object",
+        "users: nothing is pruned, because the file has invalid items in this section",
+        "queues: nothing is pruned, because the file has invalid items in this section",
     ];
     assert_eq!(plan.notes.lines(), notes);
     assert_eq!(blocked(&plan), ["1 object in vhost '/': 1 in conflict"]);

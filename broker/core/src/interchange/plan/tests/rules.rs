@@ -205,15 +205,15 @@ fn bindings() {
         (
             binding("e", "n", "queue", ""),
             &[
-                "conflict binding 'e' -> queue 'n' in vhost '/': no queue 'n' in vhost '/', nor \
-               has the file one of that name (those of RabbitMQ lack exclusive queues)",
+                "conflict binding 'e' -> queue 'n' in vhost '/': no queue 'n' in vhost '/', and \
+                 the file does not define it (RabbitMQ does not export exclusive queues)",
             ],
         ),
         (
             binding("n", "c", "queue", ""),
             &[
-                "conflict binding 'n' -> queue 'c' in vhost '/': no exchange 'n' in vhost '/', nor \
-               has the file one of that name (those of RabbitMQ lack internal exchanges)",
+                "conflict binding 'n' -> queue 'c' in vhost '/': no exchange 'n' in vhost '/', and \
+                 the file does not define it (RabbitMQ does not export internal exchanges)",
             ],
         ),
         (
@@ -278,8 +278,8 @@ fn users() {
         "users",
         r#"{"name":"guest","password":"guest","tags":"management"}"#,
         &[
-            "conflict user 'guest': no user who can log in would be left with the tag \
-             'administrator'",
+            "conflict user 'guest': this would leave no user with the tag 'administrator' who can \
+             log in",
         ],
     );
     // Nobody could use it who is to be the only one to administrate.
@@ -288,8 +288,8 @@ fn users() {
         r#"{"name":"guest","password_hash":"AAAA","tags":"administrator",
             "hashing_algorithm":"rabbit_password_hashing_md5"}"#,
         &[
-            "conflict user 'guest': no user who can log in would be left with the tag \
-             'administrator'",
+            "conflict user 'guest': this would leave no user with the tag 'administrator' who can \
+             log in",
         ],
     );
 }
@@ -309,8 +309,8 @@ fn vhosts_and_permissions() {
         "vhosts",
         r#"{"name":"n","default_queue_type":"stream"}"#,
         &[
-            "unsupported vhost 'n': default queue type 'stream' is not supported yet: it has its \
-             own",
+            "unsupported vhost 'n': default queue type 'stream' is not supported yet; the vhost \
+             keeps its current default",
             "create vhost 'n'",
         ],
     );
@@ -451,7 +451,7 @@ fn predeclared_exchanges_are_there_already() {
     let json = json.replace(r#""type":"topic""#, r#""type":"fanout""#);
     let plan = World::new().import(&read(&json), &OPTIONS);
     assert!(plan.is_whole());
-    let note = "exchange 'amq.topic' in vhost 'n' is left out: it has a name of the server's";
+    let note = "skipped exchange 'amq.topic' in vhost 'n': its name is reserved for the server";
     assert_eq!(plan.notes.lines(), [note]);
 }
 
@@ -483,15 +483,15 @@ fn what_is_left_out_takes_along_what_needs_it() {
             "create queue 'q' in vhost '/'",
             "create binding 'passing' -> queue 'q' in vhost '/'",
             "unsupported binding 'amq.rabbitmq.log' -> queue 'q' in vhost '/': exchange \
-             'amq.rabbitmq.log' is left out",
-            "unsupported binding 'passing' -> queue 'log' in vhost '/': queue 'log' is left out",
-            "unsupported binding 'passing' -> exchange 'late' in vhost '/': exchange 'late' is \
-             left out",
+             'amq.rabbitmq.log' was skipped",
+            "unsupported binding 'passing' -> queue 'log' in vhost '/': queue 'log' was skipped",
+            "unsupported binding 'passing' -> exchange 'late' in vhost '/': exchange 'late' was \
+             skipped",
         ]
     );
     let notes = [
-        "exchange 'amq.rabbitmq.log' in vhost '/' is left out: it has a name of the server's",
-        "queue 'amq.gen-1' in vhost '/' is left out: it has a name of the server's",
+        "skipped exchange 'amq.rabbitmq.log' in vhost '/': its name is reserved for the server",
+        "skipped queue 'amq.gen-1' in vhost '/': its name is reserved for the server",
     ];
     assert_eq!(plan.notes.lines(), notes);
     assert_eq!(blocked(&plan), ["5 objects in vhost '/': 5 unsupported"]);
@@ -521,7 +521,7 @@ fn bindings_of_exclusive_queues_are_no_reason_for_an_error() {
         shown(&plan),
         ["create binding 'e' -> queue 'c' in vhost '/'"]
     );
-    let note = "bindings to exclusive queues with names of the server's in vhost '/': 2 left out";
+    let note = "bindings to server-named exclusive queues in vhost '/': 2 skipped";
     assert_eq!(plan.notes.lines(), [note]);
 }
 
@@ -534,10 +534,10 @@ fn a_pattern_that_matches_nothing_is_noted() {
     let mut world = World::with(PRESENT);
     let plan = world.import(&read(json), &OPTIONS);
     let notes = [
-        "permission 'guest' in vhost '/': write matches nothing, as '(' is not a regular \
-         expression that can be used",
-        "topic permission 'guest///e': read matches nothing, as '[' is not a regular expression \
-         that can be used",
+        "permission 'guest' in vhost '/': the write pattern matches nothing, because '(' is not a \
+         valid or supported regular expression",
+        "topic permission 'guest///e': the read pattern matches nothing, because '[' is not a \
+         valid or supported regular expression",
     ];
     assert_eq!(plan.notes.lines(), notes);
     assert!(plan.is_whole());
@@ -554,8 +554,8 @@ fn a_vhost_waits_for_the_unit_that_makes_it() {
         blocked(&strict),
         [
             "users, vhosts and permissions: 1 unsupported",
-            "vhost 'n': vhost 'n' is not created, because users, vhosts and permissions are not \
-             applied",
+            "vhost 'n': vhost 'n' is not created, because the import of users, vhosts and \
+             permissions is blocked",
         ]
     );
     let vhost = world.topology.vhost("/").expect("it is there");
@@ -616,7 +616,10 @@ fn a_binding_is_the_same_in_the_types_of_json() {
     let notes = exported.expect("the cluster is there").notes;
     assert_eq!(
         notes,
-        ["binding 'h -> c' in vhost '/' has bytes that are no text"]
+        [
+            "binding 'h -> c' in vhost '/' contains bytes that are not valid UTF-8 and cannot be \
+             exported exactly"
+        ]
     );
 }
 
@@ -674,8 +677,8 @@ fn transient_objects_stay_out_of_files() {
     assert_eq!(
         shown(&plan),
         [
-            "unsupported binding 't' -> queue 'c' in vhost '/': what is not durable lives on the \
-          node that a client declared it on"
+            "unsupported binding 't' -> queue 'c' in vhost '/': the destination exists only on one \
+             node, so a client must create this binding"
         ]
     );
 }
