@@ -18,7 +18,7 @@ use super::definitions::Answers;
 use super::statistics_convert;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::statistics_server::{Statistics, StatisticsServer};
-use warren_runtime::background::{self, Freed};
+use warren_runtime::background;
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::statistics::report::Connection;
 use warren_runtime::broker::statistics::{View, ViewScope};
@@ -61,11 +61,11 @@ impl Service {
         })?;
         let view = view.await;
         // The place goes with the work, which goes on without its caller.
-        let choose = move || (Freed::new((choose(&view).into_iter(), view)), place);
+        let choose = move || (choose(&view).into_iter(), view, place);
         let left = background::spawn(choose).await.map_err(stops)?;
         let pages = stream::try_unfold(left, move |mut left| async move {
             let next = background::spawn(move || {
-                let (rows, view) = &mut *left.0;
+                let (rows, view, _permit) = &mut left;
                 let page = (rows.len() > 0).then(|| page(view, rows))?;
                 Some((page, left))
             });

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use serde::Serialize;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 
 use super::call::Call;
 use super::columns::Columns;
@@ -17,16 +17,11 @@ pub(crate) type Answer = Result<Response, Error>;
 /// Turns at long work: the other processors stay with AMQP's clients.
 static WORKERS: Semaphore = Semaphore::const_new(2);
 
-/// Waits for one of them.
-pub(super) async fn turn() -> Option<SemaphorePermit<'static>> {
-    WORKERS.acquire().await.ok()
-}
-
 /// Does long work on a thread that serves nobody, in its turn. The work must wait for nothing.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
-    let turn = turn().await;
+    let turn = WORKERS.acquire().await.ok();
     let work = move || {
         let _turn = turn;
         work()

@@ -18,7 +18,6 @@ use super::body::Received;
 use super::error::Error;
 use super::fields::Fields;
 use super::route::{Route, parameter};
-use warren_runtime::background::yield_point;
 use warren_runtime::broker::Broker;
 
 /// What paths call the exchange without a name.
@@ -220,7 +219,6 @@ pub(super) fn retain_matching<R>(
     pattern.check_limits().map_err(|error| refuse(&error))?;
     let (began, mut seen, mut is_late) = (Instant::now(), 0, false);
     rows.retain(|row| {
-        yield_point();
         seen += 1;
         is_late |= seen % NAMES_PER_TIME_CHECK == 0 && began.elapsed() > FILTER_TIME_MAX;
         !is_late && pattern.matches(name(row))

@@ -24,7 +24,6 @@ use super::proxies::TrustedProxies;
 use super::send_timeout::SendTimeout;
 use warren_net::lingering_close::LingeringClose;
 use warren_net::socket::{Socket, note_failure, note_refusal};
-use warren_runtime::background::{continue_on, migrating};
 use warren_runtime::connection_limit::ConnectionLimit;
 use warren_runtime::tls::Tls;
 
@@ -107,8 +106,6 @@ async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) {
         request.extensions_mut().insert(ConnectInfo(client));
         let router = server.router.clone();
         async move {
-            // The answer before may have taken the connection elsewhere.
-            continue_on(None).await;
             match limits::check(request.uri()) {
                 Ok(()) => router.oneshot(request).await,
                 Err(refusal) => Ok(refusal.into_response()),
@@ -126,11 +123,8 @@ async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) {
         .max_header_size(limits::HEAD_BYTES_MAX)
         .max_buf_size(limits::HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(watched), service);
-    let served = migrating(async move { (watching(&mut serving).await, serving) }).await;
-    let Ok((outcome, connection)) = served else {
-        return;
-    };
-    let watched = connection.into_parts().io.into_inner();
+    let outcome = watching(&mut serving).await;
+    let watched = serving.into_parts().io.into_inner();
     if let Err(error) = outcome {
         tracing::debug!(%peer, %error, "HTTP connection ended");
         // A body has broken off. HTTP/1.0 would take an orderly close for its end.
@@ -154,7 +148,6 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use warren_runtime::background::Class;
 
     async fn connected(router: Router) -> (TcpStream, tokio::task::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
@@ -169,26 +162,6 @@ mod tests {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.expect("answered");
         answer
-    }
-
-    #[tokio::test]
-    async fn the_request_after_an_answer_from_the_background_is_not_handled_there() {
-        let here = || format!("<{}>", std::thread::current().name().unwrap_or_default());
-        let aside = async move || {
-            Body::from_stream(stream::once_future(async move {
-                continue_on(Some(Class::Batch)).await;
-                std::io::Result::Ok(here())
-            }))
-        };
-        let router = Router::new().route("/", get(async move || here()));
-        let (mut stream, server) = connected(router.route("/aside", get(aside))).await;
-        let first = stream.write_all(b"GET /aside HTTP/1.1\r\nhost: here\r\n\r\n");
-        first.await.expect("sent");
-        let both = tokio::time::timeout(UNREAD_MAX, ask(&mut stream)).await;
-        let both = both.expect("are answered");
-        assert!(both.contains("<background>"), "{both}");
-        assert!(both.ends_with(&here()), "{both}");
-        server.abort();
     }
 
     #[tokio::test]

@@ -23,10 +23,6 @@ const SPARE_BYTES: usize = 16 * 1024 * 1024;
 const WAITING_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The thread lets pieces gather for this long, so that it is not woken for each.
 const GATHERING: Duration = Duration::from_millis(10);
-/// The size that rustls' buffer for incoming records grows to, and the room that is left behind a
-/// piece of that size: see [`padded`].
-const RECORDS_BYTES: usize = 32 * 1024;
-const PADDING_BYTES: usize = 1024;
 
 #[derive(Debug)]
 pub struct Allocator {
@@ -178,18 +174,6 @@ pub(crate) fn leave_heap() {
     }
 }
 
-/// The layout that the system is asked for, against 4K aliasing.
-///
-/// rustls copies each record from its buffer into a new piece, which tends to be the next one: a
-/// few bytes more than a multiple of 4 KiB away. Such a copy is 40 times slower on AMD's Zen 3.
-#[inline]
-fn padded(layout: Layout) -> Layout {
-    if layout.size() != RECORDS_BYTES {
-        return layout;
-    }
-    Layout::from_size_align(RECORDS_BYTES + PADDING_BYTES, layout.align()).unwrap_or(layout)
-}
-
 /// The whole pages (of `page` bytes) within `bytes` from `start` on: where they begin, and their
 /// length.
 fn pages(start: usize, bytes: usize, page: usize) -> (usize, usize) {
@@ -206,38 +190,35 @@ fn page_bytes() -> Option<usize> {
 }
 
 // SAFETY: all is the system allocator's; pages are given back of what is about to be freed alone.
-// Every call pads a layout in the same way.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         self.taken(0, layout.size());
         // SAFETY: as the caller promises.
-        unsafe { System.alloc(padded(layout)) }
+        unsafe { System.alloc(layout) }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         self.taken(0, layout.size());
         // SAFETY: as the caller promises.
-        unsafe { System.alloc_zeroed(padded(layout)) }
+        unsafe { System.alloc_zeroed(layout) }
     }
 
     #[inline]
     unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
         if self.is_surplus(layout.size()) {
-            return self.release(Surplus(piece, padded(layout)));
+            return self.release(Surplus(piece, layout));
         }
         // SAFETY: as the caller promises.
-        unsafe { System.dealloc(piece, padded(layout)) }
+        unsafe { System.dealloc(piece, layout) }
     }
 
     #[inline]
     unsafe fn realloc(&self, piece: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         self.taken(layout.size(), new_size);
         // SAFETY: as the caller promises.
-        let new = unsafe { Layout::from_size_align_unchecked(new_size, layout.align()) };
-        // SAFETY: as the caller promises.
-        unsafe { System.realloc(piece, padded(layout), padded(new).size()) }
+        unsafe { System.realloc(piece, layout, new_size) }
     }
 }
 
@@ -262,24 +243,6 @@ mod tests {
         allocator.taken(LARGE_BYTES - 1, LARGE_BYTES);
         assert!(!allocator.is_surplus(LARGE_BYTES));
         assert!(!allocator.is_surplus(LARGE_BYTES - 1));
-    }
-
-    #[cfg(target_env = "gnu")]
-    #[test]
-    fn a_buffer_of_records_is_padded_however_it_came_to_its_size() {
-        let mut grown = vec![7_u8; RECORDS_BYTES / 2];
-        grown.reserve_exact(RECORDS_BYTES / 2);
-        let mut shrunk = vec![7_u8; RECORDS_BYTES * 2];
-        shrunk.truncate(RECORDS_BYTES);
-        shrunk.shrink_to_fit();
-        assert!(grown.iter().chain(&shrunk).all(|byte| *byte == 7));
-        let new = Vec::with_capacity(RECORDS_BYTES);
-        for mut buffer in [new, vec![0; RECORDS_BYTES], grown, shrunk] {
-            assert_eq!(buffer.capacity(), RECORDS_BYTES);
-            // SAFETY: the piece is the C library's, and in use.
-            let bytes = unsafe { libc::malloc_usable_size(buffer.as_mut_ptr().cast()) };
-            assert!(bytes >= RECORDS_BYTES + PADDING_BYTES, "{bytes}");
-        }
     }
 
     fn piece(bytes: usize) -> Surplus {

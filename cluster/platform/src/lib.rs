@@ -24,15 +24,6 @@ use rustix::time::{ClockId, clock_gettime};
 /// macOS reports an unlimited hard limit for file descriptors, but may grant no more than this.
 const MACOS_DESCRIPTORS_MAX: u64 = 10_240;
 
-/// The scheduling class of a background thread.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Priority {
-    /// Gets a small share of a busy CPU.
-    Batch,
-    /// Runs only on an idle CPU.
-    Idle,
-}
-
 /// The free bytes, for an ordinary user, of the file system that holds `file`.
 ///
 /// # Errors

@@ -12,7 +12,7 @@ use rustix::time::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::{Priority, portable, read_clock};
+use crate::{portable, read_clock};
 
 /// The time since the machine started, including the time for which it was suspended.
 #[must_use]
@@ -68,16 +68,12 @@ pub fn open_descriptors() -> Option<u64> {
 /// Lowers the priority of the calling thread, if the system allows that.
 ///
 /// Since Linux 6.12, a time slice above the usual 3 ms lets a waking thread take the CPU at once.
-/// The slice is only slightly longer, because a yield may forfeit all of it.
-pub fn lower_priority(priority: Priority) {
+pub fn lower_priority() {
     const NICE: i32 = 10;
     const SLICE_NANOS: u64 = 4_000_000;
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
-        sched_policy: match priority {
-            Priority::Batch => libc::SCHED_BATCH as u32,
-            Priority::Idle => libc::SCHED_IDLE as u32,
-        },
+        sched_policy: libc::SCHED_BATCH as u32,
         sched_flags: 0,
         sched_nice: NICE,
         sched_priority: 0,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::time::ClockId;
 
-use crate::{Priority, read_clock};
+use crate::read_clock;
 
 /// The time since the machine started. On macOS it includes the time for which the machine slept.
 #[must_use]
@@ -43,7 +43,7 @@ pub fn open_descriptors() -> Option<u64> {
 }
 
 /// Does nothing, because the nice value of POSIX applies to the whole process.
-pub fn lower_priority(_priority: Priority) {}
+pub fn lower_priority() {}
 
 /// A timer with a resolution of a millisecond.
 #[derive(Debug)]

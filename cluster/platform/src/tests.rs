@@ -37,7 +37,7 @@ macro_rules! suite {
 
             #[test]
             fn a_connection_with_a_timeout_carries_data_from_a_background_thread() {
-                system::lower_priority(crate::Priority::Batch);
+                system::lower_priority();
                 let listener = TcpListener::bind("127.0.0.1:0").unwrap();
                 let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
                 system::set_unacknowledged_timeout(&client, Duration::from_secs(9)).unwrap();

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::hint::black_box;
-use std::mem::needs_drop;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -14,7 +13,6 @@ use super::Row;
 use crate::call::Call;
 use crate::columns::Columns;
 use crate::error::Error;
-use warren_runtime::background::{yield_point, yielding};
 
 /// How long all rows may be serialised for their keys: other lists wait meanwhile.
 const KEYS_TIME_MAX: Duration = Duration::from_secs(5);
@@ -120,11 +118,7 @@ impl Order {
         let indexes = self.indexes(&rows, places)?;
         let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();
         let selected = indexes.into_iter().filter_map(|index| rows[index].take());
-        let selected = yielding(selected).collect();
-        if needs_drop::<R>() {
-            yielding(rows).for_each(drop);
-        }
-        Ok(selected)
+        Ok(selected.collect())
     }
 
     /// Where the rows of these places stand.
@@ -163,13 +157,9 @@ impl Order {
         places: Range<usize>,
         order: impl Fn(&Entry<'a, T>, &Entry<'a, T>) -> Ordering,
     ) -> Result<Vec<usize>, Error> {
-        let rank = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
+        let compare = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
             let (a, b) = if self.is_reversed { (b, a) } else { (a, b) };
             order(a, b).then(a.index.cmp(&b.index))
-        };
-        let compare = |a: &Entry<'a, T>, b: &Entry<'a, T>| {
-            yield_point();
-            rank(a, b)
         };
         // Gives the next one: none behind that is wanted.
         let keep_first = |entries: &mut Vec<_>| {
@@ -182,9 +172,9 @@ impl Order {
         let room = 2 * places.end + SPARE_ENTRIES;
         let mut entries = Vec::with_capacity(room.min(all.len()));
         let mut bound = None;
-        for entry in yielding(all) {
+        for entry in all {
             let entry = entry?;
-            if bound.as_ref().is_some_and(|it| rank(&entry, it).is_gt()) {
+            if bound.as_ref().is_some_and(|it| compare(&entry, it).is_gt()) {
                 continue;
             }
             entries.push(entry);

@@ -8,7 +8,6 @@ use warren_broker_core::definitions::Pattern;
 use super::Row;
 use crate::call::{Call, retain_matching};
 use crate::error::Error;
-use warren_runtime::background::yield_point;
 
 /// Rows of a page.
 const SIZE_DEFAULT: i64 = 100;
@@ -79,10 +78,7 @@ impl Page {
         if !self.is_regex {
             let part = self.name.as_bytes();
             let is_part = |window: &[u8]| window.eq_ignore_ascii_case(part);
-            rows.retain(|row| {
-                yield_point();
-                row.name().windows(part.len()).any(is_part)
-            });
+            rows.retain(|row| row.name().windows(part.len()).any(is_part));
             return Ok(());
         }
         retain_matching("name", ("(?i)", &self.name), rows, R::name)?;

@@ -6,7 +6,6 @@ use warren_broker_core::session::tally::Count;
 use super::queues::DELIVERIES;
 use super::text::{Metric, Text, counter, gauge};
 use super::{Level, Scrape, add};
-use warren_runtime::background::yielding;
 use warren_runtime::broker::statistics::report::{Channel, Connection, SocketCounts};
 
 /// Metrics of publishes: their names for exchanges and for channels, their help and their count.
@@ -86,7 +85,7 @@ impl Scrape {
 
     fn connections(&self) -> impl Iterator<Item = &Connection> {
         let open = self.snapshot.connections.open.values().map(|it| &**it);
-        yielding(open).filter(|it| self.allows("vhost", it.vhost.as_bytes()))
+        open.filter(|it| self.allows("vhost", it.vhost.as_bytes()))
     }
 
     fn channels(&self) -> impl Iterator<Item = (&Connection, &Channel)> {

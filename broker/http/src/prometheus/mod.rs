@@ -1,8 +1,7 @@
 //! Metrics for Prometheus, under RabbitMQ's paths, names and labels, of this node alone.
 //!
 //! Always holds:
-//! - a scrape reads a snapshot, and is written in pieces on a thread that serves nobody; a large
-//!   one is sent by such a thread, too, while its reader keeps up;
+//! - a scrape reads a snapshot, and is written in chunks on a background thread;
 //! - `/metrics` has as many series with a million queues as with none.
 
 mod clients;
@@ -34,7 +33,7 @@ use warren_cluster::link::LinkStatus;
 use warren_cluster::{LeaderCounts, Status};
 
 use self::text::Text;
-use warren_runtime::background::{self, Class, continue_on};
+use warren_runtime::background;
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::statistics::Snapshot;
 
@@ -175,7 +174,7 @@ async fn scrape(
         queue_sums: OnceCell::new(),
         client_sums: OnceCell::new(),
     };
-    let body = streamed(is_large.then_some(Class::Batch), move |text| {
+    let body = streamed(move |text| {
         let _turn = turn;
         scrape.write(text);
     });
@@ -183,9 +182,9 @@ async fn scrape(
     ([(header::CONTENT_TYPE, content_type)], body).into_response()
 }
 
-/// What `write` writes in the background; its connection goes to `place` meanwhile. A part ends
-/// with an error: it would look like the whole.
-fn streamed(place: Option<Class>, write: impl FnOnce(&mut Text<'_>) + Send + 'static) -> Body {
+/// Streams the output of `write`, which runs in the background. An incomplete scrape ends with an
+/// error, because it would otherwise look complete.
+fn streamed(write: impl FnOnce(&mut Text<'_>) + Send + 'static) -> Body {
     let (sender, pieces) = mpsc::channel(PIECES_WAITING);
     let (runtime, end) = (Handle::current(), Instant::now() + READ_TIME_MAX);
     let is_whole = background::spawn(move || {
@@ -198,12 +197,8 @@ fn streamed(place: Option<Class>, write: impl FnOnce(&mut Text<'_>) + Send + 'st
         text.flush();
         Instant::now() < end
     });
-    let pieces = ReceiverStream::new(pieces).then(move |piece| async move {
-        continue_on(place).await;
-        Ok(piece)
-    });
+    let pieces = ReceiverStream::new(pieces).map(Ok);
     let last = stream::once_future(async {
-        continue_on(None).await;
         match is_whole.await {
             Ok(true) => Ok(Bytes::new()),
             _ => Err(io::Error::other("the metrics response was truncated")),
@@ -284,7 +279,7 @@ mod tests {
     #[tokio::test]
     async fn a_scrape_whose_writer_fails_does_not_end_well() {
         let read = |body| axum::body::to_bytes(body, usize::MAX);
-        assert!(read(streamed(None, |_| {})).await.is_ok());
-        assert!(read(streamed(None, |_| panic!("a fault"))).await.is_err());
+        assert!(read(streamed(|_| {})).await.is_ok());
+        assert!(read(streamed(|_| panic!("a fault"))).await.is_err());
     }
 }

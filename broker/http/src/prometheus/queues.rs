@@ -10,7 +10,6 @@ use warren_broker_core::topology::Queue;
 
 use super::text::{Text, counter, gauge};
 use super::{Level, Scrape, add};
-use warren_runtime::background::yielding;
 
 /// Metrics of deliveries: their names for queues and for channels, their help and their count.
 pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
@@ -82,7 +81,7 @@ impl Scrape {
     fn led(&self) -> impl Iterator<Item = (&Queue, QueueLevels)> {
         let queues = &self.snapshot.queues;
         let led: BTreeSet<u32> = queues.led.iter().copied().collect();
-        let all = yielding(self.topology.queues());
+        let all = self.topology.queues();
         let shown = all.filter(move |it| led.contains(&it.row.shard.0) && self.shows(it));
         shown.map(|it| (&**it, queues.levels.get(it.id()).unwrap_or_default()))
     }
@@ -91,7 +90,7 @@ impl Scrape {
         self.queue_sums.get_or_init(|| {
             let mut sums = Sums::default();
             let queues = &self.snapshot.queues;
-            let own = yielding(self.topology.vhosts()).flat_map(|it| it.own_queues());
+            let own = self.topology.vhosts().flat_map(|it| it.own_queues());
             let own = own.filter(|it| queues.led.contains(&it.row.shard.0));
             let own: BTreeMap<_, _> = own.map(|it| (it.id(), it)).collect();
             sums.internal_queues = own.len() as u64;
@@ -260,7 +259,7 @@ pub(super) fn info(scrape: &Scrape, text: &mut Text<'_>) {
     let led: BTreeSet<u32> = scrape.snapshot.queues.led.iter().copied().collect();
     let replicas = scrape.snapshot.summary.replicas.iter();
     let hosted: BTreeSet<u32> = replicas.map(|it| it.shard).collect();
-    for queue in yielding(scrape.topology.queues()).filter(|it| scrape.shows(it)) {
+    for queue in scrape.topology.queues().filter(|it| scrape.shows(it)) {
         let membership = match queue.row.shard.0 {
             shard if led.contains(&shard) => "leader",
             shard if hosted.contains(&shard) => "follower",

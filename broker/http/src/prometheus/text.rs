@@ -4,8 +4,6 @@ use std::fmt::{Display, Write as _};
 
 use bytes::Bytes;
 
-use warren_runtime::background::yield_point;
-
 /// About so many bytes are handed on at once.
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -109,7 +107,6 @@ impl<'a> Text<'a> {
         if !self.is_read {
             return;
         }
-        yield_point();
         let out = &mut self.piece;
         out.extend([self.prefix, self.name, suffix]);
         for (at, (name, value)) in labels.iter().enumerate() {

@@ -21,7 +21,6 @@ use crate::list::{Row, list};
 use crate::route::Needs::Management;
 use crate::route::Schema::{Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
-use warren_runtime::background::{yield_point, yielding};
 
 const BINDING: Schema = Object(
     "Binding",
@@ -145,11 +144,8 @@ fn rows<'a>(
     let declared = |it| BindingRow::Declared(Arc::clone(vhost.name()), Arc::clone(it));
     let queues = queues.into_iter().filter(|it| !it.is_own());
     let implied = queues.cloned().map(BindingRow::Implied);
-    let mut rows: Vec<_> = yielding(implied.chain(bindings.map(declared))).collect();
-    rows.sort_by(|a, b| {
-        yield_point();
-        a.parts().cmp(&b.parts())
-    });
+    let mut rows: Vec<_> = implied.chain(bindings.map(declared)).collect();
+    rows.sort_by(|a, b| a.parts().cmp(&b.parts()));
     rows
 }
 

@@ -22,7 +22,6 @@ use crate::list::{Key, Row, list};
 use crate::route::Needs::Management;
 use crate::route::Schema::{Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
-use warren_runtime::background::yielding;
 use warren_runtime::broker::statistics::history::{self, Series};
 use warren_runtime::broker::statistics::report::{Channel, Connection};
 use warren_runtime::broker::statistics::{ConsumerView, Subject, View, ViewScope};
@@ -143,7 +142,7 @@ async fn consumers(call: Call) -> Answer {
         // An order that all nodes share, for the consumers of one queue.
         let mut by_id = BTreeMap::new();
         by_id.extend(view.connections().map(|(_, it)| (it.id(), it)));
-        for connection in yielding(by_id.into_values()) {
+        for connection in by_id.into_values() {
             if names.binary_search(&&*connection.vhost).is_err() {
                 continue;
             }

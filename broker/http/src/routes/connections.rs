@@ -16,7 +16,6 @@ use crate::list::{Key, Row, list, list_chosen};
 use crate::route::Needs::{Management, OwnOr};
 use crate::route::Schema::{Boolean, Integer, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
-use warren_runtime::background::Freed;
 use warren_runtime::broker::statistics::history::{Figure, Series};
 use warren_runtime::broker::statistics::report::{Connection, Tls};
 use warren_runtime::broker::statistics::{Subject, View, ViewScope};
@@ -161,7 +160,7 @@ async fn of_user(call: Call) -> Answer {
 }
 
 async fn close_one(call: Call) -> Answer {
-    let view = Freed::new(call.broker.fresh_view(ViewScope::CONNECTIONS).await);
+    let view = call.broker.fresh_view(ViewScope::CONNECTIONS).await;
     let found = named(&call, &view, Right::Administration).await;
     if found.is_err() {
         view.has_all_connections().map_err(Error::unavailable)?;

@@ -25,7 +25,6 @@ use crate::list::{Key, Row, list, list_chosen};
 use crate::route::Needs::Management;
 use crate::route::Schema::{Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
-use warren_runtime::background::yielding;
 use warren_runtime::broker::statistics::history::{self, Series};
 use warren_runtime::broker::statistics::queue_index::{Indexed, QueueIndex};
 use warren_runtime::broker::statistics::{ConsumerView, NodeView, Subject, View, ViewScope};
@@ -96,7 +95,7 @@ async fn all(call: Call) -> Answer {
             let index = broker.queue_indexes().of(&vhost);
             // In a loop of their own, the look-ups wait for memory side by side.
             let levels = column.as_ref().map(|column| {
-                let ids = yielding(index.queues()).map(|it| &it.id);
+                let ids = index.queues().iter().map(|it| &it.id);
                 ids.map(|id| column.get(id).copied().unwrap_or(0)).collect()
             });
             Arc::new(Listed {
@@ -109,7 +108,7 @@ async fn all(call: Call) -> Answer {
         drop(column);
         let mut rows = Vec::with_capacity(vhosts.iter().map(|it| it.index.queues().len()).sum());
         for listed in &vhosts {
-            let places = yielding(0..listed.index.queues().len());
+            let places = 0..listed.index.queues().len();
             let candidates = places.map(|at| Candidate { listed, at });
             rows.extend(candidates.filter(|it| !it.is_internal()));
         }

@@ -10,8 +10,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::background::Freed;
-
 /// A value is good for so many times what it took to get: more where that was not [`QUICK`], as
 /// publishers notice it then. And for this at most: a period, whose end brings the next one.
 const AGE_TIMES: u32 = 50;
@@ -140,7 +138,6 @@ impl<T: Counted + Send + Sync + 'static> Cache<T> {
                     value = state.take(value.take(), began);
                     state.getting = None;
                 });
-                drop(value.map(Freed::new));
             });
         }
         began

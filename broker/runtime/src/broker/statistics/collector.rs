@@ -28,7 +28,6 @@ use super::process;
 use super::report::{Connections, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals};
 use super::requeue_loops::LoopHints;
 use super::table::Table;
-use crate::background::yield_point;
 use crate::broker::{Broker, events};
 
 /// Queues that are looked at between two turns of the lane.
@@ -245,7 +244,6 @@ impl Collector {
             known.map(|(name, it)| (&**name, it.clone())).collect();
         let mut messages = 0;
         for levels in census.levels.iter().flatten().filter(|it| it.total() > 0) {
-            yield_point();
             messages += levels.total();
             if let Some(queue) = topology.queue(levels.id).filter(|it| !it.is_own()) {
                 let totals = vhosts.entry(&queue.vhost).or_default();
@@ -255,7 +253,6 @@ impl Collector {
             }
         }
         for connection in ledger.connections.values() {
-            yield_point();
             let totals = vhosts.entry(&connection.vhost).or_default();
             let consumers = connection.channels.iter().map(|it| it.consumers.len());
             totals.connections += 1;

@@ -17,7 +17,6 @@ use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::{Queue, Topology, Vhost};
 use warren_cluster_core::ids::ShardId;
 
-use crate::background::{yield_point, yielding};
 use crate::lock::lock;
 
 /// Queues that are fetched into the processor's cache together.
@@ -85,16 +84,13 @@ impl QueueIndex {
             return;
         }
         let (queues, names) = (&mut self.queues, &mut self.names);
-        queues.retain(|it| {
-            yield_point();
-            !gone.contains(&Arc::as_ptr(&it.queue))
-        });
+        queues.retain(|it| !gone.contains(&Arc::as_ptr(&it.queue)));
         let known = queues.len();
         queues.shrink_to(2 * (known + new.len()));
         queues.reserve_exact(new.len());
         for some in new.chunks(VISITS_AT_ONCE) {
             prefetch(some);
-            queues.extend(yielding(some).map(|queue| Indexed {
+            queues.extend(some.iter().map(|queue| Indexed {
                 queue: Arc::clone(queue),
                 name: append(names, &queue.name),
                 id: queue.id(),
@@ -105,14 +101,11 @@ impl QueueIndex {
         sort(&mut queues[known..], names, 0);
         if known > 0 && !new.is_empty() {
             // A stable sort merges the two that are in order.
-            queues.sort_by_key(|it| {
-                yield_point();
-                name_at(names, it.name)
-            });
+            queues.sort_by_key(|it| name_at(names, it.name));
         }
         // The names in the same order: a filter then reads them from front to back.
         let before = std::mem::replace(names, Vec::with_capacity(names.len()));
-        for queue in yielding(queues) {
+        for queue in queues {
             queue.name = append(names, name_at(&before, queue.name));
         }
         names.shrink_to_fit();
@@ -132,8 +125,8 @@ fn differences<'a>(
     now: &'a Vhost,
 ) -> (HashSet<*const Queue, FixedState>, Vec<&'a Arc<Queue>>) {
     let (mut gone, mut new) = (HashSet::default(), Vec::new());
-    let mut rest = yielding(now.queues()).peekable();
-    for old in yielding(before.into_iter().flat_map(Vhost::queues)) {
+    let mut rest = now.queues().peekable();
+    for old in before.into_iter().flat_map(Vhost::queues) {
         let is_it = |it: &&Arc<Queue>| Arc::ptr_eq(it, old);
         if !rest.peek().is_some_and(is_it) && now.queue(&old.name).as_ref().is_some_and(is_it) {
             new.extend(std::iter::from_fn(|| rest.next_if(|it| !is_it(it))));
@@ -173,7 +166,7 @@ fn sort(queues: &mut [Indexed], names: &[u8], depth: usize) {
     if queues.len() <= FEW || depth > u8::MAX.into() {
         return queues.sort_unstable_by_key(|it| name_at(names, it.name));
     }
-    for queue in yielding(&mut *queues) {
+    for queue in &mut *queues {
         let name = name_at(names, queue.name);
         let byte = |at| name.get(depth + at).copied().unwrap_or(0);
         queue.part = u32::from_be_bytes(std::array::from_fn(byte));
@@ -208,7 +201,7 @@ impl QueueIndexes {
         let deleted = all.extract_if(.., |name, _| topology.vhost(name).is_none());
         let _deleted: Vec<_> = deleted.collect();
         drop(all);
-        for vhost in yielding(topology.vhosts()) {
+        for vhost in topology.vhosts() {
             let kept = self.kept(vhost);
             let mut index = lock(&kept);
             let age = index.vhost.as_ref().map_or(LAG_MAX, |it| it.1.elapsed());

@@ -17,7 +17,6 @@ use warren_protocol::{FieldTable, Table};
 use super::cache::Counted;
 use super::history::Frame;
 use super::table;
-use crate::background::{yield_point, yielding};
 
 const CONNECTION_BYTES_USUAL_MAX: usize = 1024;
 
@@ -368,7 +367,7 @@ impl Part for Connections {
     const TOPIC: &'static str = "statistics/connections";
 
     fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
-        let open = yielding(&self.open);
+        let open = self.open.iter();
         // The ledger leaves one where it is until it changes.
         let is_known = |id, it| known.open.get(id).is_some_and(|was| Arc::ptr_eq(was, it));
         let other = open.filter(|(id, it)| !is_known(*id, *it));
@@ -394,7 +393,6 @@ impl Part for Connections {
         // From a slice, so that it is copied: one connection is not to keep a whole answer.
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            yield_point();
             let connection = Connection::decode_length_delimited(&mut rest)?;
             open.insert(connection.id(), Arc::new(connection));
         }

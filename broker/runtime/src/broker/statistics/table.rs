@@ -21,8 +21,6 @@ use warren_broker_core::session::tally::Traffic;
 use warren_broker_core::shard::stats::{Attempts, QueueLevels};
 use warren_cluster_core::ids::ShardId;
 
-use crate::background::{yield_point, yielding};
-
 const FIGURES: usize = 16;
 type Figures = [u64; FIGURES];
 
@@ -115,7 +113,6 @@ impl<'a> Row<'a> {
     /// As far as they can be read.
     fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
-            yield_point();
             let row = Self::first(bytes)?;
             bytes = &bytes[row.whole.len()..];
             Some(row)
@@ -162,7 +159,7 @@ impl<T: TableValue + Clone + Default> Table<T> {
     /// Queues whose figures are all 0 are left out. Of one that comes twice the last row counts.
     pub(super) fn of(queues: impl Iterator<Item = (QueueId, T)>) -> Self {
         let mut rows = Vec::new();
-        for (id, queue) in yielding(queues) {
+        for (id, queue) in queues {
             let figures = queue.figures();
             if let Some(last) = figures.iter().rposition(|it| *it != 0) {
                 write_row(&mut rows, id.0, &figures[..=last]);

@@ -18,7 +18,6 @@ use super::peers::Subject;
 use super::report::{
     ById, Channel, Connection, Connections, Consumer, Queues, Summary, VhostTotals,
 };
-use crate::background::yielding;
 use crate::broker::Broker;
 
 const FRESH_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -317,7 +316,7 @@ impl View {
     pub fn connections(&self) -> impl Iterator<Item = (&NodeView, &Arc<Connection>)> {
         self.nodes.iter().flat_map(|node| {
             let open = node.connections.iter().flat_map(|it| it.open.values());
-            yielding(open).map(move |connection| (node, connection))
+            open.map(move |connection| (node, connection))
         })
     }
 
