@@ -97,7 +97,7 @@ pub(crate) fn run() -> Result<()> {
             markdown.insert(path.as_str(), text.clone());
         }
         if path.ends_with(".rs") {
-            sources.push(Source::new(path, &text));
+            sources.push(Source::parse(path, &text)?);
         }
     }
     pages::check(&markdown, &files, &mut findings);

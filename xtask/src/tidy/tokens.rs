@@ -1,17 +1,20 @@
-//! Words and signs of a masked file, and what can be told from them without parsing Rust: paths,
-//! functions, what only tests see.
+//! Finds the paths, functions and test code of a Rust file in its tokens.
 //!
-//! Works on code that rustfmt and the compiler accept; brackets are taken to be balanced.
+//! The rules work on tokens because a syntax tree would leave out the code inside macro calls.
 
 use std::ops::RangeInclusive;
 
+use proc_macro2::{LexError, Span, TokenStream, TokenTree};
+
 use super::source::is_word;
 
-/// A word, `::` or any other single sign, with its line (from 0).
+/// A word, `::` or any other single sign, with its line (from 0). A literal has no text.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Token {
     pub(crate) text: String,
     pub(crate) line: usize,
+    /// The index of the matching bracket if this token opens one, and otherwise its own index.
+    end: usize,
 }
 
 /// A path such as `std::fs::File`, written out or put together from a `use` tree.
@@ -39,27 +42,56 @@ pub(crate) struct TestRegions {
     pub(crate) modules: Vec<String>,
 }
 
-/// Splits masked lines into tokens.
-pub(crate) fn tokens(code: &[String]) -> Vec<Token> {
-    let mut found = Vec::new();
-    for (line, text) in code.iter().enumerate() {
-        let mut rest = text.trim_start();
-        while let Some(first) = rest.chars().next() {
-            let len = if is_word(first) {
-                rest.find(|c| !is_word(c)).unwrap_or(rest.len())
-            } else if rest.starts_with("::") {
-                2
-            } else {
-                first.len_utf8()
-            };
-            found.push(Token {
-                text: rest[..len].to_owned(),
-                line,
-            });
-            rest = rest[len..].trim_start();
+/// Returns the tokens of a file, and its lines with everything but comments blanked out.
+pub(crate) fn lex(text: &str) -> Result<(Vec<Token>, Vec<String>), LexError> {
+    let mut lines = Vec::from_iter(text.split('\n').map(|line| line.chars().collect()));
+    let mut tokens = Vec::new();
+    flatten(text.parse()?, &mut lines, &mut tokens);
+    Ok((tokens, lines.iter().map(String::from_iter).collect()))
+}
+
+fn flatten(stream: TokenStream, lines: &mut [Vec<char>], tokens: &mut Vec<Token>) {
+    for tree in stream {
+        let start = tree.span().start();
+        let (line, at) = (start.line - 1, tokens.len());
+        let text = match (&tree, &lines[line][start.column..]) {
+            // Skips the attribute that stands for a doc comment, and the second half of `::`.
+            (_, ['/', '/' | '*', ..] | [' ', ..]) => continue,
+            (TokenTree::Literal(_), _) => String::new(),
+            (TokenTree::Group(_), rest) => rest[0].to_string(),
+            (_, [':', ':', ..]) => {
+                lines[line][start.column + 1] = ' ';
+                "::".to_owned()
+            }
+            _ => tree.to_string(),
+        };
+        tokens.push(Token {
+            text,
+            line,
+            end: at,
+        });
+        if let TokenTree::Group(group) = tree {
+            flatten(group.stream(), lines, tokens);
+            let (close, end) = (group.span_close().start(), tokens.len());
+            let line = close.line - 1;
+            let text = lines[line][close.column].to_string();
+            tokens[at].end = end;
+            tokens.push(Token { text, line, end });
+            blank(group.span_open(), lines);
+            blank(group.span_close(), lines);
+        } else {
+            blank(tree.span(), lines);
         }
     }
-    found
+}
+
+fn blank(span: Span, lines: &mut [Vec<char>]) {
+    let (start, end) = (span.start(), span.end());
+    let mut from = start.column;
+    for line in &mut lines[start.line - 1..end.line - 1] {
+        line.truncate(std::mem::take(&mut from));
+    }
+    lines[end.line - 1][from..end.column].fill(' ');
 }
 
 fn is_name(token: Option<&Token>) -> bool {
@@ -155,7 +187,7 @@ pub(crate) fn functions(tokens: &[Token]) -> Vec<Function> {
             continue;
         }
         if let Some(body) = item_body(tokens, name) {
-            let lines = tokens[at].line..=tokens[block_end(tokens, body)].line;
+            let lines = tokens[at].line..=tokens[tokens[body].end].line;
             found.push(Function {
                 name: tokens[name].text.clone(),
                 lines,
@@ -166,34 +198,14 @@ pub(crate) fn functions(tokens: &[Token]) -> Vec<Function> {
 }
 
 /// The `{` of the item that goes on at `at`; `None` when it ends with `;`.
-fn item_body(tokens: &[Token], at: usize) -> Option<usize> {
-    let mut depth = 0_i32;
-    for (index, token) in tokens.iter().enumerate().skip(at) {
-        match token.text.as_str() {
-            "(" | "[" => depth += 1,
-            ")" | "]" => depth -= 1,
-            "{" if depth == 0 => return Some(index),
-            ";" | "}" if depth == 0 => return None,
-            _ => {}
+fn item_body(tokens: &[Token], mut at: usize) -> Option<usize> {
+    loop {
+        match tokens.get(at)?.text.as_str() {
+            "{" => return Some(at),
+            ";" | "}" | ")" | "]" => return None,
+            _ => at = tokens[at].end + 1,
         }
     }
-    None
-}
-
-/// The `}` for the `{` at `open`, or the last token.
-fn block_end(tokens: &[Token], open: usize) -> usize {
-    let mut depth = 0_i32;
-    for (index, token) in tokens.iter().enumerate().skip(open) {
-        match token.text.as_str() {
-            "{" => depth += 1,
-            "}" => depth -= 1,
-            _ => {}
-        }
-        if depth == 0 {
-            return index;
-        }
-    }
-    tokens.len() - 1
 }
 
 /// Finds what only tests see.
@@ -203,39 +215,23 @@ pub(crate) fn test_regions(tokens: &[Token]) -> TestRegions {
         if text(tokens, at) != "#" || text(tokens, at + 1) != "[" {
             continue;
         }
-        let end = attribute_end(tokens, at + 1);
+        let end = tokens[at + 1].end;
         if !is_test_attribute(&tokens[at + 2..end]) {
             continue;
         }
         let mut item = end + 1;
         while text(tokens, item) == "#" {
-            item = attribute_end(tokens, item + 1) + 1;
+            item = tokens[item + 1].end + 1;
         }
         if let Some(body) = item_body(tokens, item) {
             regions
                 .spans
-                .push(tokens[at].line..=tokens[block_end(tokens, body)].line);
+                .push(tokens[at].line..=tokens[tokens[body].end].line);
         } else if let Some(name) = module_name(tokens, item) {
             regions.modules.push(name);
         }
     }
     regions
-}
-
-/// The `]` of the attribute whose `[` stands at `open`, or the last token.
-fn attribute_end(tokens: &[Token], open: usize) -> usize {
-    let mut depth = 0_i32;
-    for (index, token) in tokens.iter().enumerate().skip(open) {
-        match token.text.as_str() {
-            "[" => depth += 1,
-            "]" => depth -= 1,
-            _ => {}
-        }
-        if depth == 0 {
-            return index;
-        }
-    }
-    tokens.len() - 1
 }
 
 fn is_test_attribute(inside: &[Token]) -> bool {
@@ -262,7 +258,7 @@ mod tests {
     use super::*;
 
     fn lines(text: &str) -> Vec<Token> {
-        tokens(&text.split('\n').map(str::to_owned).collect::<Vec<_>>())
+        lex(text).unwrap().0
     }
 
     fn joined(text: &str) -> Vec<String> {
@@ -299,8 +295,6 @@ mod tests {
     fn what_is_no_use_tree_still_ends() {
         let text = "fn f() -> impl T + use<'a> { g(); std::fs::x() }";
         assert!(joined(text).contains(&"std::fs::x".to_owned()));
-        assert_eq!(joined("use a::{b; c"), ["a::b", "c"]);
-        assert_eq!(joined("use a::{b, {"), ["a::b"]);
     }
 
     #[test]
