@@ -226,15 +226,21 @@ const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
+        package: "warren-launcher",
+        folder: "tests/launcher",
+        ours: &[],
+        banned: &["tokio"],
+    },
+    Layer {
         package: "warren-conformance",
         folder: "tests/conformance",
-        ours: &["warren-protocol"],
+        ours: &["warren-launcher", "warren-protocol"],
         banned: &[],
     },
     Layer {
         package: "warren-faults",
         folder: "tests/faults",
-        ours: &["warren-protocol"],
+        ours: &["warren-launcher", "warren-protocol"],
         banned: &[],
     },
     Layer {
@@ -263,7 +269,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         package: "xtask",
         folder: "xtask",
-        ours: &[],
+        ours: &["warren-launcher"],
         banned: &["clap", "protox", "tokio", "tonic-prost-build"],
     },
     Layer {

@@ -15,7 +15,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::broker::{scratch_folder, tail};
+use warren_launcher::tail;
+
+use crate::broker::scratch_folder;
 use crate::outcome::Outcome;
 
 /// For one whole program; each check inside it has 20 s of its own.

@@ -76,7 +76,7 @@ pub(crate) fn a_first_start_keeps_its_defaults_beside_a_user_who_is_added_at_onc
         }
         ensure!(Instant::now() < until, "{}", said(&added));
     }
-    let running = starting.wait(&node)?;
+    let running = starting.wait(node.data())?;
     runtime.block_on(async {
         let client = Client::connect(&node.uri()).await?;
         client.declare("q", Kind::Durable).await?;

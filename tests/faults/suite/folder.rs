@@ -7,6 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
+pub(crate) use warren_launcher::tail;
+
 /// A folder of one test's own.
 pub(crate) struct Folder(PathBuf);
 
@@ -54,12 +56,4 @@ pub(crate) fn disk_bytes(folder: &Path) -> io::Result<u64> {
         };
     }
     Ok(bytes)
-}
-
-/// The last lines of a log file, on one line.
-pub(crate) fn tail(path: &Path) -> String {
-    let text = fs::read(path).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let lines: Vec<_> = text.lines().collect();
-    lines[lines.len().saturating_sub(8)..].join(" | ")
 }

@@ -220,9 +220,9 @@ pub(crate) fn a_start_that_waits_for_room_says_so_and_goes_on(
         })?;
         if has_warned {
             disk.enlarge()?;
-            return starting.wait(&node)?.stop();
+            return starting.wait(node.data())?.stop();
         }
-        starting.wait(&node)?.kill()?;
+        starting.wait(node.data())?.kill()?;
     }
     bail!("every start found space")
 }

@@ -25,7 +25,7 @@ pub(crate) fn a_log_that_cannot_be_written_stops_nobody(
     let mut node = Node::new(context, "full-log")?;
     node.set("WARREN_LOG_CONSOLE_LEVEL", LEVEL);
     let full = File::options().write(true).open("/dev/full")?;
-    let running = node.spawn_logging_to(full)?.wait(&node)?;
+    let running = node.spawn_logging_to(full)?.wait(node.data())?;
     runtime.block_on(serves(&node))?;
     running.stop()
 }
@@ -38,7 +38,7 @@ pub(crate) fn a_log_that_nobody_reads_stops_nobody(
     let mut node = Node::new(context, "unread-log")?;
     node.set("WARREN_LOG_CONSOLE_LEVEL", LEVEL);
     let (mut log, writer) = pipe()?;
-    let running = node.spawn_logging_to(writer)?.wait(&node)?;
+    let running = node.spawn_logging_to(writer)?.wait(node.data())?;
     for _ in 0..CLIENTS {
         TcpStream::connect(node.address("amqp"))?.write_all(b"AMQP\0\0\x09\x01")?;
     }

@@ -3,14 +3,13 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use warren_launcher::{self as launcher, Process, Starting, free_port};
 
 use crate::run::Call;
 use crate::workspace::Workspace;
@@ -20,9 +19,6 @@ const RABBITMQ: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 const RABBITMQCTL: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
 /// Between the ports of `warren dev` and those of somebody's own.
 pub(super) const DEV_OFFSET: &str = "3000";
-const START_LIMIT: Duration = Duration::from_secs(60);
-const STOP_LIMIT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(50);
 
 /// A running broker.
 #[derive(Debug)]
@@ -33,8 +29,10 @@ pub(crate) struct Broker {
     pub(crate) uri: String,
     /// The processes that do the work, a node each: whose CPU time and memory count.
     pub(crate) pids: Vec<u32>,
-    /// The processes that are to be ended, and the folders where what they say goes.
-    children: Vec<(Child, PathBuf)>,
+    /// The processes to stop at the end.
+    children: Vec<Process>,
+    /// The output of `warren` up to its ready line.
+    output: String,
     /// The port of Erlang's name service that was started along.
     epmd_port: Option<u16>,
     folder: PathBuf,
@@ -51,6 +49,7 @@ impl Broker {
             uri: String::new(),
             pids: Vec::new(),
             children: Vec::new(),
+            output: String::new(),
             epmd_port: None,
             folder: folder.to_owned(),
             data: folder.join("data"),
@@ -62,40 +61,13 @@ impl Broker {
     /// # Errors
     /// When it does not say that it is ready.
     pub(crate) fn warren(binary: &Path, flags: &[&str]) -> Result<Self> {
-        let folder = folder("warren")?;
+        let mut broker = Self::new("warren", version(binary)?, &folder("warren")?);
         let mut command = Command::new(binary);
-        command
-            .args(["start", "--data-dir"])
-            .arg(folder.join("data"));
-        for flag in [
-            "--amqp-addr",
-            "--http-addr",
-            "--metrics-addr",
-            "--cluster-addr",
-        ] {
-            command.args([flag, "127.0.0.1:0"]);
-        }
-        let child = start(command.args(flags), &folder)?;
-        let mut broker = Self::new("warren", version(binary)?, &folder);
-        broker.pids = vec![child.id()];
-        broker.children = vec![(child, folder)];
-        let stdout = broker.folder.join("stdout");
-        broker.wait_for("its `ready` line", |broker| {
-            let said = fs::read_to_string(&stdout).unwrap_or_default();
-            let line = said
-                .lines()
-                .find(|line| line.starts_with("ready ") && said.ends_with('\n'));
-            let field = |line: &str| {
-                line.split(' ')
-                    .find_map(|word| word.strip_prefix("amqp="))
-                    .map(str::to_owned)
-            };
-            let Some(address) = line.and_then(field) else {
-                return false;
-            };
-            broker.uri = uri([address].into_iter());
-            true
-        })?;
+        launcher::add_start_arguments(&mut command, &broker.data, launcher::ANY_PORTS);
+        broker.start_warren(command.args(flags))?;
+        broker.uri = uri([launcher::address(&broker.output, "amqp")?.to_owned()].into_iter());
+        broker.pids = vec![broker.children[0].0.id()];
+        broker.announce();
         Ok(broker)
     }
 
@@ -108,25 +80,19 @@ impl Broker {
         let mut command = Command::new(binary);
         command.args(["dev", "--nodes", &nodes.to_string()]);
         command.args(["--port-offset", DEV_OFFSET, "--keep"]);
-        let child = start(command.arg(folder.join("data")), &folder)?;
         let mut broker = Self::new("warren", version(binary)?, &folder);
-        broker.data = folder.join("data").join("node-1");
-        broker.children = vec![(child, folder)];
-        let stdout = broker.folder.join("stdout");
-        broker.wait_for("its `ready` line", |broker| {
-            let said = fs::read_to_string(&stdout).unwrap_or_default();
-            let nodes: Vec<(u32, String)> = said.lines().filter_map(node_line).collect();
-            broker.uri = uri(nodes.iter().map(|(_, amqp)| amqp.clone()));
-            broker.pids = nodes.iter().map(|(pid, _)| *pid).collect();
-            said.lines().any(|line| line == "ready")
-        })?;
+        broker.start_warren(command.arg(folder.join("data")))?;
+        broker.data.push("node-1");
+        let nodes = || broker.output.lines().filter_map(node_line);
+        broker.uri = uri(nodes().map(|(_, amqp)| amqp));
+        broker.pids = nodes().map(|(pid, _)| pid).collect();
+        broker.announce();
         Ok(broker)
     }
 
     /// Where one of [`Self::warren_cluster`]'s nodes, from 0, has its port `http`, or `metrics`.
     pub(super) fn address(&self, node: usize, port: &str) -> Option<String> {
-        let said = fs::read_to_string(self.folder.join("stdout")).ok()?;
-        let mut words = said.split_whitespace();
+        let mut words = self.output.split_whitespace();
         words.by_ref().filter(|word| *word == port).nth(node)?;
         words.next().map(str::to_owned)
     }
@@ -175,14 +141,21 @@ impl Broker {
             fs::create_dir(&folder).context("cannot make a folder")?;
             let child = start_rabbitmq(&folder, (at, count), (port, epmd_port))?;
             nodes.push((folder.join("pid"), port));
-            broker.children.push((child, folder));
+            broker.children.push(child.process);
         }
         broker.uri = uri(nodes.iter().map(|(_, port)| format!("127.0.0.1:{port}")));
-        broker.wait_for("an answer over AMQP", |broker| {
+        launcher::until("RabbitMQ to answer", launcher::READY_LIMIT, || {
+            for (child, (pid_file, _)) in broker.children.iter_mut().zip(&nodes) {
+                if let Some(status) = child.0.try_wait()? {
+                    let log = launcher::tail(&pid_file.with_file_name("stderr"));
+                    bail!("RabbitMQ exited with {status}: {log}");
+                }
+            }
             let pid = |file: &PathBuf| fs::read_to_string(file).ok()?.trim().parse().ok();
             broker.pids = nodes.iter().filter_map(|(file, _)| pid(file)).collect();
-            broker.pids.len() == count && nodes.iter().all(|(_, port)| answers(*port))
+            Ok(broker.pids.len() == count && nodes.iter().all(|(_, port)| answers(*port)))
         })?;
+        broker.announce();
         Ok(Some(broker))
     }
 
@@ -191,51 +164,25 @@ impl Broker {
         self.folder.join(name)
     }
 
-    fn wait_for(&mut self, what: &str, mut ready: impl FnMut(&mut Self) -> bool) -> Result<()> {
-        let began = Instant::now();
-        while !ready(self) {
-            let name = self.name;
-            for (child, folder) in &mut self.children {
-                if let Some(status) = child.try_wait().context("cannot wait for the broker")? {
-                    let said = fs::read_to_string(folder.join("stderr")).unwrap_or_default();
-                    bail!("{name} ended ({status}) before {what}:\n{said}");
-                }
-            }
-            if began.elapsed() > START_LIMIT {
-                bail!("{name}: no sign of {what} within {START_LIMIT:?}");
-            }
-            thread::sleep(POLL);
-        }
-        println!(
-            "# {name} {} is pid {:?} at {}",
-            self.version,
-            self.pids,
-            self.uri,
-            name = self.name
-        );
+    fn start_warren(&mut self, command: &mut Command) -> Result<()> {
+        let starting = start(command, &self.folder)?;
+        let output = starting.output_until("ready");
+        // `warren dev` must be stopped gracefully even after a failure, so that it stops its nodes.
+        self.children.push(starting.process);
+        self.output = output?.0.join("\n");
         Ok(())
     }
 
+    fn announce(&self) {
+        let (name, version) = (self.name, &self.version);
+        println!("# {name} {version} is pid {:?} at {}", self.pids, self.uri);
+    }
+
     fn stop(&mut self) -> Result<()> {
-        let pids = self
-            .children
-            .iter()
-            .map(|(child, _)| child.id().to_string());
-        let signal = Call::new("kill").arg("-TERM").args(pids);
-        signal.quiet().run()?;
-        let began = Instant::now();
-        for (child, _) in &mut self.children {
-            while child
-                .try_wait()
-                .context("cannot wait for the broker")?
-                .is_none()
-            {
-                if began.elapsed() > STOP_LIMIT {
-                    let (name, pid) = (self.name, child.id());
-                    bail!("{name} (pid {pid}) does not end within {STOP_LIMIT:?}");
-                }
-                thread::sleep(POLL);
-            }
+        let mut children = std::mem::take(&mut self.children);
+        children.iter_mut().try_for_each(Process::terminate)?;
+        for child in &mut children {
+            launcher::wait(&mut child.0, launcher::STOP_LIMIT)?;
         }
         Ok(())
     }
@@ -244,12 +191,7 @@ impl Broker {
 impl Drop for Broker {
     fn drop(&mut self) {
         if let Err(error) = self.stop() {
-            eprintln!("xtask: {error:#}; killing it");
-            // It may be gone already; there is nothing left to try.
-            for (child, _) in &mut self.children {
-                let _ = child.kill();
-                let _ = child.wait();
-            }
+            eprintln!("xtask: {error:#}; the broker was killed");
         }
         if let Some(port) = self.epmd_port {
             // Ends only the one that listens on this port; it may have ended by itself.
@@ -303,7 +245,7 @@ fn start_rabbitmq(
     folder: &Path,
     (at, count): (usize, usize),
     (port, epmd_port): (u16, u16),
-) -> Result<Child> {
+) -> Result<Starting> {
     fs::write(folder.join("enabled_plugins"), "[].\n").context("cannot write plugins")?;
     if count > 1 {
         let mut config = "cluster_formation.peer_discovery_backend = classic_config\n".to_owned();
@@ -345,21 +287,14 @@ pub(super) fn node_line(line: &str) -> Option<(u32, String)> {
     Some((pid.parse().ok()?, amqp.to_owned()))
 }
 
-fn start(command: &mut Command, folder: &Path) -> Result<Child> {
-    let file = |name: &str| fs::File::create(folder.join(name)).context("cannot write output");
-    command
-        .stdin(Stdio::null())
-        .stdout(file("stdout")?)
-        .stderr(file("stderr")?);
+fn start(command: &mut Command, folder: &Path) -> Result<Starting> {
     let shown: Vec<_> = command
         .get_args()
         .map(|arg| arg.to_string_lossy())
         .collect();
     let program = command.get_program().to_string_lossy().into_owned();
     println!("+ {program} {} &", shown.join(" "));
-    command
-        .spawn()
-        .with_context(|| format!("cannot start {program}"))
+    Starting::spawn(command, folder.join("stderr"))
 }
 
 /// A new folder for a broker's data, where temporary files go.
@@ -375,24 +310,6 @@ pub(super) fn folder(name: &str) -> Result<PathBuf> {
         "cannot make a folder like {}/{stem}-0",
         std::env::temp_dir().display()
     )
-}
-
-/// A port that nobody listens on at the moment, that was not given before and that the system
-/// gives to no outgoing connection: who takes a while to start finds it free.
-fn free_port() -> Result<u16> {
-    const FIRST: u32 = 20_000;
-    const COUNT: u32 = 10_000;
-    static GIVEN: AtomicU32 = AtomicU32::new(0);
-    // Measurements after each other begin elsewhere.
-    let begin = std::process::id().wrapping_mul(97);
-    for _ in 0..COUNT {
-        let next = begin.wrapping_add(GIVEN.fetch_add(1, Ordering::Relaxed));
-        let port = u16::try_from(FIRST + next % COUNT).context("no port")?;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    bail!("no port is free from {FIRST} on")
 }
 
 /// Whether somebody on `port` answers AMQP's protocol header.

@@ -146,7 +146,7 @@ impl Site {
         let mut node = blank(context, name)?;
         node.add_flags(&["--await-join"]);
         let starting = node.spawn()?;
-        let (line, _) = starting.line("waiting", &node)?;
+        let (line, _) = starting.line("waiting")?;
         let word = |name: &str| {
             let mut words = line.split(' ');
             words.find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
@@ -177,7 +177,7 @@ impl Site {
             "{}",
             said.out
         );
-        self.take_told(name, starting.wait(&node)?, node)
+        self.take_told(name, starting.wait(node.data())?, node)
     }
 
     /// A node joins with a token that an operator had made.
