@@ -61,7 +61,7 @@ fn become_idle_on(core: u32) -> Result<()> {
 }
 
 /// Lets this thread run only when nothing else does.
-pub(super) fn become_idle() -> Result<()> {
+fn become_idle() -> Result<()> {
     let idle = Call::new("chrt").args(["--idle", "--pid", "0", &thread_id()?]);
     idle.quiet().output().map(drop)
 }

@@ -12,6 +12,7 @@ mod definitions;
 mod empty;
 mod failover;
 mod http;
+mod lists;
 mod loads;
 mod logins;
 mod management;
@@ -61,6 +62,11 @@ const MEASUREMENTS: &[Measurement] = &[
         "failover",
         "what the clients of three nodes notice when a leader is killed, stopped, cut off",
         failover::run,
+    ),
+    (
+        "lists",
+        "confirm latency on three nodes while 100,000 queues are listed",
+        lists::run,
     ),
     (
         "logins",

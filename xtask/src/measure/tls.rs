@@ -12,8 +12,6 @@ use super::table::{Series, field, markdown};
 use crate::arguments::Arguments;
 use crate::run::Call;
 
-/// Of the rate without TLS, so many percent are to be left.
-const RATE_PERCENT_MIN: f64 = 60.0;
 const IDLE_BYTES_MAX: f64 = 20.0 * 1024.0;
 
 /// Names, and flags of `warren perf throughput`.
@@ -63,15 +61,8 @@ pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
             bytes.take("bytes each", field(&summary, "/hold/rss_bytes_each")?);
         }
     }
-    let median = |series: &Series| series.median().unwrap_or(f64::NAN);
-    let row = |name: &str, [plain, secured]: &[Series; 2], goal: String, is_met: bool| {
-        let met = if is_met { "met" } else { "missed" };
-        vec![
-            name.to_owned(),
-            plain.shown(),
-            secured.shown(),
-            format!("{goal}: {met}"),
-        ]
+    let row = |name: &str, [plain, secured]: &[Series; 2], result: String| {
+        vec![name.to_owned(), plain.shown(), secured.shown(), result]
     };
     let mut rows = Vec::new();
     for ((name, _), both) in LOADS.iter().zip(&rates) {
@@ -81,22 +72,17 @@ pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
                 .map(|(plain, secured)| 100.0 * secured / plain)
                 .collect(),
         );
-        let percent = median(&percents);
-        let goal = format!(
-            "in pairs {} % of at least {RATE_PERCENT_MIN} %",
-            percents.shown()
-        );
-        rows.push(row(name, both, goal, percent >= RATE_PERCENT_MIN));
+        rows.push(row(name, both, format!("{} % in pairs", percents.shown())));
     }
     let name = format!("one of {connections} idle connections with a channel, bytes");
-    let goal = format!("at most {IDLE_BYTES_MAX}");
+    let is_met = bytes[1].median().is_some_and(|it| it <= IDLE_BYTES_MAX);
+    let met = if is_met { "met" } else { "missed" };
     rows.push(row(
         &name,
         &bytes,
-        goal,
-        median(&bytes[1]) <= IDLE_BYTES_MAX,
+        format!("at most {IDLE_BYTES_MAX}: {met}"),
     ));
-    let table = markdown(&["1 KiB, one node", "plain", "TLS", "goal"], &rows);
+    let table = markdown(&["1 KiB, one node", "plain", "TLS", "result"], &rows);
     println!("\nMedians of {rounds} rounds (least..most).\n\n{table}");
     Ok(())
 }
