@@ -1,8 +1,8 @@
 //! What a view says of the cluster, a queue or a connection, as messages of the admin API.
 
 use bytes::Bytes;
+use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::interchange::arguments_text;
-use warren_broker_core::session::tally::Count;
 use warren_broker_core::topology::{Queue, Vhost};
 
 use super::lists;

@@ -7,6 +7,7 @@ pub mod auth;
 pub mod definitions;
 pub mod discards;
 pub mod dispatch;
+pub mod endpoint;
 pub mod event_exchange;
 pub mod exception;
 pub mod ids;

@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 use time::OffsetDateTime;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
-use warren_broker_core::session::tally::{Count, Traffic};
+use warren_broker_core::endpoint::counters::{Count, Traffic};
 
 use super::call::Call;
 use super::error::Error;

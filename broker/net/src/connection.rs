@@ -17,8 +17,9 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
 use warren_broker_core::dispatch::work::Work;
-use warren_broker_core::session::event::Event;
-use warren_broker_core::session::{Env, Session, State};
+use warren_broker_core::endpoint::Env;
+use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::session::{Session, State};
 use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::HEARTBEAT;
 
@@ -29,7 +30,7 @@ use crate::socket::Socket;
 use warren_runtime::audit::{Principal, Via};
 use warren_runtime::broker::sessions::Mailbox;
 use warren_runtime::broker::statistics::report::SocketCounts;
-use warren_runtime::broker::statistics::{Endpoint, SessionReport};
+use warren_runtime::broker::statistics::{SessionReport, SocketInfo};
 use warren_runtime::broker::{Broker, events};
 use warren_runtime::connection_limit::ConnectionPermit;
 
@@ -389,7 +390,7 @@ impl Connection {
             Some(stream) if !self.is_listed && self.session.is_let_in() => {
                 self.is_listed = true;
                 let unknown = SocketAddr::from(([0; 4], 0));
-                report.endpoint = Some(Box::new(Endpoint {
+                report.endpoint = Some(Box::new(SocketInfo {
                     local: stream.tcp().local_addr().unwrap_or(unknown),
                     connected_at: self.connected_at,
                     tls: stream.describe_tls(),

@@ -9,7 +9,7 @@ use anyhow::Context;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
-use warren_broker_core::session::Peer;
+use warren_broker_core::endpoint::Peer;
 
 use crate::connection::Connection;
 use crate::proxy;

@@ -8,6 +8,7 @@ use bytes::BytesMut;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use warren_broker_core::endpoint::EndpointOptions;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::session::SessionOptions;
 use warren_cluster_core::ids::{self, Instant, NodeId, Now, Time};
@@ -220,7 +221,10 @@ impl World {
 fn options() -> Options {
     let session = SessionOptions {
         // Small enough that a few hundred bytes reach them.
-        in_flight_bytes_max: 4096,
+        endpoint: Arc::new(EndpointOptions {
+            in_flight_bytes_max: 4096,
+            ..EndpointOptions::default()
+        }),
         held_bytes_max: 1024,
         content_bytes_max: 8192,
         transaction_bytes_max: 2048,

@@ -18,13 +18,14 @@ use bytes::{Buf, Bytes, BytesMut};
 use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::work::{Ticket, Work};
+use warren_broker_core::endpoint::event::{Deletion, Event};
+use warren_broker_core::endpoint::{Env, Peer, ReplyDirectory};
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{Driver as _, LaneInput, LaneOutputs, NODE, NodeTask};
 use warren_broker_core::operations::cleanups::Cleanups;
 use warren_broker_core::operations::incarnations::{self, UnreachableNodes};
 use warren_broker_core::operations::{NodeIncarnation, orphans};
-use warren_broker_core::session::event::{Deletion, Event};
-use warren_broker_core::session::{Env, Peer, ReplyDirectory, Session, SessionOptions};
+use warren_broker_core::session::{Session, SessionOptions};
 use warren_broker_core::shard::{Shard, ShardOptions};
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::{Incarnation, Instant, NodeId, Now, ReplicaId, ShardId, Term};
@@ -324,7 +325,7 @@ impl Node {
             self.tell_all(&Event::Deleted(deletions.into()));
         }
         if !rights.is_empty() {
-            self.tell_all(&Event::OtherRights(Arc::new(rights)));
+            self.tell_all(&Event::PermissionsChanged(Arc::new(rights)));
         }
         let mut work = Work::default();
         let any = self.cleanups.work(now, &self.topology, &mut work);

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use warren_broker_core::endpoint::EndpointOptions;
 use warren_broker_core::session::SessionOptions;
 use warren_broker_core::shard::input::Window;
 use warren_cluster_core::ids::{Incarnation, NodeId};
@@ -128,13 +129,17 @@ pub(crate) fn lane_options(rng: &mut Rng) -> lane::Options {
 }
 
 pub(crate) fn session_options(rng: &mut Rng) -> SessionOptions {
+    let in_flight_bytes_max = any(rng, &[8 << 10, 1 << 20]);
     SessionOptions {
-        in_flight_bytes_max: any(rng, &[8 << 10, 1 << 20]),
         outbox_bytes: any(rng, &[4 << 10, 256 << 10]),
-        window: Window {
-            messages: any(rng, &[1, 10, 2048]),
-            bytes: any(rng, &[1 << 10, 256 << 10]),
-        },
+        endpoint: Arc::new(EndpointOptions {
+            in_flight_bytes_max,
+            window: Window {
+                messages: any(rng, &[1, 10, 2048]),
+                bytes: any(rng, &[1 << 10, 256 << 10]),
+            },
+            ..EndpointOptions::default()
+        }),
         ..SessionOptions::default()
     }
 }

@@ -10,10 +10,10 @@ use warren_cluster_core::rows::{Change, Version, WaitFor};
 use super::{Driver, LaneInput, NodeTask, Notice, dead_letters};
 use crate::definitions::{PermissionKey, PolicyKey, Store, kind};
 use crate::dispatch::reconcile;
+use crate::endpoint::event::{Deletion, Event};
 use crate::event_exchange;
 use crate::ids::SessionId;
 use crate::operations::{incarnations, orphans};
-use crate::session::event::{Deletion, Event};
 use crate::topology::{ApplyError, Topology};
 
 /// What connections with exclusive queues are told where the cluster has ruled this node out.

@@ -10,9 +10,9 @@ use super::dead_letters::LetterBatches;
 use super::{Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice, changes};
 use crate::dispatch::reconcile;
 use crate::dispatch::work::DirectReply;
+use crate::endpoint::event::Event;
 use crate::ids::{SessionId, Token};
 use crate::operations::cleanups::Cleanup;
-use crate::session::event::Event;
 use crate::shard::effect::Effect;
 
 /// Takes what concerns the broker out of a step's outputs. The lane is to have `follow_ups` ahead

@@ -1,108 +1,94 @@
-//! What the rest of the node tells a session, and what waits to be written.
+//! Handles events from the rest of the node, and writes queued confirms and deliveries.
 //!
-//! Invariant: an event for something that is gone (a channel, a consumer, a question) is harmless.
+//! Invariant: an event for a channel, consumer or request that no longer exists is harmless.
 
 use bytes::Bytes;
 use warren_cluster_core::batch::Outcome;
 use warren_protocol::ReplyCode;
 
 use super::channel::{Channel, Mode, Wait};
-use super::common::{Common, Pending, Turn, channel_of};
-use super::confirms::Range;
-use super::deliver::Written;
-use super::event::{Deletion, Event, mark, password_changed};
+use super::connection::{ConnectionState, Outgoing};
 use super::fault::Fault;
+use super::publish::confirms::Range;
+use super::publish::publish_fault;
 use super::{Phase, Session};
 use crate::discards::Discard;
 use crate::dispatch::publish::ConfirmRun;
 use crate::dispatch::reply_address::ReplyAddress;
+use crate::endpoint::channel_of;
+use crate::endpoint::consumer::deliver::Written;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::event::{Event, mark};
 use crate::ids::Token;
 use crate::operations::Response;
 use crate::shard::effect::{Effect, Reply};
 
 impl Session {
-    pub(super) fn take_event(&mut self, event: Event, turn: &mut Turn<'_, '_>) {
+    pub(crate) fn take_event(&mut self, event: Event, cx: &mut StepContext<'_, '_>) {
         match event {
-            Event::Done { number, outcome } => self.done(number, outcome, turn),
+            Event::Done { number, outcome } => self.done(number, outcome, cx),
             Event::Committed { token, committed } => {
-                self.respond(token, Response::Committed(committed), turn);
+                self.respond(token, Response::Committed(committed), cx);
             }
-            Event::NotCommitted { token } => self.respond(token, Response::NotCommitted, turn),
+            Event::NotCommitted { token } => self.respond(token, Response::NotCommitted, cx),
             Event::CaughtUp { token, is_known } => {
-                self.with_channel(token, turn, |channel, _, _| {
+                self.with_channel(token, cx, |channel, _, _| {
                     Ok(channel.has_caught_up(token, is_known))
                 });
             }
-            Event::Shard(effect) => self.effect(effect, turn),
+            Event::Shard(effect) => self.effect(effect, cx),
             Event::TakenBack => self.taken_back(),
             Event::DirectReply { address, message } => {
                 if !matches!(self.phase, Phase::Open) {
-                    self.common.tally().discards[Discard::ConsumerGone] += 1;
-                } else if let Err(fault) = self.common.take_reply(address, message) {
-                    self.fail(0, &fault, turn);
+                    self.conn.endpoint.counters().discards[Discard::ConsumerGone] += 1;
+                } else if let Err(fault) = self.conn.take_reply(address, message) {
+                    self.fail(0, &fault, cx);
                 }
             }
-            Event::LoggedIn(login) => self.hear_of_login(login, turn),
-            Event::Blocked(Some(reason)) => self.common.raise_alarm(reason),
+            Event::LoggedIn(login) => self.hear_of_login(login, cx),
+            Event::Blocked(Some(reason)) => self.conn.endpoint.raise_alarm(reason),
             Event::Blocked(None) => {
-                self.common.flow.alarm = None;
-                if std::mem::take(&mut self.common.flow.blocked) {
-                    self.go_on(turn);
+                if self.conn.endpoint.clear_alarm() {
+                    self.resume_channels(cx);
                 }
-                self.common.unblock();
+                self.conn.unblock();
             }
-            Event::Close { text } => self.force_close(&text, turn),
-            Event::Deleted(deletions) => self.look_at_deletions(&deletions, turn),
-            Event::OtherRights(others) => self.look_at_rights(&others, turn),
+            Event::Close { text } => self.force_close(&text, cx),
+            Event::Deleted(deletions) => {
+                // The handshake checks the user and the vhost itself.
+                if self.conn.login.is_some()
+                    && let Some(text) = self.conn.endpoint.revoked_by(&deletions, cx)
+                {
+                    self.force_close(&text, cx);
+                }
+            }
+            Event::PermissionsChanged(others) => self.revoke_consumers(&others, cx),
         }
-        self.drained(turn);
-    }
-
-    /// Before it is open, a connection finds out by itself; one that was opened behind a deletion
-    /// needs another of that name.
-    fn look_at_deletions(&mut self, deletions: &[Deletion], turn: &mut Turn<'_, '_>) {
-        let Some(login) = self.common.login.as_deref() else {
-            return;
-        };
-        let needs = |it: &&Deletion| {
-            let own = if it.is_vhost {
-                &login.vhost
-            } else {
-                &login.user
-            };
-            *own == it.name && login.definitions < it.version
-        };
-        if let Some(deletion) = deletions.iter().find(needs) {
-            // One that was deleted and is there has got another password.
-            let is_there = !deletion.is_vhost && turn.env.topology.user(&deletion.name).is_some();
-            let text = if is_there {
-                password_changed(&deletion.name)
-            } else {
-                deletion.to_string()
-            };
-            self.force_close(&text, turn);
-        }
+        self.drained(cx);
     }
 
     /// What waits to be written may be with others by now.
     fn taken_back(&mut self) {
-        let gated = self.channels.iter_mut().flat_map(|it| &mut it.gated);
-        for pending in self.common.deliveries.iter_mut().chain(gated) {
-            if let Pending::Messages { messages, .. } = pending {
+        let over_prefetch = self
+            .channels
+            .iter_mut()
+            .flat_map(|it| &mut it.over_prefetch);
+        for pending in self.conn.deliveries.iter_mut().chain(over_prefetch) {
+            if let Outgoing::Messages { messages, .. } = pending {
                 mark(messages.as_mut_slice());
             }
         }
     }
 
-    fn effect(&mut self, effect: Effect, turn: &mut Turn<'_, '_>) {
+    fn effect(&mut self, effect: Effect, cx: &mut StepContext<'_, '_>) {
         match effect {
             Effect::Deliver {
                 number, messages, ..
             } => {
-                if self.common.holders.get(number).is_some() {
+                if self.conn.endpoint.holders.get(number).is_some() {
                     let messages = messages.into_iter();
-                    let pending = Pending::Messages { number, messages };
-                    self.common.deliveries.push_back(pending);
+                    let pending = Outgoing::Messages { number, messages };
+                    self.conn.deliveries.push_back(pending);
                 }
             }
             Effect::Got {
@@ -110,17 +96,17 @@ impl Session {
                 message,
                 ready,
                 ..
-            } => self.with_channel(token, turn, |channel, common, turn| {
-                Ok(channel.got(token, message.as_ref(), ready, common, turn))
+            } => self.with_channel(token, cx, |channel, conn, cx| {
+                Ok(channel.got(token, message, ready, conn, cx))
             }),
             Effect::Attached { token, .. } => {
-                self.with_channel(token, turn, |channel, common, turn| {
-                    Ok(channel.attached(token, common, turn))
+                self.with_channel(token, cx, |channel, conn, cx| {
+                    Ok(channel.attached(token, conn, cx))
                 });
             }
             Effect::Refused { token, refusal, .. } => {
-                self.with_channel(token, turn, |channel, common, _| {
-                    match channel.refused(token, refusal, common) {
+                self.with_channel(token, cx, |channel, conn, _| {
+                    match channel.refused(token, refusal, conn) {
                         Some(fault) => Err(fault),
                         None => Ok(false),
                     }
@@ -128,25 +114,23 @@ impl Session {
             }
             Effect::Detached { token, .. } if self.has_ended(token) => {}
             Effect::Detached { token, .. } => {
-                self.with_channel(token, turn, |channel, common, _| {
-                    channel.detached(token, common);
+                self.with_channel(token, cx, |channel, conn, _| {
+                    channel.detached(token, conn);
                     Ok(false)
                 });
             }
             Effect::Cancelled { number, .. } => {
-                self.common
+                self.conn
                     .deliveries
-                    .push_back(Pending::Cancelled { number });
+                    .push_back(Outgoing::Cancelled { number });
             }
             Effect::Overdue {
                 number, timeout, ..
             } => self.held_too_long(number, timeout),
             Effect::Settled { token, .. } => {
-                self.with_channel(token, turn, |channel, common, _| {
-                    channel.settled(token, common)
-                });
+                self.with_channel(token, cx, |channel, conn, _| channel.settled(token, conn));
             }
-            Effect::Reply { token, reply, .. } => self.shard_replied(token, reply, turn),
+            Effect::Reply { token, reply, .. } => self.shard_replied(token, reply, cx),
             Effect::Closed { .. }
             | Effect::Dropped { .. }
             | Effect::Outdated { .. }
@@ -157,12 +141,15 @@ impl Session {
         }
     }
 
-    fn shard_replied(&mut self, token: Token, reply: Reply, turn: &mut Turn<'_, '_>) {
-        let goes_on = self.common.take_length(token, &reply, turn);
-        match goes_on.or_else(|| self.common.take_pending(token, &reply, turn.now)) {
-            Some(true) => self.go_on(turn),
+    fn shard_replied(&mut self, token: Token, reply: Reply, cx: &mut StepContext<'_, '_>) {
+        match self
+            .conn
+            .endpoint
+            .take_backpressure_reply(token, &reply, cx)
+        {
+            Some(true) => self.resume_channels(cx),
             Some(false) => {}
-            None => self.respond(token, Response::Reply(reply), turn),
+            None => self.respond(token, Response::Reply(reply), cx),
         }
     }
 
@@ -171,109 +158,118 @@ impl Session {
     fn with_channel(
         &mut self,
         token: Token,
-        turn: &mut Turn<'_, '_>,
-        act: impl FnOnce(&mut Channel, &mut Common, &mut Turn<'_, '_>) -> Result<bool, Fault>,
+        cx: &mut StepContext<'_, '_>,
+        act: impl FnOnce(
+            &mut Channel,
+            &mut ConnectionState,
+            &mut StepContext<'_, '_>,
+        ) -> Result<bool, Fault>,
     ) {
         let number = channel_of(token);
         let Some(channel) = self.channels.open_mut(number) else {
             return;
         };
-        match act(channel, &mut self.common, turn) {
-            Ok(true) => self.replay(number, turn),
+        match act(channel, &mut self.conn, cx) {
+            Ok(true) => self.replay(number, cx),
             Ok(false) => {}
-            Err(fault) => self.fail_and_replay(number, &fault, turn),
+            Err(fault) => self.fail_and_replay(number, &fault, cx),
         }
     }
 
     /// What was held behind the failure is not lost on the client: it may be its channel.close.
-    pub(super) fn fail_and_replay(&mut self, number: u16, fault: &Fault, turn: &mut Turn<'_, '_>) {
+    pub(crate) fn fail_and_replay(
+        &mut self,
+        number: u16,
+        fault: &Fault,
+        cx: &mut StepContext<'_, '_>,
+    ) {
         let held = match self.channels.open_mut(number) {
             Some(channel) => {
-                self.common.flow.held_bytes -= channel.held.len();
+                self.conn.buffered.held_bytes -= channel.held.len();
                 std::mem::take(&mut channel.held)
             }
             None => return,
         };
-        self.fail(number, fault, turn);
-        self.replay_frames(number, &held, turn);
+        self.fail(number, fault, cx);
+        self.replay_frames(number, &held, cx);
     }
 
-    fn respond(&mut self, token: Token, response: Response, turn: &mut Turn<'_, '_>) {
+    fn respond(&mut self, token: Token, response: Response, cx: &mut StepContext<'_, '_>) {
         if matches!(&self.phase, Phase::Handshake(it) if it.counted_by() == Some(token)) {
             self.let_in();
             return;
         }
-        if let Some(at) = self.common.leaving.iter().position(|it| *it == token) {
-            self.common.leaving.swap_remove(at);
+        if let Some(at) = self.conn.leaving.iter().position(|it| *it == token) {
+            self.conn.leaving.swap_remove(at);
             return;
         }
-        if self.common.orphans.iter().any(|(asked, _)| *asked == token) {
-            self.common.resume_orphan(token, response, turn);
+        if self.conn.orphans.iter().any(|(asked, _)| *asked == token) {
+            self.conn.resume_orphan(token, response, cx);
             if self.released {
                 // It may have made a queue that nobody can own any more.
-                self.give_up_queues(turn);
+                self.give_up_queues(cx);
             }
             return;
         }
-        self.with_channel(token, turn, |channel, common, turn| {
-            channel.resume(token, response, common, turn)
+        self.with_channel(token, cx, |channel, conn, cx| {
+            channel.resume(token, response, conn, cx)
         });
     }
 
     /// A batch of publishes has its outcome.
-    fn done(&mut self, number: u64, outcome: Outcome, turn: &mut Turn<'_, '_>) {
+    fn done(&mut self, number: u64, outcome: Outcome, cx: &mut StepContext<'_, '_>) {
         let refused = match outcome {
             Outcome::Stored => false,
             Outcome::Refused => true,
         };
-        let reported = refused.then(|| self.common.batch_refused(number, turn));
-        for run in self.common.publisher.done(number) {
+        let reported = refused.then(|| self.conn.endpoint.batch_refused(number, cx));
+        for run in self.conn.endpoint.publisher.done(number) {
             if let Some(channel) = self.channels.open_mut(run.channel)
-                && channel.incarnation == run.incarnation
+                && channel.producer.incarnation == run.incarnation
             {
-                channel.published(&run, refused, &mut self.common);
+                channel.published(&run, refused, &mut self.conn);
             }
         }
-        if let Some(Err(fault)) = reported {
-            self.fail(0, &fault, turn);
+        if let Some(Err(error)) = reported {
+            self.fail(0, &publish_fault(error), cx);
         }
-        if self.common.publisher.take_freed() {
-            self.common.has_room();
+        if self.conn.endpoint.take_freed() {
+            self.conn.unblock();
         }
-        self.publishes_awaited(turn);
+        self.publishes_awaited(cx);
     }
 
     /// Looks after the channels that wait for publishes.
-    fn publishes_awaited(&mut self, turn: &mut Turn<'_, '_>) {
-        for number in std::mem::take(&mut self.common.awaiting) {
+    fn publishes_awaited(&mut self, cx: &mut StepContext<'_, '_>) {
+        for number in std::mem::take(&mut self.conn.awaiting) {
             let Some(channel) = self.channels.open_mut(number) else {
                 continue;
             };
             match channel.wait.as_deref() {
                 Some(Wait::Publishes) => {
-                    if channel.has_published(&self.common) {
+                    if channel.producer.has_published(&self.conn.endpoint) {
                         channel.wait = None;
                     } else {
-                        self.common.await_publishes(number);
+                        self.conn.await_publishes(number);
                     }
                 }
-                Some(Wait::Commit { .. }) => match channel.commit_progress(&mut self.common) {
+                Some(Wait::Commit { .. }) => match channel.commit_progress(&mut self.conn) {
                     Ok(()) => {
                         if channel.wait.is_some() {
-                            self.common.await_publishes(number);
+                            self.conn.await_publishes(number);
                         }
                     }
-                    Err(fault) => self.fail_and_replay(number, &fault, turn),
+                    Err(fault) => self.fail_and_replay(number, &fault, cx),
                 },
                 _ => {}
             }
-            self.replay(number, turn);
+            self.replay(number, cx);
         }
     }
 
     /// Whatever held publishers up has ended.
-    pub(super) fn go_on(&mut self, turn: &mut Turn<'_, '_>) {
-        self.common.unblock();
+    pub(crate) fn resume_channels(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.conn.unblock();
         let held: Vec<u16> = self
             .channels
             .iter()
@@ -281,79 +277,82 @@ impl Session {
             .map(|channel| channel.number)
             .collect();
         for number in held {
-            self.replay(number, turn);
+            self.replay(number, cx);
         }
     }
 
     /// Writes the confirms that are known.
-    pub(super) fn write_confirms(&mut self) {
-        for at in 0..self.common.unconfirmed.len() {
-            let number = self.common.unconfirmed[at];
+    pub(crate) fn write_confirms(&mut self) {
+        for at in 0..self.conn.unconfirmed.len() {
+            let number = self.conn.unconfirmed[at];
             if let Some(channel) = self.channels.open_mut(number) {
-                channel.flush_confirms(&mut self.common);
+                channel.flush_confirms(&mut self.conn);
             }
         }
-        self.common.unconfirmed.clear();
+        self.conn.unconfirmed.clear();
     }
 
     /// Writes deliveries while the outbox has room.
-    pub(super) fn write_deliveries(&mut self, turn: &mut Turn<'_, '_>) {
-        while self.common.outbox.len() < self.common.options.outbox_bytes {
-            let Some(pending) = self.common.deliveries.pop_front() else {
+    pub(crate) fn write_deliveries(&mut self, cx: &mut StepContext<'_, '_>) {
+        while self.conn.outbox.len() < self.conn.options.outbox_bytes {
+            let Some(pending) = self.conn.deliveries.pop_front() else {
                 break;
             };
             match pending {
-                Pending::Messages { number, messages } => {
-                    let Some(channel) = self.common.holders.get(number).map(|h| h.channel) else {
+                Outgoing::Messages { number, messages } => {
+                    let Some(channel) = self.conn.endpoint.holders.get(number).map(|h| h.channel)
+                    else {
                         continue;
                     };
                     let Some(channel) = self.channels.open_mut(channel) else {
                         continue;
                     };
                     let mut messages = messages;
-                    let common = &mut self.common;
-                    match channel.write_messages(number, &mut messages, common, turn) {
+                    let conn = &mut self.conn;
+                    match channel.write_messages(number, &mut messages, conn, cx) {
                         Written::All => {}
-                        Written::OutboxFull => {
-                            let pending = Pending::Messages { number, messages };
-                            self.common.deliveries.push_front(pending);
+                        Written::SinkFull => {
+                            let pending = Outgoing::Messages { number, messages };
+                            self.conn.deliveries.push_front(pending);
                             break;
                         }
-                        Written::Gated => {
-                            channel.gated.push(Pending::Messages { number, messages });
+                        Written::PrefetchReached => {
+                            channel
+                                .over_prefetch
+                                .push(Outgoing::Messages { number, messages });
                         }
                     }
                 }
-                Pending::CancelOk { channel, number } => {
+                Outgoing::CancelOk { channel, number } => {
                     if let Some(open) = self.channels.open_mut(channel)
-                        && open.cancelled(number, &mut self.common, turn)
+                        && open.cancelled(number, &mut self.conn, cx)
                     {
-                        self.replay(channel, turn);
+                        self.replay(channel, cx);
                     }
                 }
-                Pending::Cancelled { number } => self.queue_gone(number, turn),
-                Pending::Ended { number } => {
-                    let channel = self.common.holders.get(number).map(|it| it.channel);
+                Outgoing::Cancelled { number } => self.queue_gone(number, cx),
+                Outgoing::Ended { number } => {
+                    let channel = self.conn.endpoint.holders.get(number).map(|it| it.channel);
                     if let Some(open) = channel.and_then(|it| self.channels.open_mut(it)) {
-                        open.ended(number, &mut self.common, turn);
+                        open.ended(number, &mut self.conn, cx);
                     }
                 }
-                Pending::Overdue { number, timeout } => self.overdue(number, timeout, turn),
-                Pending::Reply { address, message } => self.write_reply(address, message),
+                Outgoing::Overdue { number, timeout } => self.overdue(number, timeout, cx),
+                Outgoing::Reply { address, message } => self.write_reply(address, message),
             }
         }
-        self.drained(turn);
+        self.drained(cx);
     }
 
-    fn queue_gone(&mut self, number: u32, turn: &mut Turn<'_, '_>) {
-        let Some(channel) = self.common.holders.get(number).map(|h| h.channel) else {
+    fn queue_gone(&mut self, number: u32, cx: &mut StepContext<'_, '_>) {
+        let Some(channel) = self.conn.endpoint.holders.get(number).map(|h| h.channel) else {
             return;
         };
         if let Some(open) = self.channels.open_mut(channel)
             && !open.hears_later(number)
-            && open.queue_gone(number, &mut self.common, turn)
+            && open.queue_gone(number, &mut self.conn, cx)
         {
-            self.replay(channel, turn);
+            self.replay(channel, cx);
         }
     }
 
@@ -361,10 +360,10 @@ impl Session {
     /// settled in time. The next message may be on its way: so the holder stays. A consumer hears
     /// of it behind its deliveries.
     fn held_too_long(&mut self, number: u32, timeout: u64) {
-        let holding = self.common.holders.get_mut(number);
+        let holding = self.conn.endpoint.holders.get_mut(number);
         let Some(holding) = holding.filter(|it| it.tag.as_bytes().is_empty()) else {
-            let pending = Pending::Overdue { number, timeout };
-            self.common.deliveries.push_back(pending);
+            let pending = Outgoing::Overdue { number, timeout };
+            self.conn.deliveries.push_back(pending);
             return;
         };
         holding.outstanding = 0;
@@ -375,14 +374,15 @@ impl Session {
 
     /// A consumer held a message for too long, which others have now. A client that cannot be told
     /// of the end of a consumer loses the channel, as in RabbitMQ: else nobody would know.
-    fn overdue(&mut self, number: u32, timeout: u64, turn: &mut Turn<'_, '_>) {
-        let Some(number_of_channel) = self.common.holders.get(number).map(|it| it.channel) else {
+    fn overdue(&mut self, number: u32, timeout: u64, cx: &mut StepContext<'_, '_>) {
+        let Some(number_of_channel) = self.conn.endpoint.holders.get(number).map(|it| it.channel)
+        else {
             return;
         };
         let channel = self.channels.open_mut(number_of_channel);
-        let consumes = channel.is_some_and(|it| it.consumers.contains(&number));
-        if self.common.cancel_notify || !consumes {
-            self.queue_gone(number, turn);
+        let consumes = channel.is_some_and(|it| it.consumers.active.contains(&number));
+        if self.conn.cancel_notify || !consumes {
+            self.queue_gone(number, cx);
             return;
         }
         let text = if timeout == Effect::REVOKED {
@@ -395,24 +395,24 @@ impl Session {
             )
         };
         let fault = Fault::new(ReplyCode::PreconditionFailed, text);
-        self.fail_and_replay(number_of_channel, &fault, turn);
+        self.fail_and_replay(number_of_channel, &fault, cx);
     }
 
     fn write_reply(&mut self, address: ReplyAddress, message: Bytes) {
-        self.common.reply_bytes -= message.len();
+        self.conn.reply_bytes -= message.len();
         if let Some(channel) = self.channels.open_mut(address.channel) {
-            channel.write_reply(address, message, &mut self.common);
+            channel.write_reply(address, message, &mut self.conn);
         } else {
-            self.common.tally().discards[Discard::ConsumerGone] += 1;
+            self.conn.endpoint.counters().discards[Discard::ConsumerGone] += 1;
         }
     }
 }
 
 impl Channel {
     /// A run of its publishes has the outcome of one batch.
-    fn published(&mut self, run: &ConfirmRun, refused: bool, common: &mut Common) {
+    fn published(&mut self, run: &ConfirmRun, refused: bool, conn: &mut ConnectionState) {
         match &mut self.mode {
-            // Such publishes are in no run. `Common::batch_refused` reports their refusal.
+            // Such publishes are in no run. `Endpoint::batch_refused` reports their refusal.
             Mode::Plain => {}
             Mode::Confirm(confirms) if run.spread => confirms.settle_spread(run.first, refused),
             Mode::Confirm(confirms) => {
@@ -422,13 +422,13 @@ impl Channel {
             Mode::Transaction(_) if refused => self.commit_refused(),
             Mode::Transaction(_) => {}
         }
-        self.confirms_changed(common);
+        self.confirms_changed(conn);
     }
 }
 
-impl Common {
+impl ConnectionState {
     /// The channel is to be looked after when publishes have their outcome.
-    pub(super) fn await_publishes(&mut self, channel: u16) {
+    pub(crate) fn await_publishes(&mut self, channel: u16) {
         if !self.awaiting.contains(&channel) {
             self.awaiting.push(channel);
         }

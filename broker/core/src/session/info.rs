@@ -1,12 +1,13 @@
-//! A picture of a session, for the log and for statistics.
+//! Describes a connection, its channels and its consumers, for the log and for statistics.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::channel::{Channel, Mode};
-use super::options::Peer;
 use super::{Phase, Session};
+use crate::endpoint::Peer;
+use crate::endpoint::counters::SessionCounters;
 use crate::ids::QueueId;
 
 /// How far a connection is, in RabbitMQ's words.
@@ -40,6 +41,25 @@ pub struct SessionInfo {
     /// Seconds; 0 is off.
     pub heartbeat: u64,
     pub channels: Vec<ChannelInfo>,
+}
+
+impl SessionInfo {
+    /// Describes an internal session that has ended, for its final statistics report.
+    #[must_use]
+    pub fn closed(peer: Peer, user: Arc<str>, vhost: Arc<str>) -> Self {
+        Self {
+            peer,
+            state: State::Closed,
+            user,
+            vhost,
+            mechanism: "",
+            client_properties: Bytes::new(),
+            frame_max: 0,
+            channel_max: 0,
+            heartbeat: 0,
+            channels: Vec::new(),
+        }
+    }
 }
 
 /// An open channel.
@@ -79,36 +99,46 @@ impl Session {
     /// A picture of the session as it is now.
     #[must_use]
     pub fn info(&self) -> SessionInfo {
-        let common = &self.common;
-        let login = common.login.as_deref();
+        let conn = &self.conn;
+        let login = conn.login.as_deref();
         SessionInfo {
-            peer: common.peer,
+            peer: conn.endpoint.peer,
             state: self.state(),
-            user: login.map_or_else(|| Arc::from(""), |l| l.user.clone()),
-            vhost: login.map_or_else(|| Arc::from(""), |l| l.vhost.clone()),
+            user: Arc::clone(&conn.endpoint.principal.user),
+            vhost: Arc::clone(&conn.endpoint.principal.vhost),
             mechanism: login.map_or("", |l| l.mechanism),
             client_properties: login
                 .map(|l| l.client_properties.clone())
                 .unwrap_or_default(),
-            frame_max: common.frame_max,
-            channel_max: common.channel_max,
+            frame_max: conn.frame_max,
+            channel_max: conn.channel_max,
             heartbeat: self.heartbeat.seconds(),
             channels: self.channels.iter().map(|c| self.channel(c)).collect(),
         }
     }
 
+    /// Takes everything that was counted since the last call.
+    pub fn take_counters(&mut self) -> SessionCounters {
+        let channels = self.channels.iter_mut().map(Channel::counted_halves);
+        self.conn.endpoint.take_counters(channels)
+    }
+
     /// The other end, and its user once the connection is open.
     #[must_use]
     pub fn client(&self) -> (Peer, Option<&Arc<str>>) {
-        let user = self.common.login.as_ref().map(|login| &login.user);
-        (self.common.peer, user)
+        let user = self
+            .conn
+            .login
+            .as_ref()
+            .map(|_| &self.conn.endpoint.principal.user);
+        (self.conn.endpoint.peer, user)
     }
 
     fn state(&self) -> State {
-        let flow = &self.common.flow;
+        let flow = &self.conn.endpoint.flow;
         match &self.phase {
             Phase::Handshake(_) => State::Starting,
-            Phase::Open if self.common.is_held_up() => State::Blocked,
+            Phase::Open if self.conn.endpoint.is_blocked() => State::Blocked,
             Phase::Open if flow.alarm.is_some() => State::Blocking,
             Phase::Open if self.is_stalled() => State::Flow,
             Phase::Open => State::Running,
@@ -125,12 +155,12 @@ impl Session {
         };
         ChannelInfo {
             number: channel.number,
-            incarnation: channel.incarnation,
+            incarnation: channel.producer.incarnation,
             confirm: matches!(channel.mode, Mode::Confirm(_)),
             transactional: matches!(channel.mode, Mode::Transaction(_)),
             prefetch_count: channel.prefetch,
-            global_prefetch_count: channel.global_prefetch,
-            messages_unacknowledged: channel.unacked.len(),
+            global_prefetch_count: channel.consumers.shared_prefetch,
+            messages_unacknowledged: channel.consumers.unacked.len(),
             messages_unconfirmed: unconfirmed,
             messages_uncommitted,
             acks_uncommitted,
@@ -139,8 +169,12 @@ impl Session {
     }
 
     fn consumers(&self, channel: &Channel) -> Vec<ConsumerInfo> {
-        let holders = &self.common.holders;
-        let holdings = channel.consumers.iter().filter_map(|n| holders.get(*n));
+        let holders = &self.conn.endpoint.holders;
+        let holdings = channel
+            .consumers
+            .active
+            .iter()
+            .filter_map(|n| holders.get(*n));
         holdings
             .map(|holding| ConsumerInfo {
                 number: holding.number,

@@ -1,7 +1,7 @@
 //! RabbitMQ's metrics of this node's connections and channels, and of what they have published.
 
+use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::ids::QueueId;
-use warren_broker_core::session::tally::Count;
 
 use super::queues::DELIVERIES;
 use super::text::{Metric, Text, counter, gauge};

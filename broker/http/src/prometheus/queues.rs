@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 
 use warren_broker_core::definitions::{OwnQueue, QueueKind};
-use warren_broker_core::session::tally::{Count, Traffic};
+use warren_broker_core::endpoint::counters::{Count, Traffic};
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::Queue;
 

@@ -1,7 +1,7 @@
 //! RabbitMQ's metrics that never have a series for each object, and those of the whole cluster.
 
 use warren_broker_core::definitions::QueueKind;
-use warren_broker_core::session::tally::Count;
+use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::shard::effect::DeathReason;
 use warren_broker_core::topology::{Exchange, Vhost};
 

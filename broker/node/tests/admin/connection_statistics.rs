@@ -8,7 +8,7 @@ use std::task::{Context, Wake, Waker};
 use futures_lite::future::poll_once;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use warren_broker_core::session::Peer;
+use warren_broker_core::endpoint::Peer;
 use warren_protocol::frame::HEARTBEAT;
 
 use super::Node;

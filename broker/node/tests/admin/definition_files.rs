@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
+use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::interchange::parse;
 use warren_broker_core::interchange::plan::{PlanOptions, plan};
-use warren_broker_core::session::event::Event;
 
 use super::*;
 use warren_api::admin_v1::diff_request;
@@ -275,11 +275,13 @@ async fn pruning_sends_away_who_needs_what_goes() {
     let file = br#"{"vhosts":[{"name":"/"},{"name":"v"}],"users":[{"name":"u"},
         {"name":"guest","password":"guest","tags":"administrator"}]}"#;
     node.import(file, PLAIN).await.expect("imports");
-    let (_, mailbox) = node.broker.open_session(warren_broker_core::session::Peer {
-        address: [127, 0, 0, 1].into(),
-        port: 9,
-        tls: false,
-    });
+    let (_, mailbox) = node
+        .broker
+        .open_session(warren_broker_core::endpoint::Peer {
+            address: [127, 0, 0, 1].into(),
+            port: 9,
+            tls: false,
+        });
     let prune = proto::ImportOptions {
         prune: true,
         ..PLAIN

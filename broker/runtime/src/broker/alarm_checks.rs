@@ -3,8 +3,8 @@
 use std::sync::{MutexGuard, TryLockError};
 
 use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::event_exchange;
-use warren_broker_core::session::event::Event;
 use warren_cluster_core::inbox::Input;
 use warren_protocol::FieldTable;
 

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
+use warren_broker_core::endpoint::internal::{InternalLogin, InternalSession};
+use warren_broker_core::endpoint::{Endpoint, Peer};
+use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::SessionId;
-use warren_broker_core::session::{Peer, Session};
 
 use super::Broker;
 use super::sessions::Mailbox;
@@ -29,10 +31,19 @@ impl Default for InternalPlaces {
 }
 
 impl Broker {
-    /// A session that is not counted as a connection.
-    pub(crate) fn open_internal_session(&self, peer: Peer) -> (Session, Arc<Mailbox>) {
+    /// Opens a session that is not counted as a connection.
+    pub(crate) fn open_internal_session(
+        &self,
+        peer: Peer,
+        login: InternalLogin,
+    ) -> Result<(InternalSession, Arc<Mailbox>), Exception> {
         let (id, mailbox) = self.sessions.open_internal(self.lane().node());
-        (self.new_session(id, peer, &mailbox), mailbox)
+        self.send_initial_events(&mailbox);
+        let options = Arc::clone(&self.session_options().endpoint);
+        let endpoint = Endpoint::new(options, id, peer, super::session_seed());
+        let session = InternalSession::open(endpoint, login, &self.topology());
+        let session = session.inspect_err(|_| self.internal_session_closed(id))?;
+        Ok((session, mailbox))
     }
 
     /// It has declared nothing, so nothing is left of it.

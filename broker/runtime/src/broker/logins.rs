@@ -22,8 +22,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until, timeout};
 use warren_broker_core::auth::identity::Identity;
 use warren_broker_core::auth::{self, Authenticator, Login, LoginError, password};
+use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
-use warren_broker_core::session::event::Event;
 use warren_broker_core::topology::{Topology, User};
 use warren_cluster::{network, warn_throttled};
 

@@ -27,17 +27,14 @@ use warren_broker_core::definitions::CLUSTER_NAME;
 use warren_broker_core::dispatch::publish_quotas::PublishQuotas;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::work::{DirectReply, Ticket, Work};
+use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::endpoint::{EndpointOptions, Env, Interceptors, Peer, ReplyDirectory};
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{
     self, Destination, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice,
 };
 use warren_broker_core::operations::{NodeIncarnation, orphans};
-use warren_broker_core::session::channel_limit::ChannelLimit;
-use warren_broker_core::session::event::Event;
-use warren_broker_core::session::room::Room;
-use warren_broker_core::session::{
-    Env, Interceptors, Peer, ReplyDirectory, Session, SessionOptions,
-};
+use warren_broker_core::session::{ChannelLimit, MemoryBudget, Session, SessionOptions};
 use warren_broker_core::shard::Shard;
 use warren_broker_core::topology::Topology;
 use warren_cluster::cluster::Cluster;
@@ -324,26 +321,29 @@ impl Broker {
     pub fn open_session(&self, peer: Peer) -> (Session, Arc<Mailbox>) {
         let (id, mailbox) = self.sessions.open(self.lane().node());
         self.gauges.connection_opened();
-        (self.new_session(id, peer, &mailbox), mailbox)
+        self.send_initial_events(&mailbox);
+        let mut options = Arc::clone(self.session_options());
+        let name = self.cluster_name();
+        if *options.cluster_name != name {
+            Arc::make_mut(&mut options).cluster_name = name.into();
+        }
+        let session = Session::new(options, id, peer, self.now(), session_seed());
+        (session, mailbox)
     }
 
-    /// A session that knows of the alarms, and whether it is to go.
-    fn new_session(&self, id: SessionId, peer: Peer, mailbox: &Mailbox) -> Session {
-        let options = self.session_options.get_or_init(|| {
+    fn session_options(&self) -> &Arc<SessionOptions> {
+        self.session_options.get_or_init(|| {
             // These options last for ever, so a temporary watermark must not affect them.
             let limits = limits(&self.config, self.available.load(Ordering::Relaxed));
             Arc::new(SessionOptions {
                 authenticator: Some(Arc::<Logins>::clone(&self.logins)),
                 ..session_options(&self.config, &self.cluster_name(), limits)
             })
-        });
-        let mut options = Arc::clone(options);
-        let name = self.cluster_name();
-        if *options.cluster_name != name {
-            Arc::make_mut(&mut options).cluster_name = name.into();
-        }
-        let seed = u128::from(random()) << 64 | u128::from(random());
-        let session = Session::new(options, id, peer, self.now(), seed);
+        })
+    }
+
+    /// Tells a new session if an alarm is active, or if the node is not accepting clients.
+    fn send_initial_events(&self, mailbox: &Mailbox) {
         {
             // Locked until it is told: its end is told to all sessions afterwards.
             let alarms = lock(&self.alarms);
@@ -354,7 +354,6 @@ impl Broker {
         if let Some(text) = self.sends_away() {
             mailbox.put([close_event(text)]);
         }
-        session
     }
 
     pub fn session_closed(&self, id: SessionId) {
@@ -554,6 +553,10 @@ fn limits(config: &Config, available: u64) -> Limits {
     Limits::new(config.memory_high_watermark, disk_free, available)
 }
 
+fn session_seed() -> u128 {
+    u128::from(random()) << 64 | u128::from(random())
+}
+
 fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> SessionOptions {
     let defaults = SessionOptions::default();
     let part = |parts| usize::try_from(limits.memory / parts).unwrap_or(usize::MAX);
@@ -564,31 +567,35 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         config.channels.timestamp_interceptor,
         config.channels.routing_node_interceptor,
     );
-    SessionOptions {
+    let endpoint = EndpointOptions {
         interceptors: timestamp.or(routing_node).map(|_| Interceptors {
             timestamp,
             routing_node,
             node_name: config.node_name.clone(),
         }),
+        counts_nack: config.channels.delivery_limit_counts_nack,
+        max_message_size: config.max_message_size,
+        clock: events::now_millis,
+        shares: Arc::new(PublishQuotas::new(random())),
+        ..EndpointOptions::default()
+    };
+    SessionOptions {
+        endpoint: Arc::new(endpoint),
         default_prefetch: config.channels.default_consumer_prefetch,
         default_global_prefetch: config.channels.default_global_prefetch,
-        counts_nack: config.channels.delivery_limit_counts_nack,
-        room: Arc::new(Room::new(part(ROOM_PARTS))),
+        memory_budget: Arc::new(MemoryBudget::new(part(ROOM_PARTS))),
         content_bytes_max: own(defaults.content_bytes_max),
         transaction_bytes_max: own(defaults.transaction_bytes_max),
         cluster_name: cluster_name.into(),
         frame_max: config.frame_max,
         channel_max: config.channel_max,
         heartbeat: config.heartbeat_secs,
-        max_message_size: config.max_message_size,
         consumer_max_per_channel: config.channels.consumer_max_per_channel.unwrap_or(0),
         handshake_timeout_ms: config.handshake_timeout,
         loopback_users: config.loopback_users.clone(),
         channel_limit: config.limits.channels.map(ChannelLimit::new),
         mechanisms: config.mechanisms.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
-        clock: events::now_millis,
-        shares: Arc::new(PublishQuotas::new(random())),
         ..defaults
     }
 }

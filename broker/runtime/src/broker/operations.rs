@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, oneshot};
 use warren_broker_core::definitions::changes::QueueShards;
 use warren_broker_core::definitions::{Store, decode_check};
 use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::{SessionId, Token};
 use warren_broker_core::node::NODE;
@@ -19,7 +20,6 @@ use warren_broker_core::operations::users::Secret;
 use warren_broker_core::operations::{
     Actor, Answer, Control, Operation, OperationContext, Progress, Refusal, Response, unavailable,
 };
-use warren_broker_core::session::event::Event;
 use warren_broker_core::shard::effect::{Effect, Reply};
 use warren_broker_core::shard::input::Input;
 use warren_broker_core::topology::{Queue, Topology};

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::Waker;
 
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
+use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
-use warren_broker_core::session::event::Event;
 use warren_cluster_core::ids::NodeId;
 
 use crate::lock::lock;

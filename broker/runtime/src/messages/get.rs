@@ -1,16 +1,16 @@
-//! Getting messages one by one, and settling them in a transaction, whose end says that the queue's
-//! log has it.
+//! Gets messages one by one, settles them, and waits until the settlements are committed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
-use warren_protocol::ReplyCode;
-use warren_protocol::methods::{BasicAck, BasicGet, BasicNack, BasicReject, TxCommit, TxSelect};
+use warren_broker_core::endpoint::internal::{Request, Response};
+use warren_broker_core::shard::input::Verdict;
+use warren_protocol::{ReplyCode, ShortString};
 
-use super::client::{CHANNEL, Client, Reply};
-use super::{Caller, Error, Message, place, short};
+use super::driver::Driver;
+use super::{Caller, Error, Message, permit, short};
 use crate::broker::Broker;
 
 /// What becomes of messages that were got: RabbitMQ's `ackmode`.
@@ -44,6 +44,15 @@ impl AckMode {
         }
     }
 
+    fn verdict(self) -> Verdict {
+        match self {
+            Self::Requeue => Verdict::Requeue { failed: false },
+            Self::Ack => Verdict::Ack,
+            Self::RejectAndRequeue => Verdict::Requeue { failed: true },
+            Self::Reject => Verdict::Reject,
+        }
+    }
+
     /// Whether messages leave their queue.
     pub fn removes(self) -> bool {
         matches!(self, Self::Ack | Self::Reject)
@@ -60,14 +69,14 @@ pub struct Got {
 
 /// Takes messages out of a queue. Those that are not settled go back when it is dropped.
 pub struct Getter {
-    client: Client,
-    queue: Bytes,
+    driver: Driver,
+    queue: ShortString,
     /// Messages that may still be got.
     left: u64,
     /// Delivery tags: the last one that is settled, and the last one of all.
     settled: u64,
     got: u64,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Getter {
@@ -82,21 +91,19 @@ impl Getter {
         queue: Bytes,
         count: u64,
     ) -> Result<Self, Error> {
-        // To a session the empty name is that of the queue which it has declared last.
-        if short("queue's name", &queue)?.is_empty() {
+        let queue = short("queue's name", &queue)?.to_short_string();
+        if queue.as_bytes().is_empty() {
             let text = format!("no queue '' in vhost '{}'", caller.vhost);
             return Err(Error::refused(ReplyCode::NotFound, &text));
         }
-        let place = place(broker, caller).await?;
-        let mut client = Client::open(broker, caller, false)?;
-        TxSelect.encode_frame(CHANNEL, &mut client.input);
+        let permit = permit(broker, caller).await?;
         Ok(Self {
-            client,
+            driver: Driver::open(broker, caller, false)?,
             queue,
             left: count,
             settled: 0,
             got: 0,
-            _place: place,
+            _permit: permit,
         })
     }
 
@@ -123,23 +130,29 @@ impl Getter {
         if self.left == 0 {
             return Ok(None);
         }
-        let get = BasicGet {
-            queue: short("queue's name", &self.queue)?,
-            no_ack: false,
-        };
-        get.encode_frame(CHANNEL, &mut self.client.input);
+        let queue = self.queue.clone();
+        self.driver.submit(Request::Get { queue });
         // Replies may all be there at once, and the thread has other tasks.
         tokio::task::coop::consume_budget().await;
-        let Reply::Got(got) = self.client.reply().await? else {
+        let Response::Got(Some(got)) = self.driver.response().await? else {
             self.left = 0;
             return Ok(None);
         };
         self.left -= 1;
         if self.got == 0 {
-            self.left = self.left.min(got.remaining.into());
+            self.left = self.left.min(got.remaining);
         }
         self.got += 1;
-        Ok(Some(got))
+        Ok(Some(Got {
+            message: Message {
+                exchange: got.exchange,
+                routing_key: got.routing_key,
+                properties: got.properties,
+                body: got.body,
+            },
+            redelivered: got.redelivered,
+            remaining: u32::try_from(got.remaining).unwrap_or(u32::MAX),
+        }))
     }
 
     /// Settles all that was got.
@@ -155,30 +168,9 @@ impl Getter {
         if self.settled == self.got {
             return Ok(());
         }
-        let out = &mut self.client.input;
-        for (delivery_tag, mode) in (self.settled + 1..=self.got).zip(modes) {
-            let (multiple, requeue) = (false, !mode.removes());
-            match mode {
-                AckMode::Ack => BasicAck {
-                    delivery_tag,
-                    multiple,
-                }
-                .encode_frame(CHANNEL, out),
-                AckMode::Requeue => BasicNack {
-                    delivery_tag,
-                    multiple,
-                    requeue,
-                }
-                .encode_frame(CHANNEL, out),
-                AckMode::Reject | AckMode::RejectAndRequeue => BasicReject {
-                    delivery_tag,
-                    requeue,
-                }
-                .encode_frame(CHANNEL, out),
-            }
-        }
+        let verdicts = (self.settled + 1..=self.got).zip(modes.map(AckMode::verdict));
+        self.driver.submit(Request::Settle(verdicts.collect()));
         self.settled = self.got;
-        TxCommit.encode_frame(CHANNEL, out);
-        self.client.reply().await.map(drop)
+        self.driver.response().await.map(drop)
     }
 }

@@ -1,14 +1,15 @@
-//! Messages that the node publishes, gets and moves for callers of its APIs.
+//! Publishes, gets and moves messages for the HTTP and gRPC APIs.
 //!
-//! Each call drives an internal session, so routing, permissions, alarms, limits and confirms are
-//! those of a client.
+//! Each call drives an internal session, so it has the same routing, permissions, alarms, limits
+//! and confirms as an AMQP client.
 //!
 //! Invariants:
-//! - a message leaves its queue only when the caller has it, or the target has confirmed it;
-//! - a call that ends in any other way gives back what it holds, and that is no failed delivery;
+//! - a message leaves its queue only after the caller has received it or the target has confirmed
+//!   it;
+//! - a call that ends in any other way requeues its messages without counting a failed delivery;
 //! - a call holds a bounded number of bytes, for a bounded time.
 
-mod client;
+mod driver;
 mod get;
 pub mod properties;
 mod publish;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
+use warren_broker_core::exception::Exception;
 use warren_protocol::{ReplyCode, ShortStr};
 
 pub use self::get::{AckMode, Getter, Got};
@@ -28,8 +30,8 @@ pub use self::transfer::{Target, Transfer};
 use crate::audit;
 use crate::broker::Broker;
 
-/// How long a call waits for its turn.
-const PLACE_WAIT: Duration = Duration::from_secs(10);
+/// How long a call waits for a permit.
+const PERMIT_WAIT: Duration = Duration::from_secs(10);
 
 /// On whose behalf, and where.
 #[derive(Clone, Debug)]
@@ -87,6 +89,12 @@ impl Error {
     }
 }
 
+impl From<Exception> for Error {
+    fn from(error: Exception) -> Self {
+        Self::refused(error.code, &error.text)
+    }
+}
+
 /// A name as AMQP can carry it.
 fn short<'a>(what: &str, name: &'a [u8]) -> Result<ShortStr<'a>, Error> {
     ShortStr::new(name).map_err(|_| {
@@ -95,12 +103,12 @@ fn short<'a>(what: &str, name: &'a [u8]) -> Result<ShortStr<'a>, Error> {
     })
 }
 
-/// Waits for the caller's turn.
-async fn place(broker: &Broker, caller: &Caller) -> Result<OwnedSemaphorePermit, Error> {
-    let places = match caller.user {
+/// Waits until fewer than the maximum number of calls are running.
+async fn permit(broker: &Broker, caller: &Caller) -> Result<OwnedSemaphorePermit, Error> {
+    let permits = match caller.user {
         Some(_) => &broker.internal_places.users,
         None => &broker.internal_places.operators,
     };
-    let place = tokio::time::timeout(PLACE_WAIT, Arc::clone(places).acquire_owned()).await;
-    place.ok().and_then(Result::ok).ok_or(Error::Busy)
+    let permit = tokio::time::timeout(PERMIT_WAIT, Arc::clone(permits).acquire_owned()).await;
+    permit.ok().and_then(Result::ok).ok_or(Error::Busy)
 }

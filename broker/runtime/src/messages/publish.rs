@@ -1,12 +1,13 @@
-//! Publishing with confirms, and what became of each message.
+//! Publishes messages and waits for the confirm of each.
 
 use std::sync::Arc;
 
-use warren_protocol::methods::{BasicPublish, ConfirmSelect};
-use warren_protocol::{Properties, content};
+use warren_broker_core::endpoint::internal::{Confirm, NewMessage, Request, Response};
+use warren_protocol::limits::FRAME_OVERHEAD_BYTES;
+use warren_protocol::{DecodeError, FrameKind, content};
 
-use super::client::{CHANNEL, Client, Reply};
-use super::{Caller, Error, Message, place, short};
+use super::driver::Driver;
+use super::{Caller, Error, Message, permit, short};
 use crate::broker::Broker;
 
 /// Publishes a message and waits until its queues have it; gives whether there were any.
@@ -18,8 +19,8 @@ pub async fn publish(
     caller: &Caller,
     message: Message,
 ) -> Result<bool, Error> {
-    let _place = place(broker, caller).await?;
-    let mut publisher = Publisher::new(Client::open(broker, caller, false)?);
+    let _permit = permit(broker, caller).await?;
+    let mut publisher = Publisher::open(broker, caller, false)?;
     match publisher.publish(&[message]).await.remove(0) {
         Ok(()) => Ok(true),
         Err(Error::Unroutable) => Ok(false),
@@ -28,96 +29,96 @@ pub async fn publish(
 }
 
 pub(super) struct Publisher {
-    client: Client,
-    /// How many have been published.
-    published: u64,
+    driver: Driver,
+    frame_max: u32,
 }
 
 impl Publisher {
-    pub(super) fn new(mut client: Client) -> Self {
-        ConfirmSelect { nowait: true }.encode_frame(CHANNEL, &mut client.input);
-        Self {
-            client,
-            published: 0,
-        }
+    /// With `is_move`, `CC` headers and interceptors do not apply.
+    pub(super) fn open(
+        broker: &Arc<Broker>,
+        caller: &Caller,
+        is_move: bool,
+    ) -> Result<Self, Error> {
+        Ok(Self {
+            driver: Driver::open(broker, caller, is_move)?,
+            frame_max: broker.config().frame_max,
+        })
     }
 
-    /// Gives for each message whether its queues have it. After an error this is of no more use.
+    /// Returns one result per message. The publisher must not be used again after any error.
     pub(super) async fn publish(&mut self, messages: &[Message]) -> Vec<Result<(), Error>> {
-        let (mut confirms, mut returned) = (vec![None; messages.len()], Vec::new());
-        let ended = self.send(messages, &mut confirms, &mut returned).await;
+        let mut confirms = vec![None; messages.len()];
+        let ended = self.send(messages, &mut confirms).await;
         let unconfirmed = ended.err().unwrap_or(Error::TimedOut);
-        let outcome = |confirm| match confirm {
-            Some(true) => Ok(()),
-            Some(false) => Err(Error::Rejected),
+        let result = |confirm| match confirm {
+            Some(Confirm::Stored) => Ok(()),
+            Some(Confirm::Unroutable) => Err(Error::Unroutable),
+            Some(Confirm::Refused) => Err(Error::Rejected),
             None => Err(unconfirmed.clone()),
         };
-        let mut outcomes: Vec<_> = confirms.into_iter().map(outcome).collect();
-        // A return has no number and is confirmed too. Of equal messages any can stand for it.
-        for message in returned {
-            let mut all = messages.iter().zip(&mut outcomes);
-            if let Some((_, outcome)) =
-                all.find(|(it, outcome)| outcome.is_ok() && same(it, &message))
-            {
-                *outcome = Err(Error::Unroutable);
-            }
-        }
-        outcomes
+        confirms.into_iter().map(result).collect()
     }
 
+    /// Publishes up to the first message that AMQP cannot carry, and collects the confirms.
     async fn send(
         &mut self,
         messages: &[Message],
-        confirms: &mut [Option<bool>],
-        returned: &mut Vec<Message>,
+        confirms: &mut [Option<Confirm>],
     ) -> Result<(), Error> {
-        let before = self.published;
-        for message in messages {
-            self.encode(message)?;
-        }
-        while confirms.contains(&None) {
-            match self.client.reply().await? {
-                Reply::Returned(message) => returned.push(message),
-                Reply::Confirm {
-                    tag,
-                    multiple,
-                    is_ack,
-                } => {
-                    let numbered = (before + 1..).zip(confirms.iter_mut());
-                    for (_, confirm) in
-                        numbered.filter(|(it, _)| *it == tag || multiple && *it < tag)
-                    {
-                        confirm.get_or_insert(is_ack);
-                    }
-                }
-                Reply::Got(_) | Reply::Empty | Reply::Committed => {}
+        let mut sent = 0;
+        let checked = messages.iter().try_for_each(|message| {
+            let message = checked(message, self.frame_max)?;
+            self.driver.submit(Request::Publish { id: sent, message });
+            sent += 1;
+            Ok(())
+        });
+        for _ in 0..sent {
+            if let Response::Published { id, confirm } = self.driver.response().await? {
+                confirms[id as usize] = Some(confirm);
             }
         }
-        Ok(())
-    }
-
-    fn encode(&mut self, message: &Message) -> Result<(), Error> {
-        let publish = BasicPublish {
-            exchange: short("exchange's name", &message.exchange)?,
-            routing_key: short("routing key", &message.routing_key)?,
-            mandatory: true,
-            immediate: false,
-        };
-        let frame_max = self.client.frame_max();
-        let (out, properties) = (
-            &mut self.client.input,
-            Properties::from_raw(&message.properties),
-        );
-        publish.encode_frame(CHANNEL, out);
-        content::encode(out, CHANNEL, properties, &message.body, frame_max);
-        self.published += 1;
-        Ok(())
+        checked
     }
 }
 
-/// Whether a return is that of this message: it has the properties as they were published.
-fn same(message: &Message, returned: &Message) -> bool {
-    message.routing_key == returned.routing_key
-        && message.body == returned.body
-        && Properties::from_raw(&message.properties) == Properties::from_raw(&returned.properties)
+/// Refuses a message that could not be delivered over AMQP, where the properties fill one frame.
+fn checked(message: &Message, frame_max: u32) -> Result<NewMessage, Error> {
+    let exchange = short("exchange's name", &message.exchange)?.to_short_string();
+    let routing_key = short("routing key", &message.routing_key)?.to_short_string();
+    let header_bytes = content::HEADER_BYTES + message.properties.len();
+    if header_bytes > frame_max as usize {
+        let error = DecodeError::FrameTooLarge {
+            kind: FrameKind::Header as u8,
+            payload_bytes: u32::try_from(header_bytes).unwrap_or(u32::MAX),
+            payload_bytes_limit: frame_max.saturating_sub(FRAME_OVERHEAD_BYTES),
+        };
+        return Err(Error::refused(error.reply_code(), &error.to_string()));
+    }
+    Ok(NewMessage {
+        exchange,
+        routing_key,
+        properties: message.properties.clone(),
+        body: message.body.clone(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn properties_larger_than_a_frame_are_refused() {
+        let check = |bytes| {
+            let message = Message {
+                properties: vec![0; bytes].into(),
+                ..Message::default()
+            };
+            checked(&message, 4096)
+                .map(drop)
+                .map_err(|it| it.to_string())
+        };
+        assert_eq!(check(4084), Ok(()));
+        assert!(check(4085).is_err_and(|it| it.contains("frame_too_large,4097,4088")));
+    }
 }

@@ -1,7 +1,7 @@
-//! Moving messages out of a queue, a batch at a time: got, published, confirmed, acknowledged.
+//! Moves messages out of a queue in batches: get, publish, wait for confirms, acknowledge.
 //!
-//! Invariant: whatever dies, a message is in its source or in the target. Those of one batch may be
-//! in both.
+//! Invariant: after any failure, each message is in the source or in the target. The messages of
+//! one batch may be in both.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use warren_broker_core::exception::Exception;
 use warren_broker_core::topology::{RouteBuffer, RouteCache};
 use warren_protocol::{Properties, Property, ReplyCode};
 
-use super::client::Client;
 use super::publish::Publisher;
 use super::{AckMode, Caller, Error, Getter, Got, Message, short};
 use crate::broker::Broker;
@@ -56,13 +55,13 @@ impl Transfer {
     ) -> Result<Self, Error> {
         target.check(broker, &caller.vhost, &queue)?;
         let source = Getter::open(broker, caller, queue, count).await?;
-        let client = Client::open(broker, caller, matches!(target, Target::Queue(_)))?;
+        let publisher = Publisher::open(broker, caller, matches!(target, Target::Queue(_)))?;
         Ok(Self {
             broker: Arc::clone(broker),
             vhost: Arc::clone(&caller.vhost),
             routes: Default::default(),
             source,
-            publisher: Publisher::new(client),
+            publisher,
             target,
             moved: 0,
         })
@@ -112,7 +111,7 @@ impl Transfer {
         outcomes.into_iter().collect()
     }
 
-    /// Refuses a message whose publish would close the channel, and so hide the confirms of those
+    /// Refuses a message whose publish would close the session, and so hide the confirms of those
     /// before it; and one whose confirm would not say that it is stored.
     fn foresee(&mut self, message: &Message) -> Result<(), Exception> {
         let (size, limit) = (message.body.len(), self.broker.config().max_message_size);

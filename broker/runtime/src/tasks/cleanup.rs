@@ -6,9 +6,9 @@ use std::sync::Arc;
 use tokio::time::timeout_at;
 use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::node::{Driver as _, NODE, NodeTask};
 use warren_broker_core::operations::cleanups::Cleanups;
-use warren_broker_core::session::event::Event;
 
 use super::{incarnations, patterns};
 use crate::broker::Broker;
@@ -61,7 +61,7 @@ pub async fn serve(broker: Arc<Broker>) {
             broker.sessions().put_all(&event);
         }
         if !rights.is_empty() {
-            let event = Event::OtherRights(Arc::new(rights));
+            let event = Event::PermissionsChanged(Arc::new(rights));
             broker.sessions().put_all(&event);
         }
         patterns::precompile(&broker, changed_policies).await;

@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 
 use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{
     self, Destination, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice, hand_over,
 };
 use warren_broker_core::operations::NodeIncarnation;
-use warren_broker_core::session::event::Event;
 use warren_broker_core::shard::effect::Effect;
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::ShardId;

@@ -1,4 +1,4 @@
-//! Bytes that no client should send: each costs its own connection and nothing more.
+//! Malformed input closes only the connection that sent it.
 
 use bytes::BytesMut;
 use proptest::prelude::*;

@@ -10,8 +10,8 @@ use warren_protocol::{FieldTable, Properties, Table};
 use super::world::{HOME, World, publish_flagged, publish_frames, short};
 use crate::definitions::{OPTIONS_SINCE, Owner};
 use crate::dispatch::reply_address::parse_address;
+use crate::endpoint::event::Event;
 use crate::ids::SessionId;
-use crate::session::event::Event;
 use crate::shard::effect::Effect;
 use crate::shard::input::Input;
 
@@ -161,7 +161,7 @@ fn what_a_channel_or_a_connection_held_goes_back() {
 #[test]
 fn credit_is_given_back_for_more_than_a_window() {
     let mut world = World::new();
-    world.options.window.messages = 10;
+    world.endpoint_options().window.messages = 10;
     let client = world.connect();
     world.send(client, 1, consume("q1", "t", true));
     for _ in 0..100 {
@@ -547,7 +547,7 @@ fn who_holds_a_message_for_too_long_hears_of_it() {
                   class_id=0, method_id=0)";
     for can_be_told in [true, false] {
         let consumer = world.connect();
-        world.session(consumer).common.cancel_notify = can_be_told;
+        world.session(consumer).conn.cancel_notify = can_be_told;
         world.send(consumer, 1, consume("slow", "t", false));
         world.said(consumer);
         let expected = match can_be_told {

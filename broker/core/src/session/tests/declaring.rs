@@ -1,4 +1,4 @@
-//! Operations asked for by channels: answers, the last declared queue, what goes with a connection.
+//! Declarations: replies, the last declared queue, and queues that end with their connection.
 
 use warren_cluster_core::ids::NodeId;
 use warren_protocol::methods::{

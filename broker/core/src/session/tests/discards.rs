@@ -25,7 +25,7 @@ pub(super) fn levels(world: &World, name: &str) -> QueueLevels {
 }
 
 pub(super) fn discards(world: &mut World, client: usize) -> Vec<(Discard, u64)> {
-    let mut sum = world.session(client).take_tally().discards;
+    let mut sum = world.session(client).take_counters().discards;
     world
         .lane
         .shards()

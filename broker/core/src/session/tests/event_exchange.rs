@@ -1,11 +1,11 @@
-//! What happens, for whoever listens to `amq.rabbitmq.event`.
+//! The events that are published to `amq.rabbitmq.event`.
 
 use warren_protocol::methods::{BasicCancel, ExchangeDeclare, QueueBind};
 use warren_protocol::{FieldTable, FieldValue, Table};
 
 use super::dead_letters::{get, world};
-use super::deletions::change_password;
-use super::turns::consume;
+use super::delivery_order::consume;
+use super::revocation::change_password;
 use super::world::{World, short};
 
 fn bind(world: &mut World, client: usize, key: &str) {

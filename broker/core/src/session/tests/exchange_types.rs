@@ -1,4 +1,4 @@
-//! Exchange types that RabbitMQ has by plugins.
+//! The exchange types that RabbitMQ provides as plugins.
 
 use bytes::BytesMut;
 use warren_protocol::methods::{
@@ -8,11 +8,11 @@ use warren_protocol::methods::{
 use warren_protocol::{FieldTable, FieldValue, Method, Properties, Table, content};
 
 use super::dead_letters::{get, reject, world};
-use super::turns::quorum;
+use super::delivery_order::quorum;
 use super::world::{World, publish_flagged, publish_frames, short};
 
 /// Declares an exchange of that type and binds queues to it; gives what was said at the end.
-fn exchange(
+pub(super) fn exchange(
     world: &mut World,
     client: usize,
     kind: &str,
@@ -54,7 +54,7 @@ fn publish(world: &mut World, client: usize, key: &str, headers: &FieldTable, tt
     world.bytes(client, &bytes);
 }
 
-fn by_topic() -> FieldTable {
+pub(super) fn by_topic() -> FieldTable {
     FieldTable::new().with("x-delayed-type", "topic")
 }
 

@@ -1,4 +1,4 @@
-//! The property `expiration`: what is refused, and when a message that carries it goes.
+//! The `expiration` property: invalid values, and when a message expires.
 
 use warren_protocol::methods::{BasicGet, QueueDeclare, TxCommit, TxSelect};
 use warren_protocol::{Properties, Table};

@@ -17,7 +17,7 @@ use crate::definitions::{
 };
 use crate::dispatch::publish_quotas::PublisherKey;
 use crate::dispatch::reply_address::ReplyAddress;
-use crate::session::event::Event;
+use crate::endpoint::event::Event;
 use crate::session::{Session, State};
 
 fn alarm(world: &mut World, client: usize, reason: Option<&str>) {
@@ -232,7 +232,7 @@ fn a_publish_that_waited_long_for_definitions_is_confirmed() {
 #[test]
 fn unfinished_publishes_stop_the_reading() {
     let mut world = World::new();
-    world.options.in_flight_bytes_max = 10_000;
+    world.endpoint_options().in_flight_bytes_max = 10_000;
     let client = world.connect();
     world.hold = true;
     let body = vec![b'x'; 3_000];
@@ -375,7 +375,7 @@ fn a_reply_may_have_any_size() {
         channel: 1,
         nonce: 0,
     };
-    let common = &mut world.session(client).common;
+    let common = &mut world.session(client).conn;
     assert!(common.take_reply(address, vec![0; 70 << 20].into()).is_ok());
     let second = common.take_reply(address, vec![0; 1 << 20].into());
     assert!(
@@ -483,7 +483,7 @@ fn a_full_queue_slows_its_publishers_and_nobody_else() {
 fn who_finds_that_nothing_is_full_any_more_reads_on_at_once() {
     let mut world = World::new();
     let client = world.connect();
-    let shares = Arc::clone(&world.options.shares);
+    let shares = Arc::clone(&world.endpoint_options().shares);
     let others = PublisherKey::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
     let much = others.count(ShardId(9), 1 << 30);
     let message = publish_frames(1, "", "q1", Properties::EMPTY, &[b'x'; 1000]);
@@ -497,7 +497,7 @@ fn who_finds_that_nothing_is_full_any_more_reads_on_at_once() {
         world.event(client, Event::Done { number, outcome });
     }
     assert!(world.session(client).wants_read());
-    assert!(world.session(client).common.publisher.is_slowed());
+    assert!(world.session(client).conn.endpoint.publisher.is_slowed());
     drop(much);
     let burst = message.repeat(100);
     let taken = world.bytes_to_one_who_does_not_read(client, &burst);
@@ -508,7 +508,7 @@ fn who_finds_that_nothing_is_full_any_more_reads_on_at_once() {
 fn who_publishes_where_something_is_full_has_less_on_its_way() {
     let mut world = World::new();
     let client = world.connect();
-    let shares = Arc::clone(&world.options.shares);
+    let shares = Arc::clone(&world.endpoint_options().shares);
     let others = PublisherKey::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
     let much = others.count(ShardId(9), 1 << 30);
     world.hold = true;
@@ -594,7 +594,7 @@ fn a_close_waits_for_no_name() {
 fn large_messages_count_as_well() {
     let mut world = World::new();
     let client = world.connect();
-    let shares = Arc::clone(&world.options.shares);
+    let shares = Arc::clone(&world.endpoint_options().shares);
     let others = PublisherKey::new(&shares, &Arc::from("somebody"), &Arc::from("/"));
     let _much = others.count(ShardId(9), 1 << 30);
     world.hold = true;

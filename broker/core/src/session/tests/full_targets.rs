@@ -5,6 +5,7 @@ use warren_protocol::{FieldTable, Properties};
 
 use super::dead_letters::{dying_into, get, reject, world};
 use super::discards::{consume, delete, discards, levels, limited};
+use super::exchange_types::{by_topic, exchange};
 use super::world::{World, publish_frames};
 
 /// Messages for `amq.fanout` die in `source`, and go to the queue that their key names.
@@ -126,4 +127,29 @@ fn a_purge_discards_the_letters_that_are_parked() {
     let left = levels(&world, "source").dead;
     assert!(left < 2000, "{left}");
     assert_eq!(discards(&mut world, client).len(), 1);
+}
+
+#[test]
+fn backlog_for_one_full_target_does_not_slow_publishers_of_a_delayed_exchange() {
+    let (mut world, client) = world(&[("full", limited(3))]);
+    let bindings = [("full", "full"), ("q1", "q1")];
+    exchange(
+        &mut world,
+        client,
+        "x-delayed-message",
+        &by_topic(),
+        &bindings,
+    );
+    let headers = FieldTable::new().with("x-delay", 10);
+    let properties = Properties::EMPTY.edit().headers_from(&headers).finish();
+    for (key, count) in [("full", 51_000), ("q1", 1000)] {
+        world.asked.clear();
+        let frames = publish_frames(1, "x", key, Properties::from_raw(&properties), b"x");
+        (0..count / 100).for_each(|_| world.bytes(client, &frames.repeat(100)));
+        assert_eq!(world.unread(client), 0, "publishing to {key} was paused");
+        (0..100).for_each(|_| world.wait_ms(10));
+    }
+    assert!(world.asked.iter().any(|it| it.starts_with("CountPending")));
+    assert_eq!(levels(&world, "amq.delayed.x").dead, 50_997);
+    assert_eq!(levels(&world, "q1").ready, 1000);
 }

@@ -1,4 +1,4 @@
-//! From the protocol header to open-ok, and every way to be sent away before it.
+//! The connection handshake and each way in which it can fail.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use warren_protocol::{LongStr, Method, ShortStr, Table, frame};
 use super::world::{World, connection_close, short};
 use crate::auth::identity::Identity;
 use crate::auth::{Authenticator, Login, LoginError};
-use crate::session::event::Event;
+use crate::endpoint::event::Event;
 use crate::topology::Topology;
 
 /// Salt and digest of the password `guest`.

@@ -1,4 +1,4 @@
-//! Limits of vhosts and users, as clients meet them.
+//! The limits of vhosts and users.
 
 use warren_protocol::methods::{
     ChannelClose, ChannelOpen, ConnectionOpen, ConnectionTuneOk, QueueDeclare,

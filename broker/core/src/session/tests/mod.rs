@@ -1,14 +1,12 @@
-//! Sessions driven by bytes, joined with real shards: what a client says, and what it is told.
+//! Tests that drive sessions against real shards and compare the replies.
 
 mod bad_input;
-mod by_header;
-mod catching_up;
 mod channels;
-mod coming_back;
 mod consumers;
+mod counters;
 mod dead_letters;
 mod declaring;
-mod deletions;
+mod delivery_order;
 mod discards;
 mod event_exchange;
 mod exchange_types;
@@ -16,13 +14,16 @@ mod expiration;
 mod flow;
 mod full_targets;
 mod handshake;
+mod header_policies;
+mod internal;
 mod lane;
 mod limits;
+mod memory_budget;
 mod older_rabbitmq;
 mod policies;
 mod publishing;
-mod tally;
+mod redelivery;
+mod remote_lookup;
+mod revocation;
 mod trace;
-mod turns;
-mod unfinished;
 mod world;

@@ -3,11 +3,11 @@
 use warren_protocol::methods::{BasicAck, BasicCancel, BasicConsume, BasicRecover};
 use warren_protocol::{FieldTable, Table};
 
-use super::coming_back::give_back;
 use super::dead_letters::{deaths, dying_into, get, world};
+use super::delivery_order::{consume, delivered, drain, publish, quorum};
 use super::discards::levels;
 use super::policies::set;
-use super::turns::{consume, delivered, drain, publish, quorum};
+use super::redelivery::give_back;
 use super::world::{World, short};
 use crate::definitions::PolicyKind;
 use crate::definitions::policy_settings::COUNTS_NACK;
@@ -56,7 +56,7 @@ fn nack_counts_by_operator_policy_then_policy_then_setting() {
         (false, Some(false), Some(true), true),
     ] {
         let mut world = limited();
-        world.options.counts_nack = setting;
+        world.endpoint_options().counts_nack = setting;
         for (kind, value) in [(PolicyKind::User, user), (PolicyKind::Operator, operator)] {
             if let Some(value) = value {
                 set(&mut world, kind, "p", COUNTS_NACK, value.into());
@@ -72,7 +72,7 @@ fn nack_counts_by_operator_policy_then_policy_then_setting() {
 #[test]
 fn recover_counts_like_nack() {
     let mut world = limited();
-    world.options.counts_nack = true;
+    world.endpoint_options().counts_nack = true;
     let (client, _) = nack_repeatedly(&mut world, 2);
     assert!(get(&mut world, client, "q").is_some());
     world.send(client, 1, BasicRecover { requeue: true });
@@ -88,10 +88,10 @@ fn looping_message_is_reported_unless_its_requeues_are_counted() {
         (none(), true, 25, true),
     ] {
         let (mut world, _) = world(&[("q", arguments)]);
-        world.options.counts_nack = counts_nack;
+        world.endpoint_options().counts_nack = counts_nack;
         let (client, _) = nack_repeatedly(&mut world, nacks);
         let expected = is_loop.then(|| levels(&world, "q").id);
-        assert_eq!(world.session(client).take_tally().looping, expected);
+        assert_eq!(world.session(client).take_counters().looping, expected);
     }
 }
 

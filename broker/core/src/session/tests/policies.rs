@@ -1,4 +1,4 @@
-//! Policies: what they change of queues and exchanges that there are, as clients see it.
+//! The effect of policies on existing queues and exchanges.
 
 use warren_cluster_core::rows::{Version, Write};
 use warren_protocol::methods::{QueueDeclare, QueuePurge};

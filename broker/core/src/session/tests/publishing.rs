@@ -190,7 +190,7 @@ fn who_may_not_write_is_told_before_any_body_comes() {
 fn refused_users_large_messages_and_immediate() {
     let mut world = World::new();
     world.user("other", "^mine");
-    world.options.max_message_size = 5;
+    world.endpoint_options().max_message_size = 5;
     let client = world.connect_as("other");
     world.publish(client, 1, "q1", "x");
     assert_eq!(

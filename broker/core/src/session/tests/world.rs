@@ -1,5 +1,4 @@
-//! A node in a test: sessions, a topology and a lane without a log, joined as in every node, and a
-//! hand-turned clock.
+//! A test node with sessions, a topology, a lane without a log, and a manual clock.
 
 use core::net::{IpAddr, Ipv4Addr};
 use std::collections::VecDeque;
@@ -26,11 +25,12 @@ use crate::definitions::{
 use crate::dispatch::policy_updates::PolicyUpdates;
 use crate::dispatch::reply_address::ReplyAddress;
 use crate::dispatch::work::{DirectReply, Item, Work};
+use crate::endpoint::event::Event;
+use crate::endpoint::{EndpointOptions, Env, Peer, ReplyDirectory};
 use crate::ids::{QueueId, SessionId, Token};
 use crate::node::{self, Destination, Driver, LaneInput, LaneOutputs, NodeTask, Notice};
 use crate::operations::NodeIncarnation;
-use crate::session::event::Event;
-use crate::session::{Env, Peer, ReplyDirectory, Session, SessionOptions};
+use crate::session::{Session, SessionOptions};
 use crate::shard::input::Input;
 use crate::topology::Topology;
 
@@ -76,6 +76,8 @@ pub(super) struct World {
     events: VecDeque<(SessionId, Event)>,
     /// Batches and questions wait in `waiting` while set.
     pub(super) hold: bool,
+    /// Like `hold`, but only batches wait.
+    pub(super) is_disk_full: bool,
     /// Until when messages are routed.
     pub(super) definitions_valid_until: Instant,
     pub(super) waiting: VecDeque<(SessionId, Item)>,
@@ -83,6 +85,8 @@ pub(super) struct World {
     pub(super) catching_up: Vec<(usize, NodeId, Token)>,
     /// What was asked of shards, printed.
     pub(super) asked: Vec<String>,
+    /// Events for sessions that the test drives itself.
+    pub(super) other_events: Vec<Event>,
     sweep: PolicyUpdates,
 }
 
@@ -100,10 +104,12 @@ impl World {
             clients: Vec::new(),
             events: VecDeque::new(),
             hold: false,
+            is_disk_full: false,
             definitions_valid_until: Instant(u64::MAX),
             waiting: VecDeque::new(),
             catching_up: Vec::new(),
             asked: Vec::new(),
+            other_events: Vec::new(),
             sweep: PolicyUpdates::default(),
         };
         world.topology.set_cluster_version(LOSSLESS_SINCE);
@@ -120,6 +126,20 @@ impl World {
         world.queue("q2", 2);
         world.queue("q3", 1);
         world
+    }
+
+    pub(super) fn endpoint_options(&mut self) -> &mut EndpointOptions {
+        Arc::make_mut(&mut self.options.endpoint)
+    }
+
+    pub(super) fn env(&self) -> Env<'_> {
+        Env {
+            topology: &self.topology,
+            replies: &self.replies,
+            shards: &2,
+            home: HOME,
+            definitions_valid_until: self.definitions_valid_until,
+        }
     }
 
     /// Writes a row, gives its version; queues follow.
@@ -278,6 +298,8 @@ impl World {
             let client = session.0 as usize - 1;
             if client < self.clients.len() {
                 self.event(client, event);
+            } else {
+                self.other_events.push(event);
             }
         }
     }
@@ -500,9 +522,9 @@ impl World {
         }
     }
 
-    fn hand_over(&mut self, id: SessionId, work: Work) {
+    pub(super) fn hand_over(&mut self, id: SessionId, work: Work) {
         for item in work.items {
-            if self.hold {
+            if self.hold || self.is_disk_full && matches!(item, Item::Propose { .. }) {
                 self.waiting.push_back((id, item));
             } else {
                 self.item(id, item);
@@ -666,7 +688,7 @@ impl Driver for World {
             NodeTask::Configure(vhost) => self.sweep.add(vhost),
             NodeTask::ConfigureAgain(version) => self.sweep.repeat_from(version),
             NodeTask::LookAtRights { user, vhost } => {
-                self.tell_all(&Event::OtherRights(Arc::new([(user, vhost)].into())));
+                self.tell_all(&Event::PermissionsChanged(Arc::new([(user, vhost)].into())));
             }
             NodeTask::SendAway(deletion) => self.tell_all(&Event::Deleted([deletion].into())),
             _ => {}

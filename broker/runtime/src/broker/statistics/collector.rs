@@ -12,8 +12,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use warren_broker_core::discards::Discard;
+use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::node::LaneInput;
-use warren_broker_core::session::tally::Count;
 use warren_broker_core::shard::input::Input;
 use warren_broker_core::shard::stats::{QueueLevels, ShardCounters};
 use warren_broker_core::topology::Topology;

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use prost::Message;
+use warren_broker_core::endpoint::counters::{Count, Traffic};
 use warren_broker_core::ids::{QueueId, SessionId};
-use warren_broker_core::session::tally::{Count, Traffic};
 use warren_cluster_core::ids::NodeId;
 
 use super::report::ById;

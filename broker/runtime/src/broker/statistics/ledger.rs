@@ -10,8 +10,10 @@ use std::sync::Arc;
 
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::discards::Discards;
+use warren_broker_core::endpoint::counters::{
+    ChannelCounters, Count, SessionCounters, Sizes, Traffic,
+};
 use warren_broker_core::ids::{QueueId, SessionId};
-use warren_broker_core::session::tally::{Count, SessionTally, Sizes, Tally, Traffic};
 use warren_broker_core::session::{ChannelInfo, SessionInfo, State};
 use warren_broker_core::topology::Topology;
 use warren_protocol::ShortString;
@@ -31,16 +33,16 @@ pub struct SessionReport {
     pub id: SessionId,
     pub info: SessionInfo,
     /// Since its last report.
-    pub tally: SessionTally,
+    pub tally: SessionCounters,
     /// Since it was opened. `None` of a session that the node itself drives.
     pub socket: Option<SocketCounts>,
     /// With its first report after the login, unless that is its last one.
-    pub endpoint: Option<Box<Endpoint>>,
+    pub endpoint: Option<Box<SocketInfo>>,
 }
 
 /// What never changes of a connection's socket.
 #[derive(Debug)]
-pub struct Endpoint {
+pub struct SocketInfo {
     pub local: SocketAddr,
     /// Milliseconds since 1970.
     pub connected_at: u64,
@@ -162,7 +164,7 @@ impl Ledger {
     fn enter_tally(
         &mut self,
         vhost: &Arc<str>,
-        tally: Tally,
+        tally: ChannelCounters,
         mut channel: Option<(SessionId, &mut Channel)>,
         topology: &Topology,
     ) {
@@ -265,7 +267,7 @@ fn add_target(channel: &mut Channel, exchange: Option<&[u8]>, queue: QueueId, tr
     targets.push(target);
 }
 
-fn connection(id: SessionId, info: &SessionInfo, endpoint: Endpoint) -> Connection {
+fn connection(id: SessionId, info: &SessionInfo, endpoint: SocketInfo) -> Connection {
     // A listener for both kinds of address shows those of IPv4 in the form of IPv6.
     let peer = SocketAddr::new(info.peer.address.to_canonical(), info.peer.port);
     let local = SocketAddr::new(endpoint.local.ip().to_canonical(), endpoint.local.port());

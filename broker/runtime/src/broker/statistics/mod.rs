@@ -37,7 +37,7 @@ use self::collector::Collector;
 pub use self::collector::Snapshot;
 use self::history::PERIOD_MILLIS;
 use self::inbox::Inbox;
-pub use self::ledger::{Endpoint, SessionReport};
+pub use self::ledger::{SessionReport, SocketInfo};
 use self::logins::LoginCounts;
 use self::peers::Exchanged;
 pub use self::peers::{Reset, Subject};
@@ -72,7 +72,7 @@ impl SessionReport {
         Self {
             id: session.id(),
             info: session.info(),
-            tally: session.take_tally(),
+            tally: session.take_counters(),
             socket: None,
             endpoint: None,
         }

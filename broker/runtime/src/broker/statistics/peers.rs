@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use tokio::task::JoinSet;
+use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
-use warren_broker_core::session::event::Event;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::NodeId;
 

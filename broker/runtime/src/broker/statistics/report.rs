@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{self, DecodeContext, WireType};
 use prost::{DecodeError, Message};
+use warren_broker_core::endpoint::counters::Traffic;
 use warren_broker_core::ids::SessionId;
-use warren_broker_core::session::tally::Traffic;
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_protocol::{FieldTable, Table};
 
@@ -585,8 +585,8 @@ pub struct Consumer {
 
 #[cfg(test)]
 mod tests {
+    use warren_broker_core::endpoint::counters::Count;
     use warren_broker_core::ids::{Holder, QueueId};
-    use warren_broker_core::session::tally::Count;
 
     use super::*;
 

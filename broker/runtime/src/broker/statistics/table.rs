@@ -16,8 +16,8 @@ use bytes::Bytes;
 use foldhash::fast::FixedState;
 use hashbrown::hash_table::{Entry, HashTable};
 use prost::encoding::{decode_varint, encode_varint};
+use warren_broker_core::endpoint::counters::Traffic;
 use warren_broker_core::ids::{Holder, QueueId, SessionId};
-use warren_broker_core::session::tally::Traffic;
 use warren_broker_core::shard::stats::{Attempts, QueueLevels};
 use warren_cluster_core::ids::ShardId;
 
@@ -270,7 +270,7 @@ impl<T: TableValue + Clone + Default> PartialEq for Table<T> {
 
 #[cfg(test)]
 mod tests {
-    use warren_broker_core::session::tally::Count;
+    use warren_broker_core::endpoint::counters::Count;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use warren_broker_core::endpoint::counters::{Count, Traffic};
 use warren_broker_core::ids::{Holder, QueueId};
-use warren_broker_core::session::tally::{Count, Traffic};
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::{NodeId, ShardId};

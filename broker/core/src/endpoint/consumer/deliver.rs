@@ -1,0 +1,211 @@
+//! Delivers messages to a consumer: assigns delivery tags, applies the shared prefetch limit and
+//! grants the shard new credit.
+//!
+//! Invariant: the consumers of a channel together never have more unacknowledged messages than its
+//! shared prefetch limit.
+
+use std::vec::IntoIter;
+
+use bytes::{Bytes, BytesMut};
+use warren_protocol::{Properties, ShortStr};
+
+use super::Consumers;
+use crate::dispatch::settle::single;
+use crate::endpoint::Endpoint;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::counters::Count;
+use crate::message::{self, MessageParts};
+use crate::shard::effect::Delivered;
+use crate::shard::input::{Input, Verdict};
+
+const DELIVERY_COUNT: &str = "x-delivery-count";
+const ACQUIRED_COUNT: &str = "x-acquired-count";
+
+/// The protocol's output for deliveries.
+pub(crate) trait DeliverySink {
+    fn is_full(&self) -> bool;
+    fn write(&mut self, tag: u64, consumer_tag: &[u8], delivered: &Delivered);
+}
+
+/// Why [`Consumers::deliver`] stopped.
+pub(crate) enum Written {
+    All,
+    SinkFull,
+    /// The channel's prefetch is used up.
+    PrefetchReached,
+}
+
+impl Consumers {
+    /// Writes messages of one consumer until the sink is full or the prefetch limit is reached.
+    pub(crate) fn deliver(
+        &mut self,
+        number: u32,
+        messages: &mut IntoIter<Delivered>,
+        sink: &mut impl DeliverySink,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Written {
+        let (mut capacity, holder) = (self.capacity(endpoint), endpoint.holder(number));
+        let Some(holding) = endpoint.holders.get_mut(number) else {
+            return Written::All;
+        };
+        let queue = holding.queue;
+        let traced = cx
+            .env
+            .topology
+            .traces()
+            .then(|| messages.as_slice().to_vec());
+        let mut written = Written::All;
+        let (first_tag, mut redelivered) = (self.next_tag, 0);
+        while !messages.as_slice().is_empty() {
+            if sink.is_full() {
+                written = Written::SinkFull;
+                break;
+            }
+            if capacity == 0 && (!holding.auto_ack || holding.acks_on_write) {
+                written = Written::PrefetchReached;
+                break;
+            }
+            let Some(delivered) = messages.next() else {
+                break;
+            };
+            let tag = self.next_tag;
+            self.next_tag += 1;
+            if !holding.auto_ack {
+                self.unacked.push(tag, number, delivered.id);
+                holding.outstanding += 1;
+                capacity -= 1;
+            } else if holding.acks_on_write {
+                let ack = single(queue, holder, delivered.id, Verdict::Ack);
+                endpoint.settles.add(holding.shard, ack, cx.work);
+            }
+            redelivered += u64::from(delivered.redelivered);
+            holding.window = holding.window.saturating_sub(1);
+            holding.written_bytes += delivered.message.len() as u64;
+            let counted = (holding.counts && delivered.delivery_count > 0)
+                .then(|| with_delivery_count(&delivered));
+            let delivered = counted.unwrap_or(delivered);
+            sink.write(tag, holding.tag.as_bytes(), &delivered);
+        }
+        let count = match holding.auto_ack {
+            true => Count::DeliverNoAck,
+            false => Count::Deliver,
+        };
+        self.count_deliveries(queue, count, self.next_tag - first_tag, redelivered);
+        if let Some(traced) = traced {
+            let out = traced.len() - messages.as_slice().len();
+            endpoint.trace_deliveries(self.channel, queue, &traced[..out], cx);
+        }
+        endpoint.give_credit(number, self.shared_prefetch, cx);
+        written
+    }
+
+    /// How many more messages the shared prefetch limit allows. Gets do not count. A message that
+    /// is acknowledged in a transaction counts until the commit.
+    #[inline]
+    pub(crate) fn capacity(&self, endpoint: &Endpoint) -> u32 {
+        if self.shared_prefetch == 0 {
+            return u32::MAX;
+        }
+        let holders = endpoint.holders.iter();
+        let own = holders.filter(|it| it.channel == self.channel);
+        let consumers = own.filter(|it| !it.tag.as_bytes().is_empty());
+        let out: u32 = consumers.map(|it| it.outstanding).sum();
+        u32::from(self.shared_prefetch).saturating_sub(out)
+    }
+
+    /// Grants credit for all consumers, after the shared limit or its use has changed.
+    pub(crate) fn grant_credit(&self, endpoint: &mut Endpoint, cx: &mut StepContext<'_, '_>) {
+        for &number in &self.active {
+            endpoint.give_credit(number, self.shared_prefetch, cx);
+        }
+    }
+}
+
+impl Endpoint {
+    /// Grants the shard new credit once half a window is written. Under a `shared` limit, credit
+    /// follows each settlement, so that no message waits here while another consumer could take it.
+    #[inline]
+    fn give_credit(&mut self, number: u32, shared: u16, cx: &mut StepContext<'_, '_>) {
+        let window = self.options.window;
+        let holder = self.holder(number);
+        let Some(holding) = self.holders.get_mut(number) else {
+            return;
+        };
+        let (missing, least) = if shared == 0 || holding.auto_ack {
+            let missing = window.messages.saturating_sub(holding.window);
+            (missing, window.messages / 2)
+        } else {
+            let has = holding.window.saturating_add(holding.outstanding);
+            (window.most(shared).saturating_sub(has), 1)
+        };
+        if missing < least && holding.written_bytes < window.bytes / 2 {
+            return;
+        }
+        holding.window += missing;
+        let input = Input::Credit {
+            queue: holding.queue,
+            holder,
+            messages: missing,
+            bytes: std::mem::take(&mut holding.written_bytes),
+        };
+        let shard = holding.shard;
+        // Settlements go first, so that a requeued message is delivered before newer messages.
+        self.ask(shard, input, cx.work);
+    }
+}
+
+/// Adds the headers that count the deliveries and the failed deliveries of a message.
+#[cold]
+pub(crate) fn with_delivery_count(delivered: &Delivered) -> Delivered {
+    let parts = parts(&delivered.message);
+    let visible = message::visible(parts.properties);
+    let known = Properties::from_raw(&visible);
+    let headers = known.headers();
+    let headers = headers.and_then(|headers| headers.to_field_table().ok());
+    let mut headers = headers.unwrap_or_default();
+    for (name, count) in counts(delivered.delivery_count) {
+        if count > 0 {
+            let name = ShortStr::truncated(name).to_short_string();
+            headers.set(name, i64::from(count).into());
+        }
+    }
+    let properties = known.edit().headers_from(&headers).finish();
+    let parts = MessageParts {
+        properties: &properties,
+        ..parts
+    };
+    let mut message = BytesMut::with_capacity(parts.encoded_len());
+    parts.encode(&mut message);
+    Delivered {
+        message: message.freeze(),
+        ..delivered.clone()
+    }
+}
+
+pub(crate) fn parts(message: &Bytes) -> MessageParts<'_> {
+    // What a shard hands out it has decoded when it was stored.
+    MessageParts::decode(message).unwrap_or_default()
+}
+
+/// The two counts that a shard gives in one number. A new leader knows the failures alone, and the
+/// message was out at least as often.
+fn counts(both: u32) -> [(&'static str, u32); 2] {
+    let (failed, acquired) = (both & 0xffff, both >> 16);
+    [
+        (DELIVERY_COUNT, failed),
+        (ACQUIRED_COUNT, acquired.max(failed)),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_was_out_as_often_as_it_has_failed_at_least() {
+        assert_eq!(counts(2), [(DELIVERY_COUNT, 2), (ACQUIRED_COUNT, 2)]);
+        let both = 5 << 16 | 2;
+        assert_eq!(counts(both), [(DELIVERY_COUNT, 2), (ACQUIRED_COUNT, 5)]);
+    }
+}

@@ -1,0 +1,175 @@
+//! Consuming: attaches consumers to queues and tracks the messages that a channel holds.
+
+pub(crate) mod deliver;
+pub(crate) mod get;
+pub(crate) mod holders;
+pub(super) mod requeue;
+pub(crate) mod settle;
+pub(crate) mod unacked;
+
+use warren_cluster_core::ids::ShardId;
+use warren_protocol::ShortString;
+
+use self::holders::HolderState;
+use self::unacked::UnackedTable;
+use super::Endpoint;
+use super::context::StepContext;
+use super::counters::Counts;
+use super::permissions::FoundQueue;
+use crate::dispatch::work::Work;
+use crate::ids::{Holder, QueueId, Token};
+use crate::shard::input::{Attach, Input};
+
+/// The settings of a new consumer.
+#[derive(Debug, Default)]
+pub(crate) struct Subscription {
+    /// Must not be empty, because the empty tag marks a holder for gets.
+    pub(crate) tag: ShortString,
+    pub(crate) auto_ack: bool,
+    pub(crate) exclusive: bool,
+    pub(crate) priority: i32,
+    /// 0 is no limit.
+    pub(crate) prefetch: u32,
+    /// The consumer's own acknowledgement timeout, in milliseconds.
+    pub(crate) timeout: Option<u32>,
+}
+
+/// The consuming half of a channel. Its consumers and gets share one sequence of delivery tags.
+pub(crate) struct Consumers {
+    pub(super) channel: u16,
+    /// The holder numbers of the consumers that are not cancelled.
+    pub(crate) active: Vec<u32>,
+    /// The prefetch limit for all consumers together. 0 is no limit.
+    pub(crate) shared_prefetch: u16,
+    pub(crate) unacked: UnackedTable,
+    /// The holders for gets, one per queue.
+    getters: Vec<(QueueId, u32)>,
+    next_tag: u64,
+    pub(super) counters: Option<Box<Counts<QueueId>>>,
+}
+
+impl Consumers {
+    pub(crate) fn new(channel: u16, shared_prefetch: u16) -> Self {
+        Self {
+            channel,
+            active: Vec::new(),
+            shared_prefetch,
+            unacked: UnackedTable::default(),
+            getters: Vec::new(),
+            next_tag: 1,
+            counters: None,
+        }
+    }
+
+    /// The next delivery tag.
+    #[inline]
+    pub(crate) fn issue_tag(&mut self) -> u64 {
+        let tag = self.next_tag;
+        self.next_tag += 1;
+        tag
+    }
+
+    /// Starts a consumer. Returns its holder number, and the token of the shard's response, which
+    /// is `Effect::Attached` or `Effect::Refused`.
+    pub(crate) fn attach(
+        &mut self,
+        queue: FoundQueue,
+        subscription: Subscription,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) -> (u32, Token) {
+        let auto_ack = subscription.auto_ack;
+        let mut window = endpoint.options.window;
+        window.messages = window.most(if auto_ack { 0 } else { self.shared_prefetch });
+        let (number, token) = (endpoint.holders.issue(), endpoint.token(self.channel));
+        let mut state = self.holder_state(number, queue, subscription);
+        state.window = window.messages;
+        let attach = Attach {
+            holder: endpoint.holder(number),
+            queue: queue.id,
+            auto_ack: auto_ack && !state.acks_on_write,
+            exclusive: state.exclusive,
+            priority: state.priority,
+            prefetch: if auto_ack { 0 } else { state.prefetch },
+            timeout: state.timeout,
+            window,
+            token,
+        };
+        endpoint.holders.insert(state);
+        self.active.push(number);
+        endpoint.ask(queue.shard, Input::Attach(attach), cx.work);
+        (number, token)
+    }
+
+    fn holder_state(&self, number: u32, queue: FoundQueue, settings: Subscription) -> HolderState {
+        HolderState {
+            number,
+            channel: self.channel,
+            auto_ack: settings.auto_ack,
+            acks_on_write: settings.auto_ack && self.shared_prefetch != 0 && !queue.counts,
+            exclusive: settings.exclusive,
+            detached: false,
+            prefetch: settings.prefetch,
+            priority: settings.priority,
+            queue: queue.id,
+            shard: queue.shard,
+            counts: queue.counts,
+            tag: settings.tag,
+            outstanding: 0,
+            window: 0,
+            written_bytes: 0,
+            acked: 0,
+            timeout: settings.timeout,
+        }
+    }
+
+    /// Removes a holder that its shard has already dropped.
+    pub(crate) fn remove_holder(
+        &mut self,
+        number: u32,
+        endpoint: &mut Endpoint,
+    ) -> Option<HolderState> {
+        self.getters.retain(|(_, getter)| *getter != number);
+        endpoint.holders.remove(number)
+    }
+
+    /// Removes the holders of a closing channel. The shards requeue their messages.
+    pub(crate) fn release(&mut self, endpoint: &mut Endpoint, work: &mut Work) {
+        for holding in endpoint.holders.extract(|it| it.channel == self.channel) {
+            endpoint.gone(holding.shard, holding.queue, holding.number, work);
+        }
+        self.active = Vec::new();
+        self.getters = Vec::new();
+        self.unacked = UnackedTable::default();
+    }
+}
+
+impl Endpoint {
+    /// A holder of this session.
+    pub(crate) fn holder(&self, number: u32) -> Holder {
+        Holder {
+            session: self.id,
+            number,
+        }
+    }
+
+    /// Asks the shard to stop deliveries to a holder. Returns the token of `Effect::Detached`.
+    pub(crate) fn detach(&mut self, number: u32, channel: u16, work: &mut Work) -> Option<Token> {
+        let holding = self.holders.get(number)?;
+        let (queue, shard) = (holding.queue, holding.shard);
+        let token = self.token(channel);
+        let detach = Input::Detach {
+            queue,
+            holder: self.holder(number),
+            token,
+        };
+        self.ask(shard, detach, work);
+        Some(token)
+    }
+
+    /// Tells the shard to drop a holder and to requeue its messages.
+    fn gone(&mut self, shard: ShardId, queue: QueueId, number: u32, work: &mut Work) {
+        let holder = self.holder(number);
+        self.ask(shard, Input::Gone { queue, holder }, work);
+    }
+}

@@ -1,0 +1,124 @@
+//! Settling deliveries: sends acknowledgements, rejections and requeues to the shards.
+
+use warren_protocol::ReplyCode;
+
+use super::holders::HolderState;
+use super::unacked::Unacked;
+use crate::dispatch::settle::single;
+use crate::dispatch::work::Work;
+use crate::endpoint::Endpoint;
+use crate::endpoint::context::StepContext;
+use crate::exception::Exception;
+use crate::ids::{MessageId, Token};
+use crate::shard::input::{Input, Settle, Verdict};
+
+/// Waits until settlements are committed in the logs of their shards.
+#[derive(Debug)]
+pub(crate) struct SettleBarrier {
+    shards_left: usize,
+    /// Responses with an older token belong to an earlier channel with the same number.
+    after: Token,
+}
+
+impl SettleBarrier {
+    /// Takes the token of an `Effect::Settled`. Returns whether it belongs to this barrier.
+    pub(crate) fn take_response(&mut self, token: Token) -> bool {
+        let is_own = token.0 > self.after.0;
+        self.shards_left = self.shards_left.saturating_sub(usize::from(is_own));
+        is_own
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.shards_left == 0
+    }
+}
+
+impl Endpoint {
+    /// Settles one delivery that was taken from its channel's table.
+    #[inline]
+    pub(crate) fn settle(
+        &mut self,
+        entry: &Unacked,
+        verdict: Verdict,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let verdict = match verdict {
+            Verdict::Requeue { failed } => self.requeue(entry, failed, cx),
+            other => other,
+        };
+        let holder = self.holder(entry.holder);
+        // The holder is missing if its queue was deleted.
+        let Some(holding) = self.holders.get_mut(entry.holder) else {
+            return;
+        };
+        holding.outstanding = holding.outstanding.saturating_sub(1);
+        holding.acked += u64::from(matches!(verdict, Verdict::Ack));
+        let settle = single(holding.queue, holder, entry.message, verdict);
+        self.settles.add(holding.shard, settle, cx.work);
+        if holding.detached && holding.outstanding == 0 {
+            self.holders.remove(entry.holder);
+        }
+    }
+
+    /// Settles deliveries and asks their shards to report when that is committed.
+    pub(crate) fn settle_durably(
+        &mut self,
+        channel: u16,
+        settles: &[(Unacked, Verdict)],
+        cx: &mut StepContext<'_, '_>,
+    ) -> SettleBarrier {
+        let mut shards = Vec::new();
+        for (entry, verdict) in settles {
+            if let Some(holding) = self.holders.get(entry.holder)
+                && !shards.contains(&holding.shard)
+            {
+                shards.push(holding.shard);
+            }
+            self.settle(entry, *verdict, cx);
+        }
+        let after = self.token(channel);
+        for shard in &shards {
+            let (session, token) = (self.id, self.token(channel));
+            self.ask(*shard, Input::SettleBarrier { session, token }, cx.work);
+        }
+        SettleBarrier {
+            shards_left: shards.len(),
+            after,
+        }
+    }
+
+    /// Calls [`Endpoint::requeue_held`] for every holder, when the node ends the session.
+    pub(crate) fn requeue_all(&mut self, work: &mut Work) {
+        self.settles.flush(work);
+        for holding in self.holders.iter() {
+            self.requeue_held(holding, work);
+        }
+    }
+
+    /// Stops deliveries to a holder and requeues its messages without counting a failed delivery.
+    pub(crate) fn requeue_held(&self, holding: &HolderState, work: &mut Work) {
+        let queue = holding.queue;
+        let holder = self.holder(holding.number);
+        let detach = Input::Detach {
+            queue,
+            holder,
+            token: Token(0),
+        };
+        let requeue_held = Settle {
+            queue,
+            holder,
+            first: MessageId(0),
+            last: MessageId(u64::MAX),
+            verdict: Verdict::Requeue { failed: false },
+        };
+        work.ask(holding.shard, detach);
+        work.ask(holding.shard, Input::Settle(requeue_held));
+    }
+}
+
+pub(crate) fn unknown_tag(tag: u64) -> Exception {
+    Exception::new(
+        ReplyCode::PreconditionFailed,
+        format!("unknown delivery tag {tag}"),
+    )
+}

@@ -1,0 +1,317 @@
+//! Message counters per channel, exchange and queue. The driver takes them every few seconds.
+//!
+//! Invariants:
+//! - a message is counted once, without an allocation if its exchange or queue was used recently;
+//! - there are entries only for exchanges and queues that were used since the counters were taken.
+
+use std::collections::BTreeMap;
+use std::ops::{AddAssign, Index, IndexMut};
+
+use warren_protocol::ShortString;
+
+use super::consumer::Consumers;
+use super::producer::{Producer, Publish};
+use super::{Endpoint, short};
+use crate::discards::{Discard, Discards};
+use crate::ids::QueueId;
+
+/// Upper bounds of the sizes of bodies, RabbitMQ's; one more bucket has the rest.
+pub const SIZE_BOUNDS: [u64; 8] = [
+    100,
+    1000,
+    10_000,
+    100_000,
+    1_000_000,
+    10_000_000,
+    50_000_000,
+    100_000_000,
+];
+
+/// The queue id under which direct replies are counted.
+pub const NO_QUEUE: QueueId = QueueId(0);
+
+/// Exchanges or queues of a channel that are found without a tree.
+const RECENT_MAX: usize = 8;
+
+/// What is counted, by RabbitMQ's names. Nodes exchange these in this order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Count {
+    Publish,
+    /// Of those, the ones that want a confirm.
+    PublishConfirm,
+    /// Copies that went to queues.
+    Routed,
+    Confirm,
+    ReturnUnroutable,
+    DropUnroutable,
+    Deliver,
+    DeliverNoAck,
+    Get,
+    GetNoAck,
+    GetEmpty,
+    Redeliver,
+    Ack,
+}
+
+/// A number for each [`Count`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Traffic(pub [u64; Self::COUNTS]);
+
+impl Traffic {
+    pub const COUNTS: usize = Count::Ack as usize + 1;
+
+    #[must_use]
+    pub fn of(count: Count, number: u64) -> Self {
+        let mut traffic = Self::default();
+        traffic[count] = number;
+        traffic
+    }
+}
+
+impl Index<Count> for Traffic {
+    type Output = u64;
+
+    #[inline]
+    fn index(&self, count: Count) -> &u64 {
+        &self.0[count as usize]
+    }
+}
+
+impl IndexMut<Count> for Traffic {
+    #[inline]
+    fn index_mut(&mut self, count: Count) -> &mut u64 {
+        &mut self.0[count as usize]
+    }
+}
+
+impl AddAssign<&Self> for Traffic {
+    fn add_assign(&mut self, more: &Self) {
+        for (sum, more) in self.0.iter_mut().zip(more.0) {
+            *sum = sum.wrapping_add(more);
+        }
+    }
+}
+
+/// Sizes of published bodies, by [`SIZE_BOUNDS`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Sizes {
+    pub counts: [u64; SIZE_BOUNDS.len() + 1],
+    pub bytes: u64,
+}
+
+impl Sizes {
+    #[inline]
+    fn add(&mut self, bytes: u64) {
+        let mut bucket = 0;
+        while bucket < SIZE_BOUNDS.len() && bytes > SIZE_BOUNDS[bucket] {
+            bucket += 1;
+        }
+        self.counts[bucket] += 1;
+        self.bytes += bytes;
+    }
+}
+
+impl AddAssign<&Self> for Sizes {
+    fn add_assign(&mut self, more: &Self) {
+        for (sum, more) in self.counts.iter_mut().zip(more.counts) {
+            *sum += more;
+        }
+        self.bytes += more.bytes;
+    }
+}
+
+/// Traffic by exchange or queue. A key may come twice.
+#[derive(Debug)]
+pub struct Counts<K> {
+    recent: Vec<(K, Traffic)>,
+    earlier: BTreeMap<K, Traffic>,
+}
+
+impl<K> Default for Counts<K> {
+    fn default() -> Self {
+        Self {
+            recent: Vec::new(),
+            earlier: BTreeMap::new(),
+        }
+    }
+}
+
+impl<K: Ord> Counts<K> {
+    #[inline]
+    fn find(&mut self, is_it: impl Fn(&K) -> bool, key: impl FnOnce() -> K) -> &mut Traffic {
+        let mut at = 0;
+        while at < self.recent.len() {
+            if is_it(&self.recent[at].0) {
+                return &mut self.recent[at].1;
+            }
+            at += 1;
+        }
+        self.begin(key())
+    }
+
+    #[cold]
+    fn begin(&mut self, key: K) -> &mut Traffic {
+        if self.recent.len() == RECENT_MAX {
+            for (key, traffic) in self.recent.drain(..) {
+                *self.earlier.entry(key).or_default() += &traffic;
+            }
+        }
+        self.recent.reserve_exact(1);
+        &mut self.recent.push_mut((key, Traffic::default())).1
+    }
+
+    fn absorb(&mut self, more: Self) {
+        for (key, traffic) in more.into_entries() {
+            *self.earlier.entry(key).or_default() += &traffic;
+        }
+    }
+
+    pub fn into_entries(self) -> impl Iterator<Item = (K, Traffic)> {
+        self.earlier.into_iter().chain(self.recent)
+    }
+}
+
+/// The traffic of one channel, or the sum of several channels.
+#[derive(Debug, Default)]
+pub struct ChannelCounters {
+    pub exchanges: Counts<ShortString>,
+    pub queues: Counts<QueueId>,
+    /// Confirms are not counted per exchange.
+    pub confirms: u64,
+    pub sizes: Sizes,
+}
+
+/// The counts of a session since the driver last took them.
+#[derive(Debug, Default)]
+pub struct SessionCounters {
+    /// Of open channels, by their numbers.
+    pub channels: Vec<(u16, Box<ChannelCounters>)>,
+    /// Of all that were closed meanwhile.
+    pub closed: ChannelCounters,
+    pub channels_opened: u64,
+    pub channels_closed: u64,
+    pub queues_declared: u64,
+    pub discards: Discards,
+    /// A queue with a message that the client keeps requeueing without a limit.
+    pub looping: Option<QueueId>,
+}
+
+impl Producer {
+    /// Counts a publish that is routed to this many queues.
+    #[inline]
+    pub(crate) fn count_publish(
+        &mut self,
+        exchange: &[u8],
+        body: &[u8],
+        queues: usize,
+    ) -> &mut Traffic {
+        let counters = self.counters.get_or_insert_default();
+        counters.sizes.add(body.len() as u64);
+        // The default exchange is compared without a call.
+        let is_it = |name: &ShortString| {
+            let name = name.as_bytes();
+            name.len() == exchange.len() && (name.is_empty() || name == exchange)
+        };
+        let traffic = counters.exchanges.find(is_it, || short(exchange));
+        traffic[Count::Publish] += 1;
+        traffic[Count::PublishConfirm] += u64::from(self.wants_confirms);
+        traffic[Count::Routed] += queues as u64;
+        traffic
+    }
+
+    /// Counts an unroutable publish, which is either returned or discarded.
+    #[cold]
+    pub(crate) fn count_unroutable(
+        &mut self,
+        publish: &Publish<'_>,
+        body: &[u8],
+        is_returned: bool,
+        endpoint: &mut Endpoint,
+    ) {
+        let count = match is_returned {
+            true => Count::ReturnUnroutable,
+            false => Count::DropUnroutable,
+        };
+        self.count_publish(publish.exchange, body, 0)[count] += 1;
+        if !is_returned && !publish.unreachable {
+            endpoint.counters().discards[Discard::Unroutable] += 1;
+        }
+    }
+
+    /// Counts positive confirms that were sent to the client.
+    pub(crate) fn count_confirms(&mut self, confirms: u64) {
+        if confirms > 0 {
+            self.counters.get_or_insert_default().confirms += confirms;
+        }
+    }
+}
+
+impl Consumers {
+    /// Counts messages of a queue that were sent to the client.
+    pub(crate) fn count_deliveries(
+        &mut self,
+        queue: QueueId,
+        count: Count,
+        all: u64,
+        redelivered: u64,
+    ) {
+        let traffic = self
+            .counters
+            .get_or_insert_default()
+            .find(|it| *it == queue, || queue);
+        traffic[count] += all;
+        traffic[Count::Redeliver] += redelivered;
+    }
+}
+
+impl Endpoint {
+    pub(crate) fn counters(&mut self) -> &mut SessionCounters {
+        self.counters.get_or_insert_default()
+    }
+
+    /// Takes everything that was counted since the last call, given the open channels.
+    pub(crate) fn take_counters<'a>(
+        &mut self,
+        channels: impl IntoIterator<Item = (&'a mut Producer, &'a mut Consumers)>,
+    ) -> SessionCounters {
+        let mut counters = *self.counters.take().unwrap_or_default();
+        let mut acks = self.holders.take_acks();
+        for (producer, consumers) in channels {
+            let own = take_channel(producer, consumers, &mut acks);
+            counters
+                .channels
+                .extend(own.map(|own| (consumers.channel, own)));
+        }
+        counters
+    }
+
+    /// Keeps the counters of a closed channel, after its holders were removed.
+    pub(crate) fn keep_counters(&mut self, (producer, consumers): (&mut Producer, &mut Consumers)) {
+        let own = take_channel(producer, consumers, self.holders.acks_of_removed());
+        let counters = self.counters();
+        counters.channels_closed += 1;
+        if let Some(own) = own {
+            counters.closed.exchanges.absorb(own.exchanges);
+            counters.closed.queues.absorb(own.queues);
+            counters.closed.confirms += own.confirms;
+            counters.closed.sizes += &own.sizes;
+        }
+    }
+}
+
+/// Merges the counters of both halves of a channel with the acknowledgements of its holders.
+fn take_channel(
+    producer: &mut Producer,
+    consumers: &mut Consumers,
+    acks: &mut BTreeMap<(u16, QueueId), u64>,
+) -> Option<Box<ChannelCounters>> {
+    let own = (consumers.channel, QueueId(0))..=(consumers.channel, QueueId(u64::MAX));
+    for ((_, queue), acks) in acks.extract_if(own, |_, _| true) {
+        consumers.count_deliveries(queue, Count::Ack, acks, 0);
+    }
+    let mut counters = producer.counters.take();
+    if let Some(queues) = consumers.counters.take() {
+        counters.get_or_insert_default().queues = *queues;
+    }
+    counters
+}

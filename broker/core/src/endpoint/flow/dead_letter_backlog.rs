@@ -1,0 +1,162 @@
+//! Slows publishers whose queue has too many pending dead letters, delayed or held messages.
+//!
+//! A session samples its publishes, so that the hot path pays one subtraction. It asks the queue of
+//! a sampled message for its backlog. While the backlog is too large, each further sample for that
+//! queue pauses the connection. A pause is limited, because the acknowledgements that would drain
+//! the backlog may be waiting behind the publishes.
+
+use warren_cluster_core::ids::Instant;
+
+use crate::definitions::LOSSLESS_SINCE;
+use crate::endpoint::Endpoint;
+use crate::endpoint::context::StepContext;
+use crate::exception::resource;
+use crate::ids::Token;
+use crate::shard::effect::Reply;
+use crate::shard::input::Input;
+use crate::topology::Destination;
+
+/// The backlog from which publishers are slowed.
+const PENDING_MAX: u64 = 50_000;
+const PENDING_BYTES_MAX: u64 = 128 << 20;
+/// The mean weight between two samples. A message weighs its body and [`MESSAGE_WEIGHT`].
+pub(crate) const SAMPLE_WEIGHT: u32 = 1 << 20;
+const MESSAGE_WEIGHT: u32 = 4096;
+const PAUSE_MILLIS: u64 = 1000;
+/// The time between two queries during a pause.
+const AGAIN_MILLIS: u64 = 20;
+
+/// The queue that a session is asking about, or that it knows to be congested.
+#[derive(Debug)]
+pub(crate) struct BacklogWatch {
+    to: Destination,
+    asked: Option<Token>,
+    /// The time of the next query, once the queue is known to be congested.
+    pub(crate) again: Option<Instant>,
+    pub(crate) paused_until: Option<Instant>,
+}
+
+impl Endpoint {
+    /// Whether a publish with a body of this size is the next sample.
+    #[inline]
+    pub(crate) fn is_sample(&mut self, bytes: usize) -> bool {
+        self.until_sample = self
+            .until_sample
+            .saturating_sub(bytes as u32 + MESSAGE_WEIGHT);
+        self.until_sample == 0
+    }
+
+    #[cold]
+    pub(crate) fn sample(
+        &mut self,
+        found: impl Iterator<Item = Destination>,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        // A fixed interval could always miss one queue of a publisher that alternates.
+        let random = self.random.draw();
+        self.until_sample = SAMPLE_WEIGHT / 2 + random as u32 % SAMPLE_WEIGHT;
+        let topology = cx.env.topology;
+        if self.is_draining || topology.cluster_version() < LOSSLESS_SINCE {
+            return;
+        }
+        let forwards = |to: &Destination| {
+            topology.queue(to.queue).is_some_and(|queue| {
+                topology
+                    .vhost(&queue.vhost)
+                    .is_some_and(|it| queue.is_own() || it.intake(queue, None).forwards)
+            })
+        };
+        let found: Vec<_> = found.filter(forwards).collect();
+        if found.is_empty() {
+            return;
+        }
+        let watch = &mut self.backpressure.get_or_insert_default().watch;
+        match watch {
+            Some(watch) if watch.again.is_some() && found.contains(&watch.to) => {
+                watch.pause(cx.now);
+            }
+            Some(watch) if watch.asked.is_some() => {}
+            _ => {
+                let to = found[(random >> 32) as usize % found.len()];
+                *watch = Some(BacklogWatch {
+                    to,
+                    asked: None,
+                    again: None,
+                    paused_until: None,
+                });
+                self.query_backlog(cx);
+            }
+        }
+    }
+
+    fn watch(&mut self) -> Option<&mut BacklogWatch> {
+        self.backpressure.as_mut()?.watch.as_mut()
+    }
+
+    fn query_backlog(&mut self, cx: &mut StepContext<'_, '_>) {
+        let (asker, token) = (self.id, self.token(0));
+        if let Some(watch) = self.watch().filter(|it| it.asked.is_none()) {
+            watch.asked = Some(token);
+            let Destination { shard, queue } = watch.to;
+            cx.work.ask(
+                shard,
+                Input::CountPending {
+                    queue,
+                    asker,
+                    token,
+                },
+            );
+        }
+    }
+
+    /// Takes the watched queue's answer, and returns whether the session may continue. Returns
+    /// `None` for any other answer.
+    pub(crate) fn take_backlog(
+        &mut self,
+        token: Token,
+        reply: &Reply,
+        now: Instant,
+    ) -> Option<bool> {
+        let watch = self.watch()?;
+        watch.asked.take_if(|it| *it == token)?;
+        let is_congested = match *reply {
+            Reply::Pending { messages, bytes } => {
+                messages >= PENDING_MAX || bytes >= PENDING_BYTES_MAX
+            }
+            _ => false,
+        };
+        if !is_congested {
+            self.backpressure.as_mut()?.watch = None;
+        } else if watch.again.is_none() {
+            watch.pause(now);
+        }
+        Some(!is_congested)
+    }
+
+    /// Asks a congested queue again. Returns true if a pause has reached its limit.
+    pub(crate) fn poll_backlog(&mut self, cx: &mut StepContext<'_, '_>) -> bool {
+        let now = cx.now;
+        let Some(watch) = self
+            .watch()
+            .filter(|it| it.again.is_some_and(|at| at <= now))
+        else {
+            return false;
+        };
+        let has_ended = watch.paused_until.take_if(|at| *at <= now).is_some();
+        watch.again =
+            Some(now.plus_millis(watch.paused_until.map_or(PAUSE_MILLIS, |_| AGAIN_MILLIS)));
+        if has_ended && let Some(queue) = cx.env.topology.queue(watch.to.queue) {
+            let name = resource("queue", &queue.name, &queue.vhost);
+            self.report_blocked(&format!("{name} has too many pending dead letters"));
+        }
+        self.query_backlog(cx);
+        has_ended
+    }
+}
+
+impl BacklogWatch {
+    fn pause(&mut self, now: Instant) {
+        self.paused_until = Some(now.plus_millis(PAUSE_MILLIS));
+        self.again = Some(now.plus_millis(AGAIN_MILLIS));
+    }
+}

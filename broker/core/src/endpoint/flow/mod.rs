@@ -1,0 +1,227 @@
+//! Flow control: decides when a session must stop taking publishes, and reports why.
+//!
+//! The causes are a resource alarm, an expired lease on the definitions, too many bytes in flight,
+//! a full queue (`queue_length`) and a backlog of dead letters (`dead_letter_backlog`).
+//!
+//! Invariants:
+//! - every pause ends through an event or a timeout, without further input from the client;
+//! - nothing is routed or looked up in definitions whose lease has expired.
+
+pub(super) mod dead_letter_backlog;
+pub(super) mod queue_length;
+
+use std::sync::Arc;
+
+use warren_cluster_core::ids::Instant;
+use warren_protocol::ReplyCode;
+
+use super::Endpoint;
+use super::context::StepContext;
+use crate::exception::Exception;
+use crate::ids::Token;
+use crate::shard::effect::Reply;
+
+/// The interval at which a waiting session checks whether the lease was renewed.
+const RECHECK_MILLIS: u64 = 50;
+const STALE: &str = "this node cannot reach the cluster's leader";
+/// A request fails after waiting this long for the lease, so that the client can try another node.
+/// Publishes wait without a limit.
+const REQUEST_MILLIS_MAX: u64 = 30_000;
+/// A pause for a full share of the in-flight bytes is reported after this time.
+const FULL_MILLIS: u64 = 1000;
+
+/// The flow control state of a session.
+#[derive(Debug, Default)]
+pub(crate) struct Flow {
+    /// The reason of the active resource alarm.
+    pub(crate) alarm: Option<Arc<str>>,
+    /// A publish waits for the end of the alarm.
+    pub(crate) blocked: bool,
+    /// The time of the next check of the lease, while input waits for it.
+    pub(crate) stale: Option<Instant>,
+    /// The time of the next periodic check. The session then calls [`Endpoint::check_missed`], and
+    /// may use this timer for its own waits too.
+    pub(crate) check_at: Option<Instant>,
+    /// The reason to give to the client, from the first report until [`Endpoint::unblock`].
+    pub(crate) reason: Option<Box<str>>,
+    request_deadline: Option<Instant>,
+    report_full_at: Option<Instant>,
+}
+
+impl Flow {
+    /// Schedules the periodic check for `at` or earlier.
+    pub(crate) fn check_by(&mut self, at: Instant) {
+        self.check_at = Some(self.check_at.map_or(at, |known| known.min(at)));
+    }
+}
+
+impl Endpoint {
+    /// Whether the next publish has to wait. If so, the session calls [`Endpoint::block_publish`].
+    #[inline]
+    pub(crate) fn must_block_publish(&self, cx: &StepContext<'_, '_>) -> bool {
+        self.flow.alarm.is_some() || cx.is_stale()
+    }
+
+    /// Whether input waits for the end of an alarm, for the lease or for a queue.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.flow.blocked
+            || self.flow.stale.is_some()
+            || self.backpressure.as_ref().is_some_and(|it| it.is_paused())
+    }
+
+    /// Whether input waits for a queue that is full or has a backlog.
+    pub(crate) fn is_paused_by_queue(&self) -> bool {
+        self.backpressure.as_ref().is_some_and(|it| it.is_paused())
+    }
+
+    fn has_full_queue(&self) -> bool {
+        self.backpressure.as_ref().is_some_and(|it| it.has_full())
+    }
+
+    /// Whether a full queue or a full share of the in-flight bytes slows this publisher.
+    #[inline]
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.publisher.is_slowed() || self.has_full_queue()
+    }
+
+    /// Schedules the report of a full share. Short pauses are not reported.
+    pub(super) fn schedule_full_report(&mut self, now: Instant) {
+        if self.publisher.is_at_limit() {
+            let at = now.plus_millis(FULL_MILLIS);
+            self.flow.report_full_at.get_or_insert(at);
+        }
+    }
+
+    /// The earliest time at which a `poll_` function or the periodic check has work to do.
+    pub(crate) fn timeout(&self) -> Option<Instant> {
+        let due = [self.flow.stale, self.flow.check_at]
+            .into_iter()
+            .flatten()
+            .min();
+        if !self.is_throttled() {
+            return due;
+        }
+        let queues = self.backpressure.as_ref().and_then(|it| it.timeout());
+        [due, self.flow.report_full_at, queues]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Runs the timers of back-pressure. Returns true if publishing may resume.
+    pub(crate) fn poll_backpressure(&mut self, cx: &mut StepContext<'_, '_>) -> bool {
+        if self
+            .flow
+            .report_full_at
+            .take_if(|at| *at <= cx.now)
+            .is_some()
+            && let Some(full) = self.publisher.full()
+        {
+            self.report_blocked(&format!("{full} is full"));
+        }
+        self.poll_full_queue(cx) | self.poll_backlog(cx)
+    }
+
+    /// Takes a queue's response to a back-pressure query, and returns whether publishing may
+    /// resume. Returns `None` for a response to any other request.
+    pub(crate) fn take_backpressure_reply(
+        &mut self,
+        token: Token,
+        reply: &Reply,
+        cx: &StepContext<'_, '_>,
+    ) -> Option<bool> {
+        self.take_length(token, reply, cx)
+            .or_else(|| self.take_backlog(token, reply, cx.now))
+    }
+
+    /// Returns true once after the outcome of a batch has freed a full share.
+    #[inline]
+    pub(crate) fn take_freed(&mut self) -> bool {
+        let is_freed = self.publisher.take_freed();
+        if is_freed {
+            self.flow.report_full_at = None;
+        }
+        is_freed
+    }
+
+    /// Ends back-pressure from queues when the client closes, because publishes that still wait at
+    /// the deadline would be lost. Returns true if publishing may resume.
+    pub(crate) fn begin_drain(&mut self) -> bool {
+        self.is_draining = true;
+        self.backpressure.take().is_some()
+    }
+
+    /// Blocks input until the alarm ends and the lease is valid. Not even one publish passes,
+    /// because many clients open a connection per message.
+    #[cold]
+    pub(crate) fn block_publish(&mut self, cx: &StepContext<'_, '_>) {
+        if let Some(reason) = self.flow.alarm.clone() {
+            self.flow.blocked = true;
+            self.report_blocked(&reason);
+        }
+        if cx.is_stale() {
+            self.wait_for_definitions(cx);
+        }
+    }
+
+    /// A client whose publishes are in flight is told now. They may be waiting for disk space, and
+    /// then the client may never send the next publish.
+    pub(crate) fn raise_alarm(&mut self, reason: Arc<str>) {
+        if self.publisher.has_in_flight() {
+            self.report_blocked(&reason);
+        }
+        self.flow.alarm = Some(reason);
+    }
+
+    /// Ends the alarm. Returns true if a publish was waiting for that.
+    pub(crate) fn clear_alarm(&mut self) -> bool {
+        self.flow.alarm = None;
+        std::mem::take(&mut self.flow.blocked)
+    }
+
+    /// Sets the reason to give to the client, unless there already is one.
+    pub(crate) fn report_blocked(&mut self, reason: &str) {
+        self.flow.reason.get_or_insert_with(|| reason.into());
+    }
+
+    /// Withdraws the reported reason if no cause remains.
+    pub(crate) fn unblock(&mut self) {
+        if !self.is_blocked() && !self.has_full_queue() && self.publisher.full().is_none() {
+            self.flow.reason = None;
+        }
+    }
+
+    /// Blocks input until the lease on the definitions is renewed.
+    pub(crate) fn wait_for_definitions(&mut self, cx: &StepContext<'_, '_>) {
+        let again = cx.now.plus_millis(RECHECK_MILLIS);
+        self.flow.stale.get_or_insert(again);
+    }
+
+    /// Blocks input for a limited time, because the next request reads the definitions.
+    #[cold]
+    pub(crate) fn block_request(&mut self, cx: &StepContext<'_, '_>) {
+        let by = cx.now.plus_millis(REQUEST_MILLIS_MAX);
+        self.flow.request_deadline.get_or_insert(by);
+        self.wait_for_definitions(cx);
+    }
+
+    /// Checks the lease if that is due. Returns true if input that waited for it may resume.
+    ///
+    /// # Errors
+    /// If a request has waited for too long.
+    pub(crate) fn poll_definitions(&mut self, cx: &StepContext<'_, '_>) -> Result<bool, Exception> {
+        if self.flow.stale.take_if(|at| *at <= cx.now).is_none() {
+            return Ok(false);
+        }
+        if !cx.is_stale() {
+            self.flow.request_deadline = None;
+            return Ok(true);
+        }
+        self.wait_for_definitions(cx);
+        self.report_blocked(STALE);
+        match self.flow.request_deadline {
+            Some(by) if by <= cx.now => Err(Exception::new(ReplyCode::InternalError, STALE)),
+            _ => Ok(false),
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Back-pressure from queues that slow their publishers when they reach a length limit.
+//!
+//! An endpoint queries the length of such a queue and takes a part of the free capacity as credit.
+//! It queries again before the credit runs out. No message is refused and the first message always
+//! passes, so a queue can exceed its limit slightly.
+//!
+//! Invariant: one message per second passes while a queue is full, because the acknowledgements
+//! that would free capacity may be waiting behind the publishes.
+
+use warren_cluster_core::ids::{Instant, ShardId};
+
+use super::dead_letter_backlog::BacklogWatch;
+use crate::endpoint::Endpoint;
+use crate::endpoint::context::StepContext;
+use crate::exception::resource;
+use crate::ids::{QueueId, Token};
+use crate::shard::effect::Reply;
+use crate::shard::input::Input;
+use crate::topology::Destination;
+
+/// Messages to a queue whose length is not known yet.
+const FIRST: u64 = 1;
+/// One session takes this fraction of the free capacity, because others publish too.
+const PART: u64 = 4;
+/// Queues that a session remembers.
+const QUEUES_MAX: usize = 256;
+/// The time between two queries to a full queue.
+const AGAIN_MILLIS: u64 = 50;
+/// How long a message to a full queue waits.
+const WAIT_MILLIS: u64 = 1000;
+
+/// The publish credit for one queue.
+#[derive(Debug)]
+struct QueueCredit {
+    queue: QueueId,
+    shard: ShardId,
+    /// Messages that may be in it.
+    limit: u64,
+    /// Messages that may go there before its length is known anew.
+    left: u64,
+    /// Its length is asked for when no more than these are left.
+    ask_at: u64,
+    asked: Option<Token>,
+}
+
+/// The queue that the session waits for.
+#[derive(Clone, Copy, Debug)]
+struct FullQueue {
+    queue: QueueId,
+    since: Instant,
+    again: Instant,
+    /// One message may go.
+    lets_one_go: bool,
+}
+
+/// The queues that slow a session.
+#[derive(Debug, Default)]
+pub(crate) struct Backpressure {
+    credits: Vec<QueueCredit>,
+    full: Option<FullQueue>,
+    pub(crate) watch: Option<BacklogWatch>,
+}
+
+impl Backpressure {
+    /// Whether nothing is read because a queue is full.
+    #[inline]
+    pub(crate) fn is_paused(&self) -> bool {
+        self.full.is_some_and(|full| !full.lets_one_go)
+            || self
+                .watch
+                .as_ref()
+                .is_some_and(|it| it.paused_until.is_some())
+    }
+
+    /// Whether some queue is full, and goes on being so.
+    pub(crate) fn has_full(&self) -> bool {
+        self.timeout().is_some()
+    }
+
+    pub(crate) fn timeout(&self) -> Option<Instant> {
+        let watch = self.watch.as_ref().and_then(|it| it.again);
+        watch
+            .into_iter()
+            .chain(self.full.map(|full| full.again))
+            .min()
+    }
+
+    fn of(&mut self, to: &Destination, limit: u64) -> &mut QueueCredit {
+        let known = self
+            .credits
+            .iter()
+            .position(|credit| credit.queue == to.queue);
+        let at = known.unwrap_or_else(|| {
+            if self.credits.len() >= QUEUES_MAX {
+                self.credits.swap_remove(0);
+            }
+            self.credits.push(QueueCredit {
+                queue: to.queue,
+                shard: to.shard,
+                limit,
+                left: FIRST,
+                ask_at: FIRST,
+                asked: None,
+            });
+            self.credits.len() - 1
+        });
+        &mut self.credits[at]
+    }
+}
+
+impl Endpoint {
+    /// Counts a publish to a queue that slows its publishers at `limit` messages.
+    pub(crate) fn use_queue_credit(
+        &mut self,
+        to: &Destination,
+        limit: u64,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        if self.is_draining {
+            return;
+        }
+        let backpressure = self.backpressure.get_or_insert_default();
+        let credit = backpressure.of(to, limit);
+        credit.limit = limit;
+        credit.left = credit.left.saturating_sub(1);
+        let (is_spent, asks) = (credit.left == 0, credit.left <= credit.ask_at);
+        if is_spent {
+            let again = cx.now.plus_millis(WAIT_MILLIS);
+            backpressure.full = Some(FullQueue {
+                queue: to.queue,
+                since: cx.now,
+                again,
+                lets_one_go: false,
+            });
+        }
+        if asks {
+            self.query_length(to.queue, cx);
+        }
+    }
+
+    fn query_length(&mut self, queue: QueueId, cx: &mut StepContext<'_, '_>) {
+        let token = self.token(0);
+        let asker = self.id;
+        let credits = self.backpressure.iter_mut().flat_map(|it| &mut it.credits);
+        let mut credits = credits.filter(|credit| credit.queue == queue && credit.asked.is_none());
+        if let Some(credit) = credits.next() {
+            credit.asked = Some(token);
+            let count = Input::Count {
+                queue,
+                asker,
+                token,
+            };
+            cx.work.ask(credit.shard, count);
+        }
+    }
+
+    /// Takes the response to a length query, and returns whether publishing may resume. Returns
+    /// `None` for any other response.
+    pub(crate) fn take_length(
+        &mut self,
+        token: Token,
+        reply: &Reply,
+        cx: &StepContext<'_, '_>,
+    ) -> Option<bool> {
+        let backpressure = self.backpressure.as_mut()?;
+        let mut known = backpressure.credits.iter_mut();
+        let credit = known.find(|credit| credit.asked == Some(token))?;
+        credit.asked = None;
+        // A deleted queue counts as empty.
+        let ready = match reply {
+            Reply::Counts { ready, .. } => *ready,
+            _ => 0,
+        };
+        let capacity = credit.limit.saturating_sub(ready);
+        (credit.left, credit.ask_at) = (capacity.div_ceil(PART), capacity / PART / 2);
+        let queue = credit.queue;
+        let full = backpressure.full.as_mut();
+        let Some(full) = full.filter(|full| full.queue == queue) else {
+            return Some(false);
+        };
+        if capacity > 0 {
+            backpressure.full = None;
+            return Some(true);
+        }
+        if !full.lets_one_go {
+            full.again = cx.now.plus_millis(AGAIN_MILLIS);
+        }
+        if let Some(queue) = cx.env.topology.queue(queue) {
+            let name = resource("queue", &queue.name, &queue.vhost);
+            self.report_blocked(&format!("{name} is full"));
+        }
+        Some(false)
+    }
+
+    /// Queries a full queue again. Returns true if a waiting message may now pass.
+    pub(crate) fn poll_full_queue(&mut self, cx: &mut StepContext<'_, '_>) -> bool {
+        let full = self.backpressure.as_mut().and_then(|it| it.full.as_mut());
+        let Some(full) = full else {
+            return false;
+        };
+        if cx.now < full.again {
+            return false;
+        }
+        let topology = cx.env.topology;
+        let queue = topology.queue(full.queue);
+        let slows_at = queue.and_then(|queue| {
+            let vhost = topology.vhost(&queue.vhost)?;
+            vhost.intake(queue, None).slows_at
+        });
+        if slows_at.is_none() {
+            // The queue was deleted, or its policy has changed.
+            self.backpressure = None;
+            return true;
+        }
+        let was_let_go = full.lets_one_go;
+        full.lets_one_go |= full.since.plus_millis(WAIT_MILLIS) <= cx.now;
+        // Polling continues, so that a client that has stopped publishing is unblocked too.
+        let again = if full.lets_one_go {
+            WAIT_MILLIS
+        } else {
+            AGAIN_MILLIS
+        };
+        full.again = cx.now.plus_millis(again);
+        let (queue, goes) = (full.queue, full.lets_one_go && !was_let_go);
+        self.query_length(queue, cx);
+        goes
+    }
+}

@@ -1,0 +1,524 @@
+//! A session with typed requests and responses, through which the node itself publishes and gets
+//! messages.
+//!
+//! The driver calls [`InternalSession::submit`] and [`InternalSession::run`], passes on events, and
+//! runs the session again after them and at [`InternalSession::timeout`]. The driver bounds the
+//! session's memory by taking the responses to one group of requests before it submits the next.
+//!
+//! Invariants:
+//! - requests start in order, and the first error closes the session;
+//! - closing requeues all unsettled messages without counting a failed delivery;
+//! - the session is not a connection: it counts towards no connection or channel limit, and causes
+//!   no events in the event exchange.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_cluster_core::batch::Outcome;
+use warren_cluster_core::ids::{Instant, NodeId};
+use warren_protocol::{Properties, ReplyCode, ShortString};
+
+use super::consumer::Consumers;
+use super::consumer::deliver::parts;
+use super::consumer::get::PendingGet;
+use super::consumer::settle::{SettleBarrier, unknown_tag};
+use super::context::StepContext;
+use super::counters::SessionCounters;
+use super::event::Event;
+use super::permissions::{Exemptions, Principal};
+use super::producer::{Producer, Publish, PublishResult};
+use super::{Endpoint, Env};
+use crate::definitions::Store;
+use crate::dispatch::work::Work;
+use crate::exception::Exception;
+use crate::ids::{SessionId, Token};
+use crate::message;
+use crate::operations::limits;
+use crate::shard::effect::{Delivered, Effect};
+use crate::shard::input::Verdict;
+use crate::topology::Topology;
+
+const CHANNEL: u16 = 1;
+
+/// The user and the vhost of an internal session.
+#[derive(Clone, Debug)]
+pub struct InternalLogin {
+    /// `None` for an operator, who needs no permissions.
+    pub user: Option<Arc<str>>,
+    pub vhost: Arc<str>,
+    /// The session moves messages into a queue, so `CC` headers and interceptors do not apply.
+    pub is_move: bool,
+}
+
+/// A message to publish.
+#[derive(Clone, Debug)]
+pub struct NewMessage {
+    pub exchange: ShortString,
+    pub routing_key: ShortString,
+    /// In the stored format.
+    pub properties: Bytes,
+    pub body: Bytes,
+}
+
+/// Each request has one [`Response`], unless the session closes first.
+#[derive(Clone, Debug)]
+pub enum Request {
+    /// `id` must differ from that of every other unconfirmed publish.
+    Publish { id: u32, message: NewMessage },
+    /// Does not wait for unconfirmed publishes.
+    Get { queue: ShortString },
+    /// Settles deliveries by their tags.
+    Settle(Vec<(u64, Verdict)>),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Response {
+    /// Confirms can arrive in any order.
+    Published { id: u32, confirm: Confirm },
+    /// `None` if the queue is empty.
+    Got(Option<Fetched>),
+    /// The settlements are committed.
+    Settled,
+}
+
+/// The final result of a publish.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Confirm {
+    Stored,
+    Unroutable,
+    /// At least one queue is full or unreachable. Other queues may have stored the message.
+    Refused,
+}
+
+/// A message that a get has taken from its queue.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Fetched {
+    /// Tags count up from 1.
+    pub tag: u64,
+    pub redelivered: bool,
+    /// The number of ready messages that remain in the queue.
+    pub remaining: u64,
+    pub exchange: Bytes,
+    pub routing_key: Bytes,
+    pub properties: Bytes,
+    pub body: Bytes,
+}
+
+impl Fetched {
+    fn new(tag: u64, delivered: &Delivered, remaining: u64) -> Self {
+        let stored = &delivered.message;
+        let parts = parts(stored);
+        let visible = message::visible(parts.properties);
+        Self {
+            tag,
+            redelivered: delivered.redelivered,
+            remaining,
+            exchange: Bytes::copy_from_slice(parts.exchange),
+            routing_key: Bytes::copy_from_slice(parts.routing_key),
+            properties: Bytes::copy_from_slice(Properties::from_raw(&visible).as_bytes()),
+            // A slice would keep the whole log buffer alive for as long as the caller takes.
+            body: Bytes::copy_from_slice(parts.body),
+        }
+    }
+}
+
+/// The response that has to arrive before the next request starts.
+enum Awaited {
+    Lookup {
+        token: Token,
+        node: NodeId,
+        requests: usize,
+    },
+    Get(PendingGet),
+    Settle(SettleBarrier),
+}
+
+/// A producer and a consumer inside the node.
+pub struct InternalSession {
+    endpoint: Endpoint,
+    producer: Producer,
+    consumers: Consumers,
+    requests: VecDeque<Request>,
+    awaited: Option<Awaited>,
+    /// Publishes by id. `batches` counts the outcomes that are still missing.
+    unconfirmed: BTreeMap<u64, PublishResult>,
+    responses: VecDeque<Response>,
+    error: Option<Exception>,
+}
+
+impl InternalSession {
+    /// # Errors
+    /// 404 if the vhost does not exist, and 530 if the vhost or the user may have no connections.
+    pub fn open(
+        mut endpoint: Endpoint,
+        login: InternalLogin,
+        topology: &Topology,
+    ) -> Result<Self, Exception> {
+        let Some(vhost) = topology.vhost(&login.vhost) else {
+            let text = format!("no vhost '{}'", login.vhost);
+            return Err(Exception::new(ReplyCode::NotFound, text));
+        };
+        if let Some(user) = &login.user {
+            let of_user = topology
+                .user(user)
+                .and_then(|it| it.row.limits.connections_max);
+            // Operators set a limit of 0 to close a vhost or to lock a user out.
+            if [vhost.limits().connections_max, of_user].contains(&Some(0)) {
+                limits::check_connection(topology, vhost, user)?;
+            }
+        }
+        endpoint.open(Principal {
+            exemptions: Exemptions {
+                is_internal: true,
+                is_operator: login.user.is_none(),
+                is_move: login.is_move,
+            },
+            user: login.user.unwrap_or_default(),
+            vhost: login.vhost,
+            definitions: topology.version(Store::Replicated),
+        });
+        let mut producer = Producer::new(CHANNEL, 0);
+        producer.wants_confirms = true;
+        Ok(Self {
+            endpoint,
+            producer,
+            consumers: Consumers::new(CHANNEL, 0),
+            requests: VecDeque::new(),
+            awaited: None,
+            unconfirmed: BTreeMap::new(),
+            responses: VecDeque::new(),
+            error: None,
+        })
+    }
+
+    #[must_use]
+    pub fn id(&self) -> SessionId {
+        self.endpoint.id
+    }
+
+    /// Queues a request for the next [`InternalSession::run`].
+    pub fn submit(&mut self, request: Request) {
+        self.requests.push_back(request);
+    }
+
+    /// Takes the next response, if there is one.
+    ///
+    /// # Errors
+    /// The reason why the session has closed, after all earlier responses were taken.
+    pub fn take_response(&mut self) -> Result<Option<Response>, Exception> {
+        match (self.responses.pop_front(), &self.error) {
+            (None, Some(error)) => Err(error.clone()),
+            (response, _) => Ok(response),
+        }
+    }
+
+    /// The reason why flow control holds requests back.
+    #[must_use]
+    pub fn blocked_reason(&self) -> Option<&str> {
+        self.endpoint.flow.reason.as_deref()
+    }
+
+    /// Whether a resource alarm is active and no publish is in flight.
+    #[must_use]
+    pub fn is_stopped_by_alarm(&self) -> bool {
+        self.endpoint.flow.alarm.is_some() && self.endpoint.publisher.newest().is_none()
+    }
+
+    /// The time at which [`InternalSession::run`] is due even without an event.
+    #[must_use]
+    pub fn timeout(&self) -> Option<Instant> {
+        self.endpoint.timeout().filter(|_| self.error.is_none())
+    }
+
+    /// Handles due timers and starts as many requests as flow control allows.
+    pub fn run(&mut self, now: Instant, env: &Env<'_>, work: &mut Work) {
+        self.step(&mut StepContext::new(now, env, work), |session, cx| {
+            session.poll_timers(cx)?;
+            session.start_requests(cx)
+        });
+    }
+
+    pub fn handle_event(&mut self, now: Instant, env: &Env<'_>, event: Event, work: &mut Work) {
+        self.step(&mut StepContext::new(now, env, work), |session, cx| {
+            session.take_event(event, cx)
+        });
+    }
+
+    /// Ends the session and returns its counters.
+    pub fn close(&mut self, now: Instant, env: &Env<'_>, work: &mut Work) -> SessionCounters {
+        self.step(&mut StepContext::new(now, env, work), |_, _| {
+            Err(forced("the session is closed"))
+        });
+        self.endpoint
+            .take_counters([(&mut self.producer, &mut self.consumers)])
+    }
+
+    /// Runs `act` unless the session is closed, and closes the session if `act` fails.
+    fn step(
+        &mut self,
+        cx: &mut StepContext<'_, '_>,
+        act: impl FnOnce(&mut Self, &mut StepContext<'_, '_>) -> Result<(), Exception>,
+    ) {
+        if self.error.is_some() {
+            return;
+        }
+        self.error = act(self, cx).err();
+        if self.error.is_some() {
+            self.endpoint.requeue_all(cx.work);
+            self.endpoint.release(cx.work);
+        }
+        self.endpoint.end_step(cx);
+    }
+
+    fn poll_timers(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Exception> {
+        let endpoint = &mut self.endpoint;
+        endpoint.poll_definitions(cx)?;
+        endpoint.poll_backpressure(cx);
+        if endpoint.flow.check_at.take_if(|at| *at <= cx.now).is_some() {
+            endpoint.check_missed(cx)?;
+        }
+        if endpoint.flow.alarm.is_none() {
+            endpoint.unblock();
+        }
+        Ok(())
+    }
+
+    fn start_requests(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Exception> {
+        while self.awaited.is_none()
+            && !self.endpoint.is_blocked()
+            && !self.endpoint.publisher.is_at_limit()
+            && let Some(request) = self.requests.pop_front()
+        {
+            if self.must_wait(&request, cx) {
+                self.requests.push_front(request);
+                break;
+            }
+            match request {
+                Request::Publish { id, message } => self.publish(id, &message, cx)?,
+                Request::Get { queue } => {
+                    let get = self.consumers.get(queue, false, &mut self.endpoint, cx)?;
+                    self.awaited = Some(Awaited::Get(get));
+                }
+                Request::Settle(verdicts) => self.settle(&verdicts, cx)?,
+            }
+            self.producer.lookups.advance(1);
+        }
+        Ok(())
+    }
+
+    /// Whether the request has to wait for the end of an alarm, for the lease or for another node.
+    fn must_wait(&mut self, request: &Request, cx: &mut StepContext<'_, '_>) -> bool {
+        let (endpoint, lookups) = (&mut self.endpoint, &self.producer.lookups);
+        let node = match request {
+            Request::Publish { .. } if endpoint.must_block_publish(cx) => {
+                endpoint.block_publish(cx);
+                return true;
+            }
+            Request::Get { .. } if cx.is_stale() => {
+                endpoint.block_request(cx);
+                return true;
+            }
+            Request::Publish { message, .. } => {
+                let key = message.routing_key.as_bytes();
+                if !endpoint.names_queue(message.exchange.as_bytes(), key, cx) {
+                    return false;
+                }
+                let properties = Properties::from_raw(&message.properties);
+                lookups
+                    .node_to_query(key, endpoint, cx)
+                    .or_else(|| lookups.node_to_query_for_cc(properties, endpoint, cx))
+            }
+            Request::Get { queue } => lookups.node_to_query(queue.as_bytes(), endpoint, cx),
+            Request::Settle(_) => None,
+        };
+        self.awaited = node.map(|node| Awaited::Lookup {
+            token: endpoint.query_node(node, CHANNEL, cx.work),
+            node,
+            requests: self.requests.len() + 1,
+        });
+        node.is_some()
+    }
+
+    fn publish(
+        &mut self,
+        id: u32,
+        message: &NewMessage,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let (endpoint, producer) = (&mut self.endpoint, &mut self.producer);
+        let (exchange, routing_key) = (message.exchange.as_bytes(), message.routing_key.as_bytes());
+        let (properties, body) = (Properties::from_raw(&message.properties), &message.body);
+        let unreachable = endpoint.names_queue(exchange, routing_key, cx)
+            && producer
+                .lookups
+                .is_unreachable((routing_key, properties), endpoint, cx);
+        let publish = Publish {
+            exchange,
+            routing_key,
+            mandatory: true,
+            unreachable,
+        };
+        endpoint.check_size(body.len() as u64)?;
+        let rewritten = endpoint.validate(&publish, properties, None, cx)?;
+        let properties = rewritten
+            .as_deref()
+            .map_or(properties, Properties::from_raw);
+        let routed = producer.publish(&publish, properties, body, Some(id.into()), endpoint, cx)?;
+        self.confirm_if_done(id.into(), routed);
+        Ok(())
+    }
+
+    fn confirm_if_done(&mut self, id: u64, routed: PublishResult) {
+        if routed.batches > 0 {
+            self.unconfirmed.insert(id, routed);
+            return;
+        }
+        let confirm = match (routed.is_refused, routed.is_returned) {
+            (true, _) => Confirm::Refused,
+            (false, true) => Confirm::Unroutable,
+            (false, false) => Confirm::Stored,
+        };
+        self.producer.count_confirms(u64::from(!routed.is_refused));
+        let id = id as u32;
+        self.responses
+            .push_back(Response::Published { id, confirm });
+    }
+
+    fn settle(
+        &mut self,
+        verdicts: &[(u64, Verdict)],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let mut settles = Vec::with_capacity(verdicts.len());
+        for &(tag, verdict) in verdicts {
+            let entry = self.consumers.unacked.take(tag);
+            settles.push((entry.ok_or_else(|| unknown_tag(tag))?, verdict));
+        }
+        let barrier = self.endpoint.settle_durably(CHANNEL, &settles, cx);
+        if barrier.is_done() {
+            self.respond(Response::Settled);
+        } else {
+            self.awaited = Some(Awaited::Settle(barrier));
+        }
+        Ok(())
+    }
+
+    fn respond(&mut self, response: Response) {
+        self.awaited = None;
+        self.responses.push_back(response);
+    }
+
+    fn take_event(&mut self, event: Event, cx: &mut StepContext<'_, '_>) -> Result<(), Exception> {
+        match event {
+            Event::Done { number, outcome } => self.batch_done(number, outcome, cx)?,
+            Event::Shard(effect) => self.take_effect(effect, cx)?,
+            Event::CaughtUp {
+                token: answered,
+                is_known,
+            } => {
+                if let Some(Awaited::Lookup {
+                    token,
+                    node,
+                    requests,
+                }) = self.awaited
+                    && token == answered
+                {
+                    self.producer.lookups.record(node, requests, is_known);
+                    self.awaited = None;
+                }
+            }
+            Event::Blocked(Some(reason)) => self.endpoint.raise_alarm(reason),
+            Event::Blocked(None) => {
+                self.endpoint.clear_alarm();
+            }
+            Event::Close { text } => return Err(forced(&text)),
+            Event::Deleted(deletions) => {
+                if let Some(text) = self.endpoint.revoked_by(&deletions, cx) {
+                    return Err(forced(&text));
+                }
+            }
+            // This session has no login, declarations or subscriptions, and checks the permissions
+            // of each request.
+            Event::Committed { .. }
+            | Event::NotCommitted { .. }
+            | Event::TakenBack
+            | Event::DirectReply { .. }
+            | Event::LoggedIn(_)
+            | Event::PermissionsChanged(_) => {}
+        }
+        Ok(())
+    }
+
+    fn batch_done(
+        &mut self,
+        number: u64,
+        outcome: Outcome,
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let is_refused = outcome == Outcome::Refused;
+        let reported = is_refused.then(|| self.endpoint.batch_refused(number, cx));
+        for run in self.endpoint.publisher.done(number) {
+            for id in run.first..run.first + u64::from(run.count) {
+                if let Some(mut routed) = self.unconfirmed.remove(&id) {
+                    routed.batches -= 1;
+                    routed.is_refused |= is_refused;
+                    self.confirm_if_done(id, routed);
+                }
+            }
+        }
+        self.endpoint.take_freed();
+        reported.unwrap_or(Ok(()))
+    }
+
+    fn take_effect(
+        &mut self,
+        effect: Effect,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let endpoint = &mut self.endpoint;
+        match (effect, &mut self.awaited) {
+            (
+                Effect::Got {
+                    token,
+                    message,
+                    ready,
+                    ..
+                },
+                Some(Awaited::Get(get)),
+            ) if get.token == token => {
+                let got = self.consumers.got(get, message, endpoint, cx);
+                let fetched = got.map(|(tag, delivered)| Fetched::new(tag, &delivered, ready));
+                self.respond(Response::Got(fetched));
+            }
+            (Effect::Reply { token, .. }, Some(Awaited::Get(get))) if get.token == token => {
+                return Err(endpoint.no_queue(get.name.as_bytes()));
+            }
+            (Effect::Reply { token, reply, .. }, _) => {
+                endpoint.take_backpressure_reply(token, &reply, cx);
+            }
+            (Effect::Settled { token, .. }, Some(Awaited::Settle(barrier))) => {
+                barrier.take_response(token);
+                if barrier.is_done() {
+                    self.respond(Response::Settled);
+                }
+            }
+            (Effect::Cancelled { number, .. }, _) => {
+                self.consumers.remove_holder(number, endpoint);
+            }
+            // The shard has requeued the holder's messages, so their tags must settle nothing.
+            (Effect::Overdue { number, .. }, _) => {
+                self.consumers.unacked.disown(number);
+                if let Some(holding) = endpoint.holders.get_mut(number) {
+                    holding.outstanding = 0;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn forced(text: &str) -> Exception {
+    Exception::new(ReplyCode::ConnectionForced, text)
+}

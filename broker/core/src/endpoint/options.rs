@@ -1,0 +1,43 @@
+//! The settings that apply to producers and consumers of every protocol.
+
+use std::sync::Arc;
+
+use super::Interceptors;
+use crate::dispatch::publish_quotas::PublishQuotas;
+use crate::shard::input::Window;
+
+/// Shared by all endpoints of a node.
+#[derive(Clone, Debug)]
+pub struct EndpointOptions {
+    /// The maximum size of a body, in bytes.
+    pub max_message_size: u64,
+    /// Whether `basic.nack` counts towards the delivery limit, unless a policy decides that.
+    pub counts_nack: bool,
+    /// `None` if no interceptor is enabled.
+    pub interceptors: Option<Interceptors>,
+    /// Publishing pauses when this many bytes wait for their outcome.
+    pub in_flight_bytes_max: usize,
+    /// How much a shard may send to a consumer before the endpoint grants more credit.
+    pub window: Window,
+    /// The bytes in flight of all publishers of the node.
+    pub shares: Arc<PublishQuotas>,
+    /// Milliseconds since 1970. Used for timestamps only, never for decisions.
+    pub clock: fn() -> u64,
+}
+
+impl Default for EndpointOptions {
+    fn default() -> Self {
+        Self {
+            max_message_size: 16 * 1024 * 1024,
+            counts_nack: false,
+            interceptors: None,
+            in_flight_bytes_max: 4 * 1024 * 1024,
+            window: Window {
+                messages: 2048,
+                bytes: 256 * 1024,
+            },
+            shares: Arc::default(),
+            clock: || 0,
+        }
+    }
+}

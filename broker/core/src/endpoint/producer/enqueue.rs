@@ -1,0 +1,193 @@
+//! Writes a routed message into the batches of its queues.
+
+use smallvec::SmallVec;
+use warren_cluster_core::broken;
+use warren_protocol::{FieldValue, Properties};
+
+use super::{Producer, routing};
+use crate::definitions::{HOLDING_QUEUE, LOSSLESS_SINCE};
+use crate::dispatch::dead_letters;
+use crate::dispatch::publish::ConfirmRun;
+use crate::endpoint::Endpoint;
+use crate::endpoint::context::StepContext;
+use crate::ids::QueueId;
+use crate::message::{self, MessageParts};
+use crate::shard::command::{WhenFull, encode_enqueue, encode_when_full};
+use crate::topology::{Destination, PublishRules};
+
+/// Most messages have no more queues.
+const FEW_QUEUES: usize = 4;
+
+/// The queues of a message.
+#[derive(Clone, Copy)]
+struct Receivers<'a> {
+    /// Those that share batches.
+    shared: &'a [Destination],
+    /// Those that share none.
+    alone: &'a [Destination],
+    /// Where it waits for others, with what properties.
+    held: Option<(&'a [u8], Destination)>,
+}
+
+impl Producer {
+    /// Writes a message for at least one queue. Returns the number of batches that contain it.
+    #[inline]
+    pub(crate) fn enqueue(
+        &mut self,
+        parts: &MessageParts<'_>,
+        found: &[Destination],
+        queues: &mut Vec<QueueId>,
+        seq: Option<u64>,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) -> u32 {
+        self.count_publish(parts.exchange, parts.body, found.len());
+        if !endpoint.publisher.is_open() {
+            // A queue may take a value again whose message was acknowledged just before.
+            endpoint.settles.flush(cx.work);
+        }
+        if cx.vhost.is_some_and(|vhost| !vhost.may_refuse()) {
+            let receivers = Receivers {
+                shared: found,
+                alone: &[],
+                held: None,
+            };
+            self.enqueue_all(parts, receivers, queues, seq, endpoint, cx)
+        } else {
+            self.enqueue_apart(parts, found, queues, seq, endpoint, cx)
+        }
+    }
+
+    /// The slow path, for a vhost with tracing or with queues that can refuse or delay a message.
+    #[inline(never)]
+    fn enqueue_apart(
+        &mut self,
+        parts: &MessageParts<'_>,
+        found: &[Destination],
+        queues: &mut Vec<QueueId>,
+        seq: Option<u64>,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) -> u32 {
+        let topology = cx.env.topology;
+        let vhost = topology.vhost(endpoint.vhost_name());
+        if vhost.is_some_and(|vhost| vhost.is_traced()) {
+            endpoint.trace_publish(self.channel, parts, found, cx);
+        }
+        let properties = Properties::from_raw(parts.properties);
+        let in_headers = vhost.filter(|_| properties.headers().is_some());
+        let waiting = in_headers.and_then(|vhost| vhost.queue(HOLDING_QUEUE));
+        let headers = properties.headers().filter(|_| waiting.is_some());
+        let mut others = SmallVec::<[Destination; FEW_QUEUES]>::new();
+        let (mut alone, mut waiting_for, mut until) = (Vec::new(), Vec::new(), 0);
+        for to in found {
+            let queue = topology.queue(to.queue);
+            let intake = vhost
+                .zip(queue)
+                .map_or_else(PublishRules::default, |(vhost, queue)| {
+                    vhost.intake(queue, headers)
+                });
+            if let Some(limit) = intake.slows_at {
+                endpoint.use_queue_credit(to, limit, cx);
+            }
+            match queue.zip(intake.held_until) {
+                Some((queue, time)) => {
+                    if broken!("held_goes_on") {
+                        others.push(*to);
+                    }
+                    waiting_for.push(FieldValue::LongStr(queue.name.to_vec()));
+                    until = time.max(until);
+                }
+                None if intake.refuses => alone.push(*to),
+                None => others.push(*to),
+            }
+        }
+        let is_held = !waiting_for.is_empty();
+        let held = is_held.then(|| dead_letters::held_for(properties, waiting_for, until));
+        let held = held
+            .as_deref()
+            .zip(waiting.map(|queue| queue.destination()));
+        let receivers = Receivers {
+            shared: &others,
+            alone: &alone,
+            held,
+        };
+        self.enqueue_all(parts, receivers, queues, seq, endpoint, cx)
+    }
+
+    #[inline(always)]
+    fn enqueue_all(
+        &mut self,
+        parts: &MessageParts<'_>,
+        receivers: Receivers<'_>,
+        queues: &mut Vec<QueueId>,
+        seq: Option<u64>,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) -> u32 {
+        let Receivers {
+            shared: found,
+            alone,
+            held,
+        } = receivers;
+        // Checked when it came, and not rewritten since.
+        let ttl = message::ttl(Properties::from_raw(parts.properties));
+        let apart = alone.len() + usize::from(held.is_some());
+        let batches = routing::shards(found) + apart as u32;
+        let run = seq.map(|first| ConfirmRun {
+            channel: self.channel,
+            incarnation: self.incarnation,
+            first,
+            count: 1,
+            spread: batches > 1,
+        });
+        routing::each_shard(found, queues, |shard, queues| {
+            let number = endpoint.publisher.push(shard, run, cx.work, |out| {
+                encode_enqueue(out, queues, ttl, parts);
+            });
+            self.batches_end = self.batches_end.max(number + 1);
+        });
+        for to in alone {
+            self.enqueue_alone(parts, to, run, endpoint, cx);
+        }
+        if endpoint.is_sample(parts.body.len()) {
+            let all = found.iter().chain(alone).copied();
+            endpoint.sample(all.chain(held.map(|it| it.1)), cx);
+        }
+        if let Some((properties, to)) = held {
+            let parts = MessageParts {
+                properties,
+                ..*parts
+            };
+            let write = |out: &mut _| encode_enqueue(out, &[to.queue], None, &parts);
+            let number = endpoint.publisher.push(to.shard, run, cx.work, write);
+            self.batches_end = self.batches_end.max(number + 1);
+        }
+        batches
+    }
+
+    /// Gives a message its own batch, for a queue that may refuse it.
+    fn enqueue_alone(
+        &mut self,
+        parts: &MessageParts<'_>,
+        to: &Destination,
+        run: Option<ConfirmRun>,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let is_legacy = cx.env.topology.cluster_version() < LOSSLESS_SINCE;
+        let when_full = if run.is_some() || is_legacy {
+            WhenFull::Refuse
+        } else {
+            WhenFull::Discard
+        };
+        let ttl = message::ttl(Properties::from_raw(parts.properties));
+        let write = |out: &mut _| encode_enqueue(out, &[to.queue], ttl, parts);
+        let write = |out: &mut _| encode_when_full(out, when_full, write);
+        let end = endpoint.publisher.push_alone(to.shard, run, cx.work, write) + 1;
+        self.batches_end = self.batches_end.max(end);
+        if is_legacy {
+            endpoint.legacy_batches_end = end;
+        }
+    }
+}

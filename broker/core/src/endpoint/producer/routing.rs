@@ -1,0 +1,200 @@
+//! Checks write permissions and finds the queues of a message, with a cache for each.
+//!
+//! Invariant: a cached result is used only if the current topology would give the same result.
+
+use warren_cluster_core::ids::ShardId;
+use warren_protocol::{Properties, Property};
+
+use super::Publish;
+use crate::auth::access::{Access, AccessCache, Resource};
+use crate::definitions::{ExchangeKind, LOSSLESS_SINCE};
+use crate::endpoint::Endpoint;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::permissions::{Exemptions, Principal};
+use crate::exception::Exception;
+use crate::ids::QueueId;
+use crate::message;
+use crate::topology::route::{RouteBuffer, RouteCache, for_each_extra_key};
+use crate::topology::{Destination, Vhost};
+
+/// The permission cache and the route cache of a session.
+pub(crate) struct Routing {
+    access: AccessCache,
+    cache: RouteCache,
+    buffer: RouteBuffer,
+    /// The queues of one shard.
+    queues: Vec<QueueId>,
+    exemptions: Exemptions,
+}
+
+impl Routing {
+    fn new(principal: &Principal, random: u64) -> Self {
+        Self {
+            access: AccessCache::new(principal.user.clone(), principal.vhost.clone()),
+            cache: RouteCache::new(),
+            buffer: RouteBuffer::new(random),
+            queues: Vec::new(),
+            exemptions: principal.exemptions,
+        }
+    }
+
+    /// Whether the user may publish this.
+    ///
+    /// # Errors
+    /// 403.
+    #[inline]
+    pub(crate) fn check(
+        &mut self,
+        cx: &mut StepContext<'_, '_>,
+        vhost: &Vhost,
+        publish: &Publish<'_>,
+        properties: Properties<'_>,
+    ) -> Result<(), Exception> {
+        if self.exemptions.is_operator {
+            return Ok(());
+        }
+        let topology = cx.env.topology;
+        let exchange = publish.exchange;
+        self.access
+            .check(topology, Access::Write, Resource::Exchange(exchange))?;
+        if exchange.is_empty() {
+            return Ok(());
+        }
+        let key = publish.routing_key;
+        let mut checked = self
+            .access
+            .check_topic(topology, Access::Write, exchange, key);
+        if checked.is_ok() && properties.has(Property::Headers) {
+            for_each_extra_key(properties, |key| {
+                let access = &mut self.access;
+                if checked.is_ok() {
+                    checked = access.check_topic(topology, Access::Write, exchange, key);
+                }
+            });
+        }
+        if let Err(refusal) = checked
+            && vhost
+                .exchange(exchange)
+                .is_some_and(|exchange| exchange.row.routes_as() == ExchangeKind::Topic)
+        {
+            return Err(refusal);
+        }
+        Ok(())
+    }
+
+    /// Finds the queues.
+    ///
+    /// # Errors
+    /// 404 and 403 for the exchange, 406 for headers that are not what they should be.
+    #[inline]
+    pub(crate) fn route(
+        &mut self,
+        vhost: &Vhost,
+        publish: &Publish<'_>,
+        properties: Properties<'_>,
+    ) -> Result<(), Exception> {
+        let (exchange, key) = (publish.exchange, publish.routing_key);
+        let properties = if self.exemptions.is_move && exchange.is_empty() {
+            Properties::EMPTY
+        } else {
+            properties
+        };
+        self.cache
+            .route(vhost, exchange, key, properties, &mut self.buffer)?;
+        Ok(())
+    }
+
+    /// Whether the message only enters an exchange's history, for queues that are bound later.
+    pub(crate) fn is_only_kept(&self) -> bool {
+        self.buffer.is_only_kept()
+    }
+
+    /// The queues that were found, and a scratch buffer for the queues of one shard.
+    #[inline]
+    pub(crate) fn found(&mut self) -> (&[Destination], &mut Vec<QueueId>) {
+        (self.buffer.destinations(), &mut self.queues)
+    }
+
+    /// The properties to store, if they differ from the published ones: `BCC` is hidden, or removed
+    /// while a node of the cluster would deliver it.
+    pub(crate) fn stored_properties(
+        &self,
+        properties: Properties<'_>,
+        cx: &StepContext<'_, '_>,
+    ) -> Option<Vec<u8>> {
+        if !self.buffer.has_bcc() || !properties.has(Property::Headers) {
+            return None;
+        }
+        if cx.env.topology.cluster_version() < LOSSLESS_SINCE {
+            return message::without_bcc(properties);
+        }
+        Some(message::hiding_bcc(properties.as_bytes().to_vec(), true))
+    }
+}
+
+/// How many shards the queues are in.
+#[inline]
+pub(crate) fn shards(found: &[Destination]) -> u32 {
+    match found {
+        [] => 0,
+        [_] => 1,
+        many => many.chunk_by(|a, b| a.shard == b.shard).count() as u32,
+    }
+}
+
+/// Calls `each` with every shard and its queues, which are put together in `queues`.
+#[inline]
+pub(crate) fn each_shard(
+    found: &[Destination],
+    queues: &mut Vec<QueueId>,
+    mut each: impl FnMut(ShardId, &[QueueId]),
+) {
+    if let [only] = found {
+        each(only.shard, &[only.queue]);
+        return;
+    }
+    for group in found.chunk_by(|a, b| a.shard == b.shard) {
+        queues.clear();
+        queues.extend(group.iter().map(|to| to.queue));
+        each(group[0].shard, queues);
+    }
+}
+
+impl Endpoint {
+    /// Takes the caches out, and creates them on first use. [`Endpoint::put_routing`] returns them.
+    #[inline]
+    pub(crate) fn take_routing(&mut self) -> Box<Routing> {
+        if let Some(routing) = self.routing.take() {
+            return routing;
+        }
+        Box::new(Routing::new(&self.principal, self.random.draw()))
+    }
+
+    #[inline]
+    pub(crate) fn put_routing(&mut self, routing: Box<Routing>) {
+        self.routing = Some(routing);
+    }
+}
+
+impl<'a> StepContext<'a, '_> {
+    /// The session's vhost; looked up once per step.
+    ///
+    /// # Errors
+    /// 404 for the exchange when the vhost is gone.
+    #[inline]
+    pub(crate) fn vhost(
+        &mut self,
+        endpoint: &Endpoint,
+        exchange: &[u8],
+    ) -> Result<&'a Vhost, Exception> {
+        if let Some(vhost) = self.vhost {
+            return Ok(vhost);
+        }
+        let name = endpoint.vhost_name();
+        let Some(vhost) = self.env.topology.vhost(name) else {
+            return Err(Exception::no_such("exchange", exchange, name));
+        };
+        self.vhost = Some(vhost);
+        Ok(vhost)
+    }
+}

@@ -1,0 +1,132 @@
+//! Delays the declaration of an exclusive queue whose previous owner is on an unreachable node.
+//!
+//! The queue stays locked until that node is fenced. Reconnecting clients declare it earlier, and
+//! many treat a refusal as fatal. The timer of this wait also checks the other bounded waits of a
+//! connection.
+//!
+//! Invariant: a declaration waits once, for a limited time, and only for an unreachable node.
+
+use warren_cluster_core::ids::Instant;
+
+use super::{Channel, Wait};
+use crate::endpoint::context::StepContext;
+use crate::ids::QueueId;
+use crate::session::Session;
+use crate::session::connection::ConnectionState;
+use crate::session::publish::publish_fault;
+
+/// How often it is looked whether the name is free.
+const AGAIN_MILLIS: u64 = 100;
+/// A node that is back has told by then what it has lost.
+const BACK_MILLIS: u64 = 5_000;
+/// Longer than the cluster waits for a node that is out of reach, unless it is told to.
+const WAIT_MILLIS: u64 = 30_000;
+
+/// A name that a channel waits for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NameWait {
+    queue: QueueId,
+    until: Instant,
+    /// Since when its node can be asked again.
+    back_since: Option<Instant>,
+}
+
+impl NameWait {
+    /// Whether it is still another connection's, at a node that cannot be asked, or is only just
+    /// back: perhaps as another process, whose connections are others.
+    fn holds(&mut self, cx: &StepContext<'_, '_>) -> bool {
+        let queue = cx.env.topology.queue(self.queue);
+        let Some(owner) = queue.and_then(|queue| queue.row.owner.as_deref()) else {
+            return false;
+        };
+        if !cx.env.replies.reaches(owner.node) {
+            self.back_since = None;
+            return true;
+        }
+        let since = *self.back_since.get_or_insert(cx.now);
+        cx.now < since.plus_millis(BACK_MILLIS)
+    }
+}
+
+impl Channel {
+    /// Whether a declare is to be held until the name is free.
+    pub(crate) fn must_wait_for_name(
+        &mut self,
+        name: &[u8],
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        let vhost = cx.env.topology.vhost(conn.endpoint.vhost_name());
+        let queue = vhost.and_then(|vhost| vhost.queue(name));
+        let Some(queue) = queue.filter(|queue| queue.row.is_exclusive()) else {
+            return false;
+        };
+        let owner = queue.row.owner.as_deref();
+        let is_lost = owner.is_some_and(|owner| !cx.env.replies.reaches(owner.node));
+        if self.has_waited_for == Some(queue.id()) || !is_lost {
+            return false;
+        }
+        let locked = NameWait {
+            queue: queue.id(),
+            until: cx.now.plus_millis(WAIT_MILLIS),
+            back_since: None,
+        };
+        self.has_waited_for = Some(locked.queue);
+        self.wait = Some(Box::new(Wait::Name(locked)));
+        let again = cx.now.plus_millis(AGAIN_MILLIS);
+        conn.endpoint.flow.check_by(again);
+        true
+    }
+
+    /// Whether something is under way that a client's close is to wait for. A name is none.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_held() && !matches!(self.wait.as_deref(), Some(Wait::Name(_)))
+    }
+}
+
+impl Session {
+    /// Goes on with declares whose names are free, or for which nobody waits any longer; and closes
+    /// channels whose client has waited long enough for that. A connection ends whose client does
+    /// not end what it has begun.
+    pub(crate) fn check_waits(&mut self, cx: &mut StepContext<'_, '_>) {
+        let due = &mut self.conn.endpoint.flow.check_at;
+        if due.take_if(|due| *due <= cx.now).is_none() {
+            return;
+        }
+        let missed = self.conn.endpoint.check_missed(cx).map_err(publish_fault);
+        if let Err(fault) = missed.and_then(|()| self.check_unfinished(cx)) {
+            self.fail(0, &fault, cx);
+            return;
+        }
+        let (mut free, mut closed) = (Vec::new(), Vec::new());
+        let flow = &mut self.conn.endpoint.flow;
+        let soon = cx.now.plus_millis(AGAIN_MILLIS);
+        for channel in self.channels.iter_mut() {
+            if let Some(by) = channel.closes_by {
+                if by <= cx.now && channel.close_is_next() {
+                    closed.push(channel.number);
+                    continue;
+                }
+                flow.check_by(by.max(soon));
+            }
+            let Some(Wait::Name(locked)) = channel.wait.as_deref_mut() else {
+                continue;
+            };
+            if locked.until > cx.now && locked.holds(cx) {
+                flow.check_by(soon);
+            } else {
+                channel.wait = None;
+                free.push(channel.number);
+            }
+        }
+        for number in free {
+            self.replay(number, cx);
+        }
+        for number in closed {
+            if let Some(channel) = self.channels.open_mut(number) {
+                channel.release(&mut self.conn, cx);
+                self.channel_closed(number);
+            }
+        }
+    }
+}

@@ -1,0 +1,381 @@
+//! The state of one channel, and the dispatch of its methods.
+//!
+//! Invariants:
+//! - methods take effect in order: while a method waits for a response, later frames are held;
+//! - a channel waits for at most one response.
+
+mod declare;
+pub(super) mod limit;
+mod locked_name;
+pub(super) mod remote_lookup;
+pub(super) mod table;
+
+use bytes::BytesMut;
+use warren_cluster_core::ids::{Instant, NodeId};
+use warren_protocol::frame::Frame;
+use warren_protocol::limits::FRAME_HEAD_BYTES;
+use warren_protocol::methods::{
+    AccessRequestOk, BasicQosOk, BasicRecoverOk, ChannelFlowOk, ConfirmSelectOk,
+};
+use warren_protocol::{FrameKind, Method, ReplyCode, ShortString};
+
+use self::declare::ReplyTo;
+use self::limit::Permit;
+use self::locked_name::NameWait;
+use super::connection::{ConnectionState, Outgoing};
+use super::consume::direct_reply::ReplyConsumer;
+use super::fault::Fault;
+use super::options::SessionOptions;
+use super::publish::PartialMessage;
+use super::publish::confirms::Confirms;
+use super::publish::transaction::Transaction;
+use crate::endpoint::consumer::Consumers;
+use crate::endpoint::consumer::get::PendingGet;
+use crate::endpoint::consumer::settle::SettleBarrier;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::producer::Producer;
+use crate::ids::{QueueId, Token};
+use crate::operations::Control;
+
+/// `channel.close`: class and method.
+const CLOSE: [u8; 4] = [0, 20, 0, 40];
+
+/// An open channel.
+pub(crate) struct Channel {
+    pub(crate) number: u16,
+    pub(crate) producer: Producer,
+    pub(crate) consumers: Consumers,
+    pub(crate) permit: Option<Permit>,
+    pub(crate) mode: Mode,
+    /// A publish whose content has not all come.
+    pub(crate) content: Option<Box<PartialMessage>>,
+    pub(crate) wait: Option<Box<Wait>>,
+    /// Frames as they came, behind what the channel waits for.
+    pub(crate) held: BytesMut,
+    /// When it is closed whatever it waits for: its client has asked for that.
+    pub(crate) closes_by: Option<Instant>,
+    /// The last queue whose name it has waited for.
+    pub(crate) has_waited_for: Option<QueueId>,
+    /// For consumers to come; 0 is no limit.
+    pub(crate) prefetch: u16,
+    /// Deliveries that wait for the shared prefetch limit.
+    pub(crate) over_prefetch: Vec<Outgoing>,
+    pub(crate) reply: Option<Box<ReplyConsumer>>,
+    /// The queue declared last.
+    pub(crate) last_queue: ShortString,
+}
+
+/// What publishing on a channel means.
+pub(crate) enum Mode {
+    Plain,
+    Confirm(Box<Confirms>),
+    Transaction(Box<Transaction>),
+}
+
+/// What a channel waits for.
+pub(crate) enum Wait {
+    /// Its publishes, before the first held frame runs.
+    Publishes,
+    Operation {
+        token: Token,
+        control: Box<Control>,
+        reply: ReplyTo,
+        /// Consumers whose queue has gone by this deletion: they are told behind its answer.
+        cancelled: Vec<u32>,
+    },
+    Attach {
+        token: Token,
+        number: u32,
+        nowait: bool,
+        /// For error texts.
+        queue: ShortString,
+    },
+    Detach {
+        token: Token,
+        number: u32,
+        nowait: bool,
+    },
+    Get(PendingGet),
+    /// What its node knows of the queue that the first held frame names.
+    CatchUp {
+        token: Token,
+        node: NodeId,
+        /// Of the held frames, those that had come when it was asked; known at the turn's end.
+        bytes: usize,
+    },
+    /// That a queue's name is free.
+    Name(NameWait),
+    Commit {
+        /// The publishes are done when those before this batch are.
+        batches_end: u64,
+        barrier: SettleBarrier,
+        refused: bool,
+    },
+}
+
+/// What came of a method.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Handled {
+    Yes,
+    /// It has to wait for what the channel waits for now and is to be held with what follows.
+    Later,
+    /// The client closed the channel: it is released and answered.
+    Closed,
+}
+
+impl Channel {
+    pub(crate) fn new(number: u16, incarnation: u32, options: &SessionOptions) -> Self {
+        Self {
+            number,
+            producer: Producer::new(number, incarnation),
+            consumers: Consumers::new(number, options.default_global_prefetch),
+            permit: None,
+            mode: Mode::Plain,
+            content: None,
+            wait: None,
+            held: BytesMut::new(),
+            closes_by: None,
+            has_waited_for: None,
+            prefetch: options.default_prefetch,
+            over_prefetch: Vec::new(),
+            reply: None,
+            last_queue: ShortString::default(),
+        }
+    }
+
+    /// Whether later frames have to be held.
+    #[inline]
+    pub(crate) fn is_held(&self) -> bool {
+        self.wait.is_some() || !self.held.is_empty()
+    }
+
+    /// Whether a part of a message has come, and not all of it.
+    pub(crate) fn has_begun_body(&self) -> bool {
+        let content = self.content.as_deref();
+        content.is_some_and(|content| content.bytes_missing().is_some())
+    }
+
+    /// Holds a frame that has come. A close waits for what is before it, but not for ever: a shard
+    /// may stand still, and the client want to go elsewhere.
+    pub(crate) fn hold_new(
+        &mut self,
+        frame: &Frame<'_>,
+        raw: &[u8],
+        conn: &mut ConnectionState,
+        cx: &StepContext<'_, '_>,
+    ) {
+        if frame.kind == FrameKind::Method && frame.payload.starts_with(&CLOSE) {
+            let by = cx.now.plus_millis(conn.options.close_timeout_ms);
+            self.closes_by.get_or_insert(by);
+            conn.endpoint.flow.check_by(by);
+        }
+        self.hold(raw, conn);
+    }
+
+    /// Whether nothing is held before its close: messages and acknowledgements would be lost.
+    pub(crate) fn close_is_next(&self) -> bool {
+        let is_method = self.held.first() == Some(&(FrameKind::Method as u8));
+        is_method && self.held[FRAME_HEAD_BYTES..].starts_with(&CLOSE)
+    }
+
+    /// Holds frames.
+    pub(crate) fn hold(&mut self, frame: &[u8], conn: &mut ConnectionState) {
+        conn.buffered.held_bytes += frame.len();
+        self.held.extend_from_slice(frame);
+    }
+
+    /// Handles a method other than those in [`warren_protocol::hot`].
+    pub(crate) fn method(
+        &mut self,
+        method: &Method<'_>,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Fault> {
+        if self.must_follow_publishes(method, conn) && !self.producer.has_published(&conn.endpoint)
+        {
+            self.wait = Some(Box::new(Wait::Publishes));
+            return Ok(Handled::Later);
+        }
+        match method {
+            Method::ChannelOpen(_) => {
+                return Err(Fault::new(
+                    ReplyCode::ChannelError,
+                    "second 'channel.open' seen",
+                ));
+            }
+            Method::ChannelClose(_) => {
+                self.release(conn, cx);
+                return Ok(Handled::Closed);
+            }
+            Method::ChannelCloseOk(_) => {}
+            Method::ChannelFlow(flow) => {
+                if !flow.active {
+                    return Err(Fault::new(ReplyCode::NotImplemented, "active=false"));
+                }
+                ChannelFlowOk { active: true }.encode_frame(self.number, conn.out());
+            }
+            Method::ChannelFlowOk(_) => {}
+            Method::AccessRequest(_) => {
+                AccessRequestOk { ticket: 1 }.encode_frame(self.number, conn.out());
+            }
+            Method::BasicQos(qos) => self.qos(qos, conn, cx)?,
+            Method::BasicConsume(consume) => self.consume(consume, conn, cx)?,
+            Method::BasicCancel(cancel) => self.cancel(cancel, conn, cx),
+            Method::BasicCancelOk(_) => {}
+            Method::BasicGet(get) => self.get(get, conn, cx)?,
+            Method::BasicRecover(recover) => {
+                self.recover(recover.requeue, conn, cx)?;
+                BasicRecoverOk.encode_frame(self.number, conn.out());
+            }
+            Method::BasicRecoverAsync(recover) => self.recover(recover.requeue, conn, cx)?,
+            Method::ConfirmSelect(select) => {
+                self.confirm_select()?;
+                if !select.nowait {
+                    ConfirmSelectOk.encode_frame(self.number, conn.out());
+                }
+            }
+            Method::TxSelect(_) => self.tx_select(conn)?,
+            Method::TxCommit(_) => self.tx_commit(conn, cx)?,
+            Method::TxRollback(_) => self.tx_rollback(conn)?,
+            other => self.operation(other, conn, cx)?,
+        }
+        Ok(Handled::Yes)
+    }
+
+    /// Methods whose effect must not come before that of the channel's publishes.
+    fn must_follow_publishes(&self, method: &Method<'_>, conn: &ConnectionState) -> bool {
+        match method {
+            Method::ChannelClose(_)
+            | Method::BasicGet(_)
+            | Method::QueuePurge(_)
+            | Method::QueueDelete(_)
+            | Method::ExchangeDelete(_) => true,
+            // RabbitMQ keeps this order only for classic queues.
+            Method::BasicCancel(cancel) => {
+                let number = self.consumer(cancel.consumer_tag, conn);
+                let holding = number.and_then(|number| conn.endpoint.holders.get(number));
+                holding.is_some_and(|holding| !holding.counts)
+            }
+            Method::QueueDeclare(declare) => declare.passive || !declare.queue.is_empty(),
+            _ => false,
+        }
+    }
+
+    fn qos(
+        &mut self,
+        qos: &warren_protocol::methods::BasicQos,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        if qos.prefetch_size != 0 {
+            let text = format!("prefetch_size!=0 ({})", qos.prefetch_size);
+            return Err(Fault::new(ReplyCode::NotImplemented, text));
+        }
+        if qos.global {
+            self.consumers.shared_prefetch = qos.prefetch_count;
+        } else {
+            self.prefetch = qos.prefetch_count;
+            // A limit for each consumer takes the place of the shared one.
+            self.consumers.shared_prefetch = 0;
+        }
+        self.resume_deliveries(conn, cx);
+        BasicQosOk.encode_frame(self.number, conn.out());
+        Ok(())
+    }
+
+    fn confirm_select(&mut self) -> Result<(), Fault> {
+        match self.mode {
+            Mode::Plain => {
+                self.mode = Mode::Confirm(Box::default());
+                self.producer.wants_confirms = true;
+            }
+            Mode::Confirm(_) => {}
+            Mode::Transaction(_) => {
+                return Err(Fault::new(
+                    ReplyCode::PreconditionFailed,
+                    "cannot switch from tx to confirm mode",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that confirms are to be told.
+    #[inline]
+    pub(crate) fn confirms_changed(&self, conn: &mut ConnectionState) {
+        if conn.unconfirmed.last() != Some(&self.number) {
+            conn.unconfirmed.push(self.number);
+        }
+    }
+
+    /// Tells the confirms that are known.
+    pub(crate) fn flush_confirms(&mut self, conn: &mut ConnectionState) {
+        if let Mode::Confirm(confirms) = &mut self.mode
+            && confirms.is_dirty()
+        {
+            confirms.flush(self.number, conn.outbox.tail());
+        }
+    }
+
+    /// Gives up all that the channel holds. What it had in progress goes on without it.
+    pub(crate) fn release(&mut self, conn: &mut ConnectionState, cx: &mut StepContext<'_, '_>) {
+        self.flush_confirms(conn);
+        conn.endpoint.settles.flush(cx.work);
+        let number = self.number;
+        conn.announce_consumers_gone(Some(number), cx);
+        conn.announce("channel.closed", cx, |_, headers| {
+            headers.with("number", i32::from(number))
+        });
+        conn.count_undelivered(Some(number));
+        self.consumers.release(&mut conn.endpoint, cx.work);
+        conn.endpoint.keep_counters(self.counted_halves());
+        conn.buffered.held_bytes -= self.held.len();
+        self.held = BytesMut::new();
+        if let Some(content) = self.content.take() {
+            conn.buffered.content_bytes -= content.bytes();
+        }
+        if let Mode::Transaction(transaction) = &self.mode {
+            conn.buffered.transaction_bytes -= transaction.bytes();
+        }
+        conn.count_unfinished();
+        self.mode = Mode::Plain;
+        self.over_prefetch = Vec::new();
+        conn.replies_changed |= self.reply.take().is_some();
+        if let Some(wait) = self.wait.take()
+            && let Wait::Operation { token, control, .. } = *wait
+        {
+            conn.orphans.push((token, control));
+        }
+    }
+
+    /// The producer and the consumers, with their counters brought up to date.
+    pub(crate) fn counted_halves(&mut self) -> (&mut Producer, &mut Consumers) {
+        if let Mode::Confirm(confirms) = &mut self.mode {
+            self.producer
+                .count_confirms(std::mem::take(&mut confirms.acked));
+        }
+        (&mut self.producer, &mut self.consumers)
+    }
+
+    /// Gives spare memory back.
+    pub(crate) fn trim(&mut self) {
+        self.consumers.unacked.trim();
+        if self.held.is_empty() {
+            self.held = BytesMut::new();
+        }
+    }
+
+    /// The name, or the channel's last declared queue in place of an empty one.
+    pub(crate) fn queue_name<'a>(&'a self, name: &'a [u8]) -> Result<&'a [u8], Fault> {
+        if !name.is_empty() {
+            return Ok(name);
+        }
+        if self.last_queue.as_bytes().is_empty() {
+            return Err(Fault::new(
+                ReplyCode::NotFound,
+                "no previously declared queue",
+            ));
+        }
+        Ok(self.last_queue.as_bytes())
+    }
+}

@@ -1,0 +1,84 @@
+//! The channels of a connection, by number.
+
+use super::Channel;
+
+/// What stands under a channel's number.
+pub(crate) enum ChannelSlot {
+    Open(Box<Channel>),
+    /// channel.close is sent: all is ignored until close-ok comes.
+    Closing,
+    /// The client knows that it is closed, or will in a moment. What other threads of it have sent
+    /// meanwhile still comes, and is ignored.
+    Closed,
+}
+
+/// Channels in ascending order of their numbers. The one used last is found at once.
+#[derive(Default)]
+pub(crate) struct ChannelTable {
+    slots: Vec<(u16, ChannelSlot)>,
+    last: usize,
+}
+
+impl ChannelTable {
+    /// How many numbers are taken. Those of closed channels are forgotten when there are `max` or
+    /// more with them.
+    pub(crate) fn taken(&mut self, max: usize) -> usize {
+        if self.slots.len() >= max {
+            self.slots
+                .retain(|(_, slot)| !matches!(slot, ChannelSlot::Closed));
+        }
+        self.slots.len()
+    }
+
+    #[inline]
+    pub(crate) fn get_mut(&mut self, number: u16) -> Option<&mut ChannelSlot> {
+        if self
+            .slots
+            .get(self.last)
+            .is_none_or(|(of, _)| *of != number)
+        {
+            self.last = self.position(number).ok()?;
+        }
+        Some(&mut self.slots[self.last].1)
+    }
+
+    /// The channel, if it is open.
+    #[inline]
+    pub(crate) fn open_mut(&mut self, number: u16) -> Option<&mut Channel> {
+        match self.get_mut(number) {
+            Some(ChannelSlot::Open(channel)) => Some(channel),
+            Some(ChannelSlot::Closing | ChannelSlot::Closed) | None => None,
+        }
+    }
+
+    /// Puts a slot under a number, in place of what is there.
+    pub(crate) fn set(&mut self, number: u16, slot: ChannelSlot) {
+        match self.position(number) {
+            Ok(at) => self.slots[at].1 = slot,
+            Err(at) => self.slots.insert(at, (number, slot)),
+        }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Channel> {
+        self.slots.iter().filter_map(|(_, slot)| match slot {
+            ChannelSlot::Open(channel) => Some(&**channel),
+            ChannelSlot::Closing | ChannelSlot::Closed => None,
+        })
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Channel> {
+        self.slots.iter_mut().filter_map(|(_, slot)| match slot {
+            ChannelSlot::Open(channel) => Some(&mut **channel),
+            ChannelSlot::Closing | ChannelSlot::Closed => None,
+        })
+    }
+
+    #[inline]
+    fn position(&self, number: u16) -> Result<usize, usize> {
+        self.slots.binary_search_by_key(&number, |(of, _)| *of)
+    }
+}

@@ -1,0 +1,63 @@
+//! Applies the endpoint's flow control to AMQP 0-9-1: which frames have to wait, and when to send
+//! `connection.blocked` and `connection.unblocked`.
+
+use warren_protocol::frame::Frame;
+use warren_protocol::methods::{ConnectionBlocked, ConnectionUnblocked};
+use warren_protocol::{FrameKind, ShortStr};
+
+use super::ConnectionState;
+
+/// `basic.publish`: class and method.
+const PUBLISH: [u8; 4] = [0, 60, 0, 40];
+
+/// All of `exchange` and `queue`, `basic.consume` and `basic.get`.
+const ASKS: [&[u8]; 4] = [&[0, 40], &[0, 50], &[0, 60, 0, 20], &[0, 60, 0, 70]];
+
+/// Whether the frame is part of a publish: handling it may route a message.
+pub(crate) fn publishes(frame: &Frame<'_>) -> bool {
+    match frame.kind {
+        FrameKind::Header | FrameKind::Body => true,
+        FrameKind::Method => frame.payload.starts_with(&PUBLISH),
+        FrameKind::Heartbeat => false,
+    }
+}
+
+/// Whether its client waits for an answer about what is declared.
+pub(crate) fn asks(frame: &Frame<'_>) -> bool {
+    let mut methods = ASKS.iter();
+    frame.kind == FrameKind::Method && methods.any(|method| frame.payload.starts_with(method))
+}
+
+impl ConnectionState {
+    /// Tells the client if it has become blocked or unblocked since the last call.
+    #[inline]
+    pub(crate) fn notify_blocked(&mut self) {
+        if self.blocked_notify && self.blocked_sent != self.endpoint.flow.reason.is_some() {
+            self.write_blocked();
+        }
+    }
+
+    #[cold]
+    fn write_blocked(&mut self) {
+        let reason = self
+            .endpoint
+            .flow
+            .reason
+            .as_deref()
+            .map(ShortStr::truncated);
+        self.blocked_sent = reason.is_some();
+        match reason {
+            Some(reason) => ConnectionBlocked { reason }.encode_frame(0, self.outbox.tail()),
+            None => ConnectionUnblocked.encode_frame(0, self.outbox.tail()),
+        }
+    }
+
+    /// Sends `connection.unblocked` if no cause remains.
+    pub(crate) fn unblock(&mut self) {
+        self.notify_blocked();
+        if !self.waits_for_budget() {
+            self.endpoint.unblock();
+            self.notify_blocked();
+        }
+    }
+}

@@ -1,0 +1,506 @@
+//! Splits the input into frames and dispatches them to channels.
+//!
+//! Invariants:
+//! - the frames of a channel are handled in order, even if some had to be held;
+//! - a large body frame is consumed as it arrives, so that the driver's buffer stays small.
+
+use warren_protocol::frame::{self, Frame};
+use warren_protocol::hot::{self, Hot};
+use warren_protocol::limits::{FRAME_END, FRAME_HEAD_BYTES};
+use warren_protocol::methods::{ChannelCloseOk, ChannelOpenOk};
+use warren_protocol::{DecodeError, FrameKind, FrameSnippet, Method, ReplyCode};
+
+use super::ConnectionState;
+use super::flow::{asks, publishes};
+use crate::endpoint::context::StepContext;
+use crate::operations::limits;
+use crate::session::channel::remote_lookup::named_queue;
+use crate::session::channel::table::ChannelSlot;
+use crate::session::channel::{Channel, Handled, Mode, Wait};
+use crate::session::fault::Fault;
+use crate::session::{Phase, Session};
+use crate::shard::input::Verdict;
+
+/// A body frame is taken in part when this much of it is there.
+const PARTIAL_FRAME_BYTES: usize = 2048;
+
+/// Unsent bytes beyond which nothing more is read, beside two of the largest messages: one that is
+/// delivered whole, and one that comes back. Many clients write a message without reading
+/// meanwhile, and would wait for this node as it waits for them.
+const OUTBOX_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// `tx.commit`: class and method.
+const COMMIT: [u8; 4] = [0, 90, 0, 20];
+
+/// A body frame whose first part is taken.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PartialFrame {
+    channel: u16,
+    bytes_left: usize,
+}
+
+impl Session {
+    /// Whether something has to end before more is read.
+    #[inline]
+    pub(crate) fn is_stalled(&self) -> bool {
+        let conn = &self.conn;
+        conn.endpoint.is_blocked()
+            || conn.endpoint.publisher.is_at_limit()
+            || conn.buffered.held_bytes >= conn.options.held_bytes_max
+            || conn.waits_for_budget()
+            || conn.outbox.len() >= OUTBOX_BYTES_MAX && self.has_too_much_unsent()
+    }
+
+    #[cold]
+    fn has_too_much_unsent(&self) -> bool {
+        let largest = usize::try_from(self.conn.endpoint.options.max_message_size);
+        let largest = largest.unwrap_or(usize::MAX);
+        self.conn.outbox.len() >= OUTBOX_BYTES_MAX.saturating_add(largest.saturating_mul(2))
+    }
+
+    /// Whether a publish has to wait where it is: for the end of an alarm, or for definitions.
+    #[inline]
+    fn holds_publishers(&self, cx: &StepContext<'_, '_>) -> bool {
+        self.conn.endpoint.must_block_publish(cx) && matches!(self.phase, Phase::Open)
+    }
+
+    /// Whether who asks about definitions has to wait for them.
+    #[inline]
+    fn holds_questions(&self, cx: &StepContext<'_, '_>) -> bool {
+        cx.is_stale() && matches!(self.phase, Phase::Open)
+    }
+
+    /// Whether the answer to a frame depends on the definitions. A commit checks that the queues of
+    /// its messages still exist.
+    fn reads_definitions(&mut self, frame: &Frame<'_>) -> bool {
+        let commits = frame.kind == FrameKind::Method && frame.payload == COMMIT;
+        let mode = self.channels.open_mut(frame.channel).map(|it| &it.mode);
+        asks(frame) || (commits && matches!(mode, Some(Mode::Transaction(it)) if it.messages > 0))
+    }
+
+    /// Handles what is whole in the input; gives how much that was.
+    pub(crate) fn take_frames(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
+        let mut at = 0;
+        if let Phase::Handshake(handshake) = &self.phase
+            && handshake.wants_preamble()
+        {
+            at = self.preamble(input);
+        }
+        loop {
+            match &self.phase {
+                Phase::Handshake(handshake)
+                    if handshake.wants_preamble() || handshake.is_being_checked() =>
+                {
+                    return at;
+                }
+                Phase::Handshake(_) => {}
+                Phase::Open if self.is_stalled() || self.conn.must_wait_for_budget(cx) => {
+                    return at;
+                }
+                Phase::Open => {}
+                Phase::Closing { deaf: true, .. }
+                | Phase::Draining { .. }
+                | Phase::Leaving { .. }
+                | Phase::Finished => return input.len(),
+                Phase::Closing { .. } => {}
+            }
+            let rest = &input[at..];
+            if rest.is_empty() {
+                return at;
+            }
+            if self.partial_frame.is_some() {
+                if self.holds_publishers(cx) {
+                    self.conn.endpoint.block_publish(cx);
+                    return at;
+                }
+                at += self.continue_body(rest, cx);
+                continue;
+            }
+            match frame::parse(rest, self.conn.frame_max) {
+                Ok(Some((frame, _))) if self.holds_publishers(cx) && publishes(&frame) => {
+                    self.conn.endpoint.block_publish(cx);
+                    return at;
+                }
+                Ok(Some((frame, _)))
+                    if self.holds_questions(cx) && self.reads_definitions(&frame) =>
+                {
+                    self.conn.endpoint.block_request(cx);
+                    return at;
+                }
+                Ok(Some((frame, used))) => {
+                    let (raw, behind) = rest.split_at(used);
+                    at += used + self.handle_frame(&frame, raw, behind, cx);
+                }
+                Ok(None) => {
+                    let cut = self.begin_partial_frame(rest, cx);
+                    if cut == 0 {
+                        return at;
+                    }
+                    at += cut;
+                }
+                Err(error) => {
+                    self.framing_lost(error, cx);
+                    return input.len();
+                }
+            }
+        }
+    }
+
+    /// Handles a frame and what goes wrong with it; gives the bytes of `behind` done with.
+    fn handle_frame(
+        &mut self,
+        frame: &Frame<'_>,
+        raw: &[u8],
+        behind: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> usize {
+        match self.frame(frame, raw, behind, cx) {
+            Ok(used) => used,
+            Err(fault) => {
+                self.fail(frame.channel, &fault, cx);
+                0
+            }
+        }
+    }
+
+    /// The channel is released: its client hears that it is closed.
+    pub(crate) fn channel_closed(&mut self, number: u16) {
+        ChannelCloseOk.encode_frame(number, self.conn.out());
+        self.channels.set(number, ChannelSlot::Closed);
+        self.conn.says_close_ok = true;
+    }
+
+    #[inline]
+    fn frame(
+        &mut self,
+        frame: &Frame<'_>,
+        raw: &[u8],
+        behind: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<usize, Fault> {
+        match &self.phase {
+            Phase::Open | Phase::Draining { .. } => {}
+            Phase::Handshake(_) => return self.handshake_frame(frame, cx).map(|()| 0),
+            Phase::Closing { .. } => {
+                self.closing_frame(frame);
+                return Ok(0);
+            }
+            Phase::Leaving { .. } | Phase::Finished => return Ok(0),
+        }
+        if frame.kind == FrameKind::Heartbeat {
+            return Ok(0);
+        }
+        if frame.channel == 0 {
+            return self.connection_frame(frame, cx).map(|()| 0);
+        }
+        match self.channels.get_mut(frame.channel) {
+            Some(ChannelSlot::Open(channel)) => {
+                if channel.is_held() {
+                    channel.hold_new(frame, raw, &mut self.conn, cx);
+                    return Ok(0);
+                }
+                let conn = &mut self.conn;
+                let (used, handled) = channel_frame(channel, frame, behind, conn, cx)?;
+                match handled {
+                    Handled::Yes => {}
+                    Handled::Later => channel.hold_new(frame, raw, conn, cx),
+                    Handled::Closed => self.channel_closed(frame.channel),
+                }
+                if let Some(channel) = self.channels.open_mut(frame.channel)
+                    && matches!(
+                        channel.wait.as_deref(),
+                        Some(Wait::Publishes | Wait::Commit { .. })
+                    )
+                {
+                    self.conn.await_publishes(frame.channel);
+                }
+                Ok(used)
+            }
+            Some(ChannelSlot::Closing) => {
+                self.closing_channel_frame(frame);
+                Ok(0)
+            }
+            Some(ChannelSlot::Closed) => {
+                if !self.is_late(frame) {
+                    self.open_channel(frame, cx)?;
+                }
+                Ok(0)
+            }
+            None => self.open_channel(frame, cx).map(|()| 0),
+        }
+    }
+
+    /// Anything but close and close-ok on a channel that we have closed is ignored.
+    fn closing_channel_frame(&mut self, frame: &Frame<'_>) {
+        if frame.kind != FrameKind::Method {
+            return;
+        }
+        match Method::parse(frame.payload) {
+            Ok(Method::ChannelClose(_)) => {
+                ChannelCloseOk.encode_frame(frame.channel, self.conn.out());
+            }
+            Ok(Method::ChannelCloseOk(_)) => self.channels.set(frame.channel, ChannelSlot::Closed),
+            _ => {}
+        }
+    }
+
+    /// Whether a frame on a closed channel was sent by somebody who did not know: anything that
+    /// came before the client can have read close-ok, content whose publish has come by then, and
+    /// at any time acknowledgements, which consumers send from threads of their own.
+    fn is_late(&mut self, frame: &Frame<'_>) -> bool {
+        if frame.kind != FrameKind::Method {
+            return true;
+        }
+        match Method::parse(frame.payload) {
+            Ok(Method::ChannelOpen(_)) => false,
+            Ok(Method::ChannelClose(_)) => {
+                ChannelCloseOk.encode_frame(frame.channel, self.conn.out());
+                true
+            }
+            Ok(
+                Method::ChannelCloseOk(_)
+                | Method::BasicAck(_)
+                | Method::BasicNack(_)
+                | Method::BasicReject(_),
+            ) => true,
+            _ => self.conn.says_close_ok,
+        }
+    }
+
+    fn open_channel(
+        &mut self,
+        frame: &Frame<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        let number = frame.channel;
+        let opens = frame.kind == FrameKind::Method
+            && matches!(Method::parse(frame.payload)?, Method::ChannelOpen(_));
+        if !opens {
+            let fault = Fault::new(ReplyCode::ChannelError, "expected 'channel.open'");
+            let ids = Method::parse(frame.payload).map_or((0, 0), |method| method.ids());
+            return Err(fault.of(ids));
+        }
+        let max = self.conn.channel_max;
+        let count = self.channels.taken(usize::from(max));
+        if count >= usize::from(max) {
+            let text = format!(
+                "number of channels opened ({count}) has reached the negotiated channel_max ({max})"
+            );
+            return Err(Fault::new(ReplyCode::NotAllowed, text).of((20, 10)));
+        }
+        let of = (&*self.conn.endpoint.principal.user, self.conn.endpoint.id);
+        let open = self.channels.iter().count() as u64;
+        let checked = limits::check_channel(cx.env.topology, of, open);
+        let limit = self.conn.options.channel_limit.as_ref();
+        let checked = checked.and_then(|()| limit.map(|it| it.acquire()).transpose());
+        let permit = checked.map_err(|refusal| Fault::from(refusal).of((20, 10)))?;
+        self.conn.endpoint.counters().channels_opened += 1;
+        let incarnation = self.conn.incarnation();
+        let mut channel = Box::new(Channel::new(number, incarnation, &self.conn.options));
+        channel.permit = permit;
+        self.channels.set(number, ChannelSlot::Open(channel));
+        self.conn.announce("channel.created", cx, |_, headers| {
+            headers.with("number", i32::from(number))
+        });
+        ChannelOpenOk.encode_frame(number, self.conn.out());
+        Ok(())
+    }
+
+    /// The channel waits no more: handles what was held, as far as it goes.
+    pub(crate) fn replay(&mut self, number: u16, cx: &mut StepContext<'_, '_>) {
+        let Some(channel) = self.channels.open_mut(number) else {
+            return;
+        };
+        if channel.wait.is_some() || channel.held.is_empty() {
+            return;
+        }
+        let held = std::mem::take(&mut channel.held);
+        self.conn.buffered.held_bytes -= held.len();
+        self.replay_frames(number, &held, cx);
+    }
+
+    /// Handles whole frames of one channel; what cannot be handled yet is held again.
+    pub(crate) fn replay_frames(&mut self, number: u16, held: &[u8], cx: &mut StepContext<'_, '_>) {
+        self.conn.endpoint.publisher.begin(held.len());
+        let mut rest = held;
+        while !rest.is_empty() {
+            let Ok(Some((frame, used))) = frame::parse(rest, self.conn.frame_max) else {
+                return;
+            };
+            // An alarm holds nothing that was read before it.
+            if cx.is_stale() && publishes(&frame) {
+                self.conn.endpoint.wait_for_definitions(cx);
+            } else if cx.is_stale() && self.reads_definitions(&frame) {
+                self.conn.endpoint.block_request(cx);
+            }
+            let keep = self.conn.endpoint.is_blocked();
+            if let Some(channel) = self.channels.open_mut(number)
+                && (keep || channel.wait.is_some())
+            {
+                channel.hold(rest, &mut self.conn);
+                return;
+            }
+            let (raw, behind) = rest.split_at(used);
+            let used = self.handle_frame(&frame, raw, behind, cx);
+            rest = &behind[used..];
+            // What is held again is not done with.
+            if let Some(channel) = self.channels.open_mut(number)
+                && channel.held.is_empty()
+            {
+                channel.producer.lookups.advance(raw.len() + used);
+            }
+        }
+    }
+
+    /// The input cannot be divided into frames any more.
+    fn framing_lost(&mut self, error: DecodeError, cx: &mut StepContext<'_, '_>) {
+        if !matches!(self.phase, Phase::Closing { .. }) {
+            self.fail(0, &error.into(), cx);
+        }
+        if let Phase::Closing { deaf, .. } = &mut self.phase {
+            *deaf = true;
+        }
+    }
+
+    /// Takes the part of a body frame that is there, if it is worth it; gives how much that is.
+    fn begin_partial_frame(&mut self, rest: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
+        let Some((head, part)) = rest.split_first_chunk::<FRAME_HEAD_BYTES>() else {
+            return 0;
+        };
+        let [kind, c0, c1, size @ ..] = *head;
+        let number = u16::from_be_bytes([c0, c1]);
+        let size = u32::from_be_bytes(size) as usize;
+        if kind != FrameKind::Body as u8 || part.len() < PARTIAL_FRAME_BYTES {
+            return 0;
+        }
+        match self.channels.get_mut(number) {
+            Some(ChannelSlot::Open(channel)) => {
+                let missing = channel.content.as_ref().and_then(|c| c.bytes_missing());
+                // What is out of order is left to the frame as a whole.
+                if channel.is_held() || missing.is_none_or(|missing| missing < size) {
+                    return 0;
+                }
+            }
+            Some(ChannelSlot::Closing | ChannelSlot::Closed) => {}
+            None if matches!(self.phase, Phase::Closing { .. }) => {}
+            None => return 0,
+        }
+        let part = &part[..part.len().min(size)];
+        self.partial_frame = Some(PartialFrame {
+            channel: number,
+            bytes_left: size,
+        });
+        FRAME_HEAD_BYTES + self.continue_body(part, cx)
+    }
+
+    /// Takes more of a body frame whose first part is taken.
+    fn continue_body(&mut self, rest: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
+        let Some(cut) = &mut self.partial_frame else {
+            return 0;
+        };
+        let number = cut.channel;
+        if cut.bytes_left == 0 {
+            self.partial_frame = None;
+            return self.end_partial_frame(number, rest, cx);
+        }
+        let piece = &rest[..rest.len().min(cut.bytes_left)];
+        cut.bytes_left -= piece.len();
+        if let Some(channel) = self.channels.open_mut(number)
+            && let Err(fault) = channel.body_bytes(piece, &mut self.conn)
+        {
+            self.fail(number, &fault, cx);
+        }
+        piece.len()
+    }
+
+    fn end_partial_frame(
+        &mut self,
+        number: u16,
+        rest: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> usize {
+        let found = rest[0];
+        if found != FRAME_END {
+            let error = DecodeError::FrameEnd {
+                kind: FrameKind::Body as u8,
+                found,
+                payload: FrameSnippet::new(&[]),
+            };
+            self.framing_lost(error, cx);
+            return rest.len();
+        }
+        if let Some(channel) = self.channels.open_mut(number)
+            && let Err(fault) = channel.publish_if_whole(&mut self.conn, cx)
+        {
+            self.fail(number, &fault, cx);
+        }
+        1
+    }
+}
+
+/// Handles a frame of an open channel that waits for nothing; gives the bytes behind it that belong
+/// to it.
+#[inline]
+fn channel_frame(
+    channel: &mut Channel,
+    frame: &Frame<'_>,
+    behind: &[u8],
+    conn: &mut ConnectionState,
+    cx: &mut StepContext<'_, '_>,
+) -> Result<(usize, Handled), Fault> {
+    if frame.kind != FrameKind::Method || channel.content.is_some() {
+        if channel.header_must_catch_up(frame, conn, cx) {
+            return Ok((0, Handled::Later));
+        }
+        channel.content_frame(frame.kind, frame.payload, conn, cx)?;
+        return Ok((0, Handled::Yes));
+    }
+    let settled = |result: Result<(), Fault>, ids| {
+        result
+            .map(|()| (0, Handled::Yes))
+            .map_err(|fault| fault.of(ids))
+    };
+    match hot::parse(frame.payload) {
+        Some(Hot::Publish(publish)) => channel.publish_frame(&publish, behind, conn, cx),
+        Some(Hot::Ack(ack)) => {
+            let verdict = Verdict::Ack;
+            let result = channel.settle(ack.delivery_tag, ack.multiple, verdict, conn, cx);
+            settled(result, (60, 80))
+        }
+        Some(Hot::Nack(nack)) => {
+            let verdict = if nack.requeue {
+                Verdict::Requeue { failed: false }
+            } else {
+                Verdict::Reject
+            };
+            let result = channel.settle(nack.delivery_tag, nack.multiple, verdict, conn, cx);
+            settled(result, (60, 120))
+        }
+        Some(Hot::Reject(reject)) => {
+            let verdict = if reject.requeue {
+                Verdict::Requeue { failed: true }
+            } else {
+                Verdict::Reject
+            };
+            let result = channel.settle(reject.delivery_tag, false, verdict, conn, cx);
+            settled(result, (60, 90))
+        }
+        None => {
+            let method = Method::parse(frame.payload)?;
+            if let Some(queue) = named_queue(&method)
+                && channel.must_catch_up(queue, conn, cx)
+            {
+                return Ok((0, Handled::Later));
+            }
+            if let Method::QueueDeclare(declare) = &method
+                && channel.must_wait_for_name(declare.queue.as_bytes(), conn, cx)
+            {
+                return Ok((0, Handled::Later));
+            }
+            let handled = channel
+                .method(&method, conn, cx)
+                .map_err(|fault| fault.of(method.ids()))?;
+            Ok((0, handled))
+        }
+    }
+}

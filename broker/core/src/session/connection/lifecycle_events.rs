@@ -1,0 +1,107 @@
+//! Publishes events about logins, connections, channels and consumers to `amq.rabbitmq.event`.
+
+use warren_protocol::{FieldTable, Table};
+
+use super::ConnectionState;
+use crate::endpoint::consumer::holders::HolderState;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::permissions::Principal;
+use crate::event_exchange::{self, text};
+
+impl ConnectionState {
+    /// Tells whoever listens.
+    pub(crate) fn announce(
+        &mut self,
+        key: &str,
+        cx: &mut StepContext<'_, '_>,
+        headers: impl FnOnce(&Self, FieldTable) -> FieldTable,
+    ) {
+        let topology = cx.env.topology;
+        if !event_exchange::is_heard(topology) {
+            return;
+        }
+        let peer = self.endpoint.peer;
+        let name = format!("{}:{}", peer.address, peer.port);
+        let mut of_all = FieldTable::new()
+            .with("name", &*name)
+            .with("connection", name)
+            .with("ssl", peer.tls)
+            .with("protocol", "{0,9,1}")
+            .with("peer_host", peer.address.to_string())
+            .with("peer_port", i32::from(peer.port));
+        if self.login.is_some() {
+            let Principal { user, vhost, .. } = &self.endpoint.principal;
+            of_all = of_all.with("user", &**user);
+            of_all = of_all.with("user_who_performed_action", &**user);
+            of_all = of_all.with("vhost", &**vhost);
+        }
+        let headers = headers(self, of_all);
+        let now = (self.endpoint.options.clock)();
+        event_exchange::tell(topology, key, headers, now, cx.work);
+    }
+
+    /// The connection is open.
+    pub(crate) fn announce_connection(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.announce("connection.created", cx, |conn, headers| {
+            let Some(login) = conn.login.as_deref() else {
+                return headers;
+            };
+            headers
+                .with("auth_mechanism", login.mechanism)
+                .with("channel_max", i32::from(conn.channel_max))
+                .with("frame_max", i64::from(conn.frame_max))
+                .with(
+                    "client_properties",
+                    Table::from_raw(&login.client_properties)
+                        .to_field_table()
+                        .unwrap_or_default(),
+                )
+        });
+    }
+
+    /// A consumer has come, or gone.
+    pub(crate) fn announce_consumer(
+        &mut self,
+        key: &str,
+        holding: &HolderState,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let topology = cx.env.topology;
+        self.announce(key, cx, |_, headers| {
+            let queue = topology.queue(holding.queue);
+            let queue = queue.map_or_else(Vec::new, |queue| queue.name.to_vec());
+            headers
+                .with("consumer_tag", text(holding.tag.as_bytes()))
+                .with("queue", text(&queue))
+                .with("exclusive", holding.exclusive)
+                .with("ack_required", !holding.auto_ack)
+                .with("prefetch_count", i64::from(holding.prefetch))
+                .with("channel", i32::from(holding.channel))
+        });
+    }
+
+    /// The consumers of a channel have gone with it; those of all channels without one.
+    pub(crate) fn announce_consumers_gone(
+        &mut self,
+        of: Option<u16>,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        if !event_exchange::is_heard(cx.env.topology) {
+            return;
+        }
+        let is_one = |holding: &&HolderState| {
+            let is_consumer = !holding.tag.as_bytes().is_empty() && !holding.detached;
+            is_consumer && of.is_none_or(|channel| holding.channel == channel)
+        };
+        let gone: Vec<HolderState> = self
+            .endpoint
+            .holders
+            .iter()
+            .filter(is_one)
+            .cloned()
+            .collect();
+        for holding in gone {
+            self.announce_consumer("consumer.deleted", &holding, cx);
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! `basic.ack`, `basic.nack`, `basic.reject` and `basic.recover`.
+//!
+//! Invariant: an unknown delivery tag is an immediate error, even in a transaction, so no delivery
+//! is settled twice.
+
+use warren_protocol::ReplyCode;
+
+use crate::endpoint::consumer::settle::unknown_tag;
+use crate::endpoint::consumer::unacked::Unacked;
+use crate::endpoint::context::StepContext;
+use crate::session::channel::{Channel, Mode};
+use crate::session::connection::ConnectionState;
+use crate::session::fault::Fault;
+use crate::shard::input::Verdict;
+
+impl Channel {
+    /// Settles the message with this tag, or (`multiple`) all up to it; tag 0 then stands for all.
+    #[inline]
+    pub(crate) fn settle(
+        &mut self,
+        tag: u64,
+        multiple: bool,
+        verdict: Verdict,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        let (unacked, mode) = (&mut self.consumers.unacked, &mut self.mode);
+        let mut each = |entry: &Unacked| match mode {
+            Mode::Transaction(transaction) => transaction.settle(*entry, verdict, conn),
+            Mode::Plain | Mode::Confirm(_) => conn.endpoint.settle(entry, verdict, cx),
+        };
+        let known = if multiple {
+            unacked.take_through(tag, each)
+        } else if let Some(entry) = unacked.take(tag) {
+            each(&entry);
+            true
+        } else {
+            false
+        };
+        if !known {
+            return Err(unknown_tag(tag).into());
+        }
+        if self.consumers.shared_prefetch != 0 {
+            self.resume_deliveries(conn, cx);
+        }
+        Ok(())
+    }
+
+    /// Others have by now what this holder had.
+    pub(crate) fn disown(&mut self, holder: u32) {
+        self.consumers.unacked.disown(holder);
+        if let Mode::Transaction(transaction) = &mut self.mode {
+            transaction.disown(holder);
+        }
+    }
+
+    /// Returns everything that is out to its queues.
+    pub(crate) fn recover(
+        &mut self,
+        requeue: bool,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        if !requeue {
+            return Err(Fault::new(ReplyCode::NotImplemented, "requeue=false"));
+        }
+        let verdict = Verdict::Requeue { failed: false };
+        self.consumers
+            .unacked
+            .take_through(0, |entry| conn.endpoint.settle(entry, verdict, cx));
+        self.resume_deliveries(conn, cx);
+        Ok(())
+    }
+}

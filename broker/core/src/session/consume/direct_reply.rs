@@ -1,0 +1,138 @@
+//! Direct reply-to consumers, which receive replies without a queue, at most once.
+//!
+//! Any publisher in the same vhost that knows the address can reply through the default exchange
+//! while the consumer exists ([`crate::dispatch::reply_address`]).
+
+use warren_protocol::methods::{BasicConsume, BasicConsumeOk};
+use warren_protocol::{ReplyCode, ShortStr, ShortString};
+
+use super::deliver::write_delivery;
+use crate::discards::Discard;
+use crate::dispatch::reply_address::{self, ReplyAddress};
+use crate::endpoint::context::StepContext;
+use crate::endpoint::counters::{Count, NO_QUEUE};
+use crate::endpoint::short;
+use crate::ids::MessageId;
+use crate::session::channel::Channel;
+use crate::session::connection::{ConnectionState, Outgoing};
+use crate::session::fault::Fault;
+use crate::shard::effect::Delivered;
+
+/// Replies that wait for room in the outbox close the connection beyond this.
+const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The reply consumer of a channel.
+#[derive(Debug)]
+pub(crate) struct ReplyConsumer {
+    tag: ShortString,
+    /// The address that requests carry in `reply_to`.
+    pub(crate) address: ReplyAddress,
+    /// The nonce of that address after it is bound to the vhost.
+    pub(crate) nonce: u64,
+}
+
+impl ReplyConsumer {
+    pub(crate) fn has_tag(&self, tag: ShortStr<'_>) -> bool {
+        self.tag.as_bytes() == tag.as_bytes()
+    }
+}
+
+impl Channel {
+    /// `basic.consume` on the name [`NAME`](crate::dispatch::reply_address::NAME).
+    pub(crate) fn consume_replies(
+        &mut self,
+        consume: &BasicConsume<'_>,
+        conn: &mut ConnectionState,
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        let refused = |text: &str| Fault::new(ReplyCode::PreconditionFailed, text);
+        self.check_tag_is_free(consume.consumer_tag, conn)?;
+        if !consume.no_ack {
+            return Err(refused("reply consumer cannot acknowledge"));
+        }
+        if self.reply.is_some() {
+            return Err(refused("reply consumer already set"));
+        }
+        let tag = if consume.consumer_tag.is_empty() {
+            short(conn.endpoint.random.name("amq.ctag-").as_bytes())
+        } else {
+            consume.consumer_tag.to_short_string()
+        };
+        if !consume.nowait {
+            let consumer_tag = tag.as_short_str();
+            BasicConsumeOk { consumer_tag }.encode_frame(self.number, conn.out());
+        }
+        let version = cx.env.topology.cluster_version();
+        let told = reply_address::nonce(conn.endpoint.random.draw(), version);
+        let address = ReplyAddress {
+            session: conn.endpoint.id,
+            channel: self.number,
+            nonce: told,
+        };
+        let nonce = address.within(conn.endpoint.vhost_name(), version).nonce;
+        self.reply = Some(Box::new(ReplyConsumer {
+            tag,
+            address,
+            nonce,
+        }));
+        conn.replies_changed = true;
+        Ok(())
+    }
+
+    /// Writes a reply, if its consumer is still the same.
+    pub(crate) fn write_reply(
+        &mut self,
+        address: ReplyAddress,
+        message: bytes::Bytes,
+        conn: &mut ConnectionState,
+    ) {
+        // A node that does not know of the cluster's version yet sends what the address tells.
+        let is_it = |it: &ReplyConsumer| [it.nonce, it.address.nonce].contains(&address.nonce);
+        if !self.reply.as_deref().is_some_and(is_it) {
+            conn.endpoint.counters().discards[Discard::ConsumerGone] += 1;
+            return;
+        }
+        self.consumers
+            .count_deliveries(NO_QUEUE, Count::DeliverNoAck, 1, 0);
+        let tag = self.consumers.issue_tag();
+        let Some(reply) = &self.reply else { return };
+        let delivered = Delivered {
+            id: MessageId(0),
+            redelivered: false,
+            delivery_count: 0,
+            message,
+        };
+        let consumer_tag = reply.tag.as_bytes();
+        let frame_max = conn.frame_max;
+        write_delivery(
+            &mut conn.outbox,
+            frame_max,
+            self.number,
+            tag,
+            consumer_tag,
+            &delivered,
+        );
+    }
+}
+
+impl ConnectionState {
+    /// Takes a reply for one of the channels.
+    ///
+    /// # Errors
+    /// If too many replies are unread. A single reply is never too much, whatever its size.
+    pub(crate) fn take_reply(
+        &mut self,
+        address: ReplyAddress,
+        message: bytes::Bytes,
+    ) -> Result<(), Fault> {
+        let is_first = self.reply_bytes == 0;
+        self.reply_bytes += message.len();
+        self.deliveries
+            .push_back(Outgoing::Reply { address, message });
+        if is_first || self.reply_bytes <= WAITING_BYTES_MAX {
+            return Ok(());
+        }
+        let text = format!("unread direct replies exceed {WAITING_BYTES_MAX} bytes");
+        Err(Fault::new(ReplyCode::ResourceError, text))
+    }
+}

@@ -1,0 +1,292 @@
+//! Limits the memory that a node's connections use for partial messages and open transactions.
+//!
+//! Invariants:
+//! - only received bytes count, and a connection with few such bytes never waits;
+//! - the connection that has waited longest may exceed the budget, so every message can complete;
+//! - a connection that keeps others waiting for too long is closed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use warren_cluster_core::ids::Instant;
+use warren_protocol::ReplyCode;
+
+use crate::endpoint::context::StepContext;
+use crate::session::Session;
+use crate::session::connection::ConnectionState;
+use crate::session::fault::Fault;
+
+/// Bytes that a connection may have unfinished without counting.
+const FREE_BYTES: usize = 128 * 1024;
+/// What is more counts in such steps.
+const STEP_BYTES: usize = 128 * 1024;
+
+/// How often who waits looks whether there is room.
+const AGAIN_MILLIS: u64 = 100;
+/// Who has waited for so long is told why.
+const TOLD_AFTER_MILLIS: u64 = 1_000;
+/// What clients are told for whom there is no room.
+const CROWDED: &str = "this node's memory for partial messages and open transactions is full";
+
+/// For so long one connection may keep others waiting.
+const FIRST_MILLIS_MAX: u64 = 30_000;
+/// How long a client may leave a message unfinished and send no part of one.
+const SILENCE_MILLIS_MAX: u64 = 120_000;
+/// How often both are looked at.
+pub(crate) const CHECK_MILLIS: u64 = 10_000;
+
+/// Stands for nobody: higher than any number that is drawn.
+const NOBODY: u64 = u64::MAX;
+
+/// The input that a connection keeps in memory.
+#[derive(Debug, Default)]
+pub(crate) struct Buffered {
+    /// Frames that wait for an earlier method of their channel.
+    pub(crate) held_bytes: usize,
+    /// The bodies of partial messages.
+    pub(crate) content_bytes: usize,
+    /// Uncommitted transactions.
+    pub(crate) transaction_bytes: usize,
+    /// Present while partial messages and transactions together exceed [`FREE_BYTES`].
+    unfinished: Option<Box<Reservation>>,
+    pub(crate) silence: Silence,
+}
+
+/// The memory that all connections of a node may use for partial messages and transactions.
+#[derive(Debug)]
+pub struct MemoryBudget {
+    bytes_max: usize,
+    taken: AtomicUsize,
+    /// Whoever finds no room draws the next number.
+    next: AtomicU64,
+    /// The lowest number of those who have asked for room since the last one with it was done.
+    first: AtomicU64,
+    /// When somebody last had to wait, in microseconds.
+    waited_at: AtomicU64,
+}
+
+/// One connection's part of the budget. Dropping it frees that part.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    budget: Arc<MemoryBudget>,
+    bytes: usize,
+    /// Drawn when there was no room; given back with the first bytes that are finished.
+    number: Option<u64>,
+    /// Since when nothing is read, as others go first.
+    waits_since: Option<Instant>,
+    /// Since when others wait for it.
+    first_since: Option<Instant>,
+}
+
+/// How long it is that a client sends no part of a message, though one is unfinished.
+#[derive(Debug, Default)]
+pub(crate) struct Silence {
+    pub(crate) is_broken: bool,
+    since: Option<Instant>,
+}
+
+impl MemoryBudget {
+    #[must_use]
+    pub fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            taken: AtomicUsize::new(0),
+            next: AtomicU64::new(0),
+            first: AtomicU64::new(NOBODY),
+            waited_at: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Reservation {
+    fn new(budget: &Arc<MemoryBudget>) -> Self {
+        Self {
+            budget: Arc::clone(budget),
+            bytes: 0,
+            number: None,
+            waits_since: None,
+            first_since: None,
+        }
+    }
+
+    fn count(&mut self, bytes: usize) {
+        let (taken, bytes) = (&self.budget.taken, bytes.next_multiple_of(STEP_BYTES));
+        if bytes > self.bytes {
+            taken.fetch_add(bytes - self.bytes, Ordering::Relaxed);
+        } else if bytes < self.bytes {
+            taken.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
+            self.step_back();
+        }
+        self.bytes = bytes;
+    }
+
+    /// It has ended something: the next one goes first.
+    fn step_back(&mut self) {
+        self.first_since = None;
+        if let Some(number) = self.number.take() {
+            let (first, order) = (&self.budget.first, Ordering::Relaxed);
+            // Somebody with a lower number may have come before it meanwhile.
+            let _ = first.compare_exchange(number, NOBODY, order, order);
+        }
+    }
+
+    /// Whether it may have more: there is room, or nobody has waited for longer.
+    fn may_grow(&mut self, now: Instant) -> bool {
+        let budget = &*self.budget;
+        if budget.taken.load(Ordering::Relaxed) < budget.bytes_max {
+            return true;
+        }
+        let draw = || budget.next.fetch_add(1, Ordering::Relaxed);
+        let number = *self.number.get_or_insert_with(draw);
+        let is_first = budget.first.fetch_min(number, Ordering::Relaxed) >= number;
+        if !is_first {
+            budget.waited_at.fetch_max(now.0, Ordering::Relaxed);
+        }
+        is_first
+    }
+
+    /// Whether others have waited for it for too long. `could_end`: nothing else held it up.
+    fn is_in_the_way(&mut self, could_end: bool, now: Instant) -> bool {
+        let budget = &*self.budget;
+        let is_first = self.number == Some(budget.first.load(Ordering::Relaxed));
+        let waited_at = Instant(budget.waited_at.load(Ordering::Relaxed));
+        if !is_first || !could_end || waited_at.plus_millis(TOLD_AFTER_MILLIS) < now {
+            self.first_since = None;
+            return false;
+        }
+        let since = *self.first_since.get_or_insert(now);
+        since.plus_millis(FIRST_MILLIS_MAX) <= now
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.count(0);
+        self.step_back();
+    }
+}
+
+impl Silence {
+    /// Whether it has lasted for too long. `could_send`: the client was read.
+    fn is_over(&mut self, could_send: bool, now: Instant) -> bool {
+        if std::mem::take(&mut self.is_broken) || !could_send {
+            self.since = None;
+        }
+        let since = *self.since.get_or_insert(now);
+        since.plus_millis(SILENCE_MILLIS_MAX) <= now
+    }
+}
+
+impl ConnectionState {
+    /// Tells the node's room that more or less is unfinished.
+    #[inline]
+    pub(crate) fn count_unfinished(&mut self) {
+        let bytes = self.buffered.content_bytes + self.buffered.transaction_bytes;
+        if bytes > FREE_BYTES || self.buffered.unfinished.is_some() {
+            self.count_much(bytes);
+        }
+    }
+
+    #[cold]
+    fn count_much(&mut self, bytes: usize) {
+        let Some(bytes) = bytes.checked_sub(FREE_BYTES).filter(|bytes| *bytes > 0) else {
+            self.buffered.unfinished = None;
+            return;
+        };
+        let budget = &self.options.memory_budget;
+        let new = || Box::new(Reservation::new(budget));
+        self.buffered
+            .unfinished
+            .get_or_insert_with(new)
+            .count(bytes);
+    }
+
+    /// Whether it has much unfinished, and others go first: then nothing more is read for a while.
+    #[inline]
+    pub(crate) fn must_wait_for_budget(&mut self, cx: &StepContext<'_, '_>) -> bool {
+        self.buffered.unfinished.is_some() && self.is_over_budget(cx)
+    }
+
+    #[cold]
+    fn is_over_budget(&mut self, cx: &StepContext<'_, '_>) -> bool {
+        let Some(unfinished) = &mut self.buffered.unfinished else {
+            return false;
+        };
+        let waits = !unfinished.may_grow(cx.now);
+        if waits {
+            unfinished.waits_since.get_or_insert(cx.now);
+            self.endpoint
+                .flow
+                .check_by(cx.now.plus_millis(AGAIN_MILLIS));
+        } else if unfinished.number.is_some() {
+            self.endpoint
+                .flow
+                .check_by(cx.now.plus_millis(CHECK_MILLIS));
+        }
+        waits
+    }
+
+    /// Whether nothing is read, as others go first.
+    #[inline]
+    pub(crate) fn waits_for_budget(&self) -> bool {
+        let unfinished = self.buffered.unfinished.as_deref();
+        unfinished.is_some_and(|it| it.waits_since.is_some())
+    }
+
+    fn poll_budget(&mut self, cx: &StepContext<'_, '_>) -> Result<(), Fault> {
+        // What holds up all of the node's publishers is no connection's fault.
+        let could_end = !self.endpoint.flow.blocked && self.endpoint.flow.stale.is_none();
+        let Some(unfinished) = &mut self.buffered.unfinished else {
+            // It may have waited until now for a channel that is closed.
+            self.unblock();
+            return Ok(());
+        };
+        if unfinished.is_in_the_way(could_end, cx.now) {
+            let text = "this connection's partial message or open transaction blocked other \
+                        publishers for too long";
+            return Err(Fault::new(ReplyCode::ResourceError, text));
+        }
+        let Some(since) = unfinished.waits_since.take() else {
+            if unfinished.number.is_some() {
+                self.endpoint
+                    .flow
+                    .check_by(cx.now.plus_millis(CHECK_MILLIS));
+            }
+            return Ok(());
+        };
+        if !self.is_over_budget(cx) {
+            self.unblock();
+        } else if let Some(unfinished) = &mut self.buffered.unfinished {
+            unfinished.waits_since = Some(since);
+            if since.plus_millis(TOLD_AFTER_MILLIS) <= cx.now {
+                self.endpoint.report_blocked(CROWDED);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Session {
+    /// Looks after what its client has begun and not ended.
+    ///
+    /// # Errors
+    /// When the rest does not come, or others have waited for it for too long.
+    pub(crate) fn check_unfinished(&mut self, cx: &StepContext<'_, '_>) -> Result<(), Fault> {
+        let could_send = self.wants_read();
+        let conn = &mut self.conn;
+        let mut begun = self.channels.iter().filter(|it| it.has_begun_body());
+        let Some(channel) = begun.next() else {
+            conn.buffered.silence = Silence::default();
+            return conn.poll_budget(cx);
+        };
+        conn.endpoint
+            .flow
+            .check_by(cx.now.plus_millis(CHECK_MILLIS));
+        if conn.buffered.silence.is_over(could_send, cx.now) {
+            let number = channel.number;
+            let text = format!("timed out waiting for the rest of a message on channel {number}");
+            return Err(Fault::new(ReplyCode::ResourceError, text));
+        }
+        conn.poll_budget(cx)
+    }
+}

@@ -1,0 +1,422 @@
+//! `basic.publish`: assembles a message from its frames and passes it to the channel's producer.
+//!
+//! Invariants:
+//! - a message whose frames are contiguous in the input is copied only into its batch;
+//! - a publish has no effect until it is complete and has passed all checks;
+//! - `basic.return` is sent before the confirm.
+
+pub(super) mod confirms;
+pub(super) mod memory_budget;
+pub(super) mod transaction;
+
+use bytes::BytesMut;
+use warren_protocol::frame::{self, Frame};
+use warren_protocol::hot::{self, Return};
+use warren_protocol::methods::BasicPublish;
+use warren_protocol::{
+    ContentHeader, FrameKind, Properties, Property, ReplyCode, ShortString, content,
+};
+
+use self::confirms::Range;
+use self::memory_budget::CHECK_MILLIS;
+use super::channel::{Channel, Handled, Mode};
+use super::connection::ConnectionState;
+use super::fault::Fault;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::producer::Publish;
+use crate::exception::Exception;
+
+/// Class and method id of basic.publish.
+pub(crate) const PUBLISH: (u16, u16) = (60, 40);
+
+/// Room for a body is taken in steps, whatever its header announces.
+const BODY_STEP_BYTES: usize = 64 * 1024;
+
+/// A publish of which some frames have not come.
+#[derive(Debug)]
+pub(crate) struct PartialMessage {
+    exchange: ShortString,
+    routing_key: ShortString,
+    mandatory: bool,
+    immediate: bool,
+    unreachable: bool,
+    /// `None` until the header has come.
+    body: Option<Body>,
+}
+
+#[derive(Debug)]
+struct Body {
+    properties: Vec<u8>,
+    bytes: BytesMut,
+    size: usize,
+}
+
+impl PartialMessage {
+    /// Bytes that it keeps.
+    pub(crate) fn bytes(&self) -> usize {
+        self.body.as_ref().map_or(0, |body| body.bytes.len())
+    }
+
+    /// Bytes of body that are still to come; `None` before the header.
+    pub(crate) fn bytes_missing(&self) -> Option<usize> {
+        let body = self.body.as_ref()?;
+        Some(body.size - body.bytes.len())
+    }
+}
+
+impl Channel {
+    /// Handles basic.publish; `rest` is the input behind its frame. Gives the bytes of `rest` that
+    /// belong to it and are done with, none if it has to wait.
+    #[inline]
+    pub(crate) fn publish_frame(
+        &mut self,
+        publish: &BasicPublish<'_>,
+        rest: &[u8],
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(usize, Handled), Fault> {
+        let key = publish.routing_key.as_bytes();
+        let names_queues = conn
+            .endpoint
+            .names_queue(publish.exchange.as_bytes(), key, cx);
+        if names_queues && self.must_catch_up(key, conn, cx) {
+            return Ok((0, Handled::Later));
+        }
+        let Some(whole) = whole_content(self.number, rest, conn.frame_max) else {
+            check_begun(publish, conn, cx)?;
+            let named = (key, Properties::EMPTY);
+            self.content = Some(Box::new(PartialMessage {
+                exchange: publish.exchange.to_short_string(),
+                routing_key: publish.routing_key.to_short_string(),
+                mandatory: publish.mandatory,
+                immediate: publish.immediate,
+                unreachable: names_queues
+                    && self
+                        .producer
+                        .lookups
+                        .is_unreachable(named, &conn.endpoint, cx),
+                body: None,
+            }));
+            return Ok((0, Handled::Yes));
+        };
+        let properties = whole.properties;
+        if names_queues
+            && properties.has(Property::Headers)
+            && self.extra_keys_must_catch_up(properties, conn, cx)
+        {
+            return Ok((0, Handled::Later));
+        }
+        conn.endpoint
+            .check_size(whole.body.len() as u64)
+            .map_err(publish_fault)?;
+        if publish.immediate {
+            return Err(immediate_fault());
+        }
+        let publish = Publish {
+            exchange: publish.exchange.as_bytes(),
+            routing_key: publish.routing_key.as_bytes(),
+            mandatory: publish.mandatory,
+            unreachable: names_queues
+                && self
+                    .producer
+                    .lookups
+                    .is_unreachable((key, properties), &conn.endpoint, cx),
+        };
+        self.publish(&publish, whole.properties, whole.body, conn, cx)?;
+        Ok((whole.frame_bytes, Handled::Yes))
+    }
+
+    /// Whether the header of the publish that has begun names a queue that may be there and is not
+    /// known here.
+    pub(crate) fn header_must_catch_up(
+        &mut self,
+        frame: &Frame<'_>,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        let begun = self.content.as_ref();
+        let names_queues = begun.is_some_and(|content| content.exchange.as_bytes().is_empty());
+        if frame.kind != FrameKind::Header || !names_queues {
+            return false;
+        }
+        let header = ContentHeader::parse(frame.payload);
+        let properties = header.map_or(Properties::EMPTY, |header| header.properties);
+        if !properties.has(Property::Headers) {
+            return false;
+        }
+        if self.extra_keys_must_catch_up(properties, conn, cx) {
+            return true;
+        }
+        let unreachable =
+            self.producer
+                .lookups
+                .is_unreachable((b"", properties), &conn.endpoint, cx);
+        if let Some(content) = &mut self.content {
+            content.unreachable |= unreachable;
+        }
+        false
+    }
+
+    /// Handles the header or a body frame of the publish that has begun.
+    pub(crate) fn content_frame(
+        &mut self,
+        kind: FrameKind,
+        payload: &[u8],
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        let Some(content) = self.content.as_deref_mut() else {
+            return Err(unexpected(
+                "expected method frame, got non method frame instead",
+            ));
+        };
+        match (&mut content.body, kind) {
+            (None, FrameKind::Header) => {
+                let header = ContentHeader::parse(payload)?;
+                if header.class_id != content::CLASS_BASIC {
+                    let text = format!(
+                        "expected content header for class 60, got one for class {} instead",
+                        header.class_id
+                    );
+                    return Err(unexpected(text).of(PUBLISH));
+                }
+                if let Err(error) = conn.endpoint.check_size(header.body_size) {
+                    self.content = None;
+                    return Err(publish_fault(error));
+                }
+                conn.endpoint
+                    .flow
+                    .check_by(cx.now.plus_millis(CHECK_MILLIS));
+                content.body = Some(Body {
+                    properties: header.properties.as_bytes().to_vec(),
+                    bytes: BytesMut::new(),
+                    size: header.body_size as usize,
+                });
+            }
+            (None, _) => {
+                return Err(unexpected(
+                    "expected content header for class 60, got non content header frame instead",
+                )
+                .of(PUBLISH));
+            }
+            (Some(_), FrameKind::Body) => self.body_bytes(payload, conn)?,
+            (Some(_), _) => {
+                return Err(unexpected(
+                    "expected content body, got non content body frame instead",
+                )
+                .of(PUBLISH));
+            }
+        }
+        self.publish_if_whole(conn, cx)
+    }
+
+    /// Appends a piece of a body, which may be less than a frame.
+    pub(crate) fn body_bytes(
+        &mut self,
+        piece: &[u8],
+        conn: &mut ConnectionState,
+    ) -> Result<(), Fault> {
+        let Some(body) = self.content.as_mut().and_then(|c| c.body.as_mut()) else {
+            return Ok(());
+        };
+        if body.bytes.len() + piece.len() > body.size {
+            let text = format!("expected content body of {} bytes, got more", body.size);
+            return Err(unexpected(text).of(PUBLISH));
+        }
+        let bytes = conn.buffered.content_bytes + piece.len();
+        if bytes > conn.options.content_bytes_max {
+            return Err(Fault::new(
+                ReplyCode::ResourceError,
+                format!(
+                    "unfinished messages of this connection exceed {} bytes",
+                    conn.options.content_bytes_max
+                ),
+            ));
+        }
+        conn.buffered.silence.is_broken = true;
+        conn.buffered.content_bytes = bytes;
+        conn.count_unfinished();
+        if body.bytes.capacity() - body.bytes.len() < piece.len() {
+            let step = body.bytes.len().max(BODY_STEP_BYTES).max(piece.len());
+            body.bytes.reserve(step.min(body.size - body.bytes.len()));
+        }
+        body.bytes.extend_from_slice(piece);
+        Ok(())
+    }
+
+    /// Publishes when the last byte of the body is there.
+    pub(crate) fn publish_if_whole(
+        &mut self,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        if self.content.as_ref().and_then(|c| c.bytes_missing()) != Some(0) {
+            return Ok(());
+        }
+        let Some(content) = self.content.take() else {
+            return Ok(());
+        };
+        let Some(body) = &content.body else {
+            return Ok(());
+        };
+        conn.buffered.content_bytes -= body.bytes.len();
+        conn.count_unfinished();
+        if content.immediate {
+            return Err(immediate_fault());
+        }
+        let publish = Publish {
+            exchange: content.exchange.as_bytes(),
+            routing_key: content.routing_key.as_bytes(),
+            mandatory: content.mandatory,
+            unreachable: content.unreachable,
+        };
+        let properties = Properties::from_raw(&body.properties);
+        self.publish(&publish, properties, &body.bytes, conn, cx)
+    }
+
+    /// Publishes a complete message, or keeps it for the commit.
+    fn publish(
+        &mut self,
+        publish: &Publish<'_>,
+        properties: Properties<'_>,
+        body: &[u8],
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        let reply_to = self.reply.as_deref().map(|it| &it.address);
+        let rewritten = conn
+            .endpoint
+            .validate(publish, properties, reply_to, cx)
+            .map_err(publish_fault)?;
+        let properties = rewritten
+            .as_deref()
+            .map_or(properties, Properties::from_raw);
+        if matches!(self.mode, Mode::Transaction(_)) {
+            let kept = self.publish_at_commit(publish, properties, body, conn, cx);
+            return kept.map_err(|fault| fault.of(PUBLISH));
+        }
+        let seq = self.issue();
+        let routed = self
+            .producer
+            .publish(publish, properties, body, seq, &mut conn.endpoint, cx)
+            .map_err(publish_fault)?;
+        if routed.is_returned {
+            write_return(conn, self.number, publish, properties, body);
+        }
+        if routed.batches != 1
+            && let (Mode::Confirm(confirms), Some(first)) = (&mut self.mode, seq)
+        {
+            if routed.batches == 0 {
+                let end = first + 1;
+                confirms.settle(Range { first, end }, routed.is_refused);
+                self.confirms_changed(conn);
+            } else {
+                confirms.spread(first, routed.batches);
+            }
+        }
+        Ok(())
+    }
+
+    /// The number of a publish that somebody asks the outcome of.
+    #[inline]
+    pub(crate) fn issue(&mut self) -> Option<u64> {
+        match &mut self.mode {
+            Mode::Plain => None,
+            Mode::Confirm(confirms) => Some(confirms.issue()),
+            Mode::Transaction(transaction) => {
+                transaction.next += 1;
+                Some(transaction.next)
+            }
+        }
+    }
+}
+
+/// A publish's content when all of it lies at the start of the input.
+struct WholeContent<'a> {
+    properties: Properties<'a>,
+    body: &'a [u8],
+    /// Bytes of all its frames.
+    frame_bytes: usize,
+}
+
+/// The content at the start of `rest`, if it is there in at most one body frame and in good order.
+/// Whatever is not is left to [`Channel::content_frame`].
+#[inline]
+fn whole_content(channel: u16, rest: &[u8], frame_max: u32) -> Option<WholeContent<'_>> {
+    let (header_frame, header_bytes) = frame::parse(rest, frame_max).ok()??;
+    if header_frame.kind != FrameKind::Header || header_frame.channel != channel {
+        return None;
+    }
+    let header = ContentHeader::parse(header_frame.payload).ok()?;
+    if header.class_id != content::CLASS_BASIC {
+        return None;
+    }
+    let properties = header.properties;
+    if header.body_size == 0 {
+        return Some(WholeContent {
+            properties,
+            body: &[],
+            frame_bytes: header_bytes,
+        });
+    }
+    let (body_frame, body_bytes) = frame::parse(&rest[header_bytes..], frame_max).ok()??;
+    let fits = body_frame.kind == FrameKind::Body
+        && body_frame.channel == channel
+        && body_frame.payload.len() as u64 == header.body_size;
+    fits.then_some(WholeContent {
+        properties,
+        body: body_frame.payload,
+        frame_bytes: header_bytes + body_bytes,
+    })
+}
+
+/// Refuses a message before any of its body is kept: whoever may not write fills no memory.
+#[cold]
+fn check_begun(
+    publish: &BasicPublish<'_>,
+    conn: &mut ConnectionState,
+    cx: &mut StepContext<'_, '_>,
+) -> Result<(), Fault> {
+    let publish = Publish {
+        exchange: publish.exchange.as_bytes(),
+        routing_key: publish.routing_key.as_bytes(),
+        mandatory: publish.mandatory,
+        unreachable: false,
+    };
+    let allowed = conn.endpoint.may_publish(&publish, Properties::EMPTY, cx);
+    allowed.map(drop).map_err(publish_fault)
+}
+
+/// Gives an unroutable message back.
+pub(crate) fn write_return(
+    conn: &mut ConnectionState,
+    channel: u16,
+    publish: &Publish<'_>,
+    properties: Properties<'_>,
+    body: &[u8],
+) {
+    let returned = Return {
+        reply_code: ReplyCode::NoRoute.code(),
+        reply_text: ReplyCode::NoRoute.name().as_bytes(),
+        exchange: publish.exchange,
+        routing_key: publish.routing_key,
+    };
+    let frame_max = conn.frame_max;
+    let out = conn.out();
+    hot::encode_return(out, channel, &returned);
+    content::encode(out, channel, properties, body, frame_max);
+}
+
+fn unexpected(text: impl Into<String>) -> Fault {
+    Fault::new(ReplyCode::UnexpectedFrame, text)
+}
+
+/// Names `basic.publish` as the method that caused the error.
+#[cold]
+pub(crate) fn publish_fault(error: Exception) -> Fault {
+    Fault::from(error).of(PUBLISH)
+}
+
+fn immediate_fault() -> Fault {
+    Fault::new(ReplyCode::NotImplemented, "immediate=true").of(PUBLISH)
+}

@@ -1,0 +1,358 @@
+//! `tx.select`, `tx.commit`, `tx.rollback`: publishes and settles are kept until the commit.
+//!
+//! Invariants:
+//! - errors (unknown tag, missing exchange, permissions) come at once, not at the commit;
+//! - a message goes to the queues that were bound when it was published, whatever is unbound before
+//!   the commit;
+//! - if all of these queues are deleted before the commit, the message is routed again, and is
+//!   returned like any other unroutable message;
+//! - `commit-ok` comes when every publish is stored and every settle committed;
+//! - what is not committed is bounded in bytes, over all channels of the connection.
+
+use bytes::{Buf, BufMut, BytesMut};
+use warren_cluster_core::ids::ShardId;
+use warren_protocol::methods::{TxCommitOk, TxRollbackOk, TxSelectOk};
+use warren_protocol::{Properties, ReplyCode};
+
+use super::write_return;
+use crate::endpoint::consumer::unacked::Unacked;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::producer::Publish;
+use crate::ids::{QueueId, Token};
+use crate::message::{self, MessageParts};
+use crate::session::channel::{Channel, Mode, Wait};
+use crate::session::connection::ConnectionState;
+use crate::session::fault::Fault;
+use crate::shard::input::Verdict;
+use crate::topology::Destination;
+
+/// What a settle costs of the byte limit.
+const SETTLE_BYTES: usize = size_of::<(Unacked, Verdict)>();
+
+/// What a kept publish takes beside its message and its queues.
+const PUBLISH_BYTES: usize = 1 + 4 + 4;
+
+/// What each of its queues takes.
+const DESTINATION_BYTES: usize = 4 + 8;
+
+const MANDATORY: u8 = 1;
+const UNREACHABLE: u8 = 2;
+
+/// What a transactional channel has not committed.
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    /// As [`Uncommitted`] has them.
+    publishes: BytesMut,
+    /// How many they are.
+    pub(crate) messages: u64,
+    settles: Vec<(Unacked, Verdict)>,
+    /// Numbers publishes, so that runs of them can be folded.
+    pub(crate) next: u64,
+}
+
+impl Transaction {
+    /// What it holds of the connection's limit.
+    pub(crate) fn bytes(&self) -> usize {
+        self.publishes.len() + self.settles.len() * SETTLE_BYTES
+    }
+
+    /// How many settles wait for the commit.
+    pub(crate) fn settles(&self) -> usize {
+        self.settles.len()
+    }
+
+    /// Keeps a settle.
+    pub(crate) fn settle(&mut self, entry: Unacked, verdict: Verdict, conn: &mut ConnectionState) {
+        conn.buffered.transaction_bytes += SETTLE_BYTES;
+        conn.count_unfinished();
+        self.settles.push((entry, verdict));
+    }
+
+    /// See [`Unacked::disown`].
+    pub(crate) fn disown(&mut self, holder: u32) {
+        let settles = self.settles.iter_mut();
+        settles.for_each(|(entry, _)| entry.disown(holder));
+    }
+
+    /// Keeps a publish: flags u8, queues u32 and each of them, length u32, message.
+    fn publish(
+        &mut self,
+        parts: &MessageParts<'_>,
+        publish: &Publish<'_>,
+        found: &[Destination],
+        conn: &mut ConnectionState,
+    ) -> Result<(), Fault> {
+        let bytes = PUBLISH_BYTES + found.len() * DESTINATION_BYTES + parts.encoded_len();
+        if conn.buffered.transaction_bytes + bytes > conn.options.transaction_bytes_max {
+            return Err(Fault::new(
+                ReplyCode::PreconditionFailed,
+                format!(
+                    "transactions of this connection exceed {} bytes",
+                    conn.options.transaction_bytes_max
+                ),
+            ));
+        }
+        conn.buffered.transaction_bytes += bytes;
+        conn.count_unfinished();
+        let mandatory = u8::from(publish.mandatory) * MANDATORY;
+        let unreachable = u8::from(publish.unreachable) * UNREACHABLE;
+        self.publishes.put_u8(mandatory | unreachable);
+        self.publishes.put_u32(found.len() as u32);
+        for to in found {
+            self.publishes.put_u32(to.shard.0);
+            self.publishes.put_u64(to.queue.0);
+        }
+        self.publishes.put_u32(parts.encoded_len() as u32);
+        parts.encode(&mut self.publishes);
+        self.messages += 1;
+        Ok(())
+    }
+
+    fn take(&mut self, conn: &mut ConnectionState) -> (BytesMut, Vec<(Unacked, Verdict)>) {
+        conn.buffered.transaction_bytes -= self.bytes();
+        conn.count_unfinished();
+        self.messages = 0;
+        (
+            std::mem::take(&mut self.publishes),
+            std::mem::take(&mut self.settles),
+        )
+    }
+}
+
+/// A publish that waits for the commit.
+struct Uncommitted {
+    mandatory: bool,
+    unreachable: bool,
+    /// None when it was unroutable.
+    found: Vec<Destination>,
+    /// As [`MessageParts`].
+    message: BytesMut,
+}
+
+impl Uncommitted {
+    /// The first of those in `publishes`.
+    fn take(publishes: &mut BytesMut) -> Self {
+        let flags = publishes.get_u8();
+        let queues = publishes.get_u32();
+        let found = (0..queues).map(|_| Destination {
+            shard: ShardId(publishes.get_u32()),
+            queue: QueueId(publishes.get_u64()),
+        });
+        let found = found.collect();
+        let bytes = publishes.get_u32() as usize;
+        Self {
+            mandatory: flags & MANDATORY != 0,
+            unreachable: flags & UNREACHABLE != 0,
+            found,
+            message: publishes.split_to(bytes),
+        }
+    }
+}
+
+impl Channel {
+    pub(crate) fn tx_select(&mut self, conn: &mut ConnectionState) -> Result<(), Fault> {
+        match self.mode {
+            Mode::Plain => self.mode = Mode::Transaction(Box::default()),
+            Mode::Transaction(_) => {}
+            Mode::Confirm(_) => {
+                return Err(Fault::new(
+                    ReplyCode::PreconditionFailed,
+                    "cannot switch from confirm to tx mode",
+                ));
+            }
+        }
+        TxSelectOk.encode_frame(self.number, conn.out());
+        Ok(())
+    }
+
+    pub(crate) fn tx_rollback(&mut self, conn: &mut ConnectionState) -> Result<(), Fault> {
+        let Mode::Transaction(transaction) = &mut self.mode else {
+            return Err(not_transactional());
+        };
+        let (_, settles) = transaction.take(conn);
+        if !settles.is_empty() {
+            self.consumers
+                .unacked
+                .restore(settles.into_iter().map(|(entry, _)| entry));
+        }
+        TxRollbackOk.encode_frame(self.number, conn.out());
+        Ok(())
+    }
+
+    /// Routes a checked message, and keeps it with its queues.
+    pub(crate) fn publish_at_commit(
+        &mut self,
+        publish: &Publish<'_>,
+        properties: Properties<'_>,
+        body: &[u8],
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        let Mode::Transaction(transaction) = &mut self.mode else {
+            return Err(not_transactional());
+        };
+        let vhost = cx.vhost(&conn.endpoint, publish.exchange)?;
+        let mut routing = conn.endpoint.take_routing();
+        let mut keep = || {
+            routing.route(vhost, publish, properties)?;
+            let rewritten = routing.stored_properties(properties, cx);
+            let found: &[Destination] = match routing.found() {
+                _ if publish.is_reply() => &[],
+                (found, _) => found,
+            };
+            // What is returned is returned as it came.
+            let rewritten = rewritten.as_deref().filter(|_| !found.is_empty());
+            let parts = publish.parts(rewritten.unwrap_or(properties.as_bytes()), body);
+            transaction.publish(&parts, publish, found, conn)
+        };
+        let kept = keep();
+        conn.endpoint.put_routing(routing);
+        kept
+    }
+
+    /// Carries out a publish of a committed transaction.
+    fn publish_kept(
+        &mut self,
+        kept: &Uncommitted,
+        queues: &mut Vec<QueueId>,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let Some(parts) = MessageParts::decode(&kept.message) else {
+            return;
+        };
+        let exists = |to: &Destination| cx.env.topology.queue(to.queue).is_some();
+        if kept.found.iter().any(exists) {
+            let seq = self.issue();
+            self.producer
+                .enqueue(&parts, &kept.found, queues, seq, &mut conn.endpoint, cx);
+            return;
+        }
+        let publish = Publish {
+            exchange: parts.exchange,
+            routing_key: parts.routing_key,
+            mandatory: kept.mandatory,
+            unreachable: kept.unreachable,
+        };
+        if !kept.found.is_empty() && self.route_again(&publish, &parts, conn, cx) {
+            return;
+        }
+        let visible = message::visible(parts.properties);
+        let properties = Properties::from_raw(&visible);
+        let (producer, endpoint) = (&mut self.producer, &mut conn.endpoint);
+        let is_returned = if publish.is_reply() {
+            producer.publish_reply(&publish, properties, parts.body, endpoint, cx)
+        } else {
+            let is_returned = publish.mandatory && !publish.unreachable;
+            producer.count_unroutable(&publish, parts.body, is_returned, endpoint);
+            is_returned
+        };
+        if is_returned {
+            write_return(conn, self.number, &publish, properties, parts.body);
+        }
+    }
+
+    /// Routes a message whose queues were deleted. Returns whether another queue takes it.
+    fn route_again(
+        &mut self,
+        publish: &Publish<'_>,
+        parts: &MessageParts<'_>,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        let mut routing = conn.endpoint.take_routing();
+        let properties = Properties::from_raw(parts.properties);
+        let vhost = cx.vhost(&conn.endpoint, publish.exchange);
+        let routed = vhost.and_then(|vhost| routing.route(vhost, publish, properties));
+        let (found, queues) = routing.found();
+        let is_routed = routed.is_ok() && !found.is_empty();
+        if is_routed {
+            let seq = self.issue();
+            self.producer
+                .enqueue(parts, found, queues, seq, &mut conn.endpoint, cx);
+        }
+        conn.endpoint.put_routing(routing);
+        is_routed
+    }
+
+    pub(crate) fn tx_commit(
+        &mut self,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
+        let Mode::Transaction(transaction) = &mut self.mode else {
+            return Err(not_transactional());
+        };
+        let (mut publishes, settles) = transaction.take(conn);
+        let mut queues = Vec::new();
+        let mut refused = false;
+        while publishes.has_remaining() {
+            let kept = Uncommitted::take(&mut publishes);
+            refused |= kept.unreachable;
+            self.publish_kept(&kept, &mut queues, conn, cx);
+        }
+        let barrier = conn.endpoint.settle_durably(self.number, &settles, cx);
+        self.wait = Some(Box::new(Wait::Commit {
+            batches_end: self.producer.batches_end,
+            barrier,
+            refused,
+        }));
+        self.resume_deliveries(conn, cx);
+        // Nothing to wait for: answered here, the caller sees no wait.
+        self.commit_progress(conn)
+    }
+
+    /// The settles of one shard are committed.
+    pub(crate) fn settled(
+        &mut self,
+        token: Token,
+        conn: &mut ConnectionState,
+    ) -> Result<bool, Fault> {
+        if let Some(Wait::Commit { barrier, .. }) = self.wait.as_deref_mut()
+            && barrier.take_response(token)
+        {
+            self.commit_progress(conn)?;
+            return Ok(self.wait.is_none());
+        }
+        Ok(false)
+    }
+
+    /// Answers the commit if all that it waited for is done.
+    pub(crate) fn commit_progress(&mut self, conn: &mut ConnectionState) -> Result<(), Fault> {
+        let Some(Wait::Commit {
+            batches_end,
+            barrier,
+            refused,
+            ..
+        }) = self.wait.as_deref()
+        else {
+            return Ok(());
+        };
+        let stored = *batches_end == 0 || conn.endpoint.publisher.is_done_through(*batches_end - 1);
+        if !stored || !barrier.is_done() {
+            return Ok(());
+        }
+        let refused = *refused;
+        self.wait = None;
+        if refused {
+            let fault = Fault::new(ReplyCode::PreconditionFailed, "partial tx completion");
+            return Err(fault.of((90, 20)));
+        }
+        TxCommitOk.encode_frame(self.number, conn.out());
+        Ok(())
+    }
+
+    /// A publish of the transaction was refused.
+    pub(crate) fn commit_refused(&mut self) {
+        if let Some(Wait::Commit { refused, .. }) = self.wait.as_deref_mut() {
+            *refused = true;
+        }
+    }
+}
+
+fn not_transactional() -> Fault {
+    Fault::new(
+        ReplyCode::PreconditionFailed,
+        "channel is not transactional",
+    )
+}
