@@ -1,4 +1,4 @@
-# What the compose linter must not say of the files in this folder.
+# Rules of the compose linter that are disabled for the files in this directory.
 rules:
   # The image is built here, and has a name that all services share.
   no-build-and-image: 0

@@ -1,10 +1,10 @@
-# Warren's image: one binary, a user of its own, nothing else that runs.
+# Warren's container image, which runs one binary as a dedicated user.
 #
 #   docker build -f docker/Dockerfile -t warren .
 #
-# Its verbs take the data folder: `docker exec NAME warren user list --data-dir /var/lib/warren`.
+# Subcommands need the data directory: `docker exec NAME warren user list --data-dir /var/lib/warren`.
 #
-# With `--target rabbitmq`: one that takes the place of RabbitMQ's (docs/start/docker.md).
+# `--target rabbitmq` builds a drop-in replacement for RabbitMQ's image (docs/start/docker.md).
 #
 # The builder has the toolchain of rust-toolchain.toml already; RUSTUP_TOOLCHAIN keeps rustup from
 # fetching the components that only developers need.

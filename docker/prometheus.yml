@@ -1,5 +1,5 @@
-# What Prometheus asks of the nodes of compose.3.yml and compose.10.yml: every container that
-# answers to the name `warren`, however many there are.
+# Prometheus configuration for compose.3.yml and compose.10.yml. It scrapes every container that the
+# DNS name `warren` resolves to.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

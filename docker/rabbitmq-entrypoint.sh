@@ -1,7 +1,7 @@
 #!/bin/sh
-# The entry point of the image that takes the place of RabbitMQ's. As there, a container starts as
-# root, because Docker makes a missing folder for a mount as root, and commands that begin with
-# `rabbitmq` run as that user. Other commands, and all under `user:`, run as they are.
+# Entry point of the RabbitMQ-compatible image. As with RabbitMQ's image, the container starts as
+# root, because Docker creates missing mount directories as root. Commands that start with `rabbitmq`
+# switch to that user. Other commands, and all commands if `user:` is set, run unchanged.
 set -eu
 
 # A link on the way to a folder, which could lead root out of the volume.

@@ -1,4 +1,4 @@
-//! What every entry costs: a record's head and checksum, and a transaction on rows.
+//! Benchmarks the per-entry costs: record heads, checksums and row transactions.
 
 use std::hint::black_box;
 

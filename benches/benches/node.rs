@@ -1,6 +1,6 @@
-//! A whole node, stage by stage: publishes become batches, entries, deliveries and confirms.
+//! Benchmarks each stage of a whole node: batching, logging, delivery and confirms.
 //!
-//! The disk is memory, and its work is left out: the lane's figure is what the lane itself costs.
+//! The disk is simulated in memory, and its time is excluded.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Where a message goes: each kind of exchange, with and without a session's cache.
+//! Benchmarks routing for each exchange type, with and without the route cache.
 
 use std::hint::black_box;
 use std::sync::Arc;

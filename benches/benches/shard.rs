@@ -1,4 +1,4 @@
-//! A shard of queues by itself, stage by stage.
+//! Benchmarks the enqueue, deliver and settle stages of a single shard.
 
 use std::time::{Duration, Instant};
 

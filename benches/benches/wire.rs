@@ -1,4 +1,4 @@
-//! AMQP's bytes: publishes in, deliveries out.
+//! Benchmarks decoding publishes and encoding deliveries.
 
 use std::hint::black_box;
 

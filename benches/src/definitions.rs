@@ -1,4 +1,4 @@
-//! What messages are routed by.
+//! Builds the topologies for the routing benchmarks.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What several benchmarks need: publishes as bytes, and a node with a publisher and a consumer.
+//! Shared fixtures for the benchmarks and the instruction counts.
 
 pub mod definitions;
 pub mod queues;

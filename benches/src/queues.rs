@@ -1,5 +1,5 @@
-//! A shard of queues by itself: a batch of messages is applied, handed out and settled, again and
-//! again, so that what is measured is the steady state. Bodies are in memory.
+//! A single-shard fixture that repeatedly enqueues, delivers and settles a batch, to measure the
+//! steady state. Bodies are in memory.
 
 use bytes::Bytes;
 use warren_broker_core::ids::{Holder, MessageId, QueueId, SessionId, Token};

@@ -1,7 +1,7 @@
-//! A node in one thread, with a disk in memory, one publisher with confirms and one consumer:
-//! each round publishes a batch and takes it out again, and says how long each stage took.
+//! A single-threaded node with an in-memory disk, one confirming publisher and one consumer. Each
+//! round publishes and consumes a batch, and times each stage.
 //!
-//! The state is the same after every round, so rounds can be repeated for ever.
+//! Every round ends in the same state, so rounds can be repeated indefinitely.
 
 use std::hint::black_box;
 use std::rc::Rc;

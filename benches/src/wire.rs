@@ -1,4 +1,4 @@
-//! AMQP's bytes: publishes in, deliveries out.
+//! Workloads that decode publishes and encode deliveries.
 
 use std::hint::black_box;
 

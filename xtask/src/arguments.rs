@@ -1,6 +1,6 @@
-//! The command line, taken apart word by word.
+//! A minimal command-line parser.
 //!
-//! What no task has asked for by [`Arguments::finish`] is an error that names it.
+//! [`Arguments::finish`] reports any argument that the task has not consumed.
 
 use std::collections::VecDeque;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: the criterion benchmarks of the workspace, and the guard on instructions.
+//! `cargo xtask bench`: runs the criterion benchmarks or the instruction count check.
 
 use anyhow::{Result, bail};
 

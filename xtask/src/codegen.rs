@@ -1,8 +1,8 @@
 //! Generates `protocol/src/methods.rs` from `protocol/spec/methods.toml`, and gRPC's code from
 //! its proto files.
 //!
-//! The output is committed; `run(true)` fails when it is stale. It is formatted by rustfmt, so the
-//! text made here only has to be right, not pretty. What compiles proto files is `xtask-grpc`.
+//! The output is committed, and `run(true)` fails if it is stale. rustfmt formats it, so the
+//! generator ignores layout. `xtask-grpc` compiles the proto files.
 
 use std::fmt::Write as _;
 use std::io::Write as _;

@@ -1,8 +1,8 @@
-//! `cargo xtask bench --check`: instructions of the hot paths, counted by callgrind, beside limits
-//! that are committed. A count that has grown by more than `GROWTH_MAX` fails.
+//! `cargo xtask bench --check`: counts the instructions of the hot paths with callgrind, and fails
+//! if a count exceeds its committed limit by more than `GROWTH_MAX`.
 //!
-//! Counts do not depend on how busy a machine is. They do on the compiler, which is pinned, and a
-//! little on the processor's kind.
+//! Counts do not depend on machine load. They depend on the compiler, which is pinned, and slightly
+//! on the CPU model.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -57,8 +57,8 @@ pub(crate) fn check(write: bool) -> Result<()> {
     if write {
         let text = toml::to_string(&counts).context("counts are a table")?;
         let text = format!(
-            "# Instructions a message, with profile `{PROFILE}`: `cargo xtask bench --check`\n\
-             # fails when one grows by more than {:.0} %, `--write` makes today's the limits.\n\n\
+            "# Instructions per message, with profile `{PROFILE}`: `cargo xtask bench --check`\n\
+             # fails when one grows by more than {:.0} %, `--write` stores the current counts.\n\n\
              {text}",
             GROWTH_MAX * 100.0
         );

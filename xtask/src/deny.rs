@@ -1,8 +1,8 @@
-//! `deny`: what `deny.toml` says of dependencies: known faults, licences, where they come from.
+//! `cargo xtask deny`: checks dependencies for advisories, licences and sources (`deny.toml`).
 //!
-//! `cargo deny` is not part of the toolchain: where it is missing the checks are ignored, or failed
-//! in CI, for which `.ci/run` installs it. Known faults are in a database on the network: where
-//! that cannot be reached, only they are not looked for, and the task says so.
+//! If `cargo deny` is missing, the checks are ignored locally and fail in CI, where `.ci/run`
+//! installs it. If the advisory database is unreachable, the task reports that and skips only the
+//! advisories.
 
 use anyhow::{Result, bail};
 

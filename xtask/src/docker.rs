@@ -1,10 +1,9 @@
-//! `docker`: what can be known of `docker/` on a machine without a container engine.
+//! `cargo xtask docker`: checks the files in `docker/` without a container engine.
 //!
-//! The Dockerfile and the compose files go through their linters, which are not part of the
-//! toolchain: where one is missing its check is ignored, or failed in CI, for which `.ci/run`
-//! installs both. The command line of the image, and of every service that runs it, goes through
-//! `warren start --check` with the service's environment and nothing else. `WARREN_BIN` names the
-//! `warren` to ask; without it one is built.
+//! The Dockerfile and compose files are linted. A missing linter is ignored locally and fails in
+//! CI, where `.ci/run` installs both. The command line of the image and of each service is
+//! validated with `warren start --check`, using only that service's environment. `WARREN_BIN`
+//! selects the binary, which is otherwise built.
 
 use std::collections::BTreeMap;
 use std::fs;

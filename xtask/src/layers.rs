@@ -1,7 +1,7 @@
-//! Which package may use which: the import table of the house, compared with `cargo metadata`.
+//! Checks the dependencies between workspace packages against a table of allowed ones.
 //!
-//! Dependencies point one way: drivers know cores, the broker knows the cluster, everybody knows
-//! bytes. A package that is not in the table fails, and so does one that is elsewhere than it says.
+//! Drivers depend on cores, and the broker depends on the cluster, never the reverse. A package
+//! that is missing from the table, or is in a different directory, fails the check.
 
 use crate::features;
 use crate::tidy::Finding;

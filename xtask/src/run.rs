@@ -1,4 +1,4 @@
-//! Running commands, visibly: each is printed as a line that a shell takes, before it starts.
+//! Runs external commands, and first prints each as a line that can be pasted into a shell.
 
 use std::ffi::OsString;
 use std::fmt;

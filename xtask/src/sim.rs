@@ -1,5 +1,5 @@
-//! `cargo xtask sim`: builds and runs the simulator; with `--break NAME` without that safety, which
-//! must be noticed.
+//! `cargo xtask sim`: builds and runs the simulator. `--break NAME` disables one safety mechanism
+//! and expects the simulator to detect that.
 //!
 //! The simulator's side of the contract: it takes `--seeds N`, `--seed S`, `--cluster` and
 //! `--break NAME`, exits 0 when every invariant held and 1 when one was violated, and prints the

@@ -1,4 +1,4 @@
-//! What cargo knows of the workspace: its packages, their dependencies and targets.
+//! Reads the workspace's packages, dependencies and targets from `cargo metadata`.
 
 use std::path::{Path, PathBuf};
 

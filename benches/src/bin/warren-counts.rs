@@ -1,5 +1,5 @@
-//! Every hot path, again and again, for whoever counts instructions: `cargo xtask bench --check`
-//! runs this under callgrind. What is counted is what the functions named there use, by name.
+//! Runs every hot path in a loop. `cargo xtask bench --check` runs this program under callgrind and
+//! counts the instructions of selected functions by name.
 
 use std::hint::black_box;
 

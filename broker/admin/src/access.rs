@@ -1,13 +1,14 @@
-//! Who may administrate: whoever shows an administrator's certificate that the cluster knows, and
-//! users with the tag `administrator`.
+//! Authenticates admin API calls, by a registered administrator certificate or as a user with the
+//! `administrator` tag.
 //!
 //! Invariants:
-//! - no service is asked anything before its caller is known, call by call: what is taken back
-//!   counts on open connections;
-//! - the caller is looked at again when the request has come whole, and before a long upload has
-//!   any effect: whoever opens a call and waits gains nothing;
-//! - a node that may lack definitions, and so revocations, answers only [`WITHOUT_LEADER`];
-//! - a node's certificate says nothing about administration.
+//! - Every call is authenticated before it reaches a service, so revocations affect open
+//!   connections.
+//! - The caller is checked again when the request is complete, and before a long upload takes
+//!   effect. Keeping a call open therefore does not preserve access.
+//! - A node whose definitions may be stale could miss a revocation, so it serves only
+//!   [`WITHOUT_LEADER`].
+//! - A node certificate grants no administrative access.
 
 use std::fmt;
 use std::net::SocketAddr;

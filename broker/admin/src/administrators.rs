@@ -1,4 +1,5 @@
-//! The service `Administrators`: personal certificates, made for keys that stay with their owners.
+//! The gRPC service `Administrators`, which issues, lists and revokes personal certificates.
+//! Private keys stay with their owners.
 
 use std::sync::Arc;
 use std::time::Duration;

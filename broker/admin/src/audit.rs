@@ -1,4 +1,4 @@
-//! The service `Audit`: searches of the audit log of all nodes.
+//! The gRPC service `Audit`, which searches the audit logs of all nodes.
 
 use std::net::IpAddr;
 use std::sync::Arc;

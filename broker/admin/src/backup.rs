@@ -1,5 +1,4 @@
-//! The service `Backup`: asks the node's [`Backups`], which work on files, on threads that may
-//! wait for them.
+//! The gRPC service `Backup`. It calls [`Backups`] on threads that may block on file I/O.
 
 use std::sync::Arc;
 

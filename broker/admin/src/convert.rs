@@ -1,4 +1,4 @@
-//! What the core says of definitions, as messages.
+//! Converts import results, differences and backup details to gRPC messages.
 
 use warren_broker_core::interchange::diff;
 use warren_broker_core::interchange::plan::{Action, Blocked, Entry};

@@ -1,7 +1,7 @@
-//! The service `Definitions`: files in RabbitMQ's JSON, out, in, and compared.
+//! The gRPC service `Definitions`, which exports, imports and compares RabbitMQ's JSON files.
 //!
-//! A file that comes in is held whole, up to a limit, and one at a time: for an import, a
-//! comparison or a restore.
+//! An uploaded file is held in memory, up to a size limit. Only one import, comparison or restore
+//! runs at a time.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Administration over gRPC, on the cluster port: `warren.admin.v1`, health and reflection.
+//! The gRPC admin API on the cluster port: `warren.admin.v1`, health checks and reflection.
 //!
-//! Nothing here is asked before [`access`] knows the caller as an administrator.
+//! The `access` module authenticates every call before it reaches a service.
 
 mod access;
 mod administrators;

@@ -1,4 +1,4 @@
-//! What there is in a vhost, by names. Lists are made on threads that serve nobody.
+//! Lists the queues, exchanges and bindings of a vhost by name, on background threads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The service `Messages`: publish, get and move, as an operator.
+//! The gRPC service `Messages`, with which operators publish, get and move messages.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The service `Parameters`: requests as operations, and back.
+//! The gRPC service `Parameters`, which sets, clears and lists global parameters.
 
 use std::sync::Arc;
 

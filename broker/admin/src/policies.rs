@@ -1,4 +1,4 @@
-//! The service `Policies`: requests as operations, and back.
+//! The gRPC service `Policies`, which sets, clears and lists policies.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The service `Queues`: requests as operations, and back.
+//! The gRPC service `Queues`, which purges and deletes queues, and lists and discards messages.
 
 use std::sync::Arc;
 

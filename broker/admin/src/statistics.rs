@@ -1,6 +1,6 @@
-//! The service `Statistics`: the cluster's view, filtered, sorted and sent in pages.
+//! The gRPC service `Statistics`, which returns filtered and sorted cluster statistics in pages.
 //!
-//! A list is chosen, and each page made when the caller can take it, on threads that serve nobody.
+//! Rows are selected on background threads, and each page is built when the caller can receive it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! What a view says of the cluster, a queue or a connection, as messages of the admin API.
+//! Converts cluster, queue and connection statistics to gRPC messages.
 
 use bytes::Bytes;
 use warren_broker_core::endpoint::counters::Count;

@@ -1,4 +1,4 @@
-//! The service `Users`: requests as operations, and back.
+//! The gRPC service `Users`, which manages users, their permissions and their limits.
 
 use std::sync::Arc;
 

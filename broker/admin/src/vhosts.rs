@@ -1,4 +1,4 @@
-//! The service `Vhosts`: requests as operations, and back.
+//! The gRPC service `Vhosts`, which manages vhosts and lists their contents.
 
 use std::sync::Arc;
 

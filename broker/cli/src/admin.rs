@@ -1,4 +1,4 @@
-//! `warren admin`: people with an administrator's certificate of their own.
+//! `warren admin`: manages personal administrator certificates.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};

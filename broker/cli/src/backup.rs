@@ -1,4 +1,4 @@
-//! `warren backup`: backups of all definitions, on the node.
+//! `warren backup`: creates, lists, verifies and restores the node's backups of the definitions.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,4 +1,5 @@
-//! Where the admin API is, and as whom it is called: the flags that all client verbs have.
+//! Connects to the admin API, with the address and credential flags that all client subcommands
+//! share.
 
 use std::io::{self, BufRead, IsTerminal};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! `warren cluster`: the cluster as a whole.
+//! `warren cluster`: shows and manages the cluster as a whole.
 
 use clap::Subcommand;
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! `warren connection`, `channel` and `consumer`: the clients of all nodes.
+//! `warren connection`, `channel` and `consumer`: lists the clients of all nodes and closes
+//! connections.
 
 use std::io::{self, Write as _};
 

@@ -1,4 +1,4 @@
-//! `warren definitions`: files in RabbitMQ's JSON, out, in, and compared.
+//! `warren definitions`: exports, imports and compares RabbitMQ's JSON definitions files.
 
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Errors as people read them.
+//! Formats an error and its chain of causes for the user.
 
 /// An error with its causes, each once: some errors have their cause in their own text, too.
 pub fn explain(error: &anyhow::Error) -> String {

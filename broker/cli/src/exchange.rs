@@ -1,4 +1,4 @@
-//! `warren exchange` and `warren binding`: how messages are routed in a vhost.
+//! `warren exchange` and `warren binding`: lists the exchanges and bindings of a vhost.
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;

@@ -1,8 +1,8 @@
-//! `warren health`: whether the node on this machine answers. For container health checks, which
-//! have no shell and no `curl`.
+//! `warren health`: checks that the local node responds. It is meant for containers that have no
+//! shell or `curl`.
 //!
-//! It asks for the metrics, which need no login and are rendered by the node's own runtime: a node
-//! that hangs does not answer.
+//! It requests the metrics, which need no login and are served by the node's runtime, so a hung
+//! node fails the check.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};

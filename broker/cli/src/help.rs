@@ -1,4 +1,4 @@
-//! `warren completions` and `warren man`: the command line's own description, for shells and `man`.
+//! `warren completions` and `warren man`: generates shell completions and manual pages.
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;

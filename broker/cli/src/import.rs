@@ -1,4 +1,4 @@
-//! What imports and restores answer, as people and programs read it.
+//! Prints the progress and result of an import or restore, as text or JSON.
 
 use std::io::{self, BufWriter, Write};
 

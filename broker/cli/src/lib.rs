@@ -1,6 +1,7 @@
-//! The command line. One file a verb; only `start` runs a node, the others are clients: `health`
-//! of a node's HTTP, `perf` (a package of its own) of AMQP, the rest of the admin API. `dev` runs
-//! nodes as its children.
+//! The `warren` command line, with one module per subcommand.
+//!
+//! `start` runs a node, and `dev` runs nodes as child processes. The other subcommands are clients:
+//! `health` uses HTTP, `perf` (a separate crate) uses AMQP, and the rest use the admin API.
 
 mod admin;
 mod audit;

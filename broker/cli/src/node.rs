@@ -1,4 +1,4 @@
-//! `warren node`: nodes that come, rest and go.
+//! `warren node`: adds, drains, resumes and removes nodes.
 
 use anyhow::Context;
 use clap::Subcommand;

@@ -1,6 +1,7 @@
-//! What client verbs print: tables for people, JSON for programs, progress while something runs.
+//! Output helpers for the subcommands: tables, JSON and progress lines.
 //!
-//! Invariant: names come from clients, so no control character of theirs reaches a terminal.
+//! Invariant: control characters in names never reach the terminal, because clients choose the
+//! names.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};

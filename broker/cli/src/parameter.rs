@@ -1,4 +1,4 @@
-//! `warren parameter`: notes about the whole cluster.
+//! `warren parameter`: manages global parameters.
 
 use clap::Subcommand;
 use serde_json::{Value, json};

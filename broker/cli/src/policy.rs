@@ -1,4 +1,4 @@
-//! `warren policy`: options for queues and exchanges by their names.
+//! `warren policy`: manages policies and operator policies.
 
 use clap::Subcommand;
 use serde_json::{Value, json};

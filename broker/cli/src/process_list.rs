@@ -1,7 +1,8 @@
-//! The command line as other accounts see it: `--token` and passwords in URIs are written over.
+//! Overwrites `--token` and URI passwords in the process arguments, to hide them from other
+//! accounts.
 //!
-//! They are in the process list until then, and in a shell's history for good: files and variables
-//! are the better way.
+//! They are visible in the process list until then, and stay in the shell history. Files and
+//! environment variables are safer.
 
 use std::ffi::OsString;
 use std::fs::{self, File};

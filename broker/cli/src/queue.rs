@@ -1,4 +1,4 @@
-//! `warren queue`: queues as operators see them.
+//! `warren queue`: lists, inspects, purges and deletes queues.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,5 +1,5 @@
-//! The service `Statistics` for all verbs that use it: whole lists out of pages, and their rows as
-//! JSON, whose fields have RabbitMQ's names.
+//! A client of the `Statistics` service. Collects pages into lists and converts rows to JSON with
+//! RabbitMQ's field names.
 
 use serde_json::{Value, json};
 use tonic::Status;

@@ -1,4 +1,4 @@
-//! Lists of queues, bindings, connections, channels and consumers, for people or as JSON.
+//! Prints lists of queues, bindings, connections, channels and consumers as tables or JSON.
 
 use std::io::{self, Write as _};
 

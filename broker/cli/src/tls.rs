@@ -1,4 +1,4 @@
-//! `warren tls`: the certificates that a node shows its clients.
+//! `warren tls`: shows and reloads the certificates that a node presents to clients.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,7 +1,7 @@
-//! `warren top`: nodes, and the queues and connections with the most going on, again and again.
+//! `warren top`: a live view of the nodes and the busiest queues and connections.
 //!
-//! On a terminal a picture takes the place of the last one; elsewhere they follow each other. The
-//! terminal's modes stay as they are, so any end leaves it in order.
+//! On a terminal each refresh replaces the previous one, and otherwise it is appended. Terminal
+//! modes are never changed, so no exit can leave the terminal in a bad state.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `warren user`: who may log in, and what they may do.
+//! `warren user`: manages users and their permissions.
 
 use clap::Subcommand;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `warren vhost`: namespaces of exchanges and queues.
+//! `warren vhost`: manages virtual hosts.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Every key that the configuration knows, once.
+//! The table of all configuration keys and their setters.
 
 use super::values::{
     MemoryLimit, address, boolean, fraction, hashing, integer, list, listeners, name, path,

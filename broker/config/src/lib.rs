@@ -1,8 +1,8 @@
 //! The node's configuration: defaults, then a file (TOML, or RabbitMQ's), then `WARREN_*`
 //! variables, then flags.
 //!
-//! Keys are RabbitMQ's where it has one. Every key stands once, in `keys.rs`; an unknown key is
-//! refused by name, an unknown variable is warned of.
+//! Keys have RabbitMQ's names if RabbitMQ has the setting. Each key is defined once, in `keys.rs`.
+//! An unknown key is an error, and an unknown variable causes a warning.
 
 mod keys;
 pub mod limits;

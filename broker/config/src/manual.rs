@@ -1,4 +1,4 @@
-//! Pages of the manual whose tables tests make.
+//! Test support that compares generated tables with the pages of the manual.
 
 /// Fails unless the page has `made` from behind the line `begin` to its end; with `WRITE_DOCS` set,
 /// writes it there.

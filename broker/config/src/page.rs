@@ -1,4 +1,4 @@
-//! The manual's table of keys, made from here and compared with the page: `docs/reference/configuration.md`.
+//! Generates the manual's table of configuration keys, and tests that the manual is current.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! Keys that belong together, with their defaults.
+//! Groups of related settings, such as CORS, backups and auditing, with their defaults.
 
 use std::path::PathBuf;
 

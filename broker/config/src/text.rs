@@ -1,4 +1,4 @@
-//! Text files as editors save them.
+//! Decodes configuration files in the text encodings that editors use.
 
 /// UTF-8 or UTF-16 with a byte order mark, else UTF-8, else Latin-1; each line ends with `\n`.
 pub fn decode(bytes: &[u8]) -> String {

@@ -1,5 +1,5 @@
-//! TLS for clients, in RabbitMQ's keys: the same ones below `ssl_options`, `management.ssl` and
-//! `prometheus.ssl`.
+//! The TLS settings for client listeners. As in RabbitMQ, the same keys exist under `ssl_options`,
+//! `management.ssl` and `prometheus.ssl`.
 
 use std::path::PathBuf;
 

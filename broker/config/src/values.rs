@@ -1,4 +1,4 @@
-//! Values as people write them: sizes with units, addresses, lists.
+//! Parses configuration values, such as sizes with units, addresses and lists.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Answers that went well, and the threads on which long ones are made.
+//! Builds successful HTTP responses, and runs expensive handlers on background threads.
 
 use axum::body::Body;
 use axum::http::{StatusCode, header};

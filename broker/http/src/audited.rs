@@ -1,4 +1,4 @@
-//! Requests in the audit log: their handlers work in the caller's name.
+//! Records HTTP requests in the audit log, and attributes their changes to the caller.
 
 use axum::http::{Method, StatusCode};
 

@@ -1,4 +1,5 @@
-//! Bodies of requests, read whole: up to a size, at a least speed, and few large ones at a time.
+//! Reads request bodies, with a size limit, a minimum transfer rate, and a limit on concurrent
+//! large bodies.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a handler is given: who calls, and the request's path, query and body.
+//! The input of a route handler: the caller and the request's path, query and body.
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! The option `columns`: fields of an object by their names, with dots for fields inside of fields.
+//! The `columns` query parameter, which selects fields by name, with dots for nested fields.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! Requests from pages of other sites: those of `management.cors.allow_origins` may read answers,
-//! and no other may change anything with the credentials that a browser remembers.
+//! Cross-origin requests (CORS). Origins in `management.cors.allow_origins` may read responses.
+//! Other origins cannot use a browser's stored credentials to change anything.
 
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 

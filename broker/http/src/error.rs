@@ -1,4 +1,4 @@
-//! Errors in RabbitMQ's form, `{"error": .., "reason": ..}`, and what becomes one.
+//! HTTP errors in RabbitMQ's format, `{"error": .., "reason": ..}`, and conversions to them.
 
 use std::borrow::Cow;
 

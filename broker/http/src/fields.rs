@@ -1,5 +1,5 @@
-//! The JSON object of a request, read as leniently as RabbitMQ does: unknown fields are passed
-//! over, `null` is a missing value, and a wrong type is a 400 that names the field.
+//! Reads the fields of a JSON request body as leniently as RabbitMQ does. Unknown fields are
+//! ignored, `null` counts as missing, and a wrong type returns a 400 that names the field.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Figures as RabbitMQ's API shows them: `publish` with `publish_details`, which has the rate, and
-//! samples where the query asks for them.
+//! Serialises statistics in RabbitMQ's format: a counter such as `publish`, and `publish_details`
+//! with its rate and any requested samples.
 
 use std::sync::Arc;
 use std::time::Duration;

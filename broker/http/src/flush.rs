@@ -1,8 +1,9 @@
-//! Bodies whose writer learns when they have left the node. hyper and TLS buffer up to a megabyte,
-//! which ends with the process, and the kernel several, which end with a reset.
+//! Response bodies that tell their writer when the data has left the node.
 //!
-//! Always holds: hyper flushes its socket in each round in which its own buffer is empty, and in
-//! no other.
+//! hyper and TLS buffer up to a megabyte, which is lost if the process exits. The kernel buffers
+//! several more, which are lost on a connection reset.
+//!
+//! This relies on hyper flushing its socket exactly when its own buffer is empty.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};

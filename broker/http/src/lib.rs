@@ -1,7 +1,7 @@
-//! HTTP: RabbitMQ's management API, and the metrics for Prometheus.
+//! The HTTP server for RabbitMQ's management API and the Prometheus metrics.
 //!
-//! [`routes`] has the table of all that the API serves. The router, the guard, the OpenAPI
-//! description and the manual's table of access are made of it. Bodies and statuses are RabbitMQ's.
+//! `routes` holds the table of all routes. The router, the access checks, the OpenAPI description
+//! and the manual's access table are derived from it. Bodies and status codes match RabbitMQ's.
 
 mod answer;
 mod audited;

@@ -1,4 +1,4 @@
-//! The table of routes as an OpenAPI 3.1 description.
+//! Generates the OpenAPI 3.1 description from the route table.
 
 use axum::http::{Method, StatusCode};
 use serde_json::{Map, Value, json};

@@ -1,4 +1,4 @@
-//! A row of the table of routes: what is asked, by whom, what it takes and gives, who answers.
+//! One entry of the route table: method, path, required permission, schemas and handler.
 //!
 //! ```text
 //! Route::get("/api/users/{user}", Administrator, "One user", user).gives(&USER)

@@ -1,7 +1,8 @@
-//! A request's way: its route, the guard, the body, the handler, and the headers of every answer.
+//! Handles a request: matches the route, checks access, reads the body, calls the handler and adds
+//! the common response headers.
 //!
-//! Paths are matched segment by segment after decoding, as RabbitMQ does: a segment may be empty or
-//! hold any bytes, and a slash at the end means nothing. The router of axum can do none of these.
+//! As in RabbitMQ, paths are matched segment by segment after decoding. A segment may be empty or
+//! contain any bytes, and a trailing slash is ignored. The axum router supports none of this.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The time that a client has to read on. One that takes a few bytes now and then is alive to the
-//! kernel, and would keep its place among lists or exports for days.
+//! Times out clients that read a response too slowly. A client that reads a few bytes now and then
+//! looks alive to the kernel, and could hold a list or export slot for days.
 //!
-//! Always holds: time counts only from a write that has found no room.
+//! Invariant: the timer starts only when a write would block.
 
 use std::io;
 use std::pin::Pin;

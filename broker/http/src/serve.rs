@@ -1,4 +1,4 @@
-//! Who is served over HTTP: so many connections at a time, and none that is silent or slow.
+//! Accepts and serves HTTP connections, limits their number, and closes idle or slow ones.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,14 +1,12 @@
-//! Whether a connection that has nothing to do should sleep, or look again at once.
+//! Decides whether an idle connection busy-polls instead of sleeping.
 //!
-//! A client that waits for each answer before its next request (prefetch 1, get, a declare) has
-//! both sides sleep and be woken once a message, which costs more than the message. A connection
-//! that has had some waits, the last of them all short, stays awake for as long as such a wait
-//! lasts.
+//! If a client waits for each response (prefetch 1, get, declare), both sides sleep and wake once
+//! per message, which costs more than the message itself. After several short waits in a row, a
+//! connection therefore polls for the length of such a wait.
 //!
-//! Always holds:
-//! - at most one connection of the process stays awake at a time, so that no core is spent on
-//!   more than one wait, and the runtime's other tasks run between two looks;
-//! - staying awake in vain ends it, until short waits have come in a row again.
+//! Invariants:
+//! - At most one connection per process polls, and the runtime's other tasks run between polls.
+//! - An unsuccessful poll disables polling until there are several short waits in a row again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,11 +1,13 @@
-//! The loop of one client connection: read, step the session, hand over its work, write.
+//! The task of one AMQP connection. It reads, steps the session, submits its work and writes.
 //!
-//! - The read buffer belongs to the thread, not to the connection: an idle connection holds
-//!   none. What a frame cut in two leaves over is kept in a small buffer of its own.
-//! - Nothing is read while the session does not want to (back-pressure is not reading).
-//! - A turn is bounded; a busy connection goes to the end of the runtime's queue after it.
-//! - A connection counts as one until its socket is closed.
-//! - Surveys know of a change before the client can; of heartbeats only now and then.
+//! Invariants:
+//! - The read buffer belongs to the thread, so an idle connection holds none. An incomplete frame
+//!   is kept in a small separate buffer.
+//! - The session applies back-pressure by pausing reads.
+//! - Each iteration is bounded, and a busy connection then yields to other tasks.
+//! - A connection is counted until its socket is closed.
+//! - The statistics collector learns of a change before the client does. Heartbeats are reported
+//!   only occasionally.
 
 use std::future::Future;
 use std::io::IoSlice;

@@ -1,4 +1,4 @@
-//! Clients' connections: the port, and a task for each socket.
+//! Client networking: listeners, sockets and one task per AMQP connection.
 
 mod busy_poll;
 pub mod connection;

@@ -1,10 +1,9 @@
-//! The last moment of a socket that the broker closes: nothing more is written, and what the client
-//! still sends is read and thrown away until it closes its end.
+//! Lingering close: stops writing, and discards input until the client closes its side.
 //!
-//! A socket that is closed with unread bytes in it is reset, and a reset can take from the client
-//! what it has not read yet: the reason why it was sent away.
+//! Closing a socket with unread data resets the connection. The client could then lose data that it
+//! has not read yet, including the reason for the close.
 //!
-//! Always holds: a farewell ends, whatever the client does.
+//! Invariant: the lingering phase is bounded, regardless of the client's behaviour.
 
 use std::mem::MaybeUninit;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Listening sockets, and the limit on how many connections there may be.
+//! Binds listening sockets, and accepts connections up to the connection limit.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
-//! The PROXY protocol, versions 1 and 2: a balancer says whose connection this is.
+//! Parses the PROXY protocol, versions 1 and 2, in which a load balancer sends the client's
+//! address.
 //!
-//! Always holds:
-//! - no byte behind the header is taken from the socket;
-//! - an address out of a header is never the loopback address: that would let `guest` in.
+//! Invariants:
+//! - No bytes after the header are consumed.
+//! - An address from a header never counts as loopback, because that would allow `guest` to log in.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

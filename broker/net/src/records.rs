@@ -1,10 +1,11 @@
-//! The buffers around rustls' unbuffered connection, which has all of the protocol. No I/O.
+//! Buffers TLS records around the unbuffered connection of rustls, which implements the protocol.
+//! This module does no I/O.
 //!
-//! Always holds:
-//! - all whole records that have come are decrypted, and rustls is shown the rest at each call: it
-//!   remembers places in a handshake message that has come in part;
-//! - after a failure rustls is asked for its alert and for nothing else;
-//! - a buffer that is empty holds no memory.
+//! Invariants:
+//! - All complete records are decrypted. The remaining bytes are passed to rustls on every call,
+//!   because it remembers offsets into a partly received handshake message.
+//! - After a failure, rustls is asked only for its alert.
+//! - An empty buffer holds no memory.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::sync::Arc;

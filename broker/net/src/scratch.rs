@@ -1,7 +1,7 @@
-//! The one buffer of a thread for what it reads and encrypts: an idle connection holds none, and
-//! a second one would push the first out of the processor's cache.
+//! One scratch buffer per thread for socket I/O. Idle connections therefore need no buffer, and the
+//! shared one stays in the CPU cache.
 //!
-//! Always holds: nobody relies on what it contains, which is what any connection left there.
+//! Invariant: callers never rely on its contents, which any connection may have written.
 
 use std::cell::Cell;
 

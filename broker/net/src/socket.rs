@@ -1,8 +1,9 @@
-//! A client's socket, with TLS or without.
+//! A client socket, with or without TLS.
 //!
-//! Always holds:
-//! - handshakes run on threads of their own: a signature takes as long as a thousand messages;
-//! - an idle socket holds no buffer of ours.
+//! Invariants:
+//! - TLS handshakes run on separate threads, because one signature costs as much as a thousand
+//!   messages.
+//! - Warren keeps no buffer for an idle socket.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;

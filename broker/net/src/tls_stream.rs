@@ -1,6 +1,6 @@
-//! A socket with TLS, which decrypts in its reader's buffer and encrypts into its thread's.
+//! A TLS socket that decrypts in the reader's buffer and encrypts into the thread's scratch buffer.
 //!
-//! Always holds: nothing is encrypted while earlier records wait for the socket, and nothing is
+//! Invariant: nothing is encrypted while earlier records wait for the socket, and nothing is
 //! received while plaintext waits for the reader.
 
 use std::future::poll_fn;

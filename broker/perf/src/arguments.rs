@@ -1,4 +1,4 @@
-//! The flags that loads share, and what their values are made of.
+//! The command-line flags that all workloads share, and parsers for their values.
 
 use std::str::FromStr;
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! Publishes, encoded many at a time into one buffer for one write.
+//! Encodes many publishes into one buffer for a single write.
 //!
-//! Invariant: the buffer's bytes are whole messages, and a batch is filled only when the one before
-//! it is written. With a single target all messages have the same bytes but for their stamps, so
-//! they are laid out once and only stamped again.
+//! Invariant: the buffer holds only whole messages, and is refilled only after it has been written.
+//!
+//! With a single target, messages differ only in their stamps, so they are encoded once and then
+//! restamped.
 
 use anyhow::Result;
 use bytes::BytesMut;

@@ -1,7 +1,7 @@
-//! Work of which there is a number of equal pieces, done by several workers at once: connections,
-//! queues, cycles. Counts and times the pieces.
+//! Distributes a number of equal work items (connections, queues or cycles) over concurrent
+//! workers, and counts and times them.
 //!
-//! Invariant: a piece is taken by one worker only, and counted when it is done.
+//! Invariant: each item is taken by one worker and counted when it is done.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

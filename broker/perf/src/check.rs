@@ -1,13 +1,12 @@
-//! Whether what a queue hands out is what was published: nothing lost, doubled, out of order or
-//! never sent.
+//! Checks deliveries for lost, duplicated, reordered and unexpected messages.
 //!
 //! Invariants:
-//! - judged per queue and stream (a producer and one of its routing keys), by sequence number;
-//! - a message counts once as seen, whoever of the queue's consumers got it;
-//! - the broker may hand out again what it marks as redelivered, and may hold twice what was sent
-//!   again over a new connection: both are counted apart;
-//! - memory: a bit a message between the oldest not seen and the newest seen, and an entry for
-//!   each that was sent again.
+//! - Sequence numbers are checked per queue, producer and routing key.
+//! - A message counts as received once, whichever consumer of the queue got it.
+//! - Duplicates are allowed if they are marked as redelivered, or were republished after a
+//!   reconnect. Both kinds are counted separately.
+//! - Memory use is one bit per message between the oldest missing and the newest received one, plus
+//!   an entry per republished message.
 
 use std::collections::{BTreeSet, VecDeque};
 

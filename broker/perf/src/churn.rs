@@ -1,5 +1,5 @@
-//! Clients that come and go: connect, declare an exclusive queue (and bind it), publish, get,
-//! close, again and again.
+//! The connection churn workload. Each cycle connects, declares (and binds) an exclusive queue,
+//! publishes, gets and closes.
 
 use std::sync::Arc;
 use std::time::Duration;

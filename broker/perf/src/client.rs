@@ -1,10 +1,9 @@
-//! A small AMQP client: a socket with a buffer on each side, and the handshake.
+//! A minimal AMQP client with an input buffer, an output buffer and the handshake.
 //!
 //! Invariants:
-//! - frames are parsed where they were read; the input buffer grows to what a frame may take, and
-//!   no further;
-//! - nothing is written but by [`Connection::flush`] and [`Connection::write`], so that what the
-//!   caller lays into `out` goes out in one piece.
+//! - Frames are parsed in place. The input buffer grows only to the maximum frame size.
+//! - Only [`Connection::flush`] and [`Connection::write`] write, so the contents of `out` are sent
+//!   together.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};

@@ -1,8 +1,8 @@
-//! What a publisher has sent and the broker has not confirmed.
+//! Tracks a publisher's unconfirmed messages.
 //!
 //! Invariants:
-//! - tags count from 1 on each connection, in the order in which messages were encoded;
-//! - a message leaves once: confirmed, refused, or taken back when the connection is lost.
+//! - Tags start at 1 on each connection and follow the order of encoding.
+//! - Each message is removed once: by an ack, by a nack, or when the connection is lost.
 
 use std::collections::VecDeque;
 

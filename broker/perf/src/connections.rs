@@ -1,7 +1,6 @@
-//! Opens connections and keeps them: how fast, and what one costs the broker.
+//! The idle connections workload. Measures the connect rate and the broker's cost per connection.
 //!
-//! Invariant: a connection that is open sends its heartbeats and notices when none come, until the
-//! test is over.
+//! Invariant: every open connection sends and monitors heartbeats until the test ends.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;

@@ -1,8 +1,8 @@
-//! A consumer: reads deliveries where they lie in the input buffer, counts, checks, acknowledges.
+//! A consumer that parses deliveries in place, and counts, checks and acknowledges them.
 //!
 //! Invariants:
-//! - no allocation and no copy a message;
-//! - acknowledgements of all messages of one read go out in one write, after the last of them.
+//! - There is no allocation or copy per message.
+//! - All messages of one read are acknowledged with one write.
 
 use std::sync::Arc;
 use std::time::Duration;

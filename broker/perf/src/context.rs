@@ -1,4 +1,4 @@
-//! What the workers of a load share.
+//! The state that the workers of a load test share.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
-//! What the workers count while they work, read by the one who reports.
+//! Per-worker counters, which the reporter reads during a run.
 //!
-//! Invariant: only the worker itself adds to its gauge, in batches; a reader may see one number a
-//! batch ahead of another.
+//! Invariant: only the worker updates its gauge, in batches. A reader may see one counter a batch
+//! ahead of another.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,9 +1,9 @@
-//! `warren perf`: loads for any AMQP 0-9-1 broker, and what came of them.
+//! `warren perf`: a load generator for any AMQP 0-9-1 broker.
 //!
 //! Invariants:
-//! - nothing here knows the node: a broker is what answers at a URI;
-//! - the summary goes to stdout, all else to stderr;
-//! - exit codes: 0 all well, 1 an error or a finding of `--check`, 2 flags that make no sense.
+//! - It reaches the broker through a URI and does not depend on Warren's server code.
+//! - The summary goes to stdout, and everything else to stderr.
+//! - The exit code is 0 on success, 1 for an error or a `--check` finding, and 2 for invalid flags.
 
 mod arguments;
 mod batch;

@@ -1,8 +1,8 @@
-//! What a load with producers and consumers consists of: the flags, made whole.
+//! Derives the producers, consumers and queues of a load test from its flags.
 //!
 //! Invariants:
-//! - a stream is a producer and one of its targets; streams are numbered producer by producer;
-//! - each queue has a consumer when there are any, and each producer a target.
+//! - Each pair of a producer and one of its targets has a number. Numbers are grouped by producer.
+//! - Every producer has a target. If there are consumers, every queue has one.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What the broker's processes cost: CPU time and memory, from `/proc`.
+//! Reads the CPU time and memory of the broker's processes from `/proc`.
 
 use std::fs;
 

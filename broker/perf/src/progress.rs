@@ -1,4 +1,4 @@
-//! The line a second on stderr.
+//! Prints one progress line per second to stderr.
 
 use super::clock::seconds;
 use super::gauge::Totals;

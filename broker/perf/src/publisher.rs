@@ -1,9 +1,9 @@
-//! A producer: publishes what is due, in batches, and keeps the account of confirms.
+//! A producer that publishes on schedule, in batches, and tracks confirms.
 //!
 //! Invariants:
-//! - with a confirm window, no more than so many messages are outstanding;
-//! - sequence numbers count per stream without gap; a message that is sent again keeps its own and
-//!   the time at which it was due, and goes out before newer ones.
+//! - The number of unconfirmed messages never exceeds the confirm window.
+//! - Sequence numbers are consecutive per target. A republished message keeps its number and
+//!   scheduled time, and is sent before newer ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Declares queues, pipelined: how fast, and what one costs the broker.
+//! The queue declaration workload. Measures the pipelined declare rate and the broker's cost per
+//! queue.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! What a load test says in the end: one JSON object, or the same as lines.
+//! The final report of a load test, as JSON or text.
 //!
-//! The names of the fields are stable; what does not apply is left out. Rates are per second of the
-//! measured part (after the warm-up), counts are of the whole run.
+//! Field names are stable, and fields that do not apply are omitted. Rates are per second and
+//! exclude the warm-up. Counts cover the whole run.
 
 use serde::{Serialize, Serializer};
 

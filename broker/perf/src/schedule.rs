@@ -1,6 +1,6 @@
-//! When messages are due: an open loop, in which a slow broker does not slow the load down.
+//! An open-loop publish schedule, so that a slow broker does not reduce the offered load.
 //!
-//! Invariant: what is due depends on the rate and the start alone, never on what was sent.
+//! Invariant: the schedule depends only on the rate and the start time.
 
 /// One producer's share of a rate.
 ///

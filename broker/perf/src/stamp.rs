@@ -1,7 +1,7 @@
-//! What a message's body begins with: which one it is, when it was due, of which run it is.
+//! The stamp at the start of each message body, with its identity, scheduled time and run.
 //!
-//! Invariant: a body of at least [`Stamp::BYTES`] carries a stamp; from [`Stamp::BYTES_WITH_RUN`]
-//! on, the number of the run follows, so that messages of others are told apart.
+//! Invariant: a body of at least [`Stamp::BYTES`] has a stamp. From [`Stamp::BYTES_WITH_RUN`], it
+//! also has the run number, which identifies messages of other runs.
 
 /// Streams that the stamps can tell apart.
 pub(super) const STREAMS_MAX: u64 = 1 << STREAM_BITS;

@@ -1,4 +1,4 @@
-//! A client's socket, with TLS or without, that is read and written without waiting.
+//! A non-blocking client socket, with or without TLS.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! The threads that carry the load: each with a runtime of its own, so that a task never moves and
-//! a wake-up crosses no thread.
+//! The worker threads. Each has its own runtime, so tasks and wake-ups never cross threads.
 
 use std::future::Future;
 use std::thread::JoinHandle;

@@ -1,4 +1,4 @@
-//! Declares what a load needs, and deletes it afterwards.
+//! Declares the exchanges, queues and bindings of a load test, and deletes them afterwards.
 
 use anyhow::Result;
 use warren_protocol::methods::{

@@ -1,8 +1,8 @@
-//! Leads a load with producers and consumers: sets up, starts, watches, ends, judges.
+//! Runs a load test with producers and consumers, from setup to the final checks.
 //!
 //! Invariants:
-//! - consumers are ready before anything is published (in a backlog: after everything was);
-//! - what was declared is deleted again, however the load went, unless it is to be kept.
+//! - Consumers are ready before publishing starts. In a backlog test they start after it ends.
+//! - Declared objects are deleted even after a failure, unless the user asked to keep them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,11 @@
-//! The C library's allocator, but for large pieces that nobody takes again: their pages go back to
-//! the system as they are freed.
+//! Wraps the C library's allocator, and returns the pages of large surplus allocations to the
+//! system as they are freed.
 //!
-//! What a mass of messages leaves behind would else go back at once, by `malloc_trim`, which locks
-//! all others out of the allocator: a quarter of a gigabyte takes as long as 40 ms.
+//! Otherwise `malloc_trim` would return all memory of a message burst at once. It locks the
+//! allocator meanwhile, for up to 40 ms per quarter of a gigabyte.
 //!
-//! A thread of its own gives them back: the kernel has it wait for every core that the process
-//! runs on, which takes milliseconds where the host of a virtual machine has taken one.
+//! A separate thread returns the pages, because the kernel makes it wait for every core that the
+//! process runs on. That takes milliseconds if a hypervisor has descheduled one of them.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::OnceLock;

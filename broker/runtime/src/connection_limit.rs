@@ -1,8 +1,8 @@
-//! Who has the connections of a port.
+//! Shares a port's connection slots fairly between client networks.
 //!
-//! Always holds: the last quarter of the places that those who are let in leave is for networks
-//! that have few of them. While there are more, nobody is refused: thousands of clients may come
-//! back at once from one address.
+//! Invariant: of the slots that authenticated clients leave free, the last quarter is reserved for
+//! networks with few connections. No connection is refused before that, because thousands of
+//! clients may reconnect at once from one address.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

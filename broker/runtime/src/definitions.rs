@@ -1,4 +1,4 @@
-//! The node's own dealings with definitions: opening them, and the first ones of a blank node.
+//! Opens and exports the node's definitions, and creates the default ones on the first start.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! What one caller at a time may do: a second one is told who does it.
+//! Allows only one caller at a time to run a job. Other callers are told which caller is running
+//! it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;

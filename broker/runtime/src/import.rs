@@ -1,11 +1,11 @@
-//! Imports: a plan, committed transaction by transaction, planned anew when a race is lost.
+//! Runs a definitions import. Commits the plan's transactions, and plans again after a conflict.
 //!
 //! Invariants:
-//! - what was handed over before is decided before: transactions are applied in the plan's order;
-//! - several are under way only where none needs that another one was applied: inside one vhost,
-//!   and none that deletes;
-//! - whoever asked for it may administrate when the first is handed over;
-//! - from then on an import goes on to its end, whoever listens, as long as there is a majority.
+//! - Transactions are applied in the order of the plan.
+//! - Several are in flight only if they are independent: they are in one vhost and delete nothing.
+//! - The caller is still an administrator when the first transaction is submitted.
+//! - From then on the import runs to completion while there is a majority, even if the caller
+//!   disconnects.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;

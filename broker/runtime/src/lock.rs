@@ -1,4 +1,4 @@
-//! Taking locks.
+//! A helper for locking mutexes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

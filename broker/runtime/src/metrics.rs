@@ -1,5 +1,5 @@
-//! A recorder behind the `metrics` facade, for what the node's parts count of rare things, and its
-//! text for Prometheus. What is counted of messages, queues and connections is in `prometheus/`.
+//! A recorder for the `metrics` facade, which counts rare events and renders them for Prometheus.
+//! Message, queue and connection metrics come from the statistics instead.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

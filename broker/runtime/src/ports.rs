@@ -1,4 +1,4 @@
-//! What a node listens on, for those who serve it and those who ask.
+//! The kinds of listeners that a node has, with their names and configured addresses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

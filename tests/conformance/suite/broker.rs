@@ -1,5 +1,5 @@
-//! The broker under test: one that runs already, or a `warren`, or a cluster of some, that is
-//! started for the tests.
+//! Provides the broker under test: an external one, or a `warren` node or cluster started for the
+//! run.
 //!
 //! A started node gets free ports, an empty data directory and a log file. In a cluster, clients
 //! are spread over the nodes.

@@ -1,5 +1,5 @@
-//! The checks that every client runs, those of one client alone, and what a client's API cannot
-//! express.
+//! Lists the checks that all clients run, the client-specific checks, and the checks that a
+//! client's API cannot express.
 
 /// Every check, in the order in which it runs. Each client implements it under this name.
 pub(crate) const CHECKS: &[&str] = &[

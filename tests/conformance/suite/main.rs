@@ -1,13 +1,14 @@
-//! The conformance suite: real AMQP 0-9-1 clients, and bare sockets, against one broker.
+//! The conformance suite, which runs real AMQP 0-9-1 clients and raw sockets against a broker.
 //!
-//! With `AMQP_URL` set the broker behind it is tested (several URLs, with commas: each client gets
-//! another one); else the `warren` that `WARREN_BIN` names is started on free ports,
-//! `WARREN_CLUSTER` of it as one cluster, and stopped at the end; with neither every test is
-//! reported as ignored.
-//! A test is one (client, check): `lapin::nack_requeue`, `pika::nack_requeue`,
-//! `raw::truncated_frame`. What always holds: nothing waits without a limit, a missing language
-//! runtime is reported by name (and is a failure when `CI=true`), and a check that an older
-//! RabbitMQ cannot pass says since when.
+//! `AMQP_URL` selects an external broker. With several comma-separated URLs, each client uses a
+//! different one. Otherwise the suite starts `WARREN_BIN`, as a cluster of `WARREN_CLUSTER` nodes
+//! if that is set. Without a URL or a binary, all tests are ignored. A test is named after its
+//! client and check, such as `pika::nack_requeue`.
+//!
+//! Invariants:
+//! - Every wait has a timeout.
+//! - A missing language runtime is reported by name, and is a failure if `CI=true`.
+//! - A check that older RabbitMQ versions fail names the first version that passes.
 
 mod broker;
 mod lapin_client;

@@ -1,4 +1,4 @@
-//! How a check ended, and how that is told to the test harness.
+//! The outcome of a check, and its conversion for the test harness.
 
 use libtest_mimic::{Completion, Failed};
 

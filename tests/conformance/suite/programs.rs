@@ -1,8 +1,8 @@
-//! The clients of other languages: one program each, that runs many checks and prints a line for
-//! every one (`ok NAME`, `fail NAME reason`, `skip NAME since X.Y reason`).
+//! Runs the clients in other languages. Each is one program that prints a line per check
+//! (`ok NAME`, `fail NAME reason`, `skip NAME since X.Y reason`).
 //!
-//! A program is prepared (dependencies installed, compiled) below the target folder and started at
-//! most once a run. What is missing on this machine makes its tests ignored, or failed in CI.
+//! A program is installed and compiled under the target directory, and starts at most once per run.
+//! If its tools are missing, its tests are ignored locally and fail in CI.
 
 use std::collections::HashMap;
 use std::ffi::OsString;

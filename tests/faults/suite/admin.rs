@@ -1,4 +1,4 @@
-//! `warren user`, `definitions` and `backup` as people run them, against a real node.
+//! Tests `warren user`, `definitions` and `backup` against a real node.
 
 use std::fs;
 use std::io::Write;

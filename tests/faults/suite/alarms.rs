@@ -1,4 +1,4 @@
-//! Memory and disk alarms: publishers wait, consumers do not, and all goes on afterwards.
+//! Tests that memory and disk alarms block only publishers, and that publishing resumes afterwards.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Many messages: restarts, memory and disk stay small.
+//! Tests restarts, memory use and disk use with large backlogs.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! A `warren` process on ports and a folder of its own, started, killed and started again.
+//! Starts, kills and restarts `warren` processes.
 //!
-//! A `Node` keeps its ports and its data over restarts; its log goes on in one file.
+//! A `Node` keeps its ports, data and log file across restarts.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! lapin, with every answer bounded in time, and no more of it than these tests need.
+//! A small wrapper around lapin that puts a timeout on every call.
 
 use std::time::Duration;
 

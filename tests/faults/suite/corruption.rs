@@ -1,4 +1,4 @@
-//! A bit turns on the disk, in a message that is in memory no more.
+//! Tests a flipped bit in a message that exists only on disk.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;

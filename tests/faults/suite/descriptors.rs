@@ -1,4 +1,4 @@
-//! A process that may open few files, and whose ports are all held by connections that say nothing.
+//! Tests that idle connections on all ports cannot use up the file descriptors that the log needs.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};

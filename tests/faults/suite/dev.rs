@@ -1,7 +1,6 @@
-//! `warren dev`: a cluster of child processes, and what other processes ask of it.
+//! Tests `warren dev` and its control subcommands.
 //!
-//! It prints every line in the order in which things happen, so each line is waited for and must be
-//! the one that comes next.
+//! Its output has a fixed order, so the tests expect each line in turn.
 
 use std::collections::BTreeMap;
 use std::fs::File;

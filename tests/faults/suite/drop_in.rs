@@ -1,5 +1,5 @@
-//! What compose files and scripts for RabbitMQ set, mount and run: `rabbitmq-server` and the
-//! commands beside it, by links of these names.
+//! Tests Warren as a drop-in replacement in RabbitMQ's compose files and scripts. The binary is run
+//! through links named `rabbitmq-server`, `rabbitmqctl` and so on.
 
 pub(crate) mod runtime;
 

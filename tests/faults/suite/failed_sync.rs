@@ -1,6 +1,7 @@
-//! A failed sync stops the node: after one, the page cache no longer tells what is on disk.
+//! Tests that a failed sync stops the node, because the page cache then no longer reflects the
+//! disk.
 //!
-//! strace makes one fdatasync fail. What was confirmed before is there after a restart.
+//! strace makes one fdatasync fail. All earlier confirmed messages must survive the restart.
 
 use anyhow::{Result, ensure};
 use lapin::Confirmation;

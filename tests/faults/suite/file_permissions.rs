@@ -1,5 +1,5 @@
-//! Other accounts of the machine read nothing of what `warren` writes: keys, password hashes and
-//! messages are in it.
+//! Tests that other accounts cannot read Warren's files, which contain keys, password hashes and
+//! messages.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

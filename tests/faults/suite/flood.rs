@@ -1,4 +1,4 @@
-//! A publisher that goes on until the broker blocks it, and a consumer that frees it again.
+//! A publisher that runs until the broker blocks it, and a consumer that drains the queue.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;

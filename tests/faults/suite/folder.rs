@@ -1,5 +1,4 @@
-//! Folders of a test: empty when made, removed when the test is over unless `WARREN_FAULTS_KEEP` is
-//! set.
+//! Temporary test directories, which are deleted afterwards unless `WARREN_FAULTS_KEEP` is set.
 
 use std::fs;
 use std::io;

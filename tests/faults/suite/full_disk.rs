@@ -1,7 +1,7 @@
-//! A disk that fills up: publishers are blocked, consumers go on, and nothing that was
-//! confirmed is lost.
+//! Tests that a full disk blocks publishers, lets consumers continue and loses no confirmed
+//! message.
 //!
-//! The disk is a small tmpfs; where none may be mounted these tests are ignored.
+//! The disk is a small tmpfs. The tests are ignored if mounting is not permitted.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! An HTTP client that sends exactly what a test says.
+//! A raw HTTP client that sends requests exactly as a test specifies them.
 
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,5 @@
-//! Kills under load: nothing confirmed is lost, nothing comes from nowhere, order is kept.
+//! Tests that killing a node under load loses no confirmed message, invents none and keeps the
+//! order.
 
 use std::thread;
 use std::time::Duration;

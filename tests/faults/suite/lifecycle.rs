@@ -1,4 +1,4 @@
-//! How a node stops.
+//! Tests shutdown and signal handling.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Logs that cannot be written, or that nobody reads: the node goes on.
+//! Tests that a node keeps running if its log output cannot be written or is not read.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _, pipe};

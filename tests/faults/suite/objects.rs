@@ -1,4 +1,4 @@
-//! `warren vhost` and `warren queue` as people run them, against a real node.
+//! Tests `warren vhost` and `warren queue` against a real node.
 
 use anyhow::{Result, ensure};
 use tokio::runtime::Runtime;

@@ -1,4 +1,4 @@
-//! `warren` for queues, messages and clients as operators run it, against real nodes.
+//! Tests the subcommands for queues, messages and clients against real nodes.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Load by `warren perf`, and what it found.
+//! Runs `warren perf` and parses its report.
 
 use std::fs::File;
 use std::io::Read;

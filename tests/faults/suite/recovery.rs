@@ -1,5 +1,5 @@
-//! Clients that connect anew and declare again by themselves, at their usual work on three nodes of
-//! which one after the other dies: the Java client and aio-pika, as `clients/` has them.
+//! Tests automatic connection recovery of the Java client and aio-pika (see `clients/`), while
+//! three nodes are killed in turn.
 
 use std::io::{BufRead, BufReader, Write as _};
 use std::path::{Path, PathBuf};

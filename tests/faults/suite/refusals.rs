@@ -1,4 +1,4 @@
-//! Starts that are refused, and how that is told.
+//! Tests the errors of a node that refuses to start.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Output, Stdio};

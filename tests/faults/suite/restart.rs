@@ -1,4 +1,4 @@
-//! What a restart keeps, and what a node says of itself.
+//! Tests that durable state survives a restart, and that the ready line matches `node.json`.
 
 use anyhow::{Context as _, Result, ensure};
 use lapin::ExchangeKind;

@@ -1,4 +1,4 @@
-//! What is taken from a user at one node ends its consumer at another.
+//! Tests that revoking a user's access on one node ends that user's consumer on another.
 
 use anyhow::{Context as _, Result, ensure};
 use futures_lite::StreamExt as _;

@@ -1,5 +1,4 @@
-//! Secrets that are planted in a cluster are found in no file, log line, error or process list but
-//! where they belong.
+//! Tests that planted secrets do not leak into files, logs, errors or the process list.
 
 use std::fs;
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,4 @@
-//! Random choices that can be repeated: splitmix64 from one number.
+//! A seeded random number generator (splitmix64) for reproducible tests.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

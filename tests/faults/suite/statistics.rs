@@ -1,4 +1,4 @@
-//! What any node of three says of the queues and clients of all, and Prometheus of each.
+//! Tests cluster-wide statistics and Prometheus metrics on three nodes.
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! Nothing is confirmed before the sync that covers it, as the kernel's calls tell.
+//! Uses a system call trace to test that no message is confirmed before it is synced.
 //!
 //! The page cache survives a kill, so a kill cannot show this.
 

@@ -1,4 +1,4 @@
-//! What the tests ask of the machine: processes, ports, programs, memory.
+//! Operating system helpers for the tests: processes, ports, programs and memory.
 
 use std::process::{Command, Stdio};
 

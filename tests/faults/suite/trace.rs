@@ -1,8 +1,7 @@
-//! Reads what `strace -f -ttt -yy -xx` wrote: which bytes went where, in which order.
+//! Parses the output of `strace -f -ttt -yy -xx` into an ordered list of system calls.
 //!
-//! A traced thread does not go on before strace has written the line of its call's end, so what
-//! one thread did because of another's call comes after that call's end in the file. A position is
-//! a line number.
+//! A traced thread resumes only after strace has logged the end of its call. Line numbers therefore
+//! preserve causal order between threads, and are used as positions.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,5 @@
-//! Exclusive and transient objects on three nodes: known and reached from everywhere, and gone with
-//! the node that they live on.
+//! Tests that exclusive and transient objects are reachable from all three nodes, and are deleted
+//! with their own node.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

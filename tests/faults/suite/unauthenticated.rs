@@ -1,4 +1,4 @@
-//! A thousand connections without a login at each port, beside a node's clients.
+//! Tests that a thousand unauthenticated connections per port do not lock out real clients.
 
 use std::time::{Duration, Instant};
 

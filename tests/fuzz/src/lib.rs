@@ -1,5 +1,5 @@
-//! Fuzz targets, one a reader of foreign bytes: they live in `tests/`, run for a moment in
-//! `cargo test`, and for as long as `BOLERO_RANDOM_TEST_TIME_MS` says under `cargo xtask ci`.
+//! Shared code of the fuzz targets in `tests/`, which cover the decoders of untrusted input. They
+//! run briefly under `cargo test`, and for `BOLERO_RANDOM_TEST_TIME_MS` under `cargo xtask ci`.
 
 use bolero::ValueGenerator;
 use bolero::generator::TypeGeneratorWithParams;

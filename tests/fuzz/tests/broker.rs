@@ -1,4 +1,4 @@
-//! The broker's own bytes: rows of definitions, login responses, and what shards read.
+//! Fuzzes the decoding of definitions rows, login responses and shard data.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,6 @@
-//! Bytes from a disk: whatever they are, reading them ends with a value or an error.
+//! Fuzzes the decoding of log records, segments and checkpoints.
 //!
-//! Checksums keep most random bytes from ever being looked at, so each target also damages
-//! something whole.
+//! Checksums reject most random input early, so each target also corrupts valid data.
 
 use bytes::{Bytes, BytesMut};
 use warren_cluster_core::dedup::Origins;

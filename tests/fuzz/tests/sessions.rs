@@ -1,8 +1,8 @@
-//! Clients that send anything at all to a whole node: after a valid handshake, methods in any
-//! order with any arguments, damaged frames, bare bytes, and sockets that go at any moment.
+//! Fuzzes a whole node with clients that complete the handshake and then send arbitrary methods,
+//! corrupt frames or raw bytes, or disconnect.
 //!
-//! Whatever they do: the node goes on, says only well-formed frames, has nothing left of a client
-//! that is gone, and starts again on what its disk holds.
+//! The node must keep running, send only valid frames, clean up after each client, and restart from
+//! its disk.
 
 use bytes::BytesMut;
 use std::cell::Cell;

@@ -1,4 +1,4 @@
-//! Bytes from a client: whatever they are, reading them ends with a value or an error.
+//! Fuzzes the decoding of AMQP frames, methods and field tables.
 
 use bytes::BytesMut;
 use warren_fuzz::bytes_up_to;

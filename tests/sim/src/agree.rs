@@ -1,5 +1,5 @@
-//! replicas-agree on one node: what a node held when it ended, and what the next one makes of its
-//! log, are the same state wherever they stand at the same entry.
+//! Checks replicas-agree on one node: the state before a restart must equal the recovered state at
+//! the same log index.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Bodies that say which publish they are, and show when a byte of them was changed.
+//! Message bodies that identify their publish and reveal any corruption.
 
 use crate::checker::MessageKey;
 

@@ -1,7 +1,7 @@
-//! What must always hold, checked as it happens, by the names of the architecture page.
+//! Checks the simulator's named invariants during a run.
 //!
-//! The checker sees what clients see: what they published, what was confirmed, delivered and
-//! acknowledged. It knows nothing of the broker's insides.
+//! The checker works from the clients' observations: publishes, confirms, deliveries and
+//! acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,8 +1,7 @@
-//! A client that speaks bytes: it declares the queues, then publishes or consumes.
+//! A simulated AMQP client that declares queues and then publishes or consumes, using real frames.
 //!
-//! What it may rely on it reports to the checker at the moment when a real application could:
-//! a publish when its bytes leave, a confirm when it is read, an acknowledgement when the broker
-//! has read it.
+//! It reports each event to the checker when a real application could rely on it: a publish when it
+//! is sent, a confirm when it is read, and an acknowledgement when the broker has read it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

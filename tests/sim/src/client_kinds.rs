@@ -1,4 +1,4 @@
-//! What there is a client for, again and again: each time that its connection is gone.
+//! The kinds of simulated clients. Each reconnects whenever it loses its connection.
 
 use crate::client::{QueueSpec, Role};
 use crate::rng::Rng;

@@ -1,12 +1,11 @@
-//! A whole cluster: nodes on machines of their own, the network between them, clients at any of
-//! them, and all that can happen: a run of one seed.
+//! Simulates a cluster for one seed, with hosts, a network, clients and faults.
 //!
-//! A run begins with a cluster of one that others join. Then come load and faults, for so many
-//! steps; then everything is repaired, and it is looked at what is left.
+//! A run starts with one node, which others join. Load and faults follow for a number of steps. All
+//! faults are then repaired, and the final state is checked.
 //!
-//! Always holds:
-//! - everything is drawn from the seed; a run with the same seed and steps is the same run;
-//! - at most one disk is lost at a time, and nodes have what they must have before the next.
+//! Invariants:
+//! - The seed and the number of steps determine the whole run.
+//! - At most one disk is lost at a time, and its replicas are rebuilt before the next loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

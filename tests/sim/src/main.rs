@@ -1,4 +1,4 @@
-//! `warren-sim`: runs seeds, says which of them broke what.
+//! The `warren-sim` command, which runs seeds and reports violated invariants.
 
 use std::process::ExitCode;
 

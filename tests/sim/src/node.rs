@@ -1,6 +1,5 @@
-//! A node as its process would run it, without threads, sockets and files: a lane, a topology and
-//! sessions, joined by the broker's own code. Stepped piece by piece, in any order that the world
-//! likes.
+//! A simulated node: the real lane, topology and sessions, without threads, sockets or files. The
+//! simulator steps these parts in any order.
 
 mod driver;
 mod peers;

@@ -1,6 +1,6 @@
-//! Policies for two of the shared queues. One changes while clients use its queue: there are times
-//! to live, a length and dead letters, and then there are none. The other one has its queue hold
-//! and drop messages by times in their headers.
+//! Policies for two of the shared queues. One sets and clears TTLs, a length limit and
+//! dead-lettering while the queue is in use. The other delays and drops messages by times in their
+//! headers.
 
 use warren_broker_core::definitions::{ApplyTo, PolicyRow, QueueOptions};
 use warren_protocol::FieldTable;

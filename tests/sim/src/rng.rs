@@ -1,4 +1,4 @@
-//! Random numbers from a seed: the only source of chance in a simulation.
+//! The seeded random number generator, which is a simulation's only source of randomness.
 
 /// xoshiro-like quality is not needed: splitmix64 is short and passes what matters here.
 #[derive(Clone, Debug)]

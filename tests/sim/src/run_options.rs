@@ -1,5 +1,5 @@
-//! What kind of world a seed makes: sizes that are small enough for everything to happen often,
-//! and how often which fault strikes.
+//! Derives the sizes and fault rates of a single-node run from its seed. Sizes are small, so that
+//! limits are reached often.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What happened in a run: a number that two runs of one seed must share, and lines to read.
+//! The trace of a run: readable lines, and a hash that must be equal for equal seeds.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,9 +1,9 @@
-//! One node, its disk, its clients, and all that can happen to them: a run of one seed.
+//! Simulates a single node for one seed, with its disk, clients and faults.
 //!
-//! Always holds:
-//! - everything is drawn from the seed; a run with the same seed and steps is the same run;
-//! - a step is one small thing: a client acts, some bytes move, a session or the lane gets a turn,
-//!   the disk answers, the clock moves, or a fault strikes.
+//! Invariants:
+//! - The seed and the number of steps determine the whole run.
+//! - Each step is one small action: a client acts, bytes are transferred, a session or the lane
+//!   runs, a disk operation completes, the clock advances, or a fault occurs.
 
 use bytes::{Buf, BytesMut};
 use warren_broker_core::dispatch::work::Ticket;

@@ -1,7 +1,7 @@
-//! Seeds of whole clusters: that they replay, and those that once failed, by what they found.
+//! Tests that cluster simulations are reproducible, and reruns seeds that once failed.
 //!
-//! What a seed does changes with the simulator: a name says what it found then, not that it still
-//! comes by that place.
+//! A test is named after the bug that its seed found. The simulator changes, so the seed may no
+//! longer reach the same situation.
 
 use warren_sim::cluster::run;
 use warren_sim::trace::Trace;

@@ -1,4 +1,4 @@
-//! A seed is the whole report of a failure only if it replays.
+//! Tests that a single-node simulation is reproducible from its seed.
 
 use warren_sim::trace::Trace;
 use warren_sim::world::run;

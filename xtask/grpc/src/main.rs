@@ -1,9 +1,9 @@
-//! Prints the Rust code of one file of our gRPC, made without protoc: `xtask-grpc FOLDER FILE`;
-//! with `--descriptors` also what a server needs to describe it (reflection). With `--outline` it
-//! prints what the file promises instead, for `cargo xtask contracts`.
+//! Prints the Rust code for one proto file, without protoc: `xtask-grpc FOLDER FILE`.
+//! `--descriptors` adds the data for server reflection. `--outline` prints the file's contract for
+//! `cargo xtask contracts` instead.
 //!
-//! Apart from xtask so that nobody waits for a protobuf compiler who only wants to run a task;
-//! `cargo xtask codegen` builds it, formats what it prints and compares or writes it.
+//! This is a separate package, so that other tasks need not build a protobuf compiler.
+//! `cargo xtask codegen` builds and runs it.
 
 mod outline;
 

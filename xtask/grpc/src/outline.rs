@@ -1,6 +1,7 @@
-//! What a proto file promises, a line each: whatever takes a line away breaks some program.
+//! Lists the contract of a proto file, one guarantee per line. Removing a line is a breaking
+//! change.
 //!
-//! Names count as well as numbers: generated code and reflection have them.
+//! Names matter as well as numbers, because generated code and reflection use them.
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MethodDescriptor};
 

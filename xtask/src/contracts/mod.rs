@@ -1,8 +1,8 @@
-//! Refuses changes of the protobuf contracts and of the OpenAPI description that break programs
-//! which were written against a released version, or against what has been published since.
+//! Detects breaking changes of the protobuf and OpenAPI contracts, compared with the released
+//! versions and later published additions.
 //!
-//! A contract is a set of lines. A plain line is a promise, and has to stay. `SUBJECT ! TERM` is
-//! something that callers have to put up with: none may be added to a subject that was there.
+//! A contract is a set of lines. A plain line is a guarantee and must not be removed.
+//! `SUBJECT ! TERM` is an obligation for callers and must not be added to an existing subject.
 
 mod openapi;
 

@@ -1,7 +1,7 @@
-//! An OpenAPI 3.1 description as lines of a contract.
+//! Converts an OpenAPI 3.1 description to contract lines.
 //!
-//! What a route takes is promised, and what it requires is a term. What it answers is promised,
-//! and the types that this may have are terms. Errors are alike for all routes, and stand once.
+//! Accepted inputs and returned fields are guarantees. Required inputs and possible response types
+//! are obligations. All routes share one error format, which is listed once.
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;

@@ -1,5 +1,4 @@
-//! `warren` as administrators use it: with the certificate of a node's folder, and a limit of time
-//! for whatever it does or is waited for.
+//! Runs `warren` admin subcommands with a node's local certificate and a timeout.
 
 use std::path::{Path, PathBuf};
 use std::thread;

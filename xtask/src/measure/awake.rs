@@ -1,7 +1,7 @@
 //! Keeps all cores from sleeping, as the kernel's `idle=poll` does.
 //!
-//! A busy host takes milliseconds to wake a virtual machine's core (`st` in `vmstat`). That is
-//! several times the latencies that are measured, and would hide what a node adds to them.
+//! A busy host takes milliseconds to wake a virtual CPU (`st` in `vmstat`). That is several times
+//! the measured latencies and would hide the node's share of them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! Brokers to measure, as processes of ours: each with ports and a folder of its own, ended by its
-//! process id and gone from the disk when dropped.
+//! Starts the brokers to be measured, each with its own ports and directory. Dropping a broker
+//! stops it by process id and deletes its data.
 
 use std::fs;
 use std::io::{Read as _, Write as _};

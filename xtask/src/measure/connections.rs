@@ -1,5 +1,6 @@
-//! `measure connections`: idle connections, as many as one node's descriptors allow, and 100,000 on
-//! six nodes, of which one loses all of its own at once while others are served.
+//! `measure connections`: idle connections on one node, up to its file descriptor limit, and
+//! 100,000 on six nodes. One of the six then loses all its connections while other clients are
+//! served.
 
 use std::path::Path;
 use std::process::Child;

@@ -1,4 +1,4 @@
-//! Definitions files of any size, as RabbitMQ exports them.
+//! Generates definitions files of any size in RabbitMQ's export format.
 
 use std::fs;
 use std::io::Write as _;

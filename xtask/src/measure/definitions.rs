@@ -1,5 +1,5 @@
-//! `measure definitions`: a file of 100,000 queues and as many bindings, taken in by one node and
-//! by three, and what it costs to look at it again.
+//! `measure definitions`: imports 100,000 queues and as many bindings on one node and on three, and
+//! times further operations on that file.
 
 use std::fs;
 use std::path::Path;

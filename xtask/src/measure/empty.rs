@@ -1,4 +1,4 @@
-//! `measure empty`: an empty node, from the start to the first answer, and its memory then.
+//! `measure empty`: the startup time and memory use of an empty node.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,6 +1,5 @@
-//! `measure failover`: how long the clients of other nodes wait for a confirm when the leader of
-//! their shards is killed, stopped or cut off. The load, the faults and the checks are those of
-//! `tests/faults`; here is how often, and what came of it.
+//! `measure failover`: the confirm delay for clients on other nodes when a leader is killed, paused
+//! or partitioned. It repeats tests from `tests/faults` and summarises their timings.
 
 use anyhow::{Context as _, Result, ensure};
 

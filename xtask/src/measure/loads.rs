@@ -1,5 +1,5 @@
-//! The loads of `measure versus` and `measure cluster`, as flags of `warren perf`, and what Warren
-//! is to reach in each.
+//! The workloads of `measure versus` and `measure cluster`, as `warren perf` flags, with their
+//! targets.
 
 /// One line of load for `warren perf`.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
-//! `measure logins`: clients that come and go a thousand times a second, each with a queue and a
-//! binding of its own, on three nodes; and what others' traffic has to pay for it.
+//! `measure logins`: the effect of connection churn on other traffic. A thousand clients per second
+//! connect to three nodes, each with its own queue and binding.
 //!
-//! Each round runs the traffic alone, the logins alone and both: what both use beyond the logins
-//! alone is the traffic's.
+//! Each round runs the traffic, the logins, and both together. The traffic's cost is the combined
+//! cost minus that of the logins.
 
 use std::path::Path;
 use std::thread;

@@ -1,5 +1,5 @@
-//! `measure masses`: a million messages that expire, die or are purged at once, and a policy for
-//! 100,000 queues; and what others' traffic on the same node notices of it.
+//! `measure masses`: the effect of bulk work on other traffic. A million messages expire, are
+//! dead-lettered or are purged at once, and a policy is applied to 100,000 queues.
 
 use std::path::Path;
 use std::process::Child;

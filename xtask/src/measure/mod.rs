@@ -1,7 +1,7 @@
-//! `cargo xtask measure NAME`: measurements that start what they measure, print every command and
-//! end with a Markdown table for `docs/reference/performance.md`.
+//! `cargo xtask measure NAME`: each measurement starts its brokers, prints every command, and ends
+//! with a Markdown table for the manual's performance page.
 //!
-//! Brokers take turns within a round, so that what the machine does meanwhile meets all of them.
+//! Brokers alternate within a round, so that background load affects all of them equally.
 
 mod admin;
 mod awake;

@@ -1,6 +1,5 @@
-//! `measure nodes`: what operators do to twelve nodes under confirmed load: ask for their status,
-//! let one more in, drain one, take it out. Anything that fails, or takes minutes, or that the
-//! load's own check finds, is an error.
+//! `measure nodes`: times status, add, drain and remove on twelve nodes under confirmed load. A
+//! failed step, a step that takes minutes, or a finding of the load's check is an error.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What a process has used, from `/proc`.
+//! Reads the resource usage of a process from `/proc`.
 
 use std::fs;
 

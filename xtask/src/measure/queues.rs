@@ -1,5 +1,5 @@
-//! `measure queues`: many durable queues on three nodes, declared by an import of definitions: what
-//! they cost, how fast messages go to them, and how long a node takes to come back.
+//! `measure queues`: resource use, throughput and restart time with many durable queues on three
+//! nodes. The queues are created by a definitions import.
 
 use std::path::Path;
 use std::thread;

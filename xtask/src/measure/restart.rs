@@ -1,6 +1,5 @@
-//! `measure restart`: one of three nodes with 10,000 replicated durable queues is stopped in order
-//! and started again; how long until it takes connections, and until it leads as many shards as
-//! before.
+//! `measure restart`: gracefully restarts one of three nodes with 10,000 replicated queues.
+//! Measures the time until it accepts connections, and until it leads as many shards as before.
 
 use std::path::Path;
 use std::thread;

@@ -1,4 +1,4 @@
-//! Figures of several rounds, and a Markdown table of their medians.
+//! Collects the results of several rounds and prints their medians as a Markdown table.
 
 use std::fmt::Display;
 

@@ -1,5 +1,4 @@
-//! `measure tls`: what TLS costs a node, in throughput at 1 KiB and in memory for an idle
-//! connection.
+//! `measure tls`: the cost of TLS in throughput at 1 KiB and in memory per idle connection.
 
 use std::fs;
 use std::path::{Path, PathBuf};

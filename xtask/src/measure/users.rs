@@ -1,6 +1,6 @@
-//! `measure users`: three sizes of a service on three nodes, in which each user has a connection
-//! with a channel, a durable replicated queue, a binding and a consumer, and is sent a message of
-//! 1 KiB every ten seconds. What it takes is what `docs/operate/capacity.md` reckons with.
+//! `measure users`: the resource use of three service sizes on three nodes, for capacity planning.
+//! Each user has a connection, a channel, a replicated queue, a binding and a consumer, and
+//! receives 1 KiB every ten seconds.
 
 use std::path::Path;
 use std::thread;

@@ -1,10 +1,10 @@
-//! `measure versus`: the loads of the one-node table on a release `warren` and on the RabbitMQ of
-//! the Debian package, in turns; medians, ratios, and what Warren is to reach.
+//! `measure versus`: compares a release build of Warren with Debian's RabbitMQ on one node, and
+//! prints medians, ratios and targets.
 //!
 //! `measure cluster` does the same with three nodes of each.
 //!
-//! The load comes from `warren perf`, each time the same build. Each round starts both brokers
-//! anew, so that no load inherits what the one before left behind.
+//! Both brokers get their load from the same build of `warren perf`. They are restarted for each
+//! round, so that no workload inherits state from the previous one.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Names of safeties that can be taken out: a wrong one would take out nothing, unnoticed.
+//! Checks the names used in `broken!`, because a misspelt name would silently disable nothing.
 
 use std::collections::BTreeSet;
 

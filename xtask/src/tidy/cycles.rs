@@ -1,5 +1,5 @@
-//! No circles between the folders of a package: what uses each other, even by a detour, can only be
-//! read, changed and moved together.
+//! Rejects dependency cycles between the directories of a package. Modules in a cycle can only be
+//! understood, changed and moved together.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a member's `Cargo.toml` must hold: versions and lints of the workspace, not its own.
+//! Checks that each `Cargo.toml` inherits its versions and lints from the workspace.
 
 use super::Finding;
 

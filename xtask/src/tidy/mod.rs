@@ -1,8 +1,7 @@
-//! The house rules that neither the compiler nor clippy knows, as a program.
+//! `cargo xtask tidy`: checks the project rules that the compiler and clippy do not cover.
 //!
-//! Each rule is a function from a file (or the workspace) to findings, and has a sample in its
-//! own tests that it fails on. What is not tracked by git, but not ignored either, counts too: a
-//! new file is checked before it is committed.
+//! Each rule is a function from a file or the workspace to findings, and has a test with a failing
+//! sample. Untracked files are checked too, unless Git ignores them.
 
 mod breaks;
 mod cycles;

@@ -1,4 +1,4 @@
-//! Citations of the safety rules: "rule 7" stands for a section of `docs/internals/safety.md`.
+//! Checks that each citation such as "rule 7" refers to a section of the manual's safety rules.
 
 use std::collections::BTreeSet;
 

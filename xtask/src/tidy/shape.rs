@@ -1,4 +1,5 @@
-//! Lengths, headers, leftovers, and what no tracked file may hold.
+//! Checks file, function and line lengths, file headers, leftover markers and machine-specific
+//! paths.
 
 use super::Finding;
 use super::source::{Source, is_word};

@@ -1,6 +1,7 @@
-//! Which words may stand where: what the packages' import table is too coarse to say.
+//! Bans specific paths, such as `std::fs`, in specific files. This is finer than the table of
+//! package dependencies.
 //!
-//! A ban is on paths (`std::fs`), found in code and `use` trees, never in strings or comments.
+//! Bans apply to code and `use` trees, never to strings or comments.
 
 use super::Finding;
 use super::source::Source;

@@ -1,7 +1,7 @@
-//! The service `Cluster`: what the nodes and shards are, and what is wanted of them.
+//! The gRPC service `Cluster`, which reports and changes nodes and shards.
 //!
-//! Any node answers for the whole cluster: what is wanted stands in rows, what is there is asked of
-//! all nodes.
+//! Any node responds for the whole cluster. It reads the desired state from the rows and queries
+//! all nodes for the actual state.
 
 mod recovery;
 mod status;

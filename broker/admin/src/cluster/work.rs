@@ -1,5 +1,5 @@
-//! Work that takes long, as those see it who wait for it. Nobody has to: what is wanted stands in
-//! rows, and is done without a watcher.
+//! Reports the progress of long cluster operations, such as draining a node. The desired state is
+//! stored in rows, so an operation continues if its caller disconnects.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! How `warren dev kill` and `start` reach the `warren dev` that runs: a socket in a folder that
-//! only its owner can use, named after the port offset, since two clusters cannot share one.
+//! The control socket through which `warren dev kill` and `start` reach a running `warren dev`. It
+//! is in a private directory and is named after the port offset, which is unique per cluster.
 //!
-//! A request is a line (`kill 2`, `start 2`), the answer `ok TEXT` or `error TEXT` until the end.
+//! A request is one line (`kill 2`, `start 2`). The response is `ok TEXT` or `error TEXT`, up to
+//! the end of the connection.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};

@@ -1,12 +1,12 @@
-//! `warren dev`: a cluster of nodes on this machine, each a child process, to try things out.
+//! `warren dev`: runs a local development cluster, with one child process per node.
 //!
-//! Always holds:
-//! - node `i` has the same addresses at every start with the same offset;
-//! - a child that ends is reported and stays ended until `warren dev start`;
-//! - signals go to children that this process started and has not seen the end of, and to nobody
-//!   else: `kill` and `start` ask this process to act (`control`);
-//! - when it ends, its children have ended, and a folder that nobody asked to keep is gone, also
-//!   after its terminal was closed, to which nothing can be written any more.
+//! Invariants:
+//! - With the same port offset, node `i` always has the same addresses.
+//! - A child that exits is reported, and is restarted only by `warren dev start`.
+//! - Signals go only to this process's own running children. `kill` and `start` therefore ask this
+//!   process to act (`control`).
+//! - On exit, all children are stopped and temporary data is deleted, even if the terminal was
+//!   closed.
 
 mod control;
 mod nodes;

@@ -1,4 +1,4 @@
-//! The children of `warren dev`: their folder, command lines, lives and ends.
+//! Starts and stops the child processes of `warren dev`, and manages their data directory.
 //!
 //! `unsafe` is used for one call (`kill`).
 

@@ -1,4 +1,4 @@
-//! Whether all shards have their replicas, as the cluster itself says, and clients can come.
+//! Waits until all shards of the development cluster have their replicas and clients can connect.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

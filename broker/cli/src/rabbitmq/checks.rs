@@ -1,4 +1,4 @@
-//! Health checks, and what a node and its cluster say of themselves.
+//! RabbitMQ-compatible subcommands for health checks, node status and cluster status.
 
 use std::io::{self, Write as _};
 use std::net::IpAddr;

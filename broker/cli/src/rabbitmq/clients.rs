@@ -1,4 +1,5 @@
-//! Connections, channels and consumers. Their columns are fields of what `warren` prints as JSON.
+//! RabbitMQ-compatible subcommands for connections, channels and consumers. Their columns are the
+//! fields of `warren`'s JSON output.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Queues, exchanges and bindings.
+//! RabbitMQ-compatible subcommands for queues, exchanges and bindings.
 
 use anyhow::{Result, ensure};
 use clap::Subcommand;

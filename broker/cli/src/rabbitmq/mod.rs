@@ -1,6 +1,7 @@
-//! `rabbitmqctl` and its relatives, over the admin API: their words, output and exit codes.
+//! Emulates the subcommands, output and exit codes of `rabbitmqctl` and related tools, using the
+//! admin API.
 //!
-//! They are one command here: each of the names takes the verbs of all.
+//! All tool names accept the same set of subcommands.
 
 mod checks;
 mod clients;

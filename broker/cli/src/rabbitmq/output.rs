@@ -1,4 +1,4 @@
-//! Output as scripts know it: a line that says what is done, then columns with tabs between them.
+//! Prints in the format of `rabbitmqctl`: a banner line, followed by tab-separated columns.
 
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write as _};

@@ -1,4 +1,4 @@
-//! Policies and global parameters.
+//! RabbitMQ-compatible subcommands for policies and global parameters.
 
 use anyhow::Result;
 use clap::Subcommand;

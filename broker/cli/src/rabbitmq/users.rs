@@ -1,4 +1,4 @@
-//! Users and their permissions.
+//! RabbitMQ-compatible subcommands for users and permissions.
 
 use std::io::{self, Write as _};
 

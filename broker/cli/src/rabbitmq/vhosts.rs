@@ -1,4 +1,4 @@
-//! Vhosts, their limits, and definitions files.
+//! RabbitMQ-compatible subcommands for vhosts, vhost limits and definitions files.
 
 use std::path::{Path, PathBuf};
 

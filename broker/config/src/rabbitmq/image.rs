@@ -1,4 +1,4 @@
-//! A node that is started as `rabbitmq-server`: RabbitMQ's places, variables and defaults.
+//! Builds the configuration of `rabbitmq-server` from RabbitMQ's paths, variables and defaults.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! RabbitMQ's plugins and feature flags: what Warren has of them is always on.
+//! Maps RabbitMQ's plugins and feature flags to Warren's built-in features, which are always
+//! enabled.
 
 use crate::Config;
 

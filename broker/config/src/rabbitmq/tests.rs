@@ -1,4 +1,4 @@
-//! RabbitMQ's formats, as people write them.
+//! Tests the parsing of RabbitMQ's configuration formats.
 
 mod files;
 

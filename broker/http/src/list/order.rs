@@ -1,4 +1,4 @@
-//! The options `sort` and `sort_reverse`. For a page, only its own rows are put in order.
+//! The `sort` and `sort_reverse` query parameters. For a page, only its own rows are fully sorted.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;

@@ -1,4 +1,5 @@
-//! The options `page` and `page_size`, and `name` and `use_regex`, which count only beside them.
+//! The `page` and `page_size` query parameters, and the `name` and `use_regex` filters, which apply
+//! only with pagination.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! RabbitMQ's metrics of this node's connections and channels, and of what they have published.
+//! RabbitMQ's metrics for this node's connections, channels and published messages.
 
 use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::ids::QueueId;

@@ -1,8 +1,8 @@
-//! Metrics for Prometheus, under RabbitMQ's paths, names and labels, of this node alone.
+//! The Prometheus endpoints of this node, with RabbitMQ's paths, metric names and labels.
 //!
-//! Always holds:
-//! - a scrape reads a snapshot, and is written in chunks on a background thread;
-//! - `/metrics` has as many series with a million queues as with none.
+//! Invariants:
+//! - A scrape reads a snapshot and is rendered in chunks on a background thread.
+//! - The number of series in `/metrics` does not depend on the number of queues.
 
 mod clients;
 mod node;

@@ -1,4 +1,5 @@
-//! RabbitMQ's metrics of queues: those that this node leads, and what its clients got from any.
+//! RabbitMQ's queue metrics: the queues that this node leads, and deliveries to this node's
+//! clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;

@@ -1,4 +1,4 @@
-//! Prometheus' text format, version 0.0.4, written in pieces.
+//! Writes the Prometheus text format, version 0.0.4, in chunks.
 
 use std::fmt::{Display, Write as _};
 

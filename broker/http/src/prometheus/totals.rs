@@ -1,4 +1,4 @@
-//! RabbitMQ's metrics that never have a series for each object, and those of the whole cluster.
+//! RabbitMQ's metrics that are always aggregated, and its cluster-wide metrics.
 
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::endpoint::counters::Count;

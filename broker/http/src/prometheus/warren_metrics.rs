@@ -1,4 +1,4 @@
-//! Metrics of what RabbitMQ does not have: the log, shards, links between nodes.
+//! Warren's own metrics, for the log, shards and peer links.
 
 use warren_broker_core::discards::Discard;
 use warren_cluster::link::LinkStatus;

@@ -1,4 +1,4 @@
-//! What the API says of itself and of its caller.
+//! Routes that describe the API and the current user.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,4 @@
-//! Bindings, those of the default exchange among them, which have no rows.
+//! Routes for bindings, including the implicit bindings of the default exchange.
 
 mod properties_key;
 

@@ -1,4 +1,5 @@
-//! Channels, which go with their connections, and consumers, which go with their vhosts.
+//! Routes for channels and consumers. A channel is visible if its connection is, and a consumer if
+//! its vhost is.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

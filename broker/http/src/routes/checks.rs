@@ -1,4 +1,4 @@
-//! Health checks of the node's state and of its cluster's.
+//! Health check routes for the state of the node and the cluster.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Where queues are, and how the node is set up. Replicas belong to shards, of which each holds
-//! many queues: those of a single queue cannot be changed.
+//! Routes for queue placement and node settings. Replicas belong to shards that hold many queues,
+//! so the replicas of a single queue cannot be changed.
 
 use std::collections::BTreeMap;
 

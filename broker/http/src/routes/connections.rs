@@ -1,4 +1,4 @@
-//! Connections of all nodes. Without the tag `monitoring` a user sees their own alone.
+//! Routes for the connections of all nodes. Users without the `monitoring` tag see only their own.
 
 use std::sync::Arc;
 

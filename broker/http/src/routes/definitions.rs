@@ -1,7 +1,7 @@
-//! Definitions files, out and in.
+//! Routes that export and import definitions files.
 //!
-//! An import takes all that it can, as `warren definitions import` does, and answers 400 with what
-//! it has left out.
+//! Like `warren definitions import`, an import applies every object that it can. If it skips any,
+//! it returns 400 and lists them.
 
 use std::future::ready;
 use std::sync::Arc;

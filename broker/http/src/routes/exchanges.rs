@@ -1,4 +1,4 @@
-//! Exchanges: listed, declared and deleted.
+//! Routes that list, declare and delete exchanges.
 
 use std::sync::Arc;
 

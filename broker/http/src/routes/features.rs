@@ -1,4 +1,4 @@
-//! RabbitMQ's feature flags and deprecated features, as far as they name something here.
+//! Routes for those of RabbitMQ's feature flags and deprecated features that apply to Warren.
 
 use std::sync::Arc;
 

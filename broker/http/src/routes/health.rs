@@ -1,4 +1,4 @@
-//! `/api/health/checks/...`: 200 and `ok`, or 503 and what is wrong.
+//! The routes under `/api/health/checks/`. Each returns 200 and `ok`, or 503 and the reason.
 
 use std::sync::Arc;
 

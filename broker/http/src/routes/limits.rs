@@ -1,4 +1,4 @@
-//! Limits of vhosts and of users. A negative one is none.
+//! Routes for vhost and user limits. A negative value means no limit.
 
 use axum::http::Method;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Health checks of the node's ports, and of their certificates.
+//! Health check routes for the node's listeners and their certificates.
 
 use std::collections::BTreeSet;
 

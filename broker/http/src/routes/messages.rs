@@ -1,8 +1,10 @@
-//! Publishing a message and getting some, with the caller's permissions.
+//! Routes that publish and get messages, with the caller's permissions.
 //!
-//! Invariant: messages are settled after all of them have left the node, and ahead of the end of
-//! the list. So a caller that goes away before costs none. Once settling has begun the list is
-//! ended whatever comes of it, ahead of a stop too: a caller would throw a broken one away.
+//! Invariants:
+//! - Messages are settled after all of them have left the node and before the JSON list is closed.
+//!   A caller that disconnects earlier therefore loses none.
+//! - Once settling has started, the list is always closed, even on failure or shutdown, because a
+//!   caller would discard an incomplete response.
 
 use std::time::Duration;
 

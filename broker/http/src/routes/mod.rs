@@ -1,4 +1,4 @@
-//! The table of routes. Each module has a family of them, with their handlers.
+//! The route table. Each submodule defines a group of routes and their handlers.
 
 mod about;
 mod bindings;

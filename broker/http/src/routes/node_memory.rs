@@ -1,5 +1,5 @@
-//! A node's memory by RabbitMQ's categories, and the routes that look into Erlang's machine: their
-//! answers have the usual shape, and nothing in it.
+//! Routes for a node's memory use in RabbitMQ's categories. The routes that inspect the Erlang VM
+//! return empty responses of the usual shape.
 
 use serde_json::{Map, Value, json};
 

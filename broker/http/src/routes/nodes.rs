@@ -1,4 +1,4 @@
-//! The nodes of the cluster: their resources, their logins, and counting from 0 again.
+//! Routes for the cluster's nodes: resource use, login attempts and resetting statistics.
 
 use std::sync::Arc;
 

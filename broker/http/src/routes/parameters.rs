@@ -1,5 +1,5 @@
-//! Runtime parameters: the cluster's own, its name among them, and of vhosts their limits, which is
-//! the only component that Warren has.
+//! Routes for global parameters, including the cluster name, and for vhost parameters. The only
+//! supported vhost component is limits.
 
 use serde_json::{Value, json};
 use warren_broker_core::auth::identity::Right;

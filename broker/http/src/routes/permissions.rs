@@ -1,4 +1,4 @@
-//! What users may do in vhosts, and with which routing keys at topic exchanges.
+//! Routes for permissions and topic permissions.
 
 use std::sync::Arc;
 

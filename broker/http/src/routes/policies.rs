@@ -1,4 +1,4 @@
-//! Policies of users and of operators.
+//! Routes for policies and operator policies.
 
 use serde_json::{Value, json};
 use warren_broker_core::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow, changes};

@@ -1,4 +1,4 @@
-//! Queues: declared, purged and deleted.
+//! Routes that declare, purge and delete queues.
 
 use warren_broker_core::definitions::DeclareQueue;
 use warren_broker_core::operations::Operation;

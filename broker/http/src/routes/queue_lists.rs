@@ -1,4 +1,4 @@
-//! Queues with their figures: lists of them, and one.
+//! Routes that list queues, or show one queue, with statistics.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Routes of RabbitMQ's plugins for streams, shovels, federation and trace files. Warren has none
-//! of these: lists are empty, single objects are not found, and nothing can be made.
+//! Routes of RabbitMQ's plugins for streams, shovels, federation and trace files, which Warren does
+//! not support. Lists are empty, single objects are not found, and creation is refused.
 
 use axum::http::Method;
 use serde_json::Value;

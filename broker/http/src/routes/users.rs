@@ -1,4 +1,4 @@
-//! Users and their passwords.
+//! Routes for users and their passwords.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

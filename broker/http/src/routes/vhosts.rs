@@ -1,4 +1,4 @@
-//! Vhosts: what they say of themselves, and their protection from deletion.
+//! Routes for vhosts, their metadata and their deletion protection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Records against rustls' own client, cut in all ways, and the stream over a narrow socket.
+//! Tests TLS records against a rustls client with arbitrary fragmentation, and the TLS stream over
+//! a socket with small buffers.
 
 use std::io::{Read as _, Write as _};
 

@@ -1,4 +1,5 @@
-//! The node among others: joins before the data is opened, opens the cluster port after.
+//! The cluster steps of startup: joins before the data directory is opened, and opens the cluster
+//! port afterwards.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,5 +1,5 @@
-//! File descriptors, shared out: what the log, the local store and links to other nodes need stays
-//! free, however many connections there are at whichever port.
+//! Divides the file descriptor limit between the listeners, and reserves enough for the log, the
+//! local store and peer links.
 
 use anyhow::ensure;
 

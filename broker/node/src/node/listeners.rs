@@ -1,4 +1,4 @@
-//! The ports of a node: all are taken at its start, and each opens when it is served.
+//! Binds all of a node's ports at startup, and starts listening on each when its service is ready.
 
 use std::net::SocketAddr;
 

@@ -1,13 +1,12 @@
-//! Log lines on their way out: one thread writes them, so that whoever logs waits for no disk and
-//! no reader.
+//! Writes log lines on a separate thread, so that logging never blocks on a disk or a pipe.
 //!
 //! Invariants:
-//! - what waits has at most [`WAITING_BYTES_MAX`]. Further lines are dropped, and the log says how
-//!   many once it can be written again; errors have some room of their own;
-//! - whoever ends the process waits for its last lines, but not for long ([`LogLines::flush`]).
+//! - At most [`WAITING_BYTES_MAX`] are buffered, with some extra space for errors. Further lines
+//!   are dropped, and their number is logged later.
+//! - On exit, the process waits a limited time for its last lines ([`LogLines::flush`]).
 //!
-//! The writer of `tracing-appender` ends by its owner, which an exit does not drop, and drops the
-//! last lines first, which say why a node ends.
+//! `tracing-appender` is not used, because it flushes only when its guard is dropped, which `exit`
+//! skips. It also drops the newest lines first, and those explain why a node stops.
 
 use std::io::{self, Write};
 use std::sync::{Condvar, Mutex, PoisonError};

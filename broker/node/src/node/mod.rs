@@ -1,9 +1,11 @@
-//! A node from its start to its end: open the data, serve, drain, stop.
+//! Runs a node from startup to shutdown.
 //!
-//! Order of a start: descriptors, ports (a taken one costs nothing yet; each opens when it is
-//! served), joining, data folder and recovery, the cluster, first definitions, serving, the `ready`
-//! line. Order of a stop: leads are handed over, no new clients, 320 to those there are, lanes
-//! write their checkpoints, links end, exit.
+//! Startup order: file descriptors, binding ports (so that a port conflict fails early), joining,
+//! opening and recovering the data directory, cluster services, default definitions, serving
+//! clients, the `ready` line.
+//!
+//! Shutdown order: transfer leadership, stop accepting clients, close connections with 320, write
+//! checkpoints, close peer links, exit.
 
 pub mod cluster;
 pub(crate) mod descriptors;

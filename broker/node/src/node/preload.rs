@@ -1,6 +1,6 @@
-//! `load_definitions`: files that each start imports before it serves clients.
+//! Imports the `load_definitions` files at each start, before clients are served.
 //!
-//! Always holds: one that cannot be read stops the start before anything is written.
+//! Invariant: an unreadable file stops the start before anything is written.
 
 use std::future::ready;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! What start scripts and service managers expect of the process: a pid file and a ready message.
+//! Support for start scripts and service managers: the pid file and the readiness notification.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,4 +1,4 @@
-//! Who is let in.
+//! Tests authentication for the admin API.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Personal administrators' certificates.
+//! Tests personal administrator certificates.
 
 use tonic::Code;
 use warren_cluster::tls::{AdminKeys, CertificateDer, Key};

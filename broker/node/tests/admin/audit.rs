@@ -1,4 +1,4 @@
-//! The audit log of whole nodes: what each surface leaves in it, and who finds it.
+//! Tests the audit records that each API produces, and searches for them.
 
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};

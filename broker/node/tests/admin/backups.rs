@@ -1,4 +1,4 @@
-//! Backups: made, verified, tampered with, restored.
+//! Tests creating, verifying and restoring backups, including modified ones.
 
 use std::fs;
 use std::time::SystemTime;

@@ -1,4 +1,4 @@
-//! Nodes and shards: what there is, and what is refused.
+//! Tests the status of nodes and shards, and the refusal of invalid cluster operations.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A broker where another cluster looks for its node.
+//! Tests a node that has lost its disk, and callers that expect a different cluster.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! Connections as surveys meet them, polled by the test itself.
+//! Tests when connections report statistics. The test polls the connection tasks itself.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Definitions files: in, out, compared.
+//! Tests importing, exporting and comparing definitions files.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What happens, as those hear it who watch one node.
+//! Tests the cluster events that a subscriber on one node receives.
 
 use tonic::{Code, Streaming};
 use warren_cluster_core::members::NodeState;

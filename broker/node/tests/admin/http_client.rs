@@ -1,4 +1,4 @@
-//! A client that sends exactly what a test says.
+//! A raw HTTP client that sends requests exactly as a test specifies them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The admin API of a whole node, over its own port.
+//! Integration tests of the admin API against a whole node.
 
 mod access;
 mod admins;

@@ -1,4 +1,4 @@
-//! Single messages over the admin API.
+//! Tests listing and discarding messages, and alarm events, over the admin API.
 
 use tonic::Code;
 use warren_broker_core::definitions::{

@@ -1,4 +1,4 @@
-//! What autoscalers, alerts and provisioning scripts read from the HTTP API and the metrics.
+//! Tests the HTTP fields and metrics that autoscalers, alerts and provisioning scripts use.
 
 use serde_json::{Value, json};
 

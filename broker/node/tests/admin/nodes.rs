@@ -1,5 +1,4 @@
-//! Several nodes: what is moved, what is refused because it would be lost, and what an operator
-//! who consents gets.
+//! Tests operations on several nodes: moves, refusals that prevent data loss, and forced recovery.
 
 use tonic::{Code, Streaming};
 use warren_broker_core::definitions::changes::queue_shard;

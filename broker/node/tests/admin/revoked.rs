@@ -1,5 +1,4 @@
-//! Calls that were opened in time, by people who may not administrate any more when these are to
-//! have an effect.
+//! Tests calls whose caller loses administrative access while the call is open.
 
 use tokio::sync::{mpsc, oneshot};
 use tonic::Code;

@@ -1,4 +1,4 @@
-//! Publish, get and move: over the admin API, and on behalf of users.
+//! Tests publishing, getting and moving messages, over the admin API and on behalf of users.
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

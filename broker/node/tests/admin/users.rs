@@ -1,4 +1,4 @@
-//! Users and permissions.
+//! Tests managing users and permissions over the admin API.
 
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -1,4 +1,5 @@
-//! All actions that records have: a search for another one would seem to say that nobody did it.
+//! The list of all audit actions. A search for an unknown action is refused, because an empty
+//! result would suggest that the action never happened.
 
 /// Kinds of definitions, and what is done to each.
 const DEFINITIONS: &str = "binding definition exchange operator-policy parameter permission policy \

@@ -1,7 +1,7 @@
-//! A call to an API, from its guard to its answer: whom a task works for.
+//! Tracks the caller of an API call from authentication to response, for its audit records.
 //!
-//! Always holds: a call that may change something leaves a record, also when it fails or its caller
-//! leaves; one that only reads does when it is denied.
+//! Invariant: a call that may change something is always recorded, even if it fails or the caller
+//! disconnects. A read-only call is recorded if it is denied.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,7 @@
-//! Transactions between their start and their outcome, and operations that change no row.
+//! Records committed transactions in the audit log, as well as operations that change no row.
 //!
-//! Always holds: a change is recorded by the node that has handed it over, once it is committed.
-//! Outcomes come under the lane's lock, so nothing here waits.
+//! Invariant: the node that submitted a change records it after the commit. Outcomes arrive under
+//! the lane's lock, so this code never blocks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;

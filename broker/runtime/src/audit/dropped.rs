@@ -1,7 +1,7 @@
-//! How many records each trail has lost that no gap tells of yet: for the node's next start.
+//! Persists the number of dropped records per trail that no gap record has reported yet.
 //!
-//! The file keeps its size and is written in place, which a full disk allows unless its file
-//! system copies on write. It is not synced.
+//! The file has a fixed size and is written in place. That works on a full disk, except on
+//! copy-on-write file systems. It is not synced.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,8 +1,10 @@
-//! A record as a line of JSON in the Elastic Common Schema. What that has no field for is below
-//! `warren`.
+//! Formats an audit record as one JSON line in the Elastic Common Schema (ECS). Additional fields
+//! are under `warren`.
 //!
-//! Always holds: a line begins with [`BEGINNING`] and a time of [`TIMESTAMP_BYTES`], so that times
-//! are compared as bytes; it has [`LINE_BYTES_MAX`] at most, and no control character but its end.
+//! Invariants:
+//! - A line starts with [`BEGINNING`] and a timestamp of [`TIMESTAMP_BYTES`], so times can be
+//!   compared as bytes.
+//! - A line has at most [`LINE_BYTES_MAX`] and no control character except the final newline.
 
 use std::fmt::Arguments;
 use std::io;

@@ -1,10 +1,9 @@
-//! The files of a trail: a folder of `<number>.jsonl`, of which the last one grows.
+//! Stores an audit trail as a directory of `<number>.jsonl` files, and appends to the last one.
 //!
-//! Always holds:
-//! - numbers only grow, whatever the clock does; a file has records of one day at most;
-//! - nothing is kept open or remembered: whatever happens to the folder, the next write begins with
-//!   what it finds;
-//! - a line that a crash has torn costs no other.
+//! Invariants:
+//! - File numbers only increase, regardless of the clock. A file covers at most one day.
+//! - No file stays open and no state is cached, so each write copes with external changes.
+//! - A line torn by a crash does not affect other lines.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};

@@ -1,16 +1,16 @@
 //! The audit log: every change and every login attempt, as JSON lines with ECS fields.
 //!
-//! A route has nothing to do for it. Definitions are recorded where their transactions pass
-//! ([`Audit::watch`]), in the name of whom the API's guard has let in ([`Call`]); any other call
-//! that may change something is recorded by its path, or as its handler has said ([`describe`]).
+//! API handlers need no audit code. Changes of definitions are recorded with their transactions
+//! ([`Audit::watch`]) and attributed to the authenticated caller ([`Call`]). Other calls that may
+//! change something are recorded by their path, or as their handler describes them ([`describe`]).
 //!
-//! Always holds:
-//! - whoever records waits for no disk: records go through a queue with a limit to one thread;
-//! - each [`Trail`] has its own part of that queue and of the disk, so a flood of one kind of
-//!   records displaces no other;
-//! - a user who is not an administrator can fill only a share of a trail;
-//! - what is dropped is counted, and its trail says so;
-//! - no password, hash, token or key is in a record.
+//! Invariants:
+//! - Recording never waits for the disk. Records pass through a bounded queue to one writer thread.
+//! - Each [`Trail`] has its own share of the queue and the disk, so a flood of one kind of record
+//!   displaces no other kind.
+//! - A user who is not an administrator can fill only a share of a trail.
+//! - Dropped records are counted, and the count is written to their trail.
+//! - No record contains a password, hash, token or key.
 
 pub mod actions;
 mod call;

@@ -1,7 +1,9 @@
-//! Records on their way to the thread that writes them.
+//! The bounded queue of audit records for the writer thread.
 //!
-//! Always holds: the lock is never held over I/O; entries are in the order of their times, as long
-//! as the clock is; a trail that is beyond its limit loses its own records alone.
+//! Invariants:
+//! - The lock is never held during I/O.
+//! - Entries are in timestamp order, unless the clock goes backwards.
+//! - A trail that exceeds its limit loses only its own records.
 
 use std::collections::BTreeMap;
 use std::mem;

@@ -1,11 +1,12 @@
-//! Reads the records of one folder that a filter wants, a page at a time, from either end.
+//! Reads the matching audit records of one directory in pages, forwards or backwards.
 //!
-//! Always holds:
-//! - a page takes bounded time and memory; a search ends with what was there when it began;
-//! - every line is looked at, as a clock may have jumped: no order of times is relied on;
-//! - what is no record is counted and passed over.
+//! Invariants:
+//! - Each page takes bounded time and memory. A search covers the records that existed at its
+//!   start.
+//! - Every line is examined, because a clock jump can leave timestamps out of order.
+//! - Invalid lines are counted and skipped.
 //!
-//! The messages here travel between nodes: their tags stay.
+//! Nodes exchange the messages defined here, so their tags must not change.
 
 use std::borrow::Cow;
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! What a record says: who, what, with which outcome; and the trails that records are kept in.
+//! The contents of an audit record (principal, action and outcome), and the *trails* that group
+//! records by kind.
 
 use std::fmt::Display;
 use std::net::SocketAddr;

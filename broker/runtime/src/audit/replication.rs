@@ -1,7 +1,7 @@
-//! Every node keeps a copy of the other nodes' trail of administration, so that removing a node, or
-//! losing it, removes no evidence.
+//! Replicates each node's administration trail to all other nodes, so that removing or losing a
+//! node destroys no evidence.
 //!
-//! Always holds: a copy has the files of its origin, byte for byte, so its end says where to go on.
+//! Invariant: a copy is byte-identical to the original files, so replication resumes at its end.
 
 use std::fs::File;
 use std::io::{self, Write as _};

@@ -1,7 +1,8 @@
-//! Changed rows of the definitions: taken as bytes where they pass, put into words by the writer.
+//! Describes changed definitions rows for the audit log. Rows are captured as bytes and decoded
+//! later by the writer thread.
 //!
-//! Always holds: of a user's password a record says whether there is one and whether it has
-//! changed; values that look like secrets are masked in arguments, policies and parameters.
+//! Invariant: a record shows only whether a user has a password and whether it changed. Values that
+//! look like secrets are masked in arguments, policies and parameters.
 
 use bytes::Bytes;
 use serde_json::{Value, json};

@@ -1,7 +1,8 @@
-//! A search of the whole cluster: the folders of all nodes, page by page, merged by time.
+//! Searches the audit logs of all nodes and merges the results by time.
 //!
-//! Always holds: it has one page of each folder in memory at most; a node that does not answer is
-//! named, and the others' copies stand in for its trail of administration.
+//! Invariants:
+//! - At most one page per directory is in memory.
+//! - An unreachable node is reported, and other nodes' copies of its administration trail are used.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The log on its disk: budgets, faults, damage, ages.
+//! Tests the audit log's storage: size limits, disk errors, corruption and retention.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
-//! The thread that writes records, and removes those that are too old.
+//! The thread that writes audit records and deletes expired ones.
 //!
-//! Always holds: no fault of the disk ends it. What it could not write is counted, and an
-//! `audit.gap` follows in that trail as soon as one can be written, be it after a restart.
+//! Invariant: no disk error stops the thread. It counts the records that it could not write, and
+//! adds an `audit.gap` record to their trail as soon as possible, even after a restart.
 
 use std::io;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Files of backups: readable by their owner alone, for password hashes are in them; synced before
-//! they count.
+//! Reads and writes backup files. They contain password hashes, so only their owner can read them.
+//! They are synced before a backup counts as complete.
 
 use std::fs::{self, DirBuilder, DirEntry, File, OpenOptions};
 use std::io::{self, BufWriter, Read as _, Write as _};

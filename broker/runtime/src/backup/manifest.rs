@@ -1,4 +1,4 @@
-//! `manifest.json`: what a backup consists of, and the sums to check it by, its own among them.
+//! `manifest.json`, which lists a backup's files and their checksums, including its own.
 
 use std::path::Path;
 

@@ -1,13 +1,13 @@
-//! Backups of all definitions, each a folder of its own: `warren-<cluster>-<UTC time>` with
-//! `definitions.json` and `manifest.json`.
+//! Creates, verifies and lists backups of all definitions. A backup is a directory named
+//! `warren-<cluster>-<UTC time>` with `definitions.json` and `manifest.json`.
 //!
 //! Invariants:
-//! - a backup that has its name was written, synced and read back: before, it is called `.part-..`;
-//! - an older one goes only after a newer one was verified, and only of the same cluster;
-//! - names from outside are names of backups, never paths.
+//! - A backup is named `.part-..` until it has been written, synced and read back.
+//! - An old backup is deleted only after a newer one of the same cluster has been verified.
+//! - Names from callers are never interpreted as paths.
 //!
-//! All of this waits for disks: it is called on threads that serve nobody, by one at a time who
-//! holds [`Backups::job`].
+//! These functions block on the disk. Call them on a background thread while holding
+//! [`Backups::job`].
 
 mod files;
 mod manifest;

@@ -1,4 +1,4 @@
-//! When backups are made: once when there is none, then every day at one time.
+//! Schedules backups: one immediately if none exists, and then one per day at the configured time.
 
 use std::sync::Arc;
 use std::time::Duration;

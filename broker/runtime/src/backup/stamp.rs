@@ -1,4 +1,4 @@
-//! Times in UTC as text, and the names of backups that are made of them.
+//! Formats UTC timestamps and the backup names that contain them.
 
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;

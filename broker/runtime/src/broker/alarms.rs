@@ -1,11 +1,14 @@
-//! Memory and disk alarms: above the memory watermark or below the disk limit publishers wait,
-//! consumers never do. The lane decides whether a full disk, here or elsewhere, stops publishes.
+//! Memory and disk alarms. Above the memory watermark or below the free disk limit, publishers are
+//! blocked and consumers continue. The lane decides whether a full disk on any node blocks
+//! publishes.
 //!
-//! Measured every 250 ms (every second while there is plenty): resident memory (what the kernel
-//! would kill us for), not what the allocator thinks; and the free bytes of the data folder's disk
-//! and of the log's, whichever has fewer. Memory also whenever clients have sent a quarter of what
-//! was left. Who looks at memory does not wait for a disk: a network's may not answer. A raised
-//! memory alarm is cleared a little below its mark, so that it does not flap.
+//! The node measures every 250 ms, or every second while it is far from the limits. It uses
+//! resident memory, which is the figure that the kernel's OOM killer acts on, and the smaller free
+//! space of the data disk and the log disk. Memory is also measured whenever clients have sent a
+//! quarter of the remaining headroom.
+//!
+//! Memory checks never wait for a disk, because a network disk may hang. A memory alarm clears
+//! slightly below its watermark, so that it does not flap.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
-//! The memory that this process may use: the machine's, or less where a control group limits it.
+//! Determines the memory available to this process: the machine's total, or a lower cgroup limit.
 //!
-//! The process is in one group of each hierarchy, and limits of the groups above count as well.
-//! Which hierarchies there are, and where their files lie, stands in `/proc`: of version 2, of
-//! version 1, or of both.
+//! The limits of parent groups also apply. The mounted hierarchies (cgroup v1, v2 or both) are read
+//! from `/proc`.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Tells people of messages whose bodies this node's disk does not have as they were written.
+//! Reports corrupt message bodies on this node's disk to operators.
 
 use metrics::{counter, describe_counter};
 use warren_broker_core::ids::QueueId;

@@ -1,9 +1,9 @@
-//! What happens to the cluster, for those who watch. Every node tells what it sees itself, and
-//! whoever watches one of them hears them all; the last events are kept for those who are slow or
-//! were away.
+//! Publishes cluster events to subscribers. Each node reports its own observations, and a
+//! subscriber on any node receives those of all nodes. Recent events are kept for slow or
+//! reconnecting subscribers.
 //!
-//! What stands in the replicated rows every node sees and tells: of that, who watches hears the
-//! node that it asked alone.
+//! Every node sees changes of the replicated rows, so a subscriber receives those only from the
+//! node that it is connected to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What the node measures of itself as it goes.
+//! The node's own gauges, such as open connections, resident memory, free disk space and uptime.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

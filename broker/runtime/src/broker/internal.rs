@@ -1,4 +1,4 @@
-//! Internal sessions: how many there may be, and their beginning and end.
+//! Opens and closes the sessions that the node uses internally, and limits their number.
 
 use std::sync::Arc;
 

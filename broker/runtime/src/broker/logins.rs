@@ -1,12 +1,11 @@
-//! Logins to this node, by whatever protocol.
+//! Authenticates logins for all protocols.
 //!
-//! Always holds:
-//! - a password by which somebody has logged in as that user here, from that network, is let in at
-//!   once, in the caller's own turn, whatever others try; so is any right one where nobody has
-//!   tried wrong ones;
-//! - wrong ones wait for each other, and keep nobody else out;
-//! - who is refused learns from neither the answer nor its time whether there is such a user;
-//! - who may be let in later is not told that it is refused.
+//! Invariants:
+//! - A password that has already succeeded for the same user and network is accepted immediately,
+//!   regardless of other attempts. So is any correct password if there were no failed logins.
+//! - Failed logins are throttled and do not lock out other clients.
+//! - Neither the response nor its timing reveals whether a user exists.
+//! - A temporary refusal is not reported as wrong credentials.
 
 mod expiring_map;
 mod password_checks;

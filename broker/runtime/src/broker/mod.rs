@@ -1,7 +1,8 @@
-//! What all of a node's tasks share: the topology, the sessions, the way to the lane, alarms.
+//! The state that all tasks of a node share: the topology, sessions, lane handle and alarms.
 //!
-//! - The topology has one writer: the sink, under the lane's lock. Everyone else reads snapshots.
-//! - A session sees a topology at least as new as the events that it is handed.
+//! Invariants:
+//! - Only the sink writes the topology, under the lane's lock. All other code reads snapshots.
+//! - A session sees a topology that is at least as new as the events that it receives.
 
 mod alarm_checks;
 pub mod alarms;

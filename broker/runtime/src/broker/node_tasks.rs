@@ -1,9 +1,10 @@
-//! What the node itself has to do, until its task takes it.
+//! The queue of work for the node's cleanup task.
 //!
-//! Always holds: what is noted is taken. Tombstones are in nobody's way: they wait for a moment,
-//! so that those of queues that come and go with their connections go together, in one turn of
-//! the lane, and so does what somebody else is about to do; everything else wakes the task at once,
-//! and what waits goes with it.
+//! Tombstones, and work that is about to be done elsewhere, wait briefly. This lets one lane step
+//! handle the tombstones of many short-lived queues. Any other work wakes the task immediately,
+//! which then also takes the waiting items.
+//!
+//! Invariant: every queued item is eventually taken.
 
 use std::iter;
 use std::sync::atomic::{AtomicBool, Ordering};

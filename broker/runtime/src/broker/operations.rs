@@ -1,7 +1,7 @@
-//! Operations and transactions of the node itself: whoever asks for one is told what came of it.
+//! Runs operations and transactions for the node's APIs and tasks, and returns their outcomes.
 //!
-//! An answer that nobody waits for any more is dropped. Answers come under the lane's lock, so
-//! nothing here waits.
+//! An outcome is dropped if its caller has stopped waiting. Outcomes arrive under the lane's lock,
+//! so their handling never blocks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

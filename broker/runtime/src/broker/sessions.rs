@@ -1,8 +1,9 @@
-//! The mailboxes of this node's sessions: lanes put events in, connection tasks take them out.
+//! The mailboxes through which the lane sends events to this node's sessions.
 //!
-//! - An event for a session that is gone is dropped.
-//! - A task is woken once for however many events a lane's step left it, and not at all while
-//!   it is running: it looks again before it sleeps.
+//! Invariants:
+//! - An event for a closed session is dropped.
+//! - A task is woken at most once per lane step, and not while it is running, because it checks its
+//!   mailbox again before it sleeps.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::Waker;

@@ -1,8 +1,8 @@
-//! The token that the first node writes at its start, for those that are to join it.
+//! Writes the bootstrap token with which other nodes join the first node.
 //!
-//! Its file goes when it lets nobody in any more: it is used up, withdrawn, or its hour is over.
-//! What stays, in a file beside it, is the cluster that others have joined. The data folder may be
-//! lost, and the node started as before: it knows by that file alone that it is missed.
+//! The token file is deleted once the token is used up, revoked or an hour old. A file next to it
+//! records the cluster that other nodes have joined. If the data directory is lost, only that file
+//! shows that the node belongs to an existing cluster.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,7 @@
-//! The watch on clients' TLS: files that change are loaded, and an end that comes near is told.
+//! Reloads changed TLS files of the client listeners, and warns of certificates that expire soon.
 //!
-//! Files are read, not watched: mounts of secrets change by links, which no notification follows.
+//! The files are polled, because mounted secrets change by swapping symbolic links, which file
+//! notifications miss.
 
 use std::sync::Arc;
 use std::time::Duration;

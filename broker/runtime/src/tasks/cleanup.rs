@@ -1,4 +1,4 @@
-//! Does what the node itself has to do ([`NodeTask`]).
+//! The task that executes the node's cleanup work ([`NodeTask`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! This node's incarnation, and the end of others': what exclusive and transient objects live and
-//! die with (rule 16).
+//! Starts this node's incarnation and fences those of lost nodes. Exclusive and transient objects
+//! are deleted with their incarnation (rule 16).
 
 use std::sync::Arc;
 use std::time::Duration;

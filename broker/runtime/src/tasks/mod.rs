@@ -1,4 +1,4 @@
-//! What a node does by itself while it serves.
+//! The node's background tasks.
 
 pub mod bootstrap;
 pub mod certificates;

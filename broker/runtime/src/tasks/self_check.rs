@@ -1,5 +1,5 @@
-//! Tells operators of a node that stands apart from its cluster: its publishers wait because it
-//! does not hear from the leader of the definitions, its clock is wrong, or its disk is slow.
+//! Warns operators if this node cannot reach the definitions leader (which blocks publishers), has
+//! a skewed clock, or has a slow disk.
 
 use crate::broker::Broker;
 

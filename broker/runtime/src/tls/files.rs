@@ -1,4 +1,4 @@
-//! The PEM files of a port. No error repeats what is in them.
+//! Reads the PEM files of a listener. Errors never quote their contents.
 
 use std::fmt;
 use std::io::Read as _;

@@ -1,8 +1,8 @@
-//! TLS for clients: what a port shows and whom it believes, from files that may change.
+//! Loads and reloads the TLS certificates, keys and trusted CAs of the client listeners.
 //!
-//! Always holds:
-//! - files that cannot be used change nothing: the port goes on with what it had;
-//! - a reload concerns connections that come, and none that is open.
+//! Invariants:
+//! - If the new files are invalid, the listener keeps its previous configuration.
+//! - A reload affects only new connections.
 
 mod ecdsa;
 mod encrypted_key;

@@ -1,4 +1,4 @@
-//! What is read out of certificates: their ends, their issuers, and the user that one names.
+//! Reads the expiry, issuer and user name from X.509 certificates.
 
 use std::fmt;
 use std::net::IpAddr;

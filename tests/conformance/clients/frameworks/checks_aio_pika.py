@@ -1,4 +1,4 @@
-"""aio-pika: its patterns, and a connection that restores itself."""
+"""Checks aio-pika's messaging patterns and automatic reconnection."""
 
 import asyncio
 

@@ -1,6 +1,6 @@
 """Celery: a worker in a process of its own, and a client that waits for results (rpc://).
 
-The settings are Celery's own but for the name of the queue and what a check is about.
+Celery's defaults are used, except for the queue name and the setting under test.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""Kombu by itself: its queue with the interface of Python's own."""
+"""Checks Kombu's SimpleQueue, which has the interface of a Python queue."""
 
 from harness import WAIT_SECONDS, Context, check, equal
 from kombu import Connection

@@ -1,4 +1,4 @@
-"""What every check of a framework uses: a way to the broker, processes, waits with a name, clean-up.
+"""Shared helpers for the framework checks: broker access, processes, labelled waits and cleanup.
 
 A framework reaches the broker through a relay, which notes what is declared: queues and exchanges get
 names that only the framework knows, and all of them are deleted at the end of the check.

@@ -1,4 +1,4 @@
-// Consuming, getting, acknowledging, limits on delivery.
+// Checks consuming, getting, acknowledging and prefetch limits.
 
 package main
 

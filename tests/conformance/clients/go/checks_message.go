@@ -1,4 +1,4 @@
-// Publishing, bodies, properties, transactions.
+// Checks publishing, bodies, properties and transactions.
 
 package main
 

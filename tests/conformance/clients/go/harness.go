@@ -1,5 +1,5 @@
-// What every check of the amqp091-go suite uses: connections, unique names, waits with a name,
-// clean-up. A check fails by `fail` (a panic of its own type); one that hangs is named by its line.
+// Shared helpers for the checks: connections, unique names, labelled waits and cleanup.
+// `fail` ends a check with a typed panic. A check that hangs is reported with its line number.
 
 package main
 

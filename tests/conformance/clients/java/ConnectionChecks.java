@@ -11,7 +11,7 @@ import java.util.Map;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.TimeUnit;
 
-/** Handshake, limits, heartbeats, closing. */
+/** Checks the handshake, negotiated limits, heartbeats and closing. */
 final class ConnectionChecks {
   private static final List<String> CAPABILITIES =
       List.of(

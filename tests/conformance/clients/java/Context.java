@@ -19,7 +19,7 @@ import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 
 /**
- * What every check uses: connections, unique names, waits with a name, clean-up.
+ * Shared helpers for the checks: connections, unique names, labelled waits and cleanup.
  *
  * <p>Every call to the broker has the client's own limit ({@link #WAIT_MS}); nothing waits for ever.
  */

@@ -4,7 +4,7 @@ import com.rabbitmq.client.GetResponse;
 import java.util.List;
 import java.util.Map;
 
-/** Consuming, getting, acknowledging, limits on delivery. */
+/** Checks consuming, getting, acknowledging and prefetch limits. */
 final class DeliveryChecks {
   private static final List<String> ALL_AGAIN = List.of("1 again", "2 again", "3 again");
 

@@ -6,7 +6,7 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 
-/** Exchanges: kinds, what they route, and what may not be done to them. */
+/** Checks exchange types, routing and refused exchange operations. */
 final class ExchangeChecks {
   static void register(Map<String, Suite.Check> checks) {
     checks.put("exchange_default", ExchangeChecks::defaultExchange);

@@ -14,7 +14,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.stream.IntStream;
 
-/** Publishing, bodies, properties, transactions. */
+/** Checks publishing, bodies, properties and transactions. */
 final class MessageChecks {
   static final String REPLY_TO = "amq.rabbitmq.reply-to";
 

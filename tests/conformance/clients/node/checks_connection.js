@@ -1,4 +1,4 @@
-// Handshake, limits, heartbeats, closing.
+// Checks the handshake, negotiated limits, heartbeats and closing.
 'use strict';
 
 const { Inbox, USER, closeReason, drain, ensure, equal, publish, within } = require('./harness');

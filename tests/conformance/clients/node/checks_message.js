@@ -1,4 +1,4 @@
-// Publishing, consuming, acknowledging, limits on delivery.
+// Checks publishing, consuming, acknowledging and prefetch limits.
 'use strict';
 
 const {

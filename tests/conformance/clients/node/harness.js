@@ -1,4 +1,4 @@
-// What every check of the amqplib suite uses: connections, unique names, waits with a name, clean-up.
+// Shared helpers for the checks: connections, unique names, labelled waits and cleanup.
 //
 // Every call on a channel is remembered, so that a check that gets no answer says what it asked.
 'use strict';

@@ -1,4 +1,4 @@
-"""Handshake, limits, heartbeats, closing."""
+"""Checks the handshake, negotiated limits, heartbeats and closing."""
 
 import re
 import time

@@ -1,4 +1,4 @@
-"""Dead letters: where they go, and what they say of their way."""
+"""Checks dead-letter routing and the x-death headers."""
 
 import pika
 from harness import Context, check, depth, drain, equal, publish

@@ -1,4 +1,4 @@
-"""Exchanges: kinds, what they route, and what may not be done to them."""
+"""Checks exchange types, routing and refused exchange operations."""
 
 import pika
 

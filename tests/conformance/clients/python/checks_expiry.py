@@ -1,4 +1,4 @@
-"""Queues and messages whose time is over."""
+"""Checks message TTL and queue expiry."""
 
 import pika
 from harness import Context, check, depth, drain, equal, publish

@@ -1,4 +1,4 @@
-"""Publishing, consuming, acknowledging, transactions, limits on delivery."""
+"""Checks publishing, consuming, acknowledging, transactions and prefetch limits."""
 
 import datetime
 import decimal

@@ -1,4 +1,4 @@
-"""What operators have set: the commands are in `suite/list.rs`."""
+"""Checks settings that an operator has made. The commands are in `suite/list.rs`."""
 
 import time
 

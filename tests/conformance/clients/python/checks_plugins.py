@@ -1,4 +1,4 @@
-"""Exchanges that RabbitMQ has by plugins; skipped where they are not enabled."""
+"""Checks the exchange types of RabbitMQ's plugins. Skipped if a plugin is not enabled."""
 
 import time
 

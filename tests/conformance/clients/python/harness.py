@@ -1,4 +1,4 @@
-"""What every check of the pika suite uses: connections, unique names, waits with a name, clean-up.
+"""Shared helpers for the checks: connections, unique names, labelled waits and cleanup.
 
 Nothing here waits without a limit: a wait that fails says what it waited for, and an alarm ends a
 check that hangs inside pika itself and names the line.

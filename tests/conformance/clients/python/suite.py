@@ -14,7 +14,7 @@ import checks_message  # noqa: F401
 import checks_operated  # noqa: F401
 import checks_plugins  # noqa: F401
 import checks_queue  # noqa: F401
-import checks_turns  # noqa: F401
+import checks_queue_options  # noqa: F401
 import harness
 
 

@@ -1,4 +1,4 @@
-//! What every lapin check uses: connections, unique names, waits with a name, clean-up.
+//! Shared helpers for the lapin checks: connections, unique names, labelled waits and cleanup.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Publishing, bodies, properties, direct replies, transactions.
+//! Checks publishing, bodies, properties, direct reply-to and transactions.
 
 use std::time::Instant;
 

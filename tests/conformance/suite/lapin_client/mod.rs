@@ -1,7 +1,7 @@
-//! The checks of `list::CHECKS` through lapin, each an async function of its own name.
+//! Implements `list::CHECKS` with lapin, with one async function per check.
 //!
-//! Each has `CHECK_LIMIT` in all and names what it was waiting for; what it declared is deleted
-//! afterwards, whether it passed or not.
+//! A check times out after `CHECK_LIMIT` and reports the step that it was waiting for. Its objects
+//! are deleted afterwards, even if it fails.
 
 mod connection;
 mod context;

@@ -1,4 +1,4 @@
-//! What a channel does that the clients' interfaces hide: no-wait, closing, refused requests.
+//! Checks channel behaviour that client libraries hide: no-wait, closing and refused requests.
 
 use super::wire::{
     CHANNEL_CLOSE, EXCLUSIVE, Fields, NOWAIT, PASSIVE, Peer, Target, declare, frame, method,

@@ -1,4 +1,4 @@
-//! Frames that are wrong in themselves, on a connection that was opened well.
+//! Checks malformed frames on an open connection.
 
 use super::wire::{
     BODY, CONTENT_HEADER, EXCLUSIVE, Fields, HEARTBEAT, METHOD, Peer, Target, content_header,

@@ -1,4 +1,4 @@
-//! From the first byte to connection.open-ok.
+//! Checks the handshake, from the protocol header to `connection.open-ok`.
 
 use super::wire::{
     BODY, EXCLUSIVE, Fields, HEADER, Peer, Target, content_header, declare, frame, method,

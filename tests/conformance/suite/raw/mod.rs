@@ -1,7 +1,7 @@
-//! What no client library would send: bare sockets and frames encoded by hand.
+//! Checks input that no client library would send, using raw sockets and hand-encoded frames.
 //!
-//! Each check runs on a thread of the test harness with a deadline for every read, and ends with a
-//! well-behaved connection: whatever the bad peer did, it cost only its own connection.
+//! Every read has a deadline. Each check ends by opening a normal connection, to show that the bad
+//! input affected only its own connection.
 
 mod channels;
 mod frames;

@@ -1,4 +1,4 @@
-//! Peers that are slow, silent or gone.
+//! Checks slow, silent and disconnected clients.
 
 use std::time::{Duration, Instant};
 

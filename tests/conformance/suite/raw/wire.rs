@@ -1,4 +1,4 @@
-//! Frames by hand: just enough of AMQP 0-9-1 to say wrong things and to read the answer.
+//! A minimal AMQP 0-9-1 codec that can build invalid frames and read the responses.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};

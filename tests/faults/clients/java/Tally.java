@@ -8,7 +8,7 @@ import java.util.TreeMap;
 import java.util.TreeSet;
 import java.util.concurrent.ConcurrentHashMap;
 
-/** What became of the messages, by their bodies: "QUEUE NUMBER". */
+/** Tracks the outcome of each message, identified by its body: "QUEUE NUMBER". */
 final class Tally {
   private final Map<String, Integer> published = new ConcurrentHashMap<>();
   private final Set<String> confirmed = ConcurrentHashMap.newKeySet();

@@ -1,8 +1,7 @@
-"""aio-pika's `connect_robust` at its usual work: `AMQP_URL=URL,URL,.. python recovery.py`.
+"""Runs traffic through aio-pika's `connect_robust`: `AMQP_URL=URL,URL,.. python recovery.py`.
 
-Publishes and consumes until a line comes on stdin, waits for what is still on its way, and prints
-one line of JSON: what was published, confirmed and received, what of it is lost or doubled, and
-errors.
+Publishes and consumes until it reads a line on stdin, and waits for messages in flight. Then prints
+one JSON line with the published, confirmed, received, lost and duplicated messages, and any errors.
 Prints `ready` when all consumers are there.
 
 aio-pika takes one address, so its users put a balancer in front of the nodes; `balance` is one.
@@ -45,7 +44,7 @@ END_LIMIT = 90
 
 
 class Tally:
-    """What became of the messages, by their bodies."""
+    """Tracks the outcome of each message, identified by its body."""
 
     def __init__(self):
         self.published = Counter()

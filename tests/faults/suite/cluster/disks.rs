@@ -1,4 +1,4 @@
-//! Disks that hang, and disks that are full, below one node of three.
+//! Tests a hung disk and a full disk on one of three nodes.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Networks that let nothing through, one way or both, or not all.
+//! Tests full and one-way network partitions, and packet loss.
 
 use std::time::{Duration, Instant};
 

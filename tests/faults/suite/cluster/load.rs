@@ -1,8 +1,7 @@
-//! Confirmed load by lapin, at a steady pace, and what came of every message.
+//! Publishes and consumes at a steady rate with confirms, and records the fate of every message.
 //!
-//! A queue has one publisher and one consumer, on nodes of the caller's choice, which must stay
-//! connected: nothing is sent again here, so a message that comes twice was doubled inside the
-//! cluster.
+//! Each queue has one publisher and one consumer, on nodes that the caller chooses and that must
+//! stay connected. Nothing is republished, so any duplicate was created by the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! Clusters of real processes, each node in a network namespace, and what they survive; and one in
-//! the hands of operators.
+//! Tests faults and operator actions on clusters of real processes, with one network namespace per
+//! node.
 
 mod disks;
 mod links;

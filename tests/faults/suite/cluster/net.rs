@@ -1,9 +1,8 @@
-//! Networks of a cluster's own: every node in a network namespace, joined by a bridge in the
-//! namespace of this process.
+//! Builds a private network for a test cluster, with one namespace per node and a bridge.
 //!
-//! What always holds: nothing of it is in the machine's own network, and all of it goes with this
-//! process, however that ends. A node's namespace lives as long as a `cat` in it, which ends when
-//! its standard input does; the bridge lives in the namespace of the test ([`isolation`]).
+//! Invariant: the host's network is never changed, and everything is removed when this process
+//! exits. A node's namespace is kept alive by a `cat` that exits when its standard input closes.
+//! The bridge is in the test's own namespace ([`isolation`]).
 
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Stdio};

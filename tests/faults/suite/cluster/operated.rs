@@ -1,5 +1,5 @@
-//! A cluster in the hands of operators: all that they do to it by the command line, from the
-//! nodes that join to those that leave, while clients of the others go on.
+//! Tests cluster administration from the command line, from joining to removing nodes, while
+//! clients keep running.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;

@@ -1,6 +1,6 @@
-//! What an operator has: the `warren` command, the administrator's certificate, and the events.
+//! Runs `warren` subcommands with an administrator certificate, and follows the cluster's events.
 //!
-//! A verb is a process of its own, which must end within `VERB_LIMIT`.
+//! Each subcommand is a process that must exit within `VERB_LIMIT`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};

@@ -1,4 +1,4 @@
-//! Nodes that are killed, and nodes that stand still.
+//! Tests killed and paused nodes in a cluster.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! What the capture has not: hostile input, slow readers and writers, and rights that go meanwhile.
+//! Tests cases that the RabbitMQ capture lacks: hostile input, slow clients, and permissions
+//! revoked during a request.
 
 use std::io::Write as _;
 

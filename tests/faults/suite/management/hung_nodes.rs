@@ -1,4 +1,4 @@
-//! A cluster in which nodes hang: every call ends, and none claims more than it knows.
+//! Tests that HTTP calls finish and report accurately while nodes hang.
 
 use std::thread;
 

@@ -1,4 +1,4 @@
-//! The names, types and labels of all metrics, beside a RabbitMQ's.
+//! Compares the names, types and labels of all metrics with RabbitMQ's.
 
 use std::collections::{BTreeMap, BTreeSet};
 

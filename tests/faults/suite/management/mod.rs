@@ -1,5 +1,5 @@
-//! The management HTTP API of a real process: beside what a RabbitMQ has answered, and with bad
-//! input.
+//! Tests the management HTTP API of a real process, against recorded RabbitMQ responses and with
+//! bad input.
 
 mod bad_input;
 mod hung_nodes;

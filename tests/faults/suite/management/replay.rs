@@ -1,10 +1,10 @@
-//! Requests that a RabbitMQ 4.3.6 has answered, sent to a node in their order.
+//! Replays requests recorded against RabbitMQ 4.3.6 and compares the responses.
 //!
-//! A line of `capture.jsonl` has the request (`send`, `as`, `password`, `headers`, `body`) and what
-//! came of it: the `status`, headers that it `has`, its `error` and `reason`, or the line of
-//! `shapes.jsonl` with the keys and types of its body. `statuses` are those for each of [`USERS`].
-//! `{app}` in a path is the connection of that user. Whatever differs must be in `differences.txt`,
-//! and whatever is there must differ.
+//! A line of `capture.jsonl` has the request (`send`, `as`, `password`, `headers`, `body`) and the
+//! expected response: `status`, headers (`has`), `error` and `reason`, or the line of
+//! `shapes.jsonl` that gives the body's keys and types. `statuses` lists the status for each of
+//! [`USERS`]. `{app}` in a path stands for that user's connection. `differences.txt` must list
+//! exactly the differences.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
-//! Whether an answer has the form that RabbitMQ's had, and the one that the node's own OpenAPI
-//! description gives it.
+//! Checks the structure of a response against RabbitMQ's and against the OpenAPI description.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Callers who get or publish messages over HTTP, and read the answer late or never.
+//! Tests HTTP clients that get or publish messages and read the response late or never.
 
 use std::io::{self, Read as _, Write as _};
 

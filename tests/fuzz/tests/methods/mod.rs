@@ -1,4 +1,5 @@
-//! What a client may say, out of the choices of a fuzzer: few names, so that methods meet.
+//! Generates AMQP methods from fuzzer input. It uses few names, so that methods affect the same
+//! objects.
 
 use bytes::BytesMut;
 use warren_protocol::methods::{

@@ -1,5 +1,4 @@
-//! Why messages leave their queues though nobody has acknowledged them: a dead letter says it, and
-//! its queue must have had that reason.
+//! Checks that the reason recorded in a dead letter really applied in its source queue.
 
 use super::{CLOCK_MILLIS, Checker, Fate, MessageKey, all_of};
 use crate::client::{QueueSpec, has_letters_by_argument};

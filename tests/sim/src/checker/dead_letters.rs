@@ -1,5 +1,5 @@
-//! Dead letters, as a queue of their own: what was confirmed is in its queue, in that of its dead
-//! letters, or was acknowledged in one of them, and is never in both.
+//! Checks that a confirmed message is in its queue, in the dead-letter queue, or acknowledged in
+//! one of them, and is never in both.
 
 use super::{Checker, Fate, MessageKey};
 use crate::client::LETTERS;

@@ -1,4 +1,4 @@
-//! Messages that come later than others, or once however often they are published.
+//! Checks delayed messages and deduplication.
 
 use warren_cluster_core::ids::Time;
 

@@ -1,4 +1,4 @@
-//! Queues that let go of what is too much: none is longer than it may be for long.
+//! Checks that a `drop-head` queue exceeds its length limit only briefly.
 
 use std::collections::BTreeMap;
 

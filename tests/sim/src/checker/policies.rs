@@ -1,5 +1,4 @@
-//! Messages of a queue whose policy changes: they go only in ways that some policy of their
-//! lifetime allowed.
+//! Checks that a message is removed only for a reason that a policy allowed during its lifetime.
 
 use warren_cluster_core::ids::Time;
 

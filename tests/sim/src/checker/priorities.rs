@@ -1,5 +1,4 @@
-//! Queues with priorities: whoever gets a message for the first time has had all those of a higher
-//! one that were there before it came.
+//! Checks that a first delivery never overtakes an earlier message of higher priority.
 
 use super::{Checker, Fate, MessageKey};
 use crate::client::{PRIORITY_MAX, priority_of};

@@ -1,4 +1,4 @@
-//! Exchanges that remember messages: a queue that is bound later has the newest, each once.
+//! Checks that a queue bound to a recent-history exchange receives the newest messages, each once.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Queues with one active consumer: whoever gets a message of theirs is the only one who holds any.
+//! Checks that only one consumer at a time holds messages of a single-active-consumer queue.
 
 use super::{Checker, all_of};
 

@@ -1,5 +1,5 @@
-//! Nodes that others may have ruled out: what their clients hold may go to others, and what these
-//! have done may count for nothing.
+//! Tracks nodes that may have been declared down. Their clients' messages may be redelivered, and
+//! their acknowledgements may be lost.
 
 use super::Checker;
 

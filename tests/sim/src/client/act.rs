@@ -1,4 +1,4 @@
-//! What a client does by itself once it is ready: publish, or settle what it holds.
+//! Chooses the next action of a connected client: publishing or settling.
 
 use warren_protocol::ShortStr;
 use warren_protocol::methods::{BasicAck, BasicGet, BasicNack, BasicReject};

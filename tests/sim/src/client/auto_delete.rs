@@ -1,5 +1,5 @@
-//! A client with an auto-delete queue that only it uses: it declares it, consumes, goes away from
-//! it (with the connection, or by cancelling), and declares it again. That must always work.
+//! A client that declares its own auto-delete queue, consumes, cancels or disconnects, and declares
+//! the queue again. This must always succeed.
 
 use warren_protocol::methods::{BasicCancel, BasicConsume, BasicPublish, QueueDeclare};
 use warren_protocol::{FieldTable, Method, Properties, ShortStr, Table, content};

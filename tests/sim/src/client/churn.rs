@@ -1,9 +1,9 @@
-//! A client that declares, binds, unbinds and deletes durable queues of its own, and looks whether
-//! what was answered is so. Every second one binds them to a transient exchange, which must be
-//! there as long as anybody serves the cluster.
+//! A client that declares, binds, unbinds and deletes its own durable queues, and verifies each
+//! result. Every second client binds to a transient exchange, which must exist while any node is
+//! serving.
 //!
-//! One thing at a time. What was asked and not answered (the connection broke) is unknown until it
-//! is looked at.
+//! It runs one operation at a time. If the connection breaks, the result is unknown until it is
+//! checked.
 
 use bytes::BytesMut;
 use warren_cluster_core::ids::Time;

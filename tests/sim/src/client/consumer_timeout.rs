@@ -1,5 +1,5 @@
-//! A consumer that holds a message for too long: others get what it holds, and it is cancelled, or
-//! loses its channel if it does not want to hear of that. Then it consumes again.
+//! A consumer that exceeds the consumer timeout. Its messages are requeued, and it is cancelled, or
+//! loses its channel if it does not support cancel notifications. It then consumes again.
 
 use warren_protocol::methods::ChannelClose;
 use warren_protocol::{FieldTable, ReplyCode, ShortStr};

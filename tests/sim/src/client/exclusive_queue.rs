@@ -1,8 +1,8 @@
-//! A client with an exclusive queue whose name it chose. It often dies while its declare is on the
-//! way; whoever asks for the name next gets it, soon, and in the end nothing of it is left.
+//! A client with a named exclusive queue, which often disconnects during the declare. The name must
+//! soon be available again, and nothing may leak.
 //!
-//! It binds the queue to an exchange of its own that remembers messages. Once that is answered, the
-//! queue has the newest ones, each once.
+//! It also binds the queue to its own recent-history exchange. After the bind, the queue must have
+//! the newest messages, each once.
 
 use warren_protocol::methods::{
     BasicPublish, ChannelClose, ChannelCloseOk, ChannelOpen, ConfirmSelect, ExchangeDeclare,

@@ -1,5 +1,4 @@
-//! What the headers of a delivery say of the ones before: how many have failed, and why the message
-//! is a dead letter.
+//! Reads and checks the delivery count and dead-letter headers of a delivery.
 
 use warren_protocol::Properties;
 

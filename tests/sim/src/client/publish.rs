@@ -1,5 +1,4 @@
-//! What a publisher sends: to a queue or to all, straight, through an exchange that chooses or a
-//! queue where messages die, after a time, or again what it or another one has sent before.
+//! Generates publishes: direct, fanned out, hashed, dead-lettered, delayed or duplicated.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! The queues that clients share, and those that messages come through to them or go to from them.
+//! Describes the queues that clients share, and the queues that feed them or take their dead
+//! letters.
 
 use bytes::BytesMut;
 use warren_protocol::methods::{BasicConsume, BasicQos, ExchangeDeclare, QueueBind, QueueDeclare};

@@ -1,6 +1,5 @@
-//! A client that is called back, as those are that wait for replies: it has an exclusive queue with
-//! a name of the server's, tells the others of it as soon as it knows the name, and publishes to
-//! theirs, at whatever node it is. What was answered must be so there, too.
+//! An RPC-style client. It declares a server-named exclusive queue, shares the name immediately,
+//! and publishes to other clients' queues. A declared queue must be reachable from every node.
 
 use warren_protocol::methods::{
     BasicConsume, BasicPublish, ConfirmSelect, QueueDeclare, QueueDelete,

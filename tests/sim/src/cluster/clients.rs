@@ -1,4 +1,4 @@
-//! Clients at any of the nodes, and the bytes between them and their sessions.
+//! Connects simulated clients to the cluster's nodes and transfers their bytes.
 
 use std::collections::VecDeque;
 

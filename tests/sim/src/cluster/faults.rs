@@ -1,4 +1,4 @@
-//! What goes wrong: machines, processes, disks, ways between nodes, clients. And how it comes back.
+//! Injects and repairs faults of hosts, processes, disks, links and clients.
 
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::inbox::Input;

@@ -1,4 +1,4 @@
-//! The end of a run: faults stop, everything is drained, and nothing may be left.
+//! Ends a cluster run: stops all faults, drains the queues and checks for leaks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! A machine that a node runs on: its disk, its clocks, and what it takes to start it again.
+//! A simulated host, with the disk, clocks and settings that outlive its node's process.
 
 use warren_cluster_core::ids::{Instant, NodeId, Now, Time};
 use warren_cluster_core::inbox::Input;

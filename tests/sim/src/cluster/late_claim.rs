@@ -1,5 +1,5 @@
-//! A node is ruled out just as it has begun to deal with a new leader, and its claim comes there
-//! once more: it was sent again because the leader's answer was late, and then was late itself.
+//! A staged scenario: a node is declared down just after its first claim to a new leader, and a
+//! delayed retransmission of that claim then arrives.
 
 use warren_cluster_core::ids::{NodeId, ShardId};
 

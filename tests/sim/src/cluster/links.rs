@@ -1,6 +1,5 @@
-//! One link at a time: nothing passes between two nodes, one way or both ways, while all else is
-//! well and clients go on. Every node has a way to the definitions still, around the broken link,
-//! and every queue has a majority: nobody waits.
+//! Breaks one link at a time, in one or both directions, in an otherwise healthy cluster. No client
+//! may be blocked, because definitions are relayed and every queue keeps a majority.
 
 use warren_cluster_core::ids::ShardId;
 

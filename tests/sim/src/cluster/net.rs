@@ -1,11 +1,11 @@
-//! The network between nodes, as links make it: for each ordered pair three connections, one for
-//! each class, that its first node has dialed and alone writes on.
+//! The simulated network. Like real links, it has one connection per traffic class for each ordered
+//! pair of nodes.
 //!
-//! Always holds:
-//! - a message arrives whole, at most once, and in order with the others of its way and class;
-//! - all connections of a way hold or none counts; what was on its way when they broke is
-//!   lost, but for the first few that the receiver already had in its buffers;
-//! - nothing of an older connection comes once there is a newer one.
+//! Invariants:
+//! - A message arrives complete, at most once, and in order within its connection.
+//! - The connections of one direction fail together. Messages in flight are then lost, except a few
+//!   that the receiver had already buffered.
+//! - An old connection delivers nothing once a newer one exists.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,5 +1,5 @@
-//! Who lets nodes in, drains and removes them: one thing after the other, by asking any node that
-//! serves, and again until the rows say that it is done.
+//! A simulated operator that adds, drains and removes nodes one at a time. It retries each request
+//! on any serving node until the rows show the result.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,5 @@
-//! All that the simulation has to do with who is a member and where replicas are: the placement
-//! driver of every node, and the rows that an operator and nodes that join would write.
+//! Runs each simulated node's placement driver, and builds the membership rows that operators and
+//! joining nodes would write.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Who changes a queue's policy, by asking any node that serves, and again until all obey it.
+//! Changes a queue's policy through any serving node, and retries until all nodes apply it.
 
 use super::Cluster;
 use crate::client::{CHANGING, HOLDING};

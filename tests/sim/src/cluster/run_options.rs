@@ -1,4 +1,4 @@
-//! What kind of cluster a seed makes, and how often which fault strikes.
+//! Derives the cluster's configuration and fault rates from the seed.
 
 use std::sync::Arc;
 

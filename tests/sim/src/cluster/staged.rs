@@ -1,5 +1,5 @@
-//! Accidents that need too much to come by chance. They are staged at the end of a run, in a
-//! cluster that is well again, where no other fault covers what they leave behind.
+//! Stages failure scenarios that are too unlikely to occur at random. They run at the end, in a
+//! healthy cluster, so that no other fault hides their effects.
 
 use warren_cluster_core::ids::{NodeId, ShardId};
 

@@ -1,5 +1,5 @@
-//! What is looked at while a run goes on: that replicas agree, that a term has one leader, whose
-//! acknowledgements are certain.
+//! Checks during a run that replicas agree and that each term has one leader. Also tracks which
+//! nodes' acknowledgements are certain.
 
 use std::collections::BTreeMap;
 

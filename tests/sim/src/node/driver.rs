@@ -1,4 +1,4 @@
-//! The node's lane, topology and sessions as the broker's own code joins them.
+//! Connects a simulated node's lane, topology and sessions through the broker's own node code.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! A node among others: what it says to them and hears of them, what it knows of its shards.
+//! Exchanges a simulated node's peer messages and exposes the state of its shards.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher};

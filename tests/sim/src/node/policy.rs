@@ -1,4 +1,4 @@
-//! A node is asked for a queue's policy, and whether it is obeyed.
+//! Sets a policy on a simulated node and checks whether it has taken effect.
 
 use warren_broker_core::definitions::{PolicyKey, PolicyKind};
 use warren_broker_core::operations::policies;

@@ -1,5 +1,4 @@
-//! How a node begins to serve: the first definitions of a blank one, and its incarnation in those
-//! that there are.
+//! The startup of a simulated node: creates the default definitions and starts its incarnation.
 
 use warren_broker_core::auth::password;
 use warren_broker_core::definitions::{

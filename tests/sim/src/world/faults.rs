@@ -1,4 +1,4 @@
-//! What goes wrong: connections, processes, power, disks, clocks. And how it comes back.
+//! Injects and repairs single-node faults of connections, processes, power, disks and clocks.
 
 use warren_cluster_core::ids::Instant;
 use warren_cluster_core::inbox::Input;

@@ -1,4 +1,4 @@
-//! The end of a run: faults stop, everything is drained, and nothing may be left.
+//! Ends a single-node run: stops all faults, drains the queues and checks for leaks.
 
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::inbox::Input;

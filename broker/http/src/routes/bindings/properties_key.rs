@@ -1,7 +1,8 @@
-//! What paths call a binding: its routing key, quoted, and behind a `~` a hash of its arguments.
+//! The `properties_key` that identifies a binding in a URL: the quoted routing key, then `~` and a
+//! hash of the arguments.
 //!
-//! The hash is RabbitMQ's, Erlang's `phash2` of the sorted table, as tools such as Terraform keep
-//! these names in their state.
+//! As in RabbitMQ, the hash is Erlang's `phash2` of the sorted table. It must match, because tools
+//! such as Terraform store these keys in their state.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,4 +1,4 @@
-//! AMQP's methods, by users with each set of permissions.
+//! The access matrix of AMQP methods, for each set of permissions.
 
 use lapin::options::{BasicConsumeOptions, ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};

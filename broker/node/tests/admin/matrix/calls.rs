@@ -1,4 +1,4 @@
-//! All gRPC calls of the contracts, with each kind of credential.
+//! The access matrix of gRPC calls, for each kind of credential.
 
 use serde_json::json;
 use tonic::Code;

@@ -1,4 +1,4 @@
-//! Every row of the HTTP API's table of routes, with each kind of user.
+//! The access matrix of HTTP routes, for each kind of user.
 
 use serde_json::json;
 use warren_broker_core::auth::identity::Right;

@@ -1,4 +1,4 @@
-//! A map of bounded size that forgets what nobody has asked for in a while.
+//! A bounded map that evicts entries which have not been used recently.
 
 use std::collections::HashMap;
 use std::hash::Hash;

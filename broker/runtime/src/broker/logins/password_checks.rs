@@ -1,9 +1,9 @@
-//! Checks that take milliseconds and megabytes: on threads that serve nobody, a few at a time, in
-//! the order in which they were asked for.
+//! Verifies expensive password hashes on background threads, a few at a time and in request order.
 //!
-//! Always holds:
-//! - a password is checked once, however many clients wait for that;
-//! - a check goes on though all of them have left: their next try finds what came of it.
+//! Invariants:
+//! - Concurrent logins with the same password share one check.
+//! - A check continues if all its clients disconnect, so that their next attempt can use the
+//!   result.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

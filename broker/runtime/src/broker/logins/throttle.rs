@@ -1,13 +1,14 @@
-//! Passwords that nobody has proved to know, and how long each has to wait for its turn.
+//! Throttles failed logins: a rate limit with backoff for passwords that are not known to be
+//! correct.
 //!
-//! Always holds:
-//! - what is tried for one name from one network waits in a line of its own;
-//! - many mistakes for one name, or from one network, delay its other logins and refuse none;
-//! - none of this concerns a known password from a network where its user has logged in before;
-//! - the same password again is no other guess: a client that does not know of a new password may
-//!   try for as long as it likes;
-//! - one that was refused unchecked and comes again does not stand behind those that are new:
-//!   clients have one password, and who guesses has many.
+//! Invariants:
+//! - Each combination of user name and network has its own wait queue.
+//! - Many failures for one name, or from one network, delay its other logins but refuse none.
+//! - A known password from a network where its user has logged in before is never throttled.
+//! - Repeating a password does not count as another guess, so a client with an outdated password
+//!   can retry indefinitely.
+//! - A password that was refused without a check does not wait behind new ones when it is retried,
+//!   because real clients have one password and attackers try many.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! A value that takes time to get: got once for all who want it, and the more seldom the longer
-//! that takes.
+//! Caches an expensive value for all callers. The longer a refresh takes, the less often it runs.
 //!
-//! Always holds: however often it is asked for, getting it takes a fiftieth of the time at most,
-//! or is done once in [`AGE_MAX`]. For a small value that limit is half a second.
+//! Invariant: refreshing takes at most a fiftieth of the time, or runs once per [`AGE_MAX`]. For a
+//! small value that limit is half a second.
 
 use std::sync::Arc;
 use std::time::Duration;

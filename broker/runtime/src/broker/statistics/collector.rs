@@ -1,10 +1,9 @@
-//! A snapshot of this node, made on a thread that serves nobody.
+//! Collects a statistics snapshot of this node on a background thread.
 //!
-//! Always holds:
-//! - the lane is looked at in pieces of microseconds, and gets its turn between two of them;
-//! - all else is done behind that, in the background: it has no lock that a message waits for;
-//! - sessions are asked a few at a time, and only those that have done something since their last
-//!   report.
+//! Invariants:
+//! - The lane is read in slices of microseconds and can run between them.
+//! - All further processing holds no lock that the message path needs.
+//! - Sessions are queried a few at a time, and only if they were active since their last report.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Editions of a part of the statistics: a node that says which one it has gets the differences.
+//! Versions each part of a node's statistics, so that a peer can fetch only the changes.
 //!
-//! Always holds: a number names one value, through restarts too; who names one that is not kept
-//! gets the whole part.
+//! Invariant: a version number identifies one value, even across restarts. A peer whose version is
+//! no longer kept receives the whole part.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

@@ -1,8 +1,8 @@
-//! How figures have changed, period by period: what rates and samples are made of.
+//! The history of metrics per period, from which rates and samples are computed.
 //!
-//! Only differences are kept, so what stands still costs nothing, the oldest frame can always go,
-//! and the frames of several nodes add up. A figure at an earlier time is the present one less
-//! what has changed since.
+//! Only deltas are stored. Unchanged metrics therefore cost nothing, the oldest frame can always be
+//! dropped, and frames of several nodes can be added. A past value is the current value minus the
+//! later deltas.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Reports of sessions on their way into the ledger. No connection waits for whoever reads them.
+//! Buffers session reports for the ledger, so that connections never wait for the collector.
 
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;

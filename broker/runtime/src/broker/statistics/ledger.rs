@@ -1,8 +1,8 @@
-//! What the node's sessions have reported, added up. Pure: reports in, totals out.
+//! Adds up the reports of this node's sessions. This module does no I/O.
 //!
-//! Always holds:
-//! - totals never fall: what a closed connection or a deleted queue has counted stays in them;
-//! - there are entries only for what exists, or did a minute ago.
+//! Invariants:
+//! - Totals never decrease. They keep the counts of closed connections and deleted queues.
+//! - Entries exist only for objects that existed within the last minute.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! How many logins there were, by protocol.
+//! Counts login attempts by protocol.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

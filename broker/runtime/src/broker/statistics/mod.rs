@@ -1,10 +1,10 @@
-//! Statistics: what queues have, who is connected, and how fast things go, of the whole cluster.
+//! Cluster-wide statistics: queue lengths, connections and message rates.
 //!
-//! Sessions count for themselves, and a shard's leader knows its queues. A *survey* puts both into
-//! a [`Snapshot`] of this node: at the end of each period, and when somebody wants a newer one.
-//! A [`View`] is the snapshots of all nodes, fetched while somebody watches.
+//! Sessions keep their own counters, and each shard's leader knows its queues. The collector
+//! combines both into a [`Snapshot`] of this node, periodically and on demand. A [`View`] holds the
+//! snapshots of all nodes, which are fetched only while they are being read.
 //!
-//! Always holds: the message path neither waits for statistics nor is asked about a single queue.
+//! Invariant: the message path never waits for statistics and is never queried for a single queue.
 
 mod cache;
 mod collector;

@@ -1,6 +1,6 @@
-//! Statistics between nodes: what this one answers, and what it has of the others.
+//! Exchanges statistics with other nodes: answers their requests and caches their reports.
 //!
-//! Always holds: no node is asked for a part that nobody here has wanted in the last minute.
+//! Invariant: a part is fetched only if it was requested on this node within the last minute.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

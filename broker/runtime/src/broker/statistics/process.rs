@@ -1,4 +1,4 @@
-//! What the system and the node's parts say of the process.
+//! Collects statistics about the process, its listeners and its memory use.
 
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_cluster::Status;

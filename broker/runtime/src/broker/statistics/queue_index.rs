@@ -1,11 +1,13 @@
-//! The queues of a vhost by name, with what lists filter and sort them by side by side in memory.
+//! A sorted index of a vhost's queues, which stores the fields for filtering and sorting
+//! contiguously.
 //!
-//! Each queue of a topology is an allocation of its own, and its name another: a visit to all of
-//! them is two misses of the processor's cache for each.
+//! In the topology, each queue and each name is a separate allocation, so a scan costs two CPU
+//! cache misses per queue.
 //!
-//! Always holds: an index is of exactly one state of its vhost; it is made of the one before by
-//! visiting only the queues that differ, unless a list still reads that one; and it is kept close
-//! to the present whether or not somebody asks, so that a first page need not sort all names.
+//! Invariants:
+//! - An index reflects exactly one state of its vhost.
+//! - An update visits only the changed queues, unless a list is still reading the previous index.
+//! - The index is updated even without requests, so the first page does not have to sort all names.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hint::black_box;

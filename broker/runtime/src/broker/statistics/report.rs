@@ -1,7 +1,7 @@
-//! What a node says of itself, its queues and its connections.
+//! The statistics that a node reports about itself, its queues and its connections.
 //!
-//! Nodes exchange these as protocol buffers. A tag never gets another meaning, so nodes of
-//! different versions read each other's.
+//! Nodes exchange them as protocol buffers. Tags never change their meaning, so different versions
+//! can read each other's reports.
 
 use std::collections::HashMap;
 use std::sync::Arc;

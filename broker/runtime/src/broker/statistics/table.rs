@@ -1,11 +1,11 @@
-//! Figures by queue, in memory as they are on the wire: about 30 bytes a queue.
+//! A packed table of per-queue metrics, with the same format in memory and on the wire (about 30
+//! bytes per queue).
 //!
-//! A table from another node needs only an index of its rows. As a map of structs it would be ten
-//! times as large, and the first touch of so many pages is most of a first request's time.
+//! A table from another node needs only a row index. A map of structs would be ten times as large,
+//! and its page faults would dominate the first request.
 //!
-//! A row is a byte with its length, the queue's id and its figures, all as varints. Zeros at its
-//! end are left out, and figures beyond those known here are passed over. Among differences, a row
-//! without figures says that the queue has none any more.
+//! A row is a length byte followed by the queue id and the metrics as varints. Trailing zeros are
+//! omitted, and unknown metrics are ignored. In a delta, a row without metrics removes the queue.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher as _;

@@ -1,5 +1,5 @@
-//! The whole cluster, as its nodes have reported it. Nothing is merged ahead: a figure is looked up
-//! in the reports when it is wanted.
+//! A cluster-wide view over the reports of all nodes. Values are looked up on demand rather than
+//! merged in advance.
 
 use std::sync::Arc;
 use std::time::Duration;

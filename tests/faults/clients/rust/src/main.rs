@@ -1,7 +1,7 @@
-//! The crate `rabbitmq_http_client` at a node, as `-H HOST -P PORT NODE`: it reads each answer into
-//! types of its own, which a missing or odd field does not fit.
+//! Runs the `rabbitmq_http_client` crate against a node: `-H HOST -P PORT NODE`. The crate
+//! deserialises every response, so it detects missing or mistyped fields.
 //!
-//! The node has the queue `held`, with a consumer.
+//! The node must have a queue named `held` with a consumer.
 
 use std::error::Error;
 

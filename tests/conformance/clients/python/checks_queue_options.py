@@ -1,4 +1,4 @@
-"""Whose turn it is: full queues, priorities, one active consumer, messages that fail too often."""
+"""Checks length limits, priorities, single active consumer and delivery limits."""
 
 import pika
 from harness import Context, check, depth, drain, equal, publish
