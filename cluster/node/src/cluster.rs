@@ -580,7 +580,7 @@ async fn announce(
                 tracing::debug!(
                     %node, %error,
                     "cannot announce this node's address to another node"
-                )
+                );
             }
         }
     }

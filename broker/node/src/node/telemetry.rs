@@ -93,7 +93,7 @@ fn spawn_writer(
         tracing::warn!(
             lines,
             "log lines were dropped because the log output was too slow"
-        )
+        );
     };
     let thread = std::thread::Builder::new().name("warren-logs".to_owned());
     thread
