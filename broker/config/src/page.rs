@@ -60,7 +60,8 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "proxy_protocol",
                 "false",
-                "AMQP connections must begin with a [PROXY header](../operate/tls.md#behind-a-load-balancer).",
+                "AMQP connections must begin with a \
+                 [PROXY header](../operate/tls.md#behind-a-load-balancer).",
             ),
             (
                 "warren.listeners.tcp",

@@ -139,9 +139,9 @@ pub(super) async fn list_chosen<R: Serialize + Send + 'static>(
         (whole, None) => return Ok(answer::json(whole)),
         (first, Some(writer)) => (first, writer),
     };
-    let permit = STREAMS
-        .try_acquire()
-        .map_err(|_| Error::unavailable("too many long lists are being read; ask for pages"))?;
+    let permit = STREAMS.try_acquire().map_err(|_| {
+        Error::unavailable("too many long lists are being read; use pagination or try again later")
+    })?;
     Ok(answer::json(streamed(first, writer, permit)))
 }
 

@@ -209,15 +209,11 @@ pub(super) fn raft(scrape: &Scrape, text: &mut Text<'_>) {
             counter("raft_log_snapshot_index", "Last checkpoint index."),
             CHECKPOINT,
         ),
+        (gauge("raft_last_applied", "Applied index."), |it| {
+            it.applied as f64
+        }),
         (
-            gauge("raft_last_applied", "Index of the last applied entry."),
-            |it| it.applied as f64,
-        ),
-        (
-            gauge(
-                "raft_commit_latency_seconds",
-                "Latency of the leader's last commit.",
-            ),
+            gauge("raft_commit_latency_seconds", "Last commit latency."),
             LATENCY,
         ),
     ];
