@@ -52,6 +52,7 @@ const NAMES: &[(&str, &str)] = &[
     ("log.file.size", "log.file.rotation.size"),
     ("log.file.date", "log.file.rotation.date"),
     ("log.file.count", "log.file.rotation.count"),
+    ("ssl.protocol_version", "ssl.versions"),
     ("log_root", "log.dir"),
     ("lager.log_root", "log.dir"),
     ("disk_free_limit.mem_relative", "disk_free_limit.relative"),

@@ -94,8 +94,7 @@ impl<'a> Reader<'a> {
             };
             self.items("}", pair).map(Term::List)
         } else if self.take("<<") {
-            let bytes = self.items(">>", Self::segment)?.concat();
-            String::from_utf8(bytes).ok().map(Term::Text)
+            self.binary()
         } else {
             self.text().map(Term::Text)
         }
@@ -108,6 +107,19 @@ impl<'a> Reader<'a> {
             items.push(item(self)?);
         }
         Some(items)
+    }
+
+    /// Reads the rest of a binary. Raw socket options have binaries that are not text, such as
+    /// `<<5000:64/native>>`. These become an empty tuple, so that no key mistakes them for text.
+    fn binary(&mut self) -> Option<Term> {
+        let opaque = Term::Tuple(Vec::new());
+        let (content, rest) = self.rest.split_once(">>")?;
+        if content.contains(':') && !content.contains(['"', '%']) {
+            self.rest = rest;
+            return Some(opaque);
+        }
+        let bytes = self.items(">>", Self::segment)?.concat();
+        Some(String::from_utf8(bytes).map_or(opaque, Term::Text))
     }
 
     /// A part of a binary: a string or a byte.

@@ -105,7 +105,7 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
         "auth_oauth2 auth_ldap auth_http auth_cache management.oauth management.uaa aws. \
          amqp_client amqp10_client cluster_formation credentials_obfuscation federation shovel \
          runtime_parameters tracing. log.syslog. syslog. ssl_options.dh rabbitmq_ \
-         message_interceptors",
+         message_interceptors kernel.shell_history",
     ),
     (
         Verdict::Ignored("Warren's log has no such option"),
@@ -115,7 +115,9 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
         Verdict::Ignored("Warren's TLS has no such option"),
         "ssl_options.honor_ecc_order ssl_options.reuse_sessions ssl_options.secure_renegotiate \
          ssl_options.client_renegotiation ssl_options.log_ ssl_options.hibernate_after \
-         ssl_options.bypass_pem_cache ssl_allow_poodle_attack",
+         ssl_options.bypass_pem_cache ssl_allow_poodle_attack ssl.session_ ssl.client_session_ \
+         ssl.server_session_ ssl.bypass_pem_cache ssl.ssl_pem_cache_clean ssl.alert_timeout \
+         ssl.internal_active_n",
     ),
     (
         Verdict::Ignored("Warren's HTTP listeners have no such option"),

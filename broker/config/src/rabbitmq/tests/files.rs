@@ -103,6 +103,18 @@ fn later_lists_replace_earlier_ones_and_the_default_tags() -> Result<(), String>
 }
 
 #[test]
+fn flags_that_tune_the_erlang_runtime_do_not_prevent_the_start() -> Result<(), String> {
+    let env = "SERVER_ERL_ARGS=\"+K true -ssl session_lifetime 120 protocol_version ['tlsv1.3']
+        -kernel inet_default_connect_options [{nodelay,true},{raw,6,18,<<5000:64/native>>}]
+        -kernel inet_default_listen_options [{raw,6,18,<<136,19,0,0>>}]
+        -kernel shell_history_path history inet_dist_listen_min 30000\"";
+    let config = load(&[("env", env)])?;
+    assert_eq!(config.amqp_tls.versions.len(), 1);
+    assert_eq!(config.cluster.port(), 30000);
+    Ok(())
+}
+
+#[test]
 fn setting_that_cannot_be_applied_is_refused_without_its_value() {
     let doubling = format!("A=hunter2\n{}", "A=$A$A\n".repeat(64));
     for (file, text, cause) in [
@@ -111,6 +123,11 @@ fn setting_that_cannot_be_applied_is_refused_without_its_value() {
         ("env", "DEFAULT_PASS='hunter2", "not closed"),
         ("env", &doubling, "too much"),
         ("env", "SERVER_START_ARGS='-config other'", "-config"),
+        (
+            "advanced.config",
+            "[{rabbit, [{default_pass, <<1:16>>}]}].",
+            "default_pass",
+        ),
         ("env", "QUORUM_DIR=/fast", "MNESIA_BASE"),
         ("rabbitmq.conf", "include rabbitmq.conf", "cycle"),
         ("rabbitmq.conf", "include missing.conf", "missing.conf"),
