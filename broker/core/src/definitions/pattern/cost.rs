@@ -39,9 +39,12 @@ pub(super) struct Estimate {
 impl Estimate {
     pub(super) fn of(source: &str) -> Self {
         let for_bytes = Expr::parse_tree_with_flags(source, 0);
-        let covers_unicode = for_bytes.is_err()
-            || !source.is_ascii()
-            || count_escapes(source, "pPuUx") > 0
+        let fits_bytes = for_bytes
+            .as_ref()
+            .is_ok_and(|tree| !tree.expr.has_descendant_or_self(is_non_ascii_class));
+        let covers_unicode = !fits_bytes
+            || count_escapes(source, "pPuU") > 0
+            || source.contains(r"\x{")
             || has_flag(source, 'u');
         let of_tree = match for_bytes.or_else(|_| Expr::parse_tree(source)) {
             Ok(tree) => Walk::cost(&tree.expr, covers_unicode),
@@ -184,6 +187,11 @@ fn counts_as_one_backtrack(expr: &Expr) -> bool {
         expr,
         Expr::LookAround(_, LookAround::LookAheadNeg | LookAround::LookBehindNeg)
     ) && !expr.has_descendant(needs_backtracking)
+}
+
+/// Outside of a class, a non-ASCII character is a sequence of bytes and needs no Unicode mode.
+fn is_non_ascii_class(expr: &Expr) -> bool {
+    matches!(expr, Expr::Delegate { inner, .. } if !inner.is_ascii())
 }
 
 fn needs_backtracking(expr: &Expr) -> bool {

@@ -29,6 +29,24 @@ fn ordinary_patterns_are_within_the_limits() {
 }
 
 #[test]
+fn non_ascii_literal_is_not_charged_for_unicode_classes() {
+    for source in [
+        r"^köln\.\w{1,255}$",
+        r"^köln\.\w{1,255}\.?\w{0,255}$",
+        r"(?i)^Köln[\w.-]{1,64}$",
+        r"^(?!bär)köln[\w.-]{1,64}$",
+        r"(?i)^(?!bär|öl+)Köln[\w.-]{1,64}$",
+        r"\x2e[\w\x2d]{1,255}$",
+        r"^k[äö]ln",
+        r"^k[\x{f6}\x{100}]ln",
+    ] {
+        let pattern = Pattern::new(source);
+        assert_eq!(pattern.check(2), Ok(()), "{source}");
+        assert!(pattern.matches("köln.orders".as_bytes()), "{source}");
+    }
+}
+
+#[test]
 fn costly_patterns_are_refused_and_never_compiled() {
     let references = (1..9).map(|group| format!("({})", format!(r"\{group}").repeat(20)));
     for source in [
