@@ -62,9 +62,14 @@ impl Verifier {
             let (subject, issuer) = (certificate.subject(), certificate.issuer());
             verifier.subjects.push(subject.as_raw().to_vec().into());
             let is_root = subject == issuer;
-            // SHA-1 signatures are not verified, so such a CA is trusted only for being listed.
-            let is_sha1_ca = certificate.is_ca() && x509::is_signed_with_sha1(certificate);
-            if !is_root && !is_sha1_ca && parsed.iter().any(|(_, it)| it.subject() == issuer) {
+            // A CA is trusted for being listed if no listed issuer verifies it. Its signature may
+            // use SHA-1, or the listed issuer may have the same name but a newer key.
+            let has_listed_issuer = !is_root
+                && parsed.iter().any(|(_, it)| {
+                    it.subject() == issuer
+                        && (!certificate.is_ca() || x509::is_verified_by(certificate, it))
+                });
+            if has_listed_issuer {
                 verifier.intermediates.push((*der).clone());
             } else if let Ok(anchor) = webpki::anchor_from_trusted_cert(der) {
                 let dates = certificate.validity();

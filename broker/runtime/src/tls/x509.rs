@@ -7,11 +7,11 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
-use x509_parser::oid_registry::OID_PKCS1_SHA1WITHRSA;
 use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::AttributeTypeAndValue;
 
+use super::ecdsa::ALGORITHMS;
 use warren_config::tls::{CertificateLogin, LoginFrom, SanType};
 
 /// Attributes of a subject, as RabbitMQ spells them in users' names.
@@ -66,8 +66,22 @@ pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
         .map(|(_, it)| it)
 }
 
-pub(super) fn is_signed_with_sha1(certificate: &X509Certificate<'_>) -> bool {
-    certificate.signature.algorithm == OID_PKCS1_SHA1WITHRSA
+/// Whether the key of `issuer` signed `certificate` with an algorithm that is accepted from clients.
+pub(super) fn is_verified_by(
+    certificate: &X509Certificate<'_>,
+    issuer: &X509Certificate<'_>,
+) -> bool {
+    let (body, key) = (certificate.tbs_certificate.as_ref(), issuer.public_key());
+    let signature = &certificate.signature_value.data;
+    // webpki selects an algorithm by the exact encoding of its identifiers.
+    let contains = |der: &[u8], id: &[u8]| der.windows(id.len()).any(|it| it == id);
+    ALGORITHMS.all.iter().any(|algorithm| {
+        contains(body, algorithm.signature_alg_id().as_ref())
+            && contains(key.raw, algorithm.public_key_alg_id().as_ref())
+            && algorithm
+                .verify_signature(&key.subject_public_key.data, body, signature)
+                .is_ok()
+    })
 }
 
 /// Whether the key is RSA with fewer than 2048 bits.

@@ -18,6 +18,12 @@ plain too-deep ca-true; cat ca-true.pem >> too-deep.pem
 issue server-only /CN=server-only ca 9 extendedKeyUsage=serverAuth
 openssl req -x509 $new -keyout twin.key -out twin.pem -subj /CN=ca
 plain below-twin twin
+openssl req -x509 -newkey rsa:2048 -nodes -keyout rsa.key -out rsa.pem -subj /CN=rsa
+echo basicConstraints=CA:TRUE > is-ca
+plain pss-ca rsa -extfile is-ca -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:max
+plain sha1-ca ca -extfile is-ca -sha1; plain twin-ca twin -extfile is-ca
+for listed in pss-ca sha1-ca twin-ca; do plain below-$listed $listed; done
+cat rsa.pem pss-ca.pem sha1-ca.pem twin-ca.pem >> authorities.pem
 openssl req $new -keyout old.key -out request -subj /CN=old
 openssl x509 -req -in request -signkey old.key -days 0 -out old.pem
 issue old-middle /CN=old-middle ca 0 basicConstraints=CA:TRUE
@@ -59,7 +65,16 @@ pub(crate) fn tls_accepts_the_certificates_and_keys_that_openssl_creates(
 ) -> Result<()> {
     let node = verifying_node(context, "tls-formats")?;
     let running = node.start()?;
-    for name in ["v1", "ca-true", "p521", "sha512", "below-middle"] {
+    for name in [
+        "v1",
+        "ca-true",
+        "p521",
+        "sha512",
+        "below-middle",
+        "below-pss-ca",
+        "below-sha1-ca",
+        "below-twin-ca",
+    ] {
         for version in ["-tls1_2", "-tls1_3"] {
             ensure!(
                 connect(&node, name, version)?.answers(HEADER, b"EXTERNAL")?,
