@@ -66,7 +66,7 @@ pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
         .map(|(_, it)| it)
 }
 
-/// Whether the key of `issuer` signed `certificate` with an algorithm that is accepted from clients.
+/// Whether `issuer` signed `certificate` with an algorithm that is accepted from clients.
 pub(super) fn is_verified_by(
     certificate: &X509Certificate<'_>,
     issuer: &X509Certificate<'_>,
