@@ -97,7 +97,8 @@ impl Components {
                 "content": { media_type: { "schema": self.schema(body) } },
             });
         }
-        if route.is_health_check() {
+        // RabbitMQ reports the replica status of a classic queue as a failed check.
+        if route.is_health_check() || route.path == "/api/queues/quorum/{vhost}/{name}/status" {
             operation["responses"]["503"] = response("FailedCheck");
         }
         if route.method == Method::POST {

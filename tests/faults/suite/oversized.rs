@@ -186,11 +186,12 @@ fn amqp(node: &Node, runtime: &Runtime) -> Result<()> {
 }
 
 fn cluster(node: &Node) -> Result<()> {
-    const TLS_ALERT: u8 = 21;
     let huge_hello = b"\x16\x03\x01\x40\0\x01\xff\xff\xff";
-    for received in raw(&node.address("cluster"), huge_hello, 8)? {
-        ensure!(received.first() == Some(&TLS_ALERT), "{received:?}");
-    }
+    // rustls closes such a connection without an alert, so only the log names the cause.
+    raw(&node.address("cluster"), huge_hello, 8)?;
+    system::until("the refusal in the log", WAIT_LIMIT, || {
+        Ok(fs::read_to_string(node.log_path())?.contains("HandshakePayloadTooLarge"))
+    })?;
     for method in [JOIN, "warren.admin.v1.Users/AddUser"] {
         let response = grpc(node, method, i32::MAX as u32)?;
         ensure!(response.contains("too%20large"), "{response}");

@@ -1,6 +1,9 @@
 //! Binds all of a node's ports at startup, and starts listening on each when its service is ready.
 
+use std::fs::File;
+use std::io::{self, ErrorKind, Write as _};
 use std::net::SocketAddr;
+use std::path::Path;
 
 use anyhow::Context as _;
 use serde_json::json;
@@ -50,6 +53,28 @@ impl Listeners {
     }
 }
 
+/// A full disk must not stop the start, because only a running node lets consumers free space.
+fn write_node_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let Err(error) = files::write(path, bytes) else {
+        return Ok(());
+    };
+    if !matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    ) {
+        return Err(error);
+    }
+    // Overwriting the file of the last start needs no new block on most file systems.
+    let overwritten = File::options().write(true).open(path).and_then(|mut file| {
+        file.write_all(bytes)?;
+        file.set_len(bytes.len() as u64)
+    });
+    if let Err(error) = overwritten {
+        tracing::warn!(%error, "cannot update node.json; commands may need the node's address");
+    }
+    Ok(())
+}
+
 /// Writes `node.json` and the `ready` line, with the first port of each kind.
 pub(super) fn announce(config: &Config, ports: &[Port]) -> anyhow::Result<()> {
     let mut document = json!({ "node": config.node_name, "pid": std::process::id() });
@@ -62,7 +87,7 @@ pub(super) fn announce(config: &Config, ports: &[Port]) -> anyhow::Result<()> {
         }
     }
     let path = config.data_dir.join("node.json");
-    files::write(&path, format!("{document:#}\n").as_bytes())
+    write_node_file(&path, format!("{document:#}\n").as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))?;
     telemetry::announce(line);
     if config.is_drop_in {

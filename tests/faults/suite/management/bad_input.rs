@@ -100,7 +100,7 @@ pub(crate) fn management_takes_back_what_is_revoked_and_keeps_what_is_protected(
     // A form of another site: over plain HTTP browsers send no `Sec-Fetch-Site`.
     let form = api.with("origin", "http://other.example");
     form.must(403, "POST /api/definitions", "{}")?;
-    let expression = "a".repeat(256);
+    let expression = ".%7B9000%7D".repeat(200);
     let page = format!("GET /api/queues?page=1&use_regex=true&name={expression}");
     api.must(400, &page, "")?;
     let probe = api.with("accept", "text/plain");

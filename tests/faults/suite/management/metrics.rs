@@ -90,6 +90,16 @@ async fn work(client: &Client) -> Result<lapin::Consumer> {
     client.publish("q", b"dies").await?;
     let got = || async { client.get("dead").await?.map(drop).context("no letter") };
     eventually("a dead letter", got).await?;
+    client.declare("stamped", Kind::Durable).await?;
+    let (options, stamped) = (
+        Default::default(),
+        lapin::BasicProperties::default().with_timestamp(1),
+    );
+    client
+        .channel
+        .basic_publish("".into(), "stamped".into(), options, b"", stamped)
+        .await?
+        .await?;
     client.consume("dead").await
 }
 
