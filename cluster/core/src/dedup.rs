@@ -7,12 +7,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::{Buf, BufMut};
+use bytes::BufMut;
 
 use crate::batch::Outcome;
 use crate::broken;
 use crate::ids::{Incarnation, Index, NodeId, OriginId, Seq};
 use crate::machine::Malformed;
+use crate::read;
 
 /// Batches of one origin that may be without an outcome at once; its sender stays far below.
 pub const IN_FLIGHT_MAX: usize = 1 << 16;
@@ -199,25 +200,24 @@ impl Open {
 }
 
 fn read(rest: &mut &[u8]) -> Result<Origins, &'static str> {
-    const SHORT: &str = "truncated";
-    let version = rest.try_get_u8().map_err(|_| SHORT)?;
+    let version = read::u8(rest)?;
     if version != VERSION && version != VERSION_1 {
         return Err("unknown version");
     }
     let mut origins = Origins::default();
-    for _ in 0..rest.try_get_u32_le().map_err(|_| SHORT)? {
-        let origin = OriginId(rest.try_get_u64_le().map_err(|_| SHORT)?);
-        let node = NodeId(rest.try_get_u64_le().map_err(|_| SHORT)?);
+    for _ in 0..read::u32(rest)? {
+        let origin = OriginId(read::u64(rest)?);
+        let node = NodeId(read::u64(rest)?);
         let incarnation = match version {
             VERSION_1 => Incarnation(0),
-            _ => Incarnation(rest.try_get_u64_le().map_err(|_| SHORT)?),
+            _ => Incarnation(read::u64(rest)?),
         };
-        let acked_below = Seq(rest.try_get_u64_le().map_err(|_| SHORT)?);
-        let count = rest.try_get_u32_le().map_err(|_| SHORT)? as usize;
+        let acked_below = Seq(read::u64(rest)?);
+        let count = read::u32(rest)? as usize;
         if count > IN_FLIGHT_MAX {
             return Err("more outcomes than batches can be in flight");
         }
-        let outcomes = rest.split_off(..count).ok_or(SHORT)?;
+        let outcomes = rest.split_off(..count).ok_or(read::TRUNCATED)?;
         let outcome = |byte: &u8| match byte {
             0 => Ok(Outcome::Stored),
             1 => Ok(Outcome::Refused),

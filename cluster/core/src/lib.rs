@@ -17,6 +17,7 @@ pub mod members;
 pub mod origin;
 pub mod peer_message;
 pub mod placement;
+mod read;
 pub mod replica;
 pub mod rows;
 pub mod send_buffer;

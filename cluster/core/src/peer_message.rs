@@ -20,6 +20,7 @@ use crate::batch::Outcome;
 use crate::consensus::Message;
 use crate::ids::{Incarnation, Instant, NodeId, Now, OriginId, Seq, ShardId, Term, Time};
 use crate::machine::Malformed;
+use crate::read;
 use crate::rows::Version;
 use crate::send_buffer::{SendBuffer, detached};
 pub use client_message::ClientMessage;
@@ -310,41 +311,40 @@ impl PeerMessage {
 
     /// What nodes say of rows, and to those who use the lane.
     fn decode_shared(kind: u8, rest: &mut Bytes, whole: usize) -> Result<Self, &'static str> {
-        let word = |rest: &mut Bytes| rest.try_get_u64_le().map_err(|_| SHORT);
         Ok(match kind {
             ROWS => Self::Rows(RowChunk {
-                incarnation: Incarnation(word(rest)?),
-                feed_id: word(rest)?,
-                seq: Seq(word(rest)?),
+                incarnation: Incarnation(read::u64(rest)?),
+                feed_id: read::u64(rest)?,
+                seq: Seq(read::u64(rest)?),
                 bytes: std::mem::take(rest),
             }),
             ROWS_GOT => Self::RowsGot {
-                feed_id: word(rest)?,
-                got: Seq(word(rest)?),
-                version: Version(word(rest)?),
+                feed_id: read::u64(rest)?,
+                got: Seq(read::u64(rest)?),
+                version: Version(read::u64(rest)?),
                 again: match rest.try_get_u8() {
                     Ok(0) => false,
                     Ok(1) => true,
                     Ok(_) => return Err("invalid boolean"),
-                    Err(_) => return Err(SHORT),
+                    Err(_) => return Err(read::TRUNCATED),
                 },
             },
             KNOWN => Self::Known {
-                version: Version(word(rest)?),
+                version: Version(read::u64(rest)?),
                 shown: Now {
-                    mono: Instant(word(rest)?),
-                    wall: Time(word(rest)?),
+                    mono: Instant(read::u64(rest)?),
+                    wall: Time(read::u64(rest)?),
                 },
             },
             ASK => Self::Ask {
-                stamp: word(rest)?,
-                known: Version(word(rest)?),
+                stamp: read::u64(rest)?,
+                known: Version(read::u64(rest)?),
             },
             FRESH => {
-                let (stamp, version) = (word(rest)?, Version(word(rest)?));
+                let (stamp, version) = (read::u64(rest)?, Version(read::u64(rest)?));
                 let mut nodes = Vec::with_capacity(rest.len() / 16);
                 while !rest.is_empty() {
-                    nodes.push((NodeId(word(rest)?), Version(word(rest)?)));
+                    nodes.push((NodeId(read::u64(rest)?), Version(read::u64(rest)?)));
                 }
                 Self::DefinitionsLease {
                     stamp,
@@ -360,9 +360,8 @@ impl PeerMessage {
     }
 
     fn decode(mut rest: Bytes, whole: usize) -> Result<(ShardId, Self), &'static str> {
-        let kind = rest.try_get_u8().map_err(|_| SHORT)?;
-        let shard = ShardId(rest.try_get_u32_le().map_err(|_| SHORT)?);
-        let word = |rest: &mut Bytes| rest.try_get_u64_le().map_err(|_| SHORT);
+        let kind = read::u8(&mut rest)?;
+        let shard = ShardId(read::u32(&mut rest)?);
         let peer_message = match kind {
             RAFT => {
                 let message = Message::decode(&rest, whole).map_err(|malformed| malformed.cause)?;
@@ -373,36 +372,36 @@ impl PeerMessage {
                 Self::Relayed(Relayed::decode(&mut rest)?)
             }
             PROPOSE => Self::Propose {
-                known: Version(word(&mut rest)?),
+                known: Version(read::u64(&mut rest)?),
                 entry: detached(std::mem::take(&mut rest), whole),
             },
             OPENED | AGAIN | CLOSED => {
-                let origin = OriginId(word(&mut rest)?);
+                let origin = OriginId(read::u64(&mut rest)?);
                 match kind {
                     OPENED => Self::Opened {
                         origin,
-                        incarnation: Incarnation(word(&mut rest)?),
+                        incarnation: Incarnation(read::u64(&mut rest)?),
                     },
                     AGAIN => Self::Again { origin },
                     _ => Self::Closed { origin },
                 }
             }
             OUTCOME => Self::Outcome {
-                origin: OriginId(word(&mut rest)?),
-                seq: Seq(word(&mut rest)?),
+                origin: OriginId(read::u64(&mut rest)?),
+                seq: Seq(read::u64(&mut rest)?),
                 outcome: match rest.try_get_u8() {
                     Ok(0) => Outcome::Stored,
                     Ok(1) => Outcome::Refused,
                     Ok(_) => return Err("unknown outcome"),
-                    Err(_) => return Err(SHORT),
+                    Err(_) => return Err(read::TRUNCATED),
                 },
             },
             LEADER => Self::Leader {
-                node: NodeId(word(&mut rest)?),
-                term: Term(word(&mut rest)?),
+                node: NodeId(read::u64(&mut rest)?),
+                term: Term(read::u64(&mut rest)?),
             },
             ROOM => Self::Room {
-                bytes: Some(word(&mut rest)?).filter(|bytes| *bytes > 0),
+                bytes: Some(read::u64(&mut rest)?).filter(|bytes| *bytes > 0),
             },
             DISK => Self::Disk(DiskReport::decode(&mut rest)?),
             TRANSFER => Self::Transfer(Transfer::decode(&mut rest, whole)?),
@@ -424,7 +423,6 @@ impl PeerMessage {
     }
 }
 
-const SHORT: &str = "truncated";
 /// Of a heartbeat, about; and messages that room is made for before any is read.
 const SMALL_BYTES: usize = 96;
 const PARCELS_AHEAD: usize = 64;
@@ -452,7 +450,7 @@ pub fn is_patient(envelope: &[u8]) -> bool {
 }
 
 fn open_all(rest: &mut Bytes) -> Result<Vec<(ShardId, PeerMessage)>, &'static str> {
-    if rest.try_get_u8().map_err(|_| SHORT)? & !PATIENT != VERSION {
+    if read::u8(rest)? & !PATIENT != VERSION {
         return Err("unknown version");
     }
     peer_messages(rest)
@@ -462,9 +460,9 @@ fn peer_messages(rest: &mut Bytes) -> Result<Vec<(ShardId, PeerMessage)>, &'stat
     let whole = rest.len();
     let mut peer_messages = Vec::with_capacity((whole / SMALL_BYTES).clamp(1, PARCELS_AHEAD));
     while !rest.is_empty() {
-        let length = rest.try_get_u32_le().map_err(|_| SHORT)? as usize;
+        let length = read::u32(rest)? as usize;
         if rest.len() < length {
-            return Err(SHORT);
+            return Err(read::TRUNCATED);
         }
         peer_messages.push(PeerMessage::decode(rest.split_to(length), whole)?);
     }

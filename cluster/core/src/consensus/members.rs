@@ -7,6 +7,7 @@ use bytes::{Buf, BufMut, Bytes};
 use raft::prelude::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
 
 use crate::ids::{NodeId, ReplicaId};
+use crate::read;
 
 /// Who takes part. With `outgoing` voters the members are between two sets (joint consensus).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -112,7 +113,7 @@ impl Members {
             learners: ids(rest)?,
             outgoing: ids(rest)?,
             learners_next: ids(rest)?,
-            auto_leave: rest.try_get_u8().map_err(|_| SHORT)? != 0,
+            auto_leave: read::u8(rest)? != 0,
         })
     }
 
@@ -140,13 +141,9 @@ impl Members {
     }
 }
 
-const SHORT: &str = "truncated";
-
 fn ids(rest: &mut impl Buf) -> Result<Vec<ReplicaId>, &'static str> {
-    let count = rest.try_get_u16_le().map_err(|_| SHORT)?;
-    (0..count)
-        .map(|_| rest.try_get_u64_le().map(ReplicaId).map_err(|_| SHORT))
-        .collect()
+    let count = read::u16(rest)?;
+    (0..count).map(|_| read::u64(rest).map(ReplicaId)).collect()
 }
 
 /// The changes as the entry that makes them.

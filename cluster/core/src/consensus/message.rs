@@ -16,6 +16,7 @@ use raft::prelude::{Message as RaftMessage, MessageType, Snapshot};
 use super::{Entry, EntryKind, Members};
 use crate::ids::{Index, Instant, ReplicaId, Term};
 use crate::machine::Malformed;
+use crate::read;
 use crate::send_buffer::{SendBuffer, detached};
 
 const REJECT: u8 = 1;
@@ -254,11 +255,9 @@ fn peer_kind(kind: u8) -> Option<MessageType> {
     all.into_iter().find(|it| *it as u8 == kind)
 }
 
-const SHORT: &str = "truncated";
-
 fn read(rest: &mut Bytes, whole: usize) -> Result<Message, &'static str> {
     if rest.len() < FIXED_BYTES {
-        return Err(SHORT);
+        return Err(read::TRUNCATED);
     }
     let kind = rest.get_u8();
     if peer_kind(kind).is_none() {
@@ -293,15 +292,15 @@ fn read(rest: &mut Bytes, whole: usize) -> Result<Message, &'static str> {
     };
     if flags & SNAPSHOT != 0 {
         message.snapshot = Some(SnapshotOf {
-            index: Index(rest.try_get_u64_le().map_err(|_| SHORT)?),
-            term: Term(rest.try_get_u64_le().map_err(|_| SHORT)?),
+            index: Index(read::u64(rest)?),
+            term: Term(read::u64(rest)?),
             members: Members::decode(rest)?,
         });
     } else if kind == MessageType::MsgSnapshot as u8 {
         return Err("the snapshot has no index");
     }
     if rest.len() < context as usize {
-        return Err(SHORT);
+        return Err(read::TRUNCATED);
     }
     message.context = Bytes::copy_from_slice(&rest.split_to(context as usize));
     // No more room than the bytes that are there can fill.
@@ -319,14 +318,14 @@ fn read(rest: &mut Bytes, whole: usize) -> Result<Message, &'static str> {
 
 fn read_entry(rest: &mut Bytes, whole: usize) -> Result<Entry, &'static str> {
     if rest.len() < ENTRY_HEAD_BYTES {
-        return Err(SHORT);
+        return Err(read::TRUNCATED);
     }
     let (term, index) = (Term(rest.get_u64_le()), Index(rest.get_u64_le()));
     let kind = EntryKind::decode(rest.get_u8()).map_err(|error| error.cause)?;
     rest.advance(3);
     let length = rest.get_u32_le() as usize;
     if rest.len() < length {
-        return Err(SHORT);
+        return Err(read::TRUNCATED);
     }
     if kind != EntryKind::Normal && length > CHANGE_BYTES_MAX {
         return Err("the membership change is too long");

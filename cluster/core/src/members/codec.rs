@@ -6,7 +6,7 @@
 //! Singleton rows have an empty key. Other keys are big-endian numbers (nodes and grants u64,
 //! shards u32), so that rows sort numerically.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{BufMut, Bytes};
 
 use super::{
     AdminKey, Administrator, Authority, Cluster, FormerAuthority, Next, Node, NodeState, Replicas,
@@ -14,11 +14,11 @@ use super::{
 };
 use crate::ids::{NodeId, ReplicaId, ShardId, Time};
 use crate::machine::Malformed;
+use crate::read;
 use crate::rows::RowKey;
 
 /// The version that this build writes.
 const VERSION: u8 = 1;
-const SHORT: &str = "truncated";
 
 /// A value of a row.
 pub(super) trait Value: Sized {
@@ -34,7 +34,7 @@ pub(super) trait Value: Sized {
 
     fn decode(value: &Bytes) -> Result<Self, Malformed> {
         let mut rest = value.clone();
-        let read = byte(&mut rest).and_then(|version| match version {
+        let read = read::u8(&mut rest).and_then(|version| match version {
             VERSION => Self::take(&mut rest),
             _ => Err("unknown version"),
         });
@@ -94,27 +94,11 @@ pub(super) fn number<const N: usize>(row: &RowKey) -> Result<[u8; N], Malformed>
     })
 }
 
-fn byte(rest: &mut Bytes) -> Result<u8, &'static str> {
-    rest.try_get_u8().map_err(|_| SHORT)
-}
-
-fn word(rest: &mut Bytes) -> Result<u64, &'static str> {
-    rest.try_get_u64_le().map_err(|_| SHORT)
-}
-
-fn half(rest: &mut Bytes) -> Result<u32, &'static str> {
-    rest.try_get_u32_le().map_err(|_| SHORT)
-}
-
-fn count(rest: &mut Bytes) -> Result<u16, &'static str> {
-    rest.try_get_u16_le().map_err(|_| SHORT)
-}
-
 /// Bytes that keep nothing else alive.
 fn blob(rest: &mut Bytes) -> Result<Bytes, &'static str> {
-    let length = usize::from(count(rest)?);
+    let length = usize::from(read::u16(rest)?);
     if rest.len() < length {
-        return Err(SHORT);
+        return Err(read::TRUNCATED);
     }
     Ok(Bytes::copy_from_slice(&rest.split_to(length)))
 }
@@ -129,7 +113,7 @@ fn list<V>(
     rest: &mut Bytes,
     item: fn(&mut Bytes) -> Result<V, &'static str>,
 ) -> Result<Vec<V>, &'static str> {
-    (0..count(rest)?).map(|_| item(rest)).collect()
+    (0..read::u16(rest)?).map(|_| item(rest)).collect()
 }
 
 fn put_count(out: &mut Vec<u8>, count: usize) {
@@ -160,11 +144,11 @@ impl Value for Cluster {
 
     fn take(rest: &mut Bytes) -> Result<Self, &'static str> {
         Ok(Self {
-            id: rest.try_get_u128_le().map_err(|_| SHORT)?,
-            version: half(rest)?,
+            id: read::u128(rest)?,
+            version: read::u32(rest)?,
             name: text(rest)?,
-            shards: half(rest)?,
-            founded: Time(word(rest)?),
+            shards: read::u32(rest)?,
+            founded: Time(read::u64(rest)?),
         })
     }
 }
@@ -222,14 +206,14 @@ impl Value for Node {
             addresses: list(rest, text)?,
             amqp: list(rest, text)?,
             http: list(rest, text)?,
-            state: match byte(rest)? {
+            state: match read::u8(rest)? {
                 1 => NodeState::Active,
                 2 => NodeState::Draining,
                 3 => NodeState::Removed,
                 4 => NodeState::Leaving,
                 _ => return Err("unknown node state"),
             },
-            joined: Time(word(rest)?),
+            joined: Time(read::u64(rest)?),
             key: blob(rest)?,
         })
     }
@@ -245,8 +229,8 @@ impl Value for Next {
 
     fn take(rest: &mut Bytes) -> Result<Self, &'static str> {
         Ok(Self {
-            node: NodeId(word(rest)?),
-            replica: half(rest)?,
+            node: NodeId(read::u64(rest)?),
+            replica: read::u32(rest)?,
         })
     }
 }
@@ -267,10 +251,10 @@ impl Value for Administrator {
         let some = |number: u64| (number != 0).then_some(number);
         Ok(Self {
             name: text(rest)?,
-            node: some(word(rest)?).map(NodeId),
-            made: Time(word(rest)?),
-            until: some(word(rest)?).map(Time),
-            revoked: some(word(rest)?).map(Time),
+            node: some(read::u64(rest)?).map(NodeId),
+            made: Time(read::u64(rest)?),
+            until: some(read::u64(rest)?).map(Time),
+            revoked: some(read::u64(rest)?).map(Time),
         })
     }
 }
@@ -292,7 +276,7 @@ impl Value for Replicas {
     }
 
     fn take(rest: &mut Bytes) -> Result<Self, &'static str> {
-        let ids = |rest: &mut Bytes| list(rest, |rest| word(rest).map(ReplicaId));
+        let ids = |rest: &mut Bytes| list(rest, |rest| read::u64(rest).map(ReplicaId));
         Ok(Self {
             voters: ids(rest)?,
             learners: ids(rest)?,

@@ -9,6 +9,7 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::ids::{Incarnation, Seq, Term};
+use crate::read;
 use crate::send_buffer::{SendBuffer, detached};
 
 const INPUT: u8 = 1;
@@ -75,36 +76,30 @@ impl ClientMessage {
         rest: &mut Bytes,
         whole: usize,
     ) -> Result<(Term, Incarnation, Self), &'static str> {
-        let kind = rest.try_get_u8().map_err(|_| SHORT)?;
-        let term = Term(word(rest)?);
-        let incarnation = Incarnation(word(rest)?);
+        let kind = read::u8(rest)?;
+        let term = Term(read::u64(rest)?);
+        let incarnation = Incarnation(read::u64(rest)?);
         let message = match kind {
             INPUT => Self::Input {
-                seq: Seq(word(rest)?),
+                seq: Seq(read::u64(rest)?),
                 bytes: vec![detached(std::mem::take(rest), whole)],
             },
             EFFECT => Self::Effect {
-                seq: Seq(word(rest)?),
+                seq: Seq(read::u64(rest)?),
                 bytes: vec![detached(std::mem::take(rest), whole)],
             },
             GOT => Self::Got {
-                got: Seq(word(rest)?),
-                acked_below: Seq(word(rest)?),
+                got: Seq(read::u64(rest)?),
+                acked_below: Seq(read::u64(rest)?),
                 again: match rest.try_get_u8() {
                     Ok(0) => false,
                     Ok(1) => true,
                     Ok(_) => return Err("invalid boolean"),
-                    Err(_) => return Err(SHORT),
+                    Err(_) => return Err(read::TRUNCATED),
                 },
             },
             _ => return Err("unknown message type"),
         };
         Ok((term, incarnation, message))
     }
-}
-
-const SHORT: &str = "truncated";
-
-fn word(rest: &mut Bytes) -> Result<u64, &'static str> {
-    rest.try_get_u64_le().map_err(|_| SHORT)
 }

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::SHORT;
 use crate::ids::ShardId;
+use crate::read;
 
 const HAS_ROOM: u8 = 1;
 const SLOW: u8 = 2;
@@ -43,8 +43,8 @@ impl DiskReport {
 
     /// Takes all of `rest`.
     pub(super) fn decode(rest: &mut Bytes) -> Result<Self, &'static str> {
-        let flags = rest.try_get_u8().map_err(|_| SHORT)?;
-        let mut word = || rest.try_get_u64_le().map_err(|_| SHORT);
+        let flags = read::u8(rest)?;
+        let mut word = || read::u64(rest);
         Ok(Self {
             room: (flags & HAS_ROOM != 0).then_some(word()?),
             late_publishes: word()?,

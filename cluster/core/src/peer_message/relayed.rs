@@ -7,11 +7,12 @@
 //! An older node ignores that combination, whereas an unknown kind would make it drop the whole
 //! envelope.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{BufMut, Bytes};
 
-use super::{PeerMessage, SHORT, TrafficClass, peer_messages};
+use super::{PeerMessage, TrafficClass, peer_messages};
 use crate::ids::{NodeId, ShardId};
 use crate::machine::Malformed;
+use crate::read;
 use crate::send_buffer::SendBuffer;
 
 const IS_WANTED: u8 = 1;
@@ -75,9 +76,9 @@ impl Relayed {
     }
 
     pub(super) fn decode(rest: &mut Bytes) -> Result<Self, &'static str> {
-        let from = NodeId(rest.try_get_u64_le().map_err(|_| SHORT)?);
-        let to = NodeId(rest.try_get_u64_le().map_err(|_| SHORT)?);
-        let flags = rest.try_get_u8().map_err(|_| SHORT)?;
+        let from = NodeId(read::u64(rest)?);
+        let to = NodeId(read::u64(rest)?);
+        let flags = read::u8(rest)?;
         let class = match flags >> 1 {
             0 => TrafficClass::Control,
             1 => TrafficClass::Data,

@@ -6,10 +6,11 @@
 //! Layout, little endian: kind u8, receiver's replica u64, index u64, checkpoint's number u64, then
 //! by kind; see [`Transfer::encode`].
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{BufMut, Bytes};
 
 use crate::consensus::Members;
 use crate::ids::{Index, ReplicaId, Term};
+use crate::read;
 use crate::send_buffer::{SendBuffer, detached};
 
 const OFFER: u8 = 1;
@@ -126,19 +127,21 @@ impl Transfer {
 
     /// Takes all of `rest`.
     pub(super) fn decode(rest: &mut Bytes, whole: usize) -> Result<Self, &'static str> {
-        let kind = rest.try_get_u8().map_err(|_| SHORT)?;
-        let replica = ReplicaId(word(rest)?);
-        let index = Index(word(rest)?);
-        let number = word(rest)?;
+        let kind = read::u8(rest)?;
+        let replica = ReplicaId(read::u64(rest)?);
+        let index = Index(read::u64(rest)?);
+        let number = read::u64(rest)?;
         let about = match kind {
-            OFFER => TransferKind::Offer { bytes: word(rest)? },
+            OFFER => TransferKind::Offer {
+                bytes: read::u64(rest)?,
+            },
             PULL => TransferKind::Pull {
-                offset: word(rest)?,
+                offset: read::u64(rest)?,
             },
             NO_SPACE => TransferKind::NoSpace,
             CHUNK | PACKED_CHUNK => TransferKind::Chunk {
                 is_packed: kind == PACKED_CHUNK,
-                offset: word(rest)?,
+                offset: read::u64(rest)?,
                 bytes: std::mem::take(rest),
             },
             PULL_BODIES => {
@@ -157,7 +160,7 @@ impl Transfer {
                 TransferKind::Bodies { first, bodies }
             }
             INSTALLED => TransferKind::Installed {
-                term: Term(word(rest)?),
+                term: Term(read::u64(rest)?),
                 members: Members::decode(rest)?,
             },
             _ => return Err("unknown transfer type"),
@@ -182,26 +185,20 @@ impl BodyOf {
 
     fn decode(rest: &mut Bytes) -> Result<Self, &'static str> {
         Ok(Self {
-            key: word(rest)?,
-            id: word(rest)?,
-            len: rest.try_get_u32_le().map_err(|_| SHORT)?,
+            key: read::u64(rest)?,
+            id: read::u64(rest)?,
+            len: read::u32(rest)?,
         })
     }
 }
 
-const SHORT: &str = "truncated";
-
-fn word(rest: &mut Bytes) -> Result<u64, &'static str> {
-    rest.try_get_u64_le().map_err(|_| SHORT)
-}
-
 fn body(rest: &mut Bytes, whole: usize) -> Result<Option<Bytes>, &'static str> {
-    let length = rest.try_get_u32_le().map_err(|_| SHORT)?;
+    let length = read::u32(rest)?;
     if length == u32::MAX {
         return Ok(None);
     }
     if rest.len() < length as usize {
-        return Err(SHORT);
+        return Err(read::TRUNCATED);
     }
     Ok(Some(detached(rest.split_to(length as usize), whole)))
 }

@@ -5,16 +5,16 @@
 //! Version 1 has no id, because only sole voters wrote it. Id 0 means that the replica was removed,
 //! and the vote field then holds its former id.
 
-use bytes::{Buf, BufMut};
+use bytes::BufMut;
 
 use crate::consensus::{DurableState, Members};
 use crate::dedup::Origins;
 use crate::ids::{Index, ReplicaId, ShardId, Term, Time};
 use crate::machine::Malformed;
+use crate::read;
 
 const VERSION: u8 = 2;
 const VERSION_OF_SOLE_VOTERS: u8 = 1;
-const SHORT: &str = "truncated";
 
 /// What a checkpoint is of.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,27 +68,23 @@ impl Head {
     }
 }
 
-fn word(rest: &mut &[u8]) -> Result<u64, &'static str> {
-    rest.try_get_u64_le().map_err(|_| SHORT)
-}
-
 /// All but the origins.
 fn fixed(rest: &mut &[u8]) -> Result<Head, &'static str> {
-    let version = rest.try_get_u8().map_err(|_| SHORT)?;
+    let version = read::u8(rest)?;
     if version != VERSION && version != VERSION_OF_SOLE_VOTERS {
         return Err("unknown version");
     }
-    let shard = ShardId(rest.try_get_u32_le().map_err(|_| SHORT)?);
-    let applied = (Index(word(rest)?), Term(word(rest)?));
-    let time = Time(word(rest)?);
+    let shard = ShardId(read::u32(rest)?);
+    let applied = (Index(read::u64(rest)?), Term(read::u64(rest)?));
+    let time = Time(read::u64(rest)?);
     let named = match version {
-        VERSION => Some(ReplicaId(word(rest)?)),
+        VERSION => Some(ReplicaId(read::u64(rest)?)),
         _ => None,
     };
     let hard = DurableState {
-        term: Term(word(rest)?),
-        vote: ReplicaId(word(rest)?),
-        commit: Index(word(rest)?),
+        term: Term(read::u64(rest)?),
+        vote: ReplicaId(read::u64(rest)?),
+        commit: Index(read::u64(rest)?),
     };
     let members = Members::decode(rest)?;
     let sole = members.voters.first().copied().unwrap_or_default();
