@@ -15,6 +15,8 @@ struct Api {
 impl Api {
     async fn start(change: impl FnOnce(&mut Config), queues: Value) -> Self {
         let node = transfers::start(change, queues, json!({})).await;
+        // A real node measures its memory before it serves.
+        node.broker.check_alarms();
         let client = Client::of(&node.broker, Service::Http)
             .await
             .with_login("guest", "guest");
@@ -172,7 +174,6 @@ async fn requests_of_tools_for_older_versions_are_answered() {
             json!([])
         );
     }
-    api.node.broker.check_alarms();
     let node = api.node.broker.config().node_name.clone();
     let memory = api.get(&format!("nodes/{node}/memory")).await;
     assert!(memory["memory"]["total"]["erlang"].as_u64() > Some(0));
