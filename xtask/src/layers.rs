@@ -142,6 +142,7 @@ const LAYERS: &[Layer] = &[
         package: "warren-http",
         folder: "broker/http",
         ours: &[
+            "warren-api",
             "warren-config",
             "warren-runtime",
             "warren-net",

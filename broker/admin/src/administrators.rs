@@ -11,11 +11,11 @@ use warren_cluster::cluster::Cluster as Node;
 use warren_cluster::tls::SignRequest;
 
 use super::access::who;
-use super::cluster::refused;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::administrators_server::Administrators;
 use warren_runtime::audit::{Event, describe};
 use warren_runtime::broker::Broker;
+use warren_runtime::cluster::refused;
 
 /// How long a certificate is good for when nobody says, and at the most.
 const LIFE_SECONDS: u64 = 30 * 24 * 3600;

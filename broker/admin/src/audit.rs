@@ -1,6 +1,5 @@
 //! The gRPC service `Audit`, which searches the audit logs of all nodes.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use super::access::{Administrator, who};
 use super::definitions::Answers;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::audit_server::Audit;
-use warren_runtime::audit::search::Search;
+use warren_runtime::audit::search::{Search, checked};
 use warren_runtime::broker::Broker;
 
 /// Searches that this node makes at a time.
@@ -22,8 +21,6 @@ const SEARCHES_LIMIT: usize = 4;
 const MESSAGE_BYTES: usize = 256 << 10;
 /// How long a caller may take to read that.
 const READ_WAIT: Duration = Duration::from_secs(60);
-/// Bytes of a filter's text: no record has a longer one.
-const TEXT_BYTES_MAX: usize = 1024;
 
 pub(super) struct Service {
     broker: Arc<Broker>,
@@ -53,7 +50,9 @@ impl Audit for Service {
         let cluster = self.broker.cluster();
         let cluster = cluster.ok_or_else(|| Status::unavailable("the node is starting"))?;
         let Ok(place) = Arc::clone(&self.searches).try_acquire_owned() else {
-            return Err(Status::resource_exhausted("too many searches at a time"));
+            return Err(Status::resource_exhausted(
+                "too many concurrent audit log searches; try again later",
+            ));
         };
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -76,28 +75,6 @@ impl Audit for Service {
     }
 }
 
-/// The filter, with its address as records spell it.
-fn checked(mut filter: proto::AuditFilter) -> Result<proto::AuditFilter, Status> {
-    let texts = [&filter.user, &filter.action, &filter.vhost, &filter.object];
-    if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX) {
-        let text = format!("what is searched for has {TEXT_BYTES_MAX} bytes at most");
-        return Err(Status::invalid_argument(text));
-    }
-    if !["", "success", "failure", "unknown"].contains(&filter.outcome.as_str()) {
-        let text = "an outcome is success, failure or unknown";
-        return Err(Status::invalid_argument(text));
-    }
-    if !filter.action.is_empty() {
-        warren_runtime::audit::actions::check(&filter.action).map_err(Status::invalid_argument)?;
-    }
-    if !filter.address.is_empty() {
-        let address = filter.address.parse::<IpAddr>();
-        let address = address.map_err(|_| Status::invalid_argument("that is no IP address"))?;
-        filter.address = address.to_canonical().to_string();
-    }
-    Ok(filter)
-}
-
 async fn send(
     mut search: Search,
     limit: u64,
@@ -108,7 +85,9 @@ async fn send(
         who.check()?;
         let message = Ok(proto::SearchAuditResponse { records, end });
         let sent = sender.send_timeout(message, READ_WAIT).await;
-        sent.map_err(|_| Status::deadline_exceeded("the records are not read"))
+        sent.map_err(|_| {
+            Status::deadline_exceeded("timed out waiting for the client to read the audit records")
+        })
     };
     let (mut records, mut bytes) = (Vec::new(), 0);
     for _ in 0..if limit == 0 { u64::MAX } else { limit } {

@@ -99,6 +99,7 @@ impl Queues for Service {
             name: name.to_vec(),
             from: MessageId(from),
             limit,
+            body_bytes: None,
         };
         let page = match self.run(&vhost, list).await? {
             Answer::Messages(page) => *page,

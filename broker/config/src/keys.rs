@@ -4,7 +4,7 @@ use super::values::{
     MemoryLimit, address, boolean, fraction, hashing, integer, list, listeners, name, path,
     path_prefix, queue_kind, size, text, time_of_day,
 };
-use super::{Config, limits, logging, tls};
+use super::{Config, browser, limits, logging, tls};
 
 type Set = fn(&mut Config, &toml::Value) -> Result<(), String>;
 
@@ -60,6 +60,7 @@ pub(super) fn put<T>(value: Result<T, String>, field: &mut T) -> Result<(), Stri
 pub(super) fn listed() -> impl Iterator<Item = &'static Key> {
     [
         KEYS,
+        browser::KEYS,
         limits::KEYS,
         logging::KEYS,
         tls::AMQP_KEYS,

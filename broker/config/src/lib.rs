@@ -4,6 +4,7 @@
 //! Keys have RabbitMQ's names if RabbitMQ has the setting. Each key is defined once, in `keys.rs`.
 //! An unknown key is an error, and an unknown variable causes a warning.
 
+mod browser;
 mod keys;
 pub mod limits;
 pub mod logging;
@@ -76,6 +77,7 @@ pub struct Config {
     /// In front of the HTTP API's paths: empty, or with a slash ahead and none behind.
     pub path_prefix: String,
     pub cors: Cors,
+    pub browser: browser::Browser,
     /// The HTTP proxies whose `X-Forwarded-For` header is trusted.
     pub trusted_proxies: Vec<ipnet::IpNet>,
 
@@ -172,6 +174,7 @@ impl Default for Config {
             new_cluster: false,
             path_prefix: String::new(),
             cors: Cors::default(),
+            browser: browser::Browser::default(),
             trusted_proxies: Vec::new(),
             amqps: Vec::new(),
             https: OptionalListener::default(),
@@ -434,7 +437,7 @@ pub fn hostname() -> String {
         .to_owned()
 }
 
-fn full_hostname() -> String {
+pub fn full_hostname() -> String {
     let mut buffer = [0_u8; 256];
     // SAFETY: the buffer is ours and its length is given; gethostname ends the name with a zero
     // when it fits, and the search below bounds the read otherwise.

@@ -105,6 +105,31 @@ const SECTIONS: &[(&str, &[Row])] = &[
                 "The port of the metrics endpoint.",
             ),
             (
+                "management.login_session_timeout",
+                "480",
+                "Minutes after which a login to the web console expires.",
+            ),
+            (
+                "warren.management.loopback_hosts",
+                "",
+                "Further host names under which `loopback_users` may log in over HTTP.",
+            ),
+            (
+                "management.csp.policy",
+                "",
+                "Replaces the `Content-Security-Policy` header.",
+            ),
+            (
+                "management.hsts.policy",
+                "",
+                "The `Strict-Transport-Security` header.",
+            ),
+            (
+                "management.headers.frame_options",
+                "",
+                "The `X-Frame-Options` header. By default, no page may embed the console.",
+            ),
+            (
                 "prometheus.path",
                 "/metrics",
                 "An additional path for the metrics.",

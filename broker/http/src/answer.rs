@@ -1,10 +1,11 @@
 //! Builds successful HTTP responses, and runs expensive handlers on background threads.
 
 use axum::body::Body;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
 use serde::Serialize;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::call::Call;
 use super::columns::Columns;
@@ -39,6 +40,30 @@ pub(super) fn object(call: &Call, value: &impl Serialize) -> Answer {
 /// 200 with what is JSON already.
 pub(super) fn json(body: impl Into<Body>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body.into()).into_response()
+}
+
+/// Like [`json`], but keeps a permit until the last byte is sent.
+pub(super) fn json_holding(text: Vec<u8>, permit: Option<SemaphorePermit<'static>>) -> Response {
+    struct Held {
+        text: Vec<u8>,
+        _permit: Option<SemaphorePermit<'static>>,
+    }
+    impl AsRef<[u8]> for Held {
+        fn as_ref(&self) -> &[u8] {
+            &self.text
+        }
+    }
+    json(Bytes::from_owner(Held {
+        text,
+        _permit: permit,
+    }))
+}
+
+/// Whether the request's `If-None-Match` has this entity tag.
+pub(super) fn has_already(headers: &HeaderMap, tag: &str) -> bool {
+    let lines = headers.get_all(header::IF_NONE_MATCH).into_iter();
+    let mut tags = lines.flat_map(|line| line.to_str().unwrap_or_default().split(','));
+    tags.any(|given| [tag, "*"].contains(&given.trim().trim_start_matches("W/")))
 }
 
 /// 204.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,9 +13,11 @@ use warren_broker_core::definitions::limits::TEXT_BYTES_MAX;
 use warren_broker_core::interchange::NAME_BYTES_MAX;
 use warren_broker_core::operations::{Actor, Answer, Operation, Refusal};
 use warren_broker_core::topology::{Topology, User, Vhost};
+use warren_cluster_core::ids::Time;
 use warren_cluster_core::rows::Transaction;
 
 use super::body::Received;
+use super::browser::Digest;
 use super::error::Error;
 use super::fields::Fields;
 use super::route::{Route, parameter};
@@ -32,6 +35,8 @@ pub(super) struct Caller {
     /// `None` where the route asks for no credentials.
     pub(super) identity: Option<Identity>,
     pub(super) address: SocketAddr,
+    /// The session by which the caller is logged in, unless it sent a password.
+    pub(super) session: Option<Digest>,
 }
 
 /// A request that the guard has let in, with its whole body.
@@ -43,6 +48,7 @@ pub(crate) struct Call {
     pub(super) segments: Vec<Vec<u8>>,
     pub(super) query: Vec<(String, String)>,
     pub(super) headers: HeaderMap,
+    pub(super) is_tls: bool,
     pub(super) body: Received,
 }
 
@@ -50,6 +56,7 @@ impl Caller {
     pub(super) fn anonymous(address: SocketAddr) -> Self {
         Self {
             identity: None,
+            session: None,
             address,
         }
     }
@@ -144,6 +151,24 @@ impl Call {
     /// Whether an option of the query is `true`; anything else is taken for `false`.
     pub(super) fn flag(&self, name: &str) -> bool {
         self.option(name) == Some("true")
+    }
+
+    /// An option of the query. `expected` describes the valid values in the error.
+    pub(super) fn parsed<T: FromStr>(
+        &self,
+        name: &str,
+        expected: &str,
+    ) -> Result<Option<T>, Error> {
+        let parsed = self.option(name).map(str::parse).transpose();
+        parsed.map_err(|_| Error::bad_request(format!("{name} must be {expected}")))
+    }
+
+    pub(super) fn number(&self, name: &str) -> Result<Option<u64>, Error> {
+        self.parsed(name, "a non-negative integer")
+    }
+
+    pub(super) fn now(&self) -> Time {
+        self.broker.lane().now().wall
     }
 
     /// The body as a JSON object.

@@ -1,8 +1,9 @@
 //! Cross-origin requests (CORS). Origins in `management.cors.allow_origins` may read responses.
 //! Other origins cannot use a browser's stored credentials to change anything.
 
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
 
+use super::browser::has_console_header;
 use super::error::Error;
 use warren_config::Config;
 
@@ -40,11 +41,11 @@ pub(super) fn check(config: &Config, method: &Method, request: &HeaderMap) -> Re
     let kind = request.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
     let was_asked = kind.is_some_and(|kind| kind.starts_with(b"application/json"));
     let may = is_named(config, request) || (was_asked && allowed(config, request).is_some());
-    if method != Method::POST || !is_foreign(request) || may {
+    if method != Method::POST || !is_foreign(request) || may || has_console_header(request) {
         return Ok(());
     }
     let reason = "the request comes from a site that is not in management.cors.allow_origins";
-    Err(Error::new(StatusCode::FORBIDDEN, "forbidden", reason))
+    Err(Error::forbidden(reason))
 }
 
 /// What the answer to a request tells a browser. `*` does not let pages use remembered credentials.

@@ -67,6 +67,24 @@ impl Error {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
     }
 
+    pub(super) fn forbidden(reason: impl Into<Reason>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "forbidden", reason)
+    }
+
+    /// The request is valid, but the current state does not allow it.
+    pub(super) fn conflict(reason: impl Into<Reason>) -> Self {
+        Self::new(StatusCode::CONFLICT, "conflict", reason)
+    }
+
+    /// RabbitMQ reports a missing permission as 401, which a page would take for an expired login.
+    pub(super) fn for_console(mut self) -> Self {
+        let is_logged_in = self.body.as_ref().is_some_and(|it| it.0 != NO_LOGIN);
+        if self.status == StatusCode::UNAUTHORIZED && is_logged_in {
+            self.status = StatusCode::FORBIDDEN;
+        }
+        self
+    }
+
     /// It may work later, or at another node.
     pub(super) fn unavailable(reason: impl Into<Reason>) -> Self {
         let status = StatusCode::SERVICE_UNAVAILABLE;
@@ -97,6 +115,18 @@ impl From<Exception> for Error {
             }
             ReplyCode::InternalError => Self::unavailable(exception.text),
             _ => Self::bad_request(exception.text),
+        }
+    }
+}
+
+impl From<tonic::Status> for Error {
+    fn from(status: tonic::Status) -> Self {
+        let reason = status.message().to_owned();
+        match status.code() {
+            tonic::Code::InvalidArgument => Self::bad_request(reason),
+            tonic::Code::NotFound => Self::missing(reason),
+            tonic::Code::FailedPrecondition => Self::conflict(reason),
+            _ => Self::unavailable(reason),
         }
     }
 }

@@ -1,22 +1,21 @@
-//! Who may call a route: a Basic login, the user's tags, and the vhosts that it can see.
+//! Authenticates a request by session or password, and checks the user's tags and vhosts.
 //!
 //! Invariants:
-//! - no handler runs and no body is read before the caller is known to have the route's right;
-//! - the caller is looked at again when the body has come whole: who sends slowly gains nothing;
-//! - a node that may lack definitions, and so revocations, answers only routes `without_leader`;
-//! - who cannot see a vhost does not learn whether it exists.
+//! - No handler runs and no body is read until the caller is authorised for the route.
+//! - The caller is checked again when the body is complete, so a slow upload cannot outlast a
+//!   revocation.
+//! - A node whose definitions may be stale serves only routes marked `without_leader`.
+//! - A caller without access to a vhost cannot learn whether it exists.
 
-use std::net::SocketAddr;
-
-use axum::http::StatusCode;
-use warren_broker_core::auth::Login;
+use axum::http::{Method, StatusCode};
 use warren_broker_core::auth::identity::{Identity, Right};
+use warren_broker_core::auth::{self, Login};
 
+use super::browser;
 use super::call::Call;
 use super::error::{Error, NO_LOGIN};
 use super::route::Needs;
 use warren_runtime::basic_auth::{authorization, credentials, is_basic};
-use warren_runtime::broker::Broker;
 use warren_runtime::broker::logins::Protocol;
 
 const NOT_FOR_OBJECT: &str = "User not authorised to access object";
@@ -26,14 +25,10 @@ pub(super) async fn admit(call: &mut Call) -> Result<(), Error> {
     if call.route.needs == Needs::Nothing {
         return Ok(());
     }
-    let Some(login) = credentials(&call.headers) else {
-        return Err(match authorization(&call.headers) {
-            Some((scheme, _)) if is_basic(scheme) => Error::bare(StatusCode::BAD_REQUEST),
-            _ => wrong_credentials(),
-        });
+    let identity = match resume_session(call).await? {
+        Some(identity) => identity,
+        None => check_password(call).await?,
     };
-    fresh(call).await?;
-    let identity = identify(&call.broker, &login, call.caller.address).await?;
     // Also of who is refused: the audit log names that user.
     call.caller.identity = Some(identity.clone());
     require(&identity, Right::Management)?;
@@ -46,23 +41,64 @@ pub(super) async fn confirm(call: &Call) -> Result<(), Error> {
         return Ok(());
     };
     fresh(call).await?;
+    if let Some(digest) = &call.caller.session {
+        call.topology()
+            .web_session(digest, call.now())
+            .ok_or_else(wrong_credentials)?;
+    }
     let user = call.broker.topology().user(&before.name).cloned();
     let user = user.filter(|user| user.row.password_hash == before.row.password_hash);
     authorise(call, &Identity::User(user.ok_or_else(wrong_credentials)?))
 }
 
 /// Whose credentials these are, if that user may use the API at all.
-pub(super) async fn log_in(
-    broker: &Broker,
-    login: &Login,
-    from: SocketAddr,
-) -> Result<Identity, Error> {
-    let identity = identify(broker, login, from).await?;
+pub(super) async fn log_in(call: &Call, login: &Login) -> Result<Identity, Error> {
+    let identity = identify(call, login).await?;
     require(&identity, Right::Management).map(|()| identity)
 }
 
-async fn identify(broker: &Broker, login: &Login, from: SocketAddr) -> Result<Identity, Error> {
-    match broker.identify(Protocol::Http, login, from).await {
+/// The user of the request's session cookie, if it has a valid one.
+async fn resume_session(call: &mut Call) -> Result<Option<Identity>, Error> {
+    let Some(digest) = browser::presented_session(call) else {
+        return Ok(None);
+    };
+    fresh(call).await?;
+    let topology = call.topology();
+    let session = topology.web_session(&digest, call.now());
+    let Some(user) = session.and_then(|it| topology.user(&it.user)) else {
+        return Ok(None);
+    };
+    if call.route.method != Method::GET {
+        browser::require_console_header(&call.headers)?;
+    }
+    browser::check_host(call, &user.name)?;
+    call.caller.session = Some(digest);
+    let admitted = auth::admit(
+        user,
+        &call.broker.config().loopback_users,
+        call.caller.address.ip(),
+    );
+    admitted.map(Some).map_err(|_| wrong_credentials())
+}
+
+async fn check_password(call: &Call) -> Result<Identity, Error> {
+    let Some(login) = credentials(&call.headers) else {
+        return Err(match authorization(&call.headers) {
+            Some((scheme, _)) if is_basic(scheme) => Error::bare(StatusCode::BAD_REQUEST),
+            _ => wrong_credentials(),
+        });
+    };
+    fresh(call).await?;
+    identify(call, &login).await
+}
+
+async fn identify(call: &Call, login: &Login) -> Result<Identity, Error> {
+    browser::check_host(call, &login.user)?;
+    match call
+        .broker
+        .identify(Protocol::Http, login, call.caller.address)
+        .await
+    {
         Ok(identity) => Ok(identity),
         Err(why) if why.is_for_now() => Err(Error::unavailable(why.to_string())),
         Err(_) => Err(wrong_credentials()),
@@ -75,7 +111,7 @@ pub(super) async fn fresh(call: &Call) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::unavailable(
-        "this node hears from no leader of the definitions, and cannot tell who may do what: ask \
+        "cannot verify permissions, because this node cannot reach the definitions leader; use \
          another node",
     ))
 }

@@ -6,9 +6,12 @@
 mod answer;
 mod audited;
 mod body;
+mod browser;
 mod call;
 mod columns;
+pub mod console;
 mod cors;
+mod described;
 mod error;
 mod fields;
 mod figures;
@@ -16,6 +19,7 @@ mod flush;
 mod guard;
 mod limits;
 mod list;
+mod names;
 mod openapi;
 pub(crate) mod prometheus;
 mod proxies;
@@ -27,7 +31,7 @@ mod serve;
 
 use std::sync::Arc;
 
-use axum::Router;
+use axum::{Extension, Router};
 use tokio::net::TcpListener;
 
 use warren_runtime::broker::Broker;
@@ -38,7 +42,9 @@ pub async fn serve(broker: Arc<Broker>, port: Port, listener: TcpListener, limit
     let router = if port.service == Service::Metrics {
         prometheus::router(&broker.config().prometheus.path)
     } else {
-        Router::new().fallback(router::answer)
+        Router::new()
+            .fallback(router::answer)
+            .layer(Extension(browser::OverTls(port.tls.is_some())))
     };
     let server = serve::Server {
         tls: port.tls,

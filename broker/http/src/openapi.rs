@@ -6,6 +6,11 @@ use warren_broker_core::auth::identity::Right;
 
 use super::route::{Gives, Needs, Route, Schema};
 
+const DESCRIPTION: &str = "RabbitMQ's management HTTP API with Warren's additions. Names in paths \
+    are percent-encoded. With the query escaped=true, one leading ~ is removed from each name, so \
+    that browsers can address the names . and .. too. The cookie of POST /api/session can replace \
+    Basic authentication. That request, and all others with the cookie except GET, need the header \
+    X-Warren-Console: 1. With this header, a missing permission is 403 instead of 401.";
 const LIST_OPTIONS: [(&str, Schema); 3] = [
     ("sort", Schema::Text),
     ("sort_reverse", Schema::Boolean),
@@ -56,7 +61,7 @@ pub(super) fn describe(routes: &[Route], path_prefix: &str) -> Value {
         "openapi": "3.1.0",
         "info": {
             "title": "Warren management API",
-            "description": "RabbitMQ's management HTTP API. Names in paths are percent-encoded.",
+            "description": DESCRIPTION,
             "version": env!("CARGO_PKG_VERSION"),
         },
         "servers": [{ "url": if path_prefix.is_empty() { "/" } else { path_prefix } }],
@@ -158,6 +163,7 @@ impl Components {
         match schema {
             Schema::Any => json!({}),
             Schema::Text => json!({ "type": "string" }),
+            Schema::Choice(values) => json!({ "type": "string", "enum": values }),
             Schema::Integer => json!({ "type": "integer" }),
             Schema::Boolean => json!({ "type": "boolean" }),
             Schema::Map => json!({ "type": "object" }),

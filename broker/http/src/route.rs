@@ -37,6 +37,8 @@ pub enum Needs {
 pub enum Schema {
     Any,
     Text,
+    /// One of these strings.
+    Choice(&'static [&'static str]),
     Integer,
     Boolean,
     /// An object with any keys.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use percent_encoding::percent_decode_str;
 
 use super::answer::Answer;
@@ -17,14 +17,13 @@ use super::audited;
 use super::call::{Call, Caller};
 use super::error::Error;
 use super::route::{Route, parameter};
-use super::{body, cors, guard, routes};
+use super::{body, browser, console, cors, guard, names, routes};
 use warren_runtime::broker::Broker;
 
 /// In the order of the header `Allow`.
 const METHODS: [Method; 4] = [Method::GET, Method::PUT, Method::POST, Method::DELETE];
 
 const NO_CLI: &str = "Warren does not include rabbitmqadmin. Install it separately.";
-const NO_PAGE: &str = "Warren has no web page. api/openapi.json describes its HTTP API.\n";
 
 /// Answers any request to the API's port.
 pub(super) async fn answer(
@@ -33,7 +32,8 @@ pub(super) async fn answer(
     request: Request,
 ) -> Response {
     let for_browsers = cors::headers(broker.config(), request.method(), request.headers());
-    let mut response = route(broker, peer, request).await;
+    let mut response = route(Arc::clone(&broker), peer, request).await;
+    browser::add_headers(broker.config(), response.headers_mut());
     response.headers_mut().extend(for_browsers);
     response
 }
@@ -43,17 +43,29 @@ async fn route(broker: Arc<Broker>, peer: SocketAddr, request: Request) -> Respo
     let path = path.strip_prefix(&broker.config().path_prefix);
     let Some(segments) = segments(path.unwrap_or_default()) else {
         let wrong = Error::bad_request("the path has a '%' without two hexadecimal digits");
-        return with_headers(wrong.into_response(), &[], false);
+        return wrong.into_response();
     };
     let routes = matching(&segments);
     let method = match request.method() {
         &Method::HEAD => Method::GET,
         method => method.clone(),
     };
+    let is_console = browser::has_console_header(request.headers());
     let response = match routes.iter().find(|route| route.method == method) {
         Some(route) => call(broker, peer, route, segments, request).await,
-        // Health checks of containers ask for the web page.
-        None if path == Some("/") && method == Method::GET => Ok(NO_PAGE.into_response()),
+        None if method == Method::GET
+            && let Some(file) = path.and_then(console::file) =>
+        {
+            file.serve(request.headers()).await
+        }
+        // The console's relative URLs need the final slash.
+        None if method == Method::GET && path == Some("") => {
+            let directory = broker.config().path_prefix.rsplit('/').next();
+            Ok(
+                Redirect::temporary(&format!("./{}/", directory.unwrap_or_default()))
+                    .into_response(),
+            )
+        }
         None if path == Some("/cli/rabbitmqadmin") => {
             Err(Error::new(StatusCode::NOT_FOUND, "not_found", NO_CLI))
         }
@@ -61,8 +73,22 @@ async fn route(broker: Arc<Broker>, peer: SocketAddr, request: Request) -> Respo
         None if method == Method::OPTIONS => Ok(StatusCode::OK.into_response()),
         None => Err(Error::bare(StatusCode::METHOD_NOT_ALLOWED)),
     };
-    let is_read = method == Method::GET && response.is_ok();
-    with_headers(response.into_response(), &routes, is_read)
+    let mut response = response
+        .map_err(|error| {
+            if is_console {
+                error.for_console()
+            } else {
+                error
+            }
+        })
+        .into_response();
+    let headers = response.headers_mut();
+    // The challenge would make a browser show its own password dialog on top of a login form.
+    if is_console || routes.iter().any(|it| it.is_form) {
+        headers.remove(header::WWW_AUTHENTICATE);
+    }
+    headers.extend(allowed(&routes).map(|methods| (header::ALLOW, methods)));
+    response
 }
 
 async fn call(
@@ -82,8 +108,12 @@ async fn call(
         segments,
         query: query.into_owned().collect(),
         headers: head.headers,
+        is_tls: head.extensions.get() == Some(&browser::OverTls(true)),
         body: body::Received::default(),
     };
+    if call.flag("escaped") {
+        names::unescape(route, &mut call.segments);
+    }
     let admitted = guard::admit(&mut call).await;
     let recorded = async move {
         let broker = Arc::clone(&call.broker);
@@ -168,28 +198,6 @@ fn accepts_json(headers: &HeaderMap) -> bool {
         fitting.iter().any(|it| kind.eq_ignore_ascii_case(it))
     };
     accept.is_none_or(|accept| accept.split(',').any(is_json))
-}
-
-fn with_headers(mut response: Response, routes: &[&Route], is_read: bool) -> Response {
-    let caching = match is_read {
-        true => "no-cache",
-        false => "public, max-age=0, must-revalidate",
-    };
-    let headers = response.headers_mut();
-    for (name, value) in [
-        (header::CACHE_CONTROL, caching),
-        (
-            header::CONTENT_SECURITY_POLICY,
-            "script-src 'self'; object-src 'self'",
-        ),
-        (header::VARY, "accept, accept-encoding, origin"),
-        // Names are the users' own text: no browser is to take an answer for a page.
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    ] {
-        headers.insert(name, HeaderValue::from_static(value));
-    }
-    headers.extend(allowed(routes).map(|methods| (header::ALLOW, methods)));
-    response
 }
 
 fn allowed(routes: &[&Route]) -> Option<HeaderValue> {

@@ -16,6 +16,7 @@ mod confirms;
 mod connections;
 mod consumer;
 mod context;
+pub mod demo;
 mod gauge;
 mod histogram;
 mod plan;

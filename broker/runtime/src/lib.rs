@@ -8,6 +8,8 @@ pub mod background;
 pub mod backup;
 pub mod basic_auth;
 pub mod broker;
+pub mod browse;
+pub mod cluster;
 pub mod connection_limit;
 pub mod control;
 pub mod definitions;

@@ -4,25 +4,19 @@
 //! all nodes for the actual state.
 
 mod recovery;
-mod status;
 mod work;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::tokio_stream::{StreamExt as _, once};
 use tonic::{Request, Response, Status};
-use warren_cluster::administration::{AddError, Refused};
-use warren_cluster::cluster::{Cluster as Node, TokenError};
-use warren_cluster::join::Pairing;
+use warren_cluster::cluster::Cluster as Node;
 use warren_cluster::rotation::RotationStatus;
 use warren_cluster::tls::{Fingerprint, pem};
 use warren_cluster::token::TokenId;
 use warren_cluster_core::ids::{NodeId, ShardId};
-use warren_cluster_core::members::{Directory, NodeState};
-use warren_cluster_core::placement;
 
 use super::access::who;
 use super::definitions::Answers;
@@ -30,15 +24,9 @@ use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_server::Cluster;
 use warren_runtime::audit::{Event, describe, pass_over};
 use warren_runtime::broker::{Broker, events};
+use warren_runtime::cluster::{self, refused, status};
 use work::Work;
 
-/// How long a join token is good for when nobody says.
-const TOKEN_SECONDS: u64 = 3600;
-/// A token that is good for longer is a hole.
-const TOKEN_SECONDS_MAX: u64 = 30 * 24 * 3600;
-const TOKEN_USES_MAX: u32 = 1000;
-/// How long a node may take to join that was offered the cluster.
-const ADD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Those who watch the events at this node: each has a call open to every other one.
 const WATCHERS_LIMIT: usize = 32;
 
@@ -58,8 +46,7 @@ impl Service {
     }
 
     fn node(&self) -> Result<Arc<Node>, Status> {
-        let node = self.broker.cluster();
-        node.ok_or_else(|| Status::unavailable("the node is starting"))
+        cluster::of(&self.broker)
     }
 }
 
@@ -96,7 +83,10 @@ impl Cluster for Service {
         let present_names = request.get_ref().present_names;
         let place = Arc::clone(&self.watchers).try_acquire_owned();
         let place = place.map_err(|_| {
-            let text = format!("{WATCHERS_LIMIT} watch the events of this node already");
+            let text = format!(
+                "this node has reached its limit of {WATCHERS_LIMIT} event watchers; use another \
+                 node"
+            );
             Status::resource_exhausted(text)
         })?;
         let told = self.node()?.watch_events().await;
@@ -104,7 +94,7 @@ impl Cluster for Service {
             let _place = &place;
             events::heard(told, present_names)
         });
-        let end = once(Err(Status::unavailable("the node stops")));
+        let end = once(Err(Status::unavailable("the node is shutting down")));
         Ok(Response::new(Box::pin(events.map(Ok).chain(end))))
     }
 
@@ -114,36 +104,9 @@ impl Cluster for Service {
     ) -> Result<Response<proto::CreateJoinTokenResponse>, Status> {
         let who = who(&request)?;
         let proto::CreateJoinTokenRequest { uses, ttl_seconds } = request.into_inner();
-        let uses = if uses == 0 { 1 } else { uses };
-        let seconds = if ttl_seconds == 0 {
-            TOKEN_SECONDS
-        } else {
-            ttl_seconds
-        };
-        let event = Event::new("join-token", "create")
-            .with("uses", uses)
-            .with("seconds", seconds);
-        describe(event.clone());
-        if uses > TOKEN_USES_MAX || seconds > TOKEN_SECONDS_MAX {
-            let text = format!(
-                "a token is for {TOKEN_USES_MAX} nodes and {TOKEN_SECONDS_MAX} seconds at most"
-            );
-            return Err(Status::invalid_argument(text));
-        }
-        let life = Duration::from_secs(seconds);
-        let token = self.node()?.create_join_token(uses, life).await;
-        let token = token.map_err(|error| token_refused(&error))?;
-        describe(event.name(token.id));
-        tracing::info!(%who, token = %token.id, uses, seconds, "a join token was made");
-        Ok(Response::new(proto::CreateJoinTokenResponse {
-            token: token.to_string(),
-            id: token.id.to_string(),
-            warning: self
-                .node()?
-                .authority_warning()
-                .unwrap_or_default()
-                .to_owned(),
-        }))
+        cluster::create_join_token(&self.broker, &who, uses, ttl_seconds)
+            .await
+            .map(Response::new)
     }
 
     async fn list_join_tokens(
@@ -170,11 +133,11 @@ impl Cluster for Service {
         let id = request.into_inner().id;
         let token = TokenId::parse(&id);
         let token = token
-            .ok_or_else(|| Status::invalid_argument("a token's id has 16 hexadecimal digits"))?;
+            .ok_or_else(|| Status::invalid_argument("a token ID must be 16 hexadecimal digits"))?;
         describe(Event::new("join-token", "revoke").name(token));
         let revoked = self.node()?.revoke_join_token(token).await;
         revoked.map_err(|why| refused(&why))?;
-        tracing::info!(%who, %token, "a join token was withdrawn");
+        tracing::info!(%who, %token, "join token revoked");
         Ok(Response::new(proto::RevokeJoinTokenResponse {}))
     }
 
@@ -196,7 +159,7 @@ impl Cluster for Service {
     ) -> Result<Response<proto::Authority>, Status> {
         let who = who(&request)?;
         // Ahead of it: the caller may leave while nodes are waited for.
-        tracing::warn!(%who, "the cluster's authority is to be rotated");
+        tracing::warn!(%who, "cluster CA rotation requested");
         describe(Event::new("authority", "rotate"));
         let spread = self.node()?.rotate_authority().await;
         Ok(Response::new(authority(
@@ -214,17 +177,8 @@ impl Cluster for Service {
             address,
             fingerprint,
         } = request.into_inner();
-        describe(Event::new("node", "add").with("address", &*address));
-        let pairing = Pairing::parse(&fingerprint);
-        let pairing = pairing.map_err(|fault| Status::invalid_argument(fault.to_string()))?;
+        let id = cluster::add_node(&self.broker, &who, &address, &fingerprint).await?;
         let node = self.node()?;
-        let added = node.add_node(&address, pairing, ADD_TIMEOUT).await;
-        let id = added.map_err(|error| match &error {
-            AddError::Token(error) => token_refused(error),
-            AddError::Offer(_) => Status::failed_precondition(error.to_string()),
-            AddError::Late => Status::deadline_exceeded(error.to_string()),
-        })?;
-        tracing::info!(%who, node = %id, address, "a node was added");
         let overview = node.overview().await;
         let nodes = status::of_cluster(&node, &overview).nodes;
         let node = nodes.into_iter().find(|node| node.id == id.0);
@@ -240,9 +194,7 @@ impl Cluster for Service {
         let who = who(&request)?;
         let id = NodeId(request.into_inner().node);
         let node = self.node()?;
-        describe(Event::new("node", "drain").name(id));
-        set_state(&node, id, NodeState::Draining).await?;
-        tracing::info!(%who, node = %id, "a node drains");
+        cluster::drain_node(&self.broker, &who, id).await?;
         Ok(Response::new(work::watch(who, node, Work::Drain(id))))
     }
 
@@ -252,9 +204,7 @@ impl Cluster for Service {
     ) -> Result<Response<proto::ResumeNodeResponse>, Status> {
         let who = who(&request)?;
         let id = NodeId(request.into_inner().node);
-        describe(Event::new("node", "resume").name(id));
-        set_state(&*self.node()?, id, NodeState::Active).await?;
-        tracing::info!(%who, node = %id, "a node is active again");
+        cluster::resume_node(&self.broker, &who, id).await?;
         Ok(Response::new(proto::ResumeNodeResponse {}))
     }
 
@@ -267,9 +217,7 @@ impl Cluster for Service {
         let who = who(&request)?;
         let proto::RemoveNodeRequest { node: id, force } = request.into_inner();
         let (id, node) = (NodeId(id), self.node()?);
-        describe(Event::new("node", "remove").name(id).with("force", force));
-        self.remove(&node, id, force).await?;
-        tracing::info!(%who, node = %id, force, "a node is to leave");
+        cluster::remove_node(&self.broker, &who, id, force).await?;
         Ok(Response::new(work::watch(who, node, Work::Remove(id))))
     }
 
@@ -283,11 +231,11 @@ impl Cluster for Service {
         let proto::ReplaceNodeRequest { node: id, by } = request.into_inner();
         let (id, by, node) = (NodeId(id), NodeId(by), self.node()?);
         describe(Event::new("node", "replace").name(id).with("by", by.0));
-        if self.may_leave(&node, id, false).await? {
+        if cluster::may_leave(&self.broker, id, false).await? {
             let replaced = node.replace(id, by).await;
             replaced.map_err(|why| refused(&why))?;
         }
-        tracing::info!(%who, node = %id, %by, "a node is to be replaced");
+        tracing::info!(%who, node = %id, %by, "node replacement requested");
         Ok(Response::new(work::watch(who, node, Work::Remove(id))))
     }
 
@@ -320,7 +268,7 @@ impl Cluster for Service {
         let node = self.node()?;
         let moved = node.move_replica(shard, from, to).await;
         moved.map_err(|why| refused(&why))?;
-        tracing::info!(%who, %shard, %from, %to, "a replica is to move");
+        tracing::info!(%who, %shard, %from, %to, "replica move requested");
         let work = Work::Move { shard, from, to };
         Ok(Response::new(work::watch(who, node, work)))
     }
@@ -338,7 +286,7 @@ impl Cluster for Service {
         let node = self.node()?;
         let asked = node.prefer_leader(shard, to).await;
         asked.map_err(|why| refused(&why))?;
-        tracing::info!(%who, %shard, %to, "a lead is to move");
+        tracing::info!(%who, %shard, %to, "leadership transfer requested");
         let work = Work::Transfer { shard, to };
         Ok(Response::new(work::watch(who, node, work)))
     }
@@ -388,7 +336,7 @@ impl Cluster for Service {
         let answer = recovery::shard::recover(&self.broker, &node, &request).await?;
         if answer.recovered {
             let (shard, by) = (request.shard, request.node);
-            tracing::warn!(%who, shard, node = by, "a shard was recovered by force");
+            tracing::warn!(%who, shard, node = by, "shard recovered by force");
         }
         Ok(Response::new(answer))
     }
@@ -399,106 +347,8 @@ impl Cluster for Service {
     ) -> Result<Response<proto::PredictLossResponse>, Status> {
         who(&request)?;
         let proto::PredictLossRequest { nodes, zone } = request.into_inner();
-        let node = self.node()?;
-        let overview = node.overview().await;
-        let cluster = node.placed(&overview);
-        let nodes: Vec<NodeId> = if nodes.is_empty() {
-            placement::nodes_of_zone(&cluster, &zone)
-        } else {
-            nodes.into_iter().map(NodeId).collect()
-        };
-        if nodes.is_empty() {
-            return Err(Status::not_found(format!("no node is in zone `{zone}`")));
-        }
-        let directory = &overview.directory;
-        if let Some(unknown) = nodes.iter().find(|id| !is_member(directory, **id)) {
-            return Err(refused(&Refused::UnknownNode(*unknown)));
-        }
-        let shards = placement::quorum_risk(&cluster, &nodes);
-        let topology = self.broker.topology();
-        let (queues, queue_count) = status::queues_of(&topology, &shards, status::QUEUES_MAX);
-        Ok(Response::new(proto::PredictLossResponse {
-            shards: shards.into_iter().map(|shard| shard.0).collect(),
-            queues,
-            queue_count,
-            problems: status::problems(&node, &overview),
-        }))
-    }
-}
-
-impl Service {
-    /// Makes a node leave, unless queues would lose their majority by it.
-    async fn remove(&self, node: &Node, id: NodeId, force: bool) -> Result<(), Status> {
-        let state = if force {
-            NodeState::Removed
-        } else {
-            NodeState::Leaving
-        };
-        if !self.may_leave(node, id, force).await? {
-            return Ok(());
-        }
-        set_state(node, id, state).await
-    }
-
-    /// Refuses a removal by which queues would lose their majority, unless it is forced. False
-    /// where the node has left before.
-    async fn may_leave(&self, node: &Node, id: NodeId, force: bool) -> Result<bool, Status> {
-        let overview = node.overview().await;
-        if !overview.directory.nodes.contains_key(&id) {
-            return Err(refused(&Refused::UnknownNode(id)));
-        }
-        if !is_member(&overview.directory, id) {
-            // There is nothing left to do, or to refuse.
-            return Ok(false);
-        }
-        let broken = node.would_break(&overview, id);
-        if !broken.is_empty() && !force {
-            let topology = self.broker.topology();
-            let (queues, count) = status::queues_of(&topology, &broken, 100);
-            let shards: Vec<String> = broken.iter().map(|shard| shard.0.to_string()).collect();
-            let more = count.saturating_sub(queues.len() as u64);
-            let more = if more > 0 {
-                format!(" and {more} more")
-            } else {
-                String::new()
-            };
-            return Err(Status::failed_precondition(format!(
-                "without node {id} these shards would have no majority: {}; their queues: {}{more}",
-                shards.join(", "),
-                queues.join(", "),
-            )));
-        }
-        Ok(true)
-    }
-}
-
-fn is_member(directory: &Directory, id: NodeId) -> bool {
-    let row = directory.nodes.get(&id);
-    row.is_some_and(|row| row.value.is_member())
-}
-
-async fn set_state(node: &Node, id: NodeId, state: NodeState) -> Result<(), Status> {
-    let set = node.set_state(id, state).await;
-    set.map_err(|why| refused(&why))
-}
-
-pub(super) fn refused(why: &Refused) -> Status {
-    let text = why.to_string();
-    match why {
-        Refused::UnknownNode(_)
-        | Refused::UnknownShard(_)
-        | Refused::UnknownToken(_)
-        | Refused::UnknownAdministrator(_) => Status::not_found(text),
-        Refused::Never(_) | Refused::NotNow(_) => Status::failed_precondition(text),
-        Refused::Unavailable(_) => Status::unavailable(text),
-    }
-}
-
-fn token_refused(error: &TokenError) -> Status {
-    let text = error.to_string();
-    match error {
-        TokenError::Issue(_) | TokenError::Useless => Status::invalid_argument(text),
-        TokenError::TooMany => Status::failed_precondition(text),
-        TokenError::Unavailable(_) => Status::unavailable(text),
+        cluster::predict_loss(&self.broker, nodes, &zone)
+            .await
+            .map(Response::new)
     }
 }

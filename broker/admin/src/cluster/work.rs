@@ -15,6 +15,7 @@ use warren_cluster_core::members::NodeState;
 use super::Answers;
 use crate::access::Administrator;
 use warren_api::admin_v1 as proto;
+use warren_runtime::cluster::progress::{Left, drain, remove};
 
 /// How often a watcher is told.
 const PERIOD: Duration = Duration::from_millis(300);
@@ -91,10 +92,10 @@ fn is_over(overview: &Overview, work: Work) -> Option<String> {
         Work::Move { shard, to, .. } => {
             let row = directory.replicas.get(&shard);
             let wanted = row.is_some_and(|row| row.value.on(to).is_some());
-            (!wanted).then(|| format!("shard {shard} is not to be on node {to} any more"))
+            (!wanted).then(|| format!("shard {shard} is no longer assigned to node {to}"))
         }
         Work::Transfer { to, .. } if state(to) != Some(NodeState::Active) => {
-            Some(format!("node {to} is not active any more"))
+            Some(format!("node {to} is no longer active"))
         }
         // Leads are evened out: this one may have been given back before it moved.
         Work::Transfer { shard, to } => {
@@ -102,17 +103,11 @@ fn is_over(overview: &Overview, work: Work) -> Option<String> {
             let first = first.and_then(|row| row.value.voters.first());
             let leader = overview.leaders().get(&shard).map(|(_, node)| *node);
             let wanted = first.is_some_and(|id| id.node() == to) || leader == Some(to);
-            (!wanted).then(|| format!("node {to} is not to lead shard {shard} any more"))
+            (!wanted)
+                .then(|| format!("node {to} is no longer the intended leader of shard {shard}"))
         }
         Work::Drain(_) | Work::Remove(_) => None,
     }
-}
-
-struct Left {
-    /// Units of work.
-    count: u32,
-    text: String,
-    is_done: bool,
 }
 
 fn left(node: &Node, overview: &Overview, work: Work) -> Left {
@@ -130,9 +125,11 @@ fn left(node: &Node, overview: &Overview, work: Work) -> Left {
             });
             let is_done = is_there && members.on(from).is_none();
             let text = match (members.on(to).is_some(), is_there) {
-                (false, _) => format!("node {to} is about to get a replica of shard {shard}"),
-                (true, false) => format!("node {to} catches up with shard {shard}"),
-                (true, true) if !is_done => format!("node {from} is about to leave shard {shard}"),
+                (false, _) => format!("creating a replica of shard {shard} on node {to}"),
+                (true, false) => format!("node {to} is catching up with shard {shard}"),
+                (true, true) if !is_done => {
+                    format!("removing the replica of shard {shard} from node {from}")
+                }
                 _ => format!("node {to} has the replica of shard {shard}"),
             };
             one(is_done, text)
@@ -143,7 +140,7 @@ fn left(node: &Node, overview: &Overview, work: Work) -> Left {
             let leader = leader.map(|(_, node)| node);
             let text = match leader {
                 Some(leader) => format!("node {leader} leads shard {shard}"),
-                None => format!("nobody leads shard {shard}"),
+                None => format!("shard {shard} has no leader"),
             };
             one(leader == Some(to), text)
         }
@@ -153,39 +150,6 @@ fn left(node: &Node, overview: &Overview, work: Work) -> Left {
 fn one(is_done: bool, text: String) -> Left {
     Left {
         count: u32::from(!is_done),
-        text,
-        is_done,
-    }
-}
-
-fn drain(overview: &Overview, id: NodeId) -> Left {
-    // As all see it: a node that is slow to answer may still lead.
-    let leaders = overview.leaders();
-    let count = leaders.values().filter(|(_, node)| *node == id).count() as u32;
-    Left {
-        count,
-        text: format!("node {id} leads {count} shards"),
-        is_done: count == 0,
-    }
-}
-
-fn remove(node: &Node, overview: &Overview, id: NodeId) -> Left {
-    let directory = &overview.directory;
-    let row = directory.nodes.get(&id);
-    let led = overview.led();
-    let on = led.values().filter(|it| it.members.on(id).is_some());
-    let count = on.count() as u32;
-    let has_left = row.is_none_or(|row| !row.value.is_member());
-    // A node that was asked to remove itself hears nothing any more once it has left.
-    let itself = id == node.node() && node.has_left();
-    let is_done = has_left || itself;
-    let text = if is_done {
-        format!("node {id} has left the cluster")
-    } else {
-        format!("node {id} has replicas of {count} shards")
-    };
-    Left {
-        count: if is_done { 0 } else { count.max(1) },
         text,
         is_done,
     }
@@ -247,7 +211,7 @@ mod tests {
         let row = directory.replicas.get_mut(&shard).expect("it has a row");
         row.value.voters.reverse();
         let why = is_over(&given_back, transfer);
-        let text = "node 2 is not to lead shard 1 any more";
+        let text = "node 2 is no longer the intended leader of shard 1";
         assert_eq!(why.as_deref(), Some(text));
         let from = NodeId(1);
         let (shard, to) = (ShardId(1), NodeId(9));

@@ -31,6 +31,7 @@ const OFFSET_MAX: i64 = 65_535 - 25_671 - NODES_MAX as i64;
 const POLL: Duration = Duration::from_millis(100);
 /// How long children may take to end after they were told to.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
+const DEMO_RESTART_DELAY: Duration = Duration::from_secs(3);
 
 /// Run a cluster on this machine until Ctrl-C.
 #[derive(clap::Args)]
@@ -50,6 +51,9 @@ pub(super) struct Arguments {
     /// deleted on exit).
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
+    /// Run a small sample workload, so that the web console has something to show.
+    #[arg(long)]
+    demo: bool,
 }
 
 #[derive(Subcommand)]
@@ -100,13 +104,18 @@ async fn serve(arguments: &Arguments) -> anyhow::Result<i32> {
     let settled = readiness::wait(nodes.at());
     let mut settled = std::pin::pin!(settled);
     let mut ready = false;
+    let mut demo = std::pin::pin!(demo(nodes.at()));
     loop {
         tokio::select! {
             () = signals.end() => break,
             () = &mut settled, if !ready => {
                 ready = true;
                 say("ready");
+                // Scripts parse standard output line by line.
+                warn(&format!("web console at {} (log in as guest, password guest)",
+                    nodes.console_url()));
             }
+            () = &mut demo, if ready && arguments.demo => {}
             request = control.next() => {
                 let answer = match request.command {
                     Command::Kill(node) => nodes.kill(node),
@@ -124,12 +133,24 @@ async fn serve(arguments: &Arguments) -> anyhow::Result<i32> {
     stop(&mut nodes, &mut signals).await
 }
 
+/// Runs the sample workload forever, and moves to the next node after a failure.
+async fn demo(nodes: Vec<readiness::At>) {
+    for node in nodes.iter().cycle() {
+        if let Err(error) = warren_perf::demo::run(node.amqp).await {
+            warn(&format!(
+                "the demo workload failed and will restart: {error:#}"
+            ));
+        }
+        tokio::time::sleep(DEMO_RESTART_DELAY).await;
+    }
+}
+
 /// Prints a line. Whoever read them may be gone, which is no reason to leave the nodes alone.
 fn say(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// The same for what went wrong.
+/// Prints a line to standard error.
 fn warn(line: &str) {
     let _ = writeln!(std::io::stderr(), "warren: {line}");
 }

@@ -168,6 +168,10 @@ impl Nodes {
         (1..=count).map(at).collect()
     }
 
+    pub(super) fn console_url(&self) -> String {
+        format!("http://{}/", self.addresses(1)[1].1)
+    }
+
     fn arguments(&self, number: u16) -> Vec<OsString> {
         let mut words: Vec<OsString> = vec![
             "start".into(),

@@ -21,6 +21,14 @@ const NAMES: &[(&str, &str)] = &[
         "management.cors_allow_origins",
         "management.cors.allow_origins",
     ),
+    (
+        "management.content_security_policy",
+        "management.csp.policy",
+    ),
+    (
+        "management.strict_transport_security",
+        "management.hsts.policy",
+    ),
     ("management.cors_max_age", "management.cors.max_age"),
     (
         "management.max_http_body_size",

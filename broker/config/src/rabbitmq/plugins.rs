@@ -84,11 +84,6 @@ pub(super) fn enable(config: &mut Config, names: &[String]) {
 
 /// What somebody has to know who enables it.
 pub fn note(name: &str) -> Option<String> {
-    if name == "rabbitmq_management" {
-        return Some(format!(
-            "of {name} Warren has the HTTP API, and no web page"
-        ));
-    }
     if [TIMESTAMP, ROUTING_NODE].contains(&name) {
         return Some(format!(
             "to enable {name}, list it in the enabled_plugins file or set its \

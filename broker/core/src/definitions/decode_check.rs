@@ -5,7 +5,8 @@ use warren_cluster_core::rows::{RowKey, Transaction, Write};
 use super::{
     BindingKey, ConnectionRow, ExchangeKey, ExchangeRow, IncarnationRow, ParameterKey,
     ParameterRow, PermissionKey, PermissionRow, PolicyKey, PolicyRow, QueueKey, QueueRow, RowError,
-    Tombstone, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey, VhostRow, kind,
+    Tombstone, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey, VhostRow,
+    WebSessionRow, kind,
 };
 
 /// A transaction would write a row that cannot be decoded.
@@ -48,6 +49,7 @@ pub(crate) fn check_row(row: &RowKey, value: &[u8]) -> Result<(), RowError> {
             IncarnationRow::decode(value),
         ),
         kind::CONNECTION => both(ConnectionRow::decode_key(key), ConnectionRow::decode(value)),
+        kind::WEB_SESSION => WebSessionRow::decode(value).map(drop),
         // Other kinds belong to the cluster layer.
         _ => Ok(()),
     }

@@ -34,6 +34,7 @@ mod queue_options;
 mod tombstone;
 mod user;
 mod vhost;
+mod web_session;
 
 pub use batching::TRANSACTION_BYTES_MAX;
 pub(crate) use batching::{StoreBatches, TransactionBatcher};
@@ -58,6 +59,7 @@ pub use queue_options::{
 pub use tombstone::Tombstone;
 pub use user::{ARGON_SINCE, HashingAlgorithm, UserKey, UserLimits, UserRow};
 pub use vhost::{VhostKey, VhostLimits, VhostRow};
+pub use web_session::{WEB_SESSIONS_SINCE, WebSessionRow};
 
 /// Kinds of rows. Numbers are never reused.
 pub mod kind {
@@ -73,6 +75,7 @@ pub mod kind {
     pub const POLICY: u8 = 11;
     pub const INCARNATION: u8 = 12;
     pub const CONNECTION: u8 = 13;
+    pub const WEB_SESSION: u8 = 14;
 }
 
 /// Where a row lives.

@@ -17,7 +17,7 @@ use crate::names::strip_line_breaks;
 use crate::operations::{Actor, Answer, Operation};
 use crate::server_names;
 use crate::shard::effect::Reply;
-use crate::shard::input::Input;
+use crate::shard::input::{BROWSING_SINCE, Input};
 use crate::topology::Queue;
 use crate::topology::object_limits::NewObjects;
 
@@ -288,10 +288,16 @@ impl Step<'_, '_> {
         let shard = queue.row.shard;
         let queue = queue.id();
         let input = match operation {
-            Operation::ListMessages { from, limit, .. } => Input::List {
+            Operation::ListMessages {
+                from,
+                limit,
+                body_bytes,
+                ..
+            } => Input::List {
                 queue,
                 from: *from,
                 limit: *limit,
+                body_bytes: *body_bytes,
                 asker,
                 token,
             },
@@ -307,8 +313,15 @@ impl Step<'_, '_> {
                 token,
             },
         };
-        let is_known = self.scene.topology.cluster_version() >= OPTIONS_SINCE;
-        if !is_known && !matches!(input, Input::Purge { .. }) {
+        let since = match input {
+            Input::Purge { .. } => 0,
+            Input::List {
+                body_bytes: Some(_),
+                ..
+            } => BROWSING_SINCE,
+            _ => OPTIONS_SINCE,
+        };
+        if self.scene.topology.cluster_version() < since {
             let text =
                 "this operation is not supported until all nodes of the cluster have been upgraded";
             return Err(Exception::precondition(text));

@@ -39,6 +39,8 @@ pub enum Operation {
         name: Vec<u8>,
         from: MessageId,
         limit: u32,
+        /// Requests the contents too, with at most this many bytes of each body.
+        body_bytes: Option<u32>,
     },
     /// Deletes those of these messages that wait. Answered as a purge is.
     DiscardMessages {

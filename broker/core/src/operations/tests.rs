@@ -692,7 +692,12 @@ fn single_messages_are_asked_for_once_all_nodes_know_how() {
     let mut world = World::new();
     assert!(world.run(1, queue("q", true, false)).is_ok());
     let (name, from, limit) = (b"q".to_vec(), MessageId(0), 1);
-    let list = Operation::ListMessages { name, from, limit };
+    let list = Operation::ListMessages {
+        name,
+        from,
+        limit,
+        body_bytes: None,
+    };
     let page = world.run(0, list.clone()).expect("there is a page");
     assert_eq!(page, Answer::Messages(Box::default()));
     let (name, messages) = (b"q".to_vec(), vec![MessageId(7)]);

@@ -9,7 +9,7 @@ use warren_cluster_core::machine::Context;
 
 use crate::discards::Discard;
 use crate::ids::{MessageId, QueueId, SessionId, Token};
-use crate::message::MessageParts;
+use crate::message::{MessageParts, head_len};
 use crate::shard::delivery::Delivery;
 use crate::shard::queue::reference::MessageRef;
 
@@ -35,6 +35,7 @@ pub(super) struct Listing {
     limit: u32,
     room: u32,
     bytes: u64,
+    body_bytes: Option<u32>,
     found: Vec<WaitingMessage>,
 }
 
@@ -70,13 +71,19 @@ impl Shard {
             return;
         }
         match input {
-            Input::List { from, limit, .. } => self.leader.listings.push(Listing {
+            Input::List {
+                from,
+                limit,
+                body_bytes,
+                ..
+            } => self.leader.listings.push(Listing {
                 queue,
                 asker: (asker, token),
                 next: from.0,
                 limit: limit.max(1),
                 room: PAGE_MESSAGES,
                 bytes: PAGE_BYTES,
+                body_bytes,
                 found: Vec::new(),
             }),
             Input::Discard { messages, .. } => {
@@ -114,6 +121,12 @@ impl Shard {
 }
 
 impl Listing {
+    fn content(&self, message: Option<&Bytes>) -> Option<Bytes> {
+        let message = message?;
+        let wanted = head_len(message).saturating_add(self.body_bytes?);
+        Some(message.slice(..message.len().min(wanted as usize)))
+    }
+
     /// False while a message has to be read.
     fn go_on(&mut self, slot: &Slot, context: &mut Context<'_, Effect>) -> bool {
         let queue = &slot.queue;
@@ -135,6 +148,7 @@ impl Listing {
                     due: due(slot, id, message, context.now),
                     size: parts.map_or_else(|| message.body_len(), |it| it.body.len() as u64),
                     names: parts.map(|it| (copy(it.exchange), copy(it.routing_key))),
+                    content: self.content(bytes.as_ref()).unwrap_or_default(),
                 });
                 self.limit -= 1;
                 self.bytes = self.bytes.saturating_sub(u64::from(len));

@@ -72,6 +72,8 @@ pub struct WaitingMessage {
     pub size: u64,
     /// Its exchange and its routing key; `None` where no node has it as it was published.
     pub names: Option<(Bytes, Bytes)>,
+    /// The encoded message with its body truncated. Empty if it was not requested or is corrupt.
+    pub content: Bytes,
 }
 
 /// Some of the messages that wait in a queue, in the order of their ids.

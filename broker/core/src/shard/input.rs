@@ -11,6 +11,9 @@ use super::command::Target;
 use crate::definitions::DestinationKind;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
+/// The cluster version from which [`Input::List`] can request the contents of messages.
+pub const BROWSING_SINCE: u32 = 3;
+
 /// What a queue is asked to be, as far as its shard must know.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct QueueConfig {
@@ -162,6 +165,8 @@ pub enum Input {
         /// The first message that is wanted, and how many.
         from: MessageId,
         limit: u32,
+        /// Requests the contents too, with at most this many bytes of each body.
+        body_bytes: Option<u32>,
         asker: SessionId,
         token: Token,
     },

@@ -57,6 +57,8 @@ const LIST: u8 = 15;
 const DISCARD: u8 = 16;
 /// From cluster version 3.
 const COUNT_PENDING: u8 = 17;
+/// `LIST` with contents. From cluster version 3.
+const BROWSE: u8 = 18;
 
 /// Appends an input for a leader elsewhere.
 ///
@@ -291,7 +293,7 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
     let kind = reader.u8()?;
     Ok(match kind {
         CLOSE | PURGE | COUNT | COUNT_PENDING => question(kind, reader)?,
-        LIST | DISCARD => messages::question(kind, reader)?,
+        LIST | BROWSE | DISCARD => messages::question(kind, reader)?,
         DETACH | GONE | CREDIT | GET => of_holder(kind, reader)?,
         ATTACH | ATTACH_TIMED => Input::Attach(attach(kind == ATTACH_TIMED, reader)?),
         SETTLE => Input::Settle(settle(reader)?),
@@ -536,6 +538,7 @@ pub fn encode_effect(effect: &Effect, out: &mut SendBuffer) {
         } => {
             put_answer(REPLY, *asker, *token, head);
             put_reply(reply, head);
+            messages::put_contents(reply, out);
         }
         Effect::Closed { .. }
         | Effect::Dropped { .. }
@@ -612,7 +615,7 @@ fn put_reply(reply: &Reply, out: &mut impl BufMut) {
         Reply::NotEmpty => out.put_u8(5),
         Reply::Recalled => out.put_u8(6),
         Reply::Messages(page) => {
-            out.put_u8(7);
+            out.put_u8(if messages::has_contents(page) { 9 } else { 7 });
             messages::put_page(page, out);
         }
     }
@@ -711,7 +714,7 @@ fn answer(
         _ => Effect::Reply {
             asker: session,
             token,
-            reply: reply(reader)?,
+            reply: reply(reader, whole)?,
         },
     })
 }
@@ -730,7 +733,7 @@ fn delivered(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Delivered, Malfor
     })
 }
 
-fn reply(reader: &mut Reader<'_>) -> Result<Reply, Malformed> {
+fn reply(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Reply, Malformed> {
     Ok(match reader.u8()? {
         0 => Reply::NoQueue,
         1 => Reply::Counts {
@@ -752,6 +755,7 @@ fn reply(reader: &mut Reader<'_>) -> Result<Reply, Malformed> {
             messages: reader.u64()?,
             bytes: reader.u64()?,
         },
+        9 => Reply::Messages(Box::new(messages::page_with_contents(reader, whole)?)),
         _ => return Err(reader.malformed("unknown reply")),
     })
 }

@@ -127,6 +127,7 @@ impl Topology {
             kind::POLICY => self.apply_policy(step),
             kind::PARAMETER => self.apply_parameter(step),
             kind::CONNECTION => self.apply_connection(step),
+            kind::WEB_SESSION => self.apply_web_session(step.change),
             // Other kinds are not ours.
             _ => Ok(()),
         }

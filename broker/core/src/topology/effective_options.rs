@@ -20,6 +20,8 @@ use crate::definitions::{
 };
 use crate::message;
 
+pub mod explain;
+
 /// The longest name that an exchange can have.
 const NAME_BYTES_MAX: usize = 255;
 

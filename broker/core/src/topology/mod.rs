@@ -50,10 +50,11 @@ mod table;
 mod topic;
 mod unreadable;
 mod vhost;
+mod web_sessions;
 
 pub use connection_counts::Open;
 use connection_counts::Usage;
-pub use effective_options::PublishRules;
+pub use effective_options::{PublishRules, explain};
 pub use password_cache::PasswordCache;
 pub use policies::{Policies, Policy};
 pub use route::{RouteBuffer, RouteCache};
@@ -123,6 +124,7 @@ struct Indexes {
     /// Those of the whole cluster.
     parameters: OrdMap<Arc<str>, (Version, Arc<ParameterRow>)>,
     usage: Usage,
+    web_sessions: web_sessions::ByDigest,
 }
 
 /// A vhost and all that is in it.
@@ -293,6 +295,7 @@ impl Topology {
                 incarnations: OrdMap::new(),
                 parameters: OrdMap::new(),
                 usage: Usage::default(),
+                web_sessions: OrdMap::new(),
             },
         }
     }

@@ -19,6 +19,7 @@ use crate::exception::{Exception, resource};
 use crate::{message, splitmix};
 
 mod cache;
+pub mod explain;
 
 pub use cache::RouteCache;
 

@@ -15,7 +15,7 @@ use crate::{guard, openapi};
 use warren_config::rabbitmq::RABBITMQ_VERSION;
 
 /// Bytes of the form of a login, which anybody may send.
-const FORM_BYTES_LIMIT: usize = 16 << 10;
+pub(super) const FORM_BYTES_LIMIT: usize = 16 << 10;
 
 const CALLER: Schema = Object(
     "Caller",
@@ -25,7 +25,7 @@ const CALLER: Schema = Object(
         ("is_internal_user", Boolean),
     ],
 );
-const LOGIN: Schema = Object("Login", &[("username", Text), ("password", Text)]);
+pub(super) const LOGIN: Schema = Object("Login", &[("username", Text), ("password", Text)]);
 const SESSION: Schema = Object("Session", &[("user", CALLER), ("token", Map)]);
 
 #[rustfmt::skip]
@@ -39,7 +39,7 @@ pub(super) fn routes() -> Vec<Route> {
             "Returns the caller's name and tags", whoami).gives(&CALLER),
         Route::post("/api/login", Nothing, "Checks the username and password in a form", login)
             .takes_form(&LOGIN).gives(&SESSION).body_limit(|_| FORM_BYTES_LIMIT),
-        Route::delete("/api/login", Nothing, "Logs out; the node keeps no session", logout)
+        Route::delete("/api/login", Nothing, "Does nothing; see DELETE /api/session", logout)
             .body_limit(|_| FORM_BYTES_LIMIT),
     ]
 }
@@ -74,7 +74,7 @@ async fn login(call: Call) -> Answer {
     let password = password.into_bytes();
     guard::fresh(&call).await?;
     let login = Login { user, password };
-    let identity = guard::log_in(&call.broker, &login, call.caller.address).await?;
+    let identity = guard::log_in(&call, &login).await?;
     let token = json!({ "type": "basic", "value": token });
     answer::object(&call, &json!({ "user": shown(&identity), "token": token }))
 }

@@ -18,6 +18,7 @@ use crate::answer::{self, Answer, blocking};
 use crate::call::{Call, short};
 use crate::error::Error;
 use crate::list::{Row, list};
+use crate::names;
 use crate::route::Needs::Management;
 use crate::route::Schema::{Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
@@ -32,6 +33,8 @@ const BINDING: Schema = Object(
         ("routing_key", Text),
         ("arguments", Map),
         ("properties_key", Text),
+        ("source_encoded", Optional(&Text)),
+        ("destination_encoded", Optional(&Text)),
     ],
 );
 const SETTINGS: Schema = Object(
@@ -109,7 +112,7 @@ impl BindingRow {
 impl Serialize for BindingRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let ((source, kind, destination, key), arguments) = (self.parts(), self.arguments());
-        let shown = json!({
+        let mut shown = json!({
             "vhost": self.vhost(),
             "source": String::from_utf8_lossy(source),
             "destination": String::from_utf8_lossy(destination),
@@ -118,6 +121,14 @@ impl Serialize for BindingRow {
             "arguments": table_to_json(&arguments),
             "properties_key": properties_key::of(key, &arguments),
         });
+        for (field, name) in [
+            ("source_encoded", source),
+            ("destination_encoded", destination),
+        ] {
+            if let Some(encoded) = names::encoded(name) {
+                shown[field] = encoded.into();
+            }
+        }
         shown.serialize(serializer)
     }
 }

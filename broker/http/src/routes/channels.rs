@@ -45,6 +45,9 @@ const CHANNEL: Schema = Object(
         ("messages_unconfirmed", Optional(&Integer)),
         ("message_stats", Optional(&Map)),
         ("consumer_details", Optional(&List(&CONSUMER))),
+        ("global_prefetch_count", Optional(&Integer)),
+        ("messages_uncommitted", Optional(&Integer)),
+        ("acks_uncommitted", Optional(&Integer)),
     ],
 );
 pub(super) const CONSUMER: Schema = Object(

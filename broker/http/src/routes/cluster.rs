@@ -4,10 +4,13 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use warren_cluster::cluster::Cluster;
+use warren_cluster_core::ids::NodeId;
 
 use super::queue_changes;
 use crate::answer::{self, Answer};
 use crate::call::Call;
+use crate::described::{Described, described};
 use crate::error::Error;
 use crate::route::Needs::Administrator;
 use crate::route::Route;
@@ -45,6 +48,33 @@ pub(super) fn members(broker: &Broker) -> BTreeMap<String, bool> {
     let members = directory.nodes.iter().filter(|it| it.1.value.is_member());
     let members = members.map(|(id, row)| (row.value.name.clone(), running.contains(id)));
     members.collect()
+}
+
+described! {
+    pub(super) struct MissingNode {
+        name: String,
+        cause: String,
+    }
+}
+
+pub(super) fn node_name(cluster: &Cluster, node: NodeId) -> String {
+    let directory = cluster.directory();
+    directory
+        .nodes
+        .get(&node)
+        .map_or_else(|| node.to_string(), |row| row.value.name.clone())
+}
+
+/// The nodes whose part of a response is missing.
+pub(super) fn missing_nodes(
+    cluster: &Cluster,
+    causes: BTreeMap<NodeId, String>,
+) -> Vec<MissingNode> {
+    let missing = |(node, cause)| MissingNode {
+        name: node_name(cluster, node),
+        cause,
+    };
+    causes.into_iter().map(missing).collect()
 }
 
 async fn rebalance(call: Call) -> Answer {

@@ -41,6 +41,14 @@ const CONNECTION: Schema = Object(
         ("channels", Optional(&Integer)),
         ("recv_oct", Optional(&Integer)),
         ("send_oct", Optional(&Integer)),
+        ("timeout", Optional(&Integer)),
+        ("frame_max", Optional(&Integer)),
+        ("channel_max", Optional(&Integer)),
+        ("ssl_protocol", Optional(&Text)),
+        ("ssl_cipher", Optional(&Text)),
+        ("peer_cert_subject", Optional(&Text)),
+        ("peer_cert_issuer", Optional(&Text)),
+        ("peer_cert_validity", Optional(&Text)),
     ],
 );
 const BRIEF: Schema = Object(

@@ -8,15 +8,14 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::IntoResponse as _;
-use bytes::Bytes;
 use memchr::memmem;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use warren_broker_core::interchange::plan::{Action, Entry};
 use warren_broker_core::interchange::{ObjectKind, Scope, parse};
 use warren_broker_core::topology::Topology;
 
-use crate::answer::{self, Answer, blocking};
+use crate::answer::{self, Answer, blocking, has_already};
 use crate::call::Call;
 use crate::error::Error;
 use crate::guard;
@@ -51,18 +50,6 @@ pub(super) fn routes() -> Vec<Route> {
     .into_iter().flat_map(both).collect()
 }
 
-/// An export, which has its place until the last byte is sent.
-struct File {
-    text: Vec<u8>,
-    _place: SemaphorePermit<'static>,
-}
-
-impl AsRef<[u8]> for File {
-    fn as_ref(&self) -> &[u8] {
-        &self.text
-    }
-}
-
 fn vhost_name(call: &Call) -> Result<Option<String>, Error> {
     let name = call.segment("vhost").map(|_| call.text("vhost"));
     Ok(name.transpose()?.map(str::to_owned))
@@ -77,11 +64,10 @@ async fn get(call: Call) -> Answer {
         let mut text = Vec::new();
         export(&broker, scope, false, &mut |it| text.extend_from_slice(it)).ok()?;
         let tag = format!("\"{:.16x}\"", Sha256::digest(&text));
-        let _place = place;
-        Some((File { text, _place }, tag))
+        Some((answer::json_holding(text, Some(place)), tag))
     });
     let missing = || Error::bad_request("vhost_not_found");
-    let (file, tag) = written.await?.ok_or_else(missing)?;
+    let (mut response, tag) = written.await?.ok_or_else(missing)?;
     if has_already(&call.headers, &tag) {
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, tag)]).into_response());
     }
@@ -89,17 +75,10 @@ async fn get(call: Call) -> Answer {
     // Hashes of passwords leave the node with it.
     let event = Event::new("definitions", "export");
     audit::describe(vhost_name(&call)?.iter().fold(event, Event::vhost));
-    let mut response = answer::json(Bytes::from_owner(file));
     let download = call.option("download").and_then(attachment);
     let download = download.map(|it| (header::CONTENT_DISPOSITION, it));
     response.headers_mut().extend(download);
     Ok(([(header::ETAG, tag)], response).into_response())
-}
-
-fn has_already(headers: &HeaderMap, tag: &str) -> bool {
-    let lines = headers.get_all(header::IF_NONE_MATCH).into_iter();
-    let mut tags = lines.flat_map(|line| line.to_str().unwrap_or_default().split(','));
-    tags.any(|given| [tag, "*"].contains(&given.trim().trim_start_matches("W/")))
 }
 
 /// The name is the caller's text: what could mean anything in a header or a folder is replaced.

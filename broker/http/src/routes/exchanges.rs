@@ -15,6 +15,7 @@ use crate::call::{Call, short};
 use crate::error::Error;
 use crate::figures::{Figures, MessageStats, OPTIONS, ROUTING};
 use crate::list::{Key, Row, list};
+use crate::names;
 use crate::route::Needs::Management;
 use crate::route::Schema::{Boolean, Integer, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
@@ -34,6 +35,7 @@ const EXCHANGE: Schema = Object(
         ("policy", Optional(&Text)),
         ("messages_delayed", Optional(&Integer)),
         ("message_stats", Optional(&Map)),
+        ("name_encoded", Optional(&Text)),
     ],
 );
 const SETTINGS: Schema = Object(
@@ -95,6 +97,9 @@ impl ExchangeRow {
             "arguments": table_to_json(&row.arguments),
             "user_who_performed_action": declarer,
         });
+        if let Some(encoded) = names::encoded(name) {
+            shown["name_encoded"] = encoded.into();
+        }
         let takes = |policy: &PolicyRow| policy.apply_to.takes_exchanges() && !name.is_empty();
         if let Some(policy) = self.vhost.policies().find(PolicyKind::User, name, takes) {
             shown["policy"] = json!(policy.name);

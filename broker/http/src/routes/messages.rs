@@ -102,7 +102,18 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-fn caller(call: &Call) -> Result<Caller, Error> {
+/// Waits for one of [`LARGE`], if a body of this size needs it.
+pub(super) async fn large_permit(bytes: usize) -> Result<Option<SemaphorePermit<'static>>, Error> {
+    if bytes <= SMALL_BYTES_MAX {
+        return Ok(None);
+    }
+    let permit = tokio::time::timeout(LARGE_WAIT, LARGE.acquire()).await;
+    permit
+        .map(Result::ok)
+        .map_err(|_| Error::unavailable("too many large messages are being read; try again later"))
+}
+
+pub(super) fn caller(call: &Call) -> Result<Caller, Error> {
     Ok(Caller {
         user: Some(call.caller.name().into()),
         vhost: call.vhost()?.name().clone(),
@@ -332,12 +343,8 @@ impl Listing {
         while piece.len() < PIECE_BYTES
             && let Some(got) = self.next.take()
         {
-            if got.message.body.len() > SMALL_BYTES_MAX && self.place.is_none() {
-                let free = tokio::time::timeout(LARGE_WAIT, LARGE.acquire()).await;
-                let busy = || {
-                    Error::unavailable("too many large messages are being read; try again later")
-                };
-                self.place = Some(free.ok().and_then(Result::ok).ok_or_else(busy)?);
+            if self.place.is_none() {
+                self.place = large_permit(got.message.body.len()).await?;
             }
             let form = self.form;
             let text = match got.message.body.len() > AT_ONCE_BYTES_MAX {

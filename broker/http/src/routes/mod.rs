@@ -1,17 +1,22 @@
 //! The route table. Each submodule defines a group of routes and their handlers.
 
 mod about;
+mod audit_log;
+mod backups;
 mod bindings;
+mod browse;
 mod channels;
 mod checks;
 mod cluster;
 mod connections;
 mod definitions;
 mod exchanges;
+mod explain;
 mod features;
 mod health;
 mod limits;
 mod listeners;
+mod membership;
 mod messages;
 mod node_memory;
 mod nodes;
@@ -19,8 +24,11 @@ mod overview;
 mod parameters;
 mod permissions;
 mod policies;
+mod problems;
 mod queue_changes;
 mod queue_lists;
+mod search;
+mod sessions;
 mod unsupported;
 mod users;
 mod vhosts;
@@ -57,6 +65,14 @@ pub fn all() -> &'static [Route] {
             bindings::routes,
             definitions::routes,
             features::routes,
+            sessions::routes,
+            problems::routes,
+            search::routes,
+            browse::routes,
+            explain::routes,
+            membership::routes,
+            backups::routes,
+            audit_log::routes,
             unsupported::routes,
         ];
         families.iter().flat_map(|routes| routes()).collect()

@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::figures::{Family, Figures, Names, OPTIONS, entries, names};
 use crate::list::list;
 use crate::route::Needs::{Administrator, Monitoring};
-use crate::route::Schema::{Boolean, Integer, Object, Optional, Text};
+use crate::route::Schema::{Boolean, Integer, List, Object, Optional, Text};
 use crate::route::{Route, Schema};
 use warren_config::rabbitmq::RABBITMQ_VERSION;
 use warren_config::rabbitmq::plugins;
@@ -37,6 +37,13 @@ const NODE: Schema = Object(
         ("disk_free_alarm", Optional(&Boolean)),
         ("fd_used", Optional(&Integer)),
         ("fd_total", Optional(&Integer)),
+        ("sockets_used", Optional(&Integer)),
+        ("sockets_total", Optional(&Integer)),
+        ("processors", Optional(&Integer)),
+        ("os_pid", Optional(&Text)),
+        ("db_dir", Optional(&Text)),
+        ("config_files", Optional(&List(&Text))),
+        ("enabled_plugins", Optional(&List(&Text))),
     ],
 );
 const ATTEMPTS: Schema = Object(

@@ -31,6 +31,7 @@ const OVERVIEW: Schema = Object(
         ("churn_rates", Optional(&Map)),
         ("node", Optional(&Text)),
         ("listeners", Optional(&List(&Map))),
+        ("exchange_types", Optional(&List(&Map))),
     ],
 );
 

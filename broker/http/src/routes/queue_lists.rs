@@ -22,8 +22,9 @@ use crate::figures::{
     DELIVERIES, ENQUEUES, Figures, GarbageCollection, LENGTHS, MessageStats, OPTIONS, entries,
 };
 use crate::list::{Key, Row, list, list_chosen};
+use crate::names;
 use crate::route::Needs::Management;
-use crate::route::Schema::{Boolean, Integer, List, Map, Object, Optional, Text};
+use crate::route::Schema::{Any, Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::statistics::history::{self, Series};
 use warren_runtime::broker::statistics::queue_index::{Indexed, QueueIndex};
@@ -56,6 +57,12 @@ const QUEUE: Schema = Object(
         ("members", Optional(&List(&Text))),
         ("online", Optional(&List(&Text))),
         ("consumer_details", Optional(&List(&CONSUMER))),
+        ("name_encoded", Optional(&Text)),
+        ("messages_delayed", Optional(&Integer)),
+        ("messages_dlx", Optional(&Integer)),
+        ("memory", Optional(&Integer)),
+        ("delivery_limit", Optional(&Any)),
+        ("owner_pid_details", Optional(&Map)),
     ],
 );
 const REPLICA: Schema = Object("Replica", &[("Node Name", Text), ("Raft State", Text)]);
@@ -119,7 +126,7 @@ async fn all(call: Call) -> Answer {
     .await
 }
 
-fn find(call: &Call) -> Result<(Arc<Vhost>, Arc<Queue>), Error> {
+pub(super) fn find(call: &Call) -> Result<(Arc<Vhost>, Arc<Queue>), Error> {
     let vhost = call.vhost()?;
     let queue = vhost.queue(call.bytes("name")).cloned();
     Ok((vhost, queue.ok_or_else(Error::not_found)?))
@@ -236,7 +243,7 @@ fn node_of(view: &View, shard: ShardId) -> &str {
     node.map_or("", |it| &it.name)
 }
 
-fn state_of(view: &View, shard: ShardId) -> &'static str {
+pub(super) fn state_of(view: &View, shard: ShardId) -> &'static str {
     // A node of an older version says nothing, and may well lead.
     let is_silent = |node: &NodeView| node.is_running && node.summary.is_none();
     if view.leader(shard).is_some() || view.members(shard).any(is_silent) {
@@ -285,6 +292,9 @@ impl QueueRow {
             "node" => self.node(),
             "state" => state_of(&self.figures().view, row.shard),
         );
+        if let Some(encoded) = names::encoded(&queue.name) {
+            entries!(map, "name_encoded" => encoded);
+        }
         if row.kind == QueueKind::Quorum {
             let members = || self.figures().view.members(row.shard);
             let online = members().filter(|it| it.is_running);

@@ -57,6 +57,9 @@ pub(super) fn routes() -> Vec<Route> {
         Route::put("/api/users/{user}", Administrator,
             "Creates or updates a user; omitting both password and hash clears the password", put)
             .takes(&SETTINGS),
+        Route::put("/api/users/{user}/tags", Administrator,
+            "Replaces a user's tags and keeps the password", set_tags)
+            .takes(&Object("UserTags", &[("tags", List(&Text))])),
         Route::delete("/api/users/{user}", Administrator, "Deletes a user", delete),
         Route::get("/api/auth/hash_password/{password}", Administrator,
             "Returns a salted hash of the password", hash_password).gives(&HASH),
@@ -114,6 +117,14 @@ async fn one(call: Call) -> Answer {
     let user = call.user()?;
     audit::describe(read_event().name(&user.name));
     answer::object(&call, &UserRow(user))
+}
+
+async fn set_tags(call: Call) -> Answer {
+    let (name, tags) = (call.text("user")?, call.fields().await?.tags("tags")?);
+    let tags = tags.ok_or_else(|| Error::bad_request("tags_not_present"))?;
+    call.change(|topology| users::set_tags(topology, name, &tags))
+        .await?;
+    answer::done()
 }
 
 async fn put(call: Call) -> Answer {

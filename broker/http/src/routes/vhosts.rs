@@ -36,6 +36,8 @@ const VHOST: Schema = Object(
         ("cluster_state", Map),
         ("messages", Optional(&Integer)),
         ("message_stats", Optional(&Map)),
+        ("messages_ready", Optional(&Integer)),
+        ("messages_unacknowledged", Optional(&Integer)),
     ],
 );
 const SETTINGS: Schema = Object(

@@ -89,6 +89,9 @@ pub(super) fn announce(config: &Config, ports: &[Port]) -> anyhow::Result<()> {
     let path = config.data_dir.join("node.json");
     write_node_file(&path, format!("{document:#}\n").as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))?;
+    for port in ports.iter().filter(|it| it.service == Service::Http) {
+        tracing::info!("web console at {}{}/", origin(port), config.path_prefix);
+    }
     telemetry::announce(line);
     if config.is_drop_in {
         super::supervisor::notify_ready();
@@ -96,4 +99,13 @@ pub(super) fn announce(config: &Config, ports: &[Port]) -> anyhow::Result<()> {
         telemetry::announce("Server startup complete".to_owned());
     }
     Ok(())
+}
+
+/// The scheme, host and port at which a browser on this machine reaches a listener.
+fn origin(port: &Port) -> String {
+    let scheme = if port.tls.is_some() { "https" } else { "http" };
+    match port.address.ip().is_unspecified() {
+        true => format!("{scheme}://localhost:{}", port.address.port()),
+        false => format!("{scheme}://{}", port.address),
+    }
 }

@@ -161,7 +161,7 @@ async fn start(
         "the certificate monitor",
         certificates::watch(Arc::clone(&broker)),
     ));
-    let backups = Arc::new(Backups::new(Arc::clone(&broker), broker.lane().cluster()));
+    let backups = Arc::new(Backups::of(&broker));
     let routes = warren_admin::routes(&broker, &backups)?;
     let cluster = cluster::start(&broker, port, amqp, http, routes).await?;
     tokio::spawn(events::follow(Arc::clone(&broker), Arc::clone(&cluster)));

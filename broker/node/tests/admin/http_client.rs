@@ -22,6 +22,7 @@ pub(crate) struct Client {
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
+    head: String,
     pub(crate) body: String,
 }
 
@@ -73,13 +74,20 @@ impl Reply {
         let mut text = Vec::new();
         // A node that has not read the body may reset the connection behind its answer.
         let _ = stream.read_to_end(&mut text).await;
-        let text = String::from_utf8(text).expect("is text");
+        let text = String::from_utf8_lossy(&text);
         let (head, body) = text.split_once("\r\n\r\n").expect("has a head");
         let status = head.split(' ').nth(1).and_then(|it| it.parse().ok());
         Self {
             status: status.expect("has a status"),
+            head: head.to_owned(),
             body: body.to_owned(),
         }
+    }
+
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.head
+            .lines()
+            .find_map(|it| it.strip_prefix(name)?.strip_prefix(": "))
     }
 
     /// The body; `null` where it is no JSON.

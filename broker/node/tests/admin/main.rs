@@ -7,6 +7,7 @@ mod backups;
 mod cluster;
 mod cluster_mismatch;
 mod connection_statistics;
+mod console;
 mod definition_files;
 mod events;
 mod http_client;
@@ -86,7 +87,7 @@ impl Node {
         let ports = warren_runtime::ports::Port::configured(&config).expect("the usual ones");
         let broker = Arc::new(Broker::new(config, Registry::default(), ports));
         definitions::open(&broker).expect("opens");
-        let backups = Arc::new(Backups::new(Arc::clone(&broker), broker.lane().cluster()));
+        let backups = Arc::new(Backups::of(&broker));
         let routes = routes(&broker, &backups).expect("serves");
         let cluster = warren::node::cluster::start(&broker, listener, any, any, routes).await;
         let cluster = cluster.expect("founds");

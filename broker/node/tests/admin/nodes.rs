@@ -270,7 +270,8 @@ async fn a_removal_from_shards_without_a_majority_names_the_queues_and_wants_for
         force: false,
     };
     let text = refusal(cluster.remove_node(request).await);
-    let wanted = "without node 2 these shards would have no majority: 1, 2; their queues: ";
+    let wanted = "cannot remove node 2: these shards would have no majority: 1, 2; \
+                  affected queues: ";
     let queues = text.strip_prefix(wanted).expect(&text);
     let topology = nodes[0].broker.topology().clone();
     assert!(topology.queues().next().is_some());

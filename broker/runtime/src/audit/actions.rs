@@ -8,7 +8,7 @@ const DEFINITIONS: &str = "binding definition exchange operator-policy parameter
 const CHANGES: &str = "create change delete";
 
 /// Other kinds, with their verbs.
-const OTHERS: [(&str, &str); 17] = [
+const OTHERS: [(&str, &str); 18] = [
     ("administrator", "create revoke"),
     ("audit", "gap overflow"),
     ("authority", "rotate"),
@@ -19,13 +19,14 @@ const OTHERS: [(&str, &str); 17] = [
     ("definitions", "export import"),
     ("join-token", "create revoke"),
     ("login", ""),
-    ("message", "get move publish"),
+    ("message", "browse get move publish replay"),
     (
         "node",
         "add change configure drain join remove replace resume shutdown start stop",
     ),
     ("queue", "discard purge"),
     ("request", ""),
+    ("session", "revoke"),
     ("shard", "move recover transfer"),
     ("statistics", "reset"),
     ("user", "read"),

@@ -278,6 +278,7 @@ fn user<'a>(who: &'a Principal, event: &'a Event) -> Option<User<'a>> {
 fn categorized(event: &Event) -> (&'static str, &'static [&'static str]) {
     match (event.action, is_about_a_user(event)) {
         (("login", _), _) => ("authentication", &["start"]),
+        (("session", _), _) => ("authentication", &["end"]),
         (("request", _), _) => ("api", &["access"]),
         (("audit", _), _) => ("process", &["info"]),
         (("node", "start"), _) => ("process", &["start"]),
@@ -288,7 +289,7 @@ fn categorized(event: &Event) -> (&'static str, &'static [&'static str]) {
         (_, true) => ("iam", &["user", "change"]),
         ((_, "create"), _) => ("configuration", &["creation"]),
         ((_, "delete" | "revoke"), _) => ("configuration", &["deletion"]),
-        ((_, "export" | "get"), _) => ("configuration", &["access"]),
+        ((_, "browse" | "export" | "get"), _) => ("configuration", &["access"]),
         _ => ("configuration", &["change"]),
     }
 }

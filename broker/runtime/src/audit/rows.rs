@@ -60,7 +60,7 @@ pub(super) fn changes(
             continue;
         }
         let trail = match row.kind {
-            kind::TOMBSTONE | kind::INCARNATION | kind::CONNECTION => continue,
+            kind::TOMBSTONE | kind::INCARNATION | kind::CONNECTION | kind::WEB_SESSION => continue,
             _ if who.is_administrator && !is_object(row) => Trail::Administration,
             _ if !who.is_administrator && is_transient(topology, row, after.as_deref()) => {
                 Trail::Transient

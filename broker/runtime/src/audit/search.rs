@@ -5,11 +5,13 @@
 //! - An unreachable node is reported, and other nodes' copies of its administration trail are used.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::task::JoinSet;
+use tonic::Status;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::NodeId;
 
@@ -20,6 +22,30 @@ use super::{Audit, replication};
 use warren_api::admin_v1::AuditFilter;
 
 const TOPIC: &str = "audit.page";
+/// No record has a longer text in a searchable field.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// Validates a filter, and converts its address to the form that records use.
+pub fn checked(mut filter: AuditFilter) -> Result<AuditFilter, Status> {
+    let texts = [&filter.user, &filter.action, &filter.vhost, &filter.object];
+    if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX) {
+        let text = format!("a search term can have at most {TEXT_BYTES_MAX} bytes");
+        return Err(Status::invalid_argument(text));
+    }
+    if !["", "success", "failure", "unknown"].contains(&filter.outcome.as_str()) {
+        let text = "`outcome` must be success, failure or unknown";
+        return Err(Status::invalid_argument(text));
+    }
+    if !filter.action.is_empty() {
+        super::actions::check(&filter.action).map_err(Status::invalid_argument)?;
+    }
+    if !filter.address.is_empty() {
+        let address = filter.address.parse::<IpAddr>();
+        let address = address.map_err(|_| Status::invalid_argument("invalid IP address"))?;
+        filter.address = address.to_canonical().to_string();
+    }
+    Ok(filter)
+}
 
 /// Answers searches, this node's own as well, from here on.
 pub(super) fn answer(audit: &Audit, cluster: &Cluster) {

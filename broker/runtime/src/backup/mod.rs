@@ -11,6 +11,7 @@
 
 mod files;
 mod manifest;
+pub mod peers;
 mod schedule;
 mod stamp;
 
@@ -37,7 +38,7 @@ const DAY_MS: u64 = 24 * 3_600_000;
 const PART_LIFE: Duration = Duration::from_millis(DAY_MS);
 
 /// What is known of a backup.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Info {
     pub name: String,
     pub created_ms: u64,
@@ -69,11 +70,10 @@ pub struct Backups {
     broker: Arc<Broker>,
     folder: PathBuf,
     cluster: ClusterId,
-    job: Arc<ExclusiveJob>,
 }
 
 impl Backups {
-    pub fn new(broker: Arc<Broker>, cluster: ClusterId) -> Self {
+    pub fn of(broker: &Arc<Broker>) -> Self {
         describe_counter!(FAILED, "Failed backups.");
         describe_gauge!(LAST_SUCCESS, "Unix time of the last successful backup.");
         counter!(FAILED).increment(0);
@@ -81,10 +81,9 @@ impl Backups {
         let folder = config.backup.folder.clone();
         let folder = folder.unwrap_or_else(|| config.data_dir.join("backups"));
         Self {
-            broker,
+            broker: Arc::clone(broker),
             folder,
-            cluster,
-            job: Arc::default(),
+            cluster: broker.lane().cluster(),
         }
     }
 
@@ -94,7 +93,7 @@ impl Backups {
 
     /// Of those who make or verify backups.
     pub fn job(&self) -> &Arc<ExclusiveJob> {
-        &self.job
+        &self.broker.backup_job
     }
 
     /// Makes a backup, reads it back, and deletes those that have become too old.

@@ -49,7 +49,7 @@ async fn make(backups: &Arc<Backups>) {
         if now < due(last, time) {
             continue;
         }
-        let Ok(held) = backups.job.take("a backup", "the schedule") else {
+        let Ok(held) = backups.job().take("a backup", "the schedule") else {
             // Whoever is at work is done soon.
             continue;
         };

@@ -90,6 +90,8 @@ pub struct Broker {
     operations: Operations,
     /// Held for an import, a comparison or a restore, by whatever API: each takes much memory.
     pub imports: Arc<ExclusiveJob>,
+    /// Held while a backup is created or verified.
+    pub(crate) backup_job: Arc<ExclusiveJob>,
     logins: Arc<Logins>,
     node_tasks: NodeTasks,
     /// This node, once the lane is open; 0 before.
@@ -146,6 +148,7 @@ impl Broker {
             measuring: Mutex::default(),
             operations: Operations::default(),
             imports: Arc::default(),
+            backup_job: Arc::default(),
             logins: Arc::new(Logins::new(
                 config.loopback_users.clone(),
                 available,

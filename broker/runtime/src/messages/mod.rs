@@ -26,6 +26,7 @@ use warren_protocol::{ReplyCode, ShortStr};
 
 pub use self::get::{AckMode, Getter, Got};
 pub use self::publish::publish;
+pub(crate) use self::transfer::copy_to_queue;
 pub use self::transfer::{Target, Transfer};
 use crate::audit;
 use crate::broker::Broker;

@@ -12,7 +12,7 @@ use warren_broker_core::topology::{RouteBuffer, RouteCache};
 use warren_protocol::{Properties, Property, ReplyCode};
 
 use super::publish::Publisher;
-use super::{AckMode, Caller, Error, Getter, Got, Message, short};
+use super::{AckMode, Caller, Error, Getter, Got, Message, permit, short};
 use crate::broker::Broker;
 
 /// A batch ends with so many messages, or bytes.
@@ -94,7 +94,10 @@ impl Transfer {
             };
             bytes += got.message.body.len() + got.message.properties.len();
             let message = self.target.address(got);
-            if let Err(why) = self.foresee(&message) {
+            if let Err(why) =
+                self.target
+                    .foresee(&self.broker, &self.vhost, &mut self.routes, &message)
+            {
                 stays = Some(Error::refused(why.code, &why.text));
                 break;
             }
@@ -110,25 +113,72 @@ impl Transfer {
         self.source.settle_each(modes).await?;
         outcomes.into_iter().collect()
     }
+}
 
+/// Publishes copies of messages of `source` to a queue. Returns for each message whether the queue
+/// has confirmed it. The list may end early with an error.
+pub(crate) async fn copy_to_queue(
+    broker: &Arc<Broker>,
+    caller: &Caller,
+    source: &[u8],
+    queue: Bytes,
+    mut messages: Vec<Message>,
+) -> Vec<Result<(), Error>> {
+    let copying = async {
+        let (target, mut routes) = (Target::Queue(queue.clone()), Default::default());
+        target.check(broker, &caller.vhost, source)?;
+        let _permit = permit(broker, caller).await?;
+        let refused = messages.iter_mut().enumerate().find_map(|(at, message)| {
+            (message.exchange, message.routing_key) = (Bytes::new(), queue.clone());
+            let why = target
+                .foresee(broker, &caller.vhost, &mut routes, message)
+                .err()?;
+            Some((at, Error::refused(why.code, &why.text)))
+        });
+        messages.truncate(refused.as_ref().map_or(usize::MAX, |(at, _)| *at));
+        let mut outcomes = Publisher::open(broker, caller, true)?
+            .publish(&messages)
+            .await;
+        outcomes.extend(refused.map(|(_, error)| Err(error)));
+        Ok(outcomes)
+    };
+    copying.await.unwrap_or_else(|error| vec![Err(error)])
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, name) = match self {
+            Self::Queue(name) => ("queue", name),
+            Self::Exchange { name, .. } => ("exchange", name),
+        };
+        write!(f, "{kind} '{}'", String::from_utf8_lossy(name))
+    }
+}
+
+impl Target {
     /// Refuses a message whose publish would close the session, and so hide the confirms of those
     /// before it; and one whose confirm would not say that it is stored.
-    fn foresee(&mut self, message: &Message) -> Result<(), Exception> {
-        let (size, limit) = (message.body.len(), self.broker.config().max_message_size);
+    fn foresee(
+        &self,
+        broker: &Broker,
+        vhost: &str,
+        (cache, found): &mut (RouteCache, RouteBuffer),
+        message: &Message,
+    ) -> Result<(), Exception> {
+        let (size, limit) = (message.body.len(), broker.config().max_message_size);
         if size as u64 > limit {
             let text = format!("message size {size} is larger than configured max size {limit}");
             return Err(Exception::precondition(text));
         }
-        let topology = self.broker.topology();
-        let Some(vhost) = topology.vhost(&self.vhost) else {
+        let topology = broker.topology();
+        let Some(vhost) = topology.vhost(vhost) else {
             return Ok(());
         };
         let properties = Properties::from_raw(&message.properties);
-        let routed_by = match self.target {
-            Target::Queue(_) => Properties::EMPTY,
-            Target::Exchange { .. } => properties,
+        let routed_by = match self {
+            Self::Queue(_) => Properties::EMPTY,
+            Self::Exchange { .. } => properties,
         };
-        let (cache, found) = &mut self.routes;
         cache.route(
             vhost,
             &message.exchange,
@@ -153,19 +203,7 @@ impl Transfer {
         }
         Ok(())
     }
-}
 
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, name) = match self {
-            Self::Queue(name) => ("queue", name),
-            Self::Exchange { name, .. } => ("exchange", name),
-        };
-        write!(f, "{kind} '{}'", String::from_utf8_lossy(name))
-    }
-}
-
-impl Target {
     /// Refuses what cannot work before a message is touched, which would mark it as redelivered.
     fn check(&self, broker: &Broker, vhost: &str, source: &[u8]) -> Result<(), Error> {
         let topology = broker.topology();

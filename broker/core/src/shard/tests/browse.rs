@@ -49,6 +49,7 @@ fn list(rig: &mut Rig, from: u64, limit: u32) {
         queue: queue_of(0),
         from: MessageId(from),
         limit,
+        body_bytes: Some(2),
         asker: ASKER,
         token: Token(1),
     });
@@ -98,6 +99,10 @@ fn a_page_has_what_waits_and_leaves_it_there() {
     let names = message.names.as_ref().map(|(x, key)| (&x[..], &key[..]));
     assert_eq!(names, Some((&b"x"[..], &b"key"[..])));
     assert_eq!((message.size, message.due), (4, None));
+    assert_eq!(
+        MessageParts::decode(&message.content).map(|it| it.body),
+        Some(&b"bo"[..])
+    );
     list(&mut rig, 4, 100);
     let last = page(&mut rig);
     assert_eq!((ids(&last), last.next), (vec![4, 5], None));

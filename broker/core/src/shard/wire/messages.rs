@@ -1,15 +1,16 @@
 //! Encodes requests to list or discard single messages, and the pages returned for them.
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::Malformed;
+use warren_cluster_core::send_buffer::SendBuffer;
 
 use crate::ids::{MessageId, QueueId};
-use crate::shard::effect::{MessagePage, WaitingMessage};
+use crate::shard::effect::{MessagePage, Reply, WaitingMessage};
 use crate::shard::input::Input;
 use crate::shard::reader::Reader;
 
-use super::{DISCARD, LIST, asker, flag, name, put_asker, put_count, put_name};
+use super::{BROWSE, DISCARD, LIST, asker, flag, name, put_asker, put_count, put_name};
 
 pub(super) fn put_question(input: &Input, out: &mut impl BufMut) {
     match input {
@@ -17,14 +18,18 @@ pub(super) fn put_question(input: &Input, out: &mut impl BufMut) {
             queue,
             from,
             limit,
+            body_bytes,
             asker,
             token,
         } => {
-            out.put_u8(LIST);
+            out.put_u8(if body_bytes.is_some() { BROWSE } else { LIST });
             out.put_u64_le(queue.0);
             put_asker(*asker, *token, out);
             out.put_u64_le(from.0);
             out.put_u32_le(*limit);
+            if let Some(bytes) = body_bytes {
+                out.put_u32_le(*bytes);
+            }
         }
         Input::Discard {
             queue,
@@ -47,11 +52,12 @@ pub(super) fn put_question(input: &Input, out: &mut impl BufMut) {
 pub(super) fn question(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malformed> {
     let queue = QueueId(reader.u64()?);
     let (asker, token) = asker(reader)?;
-    if kind == LIST {
+    if kind != DISCARD {
         return Ok(Input::List {
             queue,
             from: MessageId(reader.u64()?),
             limit: reader.u32()?,
+            body_bytes: (kind == BROWSE).then(|| reader.u32()).transpose()?,
             asker,
             token,
         });
@@ -93,6 +99,7 @@ pub(super) fn page(reader: &mut Reader<'_>) -> Result<MessagePage, Malformed> {
             id: MessageId(reader.u64()?),
             due: some(reader.u64()?).map(Time),
             size: reader.u64()?,
+            content: Bytes::new(),
             names: match flag(reader)? {
                 true => Some((name(reader)?, name(reader)?)),
                 false => None,
@@ -100,4 +107,32 @@ pub(super) fn page(reader: &mut Reader<'_>) -> Result<MessagePage, Malformed> {
         });
     }
     Ok(MessagePage { messages, next })
+}
+
+pub(super) fn has_contents(page: &MessagePage) -> bool {
+    page.messages.iter().any(|it| !it.content.is_empty())
+}
+
+/// Appends the contents of a page's messages, by reference, after the page.
+pub(super) fn put_contents(reply: &Reply, out: &mut SendBuffer) {
+    if let Reply::Messages(page) = reply
+        && has_contents(page)
+    {
+        for message in &page.messages {
+            put_count(message.content.len(), out.open());
+            out.attach(&message.content);
+        }
+    }
+}
+
+pub(super) fn page_with_contents(
+    reader: &mut Reader<'_>,
+    whole: &Bytes,
+) -> Result<MessagePage, Malformed> {
+    let mut page = page(reader)?;
+    for message in &mut page.messages {
+        let len = reader.u32()? as usize;
+        message.content = whole.slice_ref(reader.take(len)?);
+    }
+    Ok(page)
 }

@@ -110,6 +110,15 @@ fn more_inputs() -> Vec<Input> {
             queue,
             from: MessageId(7),
             limit: 100,
+            body_bytes: None,
+            asker,
+            token,
+        },
+        Input::List {
+            queue,
+            from: MessageId(7),
+            limit: 100,
+            body_bytes: Some(0),
             asker,
             token,
         },
@@ -199,15 +208,17 @@ fn effects() -> Vec<Effect> {
         reply(Reply::Closed { messages: 5 }),
         reply(Reply::InUse),
         reply(Reply::NotEmpty),
-        reply(page()),
+        reply(page(b"")),
+        reply(page(b"content")),
     ]
 }
 
-fn page() -> Reply {
+fn page(content: &'static [u8]) -> Reply {
     let delayed = WaitingMessage {
         id: MessageId(7),
         due: Some(Time(1 << 41)),
         size: 1 << 33,
+        content: Bytes::from_static(content),
         names: Some((Bytes::new(), Bytes::from_static(b"key"))),
     };
     let damaged = WaitingMessage {
@@ -215,6 +226,7 @@ fn page() -> Reply {
         due: None,
         size: 0,
         names: None,
+        content: Bytes::new(),
     };
     Reply::Messages(Box::new(MessagePage {
         messages: vec![delayed, damaged],

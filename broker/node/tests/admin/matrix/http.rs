@@ -37,7 +37,7 @@ pub(super) async fn table(node: &Node) -> Table {
         let mut row = Vec::new();
         for caller in callers() {
             let may = match name.as_str() {
-                LOGIN => has(caller, Right::Management),
+                LOGIN | "POST /api/session" => has(caller, Right::Management),
                 _ => may(caller, route),
             };
             let passed = passes(&api, route, caller).await;
@@ -91,9 +91,20 @@ async fn passes(api: &Client, route: &Route, caller: &str) -> bool {
     }
     let form = match (route.method.as_str(), caller) {
         ("GET", _) | (_, ANYBODY) => String::new(),
+        _ if route.path == "/api/session" => {
+            json!({ "username": caller, "password": PASSWORD }).to_string()
+        }
         _ => format!("username={caller}&password={PASSWORD}"),
     };
     let client = as_caller(api, caller);
+    if route.path == "/api/session" {
+        let client = client.with_header("x-warren-console", "1");
+        return client
+            .send(route.method.as_str(), &path, &form)
+            .await
+            .status
+            < 300;
+    }
     let reply = client.send(route.method.as_str(), &path, &form).await;
     assert!(![405, 500].contains(&reply.status), "{path}: {reply:?}");
     let is_hidden = reply.json() == json!({ "error": "not_found", "reason": "Not Found" });

@@ -1,4 +1,4 @@
-//! The cluster as it is, for people and programs.
+//! The status of nodes, shards and replicas, as the APIs report it.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use warren_cluster_core::placement::{self, Layout};
 use warren_api::admin_v1 as proto;
 
 /// Names of queues in one answer.
-pub(super) const QUEUES_MAX: usize = 1000;
+pub const QUEUES_MAX: usize = 1000;
 
-pub(super) fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStatusResponse {
+pub fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStatusResponse {
     let directory = &overview.directory;
     let led = overview.led();
     let cluster = node.placed(overview);
@@ -83,7 +83,7 @@ pub(super) fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStat
     }
 }
 
-pub(super) fn problems(node: &Node, overview: &Overview) -> Vec<proto::Problem> {
+pub fn problems(node: &Node, overview: &Overview) -> Vec<proto::Problem> {
     let problems = node
         .problems(overview)
         .into_iter()
@@ -134,7 +134,7 @@ fn state(state: NodeState) -> proto::NodeState {
 }
 
 /// How many durable queues each shard has.
-pub(super) fn queues_by_shard(topology: &Topology) -> BTreeMap<ShardId, u32> {
+pub fn queues_by_shard(topology: &Topology) -> BTreeMap<ShardId, u32> {
     let mut queues = BTreeMap::new();
     for queue in topology.queues() {
         *queues.entry(queue.row.shard).or_default() += 1;
@@ -143,7 +143,7 @@ pub(super) fn queues_by_shard(topology: &Topology) -> BTreeMap<ShardId, u32> {
 }
 
 /// Queues of these shards by name, at most so many, and how many there are.
-pub(super) fn queues_of(topology: &Topology, shards: &[ShardId], max: usize) -> (Vec<String>, u64) {
+pub fn queues_of(topology: &Topology, shards: &[ShardId], max: usize) -> (Vec<String>, u64) {
     let mut names = Vec::new();
     let mut count = 0;
     for queue in topology.queues() {
@@ -159,7 +159,7 @@ pub(super) fn queues_of(topology: &Topology, shards: &[ShardId], max: usize) -> 
     (names, count)
 }
 
-pub(super) fn of_shards(overview: &Overview, queues: &BTreeMap<ShardId, u32>) -> Vec<proto::Shard> {
+pub fn of_shards(overview: &Overview, queues: &BTreeMap<ShardId, u32>) -> Vec<proto::Shard> {
     let led = overview.led();
     let rows = overview.directory.replicas.iter();
     let shards = rows.map(|(shard, row)| {
@@ -181,7 +181,7 @@ pub(super) fn of_shards(overview: &Overview, queues: &BTreeMap<ShardId, u32>) ->
 }
 
 /// Every replica that is a member or is to be one.
-pub(super) fn replicas(
+pub fn replicas(
     overview: &Overview,
     shard: ShardId,
     row: &Replicas,
@@ -229,7 +229,7 @@ pub(super) fn replicas(
 }
 
 /// A plan for people.
-pub(super) fn of_layout(overview: &Overview, layout: &Layout) -> proto::RebalanceResponse {
+pub fn of_layout(overview: &Overview, layout: &Layout) -> proto::RebalanceResponse {
     let moves = layout.moves.iter().map(|it| {
         let from = it
             .from

@@ -1,0 +1,255 @@
+//! Backups, restores and imports. A dry run reports the changes without making them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tonic::Status;
+use warren_broker_core::interchange::parse;
+use warren_broker_core::interchange::plan::Action;
+use warren_runtime::audit::{self, Event};
+use warren_runtime::backup::{self, Info, peers};
+use warren_runtime::cluster;
+use warren_runtime::exclusive_job::{ExclusiveJob, Held};
+use warren_runtime::import::{self, ImportError, ImportOptions, Step};
+
+use super::cluster::{MissingNode, missing_nodes, node_name};
+use crate::answer::{self, Answer};
+use crate::call::Call;
+use crate::described::{Described, described};
+use crate::error::Error;
+use crate::guard;
+use crate::route::Needs::Administrator;
+use crate::route::Route;
+use crate::route::Schema::{self, Boolean, Map, Text};
+
+/// The limit is per action, so that many creations cannot hide a deletion.
+const ENTRIES_PER_ACTION: usize = 1000;
+const OPTIONS: [(&str, Schema); 2] = [("dry_run", Boolean), ("prune", Boolean)];
+
+described! {
+    struct Backups {
+        items: Vec<Backup>,
+        missing: Vec<MissingNode>,
+        daily_at: Option<String>,
+        keep_days: u64,
+    }
+
+    struct Backup {
+        name: String,
+        created_at: u64,
+        bytes: u64,
+        objects: u64,
+        fault: Option<String>,
+        nodes: Vec<String>,
+    }
+
+    struct BackupCheck {
+        faults: Vec<String>,
+    }
+
+    struct ImportReport {
+        dry_run: bool,
+        created: usize,
+        changed: usize,
+        deleted: usize,
+        unchanged: usize,
+        entries: Vec<ImportEntry>,
+        omitted: usize,
+        blocked: Vec<String>,
+        notes: Vec<String>,
+    }
+
+    struct ImportEntry {
+        action: &'static str = ["create", "change", "delete", "conflict", "unsupported"],
+        kind: String,
+        vhost: Option<String>,
+        name: String,
+        detail: String,
+    }
+}
+
+#[rustfmt::skip]
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get("/api/backups", Administrator, "The backups of all nodes", list)
+            .gives(&Backups::SCHEMA),
+        Route::post("/api/backups", Administrator, "Creates a backup on this node", create)
+            .gives(&Backup::SCHEMA),
+        Route::post("/api/backups/{name}/verify", Administrator, "Verifies a backup", verify)
+            .gives(&BackupCheck::SCHEMA),
+        Route::post("/api/backups/{name}/restore", Administrator,
+            "Restores a backup and reports the changes", restore)
+            .query(&OPTIONS).gives(&ImportReport::SCHEMA),
+        Route::post("/api/imports", Administrator,
+            "Imports a definitions file and reports the changes", import_file)
+            .query(&OPTIONS).query(&[("vhost", Text)]).takes(&Map).gives(&ImportReport::SCHEMA)
+            .body_limit(import::bytes_limit),
+    ]
+}
+
+fn show(info: Info, nodes: Vec<String>) -> Backup {
+    Backup {
+        name: info.name,
+        created_at: info.created_ms,
+        bytes: info.bytes,
+        objects: info.objects,
+        fault: info.fault,
+        nodes,
+    }
+}
+
+async fn list(call: Call) -> Answer {
+    let (cluster, config) = (cluster::of(&call.broker)?, &call.broker.config().backup);
+    let catalog = peers::catalog(&cluster).await;
+    let name = |node| node_name(&cluster, node);
+    let found = catalog.backups.into_values();
+    let mut items = Vec::from_iter(
+        found.map(|(info, nodes)| show(info, nodes.into_iter().map(name).collect())),
+    );
+    items.sort_by_key(|it| Reverse(it.created_at));
+    let backups = Backups {
+        items,
+        missing: missing_nodes(&cluster, catalog.missing),
+        daily_at: config
+            .time
+            .map(|it| format!("{:02}:{:02}", it.minutes / 60, it.minutes % 60)),
+        keep_days: config.keep_days.into(),
+    };
+    answer::object(&call, &backups)
+}
+
+fn exclusive(call: &Call, job: &Arc<ExclusiveJob>, what: &'static str) -> Result<Held, Error> {
+    job.take(what, &call.caller.to_string())
+        .map_err(|busy| Error::conflict(busy.to_string()))
+}
+
+async fn create(call: Call) -> Answer {
+    audit::describe(Event::new("backup", "create"));
+    let backups = backup::Backups::of(&call.broker);
+    let _held = exclusive(&call, backups.job(), "a backup")?;
+    let created = spawn_blocking(move || backups.create()).await?;
+    let info = created.map_err(|error| Error::unavailable(error.to_string()))?;
+    audit::describe(Event::new("backup", "create").name(&info.name));
+    answer::object(
+        &call,
+        &show(info, vec![call.broker.config().node_name.clone()]),
+    )
+}
+
+async fn verify(call: Call) -> Answer {
+    audit::pass_over();
+    let faults = peers::verify(&cluster::of(&call.broker)?, call.text("name")?).await?;
+    answer::object(&call, &BackupCheck { faults })
+}
+
+/// The flags are parsed strictly, because `dry_run=1` must not start a real import.
+fn options(call: &Call, resets: bool) -> Result<ImportOptions, Error> {
+    let flag = |name| {
+        call.parsed(name, "true or false")
+            .map(Option::unwrap_or_default)
+    };
+    Ok(ImportOptions {
+        dry_run: flag("dry_run")?,
+        prune: flag("prune")?,
+        resets,
+        strict: false,
+    })
+}
+
+async fn restore(call: Call) -> Answer {
+    let (name, options) = (call.text("name")?, options(&call, true)?);
+    if !options.dry_run {
+        audit::describe(Event::new("backup", "restore").name(name));
+    }
+    let _held = exclusive(&call, &call.broker.imports, "a restore")?;
+    let file = peers::read(&cluster::of(&call.broker)?, name).await?;
+    run(&call, file, None, options).await
+}
+
+async fn import_file(call: Call) -> Answer {
+    let _held = exclusive(&call, &call.broker.imports, "an import")?;
+    let vhost = call
+        .option("vhost")
+        .filter(|it| !it.is_empty())
+        .map(str::to_owned);
+    run(
+        &call,
+        call.body.bytes.clone(),
+        vhost,
+        options(&call, false)?,
+    )
+    .await
+}
+
+async fn run(call: &Call, file: Bytes, vhost: Option<String>, options: ImportOptions) -> Answer {
+    let parsed = spawn_blocking(move || parse(&file, vhost.as_deref())).await?;
+    let definitions = Arc::new(parsed.map_err(|error| Error::bad_request(error.to_string()))?);
+    // A real import writes its own audit record.
+    audit::pass_over();
+    let (listener, steps) = mpsc::channel(1);
+    let permit = async {
+        guard::confirm(call)
+            .await
+            .map_err(|_| Status::aborted("cannot confirm the caller's login"))
+    };
+    let importing =
+        async move { import::import(permit, &call.broker, definitions, options, &listener).await };
+    let (outcome, (entries, omitted)) = tokio::join!(importing, entries(steps));
+    let outcome = outcome.map_err(|error| match error {
+        ImportError::Limit(_) => Error::bad_request(error.to_string()),
+        _ => Error::unavailable(error.to_string()),
+    })?;
+    let report = ImportReport {
+        dry_run: options.dry_run,
+        created: outcome.created,
+        changed: outcome.changed,
+        deleted: outcome.deleted,
+        unchanged: outcome.same,
+        entries,
+        omitted,
+        blocked: outcome
+            .blocked
+            .iter()
+            .map(|it| format!("{it}: {}", it.cause))
+            .collect(),
+        notes: outcome.notes,
+    };
+    answer::object(call, &report)
+}
+
+/// The first entries of each action, and the number of omitted entries.
+async fn entries(mut steps: mpsc::Receiver<Step>) -> (Vec<ImportEntry>, usize) {
+    let (mut kept, mut counts) = (Vec::new(), BTreeMap::<_, usize>::new());
+    while let Some(step) = steps.recv().await {
+        let Step::Entries(entries) = step else {
+            continue;
+        };
+        for entry in entries {
+            let action = match entry.action {
+                Action::Create => "create",
+                Action::Change => "change",
+                Action::Delete => "delete",
+                Action::Conflict => "conflict",
+                Action::Unsupported => "unsupported",
+                Action::Same => continue,
+            };
+            let count = counts.entry(action).or_default();
+            *count += 1;
+            if *count <= ENTRIES_PER_ACTION {
+                kept.push(ImportEntry {
+                    action,
+                    kind: entry.kind.to_string(),
+                    vhost: entry.vhost.map(|it| it.to_string()),
+                    name: entry.name,
+                    detail: entry.cause,
+                });
+            }
+        }
+    }
+    let omitted = counts.values().sum::<usize>() - kept.len();
+    (kept, omitted)
+}

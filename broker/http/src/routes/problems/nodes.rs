@@ -1,0 +1,150 @@
+//! Problems of the cluster, its nodes and its backups.
+
+use warren_cluster_core::placement;
+use warren_runtime::backup::peers::Catalog;
+use warren_runtime::broker::statistics::history::{Figure, Past, Range, Series};
+use warren_runtime::broker::statistics::{NodeView, View};
+
+use super::Problem;
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+/// The samples from which the time until a disk is full is estimated.
+pub(super) const TREND: Range = Range {
+    age_millis: 3 * MINUTE_MS,
+    step_millis: MINUTE_MS,
+};
+const WARNING_MINUTES: u64 = 60;
+
+pub(super) fn of_cluster(view: &View, problem: &placement::Problem) -> Problem {
+    // The text continues with progress for lagging replicas, and otherwise with the next step.
+    let mut cause = match problem.text.split_once("; ") {
+        Some((cause, _)) if problem.kind != "replicas-lagging" => format!("{cause}."),
+        _ => format!("{}.", problem.text),
+    };
+    if let Some(first) = cause.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    let name = problem.node.map(|it| view.node_name(it).to_owned());
+    Problem::new(
+        problem.kind,
+        name.as_ref().map_or("cluster", |_| "node"),
+        name,
+        cause,
+    )
+}
+
+/// Alarms block the publishers of all users, but only monitoring users may see the node's metrics.
+pub(super) fn alarms(node: &NodeView, with_metrics: bool) -> Vec<Problem> {
+    let problem = |kind, cause| Problem::new(kind, "node", Some(node.name.clone()), cause);
+    let Some(process) = node.summary.as_ref().map(|it| &it.process) else {
+        let cause = "The node is running, but its queues and alarms cannot be checked.";
+        return Vec::from_iter(
+            node.is_running
+                .then(|| problem("statistics-missing", cause.to_owned())),
+        );
+    };
+    let alarm = |kind, cause: &str, bytes: u64, limit: u64| match with_metrics {
+        true => problem(
+            kind,
+            format!(
+                "{cause}: {} MiB, with a limit of {} MiB.",
+                bytes >> 20,
+                limit >> 20
+            ),
+        ),
+        false => problem(kind, format!("{cause}.")),
+    };
+    let memory = process.memory_alarm.then(|| {
+        alarm(
+            "memory-alarm",
+            "Memory use is too high",
+            process.memory_used,
+            process.memory_limit,
+        )
+    });
+    let disk = process.disk_alarm.then(|| {
+        alarm(
+            "disk-alarm",
+            "Free disk space is too low",
+            process.disk_free,
+            process.disk_free_limit,
+        )
+    });
+    memory.into_iter().chain(disk).collect()
+}
+
+pub(super) fn filling_disk(node: &NodeView, history: &Past, now: u64) -> Option<Problem> {
+    let process = &node
+        .summary
+        .as_ref()
+        .filter(|it| !it.process.disk_alarm)?
+        .process;
+    let available = process.disk_free.saturating_sub(process.disk_free_limit);
+    let samples = history.samples(
+        (&[Series::Node(node.id).key()], &[Figure::DISK_FREE]),
+        process.disk_free,
+        now,
+        TREND,
+    );
+    let left = format!(
+        "{} MiB are left until publishers are blocked",
+        available >> 20
+    );
+    let cause = match minutes_left(available, &samples).filter(|it| *it <= WARNING_MINUTES) {
+        Some(minutes) => format!("{left}, which takes about {minutes} min at the current rate."),
+        None if available < process.disk_free_limit => format!("Only {left}."),
+        None => return None,
+    };
+    Some(Problem::new(
+        "disk-filling",
+        "node",
+        Some(node.name.clone()),
+        cause,
+    ))
+}
+
+/// Extrapolates from the slowest minute, so that a single burst causes no warning.
+fn minutes_left(available: u64, newest_first: &[(u64, u64)]) -> Option<u64> {
+    let used = newest_first
+        .windows(2)
+        .map(|it| it[1].1.saturating_sub(it[0].1));
+    available.checked_div(used.min()?)
+}
+
+pub(super) fn stale_backup(catalog: &Catalog, uptime_ms: u64, now: u64) -> Option<Problem> {
+    let cause = match catalog.newest_ms.map(|it| now.saturating_sub(it) / HOUR_MS) {
+        // A cluster that has just started is about to create its backup.
+        _ if uptime_ms < 2 * MINUTE_MS => return None,
+        Some(..=24) => return None,
+        Some(hours) => format!("The newest backup on a reachable node is {hours} hours old."),
+        None => "No reachable node has a backup of the definitions.".to_owned(),
+    };
+    Some(Problem::new("backup-stale", "backup", None, cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_steadily_filling_disk_gets_an_estimate() {
+        let estimate = |free: [u64; 4]| minutes_left(100, &free.map(|it| (0, it)));
+        assert_eq!(estimate([100, 130, 140, 160]), Some(10));
+        assert_eq!(estimate([100, 900, 900, 900]), None);
+        assert_eq!(estimate([100, 90, 200, 300]), None);
+    }
+
+    #[test]
+    fn backup_is_stale_after_25_hours_unless_the_cluster_has_just_started() {
+        let is_stale = |newest_ms, uptime| {
+            let catalog = Catalog {
+                newest_ms,
+                ..Catalog::default()
+            };
+            stale_backup(&catalog, uptime, 25 * HOUR_MS).is_some()
+        };
+        assert!(is_stale(Some(0), HOUR_MS) && is_stale(None, HOUR_MS));
+        assert!(!is_stale(Some(1), HOUR_MS) && !is_stale(None, 0));
+    }
+}
