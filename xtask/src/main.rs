@@ -6,6 +6,7 @@ mod arguments;
 mod bench;
 mod ci;
 mod codegen;
+mod console;
 mod contracts;
 mod counts;
 mod deny;
@@ -39,6 +40,10 @@ cargo xtask TASK
   contracts             fails when a proto file or docs/openapi.json breaks what was published
       --publish         then takes what there is for published (xtask/published.txt)
   manual [PAGE]         runs the manual's examples against real nodes
+  console build         builds the web console's committed bundle (needs Node.js)
+  console check         lints and type-checks the console, and compares the bundle with its source
+  console test          runs the console's browser tests (needs Chromium)
+      --long            also clusters, large lists, and accessibility of every page and dialog
   platforms             type-checks the broker for macOS, musl and aarch64 (needs zig)
   deny                  checks dependencies: known faults, licences, sources (deny.toml)
   docker                lints docker/, and checks the command line of each service with `warren`
@@ -105,6 +110,7 @@ fn task(arguments: &mut Arguments) -> Result<()> {
             arguments.finish()?;
             manual::run(page.as_deref())
         }
+        "console" => console::run(arguments),
         "bench" => bench::run(arguments),
         "measure" => measure::run(arguments),
         "released" => {

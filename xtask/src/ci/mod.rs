@@ -98,6 +98,7 @@ pub(crate) fn gate() -> Result<()> {
         Step::new("dependencies", own(&["deny"])),
         Step::new("codegen", own(&["codegen", "--check"])),
         Step::new("contracts", own(&["contracts"])),
+        Step::new("console lints and bundle", own(&["console", "check"])),
     ];
     let build = cargo("build").args(["--workspace", "--bins", "--tests"]);
     let builds = [
@@ -128,6 +129,7 @@ pub(crate) fn gate() -> Result<()> {
             Step::new("faults", faults.clone().args(["--skip", UPGRADES])),
             Step::new("docker", docker),
             Step::new("examples of the manual", manual),
+            browser_tests(&workspace, &[]),
         ];
         runner.stage(&waiting, &builds)?;
         let others = SUITES.iter().flat_map(|name| ["--exclude", name]);
@@ -163,6 +165,7 @@ pub(crate) fn long() -> Result<()> {
         runner.stage(&[conformance], &RELEASES.each_ref().map(build_release))?;
         let foreground = [
             Step::new("long faults", faults.arg(LONG_FAULTS)),
+            browser_tests(&workspace, &["--long"]),
             Step::new("docs", doc.env("RUSTDOCFLAGS", "-D warnings")),
             Step::new("doc tests", test().args(["--workspace", "--doc"])),
             Step::new("build the benchmarks", benchmarks),
@@ -235,6 +238,12 @@ fn simulations(workspace: &Workspace, count: u64) -> [Step; 3] {
         Step::new("simulator", seeds.clone()),
         Step::new("simulator of clusters", seeds.arg("--cluster")),
     ]
+}
+
+fn browser_tests(workspace: &Workspace, flags: &[&str]) -> Step {
+    let warren = workspace.binary(PROFILE, "warren");
+    let call = own(&["console", "test"]).env("WARREN_BIN", warren.to_string_lossy());
+    Step::new("console in a browser", call.args(flags.iter().copied()))
 }
 
 fn fuzz(millis: u64) -> Step {

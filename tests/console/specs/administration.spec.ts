@@ -1,0 +1,156 @@
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { expect } from "@playwright/test";
+import { test } from "../support/test";
+
+test("a user is added, edited, given permissions and deleted", async ({ ui, broker }) => {
+  await ui.openAs("guest", "users");
+  await ui.click("Add user");
+  await ui.attempt({ Name: "guest", Password: "secret", "Repeat the password": "secret" });
+  await expect(ui.dialog.getByRole("alert")).toContainText("already exists");
+  await ui.submit({ Name: "ada" });
+  const { password_hash, hashing_algorithm } = await broker.api("GET", "users/ada");
+  await ui.click("Edit user");
+  await ui.submit({ monitoring: true });
+  expect(await broker.api("GET", "users/ada")).toMatchObject({
+    password_hash,
+    hashing_algorithm,
+    tags: ["monitoring"],
+  });
+
+  for (const [card, button, list] of [
+    ["Permissions", "Set permission", "permissions"],
+    ["Topic permissions", "Set topic permission", "topic-permissions"],
+  ] as const) {
+    await ui.click(button);
+    await ui.submit({ Write: "^ada" });
+    await ui.click("Edit", ui.card(card));
+    await ui.submit({ Read: "" });
+    expect(await broker.api("GET", `users/ada/${list}`)).toMatchObject([
+      { vhost: "/", write: "^ada", read: "" },
+    ]);
+    await ui.click("Remove", ui.card(card));
+    await ui.submit();
+    expect(await broker.api("GET", `users/ada/${list}`)).toEqual([]);
+  }
+  await ui.click("Delete");
+  await ui.submit();
+  expect(await broker.names("users")).toEqual(["guest"]);
+});
+
+test("a protected vhost is deleted only after lifting the protection and confirming", async ({
+  ui,
+  broker,
+}) => {
+  await ui.openAs("guest", "vhosts");
+  await ui.click("Add vhost");
+  await ui.submit({
+    Name: "shop",
+    Tags: "a, b",
+    "Default queue type": { option: "quorum" },
+    "Protect from deletion": true,
+  });
+  await expect(ui.button("Delete")).toBeDisabled();
+  await ui.click("Edit vhost");
+  await ui.submit({ "Protect from deletion": false });
+  expect(await broker.api("GET", "vhosts/shop")).toMatchObject({
+    tags: ["a", "b"],
+    default_queue_type: "quorum",
+  });
+  await ui.click("Delete");
+  await expect(ui.button("Delete", ui.dialog)).toBeDisabled();
+  await ui.submit({ "Type “delete” to confirm": "delete" });
+  expect(await broker.names("vhosts")).toEqual(["/"]);
+});
+
+test("limits are set, edited and removed", async ({ ui, broker }) => {
+  await ui.openAs("guest", "limits");
+  await ui.click("Set vhost limit");
+  await ui.submit({ Limit: { option: "max-queues" }, Value: "5" });
+  await ui.click("Edit");
+  await ui.submit({ Value: "7" });
+  expect(await broker.api("GET", "vhost-limits")).toEqual([
+    { vhost: "/", value: { "max-queues": 7 } },
+  ]);
+  await ui.click("Set user limit");
+  await ui.submit({ User: "guest", Value: "3" });
+  await ui.click("Remove", ui.row("guest"));
+  await ui.submit();
+  expect(await broker.api("GET", "user-limits")).toEqual([]);
+});
+
+test("a disconnected client receives the reason", async ({ ui, broker }) => {
+  const { connection } = await broker.connect("billing");
+  const closed = once(connection, "close");
+  await ui.openAs("guest", "connections");
+  await ui.follow("billing");
+  await ui.click("Disconnect");
+  await ui.submit({ Reason: "maintenance – Zürich" });
+  expect(String(await closed)).toContain("maintenance – Zürich");
+});
+
+test("an export is imported only after its diff is confirmed", async ({
+  ui,
+  broker,
+  amqp,
+  page,
+}) => {
+  await amqp.assertQueue("jobs");
+  await ui.openAs("guest", "definitions");
+  const [saved] = await Promise.all([page.waitForEvent("download"), ui.click("Download")]);
+  await amqp.deleteQueue("jobs");
+  async function preview(buffer: Buffer) {
+    await page
+      .getByLabel("Definitions file")
+      .setInputFiles({ name: "all.json", mimeType: "application/json", buffer });
+    await ui.click("Preview changes");
+  }
+  await preview(Buffer.from("{ broken"));
+  await expect(ui.dialog.getByRole("alert")).toContainText(/JSON/i);
+  await ui.click("Cancel");
+  await preview(readFileSync(await saved.path()));
+  await expect(ui.row("jobs", ui.dialog)).toContainText("create");
+  expect(await broker.names("queues")).toEqual([]);
+  await ui.attempt();
+  await expect(ui.stat("Created")).toHaveText("1");
+  expect(await broker.names("queues")).toEqual(["jobs"]);
+});
+
+test("a restore deletes only the objects that its diff has shown", async ({
+  ui,
+  broker,
+  amqp,
+}) => {
+  await expect.poll(async () => (await broker.api("GET", "backups")).items).toHaveLength(1);
+  await amqp.assertQueue("kept");
+  await ui.openAs("guest", "backups");
+  await ui.click("Back up now");
+  await expect(ui.row("Restore")).toHaveCount(2);
+  const newest = ui.row("Restore").first();
+  await ui.click("Verify", newest);
+  await expect(ui.page.getByText("The backup is intact.")).toBeVisible();
+  await amqp.assertQueue("extra");
+  await ui.click("Restore", newest);
+  await ui.fill({ "Also delete": true });
+  await expect(ui.row("extra", ui.dialog)).toContainText("delete");
+  await amqp.assertQueue("unseen");
+  await ui.attempt({ "Type “delete” to confirm": "delete" });
+  await expect(ui.dialog.getByRole("alert")).toContainText("changed since the preview");
+  await ui.attempt();
+  await expect(ui.stat("Deleted")).toHaveText("2");
+  expect(await broker.names("queues")).toEqual(["kept"]);
+});
+
+test("the audit log filters records and shows their details", async ({ ui, broker }) => {
+  await broker.addUser("ada", "", "^ada");
+  await ui.openAs("guest", "audit");
+  await ui.fill({ Action: "permission", Object: "ada", From: "2020-01-01T00:00" }, ui.main);
+  await ui.click("Apply filters");
+  await expect(ui.row("Details")).toHaveText([/permission.create/]);
+  await ui.click("Details");
+  await expect(ui.dialog).toContainText("write: ^ada");
+  await ui.click("Close dialog");
+  await ui.fill({ Until: "2020-01-02T00:00" }, ui.main);
+  await ui.click("Apply filters");
+  await expect(ui.main).toContainText("No audit records");
+});

@@ -1,0 +1,73 @@
+import { expect } from "@playwright/test";
+import { fill, numbered } from "../support/messages";
+import { test } from "../support/test";
+
+test("search and dialogs work with the keyboard only", async ({ ui, page, amqp }) => {
+  await fill(amqp, "invoices", []);
+  await fill(amqp, "invoices.late", []);
+  await ui.openAs("guest", "");
+  await ui.expectLoaded();
+  await page.keyboard.press("Tab");
+  await page.keyboard.press("Enter");
+  await expect(ui.main).toBeFocused();
+  await page.keyboard.press("Control+k");
+  await page.keyboard.type("invo");
+  await expect(ui.dialog.getByRole("option")).toHaveCount(2);
+  await ui.expectAccessible();
+  await page.keyboard.press("ArrowDown");
+  await page.keyboard.press("Enter");
+  await expect(ui.title).toHaveText("invoices.late");
+  await ui.button("Publish").press("Enter");
+  await expect(ui.dialog.getByLabel("Payload")).toBeFocused();
+  await page.keyboard.press("Escape");
+  await expect(ui.button("Publish")).toBeFocused();
+});
+
+test("the phone menu navigates, and the chosen theme survives a reload", async ({ ui, page }) => {
+  await page.setViewportSize({ width: 360, height: 740 });
+  await ui.openAs("guest", "");
+  await ui.click("Menu");
+  await ui.click("Use the dark theme");
+  await ui.follow("Exchanges", ui.dialog);
+  await expect(ui.dialog).toBeHidden();
+  await page.reload();
+  await expect(ui.title).toHaveText("Exchanges");
+  await expect(page.locator("html")).toHaveCSS("color-scheme", "dark");
+});
+
+test("the overview explains a problem and links to its queue", async ({ ui, amqp }) => {
+  await fill(amqp, "forgotten", numbered(3));
+  await ui.openAs("guest", "");
+  const problem = ui.main.getByRole("listitem").filter({ hasText: "no consumers" });
+  await expect(problem).toContainText("Next step");
+  await ui.expectAccessible();
+  await ui.follow("Open queue", problem);
+  await expect(ui.title).toHaveText("forgotten");
+  const request = ui.page.waitForRequest(/lengths_age=3600/);
+  await ui.fill({ "Time range": { option: "Last hour" } }, ui.main);
+  await request;
+});
+
+test("a slow or dead node marks the figures as stale", async ({ ui, broker, page }) => {
+  await page.clock.install();
+  await ui.openAs("guest", "");
+  await ui.expectLoaded();
+  const banner = page.getByRole("banner");
+  await page.route("**/api/problems*", () => {});
+  await ui.click("Refresh now");
+  await page.clock.fastForward(5000);
+  await expect(banner).toContainText(/stale data.*slow to respond/);
+  await page.unroute("**/api/problems*");
+  await ui.click("Refresh now");
+  await expect(banner).not.toContainText("stale");
+  await page.getByLabel("Refresh interval").selectOption("Paused");
+  await expect(banner).toContainText("Live updates are paused");
+
+  await broker.kill();
+  await ui.click("Refresh now");
+  await expect(banner).toContainText(/stale data.*not responding/);
+  await expect(ui.main).not.toContainText("No problems found");
+  await expect(ui.stat("Queues")).toHaveText("0");
+  await ui.open("queues");
+  await expect(ui.main).toContainText("Could not load the data");
+});

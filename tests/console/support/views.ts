@@ -1,0 +1,85 @@
+import { expect } from "@playwright/test";
+import type { Broker } from "./broker";
+import { deadLetter } from "./messages";
+
+/** The view, text that it must show, and the tag that it needs beyond `management`. */
+type View = [path: string, text: string, needs?: "monitoring" | "administrator"];
+
+/** Creates one object of every kind, with `name` in every text field. Returns all views. */
+export async function populate(broker: Broker, name: string): Promise<View[]> {
+  const id = encodeURIComponent(name);
+  const table = { [name]: name };
+  const { channel } = await broker.connect(name);
+  await deadLetter(channel, name, "rejected", [name]);
+  await channel.assertExchange(name, "x-delayed-message", {
+    arguments: { "x-delayed-type": "topic", ...table },
+  });
+  await channel.bindQueue(name, name, name, table);
+  await channel.consume(name, () => {}, { consumerTag: name, arguments: table });
+  channel.publish(name, name, Buffer.from(name), {
+    messageId: name,
+    headers: { "x-delay": 3_600_000, ...table },
+  });
+  await channel.waitForConfirms();
+  await broker.api("PUT", `vhosts/${id}`, { description: name, tags: [name] });
+  await broker.api("PUT", `users/${id}`, { password_hash: "", tags: [name] });
+  await broker.api("PUT", `permissions/${id}/${id}`, { configure: name, write: name, read: name });
+  await broker.api("PUT", `topic-permissions/${id}/${id}`, {
+    exchange: name,
+    write: name,
+    read: name,
+  });
+  await broker.api("PUT", `policies/%2F/${id}`, {
+    pattern: ".*",
+    definition: { "dead-letter-exchange": name },
+  });
+  await broker.api("PUT", `operator-policies/%2F/${id}`, {
+    pattern: name,
+    "apply-to": "queues",
+    definition: { "max-length": 9 },
+  });
+  await broker.api("PUT", `user-limits/${id}/max-channels`, { value: 10 });
+  await broker.api("PUT", "cluster-name", { name });
+  await expect.poll(() => broker.names("channels")).toHaveLength(1);
+  const first = async (list: string) => encodeURIComponent((await broker.names(list))[0] ?? "");
+  const delayQueue = `%2F/${await first("delayed")}`;
+  const { items } = await broker.api<{ items: { id: number }[] }>(
+    "GET",
+    `queues/${delayQueue}/messages`,
+  );
+  return [
+    ["", name],
+    ["queues", name],
+    [`queues/%2F/${id}`, "manual ack"],
+    [`queues/%2F/${id}?tab=bindings`, "Unbind"],
+    [`queues/%2F/${id}?tab=settings`, "dead-letter-exchange"],
+    ["queues/%2F/dead?tab=messages", name],
+    ["queues/%2F/dead?tab=dead-letters", name],
+    ["exchanges", name],
+    [`exchanges/%2F/${id}`, "Unbind"],
+    ["exchanges/%2F/amq.default", "The default exchange"],
+    ["delayed", name],
+    [`delayed/${delayQueue}?message=${items[0]?.id}`, `message_id: ${name}`, "administrator"],
+    [`routing?exchange=${id}&key=${id}`, "would reach 1 queue"],
+    ["policies", name],
+    ["policies?tab=operator-policies", "max-length"],
+    ["connections", "Connections"],
+    [`connections/${await first("connections")}`, name, "monitoring"],
+    ["channels", "Channels"],
+    [`channels/${await first("channels")}`, name, "monitoring"],
+    ["users", name, "administrator"],
+    [`users/${id}`, name, "administrator"],
+    ["vhosts", name, "administrator"],
+    [`vhosts/${id}`, name, "administrator"],
+    ["limits", "Vhost limits"],
+    ["nodes", "Zone eu-1", "monitoring"],
+    ["nodes?tab=shards", "definitions", "monitoring"],
+    ["nodes?tab=features", "quorum_queue", "monitoring"],
+    ["nodes/warren%40node1", "Listeners", "monitoring"],
+    ["definitions", name, "administrator"],
+    ["backups", "Restore", "administrator"],
+    ["audit", name, "administrator"],
+    ["account", "this browser"],
+    ["no-such-page", "Page not found"],
+  ];
+}

@@ -1,0 +1,74 @@
+//! `console`: builds, checks and tests the web console.
+//!
+//! Node.js and Chromium are not part of the toolchain. If they are missing, a check is reported as
+//! ignored. In CI it fails instead, because `.ci/run` installs them.
+
+use anyhow::{Result, bail, ensure};
+
+use crate::arguments::Arguments;
+use crate::ci;
+use crate::run::{Call, is_ci};
+use crate::workspace::Workspace;
+
+const SOURCE: &str = "broker/console/web";
+const TESTS: &str = "tests/console";
+
+/// Runs the subcommand that the command line names.
+///
+/// # Errors
+/// If the subcommand is unknown or fails.
+pub(crate) fn run(arguments: &mut Arguments) -> Result<()> {
+    let subcommand = arguments.next_word().unwrap_or_default();
+    let long = subcommand == "test" && arguments.flag("--long");
+    arguments.finish()?;
+    let workspace = Workspace::load()?;
+    match subcommand.as_str() {
+        "build" => script(&workspace, SOURCE, "build")?.run(),
+        "check" => check(&workspace),
+        "test" => test(&workspace, long),
+        _ => bail!("`console` needs one of the subcommands build, check and test"),
+    }
+}
+
+fn check(workspace: &Workspace) -> Result<()> {
+    if !is_installed("npm")? {
+        return Ok(());
+    }
+    script(workspace, SOURCE, "check")?.run()?;
+    script(workspace, TESTS, "check")?.run()
+}
+
+fn test(workspace: &Workspace, long: bool) -> Result<()> {
+    let chromium = std::env::var("CHROMIUM").unwrap_or_else(|_| "/usr/bin/chromium".to_owned());
+    if !is_installed("npm")? || !is_installed(&chromium)? {
+        return Ok(());
+    }
+    let mut tests = script(workspace, TESTS, "test")?;
+    if std::env::var_os("WARREN_BIN").is_none() {
+        ci::build_program("warren").run()?;
+        let warren = workspace.binary(ci::PROFILE, "warren");
+        tests = tests.env("WARREN_BIN", warren.to_string_lossy());
+    }
+    if long {
+        tests.env("CONSOLE_LONG", "1").run()
+    } else {
+        tests.args(["--", "--grep-invert", "@long"]).run()
+    }
+}
+
+/// Installs the locked dependencies of an npm package, and returns the call of one of its scripts.
+fn script(workspace: &Workspace, package: &str, name: &str) -> Result<Call> {
+    let directory = workspace.root.join(package);
+    let npm = Call::new("npm").args(["--prefix", &directory.to_string_lossy()]);
+    npm.clone().args(["ci", "--prefer-offline"]).run()?;
+    Ok(npm.args(["run", name]))
+}
+
+fn is_installed(program: &str) -> Result<bool> {
+    let found = Call::new(program).arg("--version").quiet().output().is_ok();
+    if !found {
+        ensure!(!is_ci(), "{program} is missing; .ci/run installs it");
+        println!("console: ignored, {program} is not installed");
+    }
+    Ok(found)
+}
