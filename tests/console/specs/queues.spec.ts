@@ -53,8 +53,8 @@ test("the list pages, sorts and filters, and its URL restores the view", async (
   await ui.click("Name");
   await ui.click("Name");
   await ui.fill({ Regex: true, "Filter queues": "^q1[12]" }, ui.main);
-  await page.reload();
-  await expect(ui.row("q")).toHaveText([/q12/, /q11/]);
+  await ui.click("Choose columns");await ui.fill({Node:true});await page.reload();
+  await expect(ui.row("q")).toHaveText([/q12.*warren@node1/, /q11/]);
   await page.getByLabel("Vhost filter").selectOption("empty");
   await expect(ui.main).toContainText("No matches");
 });

@@ -44,7 +44,7 @@ test("the overview explains a problem and links to its queue", async ({ ui, amqp
   await ui.follow("Open queue", problem);
   await expect(ui.title).toHaveText("forgotten");
   const request = ui.page.waitForRequest(/lengths_age=3600/);
-  await ui.fill({ "Time range": { option: "Last hour" } }, ui.main);
+  await ui.fill({ "Time range": { option: "Last hour" } }, ui.main.getByRole("figure").first());
   await request;
 });
 

@@ -1,4 +1,6 @@
 import { LogOutIcon, MoonIcon, SunIcon } from "lucide-preact";
+import { resource } from "~/api/client";
+import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Name } from "~/components/Name";
 import { closeDialog } from "~/state/overlays";
@@ -11,13 +13,21 @@ import { mayOpen, NAVIGATION } from "./sections";
 export function Sidebar() {
   const [current] = useStore(route).segments;
   const otherTheme = useStore(theme) === "dark" ? "light" : "dark";
+  const { data } = useQuery(resource("/api/overview").with({ columns: "cluster_name" }), {
+    live: false,
+  });
   const groups = Object.entries(NAVIGATION).filter(([, sections]) => sections.some(mayOpen));
   return (
     <nav class="sidebar" aria-label="Main">
       <div class="sidebar-content">
         <div class="brand">
           <img src="icon.svg" alt="" width="28" height="28" />
-          Warren
+          <div class="grow">
+            <strong>Warren</strong>
+            <div class="muted small">
+              <Name>{data?.cluster_name ?? ""}</Name>
+            </div>
+          </div>
         </div>
         {groups.map(([heading, sections]) => (
           <div key={heading}>

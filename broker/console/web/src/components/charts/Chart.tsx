@@ -2,8 +2,9 @@ import { ChartLineIcon } from "lucide-preact";
 import { useMemo, useState } from "preact/hooks";
 import { Empty } from "~/components/Empty";
 import { numberAt, rateAt } from "~/lib/fields";
-import { formatByteRate, formatBytes, formatCount, formatRate, formatTime } from "~/lib/format";
+import { formatByteRate, formatBytes, formatClock, formatCount, formatRate } from "~/lib/format";
 import { Plot, SERIES_STYLES } from "./Plot";
+import { RangeSelect } from "./RangeSelect";
 import { pointsOf } from "./samples";
 
 const FORMATS = {
@@ -40,8 +41,9 @@ export function Chart({
   return (
     <figure class="card chart">
       <figcaption class="row spread">
-        <h2>{title}</h2>
-        {hoveredTime && <span class="muted small">{formatTime(hoveredTime * 1000)}</span>}
+        <h2 class="grow">{title}</h2>
+        {hoveredTime && <span class="muted small">{formatClock(hoveredTime * 1000)}</span>}
+        <RangeSelect />
       </figcaption>
       {times.length > 0 ? (
         <Plot times={times} values={values} bytes={unit.startsWith("byte")} onHover={setHovered} />

@@ -40,7 +40,7 @@ function axes(dark: boolean, bytes: boolean): uPlot.Axis[] {
     {
       ...common,
       ...(bytes && { incrs: BYTE_STEPS }),
-      size: bytes ? 60 : 42,
+      size: bytes ? 64 : 44,
       grid: { stroke: dark ? "#242a34" : "#edf0f3", width: 1 },
       values: (_plot, ticks) => ticks.map(bytes ? formatBytes : formatCompact),
     },
@@ -70,6 +70,7 @@ export function Plot({ times, values, bytes, onHover }: Props) {
       series: [{}, ...series],
       axes: axes(dark, bytes),
       legend: { show: false },
+      padding: [10, 16, 0, 0],
       cursor: { y: false, drag: { x: false } },
       scales: { y: { range: (_plot, _min, max) => [0, Math.max(max * 1.1, 4)] } },
       hooks: { setCursor: [({ cursor }) => onHover(cursor.idx ?? undefined)] },

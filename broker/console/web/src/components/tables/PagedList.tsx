@@ -1,9 +1,10 @@
-import { SearchXIcon } from "lucide-preact";
+import { Columns3Icon, SearchXIcon } from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import { useEffect } from "preact/hooks";
 import type { Resource } from "~/api/client";
 import { itemsOf, type Listing } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
+import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
 import { Empty } from "~/components/Empty";
 import { Loaded } from "~/components/Loaded";
@@ -12,6 +13,7 @@ import { plural, quoted } from "~/lib/format";
 import { setParameters, useParameter } from "~/state/router";
 import { useDebounced } from "~/state/useDebounced";
 import { useSelection } from "~/state/useSelection";
+import { ColumnsDialog, useVisibleColumns } from "./ColumnsDialog";
 import type { Column } from "./columns";
 import { FilterInput } from "./FilterInput";
 import { PAGE_SIZE, Pager } from "./Pager";
@@ -59,6 +61,7 @@ export function PagedList<T extends Named>({
       sort_reverse: sorting.descending,
     }),
   );
+  const visibleColumns = useVisibleColumns(columns);
   const rows = itemsOf(query.data);
   const total = numberAt(query.data, "filtered_count");
   const selection = useSelection(rows, rowKey, (row) => row.name);
@@ -95,12 +98,15 @@ export function PagedList<T extends Named>({
             : total !== undefined && plural(total, noun)}
         </span>
         {selection.rows.length > 0 && bulkActions?.(selection.rows)}
+        <Button icon={Columns3Icon} iconOnly opens={<ColumnsDialog columns={columns} />}>
+          Choose columns
+        </Button>
       </div>
       <Loaded query={query}>
         {() => (
           <Table
             label={`${noun}s`}
-            columns={columns}
+            columns={visibleColumns}
             rows={rows}
             rowKey={rowKey}
             empty={empty}

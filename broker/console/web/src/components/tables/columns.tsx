@@ -12,6 +12,8 @@ export interface Column<T> {
   kind?: "number" | "prose" | "actions";
   /** Hides the column on a phone. */
   wideOnly?: boolean;
+  /** Hides the column until the user chooses it. */
+  optional?: boolean;
 }
 
 type KeyOfType<T, V> = {
@@ -52,3 +54,5 @@ export function actionsColumn<T>(buttons: (row: T) => ComponentChildren): Column
 }
 
 export const wideOnly = <T,>(column: Column<T>): Column<T> => ({ ...column, wideOnly: true });
+
+export const optional = <T,>(column: Column<T>): Column<T> => ({ ...column, optional: true });

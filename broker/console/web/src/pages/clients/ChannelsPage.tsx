@@ -6,6 +6,7 @@ import { Page } from "~/components/Page";
 import {
   type Column,
   countColumn,
+  optional,
   rateColumn,
   stateColumn,
   textColumn,
@@ -41,6 +42,15 @@ export const CHANNEL_COLUMNS: Column<Schema["Channel"]>[] = [
   stateColumn,
 ];
 
+const LIST_COLUMNS: Column<Schema["Channel"]>[] = [
+  ...CHANNEL_COLUMNS,
+  optional(countColumn("Consumers", "consumer_count")),
+  optional(rateColumn("Confirmed", "message_stats.confirm")),
+  optional(rateColumn("Unroutable", "message_stats.drop_unroutable")),
+  optional(rateColumn("Redelivered", "message_stats.redeliver")),
+  optional(textColumn("Node", "node")),
+];
+
 export function ChannelsPage() {
   const vhost = useVhost();
   return (
@@ -53,7 +63,7 @@ export function ChannelsPage() {
       <PagedList<Schema["Channel"]>
         noun="channel"
         source={vhost ? resource("/api/vhosts/{vhost}/channels", vhost) : resource("/api/channels")}
-        columns={CHANNEL_COLUMNS}
+        columns={LIST_COLUMNS}
         emptyHint="Channels appear here when a connected client opens them."
       />
     </Page>

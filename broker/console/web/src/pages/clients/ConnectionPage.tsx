@@ -4,7 +4,6 @@ import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
 import { Chart } from "~/components/charts/Chart";
-import { RangeSelect } from "~/components/charts/RangeSelect";
 import { useSampleOptions } from "~/components/charts/samples";
 import { NETWORK_CHART } from "~/components/charts/specs";
 import { Facts } from "~/components/Facts";
@@ -32,12 +31,9 @@ export function ConnectionPage({ name }: { name: string }) {
       badges={data && <StateBadge state={data.state} />}
       actions={
         data && (
-          <>
-            <RangeSelect />
-            <Button danger opens={<CloseConnectionsDialog connections={[data]} />}>
-              Disconnect
-            </Button>
-          </>
+          <Button danger opens={<CloseConnectionsDialog connections={[data]} />}>
+            Disconnect
+          </Button>
         )
       }
     >

@@ -7,6 +7,7 @@ import { Page } from "~/components/Page";
 import {
   type Column,
   countColumn,
+  optional,
   rateColumn,
   stateColumn,
   textColumn,
@@ -14,7 +15,7 @@ import {
 } from "~/components/tables/columns";
 import { PagedList } from "~/components/tables/PagedList";
 import { textAt } from "~/lib/fields";
-import { formatByteRate } from "~/lib/format";
+import { formatByteRate, formatTime } from "~/lib/format";
 import { hasRole } from "~/state/session";
 import { useVhost } from "~/state/vhosts";
 import { CloseConnectionsDialog } from "./CloseConnectionsDialog";
@@ -45,6 +46,10 @@ const COLUMNS: Column<Schema["Connection"]>[] = [
   countColumn("Channels", "channels"),
   rateColumn("Received", "recv_oct", formatByteRate),
   rateColumn("Sent", "send_oct", formatByteRate),
+  optional(countColumn("Connected", "connected_at", formatTime)),
+  optional(countColumn("Heartbeat (s)", "timeout")),
+  optional(textColumn("Authentication", "auth_mechanism")),
+  optional(textColumn("TLS version", "ssl_protocol")),
   stateColumn,
 ];
 

@@ -1,5 +1,5 @@
 import { UnplugIcon } from "lucide-preact";
-import { api, resource } from "~/api/client";
+import { resource } from "~/api/client";
 import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
@@ -8,16 +8,13 @@ import { Charts } from "~/components/charts/Charts";
 import { useSampleOptions } from "~/components/charts/samples";
 import { CHURN_CHART } from "~/components/charts/specs";
 import { Empty } from "~/components/Empty";
-import { Checkbox } from "~/components/forms/Checkbox";
-import { FormDialog } from "~/components/forms/FormDialog";
-import type { FormValues } from "~/components/forms/FormValues";
 import { Loaded } from "~/components/Loaded";
 import { Page } from "~/components/Page";
 import { StateBadge } from "~/components/StateBadge";
-import { quoted } from "~/lib/format";
 import { hasRole } from "~/state/session";
 import { nodeState } from "./health";
 import { NodeDetails } from "./NodeDetails";
+import { ResetStatisticsDialog } from "./ResetStatisticsDialog";
 
 const CHARTS: ChartSpec[] = [
   { title: "Memory", unit: "bytes", series: { Used: "mem_used" } },
@@ -32,24 +29,6 @@ const CHARTS: ChartSpec[] = [
   CHURN_CHART,
 ];
 
-function ResetDialog({ name }: { name: string }) {
-  async function submit(form: FormValues) {
-    if (form.checked("all")) await api.delete("/api/reset", []);
-    else await api.delete("/api/reset/{node}", [name]);
-    return "Reset the statistics.";
-  }
-  return (
-    <FormDialog
-      title="Reset statistics"
-      action="Reset"
-      onSubmit={submit}
-      loss={`The chart history of ${quoted(name)} is lost. Messages are not affected.`}
-    >
-      <Checkbox label="Also reset all other nodes" name="all" />
-    </FormDialog>
-  );
-}
-
 export function NodePage({ name }: { name: string }) {
   const query = useQuery(resource("/api/nodes/{node}", name).with(useSampleOptions("node_stats")));
   const { data } = query;
@@ -61,7 +40,7 @@ export function NodePage({ name }: { name: string }) {
       actions={
         data?.running &&
         hasRole("administrator") && (
-          <Button opens={<ResetDialog name={name} />}>Reset statistics</Button>
+          <Button opens={<ResetStatisticsDialog name={name} />}>Reset statistics</Button>
         )
       }
     >

@@ -5,7 +5,6 @@ import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
 import { Chart, type ChartSpec } from "~/components/charts/Chart";
-import { RangeSelect } from "~/components/charts/RangeSelect";
 import { useSampleOptions } from "~/components/charts/samples";
 import { Facts } from "~/components/Facts";
 import { Loaded } from "~/components/Loaded";
@@ -33,7 +32,6 @@ export function ExchangePage({ vhost, name }: ObjectRef) {
   const { data } = query;
   const actions = data && (
     <>
-      <RangeSelect />
       {!data.internal && (
         <Button
           primary

@@ -1,34 +1,18 @@
 import { PlusIcon } from "lucide-preact";
-import { api, resource } from "~/api/client";
+import { resource } from "~/api/client";
 import type { Schema } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
-import { FormDialog } from "~/components/forms/FormDialog";
 import { Loaded } from "~/components/Loaded";
 import { ObjectLink } from "~/components/ObjectLink";
 import { actionsColumn, type Column, countColumn, textColumn } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { keyOf, textAt } from "~/lib/fields";
-import { quoted } from "~/lib/format";
 import { hasRole } from "~/state/session";
 import { useVhost } from "~/state/vhosts";
 import { LIMIT_OWNERS, LimitDialog, type LimitOwner, type LimitRow } from "./LimitDialog";
-
-function RemoveLimitDialog({ owner, limit }: { owner: LimitOwner; limit: LimitRow }) {
-  async function submit() {
-    await api.delete(LIMIT_OWNERS[owner].path, [limit.subject, limit.name]);
-    return "Removed the limit.";
-  }
-  return (
-    <FormDialog
-      title="Remove the limit"
-      action="Remove"
-      onSubmit={submit}
-      loss={`The ${owner} ${quoted(limit.subject)} is then no longer restricted by ${limit.name}.`}
-    />
-  );
-}
+import { RemoveLimitDialog } from "./RemoveLimitDialog";
 
 export function LimitsCard({ owner }: { owner: LimitOwner }) {
   const { label } = LIMIT_OWNERS[owner];

@@ -33,7 +33,7 @@ export function LongestQueues() {
   return (
     <Card
       title="Longest queues"
-      actions={<a href={href(["queues"], { sort: "messages", order: "desc" })}>All queues</a>}
+      actions={<a href={href(["queues"], { sort: "messages_ready", order: "desc" })}>All queues</a>}
     >
       <Loaded query={query}>
         {(page) => (

@@ -1,14 +1,13 @@
 import { resource } from "~/api/client";
 import { useQuery } from "~/api/useQuery";
 import { Chart, type ChartSpec } from "~/components/charts/Chart";
-import { RangeSelect } from "~/components/charts/RangeSelect";
 import { useSampleOptions } from "~/components/charts/samples";
 import { LENGTH_CHART, RATE_CHART } from "~/components/charts/specs";
 import { Loaded } from "~/components/Loaded";
 import { Page } from "~/components/Page";
 import { Stats } from "~/components/Stats";
 import { numberAt, rateAt } from "~/lib/fields";
-import { formatCount, formatRate, printable } from "~/lib/format";
+import { formatCount, formatRate } from "~/lib/format";
 import { href } from "~/state/router";
 import { hasRole } from "~/state/session";
 import { LongestQueues } from "./LongestQueues";
@@ -29,11 +28,9 @@ const TOTAL_RATES: ChartSpec = {
 
 export function OverviewPage() {
   const query = useQuery(resource("/api/overview").with(useSampleOptions("lengths", "msg_rates")));
-  const about =
-    query.data &&
-    `${printable(query.data.cluster_name)} · Warren ${query.data.product_version} · all vhosts that you can see`;
+  const about = query.data && ` Warren ${query.data.product_version} · All vhosts that you can see`;
   return (
-    <Page title="Overview" description={about ?? "\u00a0"} actions={<RangeSelect />}>
+    <Page title="Overview" description={about ?? "\u00a0"}>
       <ProblemList />
       <Loaded query={query}>
         {(overview) => {
@@ -43,9 +40,9 @@ export function OverviewPage() {
             <>
               <Stats
                 items={{
-                  Messages: formatCount(numberAt(overview.queue_totals, "messages") ?? 0),
-                  Published: formatRate(rateAt(overview.message_stats, "publish") ?? 0),
-                  Delivered: formatRate(rateAt(overview.message_stats, "deliver_get") ?? 0),
+                  Messages: formatCount(numberAt(overview.queue_totals, "messages")),
+                  Published: formatRate(rateAt(overview.message_stats, "publish")),
+                  Delivered: formatRate(rateAt(overview.message_stats, "deliver_get")),
                   Queues: linked("queues"),
                   Exchanges: linked("exchanges"),
                   Connections: linked("connections"),

@@ -32,7 +32,12 @@ function ProblemItem({ problem }: { problem: Schema["Problem"] }) {
       <Icon role="img" aria-label={problem.severity} />
       <div>
         <h3>
-          <Name>{problem.title}</Name>
+          {problem.title}
+          {problem.name && (
+            <>
+              : <Name>{problem.name}</Name>
+            </>
+          )}
         </h3>
         <p class="muted">{printable(problem.cause, 2000)}</p>
       </div>

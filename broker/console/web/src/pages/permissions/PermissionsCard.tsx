@@ -1,19 +1,19 @@
 import { KeyRoundIcon, PlusIcon } from "lucide-preact";
-import { api, resource } from "~/api/client";
+import { resource } from "~/api/client";
 import type { Schema } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
 import { Empty } from "~/components/Empty";
-import { FormDialog } from "~/components/forms/FormDialog";
 import { Loaded } from "~/components/Loaded";
 import { Name } from "~/components/Name";
 import { ObjectLink } from "~/components/ObjectLink";
 import { actionsColumn, type Column } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { keyOf, textAt } from "~/lib/fields";
-import { formatValue, quoted } from "~/lib/format";
+import { formatValue } from "~/lib/format";
 import { PermissionDialog } from "./PermissionDialog";
+import { RemoveGrantDialog } from "./RemoveGrantDialog";
 
 export type Grant = Schema["Permission"] | Schema["TopicPermission"];
 
@@ -43,25 +43,6 @@ const patternColumn = (label: string): Column<Grant> => ({
     </code>
   ),
 });
-
-function RemoveGrantDialog({ grant }: { grant: Grant }) {
-  const { vhost, user } = grant;
-  async function submit() {
-    if ("exchange" in grant)
-      await api.delete("/api/topic-permissions/{vhost}/{user}/{exchange}", [
-        vhost,
-        user,
-        grant.exchange,
-      ]);
-    else await api.delete("/api/permissions/{vhost}/{user}", [vhost, user]);
-    return "Removed the permission.";
-  }
-  const loss =
-    "exchange" in grant
-      ? `The restriction is lost: ${quoted(user)} can then use every routing key on ${quoted(grant.exchange)}.`
-      : `${quoted(user)} loses all access to vhost ${quoted(vhost)}.`;
-  return <FormDialog title="Remove the permission" action="Remove" loss={loss} onSubmit={submit} />;
-}
 
 export function PermissionsCard(scope: PermissionScope) {
   const { kind, owner, name } = scope;

@@ -1,19 +1,18 @@
 import { PlusIcon } from "lucide-preact";
-import { api, resource } from "~/api/client";
+import { resource } from "~/api/client";
 import type { Schema } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
-import { FormDialog } from "~/components/forms/FormDialog";
 import { Loaded } from "~/components/Loaded";
 import { Name } from "~/components/Name";
 import { Pairs } from "~/components/Pairs";
 import { actionsColumn, type Column, countColumn, textColumn } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { keyOf } from "~/lib/fields";
-import { quoted } from "~/lib/format";
 import { hasRole } from "~/state/session";
 import { useVhost } from "~/state/vhosts";
+import { DeletePolicyDialog } from "./DeletePolicyDialog";
 import { PolicyDialog } from "./PolicyDialog";
 
 const KINDS = {
@@ -30,27 +29,6 @@ const KINDS = {
 } as const;
 
 export type PolicyKind = keyof typeof KINDS;
-
-function DeletePolicyDialog({
-  kind,
-  policy: { vhost, name },
-}: {
-  kind: PolicyKind;
-  policy: Schema["Policy"];
-}) {
-  async function submit() {
-    await api.delete(`/api/${kind}/{vhost}/{name}`, [vhost, name]);
-    return `Deleted policy ${quoted(name)}.`;
-  }
-  return (
-    <FormDialog
-      title="Delete the policy"
-      action="Delete"
-      onSubmit={submit}
-      loss={`Matching queues and exchanges immediately lose the settings of ${quoted(name)}, including its dead lettering. A matching policy with a lower priority then applies.`}
-    />
-  );
-}
 
 export function PolicyList({ kind }: { kind: PolicyKind }) {
   const { title, needs, rule } = KINDS[kind];

@@ -7,6 +7,7 @@ import { Page } from "~/components/Page";
 import {
   type Column,
   countColumn,
+  optional,
   rateColumn,
   stateColumn,
   textColumn,
@@ -35,6 +36,12 @@ const COLUMNS: Column<Schema["Queue"]>[] = [
   rateColumn("In", "message_stats.publish"),
   rateColumn("Out", "message_stats.deliver_get"),
   wideOnly(rateColumn("Acked", "message_stats.ack")),
+  optional(rateColumn("Redelivered", "message_stats.redeliver")),
+  optional(countColumn("Total", "messages")),
+  optional(countColumn("Delayed", "messages_delayed")),
+  optional(countColumn("Memory", "memory", formatBytes)),
+  optional(textColumn("Policy", "policy")),
+  optional(textColumn("Node", "node")),
   stateColumn,
 ];
 

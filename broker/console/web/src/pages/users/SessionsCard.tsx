@@ -1,31 +1,14 @@
-import { api, resource } from "~/api/client";
+import { resource } from "~/api/client";
 import type { Schema } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
 import { Badge } from "~/components/Badge";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
-import { FormDialog } from "~/components/forms/FormDialog";
 import { Loaded } from "~/components/Loaded";
 import { actionsColumn, type Column } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
-import { formatTime, quoted } from "~/lib/format";
-
-function RevokeDialog({ user, id }: { user: string; id?: string }) {
-  const subject = id ? "the session" : "all sessions";
-  async function submit() {
-    if (id) await api.delete("/api/users/{user}/sessions/{id}", [user, id]);
-    else await api.delete("/api/users/{user}/sessions", [user]);
-    return `Revoked ${subject}.`;
-  }
-  return (
-    <FormDialog
-      title={`Revoke ${subject}`}
-      action="Revoke"
-      onSubmit={submit}
-      loss={`${quoted(user)} is logged out of ${subject} and loses any unsaved input. AMQP connections stay open.`}
-    />
-  );
-}
+import { formatTime } from "~/lib/format";
+import { RevokeSessionsDialog } from "./RevokeSessionsDialog";
 
 export function SessionsCard({ user }: { user: string }) {
   const query = useQuery(resource("/api/users/{user}/sessions", user));
@@ -41,7 +24,7 @@ export function SessionsCard({ user }: { user: string }) {
     { label: "Logged in", sort: "created_at", cell: (row) => formatTime(row.created_at) },
     { label: "Expires", cell: (row) => formatTime(row.expires_at) },
     actionsColumn(({ id }) => (
-      <Button danger opens={<RevokeDialog user={user} id={id} />}>
+      <Button danger opens={<RevokeSessionsDialog user={user} id={id} />}>
         Revoke
       </Button>
     )),
@@ -50,7 +33,7 @@ export function SessionsCard({ user }: { user: string }) {
     <Card
       title="Console sessions"
       actions={
-        <Button danger disabled={!query.data?.length} opens={<RevokeDialog user={user} />}>
+        <Button danger disabled={!query.data?.length} opens={<RevokeSessionsDialog user={user} />}>
           Revoke all
         </Button>
       }

@@ -1,36 +1,17 @@
-import { api, resource } from "~/api/client";
-import type { Schema } from "~/api/types";
+import { resource } from "~/api/client";
 import { useQuery } from "~/api/useQuery";
 import { Badges } from "~/components/Badge";
 import { Button } from "~/components/Button";
 import { Charts } from "~/components/charts/Charts";
 import { useSampleOptions } from "~/components/charts/samples";
 import { LENGTH_CHART, NETWORK_CHART, RATE_CHART } from "~/components/charts/specs";
-import { FormDialog } from "~/components/forms/FormDialog";
 import { Loaded } from "~/components/Loaded";
 import { Page } from "~/components/Page";
-import { plural, printable, quoted } from "~/lib/format";
+import { printable } from "~/lib/format";
 import { PermissionsCard } from "~/pages/permissions/PermissionsCard";
-import { href, navigate } from "~/state/router";
+import { href } from "~/state/router";
+import { DeleteVhostDialog } from "./DeleteVhostDialog";
 import { VhostDialog } from "./VhostDialog";
-
-function DeleteVhostDialog({ vhost: { name, messages } }: { vhost: Schema["Vhost"] }) {
-  async function submit() {
-    await api.delete("/api/vhosts/{vhost}", [name]);
-    navigate(href(["vhosts"], { vhost: "" }));
-    return `Deleted vhost ${quoted(name)}.`;
-  }
-  const count = messages ? plural(messages, "message") : "messages";
-  return (
-    <FormDialog
-      title="Delete the vhost"
-      action="Delete"
-      confirmText="delete"
-      onSubmit={submit}
-      loss={`This permanently deletes ${quoted(name)} with all its queues, exchanges, bindings, policies, permissions and ${count}. Its connections are closed.`}
-    />
-  );
-}
 
 export function VhostPage({ name }: { name: string }) {
   const query = useQuery(
