@@ -64,7 +64,7 @@ test("a protected vhost is deleted only after lifting the protection and confirm
 });
 
 test("limits are set, edited and removed", async ({ ui, broker }) => {
-  await ui.openAs("guest", "limits");
+  await broker.addUser("ada", "");await ui.openAs("guest", "limits");
   await ui.click("Set vhost limit");
   await ui.submit({ Limit: { option: "max-queues" }, Value: "5" });
   await ui.click("Edit");
@@ -73,8 +73,8 @@ test("limits are set, edited and removed", async ({ ui, broker }) => {
     { vhost: "/", value: { "max-queues": 7 } },
   ]);
   await ui.click("Set user limit");
-  await ui.submit({ User: "guest", Value: "3" });
-  await ui.click("Remove", ui.row("guest"));
+  await ui.submit({ User: "ada", Value: "3" });
+  await ui.click("Remove", ui.row("ada"));
   await ui.submit();
   expect(await broker.api("GET", "user-limits")).toEqual([]);
 });
@@ -152,5 +152,5 @@ test("the audit log filters records and shows their details", async ({ ui, broke
   await ui.click("Close dialog");
   await ui.fill({ Until: "2020-01-02T00:00" }, ui.main);
   await ui.click("Apply filters");
-  await expect(ui.main).toContainText("No audit records");
+  await expect(ui.main).toContainText("No audit records");await ui.follow("Audit log", ui.page.getByRole("navigation"));await expect(ui.main.getByLabel("Object")).toBeEmpty();
 });

@@ -24,11 +24,12 @@ export const refreshAll = () => refreshCount.set(refreshCount.value + 1);
 
 type Update<T> = (change: (state: Query<T>) => Query<T>) => void;
 
-/** Loads `url` now, on request, and periodically if `live`. Returns a function that stops this. */
+/** Loads `url` now, on request, and periodically if `live` or failing. Returns a stop function. */
 function poll<T>(url: string, live: boolean, update: Update<T>): () => void {
   let request: AbortController | undefined;
   let timer: number | undefined;
   let hasLoaded = false;
+  let shouldRetry = false;
 
   function cancel() {
     request?.abort();
@@ -45,18 +46,20 @@ function poll<T>(url: string, live: boolean, update: Update<T>): () => void {
       const data = await fetchJson<T>("get", url, { signal });
       if (cancelled.aborted) return;
       hasLoaded = true;
+      shouldRetry = false;
       update(() => ({ data, loadedAt: Date.now() }));
     } catch (cause) {
       if (cancelled.aborted) return;
       const error = cause instanceof ApiError ? cause : new ApiError(errorText(cause));
-      const keepData = hasLoaded && (error.status === 0 || error.status >= 500);
+      shouldRetry = error.status === 0 || error.status >= 500;
+      const keepData = hasLoaded && shouldRetry;
       update((state) => (keepData ? { ...state, error, slow: false } : { error }));
     }
     clearTimeout(timer);
     if (isPolling()) timer = setTimeout(resume, Number(refreshSeconds.value) * 1000);
   }
 
-  const isPolling = () => live && refreshSeconds.value !== "0" && !document.hidden;
+  const isPolling = () => (live || shouldRetry) && refreshSeconds.value !== "0" && !document.hidden;
   function resume() {
     if (isPolling()) void load();
   }

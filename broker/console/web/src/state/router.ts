@@ -12,7 +12,14 @@ function parse() {
 }
 
 export const route = new Store(parse());
-addEventListener("hashchange", () => route.set(parse()));
+
+/** Counts followed links and history steps. As a key, it resets a form that mirrors the URL. */
+export const visitCount = new Store(0);
+
+addEventListener("hashchange", () => {
+  route.set(parse());
+  visitCount.set(visitCount.value + 1);
+});
 
 /** The URL of a view. It keeps the selected vhost unless `parameters` names another one. */
 export function href(segments: string[], parameters: Parameters = {}): string {

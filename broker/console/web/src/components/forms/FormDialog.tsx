@@ -20,6 +20,8 @@ interface Props {
   confirmText?: string;
   wide?: boolean;
   disabled?: boolean;
+  /** Leaves the refresh of the page's data to the caller. */
+  skipRefresh?: boolean;
   /** Returns a confirmation to close the dialog, or nothing to keep it open. */
   onSubmit(form: FormValues): Promise<string | undefined>;
   children?: ComponentChildren;
@@ -39,7 +41,7 @@ export function FormDialog({ title, action, loss, confirmText, children, ...prop
       if (activeDialog.value !== dialog) toast(`${title} failed. ${errorText(cause)}`, "danger");
       throw cause;
     } finally {
-      refreshAll();
+      if (!props.skipRefresh) refreshAll();
     }
   });
   const unconfirmed = confirmText !== undefined && typed !== confirmText;

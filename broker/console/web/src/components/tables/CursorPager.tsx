@@ -14,7 +14,7 @@ export function CursorPager({
   const goTo = (value: string) => navigate(hrefWith({ [parameter]: value }));
   return (
     <div class="card-footer row">
-      <span class="grow" />
+      <span class="grow">{next != null && "More entries follow."}</span>
       <Button disabled={!cursor} onClick={() => goTo("")}>
         First
       </Button>

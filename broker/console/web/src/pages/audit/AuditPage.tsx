@@ -16,7 +16,7 @@ import { actionsColumn, type Column, textColumn } from "~/components/tables/colu
 import { PAGE_SIZE } from "~/components/tables/Pager";
 import { Table } from "~/components/tables/Table";
 import { formatTime, plural } from "~/lib/format";
-import { route, setParameters } from "~/state/router";
+import { route, setParameters, visitCount } from "~/state/router";
 import { useStore } from "~/state/store";
 import { useVhost } from "~/state/vhosts";
 import { AuditRecordDialog } from "./AuditRecordDialog";
@@ -74,7 +74,7 @@ export function AuditPage() {
       title="Audit log"
       description="Changes and logins on all nodes, newest first. Times are in your time zone."
     >
-      <form class="card padded audit-filters" onSubmit={onSubmit}>
+      <form key={useStore(visitCount)} class="card padded audit-filters" onSubmit={onSubmit}>
         <TextField label="User" name="user" initial={filters.user} />
         <TextField label="Action" name="action" initial={filters.action} suggestions={ACTIONS} />
         <TextField label="Object" name="object" initial={filters.object} />

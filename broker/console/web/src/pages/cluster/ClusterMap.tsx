@@ -8,9 +8,10 @@ import { NodeTile } from "./NodeTile";
 /** The nodes, with one band per zone. */
 export function ClusterMap({ cluster }: { cluster: Schema["Cluster"] }) {
   const figures = useQuery(resource("/api/nodes")).data;
-  const zones = [...Map.groupBy(cluster.nodes, (node) => node.zone)].sort(([a], [b]) =>
-    a.localeCompare(b),
+  const nodes = cluster.nodes.toSorted((a, b) =>
+    a.name.localeCompare(b.name, "en", { numeric: true }),
   );
+  const zones = [...Map.groupBy(nodes, (node) => node.zone)].sort(([a], [b]) => a.localeCompare(b));
   return (
     <>
       {zones.map(([zone, members]) => (

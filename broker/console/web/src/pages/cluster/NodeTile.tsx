@@ -20,6 +20,8 @@ export function NodeTile({ member, shards, figures }: Props) {
   const replicas = shards.flatMap((shard) =>
     shard.replicas.filter((it) => it.node === member.id).map((it) => ({ ...it, shard })),
   );
+  const leads = ({ shard }: (typeof replicas)[number]) => shard.leader === member.id;
+  replicas.sort((a, b) => Number(leads(b)) - Number(leads(a)));
   const caughtUp = replicas.filter((it) => it.caught_up).length;
   const alarms = [
     figures?.mem_alarm && "memory alarm",
@@ -56,7 +58,7 @@ export function NodeTile({ member, shards, figures }: Props) {
         ))}
       </div>
       <p class="muted small">
-        Leads {member.leaders} of {plural(member.replicas, "replica")}
+        Leads {replicas.filter(leads).length} of {plural(replicas.length, "shard")}
         {member.reachable && ` · ${formatBytes(member.disk_available_bytes)} free`}
       </p>
       <Meter

@@ -2,6 +2,7 @@ import { useLayoutEffect, useState } from "preact/hooks";
 import { type ApiError, errorText } from "~/api/transport";
 import type { Schema } from "~/api/types";
 import type { Query } from "~/api/useQuery";
+import { refreshAll } from "~/api/useQuery";
 import { Dialog } from "~/components/Dialog";
 import { Checkbox } from "~/components/forms/Checkbox";
 import { FormDialog } from "~/components/forms/FormDialog";
@@ -9,6 +10,7 @@ import { Loaded } from "~/components/Loaded";
 import { Notice } from "~/components/Notice";
 import { keyOf } from "~/lib/fields";
 import { plural, quoted } from "~/lib/format";
+import { closeDialog } from "~/state/overlays";
 import { ImportSummary } from "./ImportSummary";
 
 type Report = Schema["ImportReport"];
@@ -26,6 +28,12 @@ const deletions = (report?: Report) =>
       .filter((it) => it.action === "delete")
       .map((it) => [it.kind, it.vhost, it.name]),
   );
+
+/** An import that changes the current user ends the session, so an earlier refresh would hide the result. */
+function closeResult(): void {
+  closeDialog();
+  refreshAll();
+}
 
 /** Shows what an import or restore would change, applies it on request, and shows the result. */
 export function DiffDialog({ action, subject, run }: Props) {
@@ -54,7 +62,7 @@ export function DiffDialog({ action, subject, run }: Props) {
 
   if (result)
     return (
-      <Dialog title={`${action} result`} wide>
+      <Dialog title={`${action} result`} wide onClose={closeResult}>
         <div class="stack padded">
           <ImportSummary report={result} />
         </div>
@@ -72,6 +80,7 @@ export function DiffDialog({ action, subject, run }: Props) {
       loss={loss}
       confirmText={loss ? "delete" : undefined}
       disabled={created + changed + deleted === 0}
+      skipRefresh
       onSubmit={submit}
     >
       {/* A node runs one import at a time, so the option is locked while a preview loads. */}

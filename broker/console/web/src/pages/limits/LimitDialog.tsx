@@ -4,6 +4,7 @@ import type { FormValues } from "~/components/forms/FormValues";
 import { SelectField } from "~/components/forms/SelectField";
 import { TextField } from "~/components/forms/TextField";
 import { VhostField } from "~/components/forms/VhostField";
+import { Notice } from "~/components/Notice";
 import { quoted } from "~/lib/format";
 import { UserField } from "~/pages/users/UserField";
 
@@ -57,6 +58,7 @@ export function LimitDialog({ owner, limit }: { owner: LimitOwner; limit?: Limit
         required
         hint="0 refuses all."
       />
+      {owner === "user" && <Notice>A change ends this user's console sessions.</Notice>}
     </FormDialog>
   );
 }

@@ -5,6 +5,7 @@ import { Button } from "~/components/Button";
 import { Facts } from "~/components/Facts";
 import { Select } from "~/components/forms/Select";
 import { Pairs } from "~/components/Pairs";
+import { isTable } from "~/lib/fields";
 import { formatBytes, UNKNOWN } from "~/lib/format";
 import { hexDump, indentJson, PREVIEW_BYTES, payloadBytes } from "./payload";
 
@@ -14,7 +15,7 @@ interface Props {
 }
 
 export function MessageView({ message, onDownload }: Props) {
-  const { headers, ...properties } = message.properties;
+  const { headers, ...properties } = isTable(message.properties) ? message.properties : {};
   const bytes = useMemo(() => payloadBytes(message).slice(0, PREVIEW_BYTES), [message]);
   const text = new TextDecoder().decode(bytes);
   const json = indentJson(text);

@@ -2,6 +2,7 @@ import { useState } from "preact/hooks";
 import { resource } from "~/api/client";
 import type { Schema } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
+import { Badges } from "~/components/Badge";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
 import { Loaded } from "~/components/Loaded";
@@ -37,16 +38,14 @@ function ProblemItem({ problem }: { problem: Schema["Problem"] }) {
             <>
               : <Name>{problem.name}</Name>
             </>
-          )}
+          )}{" "}
+          <Badges labels={[problem.vhost !== "/" && problem.vhost]} />
         </h3>
         <p class="muted">{printable(problem.cause, 2000)}</p>
       </div>
-      <div>
-        <span class="muted small">Next step</span>
-        <p>
-          <Prose text={problem.next_step} />
-        </p>
-      </div>
+      <p>
+        <span class="muted">Next step:</span> <Prose text={problem.next_step} />
+      </p>
       {url && (
         <a class="button" href={url}>
           {label}

@@ -75,7 +75,7 @@ export function QueuePage({ vhost, name }: ObjectRef) {
             <Stats
               items={{
                 Ready: formatCount(queue.messages_ready),
-                Unacknowledged: formatCount(queue.messages_unacknowledged),
+                Unacked: formatCount(queue.messages_unacknowledged),
                 Delayed: queue.messages_delayed && formatCount(queue.messages_delayed),
                 "Pending dead letters": queue.messages_dlx && formatCount(queue.messages_dlx),
                 Size: formatBytes(queue.message_bytes),

@@ -13,7 +13,23 @@ import { StateBadge } from "~/components/StateBadge";
 import type { Column } from "~/components/tables/columns";
 import { Table } from "~/components/tables/Table";
 import { textAt } from "~/lib/fields";
-import { formatBytes, formatTime, formatValue, printable, yesNo } from "~/lib/format";
+import {
+  formatBytes,
+  formatCount,
+  formatDuration,
+  formatTime,
+  formatValue,
+  printable,
+  yesNo,
+} from "~/lib/format";
+
+function withUnit(key: string, value: unknown): string {
+  if (typeof value !== "number") return formatValue(value);
+  const exact = formatCount(value);
+  if (key.endsWith("-bytes")) return `${exact} (${formatBytes(value)})`;
+  if (!/(ttl|expires|timeout|retry-min|retry-max)$/.test(key)) return exact;
+  return value < 60_000 ? `${exact} ms` : `${exact} ms (${formatDuration(value)})`;
+}
 
 function Origin({
   setting: { source, policy },
@@ -39,23 +55,23 @@ export function QueueSettings({ queue }: { queue: Schema["Queue"] }) {
     { label: "Setting", cell: ({ key }) => <code>{printable(key)}</code> },
     {
       label: "Value",
-      cell: ({ value }) =>
+      cell: ({ key, value }) =>
         value == null ? (
           <span class="muted">No effect</span>
         ) : (
           <strong>
-            <Name>{formatValue(value)}</Name>
+            <Name>{withUnit(key, value)}</Name>
           </strong>
         ),
     },
     { label: "Comes from", cell: (setting) => <Origin setting={setting} vhost={vhost} /> },
     {
       label: "Overrides",
-      cell: ({ overridden }) =>
+      cell: ({ key, overridden }) =>
         overridden.map((it) => (
           <div key={it.source} class="row">
             <s>
-              <Name>{formatValue(it.value)}</Name>
+              <Name>{withUnit(key, it.value)}</Name>
             </s>
             <Origin setting={it} vhost={vhost} />
           </div>

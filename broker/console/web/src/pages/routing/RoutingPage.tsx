@@ -16,7 +16,8 @@ import { useSubmit } from "~/components/forms/useSubmit";
 import { Loaded } from "~/components/Loaded";
 import { Page } from "~/components/Page";
 import { type FieldTable, isTable } from "~/lib/fields";
-import { setParameters, useParameter } from "~/state/router";
+import { setParameters, useParameter, visitCount } from "~/state/router";
+import { useStore } from "~/state/store";
 import { useDefaultVhost, vhostNames } from "~/state/vhosts";
 import { RoutingDiagram } from "./RoutingDiagram";
 
@@ -77,7 +78,7 @@ export function RoutingPage() {
       title="Routing tester"
       description="See which queues a message would reach. Nothing is published."
     >
-      <form class="card stack padded" onSubmit={onSubmit}>
+      <form key={useStore(visitCount)} class="card stack padded" onSubmit={onSubmit}>
         <div class="fields">
           <Field label="Vhost" name="vhost">
             {(attributes) => (

@@ -27,13 +27,8 @@ const PASSWORD_MODES = [
 export function UserDialog({ user }: { user?: Schema["User"] }) {
   const [mode, setMode] = useState(user ? "keep" : "set");
 
-  async function credentials(name: string, form: FormValues) {
+  function credentials(form: FormValues) {
     if (mode === "none") return { password_hash: "" };
-    if (mode === "keep") {
-      // PUT replaces the whole user. The hash is read now, in case it changed since the page loaded.
-      const { password_hash, hashing_algorithm } = await resource("/api/users/{user}", name).load();
-      return { password_hash, hashing_algorithm };
-    }
     if (form.text("password") !== form.text("repeated"))
       throw new Error("The two passwords differ.");
     return { password: form.text("password") };
@@ -43,7 +38,8 @@ export function UserDialog({ user }: { user?: Schema["User"] }) {
     const name = user?.name ?? form.text("name");
     if (!user) await ensureAbsent(resource("/api/users/{user}", name), `User ${quoted(name)}`);
     const tags = [...form.all("tag"), ...commaSeparated(form.text("other_tags"))];
-    await api.put("/api/users/{user}", [name], { tags, ...(await credentials(name, form)) });
+    if (mode === "keep") await api.put("/api/users/{user}/tags", [name], { tags });
+    else await api.put("/api/users/{user}", [name], { tags, ...credentials(form) });
     if (!user) navigate(href(["users", name]));
     return `Saved user ${quoted(name)}.`;
   }
