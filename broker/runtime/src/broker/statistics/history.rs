@@ -201,15 +201,16 @@ impl History {
     }
 
     fn coarsen(&mut self, old: &Frame) {
-        let end = old.end.next_multiple_of(COARSE_MILLIS);
-        let same_minute = self.coarse.pop_back_if(|it| it.end == end);
+        let minute = |frame: &Frame| frame.end.div_ceil(COARSE_MILLIS);
+        let same_minute = self.coarse.pop_back_if(|it| minute(it) == minute(old));
         let mut joined = Pending::default();
         for frame in same_minute.as_deref().into_iter().chain([old]) {
             for change in &frame.changes {
                 joined.add(Key(change.key), Figure(change.figure), change.by);
             }
         }
-        let joined = joined.frame(end, COARSE_MILLIS);
+        // The rest of the minute may still be in fine frames, which this frame must not overlap.
+        let joined = joined.frame(old.end, COARSE_MILLIS);
         self.coarse.push_back(Arc::new(joined));
     }
 
@@ -333,6 +334,17 @@ mod tests {
         assert_eq!(thirds, [720, 480, 240, 0]);
         history.push(frame(hour + KEPT_MILLIS + 1, &[]));
         assert_eq!(history.frames().count(), 0);
+    }
+
+    #[test]
+    fn steady_rate_has_no_spike_while_a_minute_is_partly_joined() {
+        let mut history = History::default();
+        let now = FINE_MILLIS + COARSE_MILLIS / 2;
+        for end in (PERIOD_MILLIS..=now).step_by(PERIOD_MILLIS as usize) {
+            history.push(frame(end, &[(7, 1)]));
+        }
+        let samples = values(&[&history], 126, now, FINE_MILLIS, PERIOD_MILLIS);
+        assert_eq!(samples, Vec::from_iter((6..=126).rev()));
     }
 
     #[test]
