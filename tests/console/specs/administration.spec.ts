@@ -64,7 +64,8 @@ test("a protected vhost is deleted only after lifting the protection and confirm
 });
 
 test("limits are set, edited and removed", async ({ ui, broker }) => {
-  await broker.addUser("ada", "");await ui.openAs("guest", "limits");
+  await broker.addUser("ada", "");
+  await ui.openAs("guest", "limits");
   await ui.click("Set vhost limit");
   await ui.submit({ Limit: { option: "max-queues" }, Value: "5" });
   await ui.click("Edit");
@@ -116,11 +117,7 @@ test("an export is imported only after its diff is confirmed", async ({
   expect(await broker.names("queues")).toEqual(["jobs"]);
 });
 
-test("a restore deletes only the objects that its diff has shown", async ({
-  ui,
-  broker,
-  amqp,
-}) => {
+test("a restore deletes only the objects that its diff has shown", async ({ ui, broker, amqp }) => {
   await expect.poll(async () => (await broker.api("GET", "backups")).items).toHaveLength(1);
   await amqp.assertQueue("kept");
   await ui.openAs("guest", "backups");
@@ -152,5 +149,7 @@ test("the audit log filters records and shows their details", async ({ ui, broke
   await ui.click("Close dialog");
   await ui.fill({ Until: "2020-01-02T00:00" }, ui.main);
   await ui.click("Apply filters");
-  await expect(ui.main).toContainText("No audit records");await ui.follow("Audit log", ui.page.getByRole("navigation"));await expect(ui.main.getByLabel("Object")).toBeEmpty();
+  await expect(ui.main).toContainText("No audit records");
+  await ui.follow("Audit log", ui.page.getByRole("navigation"));
+  await expect(ui.main.getByLabel("Object")).toBeEmpty();
 });

@@ -54,7 +54,7 @@ test("every page loads with one node killed, and login works without a majority 
   await page.context().clearCookies();
   await ui.open("");
   await ui.logIn("guest");
-  await expect(ui.main).toContainText(/problems? found.*majority/);
+  await expect(ui.main).toContainText(/Shards have no (leader|majority)/);
 });
 
 test("nodes are added, drained, resumed and removed @long", async ({

@@ -36,7 +36,8 @@ test("JSON, binary and large payloads are shown exactly and download whole", asy
     await page.keyboard.press("Escape");
   }
   // A page holds about a megabyte of messages.
-await ui.click("Next");await ui.row("large").getByRole("link").click();
+  await ui.click("Next");
+  await ui.row("large").getByRole("link").click();
   await expect(ui.dialog).toContainText("First 64 KiB of 3 MiB");
   const [saved] = await Promise.all([page.waitForEvent("download"), ui.click("Download")]);
   expect(readFileSync(await saved.path()).equals(large)).toBe(true);

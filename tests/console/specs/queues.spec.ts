@@ -2,11 +2,7 @@ import { expect } from "@playwright/test";
 import { depth, fill } from "../support/messages";
 import { test } from "../support/test";
 
-test("a queue is added, cloned, published to, purged and deleted", async ({
-  ui,
-  broker,
-  amqp,
-}) => {
+test("a queue is added, cloned, published to, purged and deleted", async ({ ui, broker, amqp }) => {
   await ui.openAs("guest", "queues");
   await expect(ui.main).toContainText("No queues");
   await ui.click("Add queue");
@@ -53,7 +49,9 @@ test("the list pages, sorts and filters, and its URL restores the view", async (
   await ui.click("Name");
   await ui.click("Name");
   await ui.fill({ Regex: true, "Filter queues": "^q1[12]" }, ui.main);
-  await ui.click("Choose columns");await ui.fill({Node:true});await page.reload();
+  await ui.click("Choose columns");
+  await ui.fill({ Node: true });
+  await page.reload();
   await expect(ui.row("q")).toHaveText([/q12.*warren@node1/, /q11/]);
   await page.getByLabel("Vhost filter").selectOption("empty");
   await expect(ui.main).toContainText("No matches");

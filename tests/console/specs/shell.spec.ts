@@ -60,14 +60,14 @@ test("a slow or dead node marks the figures as stale", async ({ ui, broker, page
   await page.unroute("**/api/problems*");
   await ui.click("Refresh now");
   await expect(banner).not.toContainText("stale");
-  
-// Data that is not polled must also recover without the user's help.
-await page.route("**/api/vhosts*", (route) => route.fulfill({ status: 502, body: "<html>" }));
-await ui.click("Refresh now");
-await expect(banner).toContainText(/stale data.*502/);
-await page.unroute("**/api/vhosts*");
-await expect(banner).not.toContainText("stale");
-await page.getByLabel("Refresh interval").selectOption("Paused");
+
+  // Data that is not polled must also recover without the user's help.
+  await page.route("**/api/vhosts*", (route) => route.fulfill({ status: 502, body: "<html>" }));
+  await ui.click("Refresh now");
+  await expect(banner).toContainText(/stale data.*502/);
+  await page.unroute("**/api/vhosts*");
+  await expect(banner).not.toContainText("stale");
+  await page.getByLabel("Refresh interval").selectOption("Paused");
   await expect(banner).toContainText("Live updates are paused");
 
   await broker.kill();

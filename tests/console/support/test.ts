@@ -38,8 +38,7 @@ export const test = base.extend<Fixtures>({
     await page.addInitScript(() => localStorage.setItem("warren.refresh", "2"));
     // Tests a new bundle without rebuilding the broker.
     if (process.env.CONSOLE_FROM_DISK) {
-      await page.route(broker.url, async (r) => r.fulfill({ response: await r.fetch(), path: join(DIST, "index.html") })); // TEMP
-await page.route("**/app.{js,css}", (route) =>
+      await page.route("**/app.{js,css}", (route) =>
         route.fulfill({ path: join(DIST, basename(route.request().url())) }),
       );
     }

@@ -24,7 +24,8 @@ export async function populate(broker: Broker, name: string): Promise<View[]> {
   await broker.api("PUT", `vhosts/${id}`, { description: name, tags: [name] });
   await broker.api("PUT", `users/${id}`, { password_hash: "", tags: [name] });
   await broker.api("PUT", `permissions/${id}/${id}`, { configure: name, write: name, read: name });
-  await broker.api("PUT", `exchanges/${id}/${id}`, { type: "topic" });await broker.api("PUT", `topic-permissions/${id}/${id}`, {
+  await broker.api("PUT", `exchanges/${id}/${id}`, { type: "topic" });
+  await broker.api("PUT", `topic-permissions/${id}/${id}`, {
     exchange: name,
     write: name,
     read: name,

@@ -34,7 +34,9 @@ export function pointsOf(source: unknown, field: string, isCounter: boolean): Ma
   const samples = valueAt(source, `${field}_details.samples`);
   const points = new Map<number, number>();
   let previous: { time: number; value: number } | undefined;
-  for (const sample of Array.isArray(samples) ? samples.toReversed() : []) {
+  // The newest sample holds the present value under an earlier time, which would inflate a rate.
+  const usable = Array.isArray(samples) ? samples.slice(isCounter ? 1 : 0) : [];
+  for (const sample of usable.reverse()) {
     const time = (numberAt(sample, "timestamp") ?? 0) / 1000;
     const value = numberAt(sample, "sample") ?? 0;
     if (!isCounter) {
