@@ -70,7 +70,7 @@ export function Plot({ times, values, bytes, onHover }: Props) {
       series: [{}, ...series],
       axes: axes(dark, bytes),
       legend: { show: false },
-      padding: [10, 16, 0, 0],
+      padding: [10, 26, 0, 0],
       cursor: { y: false, drag: { x: false } },
       scales: { y: { range: (_plot, _min, max) => [0, Math.max(max * 1.1, 4)] } },
       hooks: { setCursor: [({ cursor }) => onHover(cursor.idx ?? undefined)] },
