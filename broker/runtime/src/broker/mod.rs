@@ -16,6 +16,7 @@ pub(crate) mod node_tasks;
 pub mod operations;
 pub mod sessions;
 pub mod statistics;
+mod thread_safety;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
