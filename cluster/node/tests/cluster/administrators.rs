@@ -118,7 +118,8 @@ async fn a_certificate_that_is_there_counts_without_the_authoritys_key() {
     assert!(!kept.expect("it needs no key"));
     assert_eq!(admins(&one).len(), before + 1);
     // A new one does, which the other node has.
-    std::fs::remove_dir_all(folders[0].0.join("admin")).expect("is there");
+    // The running node may be writing there, so the directory is moved away in one step.
+    std::fs::rename(folders[0].0.join("admin"), folders[0].0.join("old")).expect("is there");
     let made = one.cluster.make_admin(&folders[0].0).await;
     let error = made.expect_err("cannot be signed").to_string();
     assert!(error.contains("cluster CA"), "{error}");
