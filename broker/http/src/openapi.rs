@@ -207,6 +207,7 @@ fn operation_id(route: &Route) -> String {
 fn is_required(body: &Schema) -> bool {
     match body {
         Schema::Object(_, fields) => fields.iter().any(|it| !matches!(it.1, Schema::Optional(_))),
+        Schema::Map => false,
         _ => true,
     }
 }

@@ -19,6 +19,7 @@ use crate::workspace::Workspace;
 const OPENAPI: &str = "docs/openapi.json";
 /// The lines that have been published.
 const BASELINE: &str = "xtask/published.txt";
+const CORRECTIONS: &str = include_str!("corrections.txt");
 const HEADER: &str = "# What the APIs have promised; `cargo xtask contracts --publish` adds to it.";
 
 type Lines = BTreeSet<String>;
@@ -85,7 +86,10 @@ fn breaks(before: &Lines, now: &Lines) -> Lines {
             before.contains(subject) && !before.contains(&format!("{subject}{TERM}{ANYTHING}"))
         })
     };
-    let new = now.difference(before).filter(is_news);
+    let new = now
+        .difference(before)
+        .filter(is_news)
+        .filter(|line| !CORRECTIONS.lines().any(|it| it == *line));
     let gone = gone.map(|line| format!("  gone or changed: {line}"));
     let new = new.map(|line| format!("  new: {}", line.replacen(TERM, " ", 1)));
     gone.chain(new).collect()
