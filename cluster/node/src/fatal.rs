@@ -43,7 +43,7 @@ mod tests {
             return;
         }
         let own = std::env::current_exe().expect("the tests' program");
-        let name = "vital::tests::a_panic_of_a_vital_task_ends_the_process";
+        let name = "fatal::tests::a_panic_of_a_vital_task_ends_the_process";
         let ended = Command::new(own)
             .args(["--exact", name])
             .env(INNER, "1")

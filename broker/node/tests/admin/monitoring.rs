@@ -15,8 +15,6 @@ struct Api {
 impl Api {
     async fn start(change: impl FnOnce(&mut Config), queues: Value) -> Self {
         let node = transfers::start(change, queues, json!({})).await;
-        // A real node measures its memory before it serves.
-        node.broker.check_alarms();
         let client = Client::of(&node.broker, Service::Http)
             .await
             .with_login("guest", "guest");

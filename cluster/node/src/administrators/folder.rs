@@ -61,14 +61,14 @@ async fn make_or_renew(registrar: &Registrar, files: &Files, node: NodeId) -> Re
     Ok(false)
 }
 
-/// The key in the folder, if its certificate is one of the preview.
+/// The key in the folder, if its certificate is one of version 0.1.0.
 fn old_key(registrar: &Registrar, files: &Files) -> Result<Option<AdminKey>, String> {
     let old = files.old_admin().map_err(|error| error.to_string())?;
     let old = old.filter(|old| old.cluster == registrar.cluster);
     old.as_ref().map(key_of).transpose()
 }
 
-/// Lets a folder's certificate of the preview, and copies of it, go on for a while.
+/// Lets a folder's certificate of version 0.1.0, and copies of it, go on for a while.
 async fn enter_old(registrar: &Registrar, key: AdminKey, node: NodeId) -> Result<(), String> {
     let directory = registrar.directory();
     if directory.admins.contains_key(&key) {
@@ -82,7 +82,7 @@ async fn enter_old(registrar: &Registrar, key: AdminKey, node: NodeId) -> Result
     entered.await.map(drop)
 }
 
-/// The row of a key that the preview made a certificate for.
+/// The row of a key that version 0.1.0 made a certificate for.
 fn of_before(node: Option<NodeId>, now: Time) -> Administrator {
     Administrator {
         name: "from before the upgrade".to_owned(),
@@ -94,7 +94,7 @@ fn of_before(node: Option<NodeId>, now: Time) -> Administrator {
 }
 
 /// Lets a copy of a folder's certificate go on when the cluster is upgraded: it is shown while some
-/// nodes are still of the preview, for which the authority's signature is enough.
+/// nodes are still of version 0.1.0, for which the authority's signature is enough.
 pub(super) fn enter_copy(registrar: &Registrar, key: AdminKey) {
     let directory = registrar.directory();
     let now = (registrar.wall)();

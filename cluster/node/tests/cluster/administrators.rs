@@ -63,7 +63,7 @@ fn admins(node: &Node) -> Vec<(AdminKey, Administrator)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_of_the_preview_and_copies_of_them_end_some_time_after_the_upgrade() {
+async fn certificates_of_0_1_0_and_copies_of_them_end_some_time_after_the_upgrade() {
     let (folders, one) = half("admins-upgrade").await;
     set_version(&one, 1).await;
     // Whoever shows a copy has a row from then on.

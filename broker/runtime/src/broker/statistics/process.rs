@@ -18,7 +18,9 @@ pub(super) fn describe(broker: &Broker, status: &Status, sockets: usize, message
         uptime_millis: broker.gauges.uptime().as_millis() as u64,
         processors: processors.map_or(1, |it| it.get() as u32),
         data_dir: config.data_dir.display().to_string(),
-        memory_used: broker.resident(),
+        // The alarm's reading is 0 until its first check.
+        memory_used: warren_platform::memory::resident_bytes()
+            .unwrap_or_else(|_| broker.resident()),
         memory_limit: limits.memory,
         memory_alarm: alarms.memory,
         memory_of_code: mapped_bytes().unwrap_or(0),
