@@ -72,7 +72,8 @@ pub(crate) fn cookie(call: &Call, token: &str, seconds: u64) -> String {
 /// 127.0.0.1, and could then use the well-known password of `guest` from a visitor's browser.
 pub(crate) fn check_host(call: &Call, user: &str) -> Result<(), Error> {
     let config = call.broker.config();
-    let applies = call.caller.address.ip().to_canonical().is_loopback()
+    let applies = is_from_browser(&call.headers)
+        && call.caller.address.ip().to_canonical().is_loopback()
         && config.loopback_users.iter().any(|it| it == user);
     if applies
         && call
@@ -86,6 +87,19 @@ pub(crate) fn check_host(call: &Call, user: &str) -> Result<(), Error> {
         )));
     }
     Ok(())
+}
+
+/// Scripts and tools may use any alias of the host. A page cannot omit `Origin` from a change.
+fn is_from_browser(request: &HeaderMap) -> bool {
+    let agent = request.get(header::USER_AGENT);
+    // PowerShell also calls itself Mozilla, and Node.js sends `Accept-Language: *`.
+    let is_mozilla = agent.is_some_and(|it| it.as_bytes().starts_with(b"Mozilla/"));
+    ["origin", "referer", "sec-fetch-site", CONSOLE_HEADER]
+        .iter()
+        .any(|it| request.contains_key(*it))
+        || request
+            .get(header::ACCEPT_LANGUAGE)
+            .is_some_and(|it| is_mozilla || it != "*")
 }
 
 /// Whether no outside DNS server controls the host name.

@@ -59,6 +59,11 @@ pub(super) async fn log_in(call: &Call, login: &Login) -> Result<Identity, Error
 
 /// The user of the request's session cookie, if it has a valid one.
 async fn resume_session(call: &mut Call) -> Result<Option<Identity>, Error> {
+    // A browser may add cached Basic credentials to the console's requests, and the console's
+    // cookie to another page's requests.
+    if !browser::has_console_header(&call.headers) && credentials(&call.headers).is_some() {
+        return Ok(None);
+    }
     let Some(digest) = browser::presented_session(call) else {
         return Ok(None);
     };

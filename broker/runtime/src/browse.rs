@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use warren_broker_core::auth::access::{Access, AccessCache, Resource};
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::MessageId;
 use warren_broker_core::message::{self, DEATHS, MessageParts};
@@ -25,6 +26,8 @@ pub struct Death<'a> {
     pub reason: &'a [u8],
     pub queue: &'a [u8],
     pub count: u64,
+    /// The exchange and routing key that the message had in that queue.
+    address: Option<(&'a [u8], &'a [u8])>,
 }
 
 impl<'a> Death<'a> {
@@ -44,7 +47,12 @@ impl<'a> Death<'a> {
                 .as_long_str()
                 .filter(|it| it.len() <= u8::MAX.into())
         };
+        let routing_key = || match field(b"routing-keys")? {
+            Value::Array(keys) => keys.iter().next()?.ok()?.as_long_str(),
+            _ => None,
+        };
         Some(Self {
+            address: name(b"exchange").zip(routing_key()),
             reason: name(b"reason")?,
             queue: name(b"queue")?,
             count: field(b"count")
@@ -69,12 +77,15 @@ pub fn contents(listed: &WaitingMessage) -> Option<Message> {
 pub struct Browser {
     pub broker: Arc<Broker>,
     pub caller: Caller,
+    /// Listing and discarding need no permission. Publishing always does.
+    pub reads_as_operator: bool,
     pub queue: Arc<Queue>,
 }
 
 impl Browser {
     async fn run(&self, operation: Operation) -> Result<Answer, Exception> {
         let Caller { user, vhost, .. } = self.caller.clone();
+        let user = user.filter(|_| !self.reads_as_operator);
         // A new queue of the same name uses the same message ids for other messages.
         if self.broker.topology().queue(self.queue.id()).is_none() {
             return Err(Exception::no_such("queue", &self.queue.name, &vhost));
@@ -144,6 +155,23 @@ impl Browser {
             })
     }
 
+    /// A client can forge `x-death`, so the caller must be allowed to publish to its address.
+    fn check_address(&self, exchange: &[u8], key: &[u8]) -> Result<(), Exception> {
+        let Some(user) = self.caller.user.clone() else {
+            return Ok(());
+        };
+        let topology = self.broker.topology();
+        let mut access = AccessCache::new(user, Arc::clone(&self.caller.vhost));
+        access.check(&topology, Access::Write, Resource::Exchange(exchange))?;
+        access.check_topic(&topology, Access::Write, exchange, key)
+    }
+
+    /// Waits for other replays of the queue on this node, which would copy the same messages.
+    pub async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        let locks = &self.broker.replay_locks;
+        locks[self.queue.id().0 as usize % locks.len()].lock().await
+    }
+
     /// Moves messages to `target`, or each to the queue that dead-lettered it. Returns how many
     /// were moved, and why the others were not.
     pub async fn replay(
@@ -152,7 +180,7 @@ impl Browser {
         target: Option<&[u8]>,
     ) -> Result<(u64, Option<String>), Exception> {
         let mut batches = BTreeMap::<&[u8], (Vec<MessageId>, Vec<Message>)>::new();
-        let (mut moved, mut failure) = (0, None);
+        let (mut moved, mut removed, mut failure) = (0, 0, None);
         let mut fail = |id: MessageId, cause: &str| {
             failure.get_or_insert_with(|| format!("cannot replay message {}: {cause}", id.0));
         };
@@ -165,7 +193,17 @@ impl Browser {
                         "its user_id is another user's, which needs the impersonator tag",
                     );
                 }
-                (Some(message), Some(queue)) => {
+                (Some(mut message), Some(queue)) => {
+                    // With another key, a message that is dead-lettered again could be unroutable.
+                    let death = Death::of(it).filter(|death| death.queue == queue);
+                    if let Some((exchange, key)) = death.and_then(|death| death.address) {
+                        if let Err(refusal) = self.check_address(exchange, key) {
+                            fail(it.id, &refusal.text);
+                            continue;
+                        }
+                        message.exchange = Bytes::copy_from_slice(exchange);
+                        message.routing_key = Bytes::copy_from_slice(key);
+                    }
                     batches.entry(queue).or_default().extend([(it.id, message)]);
                 }
                 (None, _) => fail(it.id, "it is corrupt"),
@@ -185,7 +223,13 @@ impl Browser {
                 }
             }
             moved += confirmed.len() as u64;
-            self.discard(confirmed).await?;
+            removed += self.discard(confirmed).await?;
+        }
+        if removed < moved {
+            let count = moved - removed;
+            failure.get_or_insert_with(|| {
+                format!("{count} messages left the queue during the replay and may be duplicated")
+            });
         }
         Ok((moved, failure))
     }

@@ -56,6 +56,8 @@ pub struct InternalLogin {
 pub struct NewMessage {
     pub exchange: ShortString,
     pub routing_key: ShortString,
+    /// The exchange and routing key that consumers and dead-lettering see, if they are others.
+    pub stored_address: Option<(ShortString, ShortString)>,
     /// In the stored format.
     pub properties: Bytes,
     pub body: Bytes,
@@ -364,7 +366,14 @@ impl InternalSession {
         let properties = rewritten
             .as_deref()
             .map_or(properties, Properties::from_raw);
-        let routed = producer.publish(&publish, properties, body, Some(id.into()), endpoint, cx)?;
+        let routed = match &message.stored_address {
+            Some((exchange, routing_key)) => {
+                let mut copy = publish.parts(properties.as_bytes(), body);
+                (copy.exchange, copy.routing_key) = (exchange.as_bytes(), routing_key.as_bytes());
+                producer.publish_copy(&publish, &copy, id.into(), endpoint, cx)?
+            }
+            None => producer.publish(&publish, properties, body, Some(id.into()), endpoint, cx)?,
+        };
         self.confirm_if_done(id.into(), routed);
         Ok(())
     }

@@ -146,8 +146,14 @@ async fn verify(call: Call) -> Answer {
     answer::object(&call, &BackupCheck { faults })
 }
 
-/// The flags are parsed strictly, because `dry_run=1` must not start a real import.
+/// The query is parsed strictly, because a misspelt `dry_run` must not start a real import.
 fn options(call: &Call, resets: bool) -> Result<ImportOptions, Error> {
+    let is_known = |key: &str| key == "escaped" || call.route.query.iter().any(|it| it.0 == key);
+    if let Some((key, _)) = call.query.iter().find(|(key, _)| !is_known(key)) {
+        return Err(Error::bad_request(format!(
+            "unknown query parameter '{key}'"
+        )));
+    }
     let flag = |name| {
         call.parsed(name, "true or false")
             .map(Option::unwrap_or_default)

@@ -143,12 +143,11 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 fn open(call: &Call) -> Result<Browser, Error> {
-    let ((_, queue), mut caller) = (find(call)?, caller(call)?);
+    let ((_, queue), caller) = (find(call)?, caller(call)?);
     // An internal queue has messages for many queues, so no permission pattern can cover it.
-    if queue.is_own() && call.caller.may(Right::Administration) {
-        caller.user = None;
-    }
+    let reads_as_operator = queue.is_own() && call.caller.may(Right::Administration);
     Ok(Browser {
+        reads_as_operator,
         broker: Arc::clone(&call.broker),
         caller,
         queue,
@@ -323,6 +322,11 @@ async fn dead_letters(call: Call) -> Answer {
 async fn discard(call: Call) -> Answer {
     let browser = open(&call)?;
     let selection = Selection::parse(&call, &browser)?;
+    if selection.target.is_some() {
+        return Err(Error::bad_request(
+            "discard takes no `target`. To move messages, use replay",
+        ));
+    }
     let (messages, next) = selection.batch(&browser, BATCH_MESSAGES, 0).await?;
     let count = browser
         .discard(messages.iter().map(|it| it.id).collect())
@@ -343,6 +347,7 @@ async fn replay(call: Call) -> Answer {
     let target = selection.target.as_deref();
     let event = event(&browser, "replay").with("target", target);
     audit::describe(event.clone());
+    let _lock = browser.lock().await;
     let _permit = large_permit(usize::MAX).await?;
     let (messages, next) = selection.batch(&browser, BATCH_MESSAGES, u32::MAX).await?;
     let (count, failure) = browser.replay(&messages, target.map(str::as_bytes)).await?;

@@ -93,6 +93,8 @@ pub struct Broker {
     pub imports: Arc<ExclusiveJob>,
     /// Held while a backup is created or verified.
     pub(crate) backup_job: Arc<ExclusiveJob>,
+    /// Each queue uses one of these locks, chosen by its id.
+    pub(crate) replay_locks: [tokio::sync::Mutex<()>; 31],
     logins: Arc<Logins>,
     node_tasks: NodeTasks,
     /// This node, once the lane is open; 0 before.
@@ -150,6 +152,7 @@ impl Broker {
             operations: Operations::default(),
             imports: Arc::default(),
             backup_job: Arc::default(),
+            replay_locks: Default::default(),
             logins: Arc::new(Logins::new(
                 config.loopback_users.clone(),
                 available,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_broker_core::endpoint::internal::{Confirm, NewMessage, Request, Response};
 use warren_protocol::limits::FRAME_OVERHEAD_BYTES;
-use warren_protocol::{DecodeError, FrameKind, content};
+use warren_protocol::{DecodeError, FrameKind, ShortString, content};
 
 use super::driver::Driver;
 use super::{Caller, Error, Message, permit, short};
@@ -31,6 +31,8 @@ pub async fn publish(
 pub(super) struct Publisher {
     driver: Driver,
     frame_max: u32,
+    /// If set, every message goes to this queue and keeps its own exchange and routing key.
+    pub(super) queue: Option<ShortString>,
 }
 
 impl Publisher {
@@ -43,6 +45,7 @@ impl Publisher {
         Ok(Self {
             driver: Driver::open(broker, caller, is_move)?,
             frame_max: broker.config().frame_max,
+            queue: None,
         })
     }
 
@@ -68,7 +71,11 @@ impl Publisher {
     ) -> Result<(), Error> {
         let mut sent = 0;
         let checked = messages.iter().try_for_each(|message| {
-            let message = checked(message, self.frame_max)?;
+            let mut message = checked(message, self.frame_max)?;
+            if let Some(queue) = &self.queue {
+                message.stored_address = Some((message.exchange, message.routing_key));
+                (message.exchange, message.routing_key) = (ShortString::default(), queue.clone());
+            }
             self.driver.submit(Request::Publish { id: sent, message });
             sent += 1;
             Ok(())
@@ -96,6 +103,7 @@ fn checked(message: &Message, frame_max: u32) -> Result<NewMessage, Error> {
         return Err(Error::refused(error.reply_code(), &error.to_string()));
     }
     Ok(NewMessage {
+        stored_address: None,
         exchange,
         routing_key,
         properties: message.properties.clone(),

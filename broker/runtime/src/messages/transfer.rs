@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use warren_broker_core::definitions::Overflow;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::topology::{RouteBuffer, RouteCache};
 use warren_protocol::{Properties, Property, ReplyCode};
@@ -14,6 +15,7 @@ use warren_protocol::{Properties, Property, ReplyCode};
 use super::publish::Publisher;
 use super::{AckMode, Caller, Error, Getter, Got, Message, permit, short};
 use crate::broker::Broker;
+use crate::broker::statistics::ViewScope;
 
 /// A batch ends with so many messages, or bytes.
 const BATCH_MESSAGES: usize = 256;
@@ -128,21 +130,56 @@ pub(crate) async fn copy_to_queue(
         let (target, mut routes) = (Target::Queue(queue.clone()), Default::default());
         target.check(broker, &caller.vhost, source)?;
         let _permit = permit(broker, caller).await?;
-        let refused = messages.iter_mut().enumerate().find_map(|(at, message)| {
-            (message.exchange, message.routing_key) = (Bytes::new(), queue.clone());
-            let why = target
-                .foresee(broker, &caller.vhost, &mut routes, message)
-                .err()?;
-            Some((at, Error::refused(why.code, &why.text)))
+        let (mut free_messages, mut free_bytes) = capacity(broker, &caller.vhost, &queue).await?;
+        let mut check = |message: &Message| {
+            let routed = Message {
+                exchange: Bytes::new(),
+                routing_key: queue.clone(),
+                ..message.clone()
+            };
+            target.foresee(broker, &caller.vhost, &mut routes, &routed)?;
+            let left = free_messages
+                .checked_sub(1)
+                .zip(free_bytes.checked_sub(message.body.len() as u64));
+            (free_messages, free_bytes) = left.ok_or_else(|| {
+                Exception::precondition(format!("{target} is full and would drop other messages"))
+            })?;
+            Ok::<_, Exception>(())
+        };
+        let refused = messages.iter().enumerate().find_map(|(at, message)| {
+            check(message)
+                .err()
+                .map(|why| (at, Error::refused(why.code, &why.text)))
         });
         messages.truncate(refused.as_ref().map_or(usize::MAX, |(at, _)| *at));
-        let mut outcomes = Publisher::open(broker, caller, true)?
-            .publish(&messages)
-            .await;
+        let mut publisher = Publisher::open(broker, caller, true)?;
+        publisher.queue = Some(short("queue name", &queue)?.to_short_string());
+        let mut outcomes = publisher.publish(&messages).await;
         outcomes.extend(refused.map(|(_, error)| Err(error)));
         Ok(outcomes)
     };
     copying.await.unwrap_or_else(|error| vec![Err(error)])
+}
+
+/// The messages and bytes that a queue can take before it drops its oldest messages.
+async fn capacity(broker: &Arc<Broker>, vhost: &str, name: &[u8]) -> Result<(u64, u64), Error> {
+    let topology = Arc::clone(&broker.topology());
+    let queue = topology
+        .vhost(vhost)
+        .and_then(|it| it.queue(name))
+        .ok_or(Error::Unroutable)?;
+    let options = topology.options(queue);
+    let (messages, bytes) = (options.max_length, options.max_length_bytes);
+    if options.overflow != Overflow::DropHead || messages.or(bytes).is_none() {
+        return Ok((u64::MAX, u64::MAX));
+    }
+    let levels = broker
+        .fresh_view(ViewScope::QUEUES)
+        .await
+        .levels(queue)
+        .ok_or(Error::TimedOut)?;
+    let free = |limit: Option<u64>, used| limit.unwrap_or(u64::MAX).saturating_sub(used);
+    Ok((free(messages, levels.ready), free(bytes, levels.bytes)))
 }
 
 impl fmt::Display for Target {

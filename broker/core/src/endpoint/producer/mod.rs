@@ -145,6 +145,27 @@ impl Producer {
         Ok(routed)
     }
 
+    /// Routes by `publish`, but stores `message` with its own exchange and routing key.
+    pub(crate) fn publish_copy(
+        &mut self,
+        publish: &Publish<'_>,
+        message: &MessageParts<'_>,
+        seq: u64,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<PublishResult, Exception> {
+        let vhost = cx.vhost(endpoint, publish.exchange)?;
+        let (mut routing, mut routed) = (endpoint.take_routing(), PublishResult::default());
+        let outcome = routing.route(vhost, publish, Properties::EMPTY);
+        let (found, queues) = routing.found();
+        routed.is_returned = found.is_empty();
+        if outcome.is_ok() && !routed.is_returned {
+            routed.batches = self.enqueue(message, found, queues, Some(seq), endpoint, cx);
+        }
+        endpoint.put_routing(routing);
+        outcome.map(|()| routed)
+    }
+
     /// Sends a direct reply to its consumer. Returns true if it is to be returned as unroutable.
     pub(crate) fn publish_reply(
         &mut self,

@@ -65,6 +65,7 @@ fn close(world: &mut World, mut session: InternalSession) -> SessionCounters {
 
 fn publish(exchange: &str, key: &str) -> Request {
     let message = NewMessage {
+        stored_address: None,
         exchange: short(exchange).to_short_string(),
         routing_key: short(key).to_short_string(),
         properties: Bytes::new(),

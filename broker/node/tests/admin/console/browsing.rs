@@ -63,6 +63,7 @@ async fn dead_letters_are_grouped_replayed_and_discarded() {
     );
     for (selection, status) in [
         (json!({}), 400),
+        (json!({ "to": 9, "target": "jobs" }), 400),
         (json!({ "to": 9, "reson": "expired" }), 400),
         (json!({ "to": 9, "queue_id": "0" }), 409),
     ] {
@@ -139,7 +140,70 @@ async fn only_an_administrator_can_cancel_delayed_messages() {
     .await;
     let cancel = "POST queues/%2F/amq.delayed.later/messages/discard";
     assert_eq!(ann.call(cancel, json!({ "ids": [2] })).await.status, 403);
+    api.ok("PUT queues/%2F/park", json!({ "durable": true }))
+        .await;
+    assert_eq!(api.status("DELETE permissions/%2F/guest").await, 204);
+    let moved = api
+        .ok(
+            &cancel.replace("discard", "replay"),
+            json!({ "to": 9, "target": "park" }),
+        )
+        .await;
+    assert_eq!(moved["count"], 0, "a move needs the write permission");
     api.ok(cancel, json!({ "ids": [1] })).await;
     assert_eq!(api.payloads("amq.delayed.later").await, ["b"]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replayed_message_keeps_its_address_and_can_be_dead_lettered_again() {
+    let arguments = json!({ "x-dead-letter-exchange": "amq.direct" });
+    let queues = [queue("jobs", &arguments), queue("dead", &json!({}))];
+    let (node, api) = start(json!({ "queues": queues })).await;
+    for ends in ["amq.topic/q/jobs", "amq.direct/q/dead"] {
+        api.ok(
+            &format!("POST bindings/%2F/e/{ends}"),
+            json!({ "routing_key": "order" }),
+        )
+        .await;
+    }
+    let ann = api.add_ann(&node).await;
+    api.ok(
+        "PUT permissions/%2F/ann",
+        json!({ "configure": "", "write": "amq.default", "read": "dead" }),
+    )
+    .await;
+    api.publish("amq.topic", "order", "a", json!({})).await;
+    for _ in 0..2 {
+        let taken = take(&api, "jobs", "reject_requeue_false").await;
+        assert_eq!(lines(&taken, "exchange routing_key"), ["amq.topic order"]);
+        eventually("it is dead-lettered", async || {
+            api.payloads("dead").await == ["a"]
+        })
+        .await;
+        assert_eq!(ann.ok(REPLAY, json!({ "to": 9 })).await["count"], 0);
+        // Concurrent replays must produce only one copy.
+        let replay = || api.ok(REPLAY, json!({ "to": 9 }));
+        tokio::join!(replay(), replay(), replay());
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_stops_before_the_target_would_drop_messages() {
+    let (node, api) = with_dead_letters().await;
+    for (name, limit, kept) in [
+        ("few", json!({ "x-max-length": 1 }), "a"),
+        ("tiny", json!({ "x-max-length-bytes": 3 }), "bé"),
+    ] {
+        api.ok(&format!("PUT queues/%2F/{name}"), queue(name, &limit))
+            .await;
+        for _ in 0..2 {
+            let outcome = api.ok(REPLAY, json!({ "to": 9, "target": name })).await;
+            assert!(outcome["failure"].is_string(), "{outcome}");
+            assert_eq!(api.payloads(name).await, [kept]);
+        }
+    }
+    assert_eq!(api.payloads("dead").await, ["c", "d"]);
     node.stop().await;
 }

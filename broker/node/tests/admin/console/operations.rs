@@ -42,6 +42,10 @@ async fn sessions_messages_and_backups_are_available_on_every_node() {
                 .await,
             400
         );
+        assert_eq!(
+            api.status(&format!("{path}/restore?dry-run=true")).await,
+            400
+        );
         let diff = api
             .ok(
                 &format!("{path}/restore?prune=true&dry_run=true"),

@@ -49,6 +49,12 @@ async fn changes_with_a_cookie_need_the_console_header() {
     assert_eq!(plain.call("POST session", login.clone()).await.status, 403);
     let form = plain.with_header("cookie", &anonymous(&node).await.log_in("guest").await);
     assert_eq!(form.status("POST backups").await, 403);
+    assert_eq!(
+        form.with_login("guest", "guest")
+            .status("POST backups")
+            .await,
+        200
+    );
     let export = form.call("GET definitions", Value::Null).await;
     assert_eq!(
         (export.status, export.header("cache-control")),
@@ -74,6 +80,18 @@ async fn loopback_user_is_refused_under_a_foreign_host_name() {
     let node = Node::start(|it| it.browser.loopback_hosts = vec!["mq.test".into()]).await;
     let guest = anonymous(&node).await.with_login("guest", "guest");
     let ann = guest.add_ann(&node).await;
+    let tool = Client::of(&node.broker, Service::Http)
+        .await
+        .with_login("guest", "guest")
+        .with_header("host", "rabbitmq")
+        .with_header("user-agent", "Mozilla/5.0");
+    assert_eq!(tool.status("GET whoami").await, 200);
+    for (name, value) in [("origin", "http://rabbitmq"), ("accept-language", "en")] {
+        assert_eq!(
+            tool.with_header(name, value).status("GET whoami").await,
+            403
+        );
+    }
     for (host, status) in [
         ("localhost:1", 200),
         ("[::1]:1", 200),
