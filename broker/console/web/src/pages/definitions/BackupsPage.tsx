@@ -9,7 +9,7 @@ import { Loaded } from "~/components/Loaded";
 import { MissingNodes } from "~/components/MissingNodes";
 import { Name } from "~/components/Name";
 import { Page } from "~/components/Page";
-import { actionsColumn, type Column, countColumn } from "~/components/tables/columns";
+import { actionsColumn, type Column, countColumn, wideOnly } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { formatBytes, formatDuration, formatTime, plural, printable, quoted } from "~/lib/format";
 import { DiffDialog } from "./DiffDialog";
@@ -45,9 +45,9 @@ const COLUMNS: Column<Schema["Backup"]>[] = [
       </>
     ),
   },
-  countColumn("Objects", "objects"),
-  countColumn("Size", "bytes", formatBytes),
-  { label: "Stored on", cell: ({ nodes }) => <Name>{nodes.join(", ")}</Name> },
+  wideOnly(countColumn("Objects", "objects")),
+  wideOnly(countColumn("Size", "bytes", formatBytes)),
+  { label: "Stored on", wideOnly: true, cell: ({ nodes }) => <Name>{nodes.join(", ")}</Name> },
   actionsColumn(({ name }) => (
     <>
       <ActionButton run={() => verify(name)}>Verify</ActionButton>

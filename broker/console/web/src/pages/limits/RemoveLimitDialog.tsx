@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import { FormDialog } from "~/components/forms/FormDialog";
+import { Notice } from "~/components/Notice";
 import { quoted } from "~/lib/format";
 import { LIMIT_OWNERS, type LimitOwner, type LimitRow } from "./LimitDialog";
 
@@ -14,6 +15,8 @@ export function RemoveLimitDialog({ owner, limit }: { owner: LimitOwner; limit: 
       action="Remove"
       onSubmit={submit}
       loss={`The ${owner} ${quoted(limit.subject)} is then no longer restricted by ${limit.name}.`}
-    />
+    >
+      {owner === "user" && <Notice>A change ends this user's console sessions.</Notice>}
+    </FormDialog>
   );
 }
