@@ -20,6 +20,8 @@ pub fn check(config: &Config, log_file: Option<&Path>) -> anyhow::Result<()> {
     warren_runtime::ports::Port::configured(config)?;
     node::preload::Preload::read(config)?;
     log_file.map_or(Ok(()), node::log_file::check)?;
+    let pid_file = config.pid_file.as_deref();
+    pid_file.map_or(Ok(()), node::supervisor::check_pid_file)?;
     motd(config).map(drop)
 }
 

@@ -26,17 +26,9 @@ fn unwritable(path: &Path) -> String {
     format!("cannot write the log file {path} (change log.dir, or set log.file = false)")
 }
 
-/// Checks that the file can be written. It is not created, because it might get the wrong owner.
+/// Checks that the log file can be opened. A full disk is no reason to refuse a start.
 pub(crate) fn check(path: &Path) -> anyhow::Result<()> {
-    let path = std::path::absolute(path)?;
-    let checked = match path.ancestors().find(|it| it.exists()) {
-        Some(directory) if directory != path => {
-            let probe = directory.join(format!(".warren-check-{}", std::process::id()));
-            File::create_new(&probe).and_then(|_| fs::remove_file(probe))
-        }
-        _ => append_to(&path).map(drop),
-    };
-    checked.with_context(|| unwritable(&path))
+    super::writable::check(path, b"").with_context(|| unwritable(path))
 }
 
 impl LogFile {

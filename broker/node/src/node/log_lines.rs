@@ -22,6 +22,14 @@ const WAITING_BYTES_MAX: usize = 1 << 20;
 /// Room for errors and panics beyond that.
 const LAST_WORDS_BYTES: usize = 64 << 10;
 
+/// A report about lost log lines.
+pub(super) enum Loss<'a> {
+    /// Writes have started to fail.
+    Failing(&'a io::Error),
+    /// The number of dropped lines, and the last write error unless the output was only too slow.
+    Dropped(u64, Option<&'a io::Error>),
+}
+
 /// Lines that wait to be written.
 #[derive(Debug)]
 pub(super) struct LogLines {
@@ -49,16 +57,21 @@ impl LogLines {
         }
     }
 
-    /// Writes what comes, for ever. `tell` logs how many lines are missing.
-    pub(super) fn write_to(&self, mut target: impl Write, tell: impl Fn(u64)) {
-        let mut missing = 0;
+    /// Writes lines until the process ends, and reports when lines are lost.
+    pub(super) fn write_to(&self, mut target: impl Write, report: impl Fn(Loss<'_>)) {
+        let (mut missing, mut failure) = (0, None);
         loop {
             let (bytes, dropped) = self.take();
             missing += dropped;
-            if target.write_all(&bytes).is_err() {
+            if let Err(error) = target.write_all(&bytes) {
                 missing += bytes.iter().filter(|byte| **byte == b'\n').count() as u64;
+                // Only once, because the report is itself a line that this output cannot write.
+                if failure.is_none() {
+                    report(Loss::Failing(&error));
+                }
+                failure = Some(error);
             } else if missing > 0 {
-                tell(missing);
+                report(Loss::Dropped(missing, failure.take().as_ref()));
                 missing = 0;
             }
         }
@@ -159,7 +172,11 @@ mod tests {
         let (mut reader, writer) = pipe().expect("a pipe");
         let (told, missing) = mpsc::channel();
         std::thread::spawn(move || {
-            LINES.write_to(writer, |lines| told.send(lines).expect("the test listens"));
+            LINES.write_to(writer, |loss| {
+                if let Loss::Dropped(lines, None) = loss {
+                    told.send(lines).expect("the test listens");
+                }
+            });
         });
         let line = [&[b'x'; 1023][..], b"\n"].concat();
         let count = 3 * (WAITING_BYTES_MAX / line.len());
@@ -184,12 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_cannot_be_written_are_counted() {
-        /// A disk that is full once.
-        struct Full(bool);
+    fn write_failure_is_reported_once_and_is_the_cause_of_the_dropped_lines() {
+        /// A disk that is full for a number of writes.
+        struct Full(u8);
         impl Write for Full {
             fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-                if std::mem::take(&mut self.0) {
+                if self.0 > 0 {
+                    self.0 -= 1;
                     return Err(io::ErrorKind::StorageFull.into());
                 }
                 Ok(bytes.len())
@@ -202,12 +220,23 @@ mod tests {
         let (told, missing) = mpsc::channel();
         LINES.put_last_words("one\ntwo\n");
         std::thread::spawn(move || {
-            LINES.write_to(Full(true), |lines| {
-                told.send(lines).expect("the test listens");
+            LINES.write_to(Full(2), |loss| {
+                let report = match loss {
+                    Loss::Failing(error) => (None, Some(error.kind())),
+                    Loss::Dropped(lines, error) => (Some(lines), error.map(io::Error::kind)),
+                };
+                told.send(report).expect("the test listens");
             });
         });
         assert!(LINES.flush(LONG));
-        LINES.put_last_words("three\n");
-        assert_eq!(missing.recv_timeout(LONG), Ok(2));
+        for line in ["three\n", "four\n"] {
+            LINES.put_last_words(line);
+            assert!(LINES.flush(LONG));
+        }
+        let full = Some(io::ErrorKind::StorageFull);
+        assert_eq!(
+            Vec::from_iter(missing.try_iter()),
+            [(None, full), (Some(3), full)]
+        );
     }
 }

@@ -13,8 +13,9 @@ mod listeners;
 pub(crate) mod log_file;
 mod log_lines;
 pub(crate) mod preload;
-mod supervisor;
+pub(crate) mod supervisor;
 pub(crate) mod telemetry;
+mod writable;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

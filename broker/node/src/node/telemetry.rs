@@ -15,13 +15,15 @@ use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, reload};
 
 use super::log_file::LogFile;
-use super::log_lines::LogLines;
+use super::log_lines::{LogLines, Loss};
 use warren_broker_core::printable::printable;
 use warren_config::{Config, LogFormat};
 use warren_runtime::control::SET_LOG_LEVEL;
 
 /// How long the end of the process, or a panic, may wait for whoever reads the log.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(1);
+/// At the level `debug`, these libraries log every frame or handshake step.
+const QUIET_LIBRARIES: &str = "h2=info,hyper=info,rustls=info,tonic=info,tower=info";
 
 static CONSOLE: LogLines = LogLines::new();
 static FILE: OnceLock<LogLines> = OnceLock::new();
@@ -37,10 +39,12 @@ fn outputs() -> impl Iterator<Item = &'static LogLines> {
 pub(crate) fn start(config: &Config) -> anyhow::Result<()> {
     let (logging, stderr) = (&config.logging, std::io::stderr());
     // A descriptor of its own: a write that hangs does not hold the lock of `std::io::stderr`.
-    spawn_writer(&CONSOLE, File::from(stderr.as_fd().try_clone_to_owned()?))?;
+    let console = File::from(stderr.as_fd().try_clone_to_owned()?);
+    spawn_writer("standard error".to_owned(), &CONSOLE, console)?;
     if let Some(path) = config.log_file() {
+        let output = path.display().to_string();
         let file = LogFile::open(path, logging.rotation)?;
-        spawn_writer(FILE.get_or_init(LogLines::new), file)?;
+        spawn_writer(output, FILE.get_or_init(LogLines::new), file)?;
     }
     flush_at_the_end().context("cannot write logs")?;
     let styles = [
@@ -49,7 +53,7 @@ pub(crate) fn start(config: &Config) -> anyhow::Result<()> {
     ];
     let (mut layers, mut filters) = (Vec::new(), Vec::new());
     for ((lines, level), (format, has_colors)) in outputs().zip(logging.levels()).zip(styles) {
-        let (filter, handle) = reload::Layer::new(EnvFilter::try_new(level)?);
+        let (filter, handle) = reload::Layer::new(level_filter(level)?);
         let layer = tracing_subscriber::fmt::layer()
             .with_writer(lines)
             // They would go to stderr by a macro that panics when that fails, too.
@@ -68,10 +72,19 @@ pub(crate) fn start(config: &Config) -> anyhow::Result<()> {
     let set_level = move |level: &str| {
         filters
             .iter()
-            .try_for_each(|it| Ok(it.reload(EnvFilter::try_new(level)?)?))
+            .try_for_each(|it| Ok(it.reload(level_filter(level)?)?))
     };
     SET_LOG_LEVEL.get_or_init(|| Box::new(set_level));
     Ok(())
+}
+
+/// Parses a level or filter directives. A directive for a library overrides [`QUIET_LIBRARIES`].
+fn level_filter(level: &str) -> anyhow::Result<EnvFilter> {
+    let is_debug = level.split(',').any(|it| it.eq_ignore_ascii_case("debug"));
+    Ok(match is_debug {
+        true => EnvFilter::try_new(format!("{QUIET_LIBRARIES},{level}"))?,
+        false => EnvFilter::try_new(level)?,
+    })
 }
 
 /// Escapes control characters in all fields, so that no name can forge a line or drive a terminal.
@@ -86,18 +99,26 @@ impl<'w> FormatFields<'w> for PrintableFields {
 }
 
 fn spawn_writer(
+    output: String,
     lines: &'static LogLines,
     target: impl Write + Send + 'static,
 ) -> anyhow::Result<()> {
-    let tell = |lines| {
-        tracing::warn!(
+    let report = move |loss: Loss<'_>| match loss {
+        Loss::Failing(error) => {
+            tracing::warn!(output, %error, "cannot write the log; dropping log lines");
+        }
+        Loss::Dropped(lines, Some(error)) => {
+            tracing::warn!(output, lines, %error, "log lines were dropped because writes failed");
+        }
+        Loss::Dropped(lines, None) => tracing::warn!(
+            output,
             lines,
             "log lines were dropped because the log output was too slow"
-        );
+        ),
     };
     let thread = std::thread::Builder::new().name("warren-logs".to_owned());
     thread
-        .spawn(move || lines.write_to(target, tell))
+        .spawn(move || lines.write_to(target, report))
         .context("cannot write logs")?;
     Ok(())
 }
@@ -151,5 +172,27 @@ pub(crate) fn announce(line: String) {
     let printing = std::thread::Builder::new().spawn(print);
     if let Err(error) = printing {
         tracing::warn!(%error, "cannot print the startup announcement");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn debug_level_omits_network_libraries_unless_they_are_named() {
+        let enabled = |level| {
+            let filter = level_filter(level).expect("a valid level");
+            tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+                [
+                    tracing::enabled!(tracing::Level::DEBUG),
+                    tracing::enabled!(target: "h2::codec", tracing::Level::DEBUG),
+                ]
+            })
+        };
+        assert_eq!(enabled("info"), [false, false]);
+        assert_eq!(enabled("debug"), [true, false]);
+        assert_eq!(enabled("debug,h2=debug"), [true, true]);
+        assert_eq!(enabled("trace"), [true, true]);
     }
 }
