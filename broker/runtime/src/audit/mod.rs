@@ -9,7 +9,8 @@
 //! - Each [`Trail`] has its own share of the queue and the disk, so a flood of one kind of record
 //!   displaces no other kind.
 //! - A user who is not an administrator can fill only a share of a trail.
-//! - Dropped records are counted, and the count is written to their trail.
+//! - Dropped records are counted, and the count is written to their trail. Until that succeeds,
+//!   searches report the count.
 //! - No record contains a password, hash, token or key.
 
 pub mod actions;
@@ -44,7 +45,7 @@ use warren_cluster_core::ids::NodeId;
 
 pub use self::call::{Call, describe, inherit, on_behalf_of, pass_over, undecided};
 use self::commits::Commits;
-use self::queue::{Content, Queue};
+use self::queue::{Content, PerTrail, Queue};
 use self::record::Trail;
 pub use self::record::{Event, Outcome, Principal, Via};
 use crate::lock::lock;
@@ -77,6 +78,8 @@ struct Storage {
     keep_days: u32,
     /// Bytes that the disk has free above its alarm.
     room: AtomicU64,
+    /// The numbers of dropped records for which no gap record could be written yet.
+    pending_gaps: Mutex<PerTrail<u64>>,
     readers: Arc<Semaphore>,
 }
 
@@ -84,6 +87,12 @@ impl Storage {
     /// Bytes of each trail, and of all copies of other nodes' records.
     fn part_bytes(&self) -> u64 {
         self.max_bytes / (Trail::ALL.len() as u64 + 1)
+    }
+
+    /// Returns 0 for a directory that has the copy of another node's trail.
+    fn pending_gap(&self, folder: &str) -> u64 {
+        let trail = Trail::ALL.into_iter().find(|it| it.name() == folder);
+        trail.map_or(0, |it| lock(&self.pending_gaps)[it as usize])
     }
 
     fn room(&self) -> u64 {
@@ -115,6 +124,7 @@ impl Audit {
                 max_bytes: config.audit.max_bytes,
                 keep_days: config.audit.keep_days,
                 room: AtomicU64::new(u64::MAX),
+                pending_gaps: Mutex::default(),
                 readers: Arc::new(Semaphore::new(READERS_LIMIT)),
             }),
             commits: Commits::default(),

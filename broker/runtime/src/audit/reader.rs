@@ -69,6 +69,9 @@ pub(super) struct Page {
     /// Lines that are no records.
     #[prost(uint64, tag = "3")]
     pub(super) damaged: u64,
+    /// Dropped records that no gap record reports yet. Nodes before 0.3.0 do not send this.
+    #[prost(uint64, tag = "4")]
+    pub(super) pending_gap: u64,
 }
 
 /// A record. Its fields are in the order that records are merged by.

@@ -62,7 +62,12 @@ pub(super) fn answer(audit: &Audit, cluster: &Cluster) {
                 queue.flush().await;
             }
             let folder = Folder(storage.folder.join(&request.folder));
-            let read = move || reader::page(&folder, &request).map(|it| it.encode_to_vec());
+            let pending_gap = storage.pending_gap(&request.folder);
+            let read = move || {
+                let mut page = reader::page(&folder, &request)?;
+                page.pending_gap = pending_gap;
+                Ok(page.encode_to_vec())
+            };
             storage.blocking(read).await.map(Bytes::from)
         }
     });
@@ -85,6 +90,7 @@ struct Source {
     /// For the next page; `None` after the last.
     request: Option<PageRequest>,
     records: VecDeque<Found>,
+    pending_gap: u64,
 }
 
 impl Search {
@@ -102,6 +108,7 @@ impl Search {
                 cursor: None,
             }),
             records: VecDeque::new(),
+            pending_gap: 0,
         };
         let mut search = Self {
             cluster,
@@ -121,7 +128,20 @@ impl Search {
                 |node: &NodeId| source(*node, format!("{}{}", replication::PREFIX, absent.0));
             search.sources.extend(others.map(copy));
         }
+        // This comes last, because nodes with gaps are reachable and can serve their copies.
+        members
+            .iter()
+            .for_each(|node| search.report_pending_gaps(*node));
         search
+    }
+
+    fn report_pending_gaps(&mut self, node: NodeId) {
+        let trails = self.sources.iter().filter(|it| it.node == node);
+        let dropped = trails.map(|it| it.pending_gap).fold(0, u64::saturating_add);
+        if dropped > 0 {
+            let cause = format!("{dropped} records were dropped because its disk is full or fails");
+            self.missing.entry(node).or_insert(cause);
+        }
     }
 
     /// The next record, as a line of JSON without its end.
@@ -164,6 +184,7 @@ impl Search {
             match page {
                 Ok(page) => {
                     self.damaged += page.damaged;
+                    source.pending_gap = page.pending_gap;
                     source.records = page.records.into();
                     let cursor = page.next;
                     source.request = cursor.map(|_| PageRequest { cursor, ..request });

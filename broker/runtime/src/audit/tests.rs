@@ -296,6 +296,8 @@ async fn a_disk_that_fails_leaves_a_gap_once_it_works_again() {
     fs::write(&folder, "no folder").expect("writes");
     log.administer(["lost", "lost"]).await;
     log.administer(["lost"]).await;
+    let pending = || log.audit.storage.pending_gap(Trail::Administration.name());
+    assert_eq!(pending(), 3);
     fs::remove_file(&folder).expect("removes");
     fs::rename(&aside, &folder).expect("moves");
     log.administer(["after"]).await;
@@ -306,6 +308,8 @@ async fn a_disk_that_fails_leaves_a_gap_once_it_works_again() {
     assert_eq!(names(&records), ["before", "after"]);
     assert_eq!(gaps.len(), 1);
     assert_eq!(gaps[0]["warren"]["details"]["dropped"], 3);
+    assert_eq!(gaps[0]["event"]["outcome"], "failure");
+    assert_eq!(pending(), 0);
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ use super::queue::{Batch, Content, PerTrail, Queue, now_millis};
 use super::quotas::{Account, AuditQuotas};
 use super::record::Trail;
 use super::{Event, Principal, Storage};
+use crate::lock::lock;
 
 const OVERFLOWED: &str = "warren_audit_records_overflowed_total";
 /// Bytes that are written at a time, unless files are smaller.
@@ -84,7 +85,9 @@ impl Writer {
             };
             let number = batch.number;
             self.write(batch);
-            dropped.keep(self.trails.each_ref().map(|trail| trail.lost));
+            let lost = self.trails.each_ref().map(|trail| trail.lost);
+            *lock(&self.storage.pending_gaps) = lost;
+            dropped.keep(lost);
             self.queue.done(number);
             if expired.elapsed() >= EXPIRY_PERIOD {
                 expire(&self.storage, now_millis());
@@ -110,7 +113,9 @@ impl Writer {
             let unwritten = &mut self.trails[trail as usize];
             unwritten.lost += batch.dropped[trail as usize];
             if unwritten.lost > 0 {
-                let gap = Event::new("audit", "gap").with("dropped", unwritten.lost);
+                let gap = Event::new("audit", "gap")
+                    .with("dropped", unwritten.lost)
+                    .failed(format!("{} records were dropped", unwritten.lost));
                 let at = (batch.time, trail);
                 self.origin
                     .write(&mut unwritten.lines, at, &Principal::SYSTEM, gap);
