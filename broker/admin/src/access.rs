@@ -165,7 +165,7 @@ fn stale() -> Status {
     Status::unavailable(
         "cannot verify administrator access, because this node cannot reach the definitions \
          leader; use another node. `warren cluster status`, `warren cluster recover` and `warren \
-         shard` still work on this node",
+         shard list` still work on this node",
     )
 }
 

@@ -16,6 +16,7 @@ use warren_api::admin_v1::administrators_server::Administrators;
 use warren_runtime::audit::{Event, describe};
 use warren_runtime::broker::Broker;
 use warren_runtime::cluster::refused;
+use warren_runtime::cluster::unreachable_nodes;
 
 /// How long a certificate is good for when nobody says, and at the most.
 const LIFE_SECONDS: u64 = 30 * 24 * 3600;
@@ -101,6 +102,7 @@ impl Administrators for Service {
         tracing::warn!(%who, ?administrator, keys, warning, "administrator revoked");
         let warning = warning.unwrap_or_default().to_owned();
         Ok(Response::new(proto::RevokeAdministratorResponse {
+            unreachable_nodes: unreachable_nodes(&self.broker),
             warning,
         }))
     }

@@ -58,7 +58,9 @@ impl Diagnostics for Service {
         let event = || Event::new("node", "configure").name(self.broker.lane().node());
         describe(event());
         if key.len().max(value.len()) > SETTING_BYTES_MAX {
-            return Err(Status::invalid_argument("the key or the value is too long"));
+            return Err(Status::invalid_argument(format!(
+                "the setting's key or value is longer than {SETTING_BYTES_MAX} bytes"
+            )));
         }
         let (broker, setting) = (Arc::clone(&self.broker), (key.clone(), value.clone()));
         tokio::task::spawn_blocking(move || configure(&broker, &setting.0, &setting.1))

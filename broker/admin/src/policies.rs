@@ -34,7 +34,8 @@ impl Policies for Service {
         let shard = changes::queue_shard(random(), &*self.broker);
         let change = |topology: &Topology| policies::set(topology, key, &row, shard);
         self.broker.change_patterns(change).await?;
-        tracing::info!(?key, pattern = row.pattern, %who, "policy set");
+        let (vhost, name, operator) = (key.vhost, key.name, policy.operator);
+        tracing::info!(vhost, name, operator, pattern = row.pattern, %who, "policy set");
         Ok(Response::new(proto::SetPolicyResponse {}))
     }
 
@@ -55,7 +56,7 @@ impl Policies for Service {
         };
         let change = |topology: &Topology| policies::clear(topology, key);
         self.broker.change(change).await?;
-        tracing::info!(?key, %who, "policy cleared");
+        tracing::info!(vhost, name, operator, %who, "policy cleared");
         Ok(Response::new(proto::ClearPolicyResponse {}))
     }
 

@@ -134,6 +134,7 @@ pub(super) fn connection(view: &View, it: &Connection) -> Option<proto::ClientCo
         user: it.user.clone(),
         vhost: it.vhost.clone(),
         state: it.state.clone(),
+        blocked_reason: it.blocked_reason.clone().unwrap_or_default(),
         peer_host: peer_host.to_owned(),
         peer_port: peer_port.into(),
         host: host.to_owned(),

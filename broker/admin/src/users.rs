@@ -13,6 +13,7 @@ use super::access::who;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::users_server::Users;
 use warren_runtime::broker::Broker;
+use warren_runtime::cluster::unreachable_nodes;
 
 pub(super) struct Service {
     pub(super) broker: Arc<Broker>,
@@ -70,7 +71,9 @@ impl Users for Service {
             |topology: &Topology| users::set_password(topology, &name, &secret, disconnect);
         self.broker.change(change).await?;
         tracing::info!(user = ?name, disconnect, %who, "password changed");
-        Ok(Response::new(proto::ChangePasswordResponse {}))
+        Ok(Response::new(proto::ChangePasswordResponse {
+            unreachable_nodes: unreachable_nodes(&self.broker),
+        }))
     }
 
     async fn delete_user(
@@ -85,7 +88,9 @@ impl Users for Service {
         let left = |topology: &Topology| users::delete(topology, &name);
         self.broker.delete(left).await?;
         tracing::info!(user = ?name, %who, "user deleted");
-        Ok(Response::new(proto::DeleteUserResponse {}))
+        Ok(Response::new(proto::DeleteUserResponse {
+            unreachable_nodes: unreachable_nodes(&self.broker),
+        }))
     }
 
     async fn list_users(
@@ -119,7 +124,9 @@ impl Users for Service {
         let change = |topology: &Topology| users::set_tags(topology, &name, &tags);
         self.broker.change(change).await?;
         tracing::info!(user = ?name, ?tags, %who, "user tags set");
-        Ok(Response::new(proto::SetTagsResponse {}))
+        Ok(Response::new(proto::SetTagsResponse {
+            unreachable_nodes: unreachable_nodes(&self.broker),
+        }))
     }
 
     async fn set_user_limits(
@@ -135,7 +142,10 @@ impl Users for Service {
         };
         let change = |topology: &Topology| users::set_limits(topology, &name, limits);
         self.broker.change(change).await?;
-        tracing::info!(user = ?name, ?limits, %who, "user limits set");
+        tracing::info!(
+            user = ?name, max_connections = limits.connections_max,
+            max_channels = limits.channels_max, %who, "user limits set"
+        );
         Ok(Response::new(proto::SetUserLimitsResponse {}))
     }
 
@@ -163,8 +173,13 @@ impl Users for Service {
         };
         let change = |topology: &Topology| users::set_permission(topology, &user, &vhost, &row);
         self.broker.change_patterns(change).await?;
-        tracing::info!(?user, ?vhost, permission = ?row, %who, "permissions set");
-        Ok(Response::new(proto::SetPermissionsResponse {}))
+        tracing::info!(
+            ?user, ?vhost, configure = row.configure, write = row.write, read = row.read, %who,
+            "permissions set"
+        );
+        Ok(Response::new(proto::SetPermissionsResponse {
+            unreachable_nodes: unreachable_nodes(&self.broker),
+        }))
     }
 
     async fn clear_permissions(
@@ -176,7 +191,9 @@ impl Users for Service {
         let change = |topology: &Topology| users::clear_permission(topology, &user, &vhost);
         self.broker.change(change).await?;
         tracing::info!(?user, ?vhost, %who, "permissions cleared");
-        Ok(Response::new(proto::ClearPermissionsResponse {}))
+        Ok(Response::new(proto::ClearPermissionsResponse {
+            unreachable_nodes: unreachable_nodes(&self.broker),
+        }))
     }
 
     async fn list_permissions(
@@ -222,8 +239,13 @@ impl Users for Service {
         let key = topic_key(&permission);
         let change = |topology: &Topology| users::set_topic_permission(topology, key, &row);
         self.broker.change_patterns(change).await?;
-        tracing::info!(?permission, %who, "topic permission set");
-        Ok(Response::new(proto::SetTopicPermissionResponse {}))
+        tracing::info!(
+            user = permission.user, vhost = permission.vhost, exchange = ?permission.exchange,
+            write = row.write, read = row.read, %who, "topic permission set"
+        );
+        Ok(Response::new(proto::SetTopicPermissionResponse {
+            unreachable_nodes: unreachable_nodes(&self.broker),
+        }))
     }
 
     async fn clear_topic_permission(

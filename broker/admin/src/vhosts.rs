@@ -154,7 +154,10 @@ impl Vhosts for Service {
         let limits = limits_of(limits.unwrap_or_default());
         let change = |topology: &Topology| limits::set_of_vhost(topology, &name, limits);
         self.broker.change(change).await?;
-        tracing::info!(vhost = ?name, ?limits, %who, "vhost limits set");
+        tracing::info!(
+            vhost = ?name, max_connections = limits.connections_max,
+            max_queues = limits.queues_max, %who, "vhost limits set"
+        );
         Ok(Response::new(proto::SetVhostLimitsResponse {}))
     }
 

@@ -10,7 +10,7 @@ use warren_cluster::files;
 use warren_cluster::tls::{AdminKeys, CertificateDer, Files, Key, Name, name_of};
 
 use super::client::{self, Connection, Target, refused};
-use super::cluster::seconds;
+use super::cluster::{note_unreachable, seconds};
 use super::output::{self, EXIT_NO};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::administrators_client::AdministratorsClient;
@@ -57,7 +57,9 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
             Verb::Revoke { administrator } => {
                 let request = proto::RevokeAdministratorRequest { administrator };
                 let revoked = admins.revoke_administrator(request).await;
-                let warning = revoked.map_err(refused)?.into_inner().warning;
+                let revoked = revoked.map_err(refused)?.into_inner();
+                note_unreachable(&revoked.unreachable_nodes);
+                let warning = revoked.warning;
                 if !warning.is_empty() {
                     eprintln!("revoked; {warning}");
                     return Ok(EXIT_NO);
@@ -100,7 +102,8 @@ async fn add(
             added.id
         )));
     }
-    println!("{} is in {}", added.id, folder.display());
+    // Scripts read the ID and the directory by their positions in this line.
+    println!("{} written to {}", added.id, folder.display());
     Ok(())
 }
 

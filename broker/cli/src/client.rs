@@ -233,7 +233,7 @@ pub(crate) fn new_password() -> anyhow::Result<String> {
         return Ok(password.to_owned());
     }
     let password = ask("New password: ")?;
-    if ask("Once more: ")? != password {
+    if ask("Repeat the password: ")? != password {
         bail!("the passwords do not match");
     }
     Ok(password)
@@ -248,11 +248,18 @@ pub(crate) fn refused(status: Status) -> anyhow::Error {
         Code::PermissionDenied => anyhow!("permission denied: {text}"),
         Code::Aborted => anyhow!("the node is busy: {text}"),
         Code::Unimplemented => anyhow!("the node does not support this command; upgrade the node"),
-        Code::Unknown | Code::Unavailable if text.is_empty() || text == "transport error" => {
-            anyhow!("lost the connection to the node")
+        _ if is_connection_lost(&status) => {
+            anyhow!("lost the connection to the node; check that it is running and reachable")
         }
         _ => anyhow!("{text}"),
     }
+}
+
+/// Whether the status comes from the transport. A status that a node has sent has no source error.
+fn is_connection_lost(status: &Status) -> bool {
+    let is_blank = matches!(status.code(), Code::Unknown | Code::Unavailable)
+        && matches!(status.message(), "" | "transport error");
+    is_blank || std::error::Error::source(status).is_some()
 }
 
 /// A file to send, or standard input for `-`.
@@ -292,5 +299,17 @@ mod tests {
         assert_eq!(of("10.1.1.1:7"), Some("10.1.1.1:7".to_owned()));
         assert_eq!(of("nowhere"), None);
         assert!(of_node("{}").is_err());
+    }
+
+    #[test]
+    fn transport_errors_are_reported_as_a_lost_connection() {
+        let broken = Status::from_error(io::Error::other("h2 protocol error").into());
+        assert!(
+            refused(broken)
+                .to_string()
+                .starts_with("lost the connection")
+        );
+        let sent = Status::unavailable("the node is starting");
+        assert_eq!(refused(sent).to_string(), "the node is starting");
     }
 }

@@ -89,7 +89,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                 let answer = cluster.rotate_authority(proto::RotateAuthorityRequest {});
                 let answer = answer.await.map_err(refused)?.into_inner();
                 let text = format!(
-                    "the cluster's authority is {}: replace copies of ca.pem with the output of \
+                    "the new CA's fingerprint is {}; replace copies of ca.pem with the output of \
                      `warren cluster authority`",
                     answer.fingerprint
                 );
@@ -130,6 +130,13 @@ fn authority(answer: &proto::Authority, text: &str, is_json: bool) -> anyhow::Re
         );
     }
     Ok(0)
+}
+
+/// Names the nodes that have not seen a change of access rights yet.
+pub(super) fn note_unreachable(nodes: &[u64]) {
+    for node in nodes {
+        eprintln!("note: node {node} is unreachable; it will apply this change when it returns");
+    }
 }
 
 fn warn(warning: &str) {
@@ -282,7 +289,7 @@ async fn status(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyho
         status.name, status.id, status.version
     );
     println!(
-        "{} queue shards and the definitions: {} in place, {} on their way, {} without a leader, \
+        "{} queue shards and the definitions: {} in place, {} moving, {} without a leader, \
          {} with a replica missing or lagging",
         status.shards,
         status.shards_settled,
@@ -400,9 +407,11 @@ async fn rebalance(
         return Ok(0);
     }
     plan.moves.iter().for_each(|line| println!("{line}"));
-    plan.held.iter().for_each(|line| println!("cannot: {line}"));
+    plan.held
+        .iter()
+        .for_each(|line| println!("cannot rebalance: {line}"));
     if plan.moves.is_empty() && plan.held.is_empty() {
-        println!("all is where it belongs");
+        println!("the cluster is balanced");
     }
     Ok(0)
 }

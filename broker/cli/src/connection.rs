@@ -1,6 +1,7 @@
 //! `warren connection`, `channel` and `consumer`: lists the clients of all nodes and closes
 //! connections.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 
 use anyhow::{Context as _, Result, ensure};
@@ -119,6 +120,24 @@ async fn named(statistics: &mut Statistics, name: String) -> Result<[proto::Clie
     })
 }
 
+/// Prints one line per reason. It uses standard error, because scripts parse the table.
+fn note_blocked(connections: &[proto::ClientConnection]) {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for connection in connections
+        .iter()
+        .filter(|it| !it.blocked_reason.is_empty())
+    {
+        *counts.entry(&connection.blocked_reason).or_default() += 1;
+    }
+    for (reason, count) in counts {
+        let reason = output::printable(reason);
+        match count {
+            1 => eprintln!("note: 1 connection is blocked: {reason}"),
+            _ => eprintln!("note: {count} connections are blocked: {reason}"),
+        }
+    }
+}
+
 /// Runs a verb with the service and whether JSON is wanted.
 fn with<Verb: Subcommand>(
     arguments: Arguments<Verb>,
@@ -138,7 +157,12 @@ pub(crate) fn run(arguments: Arguments<Connections>) -> Result<i32> {
         async |verb, mut statistics, is_json| match verb {
             Connections::List(filter) => {
                 let found = statistics.connections(filter.request()).await;
-                Ok(tables::list(&found.map_err(refused)?, is_json)?)
+                let found = found.map_err(refused)?;
+                tables::list(&found, is_json)?;
+                if !is_json {
+                    note_blocked(&found);
+                }
+                Ok(())
             }
             Connections::Show { connection } => {
                 let found = named(&mut statistics, connection).await?;

@@ -99,13 +99,22 @@ pub(super) fn named(kind: &str, vhost: &str, name: &str) -> String {
     }
 }
 
+fn skipped(proto::Blocked { unit, cause }: &proto::Blocked) -> String {
+    // The API keeps its released name for this unit.
+    match unit.strip_suffix(" of users, vhosts and permissions") {
+        Some("1") => format!("skipped 1 user, vhost or permission: {cause}"),
+        Some(count) => format!("skipped {count} users, vhosts or permissions: {cause}"),
+        None => format!("skipped {unit}: {cause}"),
+    }
+}
+
 fn summarize(result: &proto::ImportResult) -> io::Result<()> {
     let mut out = BufWriter::new(io::stdout().lock());
     for note in &result.notes {
         writeln!(out, "note: {note}")?;
     }
     for blocked in &result.blocked {
-        writeln!(out, "nothing done for {}: {}", blocked.unit, blocked.cause)?;
+        writeln!(out, "{}", skipped(blocked))?;
     }
     let proto::ImportResult {
         created,
@@ -117,7 +126,7 @@ fn summarize(result: &proto::ImportResult) -> io::Result<()> {
     let would = if result.dry_run { "would be " } else { "" };
     writeln!(
         out,
-        "{created} {would}created, {changed} changed, {deleted} deleted, {same} there already"
+        "{created} {would}created, {changed} changed, {deleted} deleted, {same} unchanged"
     )?;
     out.flush()
 }
@@ -145,4 +154,24 @@ fn result_as_json(result: &proto::ImportResult, entries: &[Value]) -> Value {
         "notes": result.notes,
         "entries": entries,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_units_are_named_with_their_cause() {
+        let line = |unit: &str| {
+            skipped(&proto::Blocked {
+                unit: unit.to_owned(),
+                cause: "5 in conflict".to_owned(),
+            })
+        };
+        assert_eq!(line("vhost 'a'"), "skipped vhost 'a': 5 in conflict");
+        assert_eq!(
+            line("5 of users, vhosts and permissions"),
+            "skipped 5 users, vhosts or permissions: 5 in conflict"
+        );
+    }
 }

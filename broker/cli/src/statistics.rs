@@ -156,6 +156,7 @@ pub(super) fn connection_json(it: &proto::ClientConnection) -> Value {
         "user": it.user,
         "vhost": it.vhost,
         "state": it.state,
+        "blocked_reason": it.blocked_reason,
         "peer_host": it.peer_host,
         "peer_port": it.peer_port,
         "host": it.host,

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use super::client::{self, Connection, Target, refused};
+use super::cluster::note_unreachable;
 use super::output;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::users_client::UsersClient;
@@ -171,18 +172,21 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                     disconnect,
                 };
                 let mut users = connect(&target).await?;
-                users.change_password(request).await.map_err(refused)?;
+                let response = users.change_password(request).await.map_err(refused)?;
+                note_unreachable(&response.get_ref().unreachable_nodes);
             }
             Verb::Delete { name } => {
                 let request = proto::DeleteUserRequest { name };
                 let mut users = connect(&target).await?;
-                users.delete_user(request).await.map_err(refused)?;
+                let response = users.delete_user(request).await.map_err(refused)?;
+                note_unreachable(&response.get_ref().unreachable_nodes);
             }
             Verb::List => list(&mut connect(&target).await?, is_json).await?,
             Verb::Tags { name, tags } => {
                 let request = proto::SetTagsRequest { name, tags };
                 let mut users = connect(&target).await?;
-                users.set_tags(request).await.map_err(refused)?;
+                let response = users.set_tags(request).await.map_err(refused)?;
+                note_unreachable(&response.get_ref().unreachable_nodes);
             }
             Verb::Limits {
                 name,
@@ -263,12 +267,14 @@ async fn permissions(
                 read,
             });
             let request = proto::SetPermissionsRequest { permission };
-            users.set_permissions(request).await.map_err(refused)?;
+            let response = users.set_permissions(request).await.map_err(refused)?;
+            note_unreachable(&response.get_ref().unreachable_nodes);
             return Ok(());
         }
         Permissions::Clear { name, vhost } => {
             let request = proto::ClearPermissionsRequest { user: name, vhost };
-            users.clear_permissions(request).await.map_err(refused)?;
+            let response = users.clear_permissions(request).await.map_err(refused)?;
+            note_unreachable(&response.get_ref().unreachable_nodes);
             return Ok(());
         }
         Permissions::List { name, vhost } => (name, vhost),
@@ -322,7 +328,8 @@ async fn topic_permissions(
                 read,
             });
             let request = proto::SetTopicPermissionRequest { permission };
-            users.set_topic_permission(request).await.map_err(refused)?;
+            let response = users.set_topic_permission(request).await.map_err(refused)?;
+            note_unreachable(&response.get_ref().unreachable_nodes);
             return Ok(());
         }
         TopicPermissions::Clear {

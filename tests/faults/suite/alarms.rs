@@ -7,6 +7,7 @@ use lapin::Event;
 use tokio::runtime::Runtime;
 
 use crate::Context;
+use crate::admin::ends_with;
 use crate::broker::Node;
 use crate::client::{Client, Kind, event};
 use crate::flood::Flood;
@@ -28,6 +29,13 @@ pub(crate) fn health_becomes(node: &Node, status: u16) -> Result<String> {
         Ok(found.0 == status)
     })?;
     Ok(found.1)
+}
+
+/// Waits until a successful `warren` command prints `text`.
+fn await_output(node: &Node, words: &[&str], text: &str) -> Result<()> {
+    system::until(text, ALARM_LIMIT, || {
+        Ok(ends_with(node, words, 0)?.contains(text))
+    })
 }
 
 fn is_blocked(event: &Event) -> bool {
@@ -59,6 +67,12 @@ async fn fill_and_empty_memory(node: &Node) -> Result<()> {
     ensure!(reason == "low on memory", "blocked: {reason}");
     let body = health_becomes(node, 503)?;
     ensure!(body.contains("\"memory\""), "health says {body}");
+    await_output(node, &["cluster", "status", "--json"], "memory-alarm")?;
+    await_output(
+        node,
+        &["connection", "list"],
+        "1 connection is blocked: low on memory",
+    )?;
 
     let consumer = Client::connect(&node.uri()).await?;
     let answers = flood.drain(&consumer, QUEUE).await?;
@@ -109,6 +123,9 @@ pub(crate) fn disk_alarm_blocks_publishers_alone(
             Ok(())
         };
         consumer.drain(QUEUE, 100, in_order).await?;
+        // The logins could not be recorded during the alarm.
+        let audit = ends_with(&node, &["audit"], 3)?;
+        ensure!(audit.contains("records were dropped"), "{audit}");
         drop(waiting);
         consumer.close().await
     })?;

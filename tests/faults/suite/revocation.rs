@@ -1,12 +1,15 @@
 //! Tests that revoking a user's access on one node ends that user's consumer on another.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use futures_lite::StreamExt as _;
 use tokio::runtime::Runtime;
 
 use crate::Context;
-use crate::admin::{done, said, verb, with_password};
+use crate::admin::{done, ends_with, said, verb, with_password};
 use crate::client::{Client, Kind, answer};
+use crate::system;
 use crate::transient_objects::{Trio, eventually, must_fail};
 
 pub(crate) fn a_consumer_ends_with_its_right_its_password_or_its_user(
@@ -64,5 +67,20 @@ pub(crate) fn a_consumer_ends_with_its_right_its_password_or_its_user(
             publisher.close().await
         })?;
     }
+    revocations_name_a_paused_node(&trio)?;
     trio.stop()
+}
+
+fn revocations_name_a_paused_node(trio: &Trio) -> Result<()> {
+    const NOTE: &str = "node 3 is unreachable";
+    trio.signal(2, libc::SIGSTOP)?;
+    let noticed = system::until(NOTE, Duration::from_secs(30), || {
+        let output = verb(trio.node(0), &["user", "tags", "ann", "management"]).output()?;
+        Ok(output.status.success() && said(&output).contains(NOTE))
+    });
+    let deleted = noticed.and_then(|()| ends_with(trio.node(0), &["user", "delete", "ann"], 0));
+    trio.signal(2, libc::SIGCONT)?;
+    let text = deleted?;
+    ensure!(text.contains(NOTE) && !text.contains("node 1"), "{text}");
+    Ok(())
 }

@@ -23,6 +23,7 @@ use super::definitions::Answers;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_server::Cluster;
 use warren_runtime::audit::{Event, describe, pass_over};
+use warren_runtime::broker::statistics::ViewScope;
 use warren_runtime::broker::{Broker, events};
 use warren_runtime::cluster::{self, refused, status};
 use work::Work;
@@ -67,8 +68,10 @@ impl Cluster for Service {
     ) -> Result<Response<proto::ClusterStatusResponse>, Status> {
         who(&request)?;
         let node = self.node()?;
-        let overview = node.overview().await;
+        let (overview, view) =
+            tokio::join!(node.overview(), self.broker.view(ViewScope::SUMMARIES));
         let mut status = status::of_cluster(&node, &overview);
+        status::add_memory_alarms(&mut status.problems, &view);
         status.name = self.broker.given_name().unwrap_or(status.name);
         Ok(Response::new(status))
     }

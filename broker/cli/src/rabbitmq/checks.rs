@@ -93,7 +93,7 @@ pub(super) enum Check {
     /// Fail if a listener's certificate expires soon.
     #[command(name = "check_certificate_expiration")]
     CertificateExpiration {
-        /// The length of the period to check, in --unit.
+        /// Fail if a certificate expires within this many days, weeks, months or years (--unit).
         #[arg(long, default_value_t = 4)]
         within: u32,
         /// The unit of --within: days, weeks, months or years.

@@ -166,7 +166,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
     };
     let done = client::run(async {
         let done = tokio::time::timeout(Duration::from_secs(timeout), dispatch(verb, &call)).await;
-        done.map_err(|_| Failure(TIMED_OUT, format!("timed out after {timeout} s")))?
+        let text = format!("timed out after {timeout} s; check the node's log");
+        done.map_err(|_| Failure(TIMED_OUT, text))?
     });
     let error = match done {
         Err(error) if !super::is_broken_pipe(&error) => error,

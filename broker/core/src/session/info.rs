@@ -30,6 +30,8 @@ pub enum State {
 pub struct SessionInfo {
     pub peer: Peer,
     pub state: State,
+    /// The reason of `connection.blocked`, even if the client does not support that method.
+    pub blocked_reason: Option<Box<str>>,
     /// Empty until the connection is open.
     pub user: Arc<str>,
     pub vhost: Arc<str>,
@@ -50,6 +52,7 @@ impl SessionInfo {
         Self {
             peer,
             state: State::Closed,
+            blocked_reason: None,
             user,
             vhost,
             mechanism: "",
@@ -104,6 +107,7 @@ impl Session {
         SessionInfo {
             peer: conn.endpoint.peer,
             state: self.state(),
+            blocked_reason: conn.endpoint.flow.reason.clone(),
             user: Arc::clone(&conn.endpoint.principal.user),
             vhost: Arc::clone(&conn.endpoint.principal.vhost),
             mechanism: login.map_or("", |l| l.mechanism),

@@ -279,6 +279,9 @@ impl Serialize for ConnectionRow<'_> {
         if let Some(name) = connection.user_provided_name() {
             entries!(map, "user_provided_name" => String::from_utf8_lossy(name));
         }
+        if let Some(reason) = &connection.blocked_reason {
+            entries!(map, "blocked_reason" => reason);
+        }
         self.write_tls(&mut map)?;
         if self.figures.are_wanted {
             let socket = &connection.socket;

@@ -32,6 +32,19 @@ pub fn of(broker: &Broker) -> Result<Arc<Cluster>, Status> {
         .ok_or_else(|| Status::unavailable("the node is starting"))
 }
 
+/// The members that are disconnected from this node or paused. This makes no network request.
+pub fn unreachable_nodes(broker: &Broker) -> Vec<u64> {
+    let Some(cluster) = broker.cluster() else {
+        return Vec::new();
+    };
+    let (directory, running) = (cluster.directory(), cluster.running());
+    let members = directory.members().map(|(id, _)| id);
+    members
+        .filter(|id| !running.contains(id))
+        .map(|id| id.0)
+        .collect()
+}
+
 /// A value of 0 for `uses` or `seconds` selects the default.
 pub async fn create_join_token(
     broker: &Broker,
@@ -51,7 +64,8 @@ pub async fn create_join_token(
     describe(event.clone());
     if uses > TOKEN_USES_MAX || seconds > TOKEN_SECONDS_MAX {
         return Err(Status::invalid_argument(format!(
-            "a token is valid for at most {TOKEN_USES_MAX} nodes and {TOKEN_SECONDS_MAX} seconds"
+            "a join token can admit at most {TOKEN_USES_MAX} nodes and be valid for at most \
+             {TOKEN_SECONDS_MAX} seconds"
         )));
     }
     let cluster = of(broker)?;

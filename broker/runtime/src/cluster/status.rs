@@ -11,6 +11,7 @@ use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::members::{NodeState, Replicas};
 use warren_cluster_core::placement::{self, Layout};
 
+use crate::broker::statistics::View;
 use warren_api::admin_v1 as proto;
 
 /// Names of queues in one answer.
@@ -81,6 +82,31 @@ pub fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStatusRespo
         confirm_disks: confirm_disks(led.values()),
         problems: problems(node, overview),
     }
+}
+
+/// Adds the nodes' memory alarms after the other problems that stop clients.
+pub fn add_memory_alarms(problems: &mut Vec<proto::Problem>, view: &View) {
+    let alarms = view.nodes.iter().filter_map(|node| {
+        let process = &node.summary.as_ref()?.process;
+        process.memory_alarm.then(|| proto::Problem {
+            kind: "memory-alarm".to_owned(),
+            node: node.id.0,
+            shards: Vec::new(),
+            text: format!(
+                "node {} uses {} MiB of memory with a limit of {} MiB, and blocks publishers; \
+                 consume or purge backlogs, or add memory",
+                node.id,
+                process.memory_used >> 20,
+                process.memory_limit >> 20
+            ),
+        })
+    });
+    let outages = ["no-majority", "no-leader", "publishes-blocked"];
+    let at = problems
+        .iter()
+        .take_while(|it| outages.contains(&it.kind.as_str()))
+        .count();
+    problems.splice(at..at, alarms);
 }
 
 pub fn problems(node: &Node, overview: &Overview) -> Vec<proto::Problem> {
@@ -245,7 +271,7 @@ pub fn of_layout(overview: &Overview, layout: &Layout) -> proto::RebalanceRespon
         let after = *change.wanted.voters.first()?;
         let (shard, reason) = (change.shard, change.reason);
         (before != after)
-            .then(|| format!("shard {shard}: lead from node {before} to node {after} ({reason})"))
+            .then(|| format!("shard {shard}: leader from node {before} to node {after} ({reason})"))
     });
     let held = layout.held.iter();
     let held = held.map(|(shard, hold)| format!("shard {shard}: {hold}"));

@@ -85,8 +85,12 @@ impl File {
 
     pub(super) fn key(&self, password: Option<&str>) -> anyhow::Result<PrivateKeyDer<'static>> {
         if encrypted_key::is_encrypted(&self.text) {
-            let password =
-                password.with_context(|| format!("{self} is encrypted, and no password is set"))?;
+            let password = password.with_context(|| {
+                format!(
+                    "{self} is encrypted; set the listener's password key, such as \
+                     ssl_options.password"
+                )
+            })?;
             return encrypted_key::decrypt(&self.text, password)
                 .with_context(|| format!("cannot decrypt {self}"));
         }

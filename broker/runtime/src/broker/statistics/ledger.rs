@@ -299,6 +299,7 @@ fn update(connection: &mut Connection, info: &SessionInfo) {
         State::Closed => "closed",
     };
     state.clone_into(&mut connection.state);
+    connection.blocked_reason = info.blocked_reason.as_deref().map(str::to_owned);
     let before = std::mem::take(&mut connection.channels).into_iter();
     let mut before: BTreeMap<u32, Channel> = before.map(|it| (it.incarnation, it)).collect();
     let channels = info.channels.iter();

@@ -437,6 +437,9 @@ pub struct Connection {
     pub socket: SocketCounts,
     #[prost(message, repeated, tag = "14")]
     pub channels: Vec<Channel>,
+    /// Nodes before 0.3.0 do not send this, and skip it.
+    #[prost(string, optional, tag = "15")]
+    pub blocked_reason: Option<String>,
 }
 
 impl Connection {
