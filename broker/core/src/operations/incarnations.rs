@@ -35,7 +35,7 @@ pub fn has_stood_still(
         };
         match topology.incarnation(*node) {
             // A fenced node keeps serving while it takes a new incarnation.
-            Some((_, known)) if Incarnation(known.incarnation) >= incarnation => {
+            Some((_, known)) if known.fenced || Incarnation(known.incarnation) >= incarnation => {
                 return Some(false);
             }
             Some(_) => starting += 1,

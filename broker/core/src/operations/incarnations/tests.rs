@@ -323,3 +323,11 @@ fn a_node_that_is_ruled_out_as_it_begins_leaves_the_exchanges_of_those_that_serv
     assert_eq!(left, Next::Done);
     assert_eq!(world.names(), "x");
 }
+
+#[test]
+fn a_reachable_fenced_node_does_not_count_as_restarted() {
+    let mut world = World::new();
+    world.run(fence(&world.topology, THERE));
+    let restarted = has_stood_still(&world.topology, &[THERE], |_| Some(Incarnation(2)));
+    assert_eq!(restarted, Some(false));
+}
