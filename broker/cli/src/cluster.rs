@@ -289,7 +289,7 @@ async fn status(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyho
         status.name, status.id, status.version
     );
     println!(
-        "{} queue shards and the definitions: {} in place, {} moving, {} without a leader, \
+        "{} queue shards and the definitions: {} in place, {} on their way, {} without a leader, \
          {} with a replica missing or lagging",
         status.shards,
         status.shards_settled,
@@ -411,7 +411,7 @@ async fn rebalance(
         .iter()
         .for_each(|line| println!("cannot rebalance: {line}"));
     if plan.moves.is_empty() && plan.held.is_empty() {
-        println!("the cluster is balanced");
+        println!("all is where it belongs");
     }
     Ok(0)
 }

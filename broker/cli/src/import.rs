@@ -126,7 +126,7 @@ fn summarize(result: &proto::ImportResult) -> io::Result<()> {
     let would = if result.dry_run { "would be " } else { "" };
     writeln!(
         out,
-        "{created} {would}created, {changed} changed, {deleted} deleted, {same} unchanged"
+        "{created} {would}created, {changed} changed, {deleted} deleted, {same} there already"
     )?;
     out.flush()
 }

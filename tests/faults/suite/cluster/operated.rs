@@ -420,7 +420,7 @@ impl Site {
         let operator = self.asks(LOADED);
         let before = operator.shards()?;
         let plan = operator.does(&["cluster", "rebalance", "--dry-run"])?.out;
-        ensure!(plan.trim() == "the cluster is balanced", "{plan}");
+        ensure!(plan.trim() == "all is where it belongs", "{plan}");
         let after = operator.shards()?;
         ensure!(before == after, "{before:?} became {after:?}");
         for id in self.ids() {
