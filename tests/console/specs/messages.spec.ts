@@ -66,6 +66,15 @@ test("messages are taken, discarded and moved", async ({ ui, amqp }) => {
   expect(await depth(amqp, "jobs")).toBe(0);
 });
 
+test("a dead letter group's actions fit on a phone and name the group", async ({ ui, amqp }) => {
+  await deadLetter(amqp, "jobs", "rejected", ["first"]);
+  await ui.page.setViewportSize({ width: 390, height: 850 });
+  await ui.openAs("guest", "queues/%2F/dead?tab=dead-letters");
+  await expect(ui.button("Discard")).toBeInViewport({ ratio: 1 });
+  await ui.click("Discard");
+  await expect(ui.dialog).toContainText("in “jobs” with the reason “rejected”");
+});
+
 test("dead letters are grouped by reason, replayed and discarded", async ({ ui, amqp }) => {
   await deadLetter(amqp, "jobs", "rejected", ["first"]);
   await deadLetter(amqp, "jobs", "expired", ["late"]);

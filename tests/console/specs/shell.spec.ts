@@ -48,6 +48,50 @@ test("the overview explains a problem and links to its queue", async ({ ui, amqp
   await request;
 });
 
+test("every full disk is listed and links to the largest queues", async ({ ui, page, amqp }) => {
+  await fill(amqp, "many", numbered(3));
+  await fill(amqp, "voluminous", ["x".repeat(1000)]);
+  const items = numbered(6).map((name) => ({
+    kind: "disk-full",
+    severity: "critical",
+    object: "node",
+    name,
+    title: "Disk is full",
+    cause: "",
+    next_step: "",
+  }));
+  await page.route("**/api/problems*", (route) => route.fulfill({ json: { items, omitted: 0 } }));
+  await ui.openAs("guest", "");
+  const problems = ui.card("6 problems found").getByRole("listitem");
+  await expect(problems).toHaveCount(6);
+  await ui.follow("Largest queues", problems.last());
+  await expect(ui.row("running")).toHaveText([/voluminous/, /many/]);
+});
+
+test("the message total is unknown while a queue is unavailable", async ({ ui, page }) => {
+  const items = [{ kind: "queue-unavailable", title: "Unavailable", cause: "", next_step: "" }];
+  await page.route("**/api/problems*", (route) => route.fulfill({ json: { items, omitted: 0 } }));
+  await ui.openAs("guest", "");
+  await expect(ui.main).toContainText("The totals are incomplete");
+  await expect(ui.stat("Messages")).toHaveText("–");
+});
+
+test("a purge without a response warns that it can still take effect", async ({
+  ui,
+  page,
+  amqp,
+}) => {
+  await fill(amqp, "jobs", []);
+  await page.clock.install();
+  await page.route("**/contents*", () => {});
+  await ui.openAs("guest", "queues/%2F/jobs");
+  await ui.click("Purge");
+  await ui.attempt();
+  await expect(ui.button("Working…")).toBeVisible();
+  await page.clock.runFor(9000);
+  await expect(ui.dialog).toContainText("can take effect after you close");
+});
+
 test("a slow or dead node marks the figures as stale", async ({ ui, broker, page }) => {
   await page.clock.install();
   await ui.openAs("guest", "");

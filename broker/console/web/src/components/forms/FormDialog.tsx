@@ -1,5 +1,5 @@
 import type { ComponentChildren } from "preact";
-import { useState } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
 import { errorText } from "~/api/transport";
 import { refreshAll } from "~/api/useQuery";
 import { Button } from "~/components/Button";
@@ -25,6 +25,22 @@ interface Props {
   /** Returns a confirmation to close the dialog, or nothing to keep it open. */
   onSubmit(form: FormValues): Promise<string | undefined>;
   children?: ComponentChildren;
+}
+
+const SLOW_MILLIS = 8000;
+
+function SlowNotice() {
+  const [isSlow, setSlow] = useState(false);
+  useEffect(() => {
+    const timer = setTimeout(() => setSlow(true), SLOW_MILLIS);
+    return () => clearTimeout(timer);
+  }, []);
+  return isSlow ? (
+    <Notice tone="warning" role="status">
+      This has not finished yet. If it makes no progress, check the overview for problems. A request
+      that was already sent can take effect after you close this dialog.
+    </Notice>
+  ) : null;
 }
 
 export function FormDialog({ title, action, loss, confirmText, children, ...props }: Props) {
@@ -58,6 +74,7 @@ export function FormDialog({ title, action, loss, confirmText, children, ...prop
               onInput={setTyped}
             />
           )}
+          {busy && <SlowNotice />}
           {failure}
         </div>
         <div class="dialog-footer row">

@@ -70,6 +70,12 @@ export function ProcessMessagesDialog({ operation, queue, selection, total }: Pr
       loss={loss}
       onSubmit={submit}
     >
+      {selection.reason && selection.source && (
+        <p>
+          These messages were dead-lettered in {quoted(selection.source)} with the reason{" "}
+          {quoted(selection.reason)}.
+        </p>
+      )}
       {!loss && (
         <p>
           {text} It is removed from {quoted(queue.name)} only after the copy is confirmed, so an

@@ -4,6 +4,7 @@ import { Chart, type ChartSpec } from "~/components/charts/Chart";
 import { useSampleOptions } from "~/components/charts/samples";
 import { LENGTH_CHART, RATE_CHART } from "~/components/charts/specs";
 import { Loaded } from "~/components/Loaded";
+import { Notice } from "~/components/Notice";
 import { Page } from "~/components/Page";
 import { Stats } from "~/components/Stats";
 import { numberAt, rateAt } from "~/lib/fields";
@@ -28,10 +29,20 @@ const TOTAL_RATES: ChartSpec = {
 
 export function OverviewPage() {
   const query = useQuery(resource("/api/overview").with(useSampleOptions("lengths", "msg_rates")));
+  const problems = useQuery(resource("/api/problems"));
+  const isIncomplete = problems.data?.items.some(
+    ({ kind }) => kind === "queue-unavailable" || kind === "statistics-missing",
+  );
   const about = query.data && ` Warren ${query.data.product_version} · All vhosts that you can see`;
   return (
     <Page title="Overview" description={about ?? "\u00a0"}>
-      <ProblemList />
+      <ProblemList query={problems} />
+      {isIncomplete && (
+        <Notice tone="warning">
+          <strong>The totals are incomplete.</strong> The figures and charts below leave out queues
+          that are unavailable or report no statistics.
+        </Notice>
+      )}
       <Loaded query={query}>
         {(overview) => {
           const total = (kind: string) => formatCount(numberAt(overview.object_totals, kind));
@@ -40,7 +51,9 @@ export function OverviewPage() {
             <>
               <Stats
                 items={{
-                  Messages: formatCount(numberAt(overview.queue_totals, "messages")),
+                  Messages: formatCount(
+                    isIncomplete ? undefined : numberAt(overview.queue_totals, "messages"),
+                  ),
                   Published: formatRate(rateAt(overview.message_stats, "publish")),
                   Delivered: formatRate(rateAt(overview.message_stats, "deliver_get")),
                   Queues: linked("queues"),

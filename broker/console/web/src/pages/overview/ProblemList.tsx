@@ -1,7 +1,6 @@
 import { useState } from "preact/hooks";
-import { resource } from "~/api/client";
 import type { Schema } from "~/api/types";
-import { useQuery } from "~/api/useQuery";
+import type { Query } from "~/api/useQuery";
 import { Badges } from "~/components/Badge";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
@@ -16,8 +15,15 @@ import { href } from "~/state/router";
 import { hasRole } from "~/state/session";
 
 const SHOWN_AT_FIRST = 4;
+/** Problems whose next step is to find the queues that fill the disk. */
+const DISK_SPACE_KINDS = ["publishes-blocked", "disk-full", "disk-filling"];
 
-function targetOf({ object, vhost, name }: Schema["Problem"]): [label: string, url?: string] {
+function targetOf({ kind, object, vhost, name }: Schema["Problem"]): [label: string, url?: string] {
+  if (DISK_SPACE_KINDS.includes(kind))
+    return [
+      "Largest queues",
+      href(["queues"], { sort: "message_bytes", order: "desc", vhost: "" }),
+    ];
   if (name && isObjectKind(object))
     return [`Open ${object}`, objectHref({ kind: object, vhost, name })];
   if (object === "backup") return ["Open backups", href(["backups"])];
@@ -56,8 +62,7 @@ function ProblemItem({ problem }: { problem: Schema["Problem"] }) {
 }
 
 /** Answers "is anything wrong?". It never reports health from stale data. */
-export function ProblemList() {
-  const query = useQuery(resource("/api/problems"));
+export function ProblemList({ query }: { query: Query<Schema["Problems"]> }) {
   const [expanded, setExpanded] = useState(false);
   const checked = hasRole("monitoring")
     ? "queues, publishers, nodes, replicas and disks"
@@ -77,7 +82,12 @@ export function ProblemList() {
             </Notice>
           );
         }
-        const toggle = items.length > SHOWN_AT_FIRST && (
+        // Critical problems come first. Those of nodes and shards explain the rest, so they always show.
+        const shown = Math.max(
+          SHOWN_AT_FIRST,
+          items.filter((it) => it.severity === "critical" && it.object !== "queue").length,
+        );
+        const toggle = items.length > shown && (
           <Button onClick={() => setExpanded(!expanded)}>
             {expanded ? "Show fewer" : "Show all"}
           </Button>
@@ -85,7 +95,7 @@ export function ProblemList() {
         return (
           <Card title={`${plural(items.length + omitted, "problem")} found`} actions={toggle}>
             <ul>
-              {items.slice(0, expanded ? undefined : SHOWN_AT_FIRST).map((it) => (
+              {items.slice(0, expanded ? undefined : shown).map((it) => (
                 <ProblemItem key={keyOf(it.kind, it.vhost, it.name)} problem={it} />
               ))}
             </ul>
