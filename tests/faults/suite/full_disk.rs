@@ -230,6 +230,8 @@ pub(crate) fn a_start_that_waits_for_room_says_so_and_goes_on(
 /// What fills the disk dies: its letters take room before they make any.
 pub(crate) fn dead_letters_move_on_a_full_disk(context: &Context, runtime: &Runtime) -> Result<()> {
     move_dead_letters(context, runtime, 1, BODY_BYTES, DISK_BYTES)?;
+    // Each letter takes a quarter of a segment, so a few of them could use up the reserve.
+    move_dead_letters(context, runtime, 6, 960 << 10, DISK_BYTES / 3)?;
     // The heads of these letters alone are more than a segment, and many shards write them.
     move_dead_letters(context, runtime, 32, 1 << 10, DISK_BYTES / 3)
 }
@@ -299,8 +301,10 @@ async fn fill(node: &Node, queues: &[String], body_bytes: usize) -> Result<Block
     }
     let (mut sent, mut waiting) = (0, VecDeque::new());
     let mut progressed = Instant::now();
+    // More would not fit into the socket buffers of a blocked connection.
+    let window = WINDOW.min((1 << 20) / body_bytes);
     while sent < 2 * DISK_BYTES / body_bytes as u64 && progressed.elapsed() < ROOM_LIMIT {
-        if waiting.len() < WINDOW && !client.connection.status().blocked() {
+        if waiting.len() < window && !client.connection.status().blocked() {
             let queue = &queues[sent as usize % queues.len()];
             waiting.push_back(client.send(queue, &body(sent, body_bytes)).await?);
             (sent, progressed) = (sent + 1, Instant::now());

@@ -1,6 +1,6 @@
 //! Tests message TTL: clocks, deadlines and restarts.
 
-use warren_cluster_core::ids::{Instant, Time};
+use warren_cluster_core::ids::{BodyLocation, Instant, Time};
 use warren_cluster_core::machine::Machine;
 use warren_protocol::{FieldTable, Properties};
 
@@ -265,4 +265,20 @@ fn nobody_gets_what_was_over_before_it_came() {
     }
     rig.commit();
     assert_eq!(rig.store.held.len(), 1, "the other is gone");
+}
+
+#[test]
+fn a_recovered_leader_removes_messages_that_it_knows_to_be_settled() {
+    let (mut rig, queue) = (rig(true), queue_of(0));
+    rig.publish(&[queue], None, b"settled");
+    rig.publish(&[queue], None, b"live");
+    rig.commit();
+    let mut live = Vec::new();
+    rig.shard.live(queue.0, 0..=u64::MAX, &mut live);
+    let (id, from) = (live[0].id, live[0].place);
+    rig.shard
+        .relocate(queue.0, id, from, BodyLocation::SETTLED, &mut rig.store);
+    attach(&mut rig);
+    assert_eq!(ready(&mut rig), 0, "the live message was delivered");
+    assert!(rig.store.held.keys().map(|it| it.0).eq([live[1].place]));
 }
