@@ -1,6 +1,6 @@
 //! RabbitMQ's configuration: `rabbitmq.conf`, Erlang terms, and the variables of its image.
 //!
-//! All of them become [`Setting`]s under the keys of `rabbitmq.conf`, of which the last one counts.
+//! All of them become `Setting`s under the keys of `rabbitmq.conf`, of which the last one counts.
 //! Invariants: each is applied, named in a warning, or refused; and no error repeats a secret.
 
 mod aliases;

@@ -64,9 +64,10 @@ impl Problem {
 /// The severity, title and next step of each kind of problem.
 #[rustfmt::skip]
 fn advice(kind: &str) -> (&'static str, &'static str, &'static str) {
-    const FREE_SPACE: &str = "Consume or purge messages, or add disk space.";
-    const START_NODES: &str = "Start the nodes that are down. If they are lost permanently, run \
-                               `warren cluster recover`.";
+    const FREE_SPACE: &str = "Consume or purge messages, or add disk space. Start any stopped \
+        nodes first, because purging needs a majority.";
+    const START_NODES: &str = "Start the nodes that are down, and enlarge any full disks. Run \
+        `warren cluster recover` only if nodes are lost permanently.";
     match kind {
         "no-majority" => (CRITICAL, "Shards have no majority", START_NODES),
         "no-leader" => (CRITICAL, "Shards have no leader", START_NODES),
@@ -86,7 +87,7 @@ fn advice(kind: &str) -> (&'static str, &'static str, &'static str) {
         "statistics-missing" => (WARNING, "Node reports no statistics",
             "Finish the rolling upgrade, or check the node's load and its log."),
         "no-consumers" => (WARNING, "Queue has no consumers",
-            "Start a consumer. If the messages are not needed, purge or delete the queue."),
+            "Start a consumer, or inspect the messages and replay or discard them."),
         "backlog-growing" => (WARNING, "Backlog is growing",
             "Add consumers, raise their prefetch count, or check whether they are stuck."),
         "backup-stale" => (WARNING, "Backup is overdue",

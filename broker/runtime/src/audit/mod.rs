@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - Recording never waits for the disk. Records pass through a bounded queue to one writer thread.
-//! - Each [`Trail`] has its own share of the queue and the disk, so a flood of one kind of record
+//! - Each `Trail` has its own share of the queue and the disk, so a flood of one kind of record
 //!   displaces no other kind.
 //! - A user who is not an administrator can fill only a share of a trail.
 //! - Dropped records are counted, and the count is written to their trail. Until that succeeds,

@@ -146,7 +146,7 @@ impl Intake {
 /// Bytes that the allocator holds and nobody uses, worth giving back from here on.
 const WASTE_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Returns the allocator's free memory to the system, if it is more than [`WASTE_BYTES`] and an
+/// Returns the allocator's free memory to the system, if it is more than `WASTE_BYTES` and an
 /// eighth of the resident memory. This is too slow for a thread of the runtime.
 pub fn give_back(resident: u64) {
     warren_platform::memory::trim(WASTE_BYTES.max(resident / 8));

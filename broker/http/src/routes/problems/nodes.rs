@@ -3,6 +3,7 @@
 use warren_cluster_core::placement;
 use warren_runtime::backup::peers::Catalog;
 use warren_runtime::broker::statistics::history::{Figure, Past, Range, Series};
+use warren_runtime::broker::statistics::report::Process;
 use warren_runtime::broker::statistics::{NodeView, View};
 
 use super::Problem;
@@ -63,15 +64,36 @@ pub(super) fn alarms(node: &NodeView, with_metrics: bool) -> Vec<Problem> {
             process.memory_limit,
         )
     });
-    let disk = process.disk_alarm.then(|| {
-        alarm(
+    let disk = disk_block(process).map(|block| match block {
+        DiskBlock::OwnDisk => alarm(
             "disk-alarm",
             "Free disk space is too low",
             process.disk_free,
             process.disk_free_limit,
-        )
+        ),
+        DiskBlock::OtherDisks => problem(
+            "disk-alarm",
+            "This node's publishers wait for disk space on other nodes.".to_owned(),
+        ),
     });
     memory.into_iter().chain(disk).collect()
+}
+
+/// The disk that blocks a node's publishers.
+#[derive(PartialEq, Eq, Debug)]
+enum DiskBlock {
+    OwnDisk,
+    OtherDisks,
+}
+
+/// A full disk that blocks no publisher is reported with the cluster's problems instead.
+fn disk_block(process: &Process) -> Option<DiskBlock> {
+    (process.disk_alarm && !process.disk_is_bypassed).then_some(
+        match process.disk_free <= process.disk_free_limit {
+            true => DiskBlock::OwnDisk,
+            false => DiskBlock::OtherDisks,
+        },
+    )
 }
 
 pub(super) fn filling_disk(node: &NodeView, history: &Past, now: u64) -> Option<Problem> {
@@ -88,7 +110,7 @@ pub(super) fn filling_disk(node: &NodeView, history: &Past, now: u64) -> Option<
         TREND,
     );
     let left = format!(
-        "{} MiB are left until publishers are blocked",
+        "{} MiB are left until the disk counts as full",
         available >> 20
     );
     let cause = match minutes_left(available, &samples).filter(|it| *it <= WARNING_MINUTES) {
@@ -126,6 +148,22 @@ pub(super) fn stale_backup(catalog: &Catalog, uptime_ms: u64, now: u64) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disk_alarm_is_attributed_to_the_disk_that_blocks_publishers() {
+        let block = |disk_free, disk_is_bypassed| {
+            disk_block(&Process {
+                disk_alarm: true,
+                disk_free,
+                disk_free_limit: 100,
+                disk_is_bypassed,
+                ..Process::default()
+            })
+        };
+        assert_eq!(block(50, false), Some(DiskBlock::OwnDisk));
+        assert_eq!(block(900, false), Some(DiskBlock::OtherDisks));
+        assert_eq!(block(50, true), None);
+    }
 
     #[test]
     fn only_a_steadily_filling_disk_gets_an_estimate() {

@@ -32,6 +32,7 @@ pub(super) fn describe(broker: &Broker, status: &Status, sockets: usize, message
             .unwrap_or(0),
         disk_free_limit: limits.disk_free.max(broker.gauges.readings().log.limit),
         disk_alarm: alarms.disk,
+        disk_is_bypassed: alarms.disk_is_bypassed,
         descriptors_used: open_descriptors().unwrap_or(0),
         descriptors_max: descriptor_limit(),
         sockets_used: sockets as u64,

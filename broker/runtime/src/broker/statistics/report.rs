@@ -175,6 +175,9 @@ pub struct Process {
     pub sync_micros: u64,
     #[prost(string, repeated, tag = "22")]
     pub mechanisms: Vec<String>,
+    /// The disk alarm blocks no publisher, because other nodes store the messages.
+    #[prost(bool, tag = "23")]
+    pub disk_is_bypassed: bool,
 }
 
 /// What has come and gone since the node started.
