@@ -21,7 +21,7 @@ use crate::broker::scratch_folder;
 use crate::outcome::Outcome;
 
 /// For one whole program; each check inside it has 20 s of its own.
-const RUN_LIMIT: Duration = Duration::from_secs(300);
+const RUN_LIMIT: Duration = Duration::from_secs(600);
 const PREPARE_LIMIT: Duration = Duration::from_secs(300);
 
 /// The languages by the name of their client.

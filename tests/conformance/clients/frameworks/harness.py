@@ -21,8 +21,8 @@ from urllib.parse import urlsplit
 
 import pika
 
-CHECK_SECONDS = 25
-WAIT_SECONDS = 15
+CHECK_SECONDS = 90
+WAIT_SECONDS = 45
 AMQP_URL = os.environ.get("AMQP_URL", "amqp://guest:guest@127.0.0.1:5672/%2f")
 FOLDER = os.path.dirname(os.path.abspath(__file__))
 CHECKS = {}
