@@ -241,7 +241,7 @@ pub(super) fn imported(
                 blocked = outcome.blocked.len(),
                 "definitions import finished"
             ),
-            Err(error) => tracing::warn!(%error, "definitions import finished"),
+            Err(error) => tracing::warn!(%error, "definitions import failed"),
         }
         outcome
     };
