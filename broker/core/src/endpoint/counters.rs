@@ -198,7 +198,7 @@ pub struct SessionCounters {
 
 impl Producer {
     /// Counts a publish that is routed to this many queues.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn count_publish(
         &mut self,
         exchange: &[u8],

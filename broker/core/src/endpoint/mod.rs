@@ -18,7 +18,7 @@ pub(crate) mod consumer;
 pub(crate) mod context;
 pub mod counters;
 pub mod event;
-mod flow;
+pub(crate) mod flow;
 pub mod internal;
 mod options;
 pub(crate) mod permissions;

@@ -47,6 +47,7 @@ use crate::definitions::ConnectionRow;
 use crate::dispatch::work::Work;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::event::Event;
+use crate::endpoint::flow::earliest;
 use crate::endpoint::{Env, Peer};
 use crate::ids::{SessionId, Token};
 use crate::operations::limits;
@@ -180,12 +181,8 @@ impl Session {
             // A peer that does not read must not keep its socket.
             Phase::Finished => (!self.conn.outbox.is_empty()).then(|| self.last_words_at()),
             Phase::Open => {
-                let due = [
-                    self.heartbeat.timeout(),
-                    self.trim_at(),
-                    self.conn.endpoint.timeout(),
-                ];
-                due.into_iter().flatten().min()
+                let own = earliest(self.heartbeat.timeout(), self.trim_at());
+                earliest(own, self.conn.endpoint.timeout())
             }
         }
     }

@@ -55,6 +55,15 @@ impl Flow {
     }
 }
 
+/// The earlier of two deadlines. This runs after every step, and an iterator costs more.
+#[inline]
+pub(crate) fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {
+    match (a, b) {
+        (Some(a), Some(b)) => Some(a.min(b)),
+        _ => a.or(b),
+    }
+}
+
 impl Endpoint {
     /// Whether the next publish has to wait. If so, the session calls [`Endpoint::block_publish`].
     #[inline]
@@ -94,18 +103,12 @@ impl Endpoint {
 
     /// The earliest time at which a `poll_` function or the periodic check has work to do.
     pub(crate) fn timeout(&self) -> Option<Instant> {
-        let due = [self.flow.stale, self.flow.check_at]
-            .into_iter()
-            .flatten()
-            .min();
+        let due = earliest(self.flow.stale, self.flow.check_at);
         if !self.is_throttled() {
             return due;
         }
         let queues = self.backpressure.as_ref().and_then(|it| it.timeout());
-        [due, self.flow.report_full_at, queues]
-            .into_iter()
-            .flatten()
-            .min()
+        earliest(due, earliest(self.flow.report_full_at, queues))
     }
 
     /// Runs the timers of back-pressure. Returns true if publishing may resume.

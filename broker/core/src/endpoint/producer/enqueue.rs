@@ -31,7 +31,7 @@ struct Receivers<'a> {
 
 impl Producer {
     /// Writes a message for at least one queue. Returns the number of batches that contain it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn enqueue(
         &mut self,
         parts: &MessageParts<'_>,

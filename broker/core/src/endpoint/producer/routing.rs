@@ -143,7 +143,7 @@ pub(crate) fn shards(found: &[Destination]) -> u32 {
 }
 
 /// Calls `each` with every shard and its queues, which are put together in `queues`.
-#[inline]
+#[inline(always)]
 pub(crate) fn each_shard(
     found: &[Destination],
     queues: &mut Vec<QueueId>,

@@ -27,7 +27,7 @@ impl Endpoint {
     }
 
     /// Checks the write permissions and returns the vhost.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn may_publish<'a>(
         &mut self,
         publish: &Publish<'_>,
