@@ -6,10 +6,15 @@ groups:
   - name: warren-cluster
     rules:
       # This does not use `up`, because deleted pods have no `up` series.
+      # A retired colour of a blue/green pair is not reported while the other colour has clients.
       - alert: WarrenClusterDown
         expr: |
           max by (namespace, job) (max_over_time(warren_ready[1d])) == 1
           unless max by (namespace, job) (warren_ready) == 1
+          unless max by (namespace, job) (
+            label_replace(rabbitmq_connections{job=~".+-green"}, "job", "$1", "job", "(.+)-green")) > 0
+          unless max by (namespace, job) (
+            label_replace(rabbitmq_connections{job!~".+-green"}, "job", "$1-green", "job", "(.+)")) > 0
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -22,6 +22,7 @@ rules:
   - apiGroups: [""]
     resources: [pods/exec, pods/log, pods/portforward]
     verbs: [get, create]
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, patch, delete]}
   # An account can grant only what it holds, and the chart grants this to Warren.
   - {apiGroups: [""], resources: [nodes], verbs: [get]}
   - {apiGroups: [apps], resources: [statefulsets], verbs: *manage}

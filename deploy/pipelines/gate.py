@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs a quality gate, or deploys an image to an environment. Every pipeline calls this program.
+"""Runs a quality gate, deploys an image, or runs a step of a blue/green release. Every pipeline calls this program.
 
 The first check that fails prints the reason and ends the program with exit code 1.
 """
@@ -13,10 +13,13 @@ import subprocess
 import sys
 import time
 import urllib.request
+import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from colours import Colour, Pair
 from release import CHECKED, Failure, Release, eventually, require
+from switch import Switch
 
 DEPLOY = Path(__file__).resolve().parents[1]
 # These series are 0 on a healthy node.
@@ -84,8 +87,39 @@ def acc(arguments: argparse.Namespace) -> Checks:
 
 def deploy(arguments: argparse.Namespace) -> Checks:
     """Applies the environment's Terraform variables with a new image. A failure is never rolled back."""
-    yield "apply", lambda: apply(arguments.environment, arguments.image, arguments.var_file)
-    yield "smoke", lambda: smoke(Release(f"warren-{arguments.environment}"))
+    pair = Pair(f"warren-{arguments.environment}")
+    yield "apply", lambda: apply(arguments, pair.active())
+    yield "smoke", lambda: smoke(pair.active())
+
+
+def prepare(arguments: argparse.Namespace) -> Checks:
+    """Blue/green: installs an image as the idle colour, on new volumes. Clients are not affected."""
+    pair = Pair(f"warren-{arguments.environment}")
+    yield "retire", pair.retire
+    yield "apply", lambda: apply(arguments, pair.idle(), f"-var=installation={uuid.uuid4()}")
+    yield "smoke", lambda: smoke(pair.idle())
+
+
+def switch(arguments: argparse.Namespace) -> Checks:
+    """Blue/green: moves the clients and the messages to the colour that was installed last. Repeat it to resume."""
+    yield "move", lambda: move(arguments, to_newer=True)
+
+
+def back(arguments: argparse.Namespace) -> Checks:
+    """Blue/green: moves the clients and the messages to the older colour, also during an unfinished switch."""
+    yield "move", lambda: move(arguments, to_newer=False)
+
+
+def retire(arguments: argparse.Namespace) -> Checks:
+    """Blue/green: deletes the pods and volumes of the idle colour, unless it still has clients or messages."""
+    yield "retire", lambda: Pair(arguments.namespace, arguments.release).retire(arguments.discard_messages)
+
+
+def move(arguments: argparse.Namespace, to_newer: bool) -> None:
+    pair = Pair(arguments.namespace, arguments.release)
+    older, newer = pair.by_age()
+    source, target = (older, newer) if to_newer else (newer, older)
+    Switch(pair, source, target).run(arguments.timeout, arguments.accept_obstacles)
 
 
 def smoke(release: Release) -> None:
@@ -154,20 +188,22 @@ def flows(release: Release) -> None:
         eventually(release.require_healthy)
 
 
-def apply(environment: str, image: tuple[str, str], var_files: list[Path]) -> None:
+def apply(arguments: argparse.Namespace, release: Colour, *variables: str) -> None:
+    environment, (repository, tag) = arguments.environment, arguments.image
     # The providers and the backend do not read KUBECONFIG.
     default = Path.home() / ".kube/config"
     if paths := os.environ.get("KUBECONFIG") or (str(default) if default.exists() else None):
         os.environ["KUBE_CONFIG_PATHS"] = paths
     else:
         os.environ["KUBE_IN_CLUSTER_CONFIG"] = "true"
-    files = [DEPLOY / f"terraform/environments/{environment}.tfvars", *var_files]
-    variables = [f"-var-file={file.resolve()}" for file in files]
-    variables += [f"-var=image_repository={image[0]}", f"-var=image_tag={image[1]}"]
+    files = [DEPLOY / f"terraform/environments/{environment}.tfvars", *arguments.var_file]
+    flags = [f"-var-file={file.resolve()}" for file in files]
+    flags += [f"-var=image_repository={repository}", f"-var=image_tag={tag}", f"-var=colour={release.colour}"]
+    workspace = environment if release.colour == "blue" else f"{environment}-green"
     stream(
         ["tofu", "init", "-input=false"],
-        ["tofu", "workspace", "select", "-or-create", environment],
-        ["tofu", "apply", "-input=false", "-auto-approve", *variables],
+        ["tofu", "workspace", "select", "-or-create", workspace],
+        ["tofu", "apply", "-input=false", "-auto-approve", *flags, *variables],
         cwd=DEPLOY / "terraform/kubernetes",
     )
 
@@ -182,7 +218,7 @@ def command_line() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     subparsers = parser.add_subparsers(dest="gate", required=True)
     gates = {}
-    for gate in (dev, qa, acc, deploy):
+    for gate in (dev, qa, acc, deploy, prepare, switch, back, retire):
         gates[gate] = subparsers.add_parser(gate.__name__, help=gate.__doc__, description=gate.__doc__)
         gates[gate].set_defaults(checks=gate)
     for gate in (qa, acc):
@@ -192,9 +228,21 @@ def command_line() -> argparse.ArgumentParser:
     gates[acc].add_argument("--max-p99-ms", type=float, default=100, help="default: %(default)s")
     gates[acc].add_argument("--accept", action="append", default=[], metavar="CHECK", help="as for `warren doctor`")
     environments = sorted(path.stem for path in DEPLOY.glob("terraform/environments/*.tfvars"))
-    gates[deploy].add_argument("environment", choices=environments)
-    gates[deploy].add_argument("--image", required=True, type=repository_and_tag, metavar="REPOSITORY:TAG")
-    gates[deploy].add_argument("--var-file", action="append", default=[], type=Path, help="overrides variables")
+    for gate in (deploy, prepare):
+        gates[gate].add_argument("environment", choices=environments)
+        gates[gate].add_argument("--image", required=True, type=repository_and_tag, metavar="REPOSITORY:TAG")
+        gates[gate].add_argument("--var-file", action="append", default=[], type=Path, help="overrides variables")
+    for gate in (switch, back, retire):
+        gates[gate].add_argument("--namespace", required=True)
+        gates[gate].add_argument("--release", default="warren", help="the blue release; default: %(default)s")
+    for gate in (switch, back):
+        gates[gate].add_argument(
+            "--timeout", type=int, default=3600, help="seconds to wait for the messages; default: %(default)s"
+        )
+        gates[gate].add_argument(
+            "--accept-obstacles", action="store_true", help="continue if `warren migrate check` finds obstacles"
+        )
+    gates[retire].add_argument("--discard-messages", action="store_true", help="do not check that the colour is empty")
     return parser
 
 

@@ -7,7 +7,7 @@ import subprocess
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import IO, Any
@@ -31,14 +31,14 @@ def require(condition: object, message: str) -> None:
         raise Failure(message)
 
 
-def run(*command: str, stdin: str = "") -> str:
+def run(*command: str, stdin: str = "", codes: Container[int] = (0,)) -> str:
     """Returns the command's standard output, or fails with all of its output."""
     try:
         result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=COMMAND_SECONDS)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise Failure(f"cannot run {command[0]}: {error}") from error
     output = f"{result.stdout}{result.stderr}".strip()
-    require(result.returncode == 0, f"`{shlex.join(command)}` exited with {result.returncode}:\n{output}")
+    require(result.returncode in codes, f"`{shlex.join(command)}` exited with {result.returncode}:\n{output}")
     return result.stdout
 
 
@@ -100,7 +100,7 @@ class Release:
         require(sorted(nodes.values()) == sorted(expected), f"expected {wanted} active nodes, found {nodes}")
 
     @contextmanager
-    def load(self, kind: str, *arguments: str, machine: str | None = None) -> Iterator["Load"]:
+    def load(self, kind: str, *arguments: str, machine: str | None = None, service: str = "") -> Iterator["Load"]:
         """Starts `warren perf` in a copy of the chart's test pod, which has the credentials and network access."""
         hooks = self.helm("get hooks").split("\n---\n")
         test = next((hook for hook in hooks if "helm.sh/hook: test" in hook), "")
@@ -109,6 +109,8 @@ class Release:
         pod["metadata"] = {"name": name, "labels": pod["metadata"]["labels"]}
         container = pod["spec"]["containers"][0]
         uri = next(argument for argument in container["args"] if argument.startswith("--uri="))
+        if service:
+            uri = re.sub(r"@[^.]+", f"@{service}", uri, count=1)
         prefix = [] if any(argument.startswith("--prefix=") for argument in arguments) else [f"--prefix={name}"]
         container["args"] = ["perf", kind, uri, *prefix, *arguments]
         # A load that outlives an interrupted caller ends at this deadline.
@@ -163,14 +165,18 @@ class Load:
 
         eventually(check)
 
-    def result(self) -> Json:
-        """Waits for the end of the load, and returns its summary if its checks have passed."""
+    def summary(self) -> Json:
+        """Waits for the end of the load."""
         self.follower.wait()
         self.log.seek(0)
         lines = self.log.read().splitlines()
         summaries = [line for line in lines if line.startswith("{")]
         require(summaries, "`warren perf` ended without a summary:\n" + "\n".join(lines[-20:]))
-        summary: Json = json.loads(summaries[-1])
+        return dict(json.loads(summaries[-1]))
+
+    def result(self) -> Json:
+        """Waits for the end of the load, and returns its summary if its checks have passed."""
+        summary = self.summary()
         faults = {key: summary[key] for key in FAULTS if summary.get(key)}
         require(summary["ok"], f"`warren perf {summary['load']}` failed: {faults}")
         return summary

@@ -164,7 +164,8 @@ QUEUE_CASES: dict[str, Case] = {
 def labelled(series: str) -> str:
     name, _, labels = series.removesuffix("}").partition("{")
     instance = "" if "instance=" in labels else 'instance="a",'
-    return f'{name}{{namespace="prod",job="warren",{instance}{labels}}}'
+    job = "" if "job=" in labels else 'job="warren",'
+    return f'{name}{{namespace="prod",{job}{instance}{labels}}}'
 
 
 def promtool_test(directory: Path, cases: dict[str, Case], step_minutes: int) -> None:
@@ -203,6 +204,11 @@ def test_rules_are_valid() -> None:
 
 def test_node_alerts_fire_only_after_their_fault(tmp_path: Path) -> None:
     promtool_test(tmp_path, NODE_CASES, 1)
+
+
+def test_retired_colour_is_reported_only_if_the_other_colour_has_no_clients(tmp_path: Path) -> None:
+    green = {'warren_ready{job="warren-green"}': "1x70", 'rabbitmq_connections{job="warren-green"}': "5x39 0x30"}
+    promtool_test(tmp_path, {"WarrenClusterDown": (41, 42, {"warren_ready": "1x9 stale", **green})}, 1)
 
 
 def test_queue_alerts_fire_only_for_the_queue_that_departs_from_its_history(tmp_path: Path) -> None:

@@ -21,16 +21,17 @@ EVERYTHING = (
     "--set=priorityClassName=high,nodeSelector.disk=ssd,imagePullSecrets[0].name=registry,podLabels.team=a",
     f"--set-file=definitions.json={DEPLOY}/terraform/environments/definitions.json",
 )
+BLUE, GREEN = "--set=blueGreen.colour=blue", "--set=blueGreen.colour=green"
 
 
-def render(*arguments: str) -> dict[str, Any]:
+def render(*arguments: str, release: str = "warren") -> dict[str, Any]:
     """The chart's objects by `Kind/name`."""
-    objects = yaml.safe_load_all(run("helm", "template", "warren", CHART, *arguments).stdout)
+    objects = yaml.safe_load_all(run("helm", "template", release, CHART, *arguments).stdout)
     return {f"{it['kind']}/{it['metadata']['name']}": it for it in objects if it}
 
 
-def configuration(objects: dict[str, Any]) -> str:
-    return str(objects["StatefulSet/warren"]["spec"]["template"]["metadata"]["annotations"]["warren.toml"])
+def configuration(objects: dict[str, Any], release: str = "warren") -> str:
+    return str(objects[f"StatefulSet/{release}"]["spec"]["template"]["metadata"]["annotations"]["warren.toml"])
 
 
 def test_chart_passes_lint_and_has_the_version_of_warren() -> None:
@@ -50,7 +51,9 @@ def test_all_objects_match_their_schemas() -> None:
         kubernetes_validate.validate(it, "1.34", strict=True)
 
 
-@pytest.mark.parametrize("values", [(), EVERYTHING, (PRODUCTION,)], ids=["default", "everything", "production"])
+@pytest.mark.parametrize(
+    "values", [(), (*EVERYTHING, BLUE), (PRODUCTION,)], ids=["default", "everything", "production"]
+)
 def test_warren_accepts_the_configuration(values: tuple[str, ...], tmp_path: Path) -> None:
     objects = render(*values)
     secrets = {name: it["data"] for name, it in objects.items() if it["kind"] == "Secret"}
@@ -104,6 +107,33 @@ def test_pods_of_hooks_and_tests_are_not_taken_for_nodes() -> None:
         assert peers.items() <= pod["metadata"]["labels"].items()
 
 
+def test_green_release_uses_the_service_secrets_and_quota_of_blue() -> None:
+    hosts = "--set=config.warren.amqp_client.allowed_hosts=old.example.com"
+    blue, green = render(*EVERYTHING, BLUE), render(*EVERYTHING, GREEN, hosts, release="warren-green")
+    assert not blue.keys() & green.keys()
+    for it in (*blue.values(), *green.values()):
+        if it["kind"] in ("Service", "ConfigMap", "StatefulSet", "NetworkPolicy", "ResourceQuota"):
+            kubernetes_validate.validate(it, "1.34", strict=True)
+    assert not {"ResourceQuota", "LimitRange"} & {it["kind"] for it in green.values()}
+    assert blue["ResourceQuota/warren"]["spec"]["hard"].items() >= {"pods": "40", "limits.memory": "296Gi"}.items()
+    assert "nodePort" not in str(green) and "Job/warren-green-import" not in green
+
+    pod = green["StatefulSet/warren-green"]["spec"]["template"]
+    secrets = {it["name"]: it["secret"] for it in pod["spec"]["volumes"] if "secret" in it}
+    assert [secrets[name]["secretName"] for name in ("auth", "tls", "ca")] == ["warren-auth", *["warren-tls"] * 2]
+    assert secrets["ca"]["items"] == [{"key": "ca.crt", "path": "ca.crt"}]
+    peers = blue["NetworkPolicy/warren"]["spec"]["ingress"][0]["from"]
+    assert any(it["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items() for it in peers)
+
+    old, new = tomllib.loads(configuration(blue)), tomllib.loads(configuration(green, "warren-green"))
+    assert old["cluster_name"] == new["cluster_name"]
+    assert new["warren"]["backup"]["s3"]["url"] == "s3://bucket/prefix/green"
+    assert new["warren"]["amqp_client"] == {
+        "allowed_hosts": ["old.example.com", "warren-blue.default.svc.cluster.local"],
+        "certificate_dirs": ["/etc/warren/ca"],
+    }
+
+
 @pytest.mark.parametrize(
     ("values", "advice"),
     [
@@ -120,6 +150,7 @@ def test_pods_of_hooks_and_tests_are_not_taken_for_nodes() -> None:
         ("service.type=NodePort,service.nodePorts.amqps=30671", "remove service.nodePorts.amqps"),
         ("resourceQuota.enabled=true,resourceQuota.hard.pods=3", "raise resourceQuota.hard.pods to at least 4"),
         ("config.listeners.tcp.default=5673", "remove listeners.tcp.default from config"),
+        ("blueGreen.colour=green", "followed by -green"),
         ("config.warren.join=a", "remove it from config"),
     ],
 )

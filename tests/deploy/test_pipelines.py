@@ -42,18 +42,27 @@ def test_spinnaker_reaches_production_only_through_every_gate() -> None:
     assert all(stage["failPipeline"] for stage in stages)
     steps = []
     for stage in stages:
+        condition = stage.get("stageEnabled", {}).get("expression", "")
         if stage["type"] == "manualJudgment":
-            steps.append("approval")
+            steps.append((stage["name"], condition))
             continue
         kubernetes_validate.validate(stage["manifest"], "1.34", strict=True)
         arguments = stage["manifest"]["spec"]["template"]["spec"]["containers"][0]["args"]
-        assert stage["account"] == f"warren-{arguments[1] if arguments[0] == 'deploy' else arguments[0]}"
+        environment = arguments[:2][-1].removeprefix("--namespace=warren-")
+        assert stage["account"] == f"warren-{environment}"
         # Without any tools the first check fails, which shows that the arguments were accepted.
         arguments = [re.sub(r"\$\{.*?}", "value", argument) for argument in arguments]
         result = run(sys.executable, GATE, *arguments, env={"PATH": ""}, check=False)
         assert result.returncode == 1 and "cannot run" in result.stderr
-        steps.append(" ".join(arguments[:2]))
-    assert steps == ["deploy dev", "deploy qa", "qa", "deploy acc", "acc", "approval", "deploy prod"]
+        steps.append((f"{arguments[0]} {environment}", condition))
+    blue_green = "parameters.strategy == 'blue-green'"
+    assert steps == [
+        *((step, "") for step in ("deploy dev", "deploy qa", "qa qa", "deploy acc", "acc acc", "Approval")),
+        ("deploy prod", "parameters.strategy != 'blue-green'"),
+        *((step, blue_green) for step in ("prepare prod", "switch prod", "Keep or go back")),
+        ("back prod", f"{blue_green} && #judgment('Keep or go back') == 'back'"),
+        ("retire prod", blue_green),
+    ]
 
 
 def test_deployer_manifests_match_their_schemas() -> None:
@@ -71,8 +80,20 @@ def test_failed_check_stops_the_gate_and_says_why(tmp_path: Path) -> None:
 def test_terminated_gate_lets_tofu_finish(tmp_path: Path) -> None:
     # The script waits for its signal. If none comes, it ends without the word.
     script = "trap 'echo unlocked; kill $!; exit 1' TERM; sleep 60 >&- 2>&- & kill $PPID; wait"
+    with_program(tmp_path, "kubectl", "true")
     result = run(GATE, "deploy", "dev", "--image=warren:1", env=with_program(tmp_path, "tofu", script), check=False)
     assert result.returncode == 1 and "unlocked" in result.stdout and "interrupted" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("release", "workspace", "colour"), [("warren", "dev", "blue"), ("warren-green", "dev-green", "green")]
+)
+def test_deploy_upgrades_the_active_colour(release: str, workspace: str, colour: str, tmp_path: Path) -> None:
+    service = {"spec": {"selector": {"app.kubernetes.io/instance": release}}}
+    with_program(tmp_path, "kubectl", f"echo '{json.dumps(service)}'")
+    with_program(tmp_path, "helm", f'test "$4" = {release}')
+    output = run(GATE, "deploy", "dev", "--image=warren:1", env=with_program(tmp_path, "tofu", 'echo "$*"')).stdout
+    assert f"-or-create {workspace}\n" in output and f"-var=colour={colour}\n" in output
 
 
 @pytest.mark.long

@@ -56,6 +56,10 @@ def test_chart_accepts_the_values_of_production_on_aws(tmp_path: Path) -> None:
     mixed_up = run(*plan, f"-var-file={ENVIRONMENTS}/dev.tfvars", cwd=module, env=offline, check=False)
     assert mixed_up.returncode and "The workspace is prod" in mixed_up.stderr
 
+    # In blue's workspace, the green variables would delete the namespace.
+    green = [*plan, f"-var-file={ENVIRONMENTS}/prod.tfvars", "-var=blue_green=true", "-var=colour=green"]
+    assert "-or-create prod-green" in " ".join(run(*green, cwd=module, env=offline, check=False).stderr.split())
+
 
 @pytest.mark.long
 def test_aws_module_is_valid_and_passes_its_tests_against_a_mock(tmp_path: Path) -> None:

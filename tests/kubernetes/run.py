@@ -1,7 +1,8 @@
 """Tests the chart, the Terraform module and the quality gates on the cluster in KUBECONFIG.
 
 Use a test cluster with three zones and a default StorageClass. The scenarios create and delete the namespaces
-warren-scenarios and warren-promotion, cordon Nodes, and need about 25 volumes. The namespaces are kept after a failure.
+warren-scenarios, warren-promotion and warren-colours, cordon Nodes, and need about 35 volumes. The namespaces are kept
+after a failure.
 """
 
 import argparse
@@ -13,10 +14,13 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "deploy/pipelines"))
 
 from release import Failure  # noqa: E402
 
+import blue_green  # noqa: E402
 import chart  # noqa: E402
 import promotion  # noqa: E402
 
-SCENARIOS = {scenario.__name__.replace("_", "-"): scenario for scenario in (*chart.SCENARIOS, promotion.promotion)}
+# These scenarios install their own releases.
+STANDALONE = {"promotion": promotion.promotion, "blue-green": blue_green.blue_green}
+SCENARIOS = {scenario.__name__.replace("_", "-"): scenario for scenario in chart.SCENARIOS} | STANDALONE
 
 
 def main() -> int:
@@ -28,6 +32,9 @@ def main() -> int:
         "--stop-node", metavar="COMMAND", help="powers off the Node in $NODE; default: cordon it and kill its pods"
     )
     parser.add_argument("--start-node", metavar="COMMAND", help="powers on the Node in $NODE")
+    parser.add_argument(
+        "--kill-pod", metavar="COMMAND", help="sends SIGKILL to Warren in the pod $POD; default: force its deletion"
+    )
     parser.add_argument("--keep", action="store_true", help="keep the release, and use it if it exists")
     options = parser.parse_args()
     if unknown := set(options.scenarios) - set(SCENARIOS):
@@ -36,13 +43,13 @@ def main() -> int:
         parser.error("--stop-node and --start-node need each other")
 
     names = options.scenarios or list(SCENARIOS)
-    if not options.keep and "install" not in names and names != ["promotion"]:
+    if not options.keep and "install" not in names and not set(names) <= set(STANDALONE):
         names.insert(0, "install")
     for name in names:
         print(f"== {name}", flush=True)
         began = time.monotonic()
         try:
-            if name == "promotion" and not options.keep:
+            if name in STANDALONE and not options.keep:
                 chart.uninstall()
             SCENARIOS[name](options)
         except Failure as failure:

@@ -89,6 +89,11 @@ service:
   # Fixed node ports by port name: amqp, amqps, http or https.
   nodePorts: {}
 
+blueGreen:
+  # For docs/operate/blue-green.md: "blue" in the release NAME, and "green" in the release NAME-green.
+  # Green uses blue's Service and Secrets. Blue doubles resourceQuota.hard, so that both fit.
+  colour: ""
+
 serviceAccount:
   annotations: {}
 

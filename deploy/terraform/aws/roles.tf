@@ -41,8 +41,10 @@ resource "aws_iam_role_policy" "backups" {
 }
 
 resource "aws_eks_pod_identity_association" "warren" {
+  # The second account belongs to the green release of a blue/green pair.
+  for_each        = toset(["warren", "warren-green"])
   cluster_name    = aws_eks_cluster.main.name
   namespace       = local.name
-  service_account = "warren"
+  service_account = each.key
   role_arn        = aws_iam_role.main["backups"].arn
 }

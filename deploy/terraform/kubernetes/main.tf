@@ -1,4 +1,5 @@
 # One Warren release in its own namespace. KUBE_CONFIG_PATH selects the cluster.
+# The green release of a blue/green pair has its own workspace, so that an apply never changes both.
 
 terraform {
   required_version = ">= 1.9"
@@ -16,15 +17,22 @@ terraform {
 locals {
   chart = "${path.module}/../../helm/warren"
 
+  # The blue workspace owns the namespace and the StorageClass.
+  is_blue   = var.colour == "blue"
+  suffix    = local.is_blue ? "" : "-green"
+  namespace = "warren-${var.environment}"
+  workspace = "${var.environment}${local.suffix}"
+
   release_values = {
     replicas    = var.replicas
     image       = { repository = var.image_repository, tag = var.image_tag }
     definitions = { json = var.definitions_file == null ? "" : file(var.definitions_file) }
+    blueGreen   = { colour = var.blue_green ? var.colour : "" }
   }
 
   # These values match the bucket and the load balancer that ../aws creates.
   aws_values = var.aws == null ? "" : yamlencode({
-    persistence = { storageClass = kubernetes_storage_class_v1.ebs[0].metadata[0].name }
+    persistence = { storageClass = local.namespace }
     backup      = { s3 = { url = "s3://${var.aws.bucket}/${var.environment}", region = var.aws.region } }
     service     = { type = "NodePort", nodePorts = { amqps = 30671, https = 31671 } }
     tls         = { enabled = true }
@@ -38,25 +46,19 @@ locals {
 }
 
 resource "kubernetes_namespace_v1" "warren" {
-  metadata {
-    name   = "warren-${var.environment}"
-    labels = { "pod-security.kubernetes.io/enforce" = "restricted" }
-  }
+  count = local.is_blue ? 1 : 0
 
-  lifecycle {
-    # In another environment's workspace, the new name would delete that namespace and its volumes.
-    precondition {
-      condition     = terraform.workspace == var.environment
-      error_message = "The workspace is ${terraform.workspace}. Run: tofu workspace select -or-create ${var.environment}"
-    }
+  metadata {
+    name   = local.namespace
+    labels = { "pod-security.kubernetes.io/enforce" = "restricted" }
   }
 }
 
 resource "kubernetes_storage_class_v1" "ebs" {
-  count = var.aws == null ? 0 : 1
+  count = var.aws != null && local.is_blue ? 1 : 0
 
   metadata {
-    name = "warren-${var.environment}"
+    name = local.namespace
   }
   storage_provisioner    = "ebs.csi.aws.com"
   volume_binding_mode    = "WaitForFirstConsumer"
@@ -70,11 +72,11 @@ resource "kubernetes_storage_class_v1" "ebs" {
 }
 
 resource "helm_release" "warren" {
-  name      = "warren"
-  namespace = kubernetes_namespace_v1.warren.metadata[0].name
+  name      = "warren${local.suffix}"
+  namespace = local.namespace
   chart     = local.chart
   # The provider notices changes to a local chart only through its arguments.
-  description = "chart ${sha256(join("", [for name in fileset(local.chart, "**") : filesha256("${local.chart}/${name}")]))}"
+  description = "chart ${sha256(join("", [for name in fileset(local.chart, "**") : filesha256("${local.chart}/${name}")]))}${var.installation == null ? "" : ", installation ${var.installation}"}"
 
   # A failed release is fixed forward, because an older version may not read the upgraded data.
   atomic = false
@@ -89,6 +91,16 @@ resource "helm_release" "warren" {
     yamlencode(local.release_values),
     yamlencode(var.values),
   ])
+
+  depends_on = [kubernetes_namespace_v1.warren, kubernetes_storage_class_v1.ebs]
+
+  lifecycle {
+    # In the workspace of another environment or colour, an apply would delete that namespace and its volumes.
+    precondition {
+      condition     = terraform.workspace == local.workspace
+      error_message = "The workspace is ${terraform.workspace}. Run: tofu workspace select -or-create ${local.workspace}"
+    }
+  }
 }
 
 output "namespace" {

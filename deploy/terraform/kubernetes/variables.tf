@@ -30,6 +30,29 @@ variable "production" {
   default     = false
 }
 
+variable "blue_green" {
+  description = "Allow blue/green releases, as described in docs/operate/blue-green.md."
+  type        = bool
+  default     = false
+}
+
+variable "colour" {
+  description = "The release to apply. gate.py sets it."
+  type        = string
+  default     = "blue"
+
+  validation {
+    condition     = var.colour == "blue" || (var.colour == "green" && var.blue_green)
+    error_message = "Use blue, or use green and set blue_green = true in the environment's variables."
+  }
+}
+
+variable "installation" {
+  description = "A new value makes Helm recreate the nodes of a retired colour. gate.py sets it."
+  type        = string
+  default     = null
+}
+
 variable "definitions_file" {
   description = "A definitions file, which is imported whenever the release changes."
   type        = string

@@ -11,14 +11,19 @@
 
 {{/* The chart's own settings. They must not depend on `replicas`, or scaling would restart all pods. */}}
 {{- define "warren.settings" -}}
-cluster_name: {{ printf "%s.%s" (include "warren.name" .) .Release.Namespace | toJson }}
+{{- /* Both colours have one name, because federation names its queues at the upstream after it. */}}
+cluster_name: {{ printf "%s.%s" (include "warren.sharedName" .) .Release.Namespace | toJson }}
 default_user: {{ .Values.auth.username | toJson }}
 default_pass_file: /etc/warren/auth/password
 warren.cluster.secret_file: /etc/warren/auth/cluster-secret
 warren.cluster.rejoin: true
 warren.backup.time: {{ .Values.backup.time | toJson }}
 warren.backup.keep_days: {{ int .Values.backup.keepDays }}
-{{- range $key := list "url" "region" "endpoint" }}
+{{- /* Backups are named after the cluster and the time, so the colours' daily backups could collide. */}}
+{{- with .Values.backup.s3.url }}
+warren.backup.s3.url: {{ eq $.Values.blueGreen.colour "green" | ternary (print (trimSuffix "/" .) "/green") . | toJson }}
+{{- end }}
+{{- range $key := list "region" "endpoint" }}
 {{- with index $.Values.backup.s3 $key }}
 warren.backup.s3.{{ $key }}: {{ toJson . }}
 {{- end }}
@@ -46,6 +51,7 @@ management.tcp.ip: "127.0.0.1"
 {{- define "warren.config" -}}
 {{- $settings := include "warren.settings" . | fromYaml -}}
 {{- include "warren.flatten" (dict "into" $settings "from" .Values.config "prefix" "") -}}
+{{- include "warren.allowShovels" (dict "settings" $settings "root" .) -}}
 {{- range $key, $value := $settings }}
 {{ $key }} = {{ toJson $value }}
 {{- end }}

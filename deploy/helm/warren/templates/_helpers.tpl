@@ -27,7 +27,7 @@ labels:
 {{- end -}}
 
 {{- define "warren.serviceHost" -}}
-{{ include "warren.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{ include "warren.sharedName" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
 {{- define "warren.nodesHost" -}}
@@ -35,11 +35,11 @@ labels:
 {{- end -}}
 
 {{- define "warren.authSecret" -}}
-{{ .Values.auth.existingSecret | default (printf "%s-auth" (include "warren.name" .)) }}
+{{ .Values.auth.existingSecret | default (printf "%s-auth" (include "warren.sharedName" .)) }}
 {{- end -}}
 
 {{- define "warren.tlsSecret" -}}
-{{ .Values.tls.existingSecret | default (printf "%s-tls" (include "warren.name" .)) }}
+{{ .Values.tls.existingSecret | default (printf "%s-tls" (include "warren.sharedName" .)) }}
 {{- end -}}
 
 {{/* The ports for clients, as a map from name to number. */}}

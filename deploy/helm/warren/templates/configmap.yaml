@@ -14,3 +14,8 @@ metadata:
 data:
   peers: {{ join "," $peers | quote }}
   size: {{ $replicas | quote }}
+  {{- if .Values.blueGreen.colour }}
+  # `gate.py switch` passes these addresses to `warren migrate`.
+  nodes-host: {{ $host | quote }}
+  shovel-uri: {{ include "warren.shovelUri" . | quote }}
+  {{- end }}

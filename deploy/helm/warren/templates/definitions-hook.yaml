@@ -12,7 +12,9 @@ metadata:
 data:
   definitions.json: {{ b64enc . | quote }}
 {{- end }}
-{{- if and .Values.replicas (or .Values.definitions.json .Values.definitions.existingSecret) }}
+{{- /* An idle colour gets the file from `gate.py switch`, because its shovels must not start before. */}}
+{{- $isActive := eq (include "warren.activeRelease" .) .Release.Name }}
+{{- if and $isActive .Values.replicas (or .Values.definitions.json .Values.definitions.existingSecret) }}
 ---
 apiVersion: batch/v1
 kind: Job

@@ -1,4 +1,5 @@
-{{- if .Values.limitRange.enabled }}
+{{- $colour := .Values.blueGreen.colour }}
+{{- if and .Values.limitRange.enabled (ne $colour "green") }}
 apiVersion: v1
 kind: LimitRange
 metadata:
@@ -9,7 +10,7 @@ spec:
     - type: Container
       {{- omit .Values.limitRange "enabled" | toYaml | nindent 6 }}
 {{- end }}
-{{- if .Values.resourceQuota.enabled }}
+{{- if and .Values.resourceQuota.enabled (ne $colour "green") }}
 ---
 apiVersion: v1
 kind: ResourceQuota
@@ -18,5 +19,11 @@ metadata:
   {{- include "warren.metadata" . | nindent 2 }}
 spec:
   hard:
+    {{- if $colour }}
+    {{- range $key, $value := .Values.resourceQuota.hard }}
+    {{ quote $key }}: {{ include "warren.doubled" $value | quote }}
+    {{- end }}
+    {{- else }}
     {{- toYaml .Values.resourceQuota.hard | nindent 4 }}
+    {{- end }}
 {{- end }}

@@ -16,6 +16,13 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "warren.releaseLabels" . | nindent 14 }}
+        {{- with .Values.blueGreen.colour }}
+        # `warren migrate` runs in a pod of the other colour.
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: warren
+              app.kubernetes.io/instance: {{ include "warren.sharedName" $ }}{{ eq . "blue" | ternary "-green" "" }}
+        {{- end }}
     - ports:
         {{- range include "warren.clientPorts" . | fromYaml }}
         - port: {{ . }}

@@ -1,5 +1,6 @@
 {{- /* The Secrets outlive the release, because the volumes and the clients' trust do too. */ -}}
-{{- if not .Values.auth.existingSecret }}
+{{- $isOwner := ne .Values.blueGreen.colour "green" }}
+{{- if and $isOwner (not .Values.auth.existingSecret) }}
 {{- $name := include "warren.authSecret" . }}
 {{- $old := lookup "v1" "Secret" .Release.Namespace $name | dig "data" dict }}
 apiVersion: v1
@@ -15,7 +16,7 @@ data:
   cluster-secret: {{ get $old "cluster-secret" | default (randAlphaNum 48 | b64enc) | quote }}
 {{- end }}
 
-{{- if and .Values.tls.enabled (not .Values.tls.existingSecret) }}
+{{- if and $isOwner .Values.tls.enabled (not .Values.tls.existingSecret) }}
 {{- $name := include "warren.tlsSecret" . }}
 {{- $service := include "warren.name" . }}
 {{- $namespaced := printf "%s.%s" $service .Release.Namespace }}

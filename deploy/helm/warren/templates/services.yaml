@@ -1,5 +1,6 @@
 {{- $name := include "warren.name" . -}}
 {{- $service := .Values.service -}}
+{{- if ne .Values.blueGreen.colour "green" }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -18,7 +19,8 @@ spec:
   loadBalancerSourceRanges: {{ toJson . }}
   {{- end }}
   selector:
-    {{- include "warren.nodeLabels" . | nindent 4 }}
+    {{- $labels := include "warren.nodeLabels" . | fromYaml }}
+    {{- set $labels "app.kubernetes.io/instance" (include "warren.activeRelease" .) | toYaml | nindent 4 }}
   ports:
     {{- range $port, $number := include "warren.clientPorts" . | fromYaml }}
     - name: {{ $port }}
@@ -27,6 +29,22 @@ spec:
       nodePort: {{ int . }}
       {{- end }}
     {{- end }}
+{{- end }}
+{{- with .Values.blueGreen.colour }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "warren.sharedName" $ }}-{{ . }}
+  {{- include "warren.metadata" $ | nindent 2 }}
+spec:
+  selector:
+    {{- include "warren.nodeLabels" $ | nindent 4 }}
+  ports:
+    {{- range $port, $number := include "warren.clientPorts" $ | fromYaml }}
+    - {name: {{ $port }}, port: {{ $number }}}
+    {{- end }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service

@@ -78,6 +78,11 @@ spec:
                 fieldRef:
                   fieldPath: spec.nodeName
             {{- end }}
+            {{- if .Values.blueGreen.colour }}
+            # The image has no shell, so `gate.py switch` cannot set this for `warren migrate`.
+            - name: WARREN_FROM_PASSWORD_FILE
+              value: /etc/warren/auth/password
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -110,6 +115,9 @@ spec:
             {{- if .Values.tls.enabled }}
             - {name: tls, mountPath: /etc/warren/tls}
             {{- end }}
+            {{- with include "warren.caDirectory" . }}
+            - {name: ca, mountPath: {{ . }}}
+            {{- end }}
             {{- if .Values.backup.s3.existingSecret }}
             - {name: s3, mountPath: /etc/warren/s3}
             {{- end }}
@@ -136,6 +144,13 @@ spec:
             items:
               - {key: tls.crt, path: tls.crt}
               - {key: tls.key, path: tls.key}
+        {{- end }}
+        {{- if include "warren.caDirectory" . }}
+        - name: ca
+          secret:
+            secretName: {{ include "warren.tlsSecret" . | quote }}
+            items:
+              - {key: ca.crt, path: ca.crt}
         {{- end }}
         {{- with .Values.backup.s3.existingSecret }}
         - name: s3

@@ -1,6 +1,6 @@
 {{- /* The quality gates and the scenario tests copy this pod to run other loads. */ -}}
 {{- $tls := .Values.tls }}
-{{- $host := include "warren.serviceHost" . }}
+{{- $host := include "warren.ownHost" . }}
 {{- $user := .Values.auth.username | urlquery | replace "+" "%20" }}
 {{- $config := dict }}
 {{- include "warren.flatten" (dict "into" $config "from" .Values.config "prefix" "") }}
@@ -8,7 +8,7 @@
 {{- $uri := printf "amqp://%s@%s/%s" $user $host $vhost }}
 {{- if $tls.enabled }}
   {{- $ca := ternary "/etc/ssl/certs/ca-certificates.crt" "/etc/warren/tls/ca.crt" $tls.publicCA }}
-  {{- $uri = printf "amqps://%s@%s/%s?cacertfile=%s&server_name_indication=%s" $user $host $vhost $ca (first $tls.hostnames | default $host) }}
+  {{- $uri = printf "amqps://%s@%s/%s?cacertfile=%s&server_name_indication=%s" $user $host $vhost $ca (include "warren.certificateName" .) }}
 {{- end }}
 apiVersion: v1
 kind: Pod

@@ -17,6 +17,18 @@
   {{- fail "definitions.json and definitions.existingSecret are both set: remove one of them" -}}
 {{- end -}}
 
+{{- with $v.blueGreen.colour -}}
+  {{- if ne $name $.Release.Name -}}
+    {{- fail "blueGreen.colour needs a release name that contains \"warren\"" -}}
+  {{- else if ne (eq . "green") (hasSuffix "-green" $name) -}}
+    {{- fail (printf "the release %s cannot be %s: name the green release like the blue one, followed by -green" $name .) -}}
+  {{- end -}}
+{{- else -}}
+  {{- if ne (include "warren.activeRelease" $) $.Release.Name -}}
+    {{- fail (printf "the clients use the release %s-green: keep blueGreen.colour=blue, or switch them to blue first" $name) -}}
+  {{- end -}}
+{{- end -}}
+
 {{- range $key := list "allowPlaintext" "existingSecret" "publicCA" "hostnames" -}}
   {{- if and (index $v.tls $key) (not $v.tls.enabled) -}}
     {{- fail (printf "tls.%s is set, but TLS is off: set tls.enabled=true" $key) -}}

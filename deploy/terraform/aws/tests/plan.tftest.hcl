@@ -47,6 +47,10 @@ run "production_has_machines_for_ten_nodes_in_three_private_zones" {
     error_message = "Warren may write only below its own prefix."
   }
   assert {
+    condition     = keys(aws_eks_pod_identity_association.warren) == ["warren", "warren-green"]
+    error_message = "Both colours must be able to write backups."
+  }
+  assert {
     condition     = length(aws_autoscaling_attachment.main) == 6
     error_message = "Both ports must reach all three zones."
   }

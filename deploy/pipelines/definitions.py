@@ -1,0 +1,60 @@
+"""Selects the parts of a definitions file that each step of a blue/green switch copies."""
+
+from release import Json
+
+# A link is a shovel or a federation upstream. Importing one starts it.
+LINK_COMPONENTS = ("shovel", "federation-upstream", "federation-upstream-set")
+MIGRATION_PREFIXES = ("migrate:", "migrate-back:")
+
+
+def is_link(parameter: Json) -> bool:
+    return parameter.get("component") in LINK_COMPONENTS
+
+
+def links(file: Json) -> list[Json]:
+    """The links that users have defined."""
+    return [it for it in file.get("parameters", []) if is_link(it) and not it["name"].startswith(MIGRATION_PREFIXES)]
+
+
+def migration_shovels(file: Json) -> list[Json]:
+    return [it for it in file["parameters"] if is_link(it) and it["name"].startswith(MIGRATION_PREFIXES)]
+
+
+def without_links(file: Json) -> Json:
+    return file | {"parameters": [it for it in file.get("parameters", []) if not is_link(it)]}
+
+
+def lasting(export: Json) -> Json:
+    """Omits links and auto-delete queues. The copy of such a queue might never get a consumer, and would fill up."""
+    temporary = {(it["vhost"], it["name"]) for it in export["queues"] if it["auto_delete"]}
+    return without_links(export) | {
+        "queues": [it for it in export["queues"] if not it["auto_delete"]],
+        "bindings": [
+            it
+            for it in export["bindings"]
+            if it["destination_type"] != "queue" or (it["vhost"], it["destination"]) not in temporary
+        ],
+    }
+
+
+def sections(file: Json, *names: str) -> Json:
+    return {name: file[name] for name in names}
+
+
+def link_obstacles(export: Json, running: list[Json]) -> list[str]:
+    """Describes the links that cannot be deleted in one cluster and defined in another without harm."""
+    federated = {(it["vhost"], it["upstream"]) for it in running if it["kind"] == "exchange"}
+    found = []
+    for link in links(export):
+        name, value = f"{link['component']} '{link['name']}' in vhost '{link['vhost']}'", link["value"]
+        if link["component"] == "federation-upstream-set":
+            if any(it.get("resource-cleanup-mode", "never") != "never" for it in value):
+                found.append(f"{name} overrides resource-cleanup-mode; remove that key")
+        elif link["component"] == "federation-upstream":
+            if (link["vhost"], link["name"]) in federated and value.get("resource-cleanup-mode") != "never":
+                found.append(f"{name} would delete its queue at the upstream; set its resource-cleanup-mode to never")
+        elif "src-exchange" in value:
+            found.append(f"{name} would delete its queue at the source; bind a durable queue, and use src-queue")
+        elif value.get("src-delete-after", value.get("delete-after", "never")) != "never":
+            found.append(f"{name} would restart its count for src-delete-after; wait until it has finished")
+    return found
