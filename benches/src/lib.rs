@@ -2,7 +2,9 @@
 
 pub mod definitions;
 pub mod queues;
+mod requests;
 pub mod single_node;
+pub mod three_nodes;
 pub mod wire;
 
 use bytes::BytesMut;

@@ -35,6 +35,14 @@ const PATHS: &[(&str, &str)] = &[
     ("node: lane", "single_node::SingleNode::step"),
     ("node: deliver", "single_node::SingleNode::deliver"),
     ("node: confirm", "single_node::SingleNode::confirm"),
+    (
+        "replicated: leader's lane",
+        "three_nodes::ThreeNodes::step_leader",
+    ),
+    (
+        "replicated: followers' lanes",
+        "three_nodes::ThreeNodes::step_follower",
+    ),
 ];
 
 /// Instructions a message, by path.

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use warren_benches::definitions::{self, topology};
 use warren_benches::queues::Queues;
 use warren_benches::single_node::SingleNode;
+use warren_benches::three_nodes::ThreeNodes;
 use warren_benches::{BATCH, PERSISTENT, publishes, wire};
 use warren_broker_core::topology::{RouteBuffer, RouteCache};
 
@@ -30,6 +31,10 @@ fn main() {
     let mut node = SingleNode::new(true, BODY_BYTES);
     for _ in 0..rounds {
         node.round();
+    }
+    let mut cluster = ThreeNodes::new(BODY_BYTES);
+    for _ in 0..rounds {
+        cluster.round();
     }
 }
 

@@ -71,7 +71,8 @@ impl Node {
         self.options.lane.node
     }
 
-    pub(crate) fn take_mail(&mut self) -> Vec<Envelope> {
+    /// Takes the messages for other nodes.
+    pub fn take_mail(&mut self) -> Vec<Envelope> {
         std::mem::take(&mut self.mail)
     }
 
@@ -95,7 +96,8 @@ impl Node {
         std::mem::take(&mut self.led)
     }
 
-    pub(crate) fn connected(&mut self, node: NodeId) {
+    /// Reports a new link to `node`.
+    pub fn connected(&mut self, node: NodeId) {
         self.reachable.insert(node);
         self.push(Input::Connected { node });
     }
@@ -149,7 +151,8 @@ impl Node {
     }
 
     /// The shards that it leads.
-    pub(crate) fn leads(&self) -> Vec<ShardStatus> {
+    #[must_use]
+    pub fn leads(&self) -> Vec<ShardStatus> {
         let mut led = self.shards();
         led.retain(|status| status.leader.is_some_and(|(_, node)| node == self.id()));
         led
@@ -200,7 +203,8 @@ impl Node {
     }
 
     /// Whether there is something for its lane to do now.
-    pub(crate) fn wants_turn(&self, now: Instant) -> bool {
+    #[must_use]
+    pub fn wants_turn(&self, now: Instant) -> bool {
         let due = self.lane.deadline().is_some_and(|at| at <= now);
         self.wants_step || due || !self.inputs.is_empty() || self.phase == Phase::Opening
     }
