@@ -50,6 +50,8 @@ pub struct Status {
     pub sync_micros: u64,
     /// Microseconds of the longest turn of late: nobody else is served meanwhile.
     pub turn_micros: u64,
+    /// Microseconds for which the lane's lock was held since the start.
+    pub locked_micros: u64,
     pub disk: lane::DiskStatus,
 }
 

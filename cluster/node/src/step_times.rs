@@ -1,4 +1,5 @@
-//! Tracks the longest recent lane step. A step delays all other work on the lane.
+//! Tracks the longest recent lane step, and the total time for which the lane's lock was held.
+//! A step delays all other work on the lane.
 
 use warren_cluster_core::ids::Instant;
 
@@ -10,6 +11,7 @@ const PERIOD_MILLIS: u64 = 15_000;
 pub(crate) struct StepTimes {
     begun: Instant,
     longest: [u64; 2],
+    locked_micros: u64,
 }
 
 impl StepTimes {
@@ -21,6 +23,16 @@ impl StepTimes {
             self.begun = to;
         }
         self.longest[0] = self.longest[0].max(to.0.saturating_sub(from.0));
+        self.add_locked(from, to);
+    }
+
+    /// Counts time under the lane's lock, without treating it as a step.
+    pub(crate) fn add_locked(&mut self, from: Instant, to: Instant) {
+        self.locked_micros += to.0.saturating_sub(from.0);
+    }
+
+    pub(crate) fn locked_micros(&self) -> u64 {
+        self.locked_micros
     }
 
     /// Microseconds of the longest one.
@@ -32,6 +44,15 @@ impl StepTimes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn locked_time_sums_steps_and_queries_but_not_idle_time() {
+        let mut turns = StepTimes::default();
+        turns.add(Instant(0), Instant(7));
+        turns.add_locked(Instant(100), Instant(130));
+        turns.add(Instant(90_000_000), Instant(90_000_002));
+        assert_eq!((turns.locked_micros(), turns.longest()), (39, 2));
+    }
 
     #[test]
     fn a_long_turn_is_forgotten_after_a_while() {

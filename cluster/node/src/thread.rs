@@ -280,9 +280,11 @@ where
     /// Shows the driver between two turns.
     fn look_at_driver<R>(&self, look: impl FnOnce(&Driver<M, T>) -> R) -> R {
         self.observers.fetch_add(1, Ordering::Relaxed);
-        let driver = self.lock_driver();
+        let mut driver = self.lock_driver();
         self.observers.fetch_sub(1, Ordering::Relaxed);
+        let began = self.clock.mono();
         let seen = look(&driver);
+        driver.turns.add_locked(began, self.clock.mono());
         drop(driver);
         // Whoever brought work meanwhile has met the lock, and left.
         if !self.inbox().is_empty() {
@@ -455,9 +457,10 @@ where
 
     /// Figures of the lane; waits for the turn in progress, if there is one.
     pub(crate) fn status(&self) -> Status {
-        let (figures, gauges, turn_micros) = self.look_at_driver(|driver| {
+        let (figures, gauges, turn_micros, locked_micros) = self.look_at_driver(|driver| {
             let gauges = driver.disk.as_ref().map(|disk| Arc::clone(&disk.gauges));
-            (driver.lane.figures(), gauges, driver.turns.longest())
+            let (longest, locked) = (driver.turns.longest(), driver.turns.locked_micros());
+            (driver.lane.figures(), gauges, longest, locked)
         });
         let gauges = gauges.unwrap_or_default();
         let since = gauges.sync_since.load(Ordering::Relaxed);
@@ -478,6 +481,7 @@ where
                 now.saturating_sub(since)
             },
             turn_micros,
+            locked_micros,
             disk: self.look(Lane::disk_status),
         }
     }

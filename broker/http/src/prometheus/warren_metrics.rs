@@ -11,6 +11,7 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
     text.prefix = "warren_";
     messages(scrape, text);
     log(scrape, text);
+    lane(scrape, text);
     shards(scrape, text);
     disk(scrape, text);
     links(scrape, text);
@@ -55,11 +56,6 @@ fn log(scrape: &Scrape, text: &mut Text<'_>) {
         counter("log_syncs_total", "Disk syncs of the message log."),
         status.syncs,
     );
-    let turn = gauge(
-        "turn_longest_seconds",
-        "Longest recent processing step on the message path.",
-    );
-    text.one(turn, status.turn_micros as f64 / 1e6);
     for (name, help, latencies) in [
         (
             "commit_latency_seconds",
@@ -83,6 +79,20 @@ fn log(scrape: &Scrape, text: &mut Text<'_>) {
             latencies.total_micros as f64 / 1e6,
         );
     }
+}
+
+fn lane(scrape: &Scrape, text: &mut Text<'_>) {
+    let status = &scrape.live.status;
+    let turn = gauge(
+        "turn_longest_seconds",
+        "Longest recent processing step on the message path.",
+    );
+    text.one(turn, status.turn_micros as f64 / 1e6);
+    let busy = counter(
+        "lane_busy_seconds_total",
+        "Time for which the lane's lock was held. A rate near 1 means that the node is saturated.",
+    );
+    text.one(busy, status.locked_micros as f64 / 1e6);
 }
 
 fn shards(scrape: &Scrape, text: &mut Text<'_>) {
