@@ -75,6 +75,21 @@ impl Arguments {
         Ok(Some(value))
     }
 
+    /// The positive numbers in `--name A,B,C`, else `default`.
+    ///
+    /// # Errors
+    /// If an item is not a positive number.
+    pub(crate) fn counts(&mut self, name: &str, default: &[u64]) -> Result<Vec<u64>> {
+        let Some(list) = self.value::<String>(name)? else {
+            return Ok(default.to_vec());
+        };
+        let count = |item: &str| {
+            let count = item.parse().ok().filter(|count| *count > 0);
+            count.with_context(|| format!("{name} needs positive numbers, but has `{item}`"))
+        };
+        list.split(',').map(count).collect()
+    }
+
     /// What stood behind `--`.
     pub(crate) fn passed_on(&mut self) -> Vec<String> {
         std::mem::take(&mut self.passed_on)
@@ -124,6 +139,13 @@ mod tests {
 
     fn arguments(line: &str) -> Arguments {
         Arguments::new(line.split_whitespace().map(str::to_owned))
+    }
+
+    #[test]
+    fn list_of_counts_has_a_default_and_rejects_zero() {
+        assert_eq!(arguments("--n 3,10").counts("--n", &[1]).unwrap(), [3, 10]);
+        assert_eq!(arguments("").counts("--n", &[1]).unwrap(), [1]);
+        assert!(arguments("--n 3,0").counts("--n", &[1]).is_err());
     }
 
     #[test]

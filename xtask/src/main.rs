@@ -70,8 +70,17 @@ cargo xtask TASK
                         WARREN_BIN names a `warren` to measure in place of one that is built
       --fast            builds with the `fast` profile instead of `release`
       --rounds N        that many rounds, of which the medians count (default 5; of `failover` 50)
-      --only TEXT       of `versus` and `cluster`, the loads whose name contains TEXT
-      --seconds N       of `tls`, how long each load runs; --connections N: how many are idle
+      --only TEXT       of `versus`, `cluster` and `workloads`, the loads whose name contains TEXT
+      --seconds N       of `tls`, `scale-out` and `workloads`, how long each load runs
+      --connections N   of `tls`, how many connections are idle
+      --messages N      of `shovel` and `workloads`, the size of the backlog
+      --baseline FILE   of `workloads`, an earlier `warren` to compare with
+      --other URI       of `workloads`, a running broker to compare with
+      --nodes N,N..     of `scale-out`, the cluster sizes
+      --quota PERCENT   of `scale-out`, each node's share of one core (default 12)
+      --cgroup DIR      of `scale-out`, the cgroup in which it creates one per node
+      --queues N,N..    of `capacity`, the numbers of queues
+      --rest SECONDS    of `capacity`, the wait before memory is measured (default 100)
   released [NAME]       builds a released version, or all of them, for the upgrade tests
   help                  this text
 ";

@@ -8,15 +8,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use warren_launcher::{self as launcher, Process, Starting, free_port};
 
 use crate::run::Call;
 use crate::workspace::Workspace;
 
-/// Debian's start script, without the wrapper that changes the user.
-const RABBITMQ: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
-const RABBITMQCTL: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
+/// Debian's scripts, without the wrapper that changes the user.
+const DEBIAN_RABBITMQ: &str = "/usr/lib/rabbitmq/bin";
+/// Names another directory with `rabbitmq-server`, `rabbitmqctl`, `erl` and `epmd`.
+const RABBITMQ_VARIABLE: &str = "WARREN_RABBITMQ";
 /// Between the ports of `warren dev` and those of somebody's own.
 pub(super) const DEV_OFFSET: &str = "3000";
 
@@ -97,12 +98,33 @@ impl Broker {
         words.next().map(str::to_owned)
     }
 
-    /// Starts the RabbitMQ of the Debian package; `None` when it is not installed.
+    /// Starts the RabbitMQ in `WARREN_RABBITMQ`, or else Debian's. `None` if there is neither.
     ///
     /// # Errors
     /// When it does not answer in time.
     pub(crate) fn rabbitmq() -> Result<Option<Self>> {
-        Self::rabbitmq_nodes(1)
+        Self::rabbitmq_nodes(1, "")
+    }
+
+    /// Like [`Self::rabbitmq`], with the shovel plugin.
+    pub(super) fn rabbitmq_with_shovel() -> Result<Option<Self>> {
+        Self::rabbitmq_nodes(1, "rabbitmq_shovel")
+    }
+
+    pub(super) const fn is_rabbitmq(&self) -> bool {
+        self.epmd_port.is_some()
+    }
+
+    /// Runs `rabbitmqctl` against the first node of a RabbitMQ.
+    pub(super) fn rabbitmqctl(&self) -> Call {
+        Call::new(rabbitmq_directory().join("rabbitmqctl"))
+            .args(["--silent", "-n", &node_name(0)])
+            .env("PATH", rabbitmq_path())
+            .env("HOME", self.folder.to_string_lossy())
+            .env(
+                "ERL_EPMD_PORT",
+                self.epmd_port.unwrap_or_default().to_string(),
+            )
     }
 
     /// Starts three of them as a cluster.
@@ -110,35 +132,40 @@ impl Broker {
     /// # Errors
     /// As [`Self::rabbitmq`].
     pub(crate) fn rabbitmq_cluster() -> Result<Option<Self>> {
-        let broker = Self::rabbitmq_nodes(3)?;
+        let broker = Self::rabbitmq_nodes(3, "")?;
         if let Some(broker) = &broker {
-            Call::new(RABBITMQCTL)
-                .args(["-n", &node_name(0), "await_online_nodes", "3"])
-                .env("HOME", broker.folder.to_string_lossy())
-                .env(
-                    "ERL_EPMD_PORT",
-                    broker.epmd_port.unwrap_or_default().to_string(),
-                )
+            broker
+                .rabbitmqctl()
+                .args(["await_online_nodes", "3"])
                 .run()?;
         }
         Ok(broker)
     }
 
-    fn rabbitmq_nodes(count: usize) -> Result<Option<Self>> {
-        if !Path::new(RABBITMQ).exists() {
+    fn rabbitmq_nodes(count: usize, plugins: &str) -> Result<Option<Self>> {
+        let server = rabbitmq_directory().join("rabbitmq-server");
+        if !server.exists() {
+            let is_named = std::env::var_os(RABBITMQ_VARIABLE).is_some();
+            ensure!(
+                !is_named,
+                "{RABBITMQ_VARIABLE} is set, but {} is missing",
+                server.display()
+            );
             return Ok(None);
         }
         let folder = folder("rabbitmq")?;
         let epmd_port = free_port()?;
-        let query = ["-W", "-f=${Version}", "rabbitmq-server"];
-        let version = Call::new("dpkg-query").args(query).quiet().output()?;
-        let mut broker = Self::new("rabbitmq", version, &folder);
+        let mut broker = Self::new("rabbitmq", String::new(), &folder);
         broker.epmd_port = Some(epmd_port);
+        let version = broker.rabbitmqctl().arg("version").quiet().output()?;
+        version.trim().clone_into(&mut broker.version);
         let mut nodes = Vec::new();
         for at in 0..count {
             let port = free_port()?;
             let folder = broker.folder.join(at.to_string());
             fs::create_dir(&folder).context("cannot make a folder")?;
+            let plugins = format!("[{plugins}].\n");
+            fs::write(folder.join("enabled_plugins"), plugins).context("cannot write plugins")?;
             let child = start_rabbitmq(&folder, (at, count), (port, epmd_port))?;
             nodes.push((folder.join("pid"), port));
             broker.children.push(child.process);
@@ -196,6 +223,7 @@ impl Drop for Broker {
         if let Some(port) = self.epmd_port {
             // Ends only the one that listens on this port; it may have ended by itself.
             let epmd = Command::new("epmd")
+                .env("PATH", rabbitmq_path())
                 .args(["-port", &port.to_string(), "-kill"])
                 .output();
             if let Err(error) = epmd {
@@ -235,6 +263,16 @@ fn version(binary: &Path) -> Result<String> {
     Ok(said.trim().to_owned())
 }
 
+fn rabbitmq_directory() -> PathBuf {
+    std::env::var_os(RABBITMQ_VARIABLE).map_or_else(|| DEBIAN_RABBITMQ.into(), PathBuf::from)
+}
+
+/// The `PATH` in which RabbitMQ's scripts find their own Erlang first.
+fn rabbitmq_path() -> String {
+    let inherited = std::env::var("PATH").unwrap_or_default();
+    format!("{}:{inherited}", rabbitmq_directory().display())
+}
+
 /// The name of a RabbitMQ node of ours.
 fn node_name(at: usize) -> String {
     format!("measure-{}-{at}@localhost", std::process::id())
@@ -246,7 +284,6 @@ fn start_rabbitmq(
     (at, count): (usize, usize),
     (port, epmd_port): (u16, u16),
 ) -> Result<Starting> {
-    fs::write(folder.join("enabled_plugins"), "[].\n").context("cannot write plugins")?;
     if count > 1 {
         let mut config = "cluster_formation.peer_discovery_backend = classic_config\n".to_owned();
         for node in 0..count {
@@ -261,8 +298,9 @@ fn start_rabbitmq(
     let within = |name: &str| folder.join(name).to_string_lossy().into_owned();
     // Where Erlang keeps the cookie that its nodes share.
     let home = folder.parent().unwrap_or(folder);
-    let mut command = Command::new(RABBITMQ);
+    let mut command = Command::new(rabbitmq_directory().join("rabbitmq-server"));
     command
+        .env("PATH", rabbitmq_path())
         .env("HOME", home)
         .env("RABBITMQ_NODENAME", node_name(at))
         .env("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1")

@@ -6,8 +6,11 @@
 mod admin;
 mod awake;
 mod brokers;
+mod capacity;
+mod checked_load;
 mod connections;
 mod contents;
+mod cpu_quota;
 mod definitions;
 mod empty;
 mod failover;
@@ -21,10 +24,13 @@ mod nodes;
 mod process;
 mod queues;
 mod restart;
+mod scale_out;
+mod shovel;
 mod table;
 mod tls;
 mod users;
 mod versus;
+mod workloads;
 
 use anyhow::{Result, bail};
 
@@ -38,6 +44,11 @@ type Measurement = (
 );
 
 const MEASUREMENTS: &[Measurement] = &[
+    (
+        "capacity",
+        "300,000 and 3,000,000 queues with bindings: memory, import, backup, restart, failover",
+        capacity::run,
+    ),
     (
         "cluster",
         "throughput and latency of three nodes, beside RabbitMQ's quorum queues",
@@ -99,6 +110,16 @@ const MEASUREMENTS: &[Measurement] = &[
         restart::run,
     ),
     (
+        "scale-out",
+        "throughput of 3, 6 and 10 nodes with an equal CPU quota per node (needs cgroups)",
+        scale_out::run,
+    ),
+    (
+        "shovel",
+        "the rate of a shovel between two brokers, compared with RabbitMQ's",
+        shovel::run,
+    ),
+    (
         "tls",
         "throughput at 1 KiB and memory of an idle connection, with TLS and without",
         tls::run,
@@ -112,6 +133,11 @@ const MEASUREMENTS: &[Measurement] = &[
         "versus",
         "throughput, latency and CPU under load, beside RabbitMQ",
         versus::run,
+    ),
+    (
+        "workloads",
+        "five checked workloads, compared with RabbitMQ and with an earlier Warren",
+        workloads::run,
     ),
 ];
 

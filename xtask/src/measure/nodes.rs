@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Child;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,6 +11,7 @@ use serde_json::Value;
 
 use super::admin::{self, Admin, wait};
 use super::brokers::{self, Broker};
+use super::checked_load::CheckedLoad;
 use super::process::Usage;
 use super::table::{Figures, Series, markdown};
 use crate::arguments::Arguments;
@@ -20,9 +20,8 @@ use crate::run::Call;
 const NODES: usize = 12;
 /// The nodes whose clients make the load: the first ones, which stay.
 const WITH_CLIENTS: usize = 3;
-const LOAD: &str = "perf throughput --producers 4 --consumers 4 --queues 8 --durable --persistent \
-                    --confirm 100 --ack multiple:100 --prefetch 1000 --rate 5000 --check \
-                    --reconnect --json";
+const LOAD: &str = "throughput --producers 4 --consumers 4 --queues 8 --durable --persistent \
+                    --confirm 100 --ack multiple:100 --prefetch 1000 --rate 5000 --reconnect";
 const QUEUES: u64 = 8;
 /// How long the load lasts: several times what all that is done takes; less is an error.
 const LOAD_SECONDS: &str = "45";
@@ -48,7 +47,7 @@ pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     }
     println!(
         "\nMedians of {rounds} rounds (least..most). Lost, doubled, out of order: 0, or this would \
-         have failed.\n\n{}\n- load: `warren {LOAD} --time {LOAD_SECONDS}`",
+         have failed.\n\n{}\n- load: `warren perf {LOAD} --check --time {LOAD_SECONDS}`",
         markdown(&["twelve nodes under load", "seconds"], &figures.rows())
     );
     Ok(())
@@ -64,7 +63,9 @@ fn measure(binary: &Path, figures: &mut Figures) -> Result<()> {
         idle(&cluster)?,
     );
     let admin = Admin::new(binary, &cluster);
-    let mut load = Load::start(binary, &cluster)?;
+    let uris: Vec<&str> = cluster.uri.split(',').take(WITH_CLIENTS).collect();
+    let flags = format!("{LOAD} --time {LOAD_SECONDS}");
+    let mut load = CheckedLoad::start(binary, &flags, &uris.join(","), &[])?;
     wait("the load's queues", || {
         Ok(loaded(&admin)?.values().sum::<u64>() == QUEUES)
     })?;
@@ -197,49 +198,4 @@ fn victim(admin: &Admin) -> Result<usize> {
         queues(&victim)
     );
     Ok(victim)
-}
-
-/// The load that runs; killed when dropped, as after an error.
-struct Load(Option<Child>);
-
-impl Load {
-    fn start(binary: &Path, cluster: &Broker) -> Result<Self> {
-        let uris: Vec<&str> = cluster.uri.split(',').take(WITH_CLIENTS).collect();
-        let call = Call::new(binary).args(LOAD.split(' '));
-        let call = call.args(["--time", LOAD_SECONDS, "--uri", &uris.join(",")]);
-        Ok(Self(Some(call.spawn()?)))
-    }
-
-    fn must_run(&mut self) -> Result<()> {
-        let child = self.0.as_mut().context("it is waited for once")?;
-        let ended = child.try_wait().context("cannot wait for the load")?;
-        ensure!(ended.is_none(), "the load was over before all was done");
-        Ok(())
-    }
-
-    /// Waits for its end; what it says then.
-    fn finish(mut self) -> Result<Value> {
-        let child = self.0.take().context("it is waited for once")?;
-        let output = child
-            .wait_with_output()
-            .context("cannot wait for the load")?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "the load failed: {said}");
-        let summary: Value = serde_json::from_str(&said).context("summary of the load")?;
-        let none = ["lost", "duplicated", "reordered", "ghosts", "nacked"];
-        let is_well = summary["ok"] == true && none.iter().all(|field| summary[field] == 0);
-        ensure!(is_well, "the load found: {summary}");
-        println!("# the load: {summary}");
-        Ok(summary)
-    }
-}
-
-impl Drop for Load {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.0 {
-            // It may have ended by itself.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
 }

@@ -15,7 +15,7 @@ use crate::run::Call;
 
 const QUEUES: &str = "10000";
 /// The node that is restarted, as `warren dev` counts.
-const NODE: usize = 2;
+pub(super) const NODE: usize = 2;
 /// Between two restarts.
 const REST: Duration = Duration::from_secs(12);
 
@@ -94,17 +94,9 @@ impl Restarted {
         thread::sleep(REST);
         let leads = leads(admin)?;
         println!("# node {NODE} leads {leads} shards");
+        let stopped = self.stop("-TERM")?;
         let began = Instant::now();
-        let pid = self.pid.to_string();
-        Call::new("kill").args(["-TERM", &pid]).run()?;
-        wait("its end", || {
-            Ok(!Path::new(&format!("/proc/{pid}")).exists())
-        })?;
-        let stopped = began.elapsed().as_secs_f64();
-        let began = Instant::now();
-        self.pid = start(binary)?;
-        wait("AMQP", || Ok(brokers::answers(self.port)))?;
-        let serving = began.elapsed().as_secs_f64();
+        let serving = self.start(binary)?;
         wait("its leads", || Ok(self::leads(admin)? >= leads))?;
         let leading = began.elapsed().as_secs_f64();
         Ok(Took {
@@ -112,6 +104,23 @@ impl Restarted {
             serving,
             leading,
         })
+    }
+
+    /// Sends a signal, given as a flag of `kill`. Returns the seconds until the process has ended.
+    pub(super) fn stop(&self, signal: &str) -> Result<f64> {
+        let pid = self.pid.to_string();
+        Call::new("kill").args([signal, &pid]).run()?;
+        wait("its end", || {
+            Ok(!Path::new(&format!("/proc/{pid}")).exists())
+        })
+    }
+
+    /// Starts the stopped node. Returns the seconds until it accepts connections.
+    pub(super) fn start(&mut self, binary: &Path) -> Result<f64> {
+        let began = Instant::now();
+        self.pid = start(binary)?;
+        wait("AMQP", || Ok(brokers::answers(self.port)))?;
+        Ok(began.elapsed().as_secs_f64())
     }
 }
 

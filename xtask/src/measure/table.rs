@@ -69,6 +69,36 @@ impl Figures {
     }
 }
 
+/// One row per figure: its name, a cell per column, and the last median divided by the first.
+pub(crate) fn side_by_side(columns: &[Figures]) -> Vec<Vec<String>> {
+    let row = |(what, first): &(&str, Series)| {
+        let cell = |column: &Figures| {
+            column
+                .of(what)
+                .map_or_else(|| "-".to_owned(), Series::shown)
+        };
+        let mut row = vec![(*what).to_owned()];
+        row.extend(columns.iter().map(cell));
+        row.push(ratio(columns.last().and_then(|last| last.of(what)), first));
+        row
+    };
+    columns
+        .iter()
+        .take(1)
+        .flat_map(|first| &first.0)
+        .map(row)
+        .collect()
+}
+
+/// The ratio of two medians, or a dash if it is undefined.
+pub(crate) fn ratio(series: Option<&Series>, base: &Series) -> String {
+    let medians = series.and_then(Series::median).zip(base.median());
+    let ratio = medians
+        .map(|(value, base)| value / base)
+        .filter(|it| it.is_finite());
+    ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{} ×", number(ratio)))
+}
+
 /// A number of a load's summary.
 ///
 /// # Errors
@@ -150,6 +180,19 @@ mod tests {
         );
         assert_eq!(figures.of("a"), Some(&Series(vec![5.0])));
         assert_eq!(figures.of("c"), None);
+    }
+
+    #[test]
+    fn columns_end_with_the_ratio_of_the_last_to_the_first() {
+        let columns = [2.0, 3.0, 5.0].map(|rate| {
+            let mut figures = Figures::default();
+            figures.add("rate", rate);
+            figures.add("zero", 0.0);
+            figures
+        });
+        let rows = side_by_side(&columns);
+        assert_eq!(rows[0], ["rate", "2.00", "3.00", "5.00", "2.50 ×"]);
+        assert_eq!(rows[1][4], "-");
     }
 
     #[test]

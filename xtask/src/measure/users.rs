@@ -22,7 +22,7 @@ const NODES: usize = 3;
 /// A process may open 20,000 descriptors.
 const SIZES: [u64; 3] = [6_000, 18_000, 54_000];
 const SECONDS_A_MESSAGE: u64 = 10;
-const PREFIX: &str = "user";
+pub(super) const PREFIX: &str = "user";
 const EXCHANGE: &str = "users";
 /// How long nodes have to come to rest before their memory counts.
 const REST: Duration = Duration::from_secs(10);
@@ -126,7 +126,7 @@ fn cpu(cluster: &Broker) -> Result<f64> {
 }
 
 /// A queue and a binding for each user.
-fn write(path: &Path, users: u64) -> Result<()> {
+pub(super) fn write(path: &Path, users: u64) -> Result<()> {
     let names = || (0..users).map(|at| format!("{PREFIX}-{at}"));
     let queues = names().map(|name| contents::queue(&name, &json!({})));
     let bindings = names().map(|name| contents::binding(EXCHANGE, &name, &name));

@@ -1,4 +1,4 @@
-//! `measure versus`: compares a release build of Warren with Debian's RabbitMQ on one node, and
+//! `measure versus`: compares a release build of Warren with RabbitMQ on one node, and
 //! prints medians, ratios and targets.
 //!
 //! `measure cluster` does the same with three nodes of each.

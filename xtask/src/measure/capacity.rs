@@ -1,0 +1,163 @@
+//! `measure capacity`: how memory, import, backup, restart and failover grow with the number of
+//! durable queues, each with one binding, on three nodes.
+//!
+//! A checked load runs on the two other nodes while one node is restarted, and while it is killed.
+
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use super::admin::{self, Admin, wait};
+use super::brokers::{self, Broker};
+use super::checked_load::CheckedLoad;
+use super::definitions::largest;
+use super::restart::{NODE, Restarted};
+use super::table::{Figures, field, markdown, side_by_side};
+use super::users;
+use crate::arguments::Arguments;
+
+const COMMAND_LIMIT: Duration = Duration::from_secs(3600);
+/// A node with a large heap releases the import's memory only once a minute.
+const REST_SECONDS: u64 = 100;
+/// The load uses this many queues, so that every node leads some of them.
+const BUSY_QUEUES: u64 = 200;
+const LOAD: &str = "throughput --producers 2 --consumers 2 --predeclared --persistent --rate 1000 \
+                    --confirm 1000 --ack each --prefetch 100 --reconnect --until-stopped";
+const LOAD_CONNECTIONS: usize = 4;
+
+/// Measures each size of `--queues` in each round.
+///
+/// # Errors
+/// If a step, the load or its check fails.
+pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
+    let rounds = arguments.rounds(1)?;
+    let sizes = arguments.counts("--queues", &[300_000, 3_000_000])?;
+    let rest = Duration::from_secs(arguments.value("--rest")?.unwrap_or(REST_SECONDS));
+    arguments.finish()?;
+    ensure!(
+        sizes.iter().all(|it| *it >= BUSY_QUEUES),
+        "--queues must be at least {BUSY_QUEUES}"
+    );
+    let binary = brokers::build_warren(profile)?;
+    let mut columns = Vec::from_iter(sizes.iter().map(|_| Figures::default()));
+    for round in 1..=rounds {
+        for (queues, figures) in sizes.iter().zip(&mut columns) {
+            println!("\n# {queues} queues: round {round} of {rounds}");
+            let cluster = Broker::warren_cluster(&binary, 3)?;
+            let admin = Admin::new(&binary, &cluster);
+            import(&admin, &cluster, (*queues, rest), figures)?;
+            let (took, _) = admin.timed_within(&["backup", "create"], COMMAND_LIMIT)?;
+            figures.add("`backup create`, s", took);
+            restart_and_kill(&binary, &admin, &cluster, figures)?;
+        }
+    }
+    let names = Vec::from_iter(sizes.iter().map(|queues| format!("{queues} queues")));
+    let head = [""].into_iter().chain(names.iter().map(String::as_str));
+    println!(
+        "\nMedians of {rounds} rounds (least..most). Memory is that of the largest node.\n\n{}\n\
+         - load on {BUSY_QUEUES} queues: `warren perf {LOAD} --check`\n\
+         - targets: 600 bytes per queue with its binding, and no faster than linear growth",
+        markdown(
+            &Vec::from_iter(head.chain(["last / first"])),
+            &side_by_side(&columns)
+        )
+    );
+    Ok(())
+}
+
+fn import(
+    admin: &Admin,
+    cluster: &Broker,
+    (queues, rest): (u64, Duration),
+    figures: &mut Figures,
+) -> Result<()> {
+    let path = cluster.file("definitions.json");
+    users::write(&path, queues)?;
+    let before = largest(cluster, |usage| usage.resident)?;
+    let words = ["definitions", "import", &path.to_string_lossy()];
+    let (took, output) = admin.timed_within(&words, COMMAND_LIMIT)?;
+    ensure!(
+        output.starts_with(&format!("{} created", 2 * queues + 1)),
+        "the import did not create an exchange and {queues} queues and bindings: {output}"
+    );
+    figures.add("`definitions import`, s", took);
+    thread::sleep(rest);
+    let after = largest(cluster, |usage| usage.resident)?;
+    figures.add("resident, MiB", after);
+    figures.add(
+        "peak resident, MiB",
+        largest(cluster, |usage| usage.resident_peak)?,
+    );
+    let grown = (after - before) * f64::from(1 << 20);
+    figures.add(
+        "per queue with its binding and replica, bytes",
+        grown / queues as f64,
+    );
+    Ok(())
+}
+
+fn restart_and_kill(
+    binary: &Path,
+    admin: &Admin,
+    cluster: &Broker,
+    figures: &mut Figures,
+) -> Result<()> {
+    let mut node = Restarted::new(cluster)?;
+    let load = start_load(binary, admin, cluster)?;
+    let took = node.restart(binary, admin)?;
+    figures.add("restart: graceful shutdown, s", took.stopped);
+    figures.add("restart: until it accepts connections, s", took.serving);
+    figures.add(
+        "restart: until it has its leaderships back, s",
+        took.leading,
+    );
+    let confirm = field(&load.stop()?, "/confirm_latency_us/max")?;
+    figures.add("restart: slowest confirm, s", confirm / 1e6);
+
+    let load = start_load(binary, admin, cluster)?;
+    node.stop("-KILL")?;
+    wait("the killed node as unreachable", || {
+        let status = admin.json(&["cluster", "status"])?;
+        Ok(admin::node(&status, NODE).is_some_and(|node| node["reachable"] == false))
+    })?;
+    // The load goes on for a while, so that every busy queue gets a message after the kill.
+    thread::sleep(Duration::from_secs(1));
+    let summary = load.stop()?;
+    figures.add(
+        "failover: slowest confirm, s",
+        field(&summary, "/confirm_latency_us/max")? / 1e6,
+    );
+    figures.add(
+        "failover: slowest delivery, s",
+        field(&summary, "/latency_us/max")? / 1e6,
+    );
+    figures.add(
+        "start after `kill -9`: until it accepts connections, s",
+        node.start(binary)?,
+    );
+    Ok(())
+}
+
+/// Starts the load on the nodes that keep running, and waits until its clients have connected.
+fn start_load(binary: &Path, admin: &Admin, cluster: &Broker) -> Result<CheckedLoad> {
+    let connections = || {
+        admin
+            .json(&["connection", "list"])
+            .map(|list| list.as_array().map(Vec::len))
+    };
+    wait(
+        "a cluster without clients",
+        || Ok(connections()? == Some(0)),
+    )?;
+    let mut uris = Vec::from_iter(cluster.uri.split(','));
+    uris.remove(NODE - 1);
+    let flags = format!("{LOAD} --prefix {} --queues {BUSY_QUEUES}", users::PREFIX);
+    let mut load = CheckedLoad::start(binary, &flags, &uris.join(","), &[])?;
+    wait("the load's connections", || {
+        load.must_run()?;
+        Ok(connections()? >= Some(LOAD_CONNECTIONS))
+    })?;
+    Ok(load)
+}
