@@ -111,9 +111,15 @@ const LAYERS: &[Layer] = &[
         banned: NOT_IN_THE_BROKER,
     },
     Layer {
+        package: "warren-trust",
+        folder: "broker/trust",
+        ours: &[],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
         package: "warren-outbound",
         folder: "broker/outbound",
-        ours: &["warren-config"],
+        ours: &["warren-config", "warren-trust"],
         banned: NOT_IN_THE_BROKER,
     },
     Layer {
@@ -226,13 +232,14 @@ const LAYERS: &[Layer] = &[
             "warren-broker-core",
             "warren-api",
             "warren-protocol",
+            "warren-launcher",
         ],
         banned: NOT_IN_THE_BROKER,
     },
     Layer {
         package: "warren-perf",
         folder: "broker/perf",
-        ours: &["warren-platform", "warren-protocol"],
+        ours: &["warren-platform", "warren-protocol", "warren-trust"],
         banned: &["lapin", "raft", "sled", "tonic"],
     },
     Layer {

@@ -1,5 +1,6 @@
 //! The command-line flags that all workloads share, and parsers for their values.
 
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -115,6 +116,9 @@ pub(super) struct Traffic {
     /// broker blocks a load that has neither --time nor --rate.
     #[arg(long, value_name = "SECS", default_value = "5", value_parser = time)]
     pub(super) patience: Duration,
+    /// Also write the summary and plots of throughput and latency to this HTML file.
+    #[arg(long, value_name = "FILE")]
+    pub(super) report: Option<PathBuf>,
 }
 
 /// Flags for declaring queues.

@@ -33,12 +33,12 @@ impl Tls {
             read.map_err(|error| format!("{path}: {error}"))
         };
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates(cacertfile)?);
-        let builder =
-            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-                .with_safe_default_protocol_versions()
-                .map_err(|error| error.to_string())?
-                .with_root_certificates(roots);
+        let listed = certificates(cacertfile)?;
+        roots.add_parsable_certificates(listed.iter().cloned());
+        if roots.is_empty() {
+            return Err(format!("{cacertfile} contains no certificate in PEM form"));
+        }
+        let builder = warren_trust::client_builder(roots, listed);
         let config = match own {
             None => builder.with_no_client_auth(),
             Some((certfile, keyfile)) => {

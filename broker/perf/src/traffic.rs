@@ -24,7 +24,8 @@ use super::progress::Progress;
 use super::publisher::Ended;
 use super::report::{Latency, Part, Report, rate, rounded};
 use super::threads::{self, Threads};
-use super::{consumer, publisher, report, topology};
+use super::timeline::Timeline;
+use super::{consumer, html_report, publisher, report, topology};
 
 /// How long connections may take to be made.
 const SETUP_LIMIT: Duration = Duration::from_secs(60);
@@ -60,6 +61,7 @@ struct Leader<'a> {
     latency: Histogram,
     confirm_latency: Histogram,
     progress: Progress,
+    timeline: Timeline,
 }
 
 /// Runs the load and prints its report; gives the exit code.
@@ -72,8 +74,11 @@ pub(super) fn run(load: Load, flags: &Traffic) -> Result<i32> {
         Ok(plan) => plan,
         Err(contradiction) => super::refuse(&contradiction),
     };
+    if let Some(path) = &flags.report {
+        html_report::check_writable(path)?;
+    }
     warren_platform::raise_descriptor_limit();
-    let report = threads::runtime()?.block_on(async {
+    threads::runtime()?.block_on(async {
         topology::declare(&plan).await?;
         let mut leader = Leader::new(plan, clock, flags)?;
         let report = leader.lead().await;
@@ -84,10 +89,14 @@ pub(super) fn run(load: Load, flags: &Traffic) -> Result<i32> {
         {
             eprintln!("warren: cannot delete the queues: {error:#}");
         }
-        report
-    })?;
-    report::print(&report, flags.common.json)?;
-    Ok(i32::from(!report.ok))
+        let report = report?;
+        report::print(&report, flags.common.json)?;
+        if let Some(path) = &flags.report {
+            let latencies = [&leader.latency, &leader.confirm_latency];
+            html_report::write(path, plan, &report, &leader.timeline, latencies)?;
+        }
+        Ok(i32::from(!report.ok))
+    })
 }
 
 impl<'a> Leader<'a> {
@@ -112,6 +121,7 @@ impl<'a> Leader<'a> {
             latency: Histogram::default(),
             confirm_latency: Histogram::default(),
             progress: Progress::default(),
+            timeline: Timeline::default(),
         })
     }
 
@@ -130,6 +140,7 @@ impl<'a> Leader<'a> {
         let start_ns = clock.now();
         let measured_ns = start_ns + nanoseconds(plan.warmup);
         context.measure_from(measured_ns);
+        self.timeline.start_at(start_ns);
         self.phase.send_replace(Phase::Publish { start_ns });
         self.watch(Some(measured_ns), SECOND, |_, _| false).await;
         let start = self.mark()?;
@@ -166,6 +177,7 @@ impl<'a> Leader<'a> {
             .await;
         }
         let end = self.mark()?;
+        self.collect_latencies(Some((&end.totals, end.at_ns)));
         self.phase.send_replace(Phase::Stop);
         let streams = self.join().await;
         let findings = plan.check.then(|| self.judge(&streams));
@@ -287,7 +299,7 @@ impl<'a> Leader<'a> {
         self.collect_latencies(Some((totals, now)));
     }
 
-    /// Moves what the workers have measured into ours; with `line`, says how it goes.
+    /// Merges the workers' histograms. With `line`, also extends the timeline and prints progress.
     fn collect_latencies(&mut self, line: Option<(&Totals, u64)>) {
         let (mut latency, mut confirm_latency) = (Histogram::default(), Histogram::default());
         for gauge in self.context.gauges() {
@@ -300,7 +312,10 @@ impl<'a> Leader<'a> {
             } else {
                 &confirm_latency
             };
-            self.progress.say(totals, shown, now);
+            if self.progress.is_due(now) {
+                self.progress.say(totals, shown, now);
+            }
+            self.timeline.add(now, totals, [&latency, &confirm_latency]);
         }
         self.latency.take_from(&mut latency);
         self.confirm_latency.take_from(&mut confirm_latency);

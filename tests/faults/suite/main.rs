@@ -194,6 +194,7 @@ const TESTS: &[(&str, Test)] = tests![
     tls::tls_certificates_log_in_whom_they_name_and_nobody_else,
     tls::tls_close_notify_is_answered_without_a_close_of_amqp,
     tls::tls_handshakes_that_fail_by_the_thousand_keep_nobody_out,
+    tls::perf_accepts_a_self_signed_ca_as_server_and_writes_its_report,
     tls::a_proxy_header_names_the_client_and_makes_nobody_local,
     oversized::oversized_input_is_refused_on_every_port_under_a_memory_cap,
     oversized::refusals_are_logged_with_an_address_and_a_rate_limit,

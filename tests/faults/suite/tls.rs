@@ -146,6 +146,65 @@ fn start_ok(mechanism: &str, response: &str) -> Vec<u8> {
     [&b"\x01\0\0"[..], &long(&method.concat()), b"\xCE"].concat()
 }
 
+/// Continues [`CERTIFICATES`], and replaces the server's certificate.
+const SELF_SIGNED: &str = r"
+openssl req -x509 $new -keyout server.key -out server.pem -subj /CN=server \
+    -addext subjectAltName=IP:127.0.0.1 -addext keyUsage=digitalSignature,keyCertSign
+openssl x509 -in server.pem -text | grep CA:TRUE
+openssl pkcs8 -topk8 -v2 aes256 -in server.key -out sealed.key -passout pass:bunnies
+";
+
+pub(crate) fn perf_accepts_a_self_signed_ca_as_server_and_writes_its_report(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let node = node_with_script(context, "perf-tls", &[CERTIFICATES, SELF_SIGNED].concat())?;
+    let running = node.start()?;
+    let address = address(&node, "amqps")?;
+    let perf = |query: &str, report: &str| {
+        Command::new(node.binary())
+            .args("perf throughput --check --confirm 10 --messages 50 --patience 60".split(' '))
+            .args(["--prefix", "<b>&", "--report", report, "--uri"])
+            .arg(format!("amqps://guest:guest@{address}?cacertfile={query}"))
+            .current_dir(node.folder())
+            .output()
+    };
+    let busy_before = metric(&node, "warren_lane_busy_seconds_total")?;
+    let output = perf("server.pem", "report.html")?;
+    ensure!(output.status.success(), "{}", said(&output));
+    ensure!(metric(&node, "warren_lane_busy_seconds_total")? > busy_before);
+    for (query, report, error) in [
+        ("ca.pem", "report.html", "UnknownIssuer"),
+        (
+            "server.pem&server_name_indication=other",
+            "report.html",
+            "not valid for name",
+        ),
+        ("server.key", "report.html", "contains no certificate"),
+        (
+            "server.pem",
+            "missing/report.html",
+            "cannot write the report to missing/",
+        ),
+    ] {
+        let output = perf(query, report)?;
+        let text = said(&output);
+        ensure!(
+            !output.status.success() && text.contains(error),
+            "{query}: {text}"
+        );
+    }
+    let page = fs::read_to_string(node.folder().join("report.html"))?;
+    ensure!(page.matches("<svg").count() == 3, "{page}");
+    ensure!(page.contains("<th>received</th><td>50</td>"), "{page}");
+    ensure!(
+        page.contains("&lt;b&gt;&amp;") && !page.contains("<b>"),
+        "{page}"
+    );
+    ensure!(!page.contains("guest:guest"), "{page}");
+    running.stop()
+}
+
 pub(crate) fn tls_carries_messages_and_is_reloaded_beside_open_connections(
     context: &Context,
     _: &Runtime,

@@ -174,6 +174,10 @@ pub(crate) fn long() -> Result<()> {
             Step::new("docs", doc.env("RUSTDOCFLAGS", "-D warnings")),
             Step::new("doc tests", test().args(["--workspace", "--doc"])),
             Step::new("build the benchmarks", benchmarks),
+            Step::new(
+                "one round of the end-to-end benchmarks",
+                test().args(["--workspace", "--bench", "end_to_end"]),
+            ),
             Step::new("fmt of the API client", client("fmt").arg("--check")),
             Step::new("clippy of the API client", client_clippy),
             Step::new("other platforms", own(&["platforms"])),
