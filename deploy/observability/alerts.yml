@@ -170,6 +170,14 @@ groups:
         annotations:
           summary: "The newest backup of cluster {{ $labels.job }} is {{ $value | humanizeDuration }} old."
           runbook: docs/operate/runbook.md#warrenbackupoverdue
+      # The metric exists only if the daily backup contains messages.
+      - alert: WarrenMessageBackupOverdue
+        expr: time() - max by (namespace, job) (warren_backup_messages_last_success_timestamp_seconds) > 2 * 86400
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest message backup of cluster {{ $labels.job }} is {{ $value | humanizeDuration }} old."
+          runbook: docs/operate/runbook.md#warrenmessagebackupoverdue
       - alert: WarrenAuditRecordsDropped
         expr: increase(warren_audit_records_dropped_total[1h]) > 0
         labels: {severity: warning}

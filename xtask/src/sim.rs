@@ -56,6 +56,7 @@ pub(crate) const BREAKS: &[(&str, bool)] = &[
     ("discard_not_counted", false),
     ("letters_exceed_limit", false),
     ("new_leader_admits_all", true),
+    ("backup_forgets_removed", true),
 ];
 /// Tells this program that it stands in for the compiler.
 const COMPILER_VARIABLE: &str = "WARREN_BREAKS";

@@ -10,8 +10,11 @@ use super::convert;
 use super::definitions::{Answers, imported, stopping};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::backup_server::Backup;
-use warren_runtime::audit::{Event, describe};
-use warren_runtime::backup::{Backups, peers};
+use warren_api::admin_v1::start_job_request::Job;
+use warren_cluster_core::ids::NodeId;
+use warren_runtime::audit::{Event, describe, pass_over};
+use warren_runtime::backup::jobs::{self, RestoreOptions};
+use warren_runtime::backup::{Backups, Selection, peers};
 use warren_runtime::broker::Broker;
 use warren_runtime::exclusive_job::ExclusiveJob;
 use warren_runtime::import::ImportOptions;
@@ -21,6 +24,29 @@ pub(super) struct Service {
     pub(super) backups: Arc<Backups>,
     /// Of all that reads definitions in.
     pub(super) imports: Arc<ExclusiveJob>,
+}
+
+fn selection(wanted: Option<proto::BackupSelection>) -> Result<Selection, Status> {
+    let wanted = wanted.unwrap_or_default();
+    Ok(Selection::new(&wanted.vhost, &wanted.queue, &wanted.to)?)
+}
+
+fn job_request(wanted: Option<Job>) -> Result<jobs::Request, Status> {
+    let missing = || Status::invalid_argument("missing required field `job`");
+    Ok(match wanted.ok_or_else(missing)? {
+        Job::Create(it) => jobs::Request::Create { full: it.full },
+        Job::Verify(it) => jobs::Request::Verify { name: it.name },
+        Job::Restore(it) => jobs::Request::Restore {
+            name: it.name,
+            options: RestoreOptions {
+                selection: selection(it.selection)?,
+                dry_run: it.dry_run,
+                shift_time: it.shift_time,
+                skip_corrupt: it.skip_corrupt,
+                allow_duplicates: it.allow_duplicates,
+            },
+        },
+    })
 }
 
 #[tonic::async_trait]
@@ -68,6 +94,32 @@ impl Backup for Service {
         }))
     }
 
+    async fn start_job(
+        &self,
+        request: Request<proto::StartJobRequest>,
+    ) -> Result<Response<proto::StartJobResponse>, Status> {
+        let who = who(&request)?.to_string();
+        let request = job_request(request.into_inner().job)?;
+        request.audit_event().map_or_else(pass_over, describe);
+        let job = Some(convert::job(
+            peers::start(&self.backups, request, &who).await?,
+        ));
+        Ok(Response::new(proto::StartJobResponse { job }))
+    }
+
+    async fn list_jobs(
+        &self,
+        request: Request<proto::ListJobsRequest>,
+    ) -> Result<Response<proto::ListJobsResponse>, Status> {
+        who(&request)?;
+        let jobs = match request.into_inner().node {
+            Some(node) => peers::jobs_of(&self.backups, NodeId(node)).await?,
+            None => peers::all_jobs(&self.backups).await,
+        };
+        let jobs = jobs.into_iter().map(convert::job).collect();
+        Ok(Response::new(proto::ListJobsResponse { jobs }))
+    }
+
     type RestoreStream = Answers<proto::ImportResponse>;
 
     async fn restore(
@@ -77,7 +129,7 @@ impl Backup for Service {
         let who = who(&request)?;
         let held = self.imports.take("a restore", &who.to_string())?;
         let wanted = request.into_inner();
-        let name = wanted.name.clone();
+        let (name, selection) = (wanted.name.clone(), selection(wanted.selection)?);
         if !wanted.dry_run {
             describe(Event::new("backup", "restore").name(&name));
         }
@@ -85,8 +137,9 @@ impl Backup for Service {
         let read = tokio::task::spawn_blocking(move || {
             parse(&file, None).map_err(|error| Status::data_loss(format!("{name}: {error}")))
         });
-        let definitions = read.await.map_err(stopping)??;
-        let (dry_run, prune) = (wanted.dry_run, wanted.prune);
+        let (all, dry_run, prune) = (read.await.map_err(stopping)??, wanted.dry_run, wanted.prune);
+        let definitions =
+            selection.apply(all, (prune, wanted.without_links), &self.broker.topology())?;
         tracing::info!(backup = wanted.name, dry_run, prune, %who, "restore");
         let options = ImportOptions {
             dry_run,

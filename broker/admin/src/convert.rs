@@ -84,5 +84,33 @@ pub(super) fn backup(info: backup::Info, nodes: &[NodeId]) -> proto::BackupInfo 
         fault: info.fault.unwrap_or_default(),
         other_cluster: info.is_foreign,
         nodes: nodes.iter().map(|it| it.0).collect(),
+        encrypted: info.is_encrypted,
+        messages: info.messages.map(|it| proto::BackupMessages {
+            count: it.count,
+            queues: it.queues,
+            bytes: it.bytes,
+            added_bytes: it.added_bytes,
+        }),
+    }
+}
+
+pub(super) fn job(job: backup::jobs::Job) -> proto::BackupJob {
+    proto::BackupJob {
+        id: job.id,
+        node: job.node,
+        action: job.action.name().to_owned(),
+        dry_run: job.is_dry_run,
+        started_by: job.who,
+        started_ms: job.started_ms,
+        ended_ms: job.ended_ms,
+        backup: job.backup,
+        queues: job.counts.queues,
+        messages: job.counts.total,
+        done: job.counts.done,
+        skipped: job.counts.skipped,
+        expired: job.counts.expired,
+        bytes: job.counts.bytes,
+        faults: job.faults,
+        error: job.error.unwrap_or_default(),
     }
 }

@@ -65,6 +65,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Export all definitions", "warren definitions export --output definitions.json"),
     ("Preview an import", "warren definitions import definitions.json --dry-run"),
     ("Back up the definitions now", "warren backup create"),
+    ("Back up the messages too", "warren backup create --messages"),
     ("Preview restoring the backup NAME", "warren backup restore NAME --dry-run"),
     ("Show the failed logins of the last hour",
         "warren audit --action login --outcome failure --since 1h"),

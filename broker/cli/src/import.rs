@@ -18,6 +18,20 @@ pub(super) async fn show(
     dry_run: bool,
     is_json: bool,
 ) -> anyhow::Result<i32> {
+    let (code, report) = follow(what, answer, dry_run, is_json).await?;
+    if is_json {
+        output::json(&report)?;
+    }
+    Ok(code)
+}
+
+/// Like [`show`], but returns the JSON instead of printing it.
+pub(super) async fn follow(
+    what: &'static str,
+    answer: Result<Response<Streaming<proto::ImportResponse>>, Status>,
+    dry_run: bool,
+    is_json: bool,
+) -> anyhow::Result<(i32, Value)> {
     let mut stream = answer.map_err(refused)?.into_inner();
     let mut progress = Progress::new(what);
     let mut entries = Vec::new();
@@ -49,12 +63,10 @@ pub(super) async fn show(
     } else {
         EXIT_NO
     };
-    if is_json {
-        output::json(&result_as_json(&result, &entries))?;
-    } else {
+    if !is_json {
         summarize(&result)?;
     }
-    Ok(code)
+    Ok((code, result_as_json(&result, &entries)))
 }
 
 fn blocks(action: proto::Action) -> bool {

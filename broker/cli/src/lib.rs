@@ -101,7 +101,7 @@ enum Command {
     Definitions(definitions::Arguments),
     /// Move definitions and messages from RabbitMQ or another cluster into this one.
     Migrate(migrate::Arguments),
-    /// Create, verify and restore backups of the definitions.
+    /// Create, verify and restore backups of definitions and messages.
     Backup(backup::Arguments),
     /// Search the audit log of changes and login attempts.
     Audit(audit::Arguments),

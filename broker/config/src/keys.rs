@@ -2,7 +2,7 @@
 
 use super::values::{
     MemoryLimit, address, boolean, fraction, hashing, integer, list, listeners, name, path,
-    path_prefix, queue_kind, size, text, time_of_day,
+    path_prefix, queue_kind, size, text,
 };
 use super::{Config, browser, limits, logging, otlp, s3, tls};
 
@@ -74,6 +74,7 @@ pub(super) fn listed() -> impl Iterator<Item = &'static Key> {
     [
         KEYS,
         super::amqp_client::KEYS,
+        super::backup::KEYS,
         browser::KEYS,
         super::formation::KEYS,
         limits::KEYS,
@@ -543,23 +544,6 @@ const KEYS: &[Key] = &[
     Key {
         name: "cluster.transfer_rate",
         set: |c, v| put(size(v), &mut c.transfer_rate),
-    },
-    Key {
-        name: "warren.backup.folder",
-        set: |c, v| put(text(v).map(|path| Some(path.into())), &mut c.backup.folder),
-    },
-    Key {
-        name: "warren.backup.time",
-        set: |c, v| put(time_of_day(v), &mut c.backup.time),
-    },
-    Key {
-        name: "warren.backup.keep_days",
-        set: |c, v| {
-            put(
-                integer(v, 1, 36_500).map(|n| n as u32),
-                &mut c.backup.keep_days,
-            )
-        },
     },
     Key {
         name: "warren.audit.max_size",

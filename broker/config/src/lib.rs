@@ -5,6 +5,7 @@
 //! An unknown key is an error, and an unknown variable causes a warning.
 
 pub mod amqp_client;
+mod backup;
 mod browser;
 mod container;
 pub mod formation;

@@ -65,6 +65,12 @@ pub struct Backup {
     /// When backups are made every day; `None`: only when they are asked for.
     pub time: Option<TimeOfDay>,
     pub keep_days: u32,
+    /// Whether the daily backup contains messages.
+    pub messages: bool,
+    /// Bytes of messages per second that a backup reads. 0 is no limit.
+    pub rate: u64,
+    /// The first key encrypts. The others only decrypt earlier backups.
+    pub encryption_keys: Vec<String>,
     /// If it names a bucket, backups go there instead of into `folder`.
     pub s3: S3,
 }
@@ -75,6 +81,9 @@ impl Default for Backup {
             folder: None,
             time: Some(TimeOfDay { minutes: 2 * 60 }),
             keep_days: 30,
+            messages: false,
+            rate: 64 << 20,
+            encryption_keys: Vec::new(),
             s3: S3::default(),
         }
     }

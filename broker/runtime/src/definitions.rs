@@ -9,6 +9,7 @@ use warren_broker_core::definitions::{
 };
 use warren_broker_core::interchange::{self, ExportOptions, Exported, NoSuchVhost, Scope};
 use warren_broker_core::shard::{Shard, ShardOptions};
+use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Committed, Precondition, Transaction, Write};
 
@@ -168,6 +169,17 @@ pub fn export(
     emit: &mut dyn FnMut(&[u8]),
 ) -> Result<Exported, NoSuchVhost> {
     let topology = Arc::clone(&broker.topology());
+    export_topology(broker, &topology, scope, internal_exchanges, emit)
+}
+
+/// Like [`export`], for the definitions of an earlier moment.
+pub(crate) fn export_topology(
+    broker: &Broker,
+    topology: &Topology,
+    scope: Scope<'_>,
+    internal_exchanges: bool,
+    emit: &mut dyn FnMut(&[u8]),
+) -> Result<Exported, NoSuchVhost> {
     let options = ExportOptions {
         scope,
         internal_exchanges,
@@ -175,5 +187,5 @@ pub fn export(
         product_version: env!("CARGO_PKG_VERSION"),
         cluster_name: &broker.cluster_name(),
     };
-    interchange::export(&topology, &options, emit)
+    interchange::export(topology, &options, emit)
 }

@@ -34,14 +34,19 @@ impl From<Busy> for Status {
 impl From<backup::Error> for Status {
     fn from(error: backup::Error) -> Self {
         match error {
-            backup::Error::Name { .. } => Self::invalid_argument(error.to_string()),
+            backup::Error::Name { .. } | backup::Error::Invalid(_) => {
+                Self::invalid_argument(error.to_string())
+            }
             backup::Error::Unknown { .. } => Self::not_found(error.to_string()),
             backup::Error::Damaged { .. } => Self::data_loss(error.to_string()),
             backup::Error::Busy(busy) => busy.into(),
             backup::Error::Storage(ref failed) if failed.cause.kind == Kind::Unavailable => {
                 Self::unavailable(error.to_string())
             }
-            backup::Error::Peer { .. } => Self::unavailable(error.to_string()),
+            backup::Error::Key(_) => Self::failed_precondition(error.to_string()),
+            backup::Error::Peer { .. } | backup::Error::Cluster(_) => {
+                Self::unavailable(error.to_string())
+            }
             backup::Error::Storage(_) | backup::Error::Interrupted(_) => {
                 Self::internal(error.to_string())
             }

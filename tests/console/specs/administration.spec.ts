@@ -138,6 +138,32 @@ test("a restore deletes only the objects that its diff has shown", async ({ ui, 
   expect(await broker.names("queues")).toEqual(["kept"]);
 });
 
+test("messages are backed up, counted in a dry run and restored", async ({ ui, broker, amqp }) => {
+  await amqp.assertQueue("orders");
+  amqp.sendToQueue("orders", Buffer.from("order"));
+  await expect.poll(async () => (await amqp.checkQueue("orders")).messageCount).toBe(1);
+  const jobs = ui.page.getByRole("region", { name: "Jobs" });
+  const ended = async (count: number) => {
+    const load = async () => (await broker.api("GET", "backup-jobs")).items;
+    await expect.poll(load).toMatchObject(Array(count).fill({ ended_at: expect.any(Number) }));
+    await ui.click("Refresh now");
+  };
+  await ui.openAs("guest", "backups");
+  await ui.click("Back up with messages");
+  await ended(1);
+  await amqp.purgeQueue("orders");
+  for (const [dryRun, job, count] of [
+    [true, "Dry run", 2],
+    [false, "Restore", 3],
+  ] as const) {
+    await ui.click("Restore messages");
+    await ui.submit({ "Dry run": dryRun });
+    await ended(count);
+    await expect(ui.row(job, jobs)).toContainText("1 of 1 message");
+    expect((await amqp.checkQueue("orders")).messageCount).toBe(dryRun ? 0 : 1);
+  }
+});
+
 test("the audit log filters records and shows their details", async ({ ui, broker }) => {
   await broker.addUser("ada", "", "^ada");
   await ui.openAs("guest", "audit");

@@ -34,6 +34,7 @@ mod lifecycle;
 mod links;
 mod logs;
 mod management;
+mod message_backups;
 mod objects;
 mod open_ended_load;
 mod operating;
@@ -222,6 +223,11 @@ const TESTS: &[(&str, Test)] = tests![
     admin::definitions_go_out_and_come_in,
     admin::backups_are_made_verified_and_restored,
     admin::a_failed_backup_is_counted_and_logged,
+    message_backups::backup_under_load_restores_every_message_on_one_node_and_on_five,
+    message_backups::backups_are_incremental_and_a_restore_is_selective_and_repeatable,
+    message_backups::restored_messages_keep_their_properties_expiry_and_delay,
+    message_backups::corrupt_pack_wrong_key_and_failed_backup_are_reported_and_lose_nothing,
+    s3::s3_message_backup_restores_into_a_new_cluster,
     s3::unreachable_bucket_is_reported_at_startup,
     s3::s3_backups_expire_and_restore_into_a_new_cluster,
     provisioning::passwords_are_read_from_files_and_a_changed_one_is_reported,
@@ -283,6 +289,7 @@ const LONG: &[(&str, Test)] = tests![
     rabbitmq::shovels_and_federation_work_in_both_directions_with_rabbitmq,
     migration::migration_under_load_survives_a_killed_node_with_rabbitmq,
     s3::s3_backups_expire_and_restore_into_a_new_cluster,
+    s3::s3_message_backup_restores_into_a_new_cluster,
 ];
 
 /// The default of `--test-threads`. Most tests wait more than they compute.

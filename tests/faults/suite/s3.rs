@@ -11,6 +11,7 @@ use tokio::runtime::Runtime;
 use crate::admin::{done, ends_with, json, metric, verb};
 use crate::broker::{Node, Process};
 use crate::folder::Folder;
+use crate::message_backups::{back_up, drain, fill};
 use crate::provisioning::await_log;
 use crate::{Context, Ignored, http, system};
 
@@ -26,6 +27,10 @@ struct Service {
 
 impl Service {
     fn start(port: u16) -> Result<Self> {
+        if !system::runs("weed", &["version"]) {
+            ensure!(std::env::var_os("CI").is_none(), "weed is missing");
+            return Err(Ignored("SeaweedFS (`weed`) is not installed".into()).into());
+        }
         let folder = Folder::new("seaweedfs")?;
         let identities = value!({"identities": [{
             "name": "warren",
@@ -139,10 +144,6 @@ pub(crate) fn s3_backups_expire_and_restore_into_a_new_cluster(
     context: &Context,
     _: &Runtime,
 ) -> Result<()> {
-    if !system::runs("weed", &["version"]) {
-        ensure!(std::env::var_os("CI").is_none(), "weed is missing");
-        return Err(Ignored("SeaweedFS (`weed`) is not installed".into()).into());
-    }
     let mut s3 = Service::start(system::free_port()?)?;
     let first = node(context, "s3-first", s3.port, "wrong")?;
     let one = first.start()?;
@@ -197,6 +198,33 @@ pub(crate) fn s3_backups_expire_and_restore_into_a_new_cluster(
     ensure!(ends_with(&new, &["backup", "verify", &name], 3)?.contains("truncated"));
     s3.process.0.kill()?;
     ends_with(&new, &["backup", "verify", &name], 1)?;
+    running.stop()
+}
+
+pub(crate) fn s3_message_backup_restores_into_a_new_cluster(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    const MESSAGES: u64 = 10_000;
+    let mut s3 = Service::start(system::free_port()?)?;
+    system::until("the bucket", LIMIT, || {
+        Ok(s3.request("PUT", "", "")?.is_some() || s3.request("PUT", "/probe", "x")?.is_some())
+    })?;
+    let old = node(context, "s3-messages-old", s3.port, SECRET)?;
+    let running = old.start()?;
+    fill(runtime, &old, "q", 0..MESSAGES)?;
+    back_up(&old)?;
+    let (name, totals) = back_up(&old)?;
+    ensure!(totals["added_bytes"] == 0, "{totals}");
+    running.kill()?;
+
+    let new = node(context, "s3-messages-new", s3.port, SECRET)?;
+    let running = new.start()?;
+    done(&new, &["backup", "verify", &name])?;
+    done(&new, &["backup", "restore", &name])?;
+    s3.process.0.kill()?;
+    ends_with(&new, &["backup", "create", "--messages"], 1)?;
+    ensure!(drain(runtime, &new, "q")?.into_iter().eq(0..MESSAGES));
     running.stop()
 }
 

@@ -14,6 +14,7 @@ use crate::client::{has_priorities, is_passing};
 use crate::policies::Policy;
 use crate::rng::Rng;
 
+mod backups;
 mod dead_letter_reasons;
 mod dead_letters;
 mod delays_and_duplicates;

@@ -27,6 +27,7 @@ use crate::trace::Trace;
 use crate::world::{Figures, Report};
 
 mod backlog;
+mod backup;
 mod clients;
 mod faults;
 mod heal;
@@ -108,6 +109,8 @@ struct Cluster {
     has_small_disks: bool,
     /// Since when nothing is in the way of an answer, and how many confirms there were by then.
     calm_since: Option<(u64, u64)>,
+    takes_backups: bool,
+    backup: Option<backup::Backup>,
     over: bool,
 }
 
@@ -191,6 +194,8 @@ impl Cluster {
             heals: false,
             has_small_disks: false,
             calm_since: None,
+            takes_backups: seed.is_multiple_of(backup::ONE_SEED_IN),
+            backup: None,
             over: false,
             rng,
         };
@@ -256,6 +261,7 @@ impl Cluster {
             };
             self.pass(micros);
             self.stir();
+            self.back_up(true);
             self.strike();
             self.end_faults();
             self.watch();
@@ -315,6 +321,7 @@ impl Cluster {
         }
         let moved = self.clients_move();
         self.operate();
+        self.back_up(false);
         self.watch_roles();
         self.tell_messages();
         moved

@@ -1,6 +1,7 @@
 //! A simulated node: the real lane, topology and sessions, without threads, sockets or files. The
 //! simulator steps these parts in any order.
 
+mod backup;
 mod driver;
 mod peers;
 mod policy;
@@ -110,6 +111,7 @@ pub struct Node {
     damaged: Vec<Damage>,
     /// Sessions whose consumer held a message for too long.
     overdue: Vec<SessionId>,
+    backup_events: Vec<Event>,
     directory: Directory,
     /// Nodes that there is a way to.
     reachable: BTreeSet<NodeId>,
@@ -189,6 +191,7 @@ impl Node {
             foreign: Vec::new(),
             damaged: Vec::new(),
             overdue: Vec::new(),
+            backup_events: Vec::new(),
             directory: Directory::default(),
             reachable: BTreeSet::new(),
             gone: UnreachableNodes::default(),

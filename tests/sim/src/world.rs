@@ -61,6 +61,8 @@ pub struct Figures {
     pub renewals: u64,
     /// Checks of the disk alarm that found publishers blocked.
     pub disk_alarms: u64,
+    /// Message backups that were completed and had to contain a message.
+    pub backups: u64,
     /// Clients that were told that definitions cannot be changed at the moment.
     pub unavailable: u64,
     /// Publishes to queues with names of the server's, and those of them that must have found them.
@@ -88,6 +90,7 @@ impl Figures {
         self.losses += other.losses;
         self.renewals += other.renewals;
         self.disk_alarms += other.disk_alarms;
+        self.backups += other.backups;
         self.unavailable += other.unavailable;
     }
 }

@@ -9,7 +9,7 @@ pub(super) const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "warren.backup.folder",
                 "",
-                "The directory for definitions backups. Default: `backups` in the data directory.",
+                "The directory for backups. Default: `backups` in the data directory.",
             ),
             (
                 "warren.backup.time",
@@ -20,6 +20,22 @@ pub(super) const SECTIONS: &[(&str, &[Row])] = &[
                 "warren.backup.keep_days",
                 "30",
                 "The number of days to keep backups.",
+            ),
+            (
+                "warren.backup.messages",
+                "false",
+                "Include [messages](../operate/message-backups.md) in the daily backup.",
+            ),
+            (
+                "warren.backup.rate",
+                "64MiB",
+                "The bytes of messages per second that a backup reads. `0` removes the limit.",
+            ),
+            (
+                "warren.backup.encryption_key",
+                "",
+                "[Encrypts](../operate/backups.md#encryption) backups. Further keys, separated by \
+                 spaces or line breaks, decrypt earlier backups.",
             ),
             (
                 "warren.backup.s3.url",

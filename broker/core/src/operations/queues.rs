@@ -241,6 +241,7 @@ impl Step<'_, '_> {
             | Reply::Purged { .. }
             | Reply::Recalled
             | Reply::Pending { .. }
+            | Reply::Backup(_)
             | Reply::Messages(_) => 0,
         };
         Ok(self.remove_queue(queue, messages))

@@ -10,15 +10,16 @@ use warren_cluster_core::machine::{ApplyMeta, Context, Malformed};
 use super::command::WhenFull;
 use crate::definitions::LOSSLESS_SINCE;
 use crate::discards::Discard;
-use crate::ids::{Holder, MessageId, QueueId};
+use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::message;
 use crate::shard::queue::Queue;
 use crate::shard::queue::options::UndeliveredMark;
 
 use super::Shard;
+use super::backup::Leaving;
 use super::command::id_runs::{CountedRuns, Runs};
 use super::command::{self, Bounds, Command, Create, Purge, Queues};
-use super::effect::Effect;
+use super::effect::{DeathReason, Effect};
 use super::reader::Reader;
 
 /// A message on its way into queues.
@@ -95,19 +96,25 @@ impl Shard {
                 Command::HandedOut { queue, below } => self.note_handed_out(queue, below, context),
                 Command::Dead(dead) => self.apply_dead(dead, meta.time, context),
                 Command::TurnAway { queue, message } => {
-                    let place = place_of(meta, &reader, message);
-                    self.turn_away(queue, (place, message.len()), meta.time, context);
+                    let body = (place_of(meta, &reader, message), message.len());
+                    self.turn_away(queue, body, (DeathReason::MaxLength, meta.time), context);
                 }
-                Command::Barrier { session, token } => {
-                    let told = self.leader.is_here();
-                    let told = told.then_some(Effect::Settled { session, token });
-                    context.effects.extend(told);
+                Command::Backup(command) => {
+                    let place = place_of(meta, &reader, command.message());
+                    self.apply_backup(command, (place, meta.time), context);
                 }
+                Command::Barrier { session, token } => self.pass_barrier(session, token, context),
             }
         }
         match reader.is_empty() {
             true => Ok(()),
             false => Err(reader.malformed("unexpected bytes after the last command")),
+        }
+    }
+
+    fn pass_barrier(&self, session: SessionId, token: Token, context: &mut Context<'_, Effect>) {
+        if self.leader.is_here() {
+            context.effects.push(Effect::Settled { session, token });
         }
     }
 
@@ -173,25 +180,7 @@ impl Shard {
                 epoch,
                 context.bodies,
             );
-            if let Some(expiry) = expiry {
-                self.leader.expiring(slot, id, expiry);
-            }
-            if slot.queue.options.is_some() {
-                if let Some(delivery) = &mut slot.delivery {
-                    delivery.add_bytes(&slot.queue, id);
-                }
-                if self.leader.is_here() {
-                    self.leader.check_length(slot);
-                }
-            }
-            if let Some(delivery) = &mut slot.delivery {
-                if band != 0 {
-                    delivery.outranks(id, &slot.queue, band);
-                }
-                if delivery.wants() {
-                    self.leader.activate(at, delivery);
-                }
-            }
+            self.leader.enqueued((at, slot), id, (expiry, band));
         }
     }
 
@@ -223,6 +212,12 @@ impl Shard {
             self.tally.count_deletion(&slot.queue);
         }
         self.letters.forget(queue);
+        self.backup.forget_restores(queue);
+        for leaving in [Leaving::Living, Leaving::Unrouted] {
+            let leaving = (leaving, self.saving.epoch());
+            self.backup
+                .keep((&slot.queue, 0..=u64::MAX), leaving, context);
+        }
         slot.queue.release_all(context.bodies);
         slot.queue.bury_unrouted(context.bodies);
         slot.queue.closed = true;
@@ -290,6 +285,9 @@ impl Shard {
         };
         for (first, last) in runs.iter() {
             self.saving.before(&mut slot.queue, first..=last, context);
+            let leaving = (Leaving::Living, self.saving.epoch());
+            self.backup
+                .keep((&slot.queue, first..=last), leaving, context);
             let delivery = &mut slot.delivery;
             let sessions = &mut self.leader.sessions;
             slot.queue.remove(first..=last, context.bodies, |message| {
@@ -332,6 +330,9 @@ impl Shard {
             if first < end {
                 let ids = first..=end - 1;
                 self.saving.before(&mut slot.queue, ids.clone(), context);
+                let leaving = (Leaving::Living, self.saving.epoch());
+                self.backup
+                    .keep((&slot.queue, ids.clone()), leaving, context);
                 let delivery = &mut slot.delivery;
                 let sessions = &mut self.leader.sessions;
                 slot.queue.remove(ids, context.bodies, |message| {

@@ -55,6 +55,8 @@ const SEEN: u8 = 9;
 const UPGRADED: u8 = 10;
 /// The newest dead letter that a queue has taken from a shard.
 const TAKEN: u8 = 11;
+/// The start of a chunk of the backup state, which takes the record tag 12.
+pub(super) const BACKUP_CHUNK: [u8; 2] = [VERSION, 12];
 
 /// Entries of one such record.
 const SEEN_AT_ONCE: usize = 1000;
@@ -510,8 +512,10 @@ fn write_block((tag, queue): (u8, QueueId), block: &Block<MessageRef>, chunk: &m
     }
 }
 
-fn read_block(tag: u8, slots: &mut Slots, reader: &mut Reader<'_>) -> Result<(), Malformed> {
-    let id = QueueId(reader.u64()?);
+/// Reads a block's number and its messages.
+pub(super) fn read_references(
+    reader: &mut Reader<'_>,
+) -> Result<(u64, Vec<MessageRef>), Malformed> {
     let number = reader.u64()?;
     let live = reader.u16()?;
     let bytes = reader.take(usize::from(live) * ENCODED_BYTES)?;
@@ -531,6 +535,12 @@ fn read_block(tag: u8, slots: &mut Slots, reader: &mut Reader<'_>) -> Result<(),
     if number > u64::MAX / BLOCK_IDS - 1 {
         return Err(reader.malformed("block beyond the last id"));
     }
+    Ok((number, messages))
+}
+
+fn read_block(tag: u8, slots: &mut Slots, reader: &mut Reader<'_>) -> Result<(), Malformed> {
+    let id = QueueId(reader.u64()?);
+    let (number, messages) = read_references(reader)?;
     let queue = present(slots, id);
     let inserted = if tag == DEAD_BLOCK {
         queue.insert_dead(number, messages)
@@ -580,6 +590,7 @@ impl Shard {
         write_configured(self.configured, out);
         self.letters.encoded().for_each(|letter| out.extend(letter));
         out.extend(self.letters.encoded_taken().flatten());
+        self.backup.dump(out);
         for id in self.slots.ids() {
             let Some(slot) = self.slots.get(id) else {
                 continue;

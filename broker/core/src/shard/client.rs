@@ -128,6 +128,14 @@ impl QueueClient {
         }
     }
 
+    fn credit(&mut self, (queue, holder): (QueueId, Holder), messages: u32, bytes: u64) {
+        let holding = self.holders.get_mut(&key(queue, holder));
+        if let Some(attach) = holding.and_then(|holding| holding.consumer.as_mut()) {
+            attach.window.messages = attach.window.messages.saturating_add(messages);
+            attach.window.bytes = attach.window.bytes.saturating_add(bytes);
+        }
+    }
+
     fn holder_gone(&mut self, seq: Seq, queue: QueueId, holder: Holder) {
         self.forget_questions(holder);
         let holding = self.holders.remove(&key(queue, holder));
@@ -363,6 +371,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Count { asker, token, .. }
             | Input::CountPending { asker, token, .. }
             | Input::CountDemand { asker, token, .. }
+            | Input::Backup { asker, token, .. }
             | Input::Recall { asker, token, .. } => self.ask(*asker, *token, &input),
             Input::SettleBarrier { session, token } => self.ask(*session, *token, &input),
             Input::Gone { queue, holder } => self.holder_gone(seq, *queue, *holder),
@@ -372,13 +381,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 holder,
                 messages,
                 bytes,
-            } => {
-                let holding = self.holders.get_mut(&key(*queue, *holder));
-                if let Some(attach) = holding.and_then(|holding| holding.consumer.as_mut()) {
-                    attach.window.messages = attach.window.messages.saturating_add(*messages);
-                    attach.window.bytes = attach.window.bytes.saturating_add(*bytes);
-                }
-            }
+            } => self.credit((*queue, *holder), *messages, *bytes),
             Input::Settle(settle) => self.settle(seq, settle),
         }
         input
@@ -576,6 +579,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Count { asker, token, .. }
             | Input::CountPending { asker, token, .. }
             | Input::CountDemand { asker, token, .. }
+            | Input::Backup { asker, token, .. }
             | Input::Recall { asker, token, .. } => Some(Effect::Reply {
                 asker,
                 token,

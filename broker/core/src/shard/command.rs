@@ -17,6 +17,7 @@ use warren_cluster_core::rows::Version;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::message::{self, MessageParts};
 
+use super::backup::{self, BackupCommand};
 use super::command::id_runs::{CountedRuns, Runs, encode_counted, encode_runs};
 use super::queue::dead::DeathReason;
 use super::reader::Reader;
@@ -39,6 +40,7 @@ const TURN_AWAY: u8 = 15;
 const HANDED_OUT: u8 = 16;
 const UPGRADE: u8 = 17;
 const ARRIVED_AT_QUEUE: u8 = 18;
+pub(super) const BACKUP: u8 = 19;
 
 const TTL: u8 = 1;
 const LETTER: u8 = 2;
@@ -179,6 +181,7 @@ pub enum Command<'a> {
         token: Token,
     },
     Dead(DeadCommand<'a>),
+    Backup(BackupCommand<'a>),
     /// Later commands are applied by the rules of this cluster version.
     Upgrade {
         version: u32,
@@ -568,6 +571,7 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
         UPGRADE => Command::Upgrade {
             version: reader.u32()?,
         },
+        BACKUP => Command::Backup(backup::decode(reader)?),
         tag @ (DIE | POST | ARRIVED | ARRIVED_AT_QUEUE) => Command::Dead(decode_dead(tag, reader)?),
         _ => return Err(reader.malformed("unknown command")),
     })

@@ -110,6 +110,7 @@ pub enum Reply {
     /// What the queue has is where it was wanted.
     Recalled,
     Messages(Box<MessagePage>),
+    Backup(Box<super::backup::Response>),
 }
 
 /// An effect of a queue shard. They may be lost with the leader; each can be asked for again.

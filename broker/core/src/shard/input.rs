@@ -191,6 +191,12 @@ pub enum Input {
         asker: SessionId,
         token: Token,
     },
+    /// Answered by `Reply::Backup`. Needs cluster version 3.
+    Backup {
+        query: Box<super::backup::Query>,
+        asker: SessionId,
+        token: Token,
+    },
     /// Answered by `Reply::Counts`.
     Count {
         queue: QueueId,
@@ -283,6 +289,7 @@ impl Input {
             Self::Attach(attach) => Some(attach.queue),
             Self::Settle(settle) => Some(settle.queue),
             Self::SettleBarrier { .. }
+            | Self::Backup { .. }
             | Self::SessionGone { .. }
             | Self::Post { .. }
             | Self::PutOff { .. }
@@ -318,6 +325,7 @@ impl Input {
             | Self::Count { asker, .. }
             | Self::CountPending { asker, .. }
             | Self::CountDemand { asker, .. }
+            | Self::Backup { asker, .. }
             | Self::Recall { asker, .. } => Some(*asker),
             Self::SettleBarrier { session, .. } | Self::SessionGone { session } => Some(*session),
         }

@@ -18,6 +18,7 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::delivery::{Counter, Delivery, RESERVE_AHEAD, ServeContext, Sessions};
 
 use super::Shard;
+use super::backup::Serving;
 use super::browse::Listing;
 use super::claims::Barrier;
 use super::command::{self, Create};
@@ -68,6 +69,7 @@ pub(super) struct Leader {
     pub(super) recalls: Vec<HistoryReplay>,
     /// One for each operator who waits for it.
     pub(super) listings: Vec<Listing>,
+    pub(super) backup: Serving,
     pub(super) heads: HeadTimestamps,
     pub(super) attempts: BTreeMap<QueueId, Attempts>,
     pub(super) let_in: Admitted,
@@ -100,8 +102,38 @@ impl Leader {
         !self.active.is_empty()
     }
 
+    /// A message was put into the queue.
+    // This runs for each message.
+    #[inline(always)]
+    pub(super) fn enqueued(
+        &mut self,
+        (at, slot): (u32, &mut Slot),
+        id: u64,
+        (expiry, band): (Option<Time>, u8),
+    ) {
+        if let Some(expiry) = expiry {
+            self.expiring(slot, id, expiry);
+        }
+        if slot.queue.options.is_some() {
+            if let Some(delivery) = &mut slot.delivery {
+                delivery.add_bytes(&slot.queue, id);
+            }
+            if self.is_here() {
+                self.check_length(slot);
+            }
+        }
+        if let Some(delivery) = &mut slot.delivery {
+            if band != 0 {
+                delivery.outranks(id, &slot.queue, band);
+            }
+            if delivery.wants() {
+                self.activate(at, delivery);
+            }
+        }
+    }
+
     /// A message that expires was put into the queue.
-    pub(super) fn expiring(&mut self, slot: &mut Slot, message: u64, expiry: Time) {
+    fn expiring(&mut self, slot: &mut Slot, message: u64, expiry: Time) {
         if !self.is_here() {
             return;
         }
@@ -284,6 +316,7 @@ impl Shard {
             self.forward(context);
             self.send_copies(context);
             self.list_messages(context);
+            self.serve_backup(context);
         }
         self.leader.wake = self.next_wake(context.now);
         for (session, token) in std::mem::take(&mut self.leader.barriers) {
@@ -391,6 +424,11 @@ impl Shard {
             Input::Count { .. } | Input::CountPending { .. } | Input::CountDemand { .. } => {
                 self.answer_count(&input, context);
             }
+            Input::Backup {
+                query,
+                asker,
+                token,
+            } => self.leader.backup.push(query, asker, token),
             Input::ReadHeads(queues) => self.read_heads(&queues, context),
             Input::Recall { .. } => self.recall(input, context),
             Input::SessionGone { session } => self.session_gone(session, true, context),

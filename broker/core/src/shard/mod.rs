@@ -17,6 +17,7 @@
 //! # Features
 //!
 //! - Acknowledgements and requeueing: `delivery/settling.rs`, `delivery/requeued.rs`
+//! - Backups and restores of messages: `backup/`
 //! - Browsing and discarding messages: `browse.rs`
 //! - Consumer timeout: `delivery/consumer_timeout.rs`
 //! - Corrupt message bodies: `delivery/quarantine.rs`
@@ -35,6 +36,7 @@
 //! - Statistics: `stats.rs`
 
 mod apply;
+pub mod backup;
 mod browse;
 mod checkpoint;
 mod claims;
@@ -109,6 +111,7 @@ pub struct Shard {
     slots: Slots,
     gone: DeletedQueues,
     letters: Outbox,
+    backup: backup::BackupState,
     leader: Leader,
     /// Batches of dead letters that this process has sent: none has the number of another.
     batches: u32,
@@ -126,6 +129,7 @@ impl Shard {
             slots: Slots::default(),
             gone: DeletedQueues::default(),
             letters: Outbox::default(),
+            backup: backup::BackupState::default(),
             batches: 0,
             leader: Leader::default(),
             saving: CheckpointState::default(),
@@ -271,17 +275,24 @@ impl Machine for Shard {
         let queues = self.slots.len() as u64;
         let small = (&self.gone, &self.letters, self.configured);
         self.saving.begin(queues, small, out);
+        self.backup.checkpoint_begin(out);
     }
 
     fn checkpoint_step(&mut self, budget: usize, out: &mut dyn CheckpointWriter) -> bool {
-        self.saving.step(&mut self.slots, budget, out)
+        let epoch = self.saving.epoch();
+        !self.backup.checkpoint_step((epoch, budget), out)
+            && self.saving.step(&mut self.slots, budget, out)
     }
 
     fn checkpoint_abort(&mut self) {
         self.saving.abort();
+        self.backup.checkpoint_abort();
     }
 
     fn restore(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
+        if let Some(chunk) = chunk.strip_prefix(&checkpoint::BACKUP_CHUNK) {
+            return self.backup.read_chunk(chunk);
+        }
         let Self {
             saving,
             slots,
@@ -295,6 +306,7 @@ impl Machine for Shard {
 
     fn restored(&mut self) -> Result<(), Malformed> {
         self.saving.restored(&mut self.slots)?;
+        self.backup.check_complete()?;
         for slot in self.slots.iter_mut() {
             slot.queue.restored();
         }
@@ -305,17 +317,15 @@ impl Machine for Shard {
         for slot in self.slots.iter() {
             slot.queue.retain_all(bodies);
         }
+        self.backup.retain_all(bodies);
     }
 
     fn live_ranges(&self) -> Vec<(u64, RangeInclusive<u64>)> {
-        let ranges = self.slots.iter().flat_map(|slot| slot.queue.live_ranges());
-        ranges.collect()
+        self.ranges_with_snapshot()
     }
 
     fn live(&self, key: u64, ids: RangeInclusive<u64>, out: &mut Vec<LiveRef>) {
-        if let Some(slot) = self.slots.get(QueueId(key)) {
-            slot.queue.live(ids, out);
-        }
+        self.live_with_snapshot(QueueId(key), ids, out);
     }
 
     fn relocate(
@@ -326,6 +336,7 @@ impl Machine for Shard {
         to: BodyLocation,
         bodies: &mut dyn Bodies,
     ) {
+        self.backup.relocate((QueueId(key), id), (from, to), bodies);
         if let Some(slot) = self.slots.get_mut(QueueId(key)) {
             slot.queue.relocate(id, from, to, bodies);
             let dead = slot.queue.dead().and_then(|dead| dead.messages.get(id));

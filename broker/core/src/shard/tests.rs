@@ -6,10 +6,12 @@ use warren_cluster_core::machine::{Bodies, Machine};
 
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
+use super::backup::Step;
 use super::input::{Attach, Input, QueueConfig, Settle, Verdict, Window};
 use super::rig::Rig;
 use super::{Shard, ShardOptions};
 
+mod backup;
 mod browse;
 mod configure;
 mod dead_letters;
@@ -53,6 +55,7 @@ enum Action {
     Purge {
         queue: u8,
     },
+    Backup(Step),
     Commit,
     Begin,
     Slice {
@@ -74,6 +77,8 @@ fn step() -> impl Strategy<Value = Action> {
         4 => (queue.clone(), 0u16..3000, prop_oneof![0u16..9, Just(900u16)], any::<bool>())
             .prop_map(|(queue, first, more, ack)| Action::Settle { queue, first, more, ack }),
         1 => queue.prop_map(|queue| Action::Purge { queue }),
+        3 => prop::sample::select(vec![Step::Begin, Step::Begin, Step::Cut, Step::Release])
+            .prop_map(Action::Backup),
         5 => Just(Action::Commit),
         1 => Just(Action::Begin),
         4 => (1u32..40_000).prop_map(|budget| Action::Slice { budget }),
@@ -144,6 +149,7 @@ fn play(rig: &mut Rig, attached: &mut u32, step: &Action) {
             asker,
             token,
         }),
+        Action::Backup(step) => backup::offer_step(rig, step, 1),
         Action::Commit => rig.commit(),
         Action::Begin | Action::Slice { .. } => {}
     }
@@ -223,7 +229,7 @@ proptest! {
     #[test]
     fn any_chunk_is_read_or_refused(
         bytes in prop::collection::vec(any::<u8>(), 0..200),
-        tag in 0u8..5,
+        tag in 0u8..13,
     ) {
         let mut shard = Shard::new(ShardOptions::of(ShardId(1)));
         let _ = shard.restore(&[&[1, tag][..], &bytes].concat());

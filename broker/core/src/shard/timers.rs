@@ -226,10 +226,13 @@ impl Shard {
         let round = self.leader.rounds.first();
         let retry = self.leader.retries.first();
         let reserved = self.leader.reserved.deadline();
-        [due, unused, served, refused, again, round, retry, reserved]
-            .into_iter()
-            .flatten()
-            .min()
+        let backup = self.leader.backup.deadline();
+        [
+            due, unused, served, refused, again, round, retry, reserved, backup,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Lets messages of the queue go that have expired or are too many; notes when there are more.

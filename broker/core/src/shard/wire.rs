@@ -61,6 +61,7 @@ const COUNT_PENDING: u8 = 17;
 const BROWSE: u8 = 18;
 /// Since cluster version 3.
 const COUNT_DEMAND: u8 = 19;
+const BACKUP: u8 = 20;
 
 /// Appends an input for a leader elsewhere.
 ///
@@ -108,7 +109,9 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
         | Input::Count { .. }
         | Input::CountDemand { .. }
         | Input::CountPending { .. } => put_question(input, out),
-        Input::List { .. } | Input::Discard { .. } => messages::put_question(input, out),
+        Input::List { .. } | Input::Discard { .. } | Input::Backup { .. } => {
+            messages::put_question(input, out);
+        }
         Input::Recall {
             queue,
             to,
@@ -305,6 +308,7 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
     Ok(match kind {
         CLOSE | PURGE | COUNT | COUNT_PENDING | COUNT_DEMAND => question(kind, reader)?,
         LIST | BROWSE | DISCARD => messages::question(kind, reader)?,
+        BACKUP => messages::backup_query(reader)?,
         DETACH | GONE | CREDIT | GET => of_holder(kind, reader)?,
         ATTACH | ATTACH_TIMED => Input::Attach(attach(kind == ATTACH_TIMED, reader)?),
         SETTLE => Input::Settle(settle(reader)?),
@@ -630,6 +634,7 @@ fn put_reply(reply: &Reply, out: &mut impl BufMut) {
         Reply::InUse => out.put_u8(4),
         Reply::NotEmpty => out.put_u8(5),
         Reply::Recalled => out.put_u8(6),
+        Reply::Backup(_) => out.put_u8(10),
         Reply::Messages(page) => {
             out.put_u8(if messages::has_contents(page) { 9 } else { 7 });
             messages::put_page(page, out);
@@ -772,6 +777,7 @@ fn reply(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Reply, Malformed> {
             bytes: reader.u64()?,
         },
         9 => Reply::Messages(Box::new(messages::page_with_contents(reader, whole)?)),
+        10 => Reply::Backup(Box::new(super::backup::wire::response(reader, whole)?)),
         _ => return Err(reader.malformed("unknown reply")),
     })
 }

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tonic::Status;
-use warren_broker_core::interchange::parse;
 use warren_broker_core::interchange::plan::Action;
+use warren_broker_core::interchange::{Definitions, parse};
 use warren_runtime::audit::{self, Event};
-use warren_runtime::backup::{self, Info, peers};
+use warren_runtime::backup::{self, Info, Selection, peers};
 use warren_runtime::cluster;
 use warren_runtime::exclusive_job::{ExclusiveJob, Held};
 use warren_runtime::import::{self, ImportError, ImportOptions, Step};
@@ -29,6 +29,7 @@ use crate::route::Schema::{self, Boolean, Map, Text};
 /// The limit is per action, so that many creations cannot hide a deletion.
 const ENTRIES_PER_ACTION: usize = 1000;
 const OPTIONS: [(&str, Schema); 2] = [("dry_run", Boolean), ("prune", Boolean)];
+pub(super) const SELECTION: [(&str, Schema); 3] = [("vhost", Text), ("queue", Text), ("to", Text)];
 
 described! {
     struct Backups {
@@ -36,6 +37,7 @@ described! {
         missing: Vec<MissingNode>,
         bucket: Option<String>,
         daily_at: Option<String>,
+        daily_with_messages: bool,
         keep_days: u64,
     }
 
@@ -47,6 +49,15 @@ described! {
         fault: Option<String>,
         other_cluster: bool,
         nodes: Vec<String>,
+        encrypted: bool,
+        messages: Option<BackupMessages>,
+    }
+
+    struct BackupMessages {
+        count: u64,
+        queues: u64,
+        bytes: u64,
+        added_bytes: u64,
     }
 
     struct BackupCheck {
@@ -79,13 +90,15 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get("/api/backups", Administrator, "The backups of all nodes", list)
             .gives(&Backups::SCHEMA),
-        Route::post("/api/backups", Administrator, "Creates a backup", create)
+        Route::post("/api/backups", Administrator, "Creates a backup of the definitions", create)
             .gives(&Backup::SCHEMA),
-        Route::post("/api/backups/{name}/verify", Administrator, "Verifies a backup", verify)
+        Route::post("/api/backups/{name}/verify", Administrator,
+            "Verifies a backup without reading its messages", verify)
             .gives(&BackupCheck::SCHEMA),
         Route::post("/api/backups/{name}/restore", Administrator,
-            "Restores a backup and reports the changes", restore)
-            .query(&OPTIONS).gives(&ImportReport::SCHEMA),
+            "Restores a backup's definitions and reports the changes", restore)
+            .query(&OPTIONS).query(&SELECTION).query(&[("without_links", Boolean)])
+            .gives(&ImportReport::SCHEMA),
         Route::post("/api/imports", Administrator,
             "Imports a definitions file and reports the changes", import_file)
             .query(&OPTIONS).query(&[("vhost", Text)]).takes(&Map).gives(&ImportReport::SCHEMA)
@@ -102,6 +115,13 @@ fn show(info: Info, nodes: Vec<String>) -> Backup {
         fault: info.fault,
         other_cluster: info.is_foreign,
         nodes,
+        encrypted: info.is_encrypted,
+        messages: info.messages.map(|it| BackupMessages {
+            count: it.count,
+            queues: it.queues,
+            bytes: it.bytes,
+            added_bytes: it.added_bytes,
+        }),
     }
 }
 
@@ -122,6 +142,7 @@ async fn list(call: Call) -> Answer {
         daily_at: config
             .time
             .map(|it| format!("{:02}:{:02}", it.minutes / 60, it.minutes % 60)),
+        daily_with_messages: backups.has_daily_messages(),
         keep_days: config.keep_days.into(),
     };
     answer::object(&call, &backups)
@@ -150,30 +171,36 @@ async fn verify(call: Call) -> Answer {
     answer::object(&call, &BackupCheck { faults })
 }
 
-fn failed(error: backup::Error) -> Error {
-    use backup::Error::{Busy, Damaged, Name, Unknown};
+pub(super) fn failed(error: backup::Error) -> Error {
+    use backup::Error::{Busy, Damaged, Invalid, Key, Name, Unknown};
     match error {
         Name { .. } | Unknown { .. } => Error::missing(error.to_string()),
-        Busy(_) | Damaged { .. } => Error::conflict(error.to_string()),
+        Busy(_) | Damaged { .. } | Key(_) => Error::conflict(error.to_string()),
+        Invalid(_) => Error::bad_request(error.to_string()),
         other => Error::unavailable(other.to_string()),
     }
 }
 
 /// The query is parsed strictly, because a misspelt `dry_run` must not start a real import.
-fn options(call: &Call, resets: bool) -> Result<ImportOptions, Error> {
+pub(super) fn flag(call: &Call, name: &str) -> Result<bool, Error> {
     let is_known = |key: &str| key == "escaped" || call.route.query.iter().any(|it| it.0 == key);
     if let Some((key, _)) = call.query.iter().find(|(key, _)| !is_known(key)) {
         return Err(Error::bad_request(format!(
             "unknown query parameter '{key}'"
         )));
     }
-    let flag = |name| {
-        call.parsed(name, "true or false")
-            .map(Option::unwrap_or_default)
-    };
+    Ok(call.parsed(name, "true or false")?.unwrap_or_default())
+}
+
+pub(super) fn selection(call: &Call) -> Result<Selection, Error> {
+    let [vhost, queue, to] = SELECTION.map(|(name, _)| call.option(name).unwrap_or_default());
+    Selection::new(vhost, queue, to).map_err(failed)
+}
+
+fn options(call: &Call, resets: bool) -> Result<ImportOptions, Error> {
     Ok(ImportOptions {
-        dry_run: flag("dry_run")?,
-        prune: flag("prune")?,
+        dry_run: flag(call, "dry_run")?,
+        prune: flag(call, "prune")?,
         resets,
         strict: false,
     })
@@ -181,33 +208,32 @@ fn options(call: &Call, resets: bool) -> Result<ImportOptions, Error> {
 
 async fn restore(call: Call) -> Answer {
     let (name, options) = (call.text("name")?, options(&call, true)?);
+    let (selection, without_links) = (selection(&call)?, flag(&call, "without_links")?);
     if !options.dry_run {
         audit::describe(Event::new("backup", "restore").name(name));
     }
     let _held = exclusive(&call, &call.broker.imports, "a restore")?;
     let backups = backup::Backups::of(&call.broker);
-    let file = peers::read(&backups, name).await.map_err(failed)?;
-    run(&call, file, None, options).await
+    let all = read(peers::read(&backups, name).await.map_err(failed)?, None).await?;
+    let selected = selection.apply(all, (options.prune, without_links), &call.topology());
+    run(&call, selected.map_err(failed)?, options).await
 }
 
 async fn import_file(call: Call) -> Answer {
     let _held = exclusive(&call, &call.broker.imports, "an import")?;
-    let vhost = call
-        .option("vhost")
-        .filter(|it| !it.is_empty())
-        .map(str::to_owned);
-    run(
-        &call,
-        call.body.bytes.clone(),
-        vhost,
-        options(&call, false)?,
-    )
-    .await
+    let options = options(&call, false)?;
+    let vhost = call.option("vhost").filter(|it| !it.is_empty());
+    let definitions = read(call.body.bytes.clone(), vhost.map(str::to_owned)).await?;
+    run(&call, definitions, options).await
 }
 
-async fn run(call: &Call, file: Bytes, vhost: Option<String>, options: ImportOptions) -> Answer {
+async fn read(file: Bytes, vhost: Option<String>) -> Result<Definitions, Error> {
     let parsed = spawn_blocking(move || parse(&file, vhost.as_deref())).await?;
-    let definitions = Arc::new(parsed.map_err(|error| Error::bad_request(error.to_string()))?);
+    parsed.map_err(|error| Error::bad_request(error.to_string()))
+}
+
+async fn run(call: &Call, definitions: Definitions, options: ImportOptions) -> Answer {
+    let definitions = Arc::new(definitions);
     // A real import writes its own audit record.
     audit::pass_over();
     let (listener, steps) = mpsc::channel(1);

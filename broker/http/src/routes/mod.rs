@@ -2,6 +2,7 @@
 
 mod about;
 mod audit_log;
+mod backup_jobs;
 mod backups;
 mod bindings;
 mod browse;
@@ -74,6 +75,7 @@ pub fn all() -> &'static [Route] {
             explain::routes,
             membership::routes,
             backups::routes,
+            backup_jobs::routes,
             audit_log::routes,
             unsupported::routes,
         ];

@@ -32,8 +32,8 @@ async fn verify(node: &Node, name: &str) -> Result<Vec<String>, Status> {
 async fn restore(node: &Node, name: &str, prune: bool) -> Result<Imported, Status> {
     let request = proto::RestoreRequest {
         name: name.to_owned(),
-        dry_run: false,
         prune,
+        ..proto::RestoreRequest::default()
     };
     let answer = client(node).await.restore(request).await?;
     imported(answer.into_inner()).await

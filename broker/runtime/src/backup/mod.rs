@@ -1,5 +1,5 @@
-//! Creates, verifies and lists backups of all definitions. A backup is a directory named
-//! `warren-<cluster>-<UTC time>` with `definitions.json` and `manifest.json`, in a [`Store`].
+//! Creates, verifies and lists backups. A backup is a directory named `warren-<cluster>-<UTC time>`
+//! with `definitions.json` and `manifest.json`, in a [`Store`]. It may also have `messages`.
 //!
 //! Invariants:
 //! - The manifest is written last, after the other files have been read back.
@@ -7,11 +7,15 @@
 //! - Backups of other clusters are never deleted.
 //! - Names from callers are never interpreted as paths.
 
+mod encryption;
+pub mod jobs;
 mod manifest;
+mod messages;
 mod monitor;
 pub mod peers;
 mod read;
 mod schedule;
+mod selection;
 mod stamp;
 mod write;
 
@@ -22,6 +26,9 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tokio::time::Instant;
 use warren_cluster::tls::ClusterId;
 
+pub use self::manifest::Messages;
+use self::messages::Saving;
+pub use self::selection::Selection;
 use crate::broker::Broker;
 use crate::broker::backup_state::BackupState;
 pub use crate::broker::backup_state::Status;
@@ -29,9 +36,9 @@ use crate::exclusive_job::{Busy, ExclusiveJob, Held};
 use crate::lock::lock;
 use crate::storage::{self, Store};
 
-const DEFINITIONS: &str = "definitions.json";
 const FAILED: &str = "warren_backup_failed_total";
 const LAST_SUCCESS: &str = "warren_backup_last_success_timestamp_seconds";
+const LAST_WITH_MESSAGES: &str = "warren_backup_messages_last_success_timestamp_seconds";
 const DAY_MS: u64 = 24 * 3_600_000;
 const SCHEDULE: &str = "the schedule";
 const SCHEDULE_WAIT: Duration = Duration::from_secs(30);
@@ -48,6 +55,9 @@ pub struct Info {
     pub is_foreign: bool,
     /// Why its manifest cannot be read.
     pub fault: Option<String>,
+    #[serde(default)]
+    pub is_encrypted: bool,
+    pub messages: Option<Messages>,
 }
 
 /// Why something cannot be done with backups.
@@ -59,6 +69,13 @@ pub enum Error {
     Unknown { name: String, location: String },
     #[error("{name}: {}", faults.join("; "))]
     Damaged { name: String, faults: Vec<String> },
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    Key(String),
+    /// The shards cannot do their part.
+    #[error("{0}")]
+    Cluster(String),
     #[error(transparent)]
     Storage(#[from] storage::Error),
     #[error(transparent)]
@@ -85,6 +102,10 @@ impl Backups {
     pub fn of(broker: &Arc<Broker>) -> Self {
         describe_counter!(FAILED, "Failed backups.");
         describe_gauge!(LAST_SUCCESS, "Unix time of the last successful backup.");
+        describe_gauge!(
+            LAST_WITH_MESSAGES,
+            "Unix time of the last backup with messages."
+        );
         counter!(FAILED).increment(0);
         Self {
             broker: Arc::clone(broker),
@@ -119,33 +140,43 @@ impl Backups {
         lock(&self.state().status).clone()
     }
 
-    /// Creates a backup, reads it back, and deletes expired ones. The work continues if the caller
-    /// is cancelled.
+    /// Creates a backup of the definitions. The work continues if the caller is cancelled.
     pub async fn create(&self, who: &str) -> Result<Info, Error> {
         let (held, backups) = (self.take_job("a backup", who).await?, self.clone());
         let created = tokio::spawn(async move {
-            let created = backups.write().await;
-            backups.report(&created);
-            if let Ok(info) = &created
-                && let Err(error) = backups.prune(info).await
-            {
-                tracing::warn!(%error, "cannot delete expired backups");
-                backups.state().failed.notify_one();
-            }
-            drop(held);
-            created
+            let _held = held;
+            backups.write_and_prune(None).await
         });
         created.await?
+    }
+
+    /// Writes a backup and reads it back. Then deletes expired backups and unused packs.
+    async fn write_and_prune(&self, messages: Option<Saving<'_>>) -> Result<Info, Error> {
+        let created = self.write(messages).await;
+        self.report(&created);
+        let pruned = match &created {
+            Ok(info) => self.prune(info).await,
+            Err(_) => Ok(()),
+        };
+        if let Err(error) = pruned.and(self.delete_unused_packs().await) {
+            tracing::warn!(%error, "cannot delete expired backups");
+            self.state().failed.notify_one();
+        }
+        created
     }
 
     fn report(&self, created: &Result<Info, Error>) {
         match created {
             Ok(info) => {
                 self.set_newest(Some(info.created_ms));
+                if info.messages.is_some() {
+                    self.set_newest_with_messages(Some(info.created_ms));
+                }
                 tracing::info!(
                     backup = info.name,
                     objects = info.objects,
                     bytes = info.bytes,
+                    messages = info.messages.map(|it| it.count),
                     "backup created"
                 );
             }
@@ -166,6 +197,19 @@ impl Backups {
         if let Some(created_ms) = created_ms {
             gauge!(LAST_SUCCESS).set((created_ms / 1000) as f64);
         }
+    }
+
+    /// The metric exists only with daily message backups, because its alert expects them.
+    fn set_newest_with_messages(&self, created_ms: Option<u64>) {
+        lock(&self.state().status).newest_messages_ms = created_ms;
+        if let Some(created_ms) = created_ms.filter(|_| self.has_daily_messages()) {
+            gauge!(LAST_WITH_MESSAGES).set((created_ms / 1000) as f64);
+        }
+    }
+
+    pub fn has_daily_messages(&self) -> bool {
+        let config = &self.broker.config().backup;
+        config.messages && config.time.is_some()
     }
 
     fn state(&self) -> &BackupState {

@@ -11,9 +11,12 @@ use serde::de::DeserializeOwned;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::NodeId;
 
+use super::jobs::{self, Job, Request};
 use super::{Backups, Error, Info, Status};
 use crate::broker::Broker;
 
+const JOBS: &str = "backup.jobs";
+const START: &str = "backup.start";
 const LIST: &str = "backup.list";
 const READ: &str = "backup.read";
 const STATUS: &str = "backup.status";
@@ -29,7 +32,7 @@ pub struct Catalog {
 
 /// Starts to answer the requests of other nodes.
 pub fn serve(broker: &Arc<Broker>, cluster: &Cluster) {
-    for topic in [LIST, READ, STATUS, VERIFY] {
+    for topic in [JOBS, START, LIST, READ, STATUS, VERIFY] {
         let broker = Arc::downgrade(broker);
         cluster.answer(topic, move |name| {
             let backups = broker.upgrade().map(|it| Backups::of(&it));
@@ -42,14 +45,19 @@ pub fn serve(broker: &Arc<Broker>, cluster: &Cluster) {
     }
 }
 
-async fn respond(backups: &Backups, topic: &str, name: &str) -> anyhow::Result<Bytes> {
+async fn respond(backups: &Backups, topic: &str, text: &str) -> anyhow::Result<Bytes> {
     fn json(value: &impl Serialize) -> anyhow::Result<Bytes> {
         Ok(serde_json::to_vec(value)?.into())
     }
     match topic {
         LIST => json(&backups.list().await?),
-        READ => Ok(backups.read(name).await?),
-        VERIFY => json(&backups.verify(name, "another node").await?),
+        JOBS => json(&jobs::list(backups)),
+        START => {
+            let (request, who): (_, String) = serde_json::from_str(text)?;
+            json(&jobs::start(backups, request, &who).await?)
+        }
+        READ => Ok(backups.read(text).await?),
+        VERIFY => json(&backups.verify(text, "another node").await?),
         _ => json(&backups.status()),
     }
 }
@@ -126,6 +134,43 @@ pub async fn verify(
     })
 }
 
+/// Like [`jobs::start`], but on the node that has the backup.
+pub async fn start(backups: &Backups, request: Request, who: &str) -> Result<Job, Error> {
+    let text = serde_json::json!([&request, who]).to_string();
+    let (cluster, node) = match jobs::start(backups, request, who).await {
+        Err(Error::Unknown { name, location }) => {
+            let owner = owner(backups, &name).await?;
+            owner.ok_or(Error::Unknown { name, location })?
+        }
+        local => return local,
+    };
+    let started = ask(&cluster, node, START, &text).await;
+    started.map_err(|cause| Error::Peer {
+        node: node.0,
+        cause,
+    })
+}
+
+/// The latest jobs of all reachable nodes, newest first.
+pub async fn all_jobs(backups: &Backups) -> Vec<Job> {
+    let others = ask_others::<Vec<Job>>(backups, JOBS).await.into_values();
+    let mut all = Vec::from_iter(others.flatten().flatten().chain(jobs::list(backups)));
+    all.sort_by_key(|it| std::cmp::Reverse(it.started_ms));
+    all
+}
+
+/// The latest jobs of one node.
+pub async fn jobs_of(backups: &Backups, node: NodeId) -> Result<Vec<Job>, Error> {
+    let Some(cluster) = backups.broker.cluster() else {
+        return Ok(jobs::list(backups));
+    };
+    let found = ask(&cluster, node, JOBS, "").await;
+    found.map_err(|cause| Error::Peer {
+        node: node.0,
+        cause,
+    })
+}
+
 async fn owner(backups: &Backups, name: &str) -> Result<Option<(Arc<Cluster>, NodeId)>, Error> {
     let mut all = catalog(backups).await?.backups.into_iter();
     let node = all
@@ -157,8 +202,8 @@ async fn ask<T: DeserializeOwned>(
     cluster: &Cluster,
     node: NodeId,
     topic: &str,
-    name: &str,
+    text: &str,
 ) -> Result<T, String> {
-    let response = cluster.ask(node, topic, name.to_owned().into()).await?;
+    let response = cluster.ask(node, topic, text.to_owned().into()).await?;
     serde_json::from_slice(&response).map_err(|error| error.to_string())
 }

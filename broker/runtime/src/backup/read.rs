@@ -8,16 +8,17 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use warren_broker_core::interchange::{FILE_BYTES_MAX, parse};
 
+use super::encryption::{self, Key};
 use super::manifest::{self, MANIFEST, Manifest};
 use super::write::marked_backup;
-use super::{Backups, DEFINITIONS, Error, Info, stamp};
+use super::{Backups, Error, Info, stamp};
 use crate::background;
-use crate::storage::Kind;
+use crate::storage::{self, Kind};
 
 const CONCURRENT_READS: usize = 8;
 
 /// A part of a backup, or the description of its fault.
-type Checked<T> = Result<Result<T, String>, Error>;
+pub(super) type Checked<T> = Result<Result<T, String>, Error>;
 
 impl Backups {
     /// The backups of all clusters, oldest first.
@@ -29,22 +30,35 @@ impl Backups {
         Ok(found)
     }
 
-    /// Reads a whole backup, and returns its faults.
+    /// Reads a backup and returns its faults. It checks only the lengths of the packs with the
+    /// messages, because reading them takes a [job](super::jobs).
     pub async fn verify(&self, name: &str, who: &str) -> Result<(Info, Vec<String>), Error> {
         let _held = self.take_job("a backup verification", who).await?;
         let manifest = self.existing_manifest(name).await?;
         let info = self.describe(name.to_owned(), &manifest);
-        let fault = match manifest {
-            Ok(manifest) => self.fault_of_definitions(name, manifest).await?,
-            Err(fault) => Some(fault),
+        let faults = match manifest {
+            Ok(manifest) => self.faults_of_files(name, &manifest).await?,
+            Err(fault) => vec![fault],
         };
-        Ok((info, Vec::from_iter(fault)))
+        Ok((info, faults))
+    }
+
+    pub(super) async fn faults_of_files(
+        &self,
+        name: &str,
+        manifest: &Manifest,
+    ) -> Result<Vec<String>, Error> {
+        let mut faults = Vec::from_iter(self.fault_of_definitions(name, manifest).await?);
+        if manifest.messages.is_some() {
+            faults.extend(self.faults_of_message_files(name, manifest).await?);
+        }
+        Ok(faults)
     }
 
     /// The definitions file of a backup whose checksums are correct.
     pub async fn read(&self, name: &str) -> Result<Bytes, Error> {
         let file = match self.existing_manifest(name).await? {
-            Ok(manifest) => self.definitions(name, manifest).await?,
+            Ok(manifest) => self.definitions(name, &manifest).await?,
             Err(fault) => Err(fault),
         };
         file.map_err(|fault| Error::Damaged {
@@ -54,22 +68,35 @@ impl Backups {
     }
 
     /// Finds this cluster's newest backup, and updates the status and the metric.
-    pub(super) async fn refresh_newest(&self) -> Result<Option<u64>, Error> {
-        let (before, mut newest) = (self.status().newest_ms, None);
-        let mut names = self.names().await?;
-        names.sort_by_cached_key(|name| stamp::of_name(name));
-        while let (None, Some(name)) = (newest, names.pop()) {
-            let info = self.info(name).await?.filter(Info::is_ours);
-            // A backup from the future was created while the clock was ahead.
-            newest = info
-                .map(|it| it.created_ms)
-                .filter(|it| *it <= self.now_ms());
-        }
+    pub(super) async fn refresh_newest(&self) -> Result<(), Error> {
+        let (before, newest) = (self.status(), self.newest(|_| true).await?);
+        let newest = newest.map(|it| it.created_ms);
         // A backup that was completed meanwhile may be missing from the list.
-        if self.status().newest_ms == before {
+        if self.status().newest_ms == before.newest_ms {
             self.set_newest(newest);
         }
-        Ok(self.status().newest_ms)
+        if self.has_daily_messages() {
+            let newest = self.newest(|it| it.messages.is_some()).await?;
+            if self.status().newest_messages_ms == before.newest_messages_ms {
+                self.set_newest_with_messages(newest.map(|it| it.created_ms));
+            }
+        }
+        Ok(())
+    }
+
+    /// This cluster's newest backup for which `is_wanted` is true.
+    pub(super) async fn newest(&self, is_wanted: fn(&Info) -> bool) -> Result<Option<Info>, Error> {
+        let mut names = self.names().await?;
+        names.sort_by_cached_key(|name| stamp::of_name(name));
+        while let Some(name) = names.pop() {
+            // A backup from the future was created while the clock was ahead.
+            let counts =
+                |it: &Info| it.is_ours() && it.created_ms <= self.now_ms() && is_wanted(it);
+            if let Some(info) = self.info(name).await?.filter(counts) {
+                return Ok(Some(info));
+            }
+        }
+        Ok(None)
     }
 
     /// The names of backups, without those that are being written or deleted.
@@ -109,10 +136,12 @@ impl Backups {
             objects: read.map_or(0, |it| it.objects),
             is_foreign: read.is_some_and(|it| it.cluster != self.cluster.to_string()),
             fault: manifest.as_ref().err().cloned(),
+            is_encrypted: read.is_some_and(|it| it.key.is_some()),
+            messages: read.and_then(|it| it.messages),
         }
     }
 
-    async fn existing_manifest(&self, name: &str) -> Checked<Manifest> {
+    pub(super) async fn existing_manifest(&self, name: &str) -> Checked<Manifest> {
         if stamp::of_name(name).is_none() {
             let name = name.to_owned();
             return Err(Error::Name { name });
@@ -129,38 +158,63 @@ impl Backups {
         Ok(file.and_then(|it| Manifest::decode(&it)))
     }
 
-    async fn definitions(&self, name: &str, manifest: Manifest) -> Checked<Bytes> {
-        let limit = manifest.bytes_of(DEFINITIONS).max(FILE_BYTES_MAX as u64);
-        let file = self.file(name, DEFINITIONS, limit).await?;
-        let check = move |file: Bytes| manifest.check(DEFINITIONS, &file).map(|()| file);
-        Ok(background::spawn(move || file.and_then(check)).await?)
+    async fn definitions(&self, name: &str, manifest: &Manifest) -> Checked<Bytes> {
+        let key = self.key_of(name, manifest)?;
+        self.listed_file((name, manifest), manifest.definitions(), key)
+            .await
+    }
+
+    /// Reads a file that the manifest lists, compares its checksum and decrypts it.
+    pub(super) async fn listed_file(
+        &self,
+        (name, manifest): (&str, &Manifest),
+        file: &str,
+        key: Option<Key>,
+    ) -> Checked<Bytes> {
+        let limit = manifest.bytes_of(file).max(FILE_BYTES_MAX as u64);
+        let (bytes, sum) = (self.file(name, file, limit).await?, manifest.sum_of(file));
+        let open = move || {
+            let (bytes, sum) = (bytes?, sum?);
+            sum.check(&bytes)?;
+            let opened = encryption::open(key.as_ref(), &sum.name, bytes);
+            opened.ok_or_else(|| format!("{} cannot be decrypted", sum.name))
+        };
+        Ok(background::spawn(open).await?)
     }
 
     /// Checks that the definitions match the manifest and can be imported.
     pub(super) async fn fault_of_definitions(
         &self,
         name: &str,
-        manifest: Manifest,
+        manifest: &Manifest,
     ) -> Result<Option<String>, Error> {
         let file = self.definitions(name, manifest).await?;
         let check = |file: Bytes| {
             let checked = parse(&file, None).and_then(|it| it.check());
-            checked.map_err(|error| format!("{DEFINITIONS} cannot be read: {error}"))
+            checked.map_err(|error| format!("definitions.json cannot be read: {error}"))
         };
         Ok(background::spawn(move || file.and_then(check).err()).await?)
     }
 
     async fn file(&self, name: &str, file: &str, limit: u64) -> Checked<Bytes> {
-        let error = match self.store().get(&format!("{name}/{file}"), limit).await {
-            Ok(bytes) => return Ok(Ok(bytes)),
-            Err(error) => error,
-        };
-        Ok(Err(match error.cause.kind {
-            Kind::Missing => format!("{file} is missing"),
-            Kind::TooLarge => format!("{file} exceeds the limit of {limit} bytes"),
-            Kind::Refused => format!("{file} cannot be read: {}", error.cause.text),
-            Kind::Unavailable => return Err(error.into()),
-        }))
+        match self.store().get(&format!("{name}/{file}"), limit).await {
+            Ok(bytes) => Ok(Ok(bytes)),
+            Err(error) if error.cause.kind == Kind::TooLarge => {
+                Ok(Err(format!("{file} exceeds the limit of {limit} bytes")))
+            }
+            Err(error) => fault_of(file, error).map(Err),
+        }
+    }
+}
+
+/// Describes why a file cannot be read, unless the storage gave no usable response.
+pub(super) fn fault_of(file: &str, error: storage::Error) -> Result<String, Error> {
+    match error.cause.kind {
+        Kind::Missing => Ok(format!("{file} is missing")),
+        Kind::TooLarge | Kind::Refused => {
+            Ok(format!("{file} cannot be read: {}", error.cause.text))
+        }
+        Kind::Unavailable => Err(error.into()),
     }
 }
 

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
+use warren_broker_core::shard::backup::MESSAGE_BACKUPS_SINCE;
 use warren_config::TimeOfDay;
 
-use super::{Backups, DAY_MS, Error, SCHEDULE};
+use super::{Backups, DAY_MS, Error, SCHEDULE, jobs};
 
 /// How often the schedule is checked. It cannot sleep until the time, because clocks are set and
 /// leadership moves.
@@ -20,30 +21,44 @@ pub(super) async fn run(backups: &Backups) {
     };
     let mut period = tokio::time::interval(PERIOD);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut not_before = Instant::now();
+    // The earliest next attempts, with messages and without.
+    let mut not_before = [Instant::now(); 2];
     loop {
         tokio::select! {
             _ = period.tick() => {}
-            () = backups.state().recovered.notified() => not_before = Instant::now(),
+            () = backups.state().recovered.notified() => not_before = [Instant::now(); 2],
         }
-        let now = backups.now_ms();
-        // A backup from the future was created while the clock was ahead.
-        let is_due = |last: Option<u64>| now >= due(last.filter(|it| *it <= now), time);
-        if !backups.broker.leads_definitions()
-            || Instant::now() < not_before
-            || !is_due(backups.status().newest_ms)
-        {
-            continue;
-        }
-        // Another node may have created it. If listing fails, the backup reports the cause.
-        if !is_due(backups.refresh_newest().await.unwrap_or_default()) {
-            continue;
-        }
-        match backups.create(SCHEDULE).await {
-            Ok(_) | Err(Error::Busy(_)) => {}
-            Err(_) => not_before = Instant::now() + RETRY_AFTER,
+        // If the backup with messages fails, the definitions are still saved.
+        for (has_messages, not_before) in [true, false].into_iter().zip(&mut not_before) {
+            if Instant::now() < *not_before || !is_due(backups, has_messages, time) {
+                continue;
+            }
+            // Another node may have created it. If listing fails, the backup reports the cause.
+            let is_listed = backups.refresh_newest().await.is_ok();
+            if is_listed && !is_due(backups, has_messages, time) {
+                continue;
+            }
+            let created = match has_messages {
+                true => jobs::create_on_schedule(backups).await,
+                false => backups.create(SCHEDULE).await.map(drop),
+            };
+            if created.is_err_and(|it| !matches!(it, Error::Busy(_))) {
+                *not_before = Instant::now() + RETRY_AFTER;
+            }
         }
     }
+}
+
+fn is_due(backups: &Backups, has_messages: bool, time: TimeOfDay) -> bool {
+    let (now, status) = (backups.now_ms(), backups.status());
+    let version = backups.broker.topology().cluster_version();
+    let last = match has_messages {
+        true if !backups.has_daily_messages() || version < MESSAGE_BACKUPS_SINCE => return false,
+        true => status.newest_messages_ms,
+        false => status.newest_ms,
+    };
+    // A backup from the future was created while the clock was ahead.
+    backups.broker.leads_definitions() && now >= due(last.filter(|it| *it <= now), time)
 }
 
 /// When the next one is due, in milliseconds since 1970: at once when there is none, else the first

@@ -3,19 +3,31 @@
 //! A marker object therefore exists for as long as either is in progress. A marked directory
 //! without a manifest is not listed, and a later backup of the same cluster deletes it.
 
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use warren_broker_core::interchange::Scope;
+use warren_broker_core::topology::Topology;
 
+use super::encryption::{self, Key};
 use super::manifest::{FileSum, MANIFEST, Manifest};
-use super::{Backups, DAY_MS, DEFINITIONS, Error, Info, stamp};
+use super::messages::{Saving, Snapshot};
+use super::{Backups, DAY_MS, Error, Info, stamp};
 use crate::background;
-use crate::definitions::export;
+use crate::definitions::export_topology;
 use crate::storage::Entry;
 
-/// No backup takes this long, so the node that wrote an older marker has stopped.
+/// A running backup renews its marker, so the node that wrote an older one has stopped.
 const MARKER_LIFE: Duration = Duration::from_millis(DAY_MS);
+
+/// A backup that is being written.
+pub(super) struct Draft {
+    pub(super) name: String,
+    pub(super) manifest: Manifest,
+    pub(super) key: Option<Key>,
+}
 
 /// The backup that a marker named `.part-<cluster id>-<node>-<backup>` refers to.
 pub(super) fn marked_backup(key: &str) -> Option<&str> {
@@ -24,7 +36,38 @@ pub(super) fn marked_backup(key: &str) -> Option<&str> {
 }
 
 impl Backups {
-    pub(super) async fn write(&self) -> Result<Info, Error> {
+    pub(super) async fn write(&self, messages: Option<Saving<'_>>) -> Result<Info, Error> {
+        self.delete_abandoned().await?;
+        let key = self.keys()?.into_iter().next();
+        let snapshot = match messages {
+            Some(_) => Some(Snapshot::take(&self.broker).await?),
+            None => None,
+        };
+        let (created_ms, topology) = match &snapshot {
+            Some(snapshot) => (snapshot.time_ms, Arc::clone(&snapshot.topology)),
+            None => (self.now_ms(), Arc::clone(&self.broker.topology())),
+        };
+        let backups = self.clone();
+        let export = move || backups.export(&topology, created_ms);
+        let (mut manifest, file) = background::spawn(export).await?;
+        manifest.key = key.as_ref().map(|it| it.id.clone());
+        let cluster = stamp::file_name(&manifest.cluster_name);
+        let name = format!("warren-{cluster}-{}", stamp::of_time(created_ms));
+        let marker = self.mark(&name).await?;
+        let draft = Draft {
+            name: name.clone(),
+            manifest,
+            key,
+        };
+        let written = tokio::select! {
+            written = self.write_files(draft, file, snapshot.zip(messages)) => written,
+            never = self.renew_marker(&name) => match never {},
+        };
+        warn_of_leftovers(self.remove_marker(&marker).await);
+        written
+    }
+
+    async fn delete_abandoned(&self) -> Result<(), Error> {
         let entries = self.store().list("").await?;
         for entry in entries.iter().filter(|it| self.is_abandoned(it)) {
             if entry.is_directory {
@@ -35,22 +78,25 @@ impl Backups {
                 warn_of_leftovers(self.remove_marker(&entry.name).await);
             }
         }
-        let backups = self.clone();
-        let (manifest, file) = background::spawn(move || backups.export()).await?;
-        let cluster = stamp::file_name(&manifest.cluster_name);
-        let name = format!("warren-{cluster}-{}", stamp::of_time(manifest.created_ms));
-        let marker = self.mark(&name).await?;
-        let written = self.write_files(&name, manifest, file).await;
-        warn_of_leftovers(self.remove_marker(&marker).await);
-        written
+        Ok(())
     }
 
-    fn export(&self) -> (Manifest, Bytes) {
-        let (created_ms, mut file) = (self.now_ms(), Vec::new());
-        let internal_exchanges = true;
+    /// Keeps other nodes from taking a long backup for abandoned.
+    async fn renew_marker(&self, name: &str) -> Infallible {
+        loop {
+            tokio::time::sleep(MARKER_LIFE / 24).await;
+            if let Err(error) = self.mark(name).await {
+                tracing::warn!(%error, "cannot renew the marker of the running backup");
+            }
+        }
+    }
+
+    fn export(&self, topology: &Topology, created_ms: u64) -> (Manifest, Vec<u8>) {
+        let (mut file, internal_exchanges) = (Vec::new(), true);
         let mut append = |piece: &[u8]| file.extend_from_slice(piece);
-        let exported = export(
+        let exported = export_topology(
             &self.broker,
+            topology,
             Scope::Cluster,
             internal_exchanges,
             &mut append,
@@ -65,47 +111,68 @@ impl Backups {
             created_ms,
             objects: exported.objects,
             notes: exported.notes,
-            files: vec![FileSum::of(DEFINITIONS, &file)],
             ..Manifest::default()
         };
-        (manifest, file.into())
+        (manifest, file)
+    }
+
+    /// Stores a file of the backup, and adds it to the manifest.
+    pub(super) async fn put_file(
+        &self,
+        draft: &mut Draft,
+        (file, contents): (&str, Vec<u8>),
+        key: Option<Key>,
+    ) -> Result<(), Error> {
+        let name = file.to_owned();
+        let seal = move || {
+            let sealed = encryption::seal(key.as_ref(), &name, contents);
+            (FileSum::of(&name, &sealed), sealed)
+        };
+        let (sum, sealed) = background::spawn(seal).await?;
+        draft.manifest.files.push(sum);
+        let path = format!("{}/{file}", draft.name);
+        Ok(self.store().put(&path, sealed.into()).await?)
     }
 
     async fn write_files(
         &self,
-        name: &str,
-        manifest: Manifest,
-        file: Bytes,
+        mut draft: Draft,
+        definitions: Vec<u8>,
+        messages: Option<(Snapshot, Saving<'_>)>,
     ) -> Result<Info, Error> {
-        let damaged = |fault| Error::Damaged {
-            name: name.to_owned(),
-            faults: vec![fault],
-        };
-        let store = self.store();
-        store.put(&format!("{name}/{DEFINITIONS}"), file).await?;
-        if let Some(fault) = self.fault_of_definitions(name, manifest.clone()).await? {
-            return Err(damaged(fault));
+        let (file, key) = (draft.manifest.definitions(), draft.key.clone());
+        self.put_file(&mut draft, (file, definitions), key).await?;
+        if let Some((snapshot, saving)) = messages {
+            self.save_messages(&mut draft, snapshot, saving).await?;
         }
-        let key = format!("{name}/{MANIFEST}");
-        store.put(&key, manifest.encode()).await?;
-        match self.manifest(name).await? {
+        let Draft { name, manifest, .. } = draft;
+        let faults = self.faults_of_files(&name, &manifest).await?;
+        if !faults.is_empty() {
+            return Err(Error::Damaged { name, faults });
+        }
+        let path = format!("{name}/{MANIFEST}");
+        self.store().put(&path, manifest.encode()).await?;
+        match self.manifest(&name).await? {
             Err(fault) => {
-                store.delete(&key).await?;
-                Err(damaged(fault))
+                self.store().delete(&path).await?;
+                let faults = vec![fault];
+                Err(Error::Damaged { name, faults })
             }
-            manifest => Ok(self.describe(name.to_owned(), &manifest)),
+            manifest => Ok(self.describe(name, &manifest)),
         }
     }
 
     /// Deletes expired backups, now that `newest` is verified. One backup per day of retention is
-    /// kept in any case, because all backups seem expired to a clock that is far ahead.
+    /// kept in any case, because all backups seem expired to a clock that is far ahead. The newest
+    /// backup with messages is kept too, because a backup of only definitions does not replace it.
     pub(super) async fn prune(&self, newest: &Info) -> Result<(), Error> {
         let days = self.broker.config().backup.keep_days;
         let until = newest.created_ms.saturating_sub(u64::from(days) * DAY_MS);
         let mut ours = self.list().await?;
         ours.retain(Info::is_ours);
+        let with_messages = ours.iter().rfind(|it| it.messages.is_some()).cloned();
         ours.truncate(ours.len().saturating_sub(days as usize));
-        ours.retain(|it| it.created_ms < until);
+        ours.retain(|it| it.created_ms < until && with_messages.as_ref() != Some(it));
         let mut outcome = Ok(());
         for old in ours {
             // One backup that cannot be deleted must not keep the others.

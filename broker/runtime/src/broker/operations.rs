@@ -12,7 +12,7 @@ use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::{Semaphore, oneshot};
 use warren_broker_core::definitions::shard_choice::{QueueShards, ShardChooser};
 use warren_broker_core::definitions::{Store, decode_check};
-use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::{SessionId, Token};
@@ -24,6 +24,8 @@ use warren_broker_core::operations::{
 use warren_broker_core::shard::effect::{Effect, Reply};
 use warren_broker_core::shard::input::Input;
 use warren_broker_core::topology::{Queue, Topology};
+use warren_cluster_core::batch::{Batch, Outcome};
+use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Committed, Transaction};
 
 use super::{Broker, random, random_salt};
@@ -59,8 +61,18 @@ struct Inner {
 
 enum Waiting {
     Transaction(oneshot::Sender<Option<Committed>>),
+    Batch(oneshot::Sender<Outcome>),
     /// One question after another, each with one answer.
     Operation(UnboundedSender<Response>),
+}
+
+/// Stops waiting for a token when it is dropped, because its caller may be cancelled.
+struct Closing<'a>(&'a Operations, Token);
+
+impl Drop for Closing<'_> {
+    fn drop(&mut self) {
+        self.0.close(self.1);
+    }
 }
 
 /// Why a change was not made.
@@ -128,6 +140,15 @@ impl Operations {
             Event::Committed { token, committed } => (token, Response::Committed(committed)),
             Event::NotCommitted { token } => (token, Response::NotCommitted),
             Event::Shard(Effect::Reply { token, reply, .. }) => (token, Response::Reply(reply)),
+            Event::Done { number, outcome } => {
+                let mut inner = lock(&self.inner);
+                if let Some(Waiting::Batch(_)) = inner.waiting.get(&number)
+                    && let Some(Waiting::Batch(sender)) = inner.waiting.remove(&number)
+                {
+                    let _ = sender.send(outcome);
+                }
+                return;
+            }
             _ => return,
         };
         let mut inner = lock(&self.inner);
@@ -143,7 +164,7 @@ impl Operations {
                     drop(sender.send(committed));
                 }
             }
-            None => {}
+            Some(Waiting::Batch(_)) | None => {}
         }
     }
 }
@@ -322,26 +343,50 @@ impl Broker {
     /// Whether the queue is empty and has a consumer that can take a message, other than a
     /// federation link. `None` if its leader does not respond in time.
     pub async fn has_demand(&self, queue: &Queue, within: Duration) -> Option<bool> {
-        let (mut work, asker) = (Work::default(), SessionId::of_node(self.home().node));
-        let (token, mut responses) = self.operations.open();
-        let (shard, queue) = (queue.row.shard, queue.id());
-        work.ask(
-            shard,
-            Input::CountDemand {
-                queue,
-                asker,
-                token,
-            },
-        );
-        self.submit(NODE, &mut work);
-        let response = tokio::time::timeout(within, responses.recv()).await;
-        self.operations.close(token);
-        match response.ok()?? {
-            Response::Reply(Reply::Counts {
+        let input = |asker, token| Input::CountDemand {
+            queue: queue.id(),
+            asker,
+            token,
+        };
+        match self.ask_leader(queue.row.shard, input, within).await? {
+            Reply::Counts {
                 ready, consumers, ..
-            }) => Some(ready == 0 && consumers > 0),
+            } => Some(ready == 0 && consumers > 0),
             _ => Some(false),
         }
+    }
+
+    /// `None` if the shard's leader does not respond in time.
+    pub(crate) async fn ask_leader(
+        &self,
+        shard: ShardId,
+        input: impl FnOnce(SessionId, Token) -> Input,
+        within: Duration,
+    ) -> Option<Reply> {
+        let (mut work, (token, mut responses)) = (Work::default(), self.operations.open());
+        let _closing = Closing(&self.operations, token);
+        work.ask(shard, input(SessionId::of_node(self.home().node), token));
+        self.submit(NODE, &mut work);
+        match tokio::time::timeout(within, responses.recv())
+            .await
+            .ok()??
+        {
+            Response::Reply(reply) => Some(reply),
+            Response::Committed(_) | Response::NotCommitted => None,
+        }
+    }
+
+    /// Submits commands to a shard, after those that were submitted before.
+    pub(crate) fn propose(&self, shard: ShardId, batch: Batch) -> oneshot::Receiver<Outcome> {
+        let (sender, receiver) = oneshot::channel();
+        let Token(number) = self.operations.wait(Waiting::Batch(sender));
+        let items = vec![Item::Propose {
+            shard,
+            batch,
+            number,
+        }];
+        self.submit(NODE, &mut Work { items });
+        receiver
     }
 
     fn scene<'a>(&'a self, topology: &'a Topology) -> OperationContext<'a> {

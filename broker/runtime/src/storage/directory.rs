@@ -36,6 +36,10 @@ pub(super) async fn put(path: PathBuf, bytes: Bytes) -> Result<(), Cause> {
     .await
 }
 
+pub(super) async fn free_bytes(path: PathBuf) -> Result<u64, Cause> {
+    blocking(move || Ok(warren_platform::free_disk_bytes(File::open(path)?)?)).await
+}
+
 /// Returns fewer bytes if the file ends before the range does.
 pub(super) async fn get(path: PathBuf, range: Range<u64>) -> Result<Bytes, Cause> {
     blocking(move || {

@@ -110,6 +110,14 @@ impl Store {
         matches!(self.0, Backend::Bucket(_))
     }
 
+    /// The free space of the directory's file system. `None` for a bucket, or if it is unknown.
+    pub async fn free_bytes(&self) -> Option<u64> {
+        match &self.0 {
+            Backend::Directory(root) => directory::free_bytes(root.clone()).await.ok(),
+            Backend::Bucket(_) => None,
+        }
+    }
+
     /// Creates or replaces an object.
     pub async fn put(&self, key: &str, bytes: Bytes) -> Result<(), Error> {
         let done = match self.backend(key)? {

@@ -175,6 +175,8 @@ impl Cluster {
         self.operator.is_idle()
             && self.places.iter().all(is_quiet)
             && self.broken.is_empty()
+            && self.backup.is_none()
+            && self.snapshot_left().is_none()
             && self
                 .nodes()
                 .all(|node| node.message_count(&self.shards_of(node)) == 0)

@@ -66,6 +66,8 @@ impl Driver for Node {
                 }
                 served.events.push_back(event);
             }
+        } else if session == self.backup_session() {
+            self.backup_events.extend(events);
         }
     }
 

@@ -9,6 +9,7 @@ use crate::discards::Discard;
 use crate::ids::{MessageId, QueueId};
 
 use crate::shard::Shard;
+use crate::shard::backup::Leaving;
 use crate::shard::command::id_runs::Runs;
 use crate::shard::command::{DeadCommand, Target, Targets};
 use crate::shard::dead_letter::outbox::Letter;
@@ -95,12 +96,12 @@ impl Shard {
         self.leader.tidy(slot);
     }
 
-    /// A message that its queue had no room for becomes a dead letter.
+    /// A message that its queue had no room for, or that was dead in a backup, arrives dead.
     pub(in crate::shard) fn turn_away(
         &mut self,
         id: QueueId,
         (place, len): (BodyLocation, usize),
-        now: Time,
+        death: (DeathReason, Time),
         context: &mut Context<'_, Effect>,
     ) {
         let slot = self.slots.get_mut(id).filter(|slot| !slot.queue.closed);
@@ -111,7 +112,6 @@ impl Shard {
         let next = slot.queue.next;
         self.saving.before(&mut slot.queue, next..=next, context);
         let epoch = self.saving.epoch();
-        let death = (DeathReason::MaxLength, now);
         slot.queue
             .take_dead((place, len as u32), death, epoch, context.bodies);
         if self.leader.is_here() {
@@ -160,6 +160,8 @@ impl Shard {
             self.leader.forwarding.is_routed(queue);
         }
         if !has_letters {
+            let leaving = (Leaving::Dead, self.saving.epoch());
+            self.backup.keep((&slot.queue, id..=id), leaving, context);
             slot.queue.bury(id, context.bodies);
         }
         if let Some(delivery) = &mut slot.delivery
@@ -179,6 +181,8 @@ impl Shard {
             };
             let id = message.0;
             self.saving.before(&mut slot.queue, id..=id, context);
+            let leaving = (Leaving::Dead, self.saving.epoch());
+            self.backup.keep((&slot.queue, id..=id), leaving, context);
             slot.queue.bury(id, context.bodies);
             if self.leader.is_here() {
                 self.tally.count_arrival(&slot.queue);

@@ -128,7 +128,7 @@ impl MessageRef {
         self.flags & POSTED != 0
     }
 
-    pub(super) fn set_posted(&mut self) {
+    pub(crate) fn set_posted(&mut self) {
         self.flags |= POSTED;
     }
 

@@ -258,6 +258,11 @@ impl Queue {
         self.change_more(|more| more.handed_out = below);
     }
 
+    /// Treats this message as delivered before, and with it all earlier ones of its priority.
+    pub(crate) fn mark_handed_out(&mut self, id: u64, band: u8) {
+        self.change_more(|more| more.handed_out.insert(band, id + 1));
+    }
+
     /// Whether an earlier leader has handed the message out, by what was said of its priority.
     #[inline]
     pub(crate) fn was_handed_out(&self, id: u64, band: u8) -> bool {

@@ -1,4 +1,4 @@
-//! Encodes requests to list or discard single messages, and the pages returned for them.
+//! Encodes requests to list or discard single messages or to back them up, and the responses.
 
 use bytes::{BufMut, Bytes};
 use warren_cluster_core::ids::Time;
@@ -6,11 +6,12 @@ use warren_cluster_core::machine::Malformed;
 use warren_cluster_core::send_buffer::SendBuffer;
 
 use crate::ids::{MessageId, QueueId};
+use crate::shard::backup;
 use crate::shard::effect::{MessagePage, Reply, WaitingMessage};
 use crate::shard::input::Input;
 use crate::shard::reader::Reader;
 
-use super::{BROWSE, DISCARD, LIST, asker, flag, name, put_asker, put_count, put_name};
+use super::{BACKUP, BROWSE, DISCARD, LIST, asker, flag, name, put_asker, put_count, put_name};
 
 pub(super) fn put_question(input: &Input, out: &mut impl BufMut) {
     match input {
@@ -45,8 +46,27 @@ pub(super) fn put_question(input: &Input, out: &mut impl BufMut) {
                 .iter()
                 .for_each(|message| out.put_u64_le(message.0));
         }
+        Input::Backup {
+            query,
+            asker,
+            token,
+        } => {
+            out.put_u8(BACKUP);
+            put_asker(*asker, *token, out);
+            backup::wire::put_query(query, out);
+        }
         _ => {}
     }
+}
+
+pub(super) fn backup_query(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
+    let (asker, token) = asker(reader)?;
+    let query = Box::new(backup::wire::query(reader)?);
+    Ok(Input::Backup {
+        query,
+        asker,
+        token,
+    })
 }
 
 pub(super) fn question(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malformed> {
@@ -115,7 +135,9 @@ pub(super) fn has_contents(page: &MessagePage) -> bool {
 
 /// Appends the contents of a page's messages, by reference, after the page.
 pub(super) fn put_contents(reply: &Reply, out: &mut SendBuffer) {
-    if let Reply::Messages(page) = reply
+    if let Reply::Backup(response) = reply {
+        backup::wire::put_response(response, out);
+    } else if let Reply::Messages(page) = reply
         && has_contents(page)
     {
         for message in &page.messages {

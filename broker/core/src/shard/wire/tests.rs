@@ -3,7 +3,8 @@
 use warren_cluster_core::ids::Time;
 
 use super::*;
-use crate::shard::effect::{MessagePage, WaitingMessage};
+use crate::shard::backup::{IdRange, MessageState, Query, Response, Run, SavedMessage};
+use crate::shard::effect::{DeathReason, MessagePage, WaitingMessage};
 
 const HOLDER: Holder = Holder {
     session: SessionId(3 << 48 | 7),
@@ -239,6 +240,67 @@ fn page(content: &'static [u8]) -> Reply {
     }))
 }
 
+const IDS: IdRange = IdRange {
+    queue: QUEUE,
+    first: 2,
+    last: 8,
+};
+
+fn backup_queries() -> [Input; 4] {
+    let (backup, from) = (6, (QUEUE, 3));
+    let queries = [
+        Query::Status { backup },
+        Query::Index { backup, from },
+        Query::Read {
+            backup,
+            ranges: vec![IDS; 2],
+        },
+        Query::Restored(vec![from]),
+    ];
+    queries.map(|query| Input::Backup {
+        query: Box::new(query),
+        asker: HOLDER.session,
+        token: TOKEN,
+    })
+}
+
+fn backup_responses() -> [Effect; 6] {
+    let death = Some(DeathReason::Rejected);
+    let run = Run {
+        ids: IDS,
+        delivery_count: 4,
+        death,
+    };
+    let saved = SavedMessage {
+        queue: QUEUE,
+        id: 2,
+        state: MessageState {
+            expiry: Some(Time(9)),
+            death,
+            was_letter: true,
+        },
+        message: Bytes::from_static(b"message"),
+    };
+    let responses = [
+        Response::NoSnapshot,
+        Response::Busy,
+        Response::Running {
+            history: vec![1, 2],
+        },
+        Response::Index {
+            runs: vec![run],
+            next: Some((QUEUE, 9)),
+        },
+        Response::Messages(vec![saved; 2]),
+        Response::Restored(vec![None, Some(0)]),
+    ];
+    responses.map(|response| Effect::Reply {
+        asker: HOLDER.session,
+        token: TOKEN,
+        reply: Reply::Backup(Box::new(response)),
+    })
+}
+
 fn bytes(write: impl FnOnce(&mut SendBuffer)) -> Bytes {
     let mut parts = SendBuffer::default();
     write(&mut parts);
@@ -247,7 +309,11 @@ fn bytes(write: impl FnOnce(&mut SendBuffer)) -> Bytes {
 
 #[test]
 fn inputs_read_back_and_nothing_that_is_cut_short_does() {
-    for input in inputs().into_iter().chain(more_inputs()) {
+    for input in inputs()
+        .into_iter()
+        .chain(more_inputs())
+        .chain(backup_queries())
+    {
         let bytes = bytes(|out| encode_input(&input, out));
         assert_eq!(decode_input(&bytes), Ok(input));
         for cut in 0..bytes.len() {
@@ -258,7 +324,7 @@ fn inputs_read_back_and_nothing_that_is_cut_short_does() {
 
 #[test]
 fn effects_read_back_and_nothing_that_is_cut_short_does() {
-    for effect in effects() {
+    for effect in effects().into_iter().chain(backup_responses()) {
         let bytes = bytes(|out| encode_effect(&effect, out));
         assert_eq!(decode_effect(&bytes), Ok(effect));
         for cut in 0..bytes.len() {

@@ -12,14 +12,25 @@ import { Page } from "~/components/Page";
 import { actionsColumn, type Column, countColumn, wideOnly } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { formatBytes, formatDuration, formatTime, plural, printable, quoted } from "~/lib/format";
+import { BackupJobs } from "./BackupJobs";
 import { DiffDialog } from "./DiffDialog";
+import { RestoreMessagesDialog } from "./RestoreMessagesDialog";
 
 async function create() {
   const { name } = await api.post("/api/backups", []);
   return `Created backup ${quoted(name)}.`;
 }
 
-async function verify(name: string) {
+async function createWithMessages() {
+  await api.post("/api/backup-jobs/create", []);
+  return "Started a backup with messages.";
+}
+
+async function verify({ name, messages }: Schema["Backup"]) {
+  if (messages) {
+    await api.post("/api/backup-jobs/verify/{name}", [name]);
+    return "Started the verification.";
+  }
   const { faults } = await api.post("/api/backups/{name}/verify", [name]);
   if (faults.length > 0) throw new Error(faults.join("; "));
   return "The backup is intact.";
@@ -39,36 +50,39 @@ const COLUMNS: Column<Schema["Backup"]>[] = [
   {
     label: "Name",
     kind: "prose",
-    cell: ({ name, fault, other_cluster }) => (
+    cell: ({ name, fault, other_cluster, encrypted, messages }) => (
       <>
         <code>{printable(name)}</code> {fault && <Badge tone="danger">{fault}</Badge>}
         {other_cluster && <Badge>another cluster</Badge>}
+        {encrypted && <Badge>encrypted</Badge>}
+        {messages && <Badge tone="accent">{plural(messages.count, "message")}</Badge>}
       </>
     ),
   },
   wideOnly(countColumn("Objects", "objects")),
-  wideOnly(countColumn("Size", "bytes", formatBytes)),
+  { label: "Size", wideOnly: true, cell: ({ bytes, messages }) => formatBytes(bytes + (messages?.bytes ?? 0)) },
   {
     label: "Stored on",
     wideOnly: true,
     cell: ({ nodes }) => <Name>{nodes.join(", ") || "S3"}</Name>,
   },
-  actionsColumn(({ name }) => (
+  actionsColumn((backup) => (
     <>
-      <ActionButton run={() => verify(name)}>Verify</ActionButton>
+      <ActionButton run={() => verify(backup)}>Verify</ActionButton>
       <Button
         opens={
           <DiffDialog
             action="Restore"
-            subject={name}
+            subject={backup.name}
             run={(options) =>
-              api.post("/api/backups/{name}/restore", [name], undefined, { options })
+              api.post("/api/backups/{name}/restore", [backup.name], undefined, { options })
             }
           />
         }
       >
         Restore
       </Button>
+      {backup.messages && <Button opens={<RestoreMessagesDialog name={backup.name} />}>Restore messages</Button>}
     </>
   )),
 ];
@@ -78,16 +92,18 @@ export function BackupsPage() {
   return (
     <Page
       title="Backups"
-      description="A backup contains all definitions and no messages. You see every change before a restore."
+      description="A backup contains all definitions, and optionally the messages. You see every change to the definitions before a restore."
       actions={
+        <><ActionButton run={createWithMessages}>Back up with messages</ActionButton>
         <ActionButton primary run={create}>
           Back up now
-        </ActionButton>
+        </ActionButton></>
       }
     >
+      <BackupJobs />
       <Card>
         <Loaded query={query}>
-          {({ items, missing, bucket, daily_at, keep_days }) => (
+          {({ items, missing, bucket, daily_at, daily_with_messages, keep_days }) => (
             <>
               <MissingNodes nodes={missing} />
               <LocalTable
@@ -98,7 +114,7 @@ export function BackupsPage() {
               />
               <p class="card-footer">
                 {daily_at
-                  ? `Warren makes a backup every day at ${daily_at} UTC and keeps it for ${plural(keep_days, "day")}.`
+                  ? `Warren makes a backup ${daily_with_messages ? "with" : "without"} messages every day at ${daily_at} UTC and keeps it for ${plural(keep_days, "day")}.`
                   : "Daily backups are disabled."}
                 {bucket && ` Backups are stored in ${bucket}.`}
               </p>

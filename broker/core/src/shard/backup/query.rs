@@ -1,0 +1,115 @@
+//! The queries that a backup or a restore sends to a shard's leader, and their responses.
+
+use bytes::Bytes;
+use warren_cluster_core::ids::Time;
+
+use crate::ids::QueueId;
+use crate::shard::effect::DeathReason;
+
+/// A query. Each one that names the running backup renews its lease.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Query {
+    /// Answered by [`Response::Running`].
+    Status { backup: u64 },
+    /// Lists the snapshot from this queue and id on. Answered by [`Response::Index`].
+    Index { backup: u64, from: (QueueId, u64) },
+    /// Answered by [`Response::Messages`].
+    Read { backup: u64, ranges: Vec<IdRange> },
+    /// Asks for each queue's latest id from a source. Answered by [`Response::Restored`].
+    Restored(Vec<(QueueId, u64)>),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Response {
+    /// The shard has no snapshot, or the query needs a cut that was not logged.
+    NoSnapshot,
+    /// The shard has the snapshot of another backup.
+    Busy,
+    /// `history` lists the backups that this one can be based on.
+    Running { history: Vec<u64> },
+    /// `next` is where the listing continues.
+    Index {
+        runs: Vec<Run>,
+        next: Option<(QueueId, u64)>,
+    },
+    /// The first messages of the ranges, in order: about a megabyte, and at least one.
+    Messages(Vec<SavedMessage>),
+    /// 0 for no message, and `None` for a queue that the shard does not have.
+    Restored(Vec<Option<u64>>),
+}
+
+/// Consecutive messages of a queue, including both ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IdRange {
+    pub queue: QueueId,
+    pub first: u64,
+    pub last: u64,
+}
+
+/// Consecutive messages that have the same changeable state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Run {
+    pub ids: IdRange,
+    pub delivery_count: u16,
+    /// Set if the messages are pending dead letters.
+    pub death: Option<DeathReason>,
+}
+
+/// What a queue knows about a message, apart from its bytes and its delivery count.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MessageState {
+    /// When it expires or its delay ends. A dead message has no expiry.
+    pub expiry: Option<Time>,
+    pub death: Option<DeathReason>,
+    /// Whether it came into its queue as a dead letter.
+    pub was_letter: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SavedMessage {
+    pub queue: QueueId,
+    pub id: u64,
+    pub state: MessageState,
+    /// Encoded as [`crate::message::MessageParts`]. Empty if it is corrupt on all replicas.
+    pub message: Bytes,
+}
+
+const DEAD: u8 = 0b100;
+const REASON: u8 = 0b11;
+const WAS_LETTER: u8 = 0b1000;
+
+impl MessageState {
+    pub const ENCODED_BYTES: usize = 9;
+
+    /// A flags byte and the expiry. The log, the links and the backup files all use this format.
+    #[must_use]
+    pub fn encode(self) -> [u8; Self::ENCODED_BYTES] {
+        let mut bytes = [0; Self::ENCODED_BYTES];
+        bytes[0] = Self::death_code(self.death) + u8::from(self.was_letter) * WAS_LETTER;
+        bytes[1..].copy_from_slice(&self.expiry.map_or(0, |it| it.0).to_le_bytes());
+        bytes
+    }
+
+    /// `None` if the length is wrong or a flag is unknown.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (flags, expiry) = bytes.split_first()?;
+        let expiry = u64::from_le_bytes(expiry.try_into().ok()?);
+        (flags & !(DEAD | REASON | WAS_LETTER) == 0).then(|| Self {
+            expiry: (expiry > 0).then_some(Time(expiry)),
+            death: Self::death_of(*flags),
+            was_letter: flags & WAS_LETTER != 0,
+        })
+    }
+
+    /// 0 for a living message.
+    #[must_use]
+    pub fn death_code(death: Option<DeathReason>) -> u8 {
+        death.map_or(0, |reason| DEAD | reason.code())
+    }
+
+    #[must_use]
+    pub fn death_of(code: u8) -> Option<DeathReason> {
+        DeathReason::from_code(code & REASON).filter(|_| code & DEAD != 0)
+    }
+}

@@ -1,0 +1,57 @@
+//! Applies the command that puts a message from a backup into a queue.
+
+use warren_cluster_core::ids::{BodyLocation, Time};
+use warren_cluster_core::machine::Context;
+
+use super::Restore;
+use crate::message;
+use crate::shard::Shard;
+use crate::shard::effect::Effect;
+
+impl Shard {
+    /// Neither a `reject-publish` limit nor deduplication refuses the message, because its queue
+    /// has accepted it before.
+    pub(super) fn restore_message(
+        &mut self,
+        restore: &Restore<'_>,
+        (place, now): (BodyLocation, Time),
+        context: &mut Context<'_, Effect>,
+    ) {
+        let (key, state, bytes) = (
+            (restore.queue, restore.source),
+            restore.state,
+            restore.message,
+        );
+        let found = self.slots.find(restore.queue);
+        let found = found.and_then(|at| Some((at, self.slots.at_mut(at)?)));
+        let Some((at, slot)) = found.filter(|(_, slot)| !slot.queue.closed) else {
+            return;
+        };
+        if self.backup.restored.get(&key).copied().unwrap_or(0) != restore.after {
+            return;
+        }
+        self.backup.restored.insert(key, restore.id);
+        if self.leader.is_here() {
+            self.leader.used(slot, context.now);
+        }
+        if let Some(reason) = state.death.filter(|_| slot.queue.has_letters()) {
+            let body = (place, bytes.len());
+            return self.turn_away(restore.queue, body, (reason, now), context);
+        }
+        let (queue, epoch) = (&mut slot.queue, self.saving.epoch());
+        let next = queue.next;
+        self.saving.before(queue, next..=next, context);
+        // This records the message's value, so that a later publish of it is a duplicate.
+        queue.is_repeated(bytes, state.was_letter, now, true);
+        let (band, lengths) = (
+            queue.band(bytes),
+            (bytes.len() as u32, message::head_len(bytes)),
+        );
+        let facts = (state.expiry, state.was_letter, band);
+        let id = queue.enqueue(place, lengths, facts, epoch, context.bodies);
+        queue.set_delivery_count(id..=id, restore.delivery_count);
+        // A consumer may have processed the message after the backup was made.
+        queue.mark_handed_out(id, band);
+        self.leader.enqueued((at, slot), id, (state.expiry, band));
+    }
+}

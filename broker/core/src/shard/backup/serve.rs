@@ -1,0 +1,189 @@
+//! The leader's side of a backup: answers queries, and releases an abandoned snapshot.
+//!
+//! Invariant: each query examines a bounded number of messages.
+
+use warren_cluster_core::ids::Instant;
+use warren_cluster_core::machine::Context;
+
+use super::{Entry, IdRange, MessageState, Query, Response, Run, SavedMessage, Step, encode_step};
+use crate::ids::{QueueId, SessionId, Token};
+use crate::shard::Shard;
+use crate::shard::effect::{Effect, Reply};
+use crate::shard::leader::answer;
+
+/// A snapshot is released if its backup sends no query for this long.
+pub const LEASE_MILLIS: u64 = 60_000;
+const INDEX_MESSAGES: usize = 16_384;
+/// The number of messages that take as long to list as it takes to look up a queue.
+const QUEUE_COST: usize = 8;
+const READ_MESSAGES: usize = 4096;
+const READ_BYTES: usize = 1 << 20;
+
+/// The state of a backup that is not replicated.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct Serving {
+    /// Queries that are answered at the end of a step, or that wait for the disk. A backup has only
+    /// a few in flight.
+    queries: Vec<(Box<Query>, SessionId, Token)>,
+    /// The running backup and the end of its lease, which is `None` once the release is proposed.
+    lease: Option<(u64, Option<Instant>)>,
+}
+
+impl Serving {
+    pub(in crate::shard) fn push(&mut self, query: Box<Query>, asker: SessionId, token: Token) {
+        self.queries.push((query, asker, token));
+    }
+
+    pub(in crate::shard) fn deadline(&self) -> Option<Instant> {
+        self.lease?.1
+    }
+}
+
+impl Entry<'_> {
+    fn state(self) -> MessageState {
+        MessageState {
+            expiry: self.message.expiry().filter(|_| !self.is_dead),
+            death: self.is_dead.then(|| self.message.death().0),
+            was_letter: self.message.was_letter(),
+        }
+    }
+}
+
+impl Shard {
+    /// Runs at the end of each step of the leader.
+    #[inline]
+    pub(in crate::shard) fn serve_backup(&mut self, context: &mut Context<'_, Effect>) {
+        let serving = &self.leader.backup;
+        if self.backup.snapshot.is_some() || serving.lease.is_some() || !serving.queries.is_empty()
+        {
+            self.answer_queries(context);
+            self.check_lease(context);
+        }
+    }
+
+    #[cold]
+    fn answer_queries(&mut self, context: &mut Context<'_, Effect>) {
+        for (query, asker, token) in std::mem::take(&mut self.leader.backup.queries) {
+            match self.respond(&query, context) {
+                Some(it) => answer(asker, token, Reply::Backup(Box::new(it)), context),
+                None => self.leader.backup.push(query, asker, token),
+            }
+        }
+    }
+
+    #[cold]
+    fn check_lease(&mut self, context: &mut Context<'_, Effect>) {
+        let (lease, now) = (&mut self.leader.backup.lease, context.now.mono);
+        let Some(snapshot) = &self.backup.snapshot else {
+            *lease = None;
+            return;
+        };
+        lease.take_if(|(backup, _)| *backup != snapshot.backup);
+        let first = (snapshot.backup, Some(now.plus_millis(LEASE_MILLIS)));
+        let (backup, end) = lease.get_or_insert(first);
+        let blocks_space = context.allowance.is_some() && !snapshot.removed.is_empty();
+        if end.take_if(|end| *end <= now || blocks_space).is_some() {
+            let write = |out: &mut _| encode_step(out, Step::Release, *backup);
+            context.proposals.push(write);
+            context.urgent = true;
+        }
+    }
+
+    /// `None` while the first message has to be read from disk.
+    fn respond(&mut self, query: &Query, context: &mut Context<'_, Effect>) -> Option<Response> {
+        let backup = match query {
+            Query::Restored(sources) => return Some(self.restored_ids(sources)),
+            Query::Status { backup } | Query::Index { backup, .. } | Query::Read { backup, .. } => {
+                *backup
+            }
+        };
+        let is_cut = match &self.backup.snapshot {
+            None => return Some(Response::NoSnapshot),
+            Some(snapshot) if snapshot.backup != backup => return Some(Response::Busy),
+            Some(snapshot) => snapshot.is_cut,
+        };
+        if let Some((_, Some(end))) = &mut self.leader.backup.lease {
+            *end = context.now.mono.plus_millis(LEASE_MILLIS);
+        }
+        match query {
+            Query::Index { from, .. } if is_cut => Some(self.index(*from)),
+            Query::Read { ranges, .. } if is_cut => self.read(ranges, context),
+            Query::Status { .. } => Some(Response::Running {
+                history: self.backup.history.iter().copied().collect(),
+            }),
+            _ => Some(Response::NoSnapshot),
+        }
+    }
+
+    fn restored_ids(&self, sources: &[(QueueId, u64)]) -> Response {
+        let id = |key: &(QueueId, u64)| {
+            self.slots.get(key.0).filter(|slot| !slot.queue.closed)?;
+            Some(self.backup.restored.get(key).copied().unwrap_or(0))
+        };
+        Response::Restored(sources.iter().map(id).collect())
+    }
+
+    fn index(&self, from: (QueueId, u64)) -> Response {
+        let (mut runs, mut room) = (Vec::<Run>::new(), INDEX_MESSAGES);
+        let snapshot = self.backup.snapshot.iter();
+        for (&queue, &end) in snapshot.flat_map(|it| it.ends.range(from.0..)) {
+            let first = if queue == from.0 { from.1 } else { 0 };
+            let entries = self.entries(queue, first..=u64::MAX);
+            for entry in entries.take_while(|it| it.id < end) {
+                if room == 0 {
+                    let next = Some((queue, entry.id));
+                    return Response::Index { runs, next };
+                }
+                room -= 1;
+                let (first, last) = (entry.id, entry.id);
+                let run = Run {
+                    ids: IdRange { queue, first, last },
+                    delivery_count: entry.message.delivery_count,
+                    death: entry.state().death,
+                };
+                match runs.last_mut().filter(|it| it.continues_with(&run)) {
+                    Some(previous) => previous.ids.last = last,
+                    None => runs.push(run),
+                }
+            }
+            room = room.saturating_sub(QUEUE_COST);
+        }
+        Response::Index { runs, next: None }
+    }
+
+    fn read(&self, ranges: &[IdRange], context: &mut Context<'_, Effect>) -> Option<Response> {
+        let mut entries = ranges.iter().flat_map(|range| {
+            let entries = self.entries(range.queue, range.first..=range.last);
+            entries.map(|entry| (range.queue, entry))
+        });
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        while found.len() < READ_MESSAGES
+            && bytes < READ_BYTES
+            && let Some((queue, entry)) = entries.next()
+        {
+            let (place, len) = (entry.message.place, entry.message.len);
+            let message = context.bodies.get(place, len);
+            if message.is_none() && context.bodies.want(queue.0, entry.id, place, len) {
+                let mut next = entries.map(|(_, it)| (it.message.place, it.message.len));
+                context.bodies.want_next(queue.0, &mut next);
+                // The disk reads the next part while this one is on its way.
+                return (!found.is_empty()).then_some(Response::Messages(found));
+            }
+            bytes += len as usize;
+            found.push(SavedMessage {
+                queue,
+                id: entry.id,
+                state: entry.state(),
+                message: message.unwrap_or_default(),
+            });
+        }
+        Some(Response::Messages(found))
+    }
+}
+
+impl Run {
+    fn continues_with(&self, next: &Self) -> bool {
+        (self.ids.queue, self.ids.last + 1) == (next.ids.queue, next.ids.first)
+            && (self.delivery_count, self.death) == (next.delivery_count, next.death)
+    }
+}

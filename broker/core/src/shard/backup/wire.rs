@@ -1,0 +1,161 @@
+//! Encodes backup queries and their responses for a leader on another node. Each begins with a
+//! kind byte, and each list with its length.
+
+use bytes::{BufMut, Bytes};
+use warren_cluster_core::machine::Malformed;
+use warren_cluster_core::send_buffer::SendBuffer;
+
+use super::command::read_state;
+use super::{IdRange, MessageState, Query, Response, Run, SavedMessage};
+use crate::ids::QueueId;
+use crate::shard::reader::Reader;
+
+fn put_numbers(numbers: &[u64], out: &mut impl BufMut) {
+    numbers.iter().for_each(|number| out.put_u64_le(*number));
+}
+
+fn put_list<T, B: BufMut>(items: &[T], out: &mut B, put: impl Fn(&T, &mut B)) {
+    out.put_u32_le(items.len() as u32);
+    items.iter().for_each(|item| put(item, out));
+}
+
+fn list<'a, T>(
+    reader: &mut Reader<'a>,
+    read: impl Fn(&mut Reader<'a>) -> Result<T, Malformed>,
+) -> Result<Vec<T>, Malformed> {
+    (0..reader.u32()?).map(|_| read(reader)).collect()
+}
+
+fn put_range(range: &IdRange, out: &mut impl BufMut) {
+    put_numbers(&[range.queue.0, range.first, range.last], out);
+}
+
+fn range(reader: &mut Reader<'_>) -> Result<IdRange, Malformed> {
+    let ((queue, first), last) = (position(reader)?, reader.u64()?);
+    match first <= last {
+        true => Ok(IdRange { queue, first, last }),
+        false => Err(reader.malformed("an ID range ends before its start")),
+    }
+}
+
+fn position(reader: &mut Reader<'_>) -> Result<(QueueId, u64), Malformed> {
+    Ok((QueueId(reader.u64()?), reader.u64()?))
+}
+
+pub(in crate::shard) fn put_query(query: &Query, out: &mut impl BufMut) {
+    match query {
+        Query::Status { backup } => {
+            out.put_u8(0);
+            out.put_u64_le(*backup);
+        }
+        Query::Index { backup, from } => {
+            out.put_u8(1);
+            put_numbers(&[*backup, from.0.0, from.1], out);
+        }
+        Query::Read { backup, ranges } => {
+            out.put_u8(2);
+            out.put_u64_le(*backup);
+            put_list(ranges, out, |it, out| put_range(it, out));
+        }
+        Query::Restored(sources) => {
+            out.put_u8(3);
+            put_list(sources, out, |it, out| put_numbers(&[it.0.0, it.1], out));
+        }
+    }
+}
+
+pub(in crate::shard) fn query(reader: &mut Reader<'_>) -> Result<Query, Malformed> {
+    Ok(match reader.u8()? {
+        0 => Query::Status {
+            backup: reader.u64()?,
+        },
+        1 => Query::Index {
+            backup: reader.u64()?,
+            from: position(reader)?,
+        },
+        2 => Query::Read {
+            backup: reader.u64()?,
+            ranges: list(reader, range)?,
+        },
+        3 => Query::Restored(list(reader, position)?),
+        _ => return Err(reader.malformed("unknown backup query")),
+    })
+}
+
+pub(in crate::shard) fn put_response(response: &Response, buffer: &mut SendBuffer) {
+    let out = buffer.open();
+    match response {
+        Response::NoSnapshot => out.put_u8(0),
+        Response::Busy => out.put_u8(1),
+        Response::Running { history } => {
+            out.put_u8(2);
+            put_list(history, out, |it, out| out.put_u64_le(*it));
+        }
+        Response::Index { runs, next } => {
+            out.put_u8(3);
+            put_list(runs, out, |run, out| {
+                put_range(&run.ids, out);
+                out.put_u16_le(run.delivery_count);
+                out.put_u8(MessageState::death_code(run.death));
+            });
+            put_list(next.as_slice(), out, |it, out| {
+                put_numbers(&[it.0.0, it.1], out);
+            });
+        }
+        Response::Restored(counts) => {
+            out.put_u8(4);
+            put_list(counts, out, |it, out| {
+                out.put_u64_le(it.unwrap_or(u64::MAX));
+            });
+        }
+        Response::Messages(messages) => {
+            out.put_u8(5);
+            out.put_u32_le(messages.len() as u32);
+            for saved in messages {
+                let out = buffer.open();
+                put_numbers(&[saved.queue.0, saved.id], out);
+                out.put_slice(&saved.state.encode());
+                out.put_u32_le(saved.message.len() as u32);
+                buffer.attach(&saved.message);
+            }
+        }
+    }
+}
+
+/// The messages of the response are slices of `whole`.
+pub(in crate::shard) fn response(
+    reader: &mut Reader<'_>,
+    whole: &Bytes,
+) -> Result<Response, Malformed> {
+    Ok(match reader.u8()? {
+        0 => Response::NoSnapshot,
+        1 => Response::Busy,
+        2 => Response::Running {
+            history: list(reader, Reader::u64)?,
+        },
+        3 => Response::Index {
+            runs: list(reader, |reader| {
+                Ok(Run {
+                    ids: range(reader)?,
+                    delivery_count: reader.u16()?,
+                    death: MessageState::death_of(reader.u8()?),
+                })
+            })?,
+            next: list(reader, position)?.pop(),
+        },
+        4 => Response::Restored(list(reader, |reader| {
+            Ok(Some(reader.u64()?).filter(|it| *it != u64::MAX))
+        })?),
+        5 => Response::Messages(list(reader, |reader| {
+            let ((queue, id), state) = (position(reader)?, read_state(reader)?);
+            let len = reader.u32()? as usize;
+            Ok(SavedMessage {
+                queue,
+                id,
+                state,
+                message: whole.slice_ref(reader.take(len)?),
+            })
+        })?),
+        _ => return Err(reader.malformed("unknown backup response")),
+    })
+}

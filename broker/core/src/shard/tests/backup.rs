@@ -1,0 +1,300 @@
+//! Tests a shard's snapshot for a message backup, and restoring messages.
+
+use warren_cluster_core::batch::Batch;
+use warren_cluster_core::ids::Time;
+use warren_cluster_core::machine::{Allowance, Machine as _};
+
+use super::{attach, queue_of};
+use crate::definitions::{DeadLetterTarget, Overflow, QueueOptions};
+use crate::ids::{Holder, MessageId, SessionId, Token};
+use crate::message::MessageParts;
+use crate::shard::backup::{
+    IdRange, LEASE_MILLIS, MessageState, Query, Response, Restore, SavedMessage, Step,
+    encode_restore, encode_step,
+};
+use crate::shard::effect::{DeathReason, Effect, Reply};
+use crate::shard::input::Input;
+use crate::shard::rig::Rig;
+
+const BACKUP: u64 = 7;
+const ASKER: SessionId = SessionId(9);
+
+pub(super) fn offer_step(rig: &mut Rig, step: Step, backup: u64) {
+    let mut batch = Batch::default();
+    batch.push(|out| encode_step(out, step, backup));
+    rig.offer(batch);
+}
+
+fn log(rig: &mut Rig, step: Step) {
+    offer_step(rig, step, BACKUP);
+    rig.commit();
+}
+
+fn response(rig: &mut Rig) -> Option<Response> {
+    rig.commit();
+    rig.effects.drain(..).find_map(|effect| match effect {
+        Effect::Reply {
+            reply: Reply::Backup(response),
+            ..
+        } => Some(*response),
+        _ => None,
+    })
+}
+
+fn ask(rig: &mut Rig, query: Query) -> Option<Response> {
+    let (query, asker, token) = (Box::new(query), ASKER, Token(0));
+    rig.input(Input::Backup {
+        query,
+        asker,
+        token,
+    });
+    response(rig)
+}
+
+fn index(rig: &mut Rig) -> Vec<IdRange> {
+    let (mut ranges, mut position) = (Vec::new(), Some((queue_of(0), 0)));
+    while let Some(from) = position {
+        let backup = BACKUP;
+        let Some(Response::Index { runs, next }) = ask(rig, Query::Index { backup, from }) else {
+            panic!("the snapshot is cut");
+        };
+        ranges.extend(runs.iter().map(|it| it.ids));
+        position = next;
+    }
+    ranges
+}
+
+fn read_all(rig: &mut Rig) -> Option<Response> {
+    let (backup, ranges) = (BACKUP, index(rig));
+    ask(rig, Query::Read { backup, ranges })
+}
+
+fn saved(rig: &mut Rig) -> Vec<SavedMessage> {
+    match read_all(rig) {
+        Some(Response::Messages(messages)) => messages,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn bodies(rig: &mut Rig) -> String {
+    let body = |it: &SavedMessage| MessageParts::decode(&it.message).map(|it| it.body.to_vec());
+    let bodies = Vec::from_iter(saved(rig).iter().filter_map(body));
+    String::from_utf8_lossy(&bodies.concat()).into_owned()
+}
+
+fn publish(rig: &mut Rig, bodies: &str) {
+    for body in bodies.as_bytes().chunks(1) {
+        rig.publish(&[queue_of(0)], None, body);
+    }
+    rig.commit();
+}
+
+fn purge(rig: &mut Rig) {
+    let (queue, asker, token) = (queue_of(0), ASKER, Token(1));
+    rig.input(Input::Purge {
+        queue,
+        asker,
+        token,
+    });
+    rig.commit();
+}
+
+fn rig_with(options: &QueueOptions, bodies: &str) -> Rig {
+    let mut rig = Rig::new(true);
+    rig.create(queue_of(0), options);
+    publish(&mut rig, bodies);
+    rig
+}
+
+fn dead_lettering() -> QueueOptions {
+    QueueOptions {
+        dead_letters: Some(DeadLetterTarget::default()),
+        ..QueueOptions::default()
+    }
+}
+
+#[test]
+fn snapshot_has_the_messages_from_begin_to_cut_even_after_their_removal() {
+    let mut rig = rig_with(&QueueOptions::default(), "x");
+    purge(&mut rig);
+    publish(&mut rig, "ab");
+    log(&mut rig, Step::Begin);
+    purge(&mut rig);
+    publish(&mut rig, "cd");
+    log(&mut rig, Step::Cut);
+    publish(&mut rig, "y");
+    assert_eq!(bodies(&mut rig), "abcd");
+
+    let mut live = Vec::new();
+    for (key, ids) in rig.shard.live_ranges() {
+        rig.shard.live(key, ids, &mut live);
+    }
+    assert_eq!(Vec::from_iter(live.iter().map(|it| it.id)), [2, 3, 4, 5, 6]);
+    rig.repair(queue_of(0), 2);
+    rig.input(Input::Drop { queue: queue_of(0) });
+    rig.commit();
+    assert_eq!(bodies(&mut rig), "abcd");
+    rig.restart(&[], 0);
+    assert_eq!(bodies(&mut rig), "abcd");
+    log(&mut rig, Step::Release);
+    assert!(rig.store.held.is_empty());
+}
+
+#[test]
+fn dead_message_stays_in_the_snapshot_with_its_reason_after_it_is_forwarded() {
+    let options = QueueOptions {
+        message_ttl: Some(0),
+        ..dead_lettering()
+    };
+    let mut rig = rig_with(&options, "a");
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
+    let before = saved(&mut rig);
+    assert_eq!(before[0].state.death, Some(DeathReason::Expired));
+    rig.input(Input::Post {
+        queue: queue_of(0),
+        message: MessageId(1),
+        head: bytes::Bytes::new(),
+        to: Vec::new(),
+        dropped: 0,
+    });
+    rig.commit();
+    assert_eq!(saved(&mut rig), before);
+    log(&mut rig, Step::Release);
+    assert!(rig.store.held.is_empty());
+}
+
+#[test]
+fn index_of_a_long_queue_comes_in_pages_without_gaps() {
+    let mut rig = rig_with(&QueueOptions::default(), &"a".repeat(17_000));
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
+    let ranges = Vec::from_iter(index(&mut rig).iter().map(|it| (it.first, it.last)));
+    assert_eq!(ranges, [(1, 16_384), (16_385, 17_000)]);
+}
+
+#[test]
+fn read_waits_for_the_disk_and_marks_a_corrupt_body() {
+    let mut rig = rig_with(&QueueOptions::default(), "ab");
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
+    rig.lose(queue_of(0), 2);
+    rig.store.cold = true;
+    assert_eq!(read_all(&mut rig), None);
+    rig.warm();
+    let Some(Response::Messages(messages)) = response(&mut rig) else {
+        panic!("the read is answered");
+    };
+    let is_empty = messages.iter().map(|it| it.message.is_empty());
+    assert_eq!(Vec::from_iter(is_empty), [false, true]);
+}
+
+#[test]
+fn second_backup_is_busy_until_the_first_one_has_lost_its_lease() {
+    let mut rig = rig_with(&QueueOptions::default(), "a");
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
+    assert!(!rig.pass(LEASE_MILLIS - 1));
+    assert_eq!(bodies(&mut rig), "a", "a query renews the lease");
+    assert!(!rig.pass(LEASE_MILLIS - 1));
+    let mut begin_another = |wait| {
+        rig.pass(wait);
+        rig.commit();
+        offer_step(&mut rig, Step::Begin, 8);
+        rig.commit();
+        ask(&mut rig, Query::Status { backup: 8 })
+    };
+    assert_eq!(begin_another(0), Some(Response::Busy));
+    let history = vec![BACKUP];
+    assert_eq!(begin_another(1), Some(Response::Running { history }));
+}
+
+#[test]
+fn snapshot_is_released_if_it_occupies_space_on_a_full_disk() {
+    let mut rig = rig_with(&QueueOptions::default(), "a");
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
+    rig.allowance = Some(Allowance { own: 0, shared: 0 });
+    assert_eq!(bodies(&mut rig), "a");
+    purge(&mut rig);
+    assert!(rig.store.held.is_empty());
+    let status = ask(&mut rig, Query::Status { backup: BACKUP });
+    assert_eq!(status, Some(Response::NoSnapshot));
+}
+
+fn restore(rig: &mut Rig, position: u64, state: MessageState) {
+    let mut message = bytes::BytesMut::new();
+    let parts = MessageParts {
+        body: &[b'0' + position as u8],
+        ..MessageParts::default()
+    };
+    parts.encode(&mut message);
+    let restore = Restore {
+        queue: queue_of(0),
+        source: 1,
+        id: position + 1,
+        after: position,
+        delivery_count: 3,
+        state,
+        message: &message,
+    };
+    let mut batch = Batch::default();
+    batch.push(|out| encode_restore(out, &restore));
+    rig.offer(batch);
+    rig.commit();
+}
+
+#[test]
+fn restore_takes_each_position_once_and_in_order_and_marks_messages_redelivered() {
+    let options = QueueOptions {
+        max_length: Some(1),
+        overflow: Overflow::RejectPublish,
+        ..QueueOptions::default()
+    };
+    let mut rig = rig_with(&options, "");
+    for position in [0, 0, 2, 1, 0] {
+        restore(&mut rig, position, MessageState::default());
+    }
+    let sources = vec![(queue_of(0), 1), (queue_of(0), 2), (queue_of(1), 1)];
+    let counts = Response::Restored(vec![Some(2), Some(0), None]);
+    assert_eq!(ask(&mut rig, Query::Restored(sources)), Some(counts));
+    publish(&mut rig, "n");
+    let holder = Holder {
+        session: SessionId(1),
+        number: 1,
+    };
+    attach(&mut rig, holder, queue_of(0), 10);
+    rig.commit();
+    let delivered = rig.effects.drain(..).flat_map(|effect| match effect {
+        Effect::Deliver { messages, .. } => messages,
+        _ => Vec::new(),
+    });
+    let facts = delivered.map(|it| (it.message[8], it.redelivered, it.delivery_count));
+    assert_eq!(
+        Vec::from_iter(facts),
+        [(b'0', true, 3), (b'1', true, 3), (b'n', false, 0)]
+    );
+}
+
+#[test]
+fn restored_messages_keep_their_expiry_and_their_death() {
+    let mut rig = rig_with(&dead_lettering(), "");
+    let living = MessageState {
+        expiry: Some(Time(rig.now.wall.0 + 50)),
+        death: None,
+        was_letter: true,
+    };
+    let dead = MessageState {
+        death: Some(DeathReason::DeliveryLimit),
+        ..MessageState::default()
+    };
+    restore(&mut rig, 0, living);
+    restore(&mut rig, 1, dead);
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
+    let states = Vec::from_iter(saved(&mut rig).iter().map(|it| it.state));
+    assert_eq!(states, [living, dead]);
+    assert!(rig.pass(50));
+    rig.commit();
+    assert_eq!(saved(&mut rig)[0].state.death, Some(DeathReason::Expired));
+}

@@ -1,0 +1,194 @@
+//! Runs the long operations on message backups in the background, and tracks their progress.
+//!
+//! A job does not depend on its caller's connection. A node remembers its latest jobs in memory.
+
+use serde::{Deserialize, Serialize};
+
+pub use super::messages::RestoreOptions;
+use super::messages::{Saving, Source};
+use super::{Backups, Error, SCHEDULE};
+use crate::audit::Event;
+use crate::broker::backup_state::Counts;
+pub use crate::broker::backup_state::{Action, Job};
+use crate::broker::random;
+use crate::lock::lock;
+
+const JOBS_MAX: usize = 16;
+const FAULTS_MAX: usize = 100;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// A `full` backup stores all messages again.
+    Create {
+        full: bool,
+    },
+    Verify {
+        name: String,
+    },
+    Restore {
+        name: String,
+        options: RestoreOptions,
+    },
+}
+
+impl Request {
+    /// `None` for a job that changes nothing.
+    pub fn audit_event(&self) -> Option<Event> {
+        let event = match self {
+            Self::Create { .. } => Event::new("backup", "create"),
+            Self::Restore { name, options } if !options.dry_run => Event::new("backup", "restore")
+                .name(name)
+                .with("only_vhost", options.selection.vhost.clone())
+                .with("only_queue", options.selection.queue.clone())
+                .with("to", options.selection.to.clone()),
+            Self::Verify { .. } | Self::Restore { .. } => return None,
+        };
+        Some(event.with("messages", true))
+    }
+}
+
+/// A request whose backup was found.
+enum Work {
+    Create { full: bool },
+    Verify(Source),
+    Restore(Source, RestoreOptions),
+}
+
+/// Updates one job's entry in the node's list.
+pub(super) struct Tracker {
+    backups: Backups,
+    id: u64,
+}
+
+impl Tracker {
+    pub(super) fn update(&self, change: impl FnOnce(&mut Job)) {
+        let mut jobs = lock(&self.backups.state().jobs);
+        if let Some(job) = jobs.iter_mut().find(|it| it.id == self.id) {
+            change(job);
+        }
+    }
+
+    pub(super) fn count(&self, change: impl FnOnce(&mut Counts)) {
+        self.update(|job| change(&mut job.counts));
+    }
+
+    pub(super) fn fault(&self, fault: String) {
+        self.update(|job| match job.faults.len() {
+            _ if job.faults.contains(&fault) => {}
+            ..FAULTS_MAX => {
+                tracing::warn!(backup = job.backup, action = job.action.name(), "{fault}");
+                job.faults.push(fault);
+            }
+            FAULTS_MAX => job.faults.push("further faults are not listed".to_owned()),
+            _ => {}
+        });
+    }
+}
+
+/// A job whose task has panicked or was cancelled must not seem to run or to have succeeded.
+impl Drop for Tracker {
+    fn drop(&mut self) {
+        let now = self.backups.now_ms();
+        self.update(|job| {
+            if job.ended_ms.is_none() {
+                (job.ended_ms, job.error) = (Some(now), Some("the job was aborted".to_owned()));
+            }
+        });
+    }
+}
+
+/// This node's latest jobs, newest first.
+pub(super) fn list(backups: &Backups) -> Vec<Job> {
+    lock(&backups.state().jobs).iter().rev().cloned().collect()
+}
+
+/// Starts a job on this node. It fails later if another job is running.
+pub async fn start(backups: &Backups, request: Request, who: &str) -> Result<Job, Error> {
+    let work = match request {
+        Request::Create { full } => Work::Create { full },
+        Request::Verify { name } => Work::Verify(Source::open(backups, name).await?),
+        Request::Restore { name, options } => {
+            Work::Restore(Source::open(backups, name).await?, options)
+        }
+    };
+    let (job, tracker) = register(backups, &work, who)?;
+    tokio::spawn(run(work, tracker, job.who.clone()));
+    Ok(job)
+}
+
+pub(super) async fn create_on_schedule(backups: &Backups) -> Result<(), Error> {
+    // Waiting for another job is no failure that the list has to show.
+    drop(backups.job().take("a backup", SCHEDULE)?);
+    let work = Work::Create { full: false };
+    let (job, tracker) = register(backups, &work, SCHEDULE)?;
+    tokio::spawn(run(work, tracker, job.who)).await?
+}
+
+fn register(backups: &Backups, work: &Work, who: &str) -> Result<(Job, Tracker), Error> {
+    let (action, backup) = match work {
+        Work::Create { .. } => (Action::Create, ""),
+        Work::Verify(source) => (Action::Verify, &*source.name),
+        Work::Restore(source, _) => (Action::Restore, &*source.name),
+    };
+    let job = Job {
+        // JavaScript's numbers have 53 bits.
+        id: random() >> 11,
+        node: backups.broker.lane().node().0,
+        action,
+        is_dry_run: matches!(work, Work::Restore(_, options) if options.dry_run),
+        who: who.to_owned(),
+        started_ms: backups.now_ms(),
+        ended_ms: None,
+        backup: backup.to_owned(),
+        counts: Counts::default(),
+        faults: Vec::new(),
+        error: None,
+    };
+    let mut jobs = lock(&backups.state().jobs);
+    if jobs.len() == JOBS_MAX {
+        let oldest = jobs.iter().position(|it| it.ended_ms.is_some());
+        let full = || Error::Cluster(format!("{JOBS_MAX} backup jobs are waiting already"));
+        jobs.remove(oldest.ok_or_else(full)?);
+    }
+    jobs.push_back(job.clone());
+    let (backups, id) = (backups.clone(), job.id);
+    Ok((job, Tracker { backups, id }))
+}
+
+async fn run(work: Work, tracker: Tracker, who: String) -> Result<(), Error> {
+    let result = perform(work, &tracker, &who).await;
+    let now = tracker.backups.now_ms();
+    tracker.update(|job| {
+        (job.ended_ms, job.error) = (Some(now), result.as_ref().err().map(Error::to_string));
+        let (action, messages) = (job.action.name(), job.counts.done);
+        tracing::info!(
+            backup = job.backup,
+            action,
+            messages,
+            error = job.error,
+            "backup job ended"
+        );
+    });
+    result
+}
+
+async fn perform(work: Work, tracker: &Tracker, who: &str) -> Result<(), Error> {
+    let backups = &tracker.backups;
+    match work {
+        Work::Create { full } => {
+            let _held = backups.take_job("a backup", who).await?;
+            let created = backups
+                .write_and_prune(Some(Saving { full, tracker }))
+                .await;
+            created.map(drop)
+        }
+        Work::Verify(source) => {
+            let _held = backups.take_job("a backup verification", who).await?;
+            source.verify(tracker).await
+        }
+        Work::Restore(source, options) => {
+            let _held = backups.take_job("a restore", who).await?;
+            source.restore(&options, tracker).await
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Selects the part of a backup to restore: everything, one vhost or one queue.
+
+use serde::{Deserialize, Serialize};
+use warren_broker_core::definitions::DestinationKind;
+use warren_broker_core::interchange::{Contents, Definitions};
+use warren_broker_core::topology::Topology;
+
+use super::Error;
+
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct Selection {
+    pub vhost: Option<String>,
+    pub queue: Option<String>,
+    /// Another name for the queue.
+    pub to: Option<String>,
+}
+
+impl Selection {
+    /// An empty text counts as absent.
+    pub fn new(vhost: &str, queue: &str, to: &str) -> Result<Self, Error> {
+        let [vhost, queue, to] = [vhost, queue, to].map(|it| (!it.is_empty()).then(|| it.into()));
+        let missing = match (&vhost, &queue, &to) {
+            (None, Some(_), _) => "`queue` needs `vhost`",
+            (_, None, Some(_)) => "`to` needs `queue`",
+            _ => return Ok(Self { vhost, queue, to }),
+        };
+        Err(Error::Invalid(missing.to_owned()))
+    }
+
+    pub fn is_all(&self) -> bool {
+        self.vhost.is_none()
+    }
+
+    /// The name that a queue is restored under, or `None` if it is not selected.
+    pub(super) fn target<'a>(&'a self, vhost: &str, queue: &'a str) -> Option<&'a str> {
+        let allows = |wanted: &Option<String>, name| wanted.as_deref().is_none_or(|it| it == name);
+        let is_selected = allows(&self.vhost, vhost) && allows(&self.queue, queue);
+        is_selected.then(|| self.to.as_deref().unwrap_or(queue))
+    }
+
+    /// The selected part of a backup's definitions. `options` says whether the restore prunes, and
+    /// whether it leaves out shovels and federation upstreams.
+    pub fn apply(
+        &self,
+        mut all: Definitions,
+        (prune, without_links): (bool, bool),
+        present: &Topology,
+    ) -> Result<Definitions, Error> {
+        if prune && (without_links || !self.is_all()) {
+            let text = "`prune` needs the whole backup, because it deletes everything else";
+            return Err(Error::Invalid(text.to_owned()));
+        }
+        if without_links {
+            let vhosts = all.contents.values_mut();
+            vhosts.for_each(|it| it.link_parameters.clear());
+        }
+        let Some(vhost) = &self.vhost else {
+            return Ok(all);
+        };
+        let row = all.vhosts.remove_entry(vhost);
+        let row =
+            row.ok_or_else(|| Error::Invalid(format!("the backup has no vhost '{vhost}'")))?;
+        let mut contents = all.contents.remove(vhost).unwrap_or_default();
+        let mut part = Definitions {
+            is_own: all.is_own,
+            sections: all.sections,
+            ..Definitions::default()
+        };
+        if self.queue.is_none() || present.vhost(vhost).is_none() {
+            part.vhosts.extend([row]);
+        }
+        if let Some(queue) = &self.queue {
+            contents = self.only_queue(contents, queue).ok_or_else(|| {
+                Error::Invalid(format!(
+                    "the backup has no queue '{queue}' in vhost '{vhost}'"
+                ))
+            })?;
+        } else {
+            // Users belong to the whole cluster, so a vhost does not bring them along.
+            let applies = |user: &str, of: &str| of == vhost && present.user(user).is_some();
+            all.permissions.retain(|key, _| applies(&key.0, &key.1));
+            all.topic_permissions
+                .retain(|key, _| applies(&key.0, &key.1));
+            (part.permissions, part.topic_permissions) = (all.permissions, all.topic_permissions);
+            part.vhost_limits
+                .extend(all.vhost_limits.remove_entry(vhost));
+            part.protected.extend(all.protected.take(vhost));
+        }
+        part.contents.insert(vhost.clone(), contents);
+        Ok(part)
+    }
+
+    /// A queue with its bindings and their exchanges. A copy under another name gets no bindings,
+    /// because it would receive new messages.
+    fn only_queue(&self, mut all: Contents, queue: &str) -> Option<Contents> {
+        let name = self.to.as_deref().unwrap_or(queue).to_owned();
+        let queues = [(name, all.queues.remove(queue)?)].into();
+        all.bindings.retain(|_, it| {
+            let leads_here =
+                it.destination_kind == DestinationKind::Queue && it.destination == queue;
+            leads_here && self.to.is_none()
+        });
+        let sources = all.bindings.values().map(|it| &it.source);
+        Some(Contents {
+            queues,
+            exchanges: sources
+                .filter_map(|it| all.exchanges.remove_entry(it))
+                .collect(),
+            bindings: all.bindings,
+            ..Contents::default()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_broker_core::interchange::parse;
+
+    use super::*;
+
+    const FILE: &str = r#"{
+        "users": [{"name": "app", "password": "secret", "tags": []}],
+        "vhosts": [{"name": "a"}, {"name": "b"}],
+        "permissions": [{"user": "app", "vhost": "a", "configure": "", "write": "", "read": ""}],
+        "exchanges": [{"vhost": "a", "name": "x", "type": "fanout", "durable": true},
+            {"vhost": "a", "name": "y", "type": "fanout", "durable": true}],
+        "queues": [{"vhost": "a", "name": "q", "durable": true},
+            {"vhost": "a", "name": "r", "durable": true},
+            {"vhost": "b", "name": "q", "durable": true}],
+        "bindings": [{"vhost": "a", "source": "x", "destination": "q",
+            "destination_type": "queue", "routing_key": ""}]
+    }"#;
+
+    fn select([vhost, queue, to]: [&str; 3], prune: bool) -> Result<Definitions, String> {
+        let all = parse(FILE.as_bytes(), None).expect("parses");
+        let selection = Selection::new(vhost, queue, to);
+        let part = selection.and_then(|it| it.apply(all, (prune, false), &Topology::new(1)));
+        part.map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn selection_keeps_only_its_vhost_or_its_queue_with_bindings() {
+        let objects = |selection| select(selection, false).map(|it| it.len());
+        assert_eq!(objects(["", "", ""]), Ok(10));
+        assert_eq!(objects(["a", "", ""]), Ok(6));
+        assert_eq!(objects(["a", "q", ""]), Ok(4));
+        let copy = select(["a", "q", "copy"], false).expect("selects");
+        assert!(copy.len() == 2 && copy.contents["a"].queues.contains_key("copy"));
+    }
+
+    #[test]
+    fn selection_that_is_not_in_the_backup_or_would_prune_the_rest_is_refused() {
+        for (selection, prune, cause) in [
+            (["c", "", ""], false, "no vhost 'c'"),
+            (["b", "r", ""], false, "no queue 'r' in vhost 'b'"),
+            (["", "q", ""], false, "needs `vhost`"),
+            (["a", "", "copy"], false, "needs `queue`"),
+            (["a", "", ""], true, "needs the whole backup"),
+        ] {
+            let error = select(selection, prune).expect_err("is refused");
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}
