@@ -41,7 +41,7 @@ enum Verb {
         /// The file to write (default: standard output).
         #[arg(long, short, value_name = "FILE")]
         output: Option<PathBuf>,
-        /// Include internal exchanges, which RabbitMQ does not export.
+        /// Include internal exchanges.
         #[arg(long)]
         internal: bool,
     },

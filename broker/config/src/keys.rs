@@ -36,6 +36,11 @@ pub(super) const IGNORED_VARIABLES: &[&str] = &[
     "WARREN_PASSWORD",
     "WARREN_PASSWORD_FILE",
     "WARREN_LOG",
+    "WARREN_FROM",
+    "WARREN_FROM_AMQP",
+    "WARREN_FROM_USER",
+    "WARREN_FROM_PASSWORD",
+    "WARREN_FROM_PASSWORD_FILE",
 ];
 
 /// Keys for which a variable without a value says something. Any other such variable is what a

@@ -1,6 +1,6 @@
 //! Finds what a migration will change or cannot move, apart from what the import reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use serde_json::Value;
@@ -16,6 +16,8 @@ pub(super) struct Facts {
     /// The protocol of each connection.
     protocols: Vec<String>,
     delayed_messages: u64,
+    /// The vhosts that have queues to move, and in which the user has no permissions.
+    closed_vhosts: BTreeSet<String>,
 }
 
 pub(super) struct Finding {
@@ -28,9 +30,15 @@ impl Facts {
     pub(super) async fn of(source: &Source) -> Result<Self> {
         let connections = source.list("connections?columns=vhost,protocol").await?;
         let protocols = connections.iter().filter_map(|it| it["protocol"].as_str());
+        let (queues, permitted) = (source.queues().await?, source.permitted_vhosts().await?);
+        let vhosts = queues::movable(&queues).map(|((vhost, _), _)| vhost);
         Ok(Self {
+            closed_vhosts: vhosts
+                .filter(|it| !permitted.contains(it))
+                .cloned()
+                .collect(),
             overview: source.get("overview").await?,
-            queues: source.queues().await?,
+            queues,
             protocols: protocols.map(str::to_owned).collect(),
             delayed_messages: source.delayed_messages().await?,
         })
@@ -70,7 +78,11 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let clients = clients.into_iter().map(|(protocol, count)| {
         format!("{count} connections use {protocol}, which Warren does not support")
     });
+    let closed = facts.closed_vhosts.iter().map(|vhost| {
+        format!("the user has no permissions in vhost '{vhost}', so its messages cannot be moved")
+    });
     let obstacles = clients
+        .chain(closed)
         .chain(queues::unmovable(&facts.queues))
         .map(|it| (true, it));
     let all = notes(facts)

@@ -11,6 +11,7 @@ use super::source::{Source, percent_encoded};
 use crate::client::{ANSWER_BYTES_MAX, Connection, refused};
 use crate::{link, output};
 use warren_api::admin_v1 as proto;
+use warren_api::admin_v1::cluster_client::ClusterClient;
 use warren_api::admin_v1::vhosts_client::VhostsClient;
 
 const SHOVEL: &str = "shovel";
@@ -80,6 +81,12 @@ impl Local {
 
     fn is_selected(&self, vhost: &String) -> bool {
         self.vhosts.is_empty() || self.vhosts.contains(vhost)
+    }
+
+    pub(super) async fn cluster_id(&self) -> Result<String> {
+        let mut client = ClusterClient::new(self.connection.clone());
+        let status = client.cluster_status(proto::ClusterStatusRequest {}).await;
+        Ok(status.map_err(refused)?.into_inner().id)
     }
 
     pub(super) async fn queues(&self) -> Result<Queues> {

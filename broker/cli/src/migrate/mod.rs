@@ -3,6 +3,7 @@
 //! The only state of a migration is its shovels in this cluster, so every step can be repeated.
 
 mod check;
+mod file;
 mod local;
 mod progress;
 mod queues;
@@ -19,6 +20,8 @@ use super::client::{self, Target};
 use super::cluster::seconds;
 use super::{definitions, output};
 use warren_api::admin_v1 as proto;
+
+const EXCHANGE_COLUMNS: &str = "vhost,name,type,durable,auto_delete,internal,arguments";
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -99,6 +102,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
             source,
             local,
         };
+        migration.require_two_clusters().await?;
         match &verb {
             Verb::Check(_) => migration.check().await,
             Verb::Definitions { with_links, .. } => migration.import(*with_links, false).await,
@@ -117,6 +121,19 @@ impl Migration {
             // The exit code reports the result even if the output is closed.
             false => drop(output::lines(vec![output::printable(text)])),
         }
+    }
+
+    /// Shovels from a cluster to itself would move its messages in a circle.
+    async fn require_two_clusters(&self) -> Result<()> {
+        // RabbitMQ and earlier versions of Warren do not have this route.
+        if let Ok(source) = self.source.get("cluster").await {
+            ensure!(
+                source["id"] != self.local.cluster_id().await?,
+                "--from names the cluster that this command is connected to; run it against the \
+                 new cluster, and name the old one with --from"
+            );
+        }
+        Ok(())
     }
 
     async fn check(&self) -> Result<i32> {
@@ -139,6 +156,20 @@ impl Migration {
 
     async fn import(&self, with_links: bool, dry_run: bool) -> Result<i32> {
         let mut file = self.source.definitions().await?;
+        let exchanges = self
+            .source
+            .list(&format!("exchanges?columns={EXCHANGE_COLUMNS}"))
+            .await?;
+        let missing = file::missing_exchanges(&mut file, exchanges);
+        if !missing.is_empty() {
+            file::add_exchanges(&mut file, missing, self.source.list("bindings").await?);
+        }
+        if let skipped @ 1.. = file::remove_temporary_queues(&mut file) {
+            self.say(&format!(
+                "note: skipped {skipped} auto-delete queues and queues of shovels, which their \
+                 consumers declare again"
+            ));
+        }
         if let Some(parameters) = file["parameters"].as_array_mut() {
             let before = parameters.len();
             parameters.retain(|it| !check::is_link(it) || (with_links && !local::is_migration(it)));
@@ -206,8 +237,9 @@ impl Migration {
             true => Direction::In,
             false => Direction::Back,
         };
+        let has_nothing_to_move = queues::movable(&self.queues(direction).await?).count() == 0;
         ensure!(
-            !self.local.shovels(direction).await?.is_empty(),
+            has_nothing_to_move || !self.local.shovels(direction).await?.is_empty(),
             "no migration is running; start one with `warren migrate move`"
         );
         let quiet = Some(Duration::from_secs(waiting.quiet_period));

@@ -181,6 +181,15 @@ impl Source {
         Ok(queues.iter().map(entry).collect())
     }
 
+    /// The vhosts in which the user has permissions.
+    pub(super) async fn permitted_vhosts(&self) -> Result<Vec<String>> {
+        let permissions = self.list("permissions").await?.into_iter();
+        let own = permissions.filter(|it| it["user"] == *self.user);
+        Ok(own
+            .filter_map(|it| Some(it["vhost"].as_str()?.to_owned()))
+            .collect())
+    }
+
     /// The messages that wait in delayed exchanges. They move once they have reached a queue.
     pub(super) async fn delayed_messages(&self) -> Result<u64> {
         if self.ignores_delayed {

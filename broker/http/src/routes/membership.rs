@@ -24,6 +24,7 @@ const NEW_TOKEN: Schema = Object(
 
 described! {
     struct Cluster {
+        id: String,
         name: String,
         version: u32,
         answered_by: u64,
@@ -132,6 +133,7 @@ async fn show(call: Call) -> Answer {
             }
         });
         let shown = Cluster {
+            id: status.id,
             name: call.broker.cluster_name(),
             version: status.version,
             answered_by: status.answered_by,

@@ -42,11 +42,19 @@ pub(crate) fn migration_keeps_order_and_routing_keys_and_can_be_reversed(
     for words in ["check --vhost typo", "move --vhost typo"] {
         ensure!(run(words, 1)?.contains("no vhost 'typo'"));
     }
+    let own = (&*green.address("http"), &*green.address("amqp"));
+    ensure!(migrate(&green, own, "move", 1)?.contains("names the cluster that this command"));
+    let internal = json!({ "type": "fanout", "durable": true, "internal": true });
+    old.put("exchanges", "inner", &internal)?;
+    old.bind("inner", "orders", "")?;
     ensure!(run("move", 1)?.contains("run `warren migrate definitions`"));
     ensure!(run("definitions", 0)?.contains("skipped 1 shovels and federation upstreams"));
 
     // A full destination delays the migration, which then continues.
     let new = Site::of(runtime, &green, "shop")?;
+    new.await_list("bindings", |all| {
+        all.iter().any(|it| it["source"] == "inner")
+    })?;
     let full = json!({ "max-length": 100, "overflow": "reject-publish" });
     new.put(
         "policies",
