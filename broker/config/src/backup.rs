@@ -42,7 +42,7 @@ pub(super) const KEYS: &[Key] = &[
 fn encryption_keys(value: &toml::Value) -> Result<Vec<String>, String> {
     let text = value.as_str().ok_or("expected a string")?;
     let keys = Vec::from_iter(text.split_whitespace().map(str::to_owned));
-    match keys.iter().all(|it| it.len() >= KEY_CHARACTERS_MIN) {
+    match !keys.is_empty() && keys.iter().all(|it| it.len() >= KEY_CHARACTERS_MIN) {
         true => Ok(keys),
         false => Err(format!(
             "each key needs at least {KEY_CHARACTERS_MIN} characters and no spaces; generate one \
@@ -60,6 +60,10 @@ mod tests {
         let (new, old) = ("n".repeat(32), "o".repeat(44));
         let keys = encryption_keys(&format!("{new}\r\n {old}\n").into());
         assert_eq!(keys, Ok(vec![new, old]));
+        assert!(
+            encryption_keys(&" ".into()).is_err(),
+            "it would disable encryption"
+        );
         let error = encryption_keys(&"hunter2".into()).expect_err("is too short");
         assert!(error.contains("at least 32") && !error.contains("hunter2"));
     }

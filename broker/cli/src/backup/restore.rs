@@ -133,7 +133,10 @@ fn summarize(job: &proto::BackupJob) -> std::io::Result<()> {
         "{restored} of {total} messages in {queues} queues {verb}"
     ));
     if job.skipped > 0 {
-        lines.push(format!("{} messages were restored earlier", job.skipped));
+        lines.push(format!(
+            "an earlier restore has processed the first {} messages",
+            job.skipped
+        ));
     }
     if job.expired > 0 {
         lines.push(format!(

@@ -3,6 +3,8 @@
 //! Each command first saves any state that a running checkpoint still needs, then changes the
 //! queue, and then updates the leader's state. Commands for missing or closed queues do nothing.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use warren_cluster_core::ids::{BodyLocation, Now, ShardId, Term, Time};
 use warren_cluster_core::machine::{ApplyMeta, Context, Malformed};
@@ -103,7 +105,7 @@ impl Shard {
                     let place = place_of(meta, &reader, command.message());
                     self.apply_backup(command, (place, meta.time), context);
                 }
-                Command::Barrier { session, token } => self.pass_barrier(session, token, context),
+                Command::Barrier { session, token } => self.reach_barrier(session, token, context),
             }
         }
         match reader.is_empty() {
@@ -112,7 +114,7 @@ impl Shard {
         }
     }
 
-    fn pass_barrier(&self, session: SessionId, token: Token, context: &mut Context<'_, Effect>) {
+    fn reach_barrier(&self, session: SessionId, token: Token, context: &mut Context<'_, Effect>) {
         if self.leader.is_here() {
             context.effects.push(Effect::Settled { session, token });
         }
@@ -380,7 +382,17 @@ impl Shard {
     ) {
         if let Some(slot) = self.slots.get_mut(id) {
             self.saving.before_header(&mut slot.queue, context);
-            slot.queue.set_handed_out(below.iter().collect());
+            let mut below = BTreeMap::from_iter(below.iter());
+            // A restore may have marked messages since the leader proposed this.
+            let marks = slot
+                .queue
+                .handed_out()
+                .filter(|_| self.backup.has_restored(id));
+            for (band, mark) in marks.into_iter().flatten() {
+                let known = below.entry(*band).or_default();
+                *known = (*known).max(*mark);
+            }
+            slot.queue.set_handed_out(below);
         }
     }
 

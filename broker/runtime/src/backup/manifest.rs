@@ -44,10 +44,20 @@ pub struct Messages {
     pub(super) snapshot: u64,
     pub count: u64,
     pub queues: u64,
+    /// Messages that no replica could read.
+    pub omitted: u64,
     /// The size of the packs that the backup needs. It shares them with other backups.
     pub bytes: u64,
     /// The size of the packs that the backup has added.
     pub added_bytes: u64,
+}
+
+impl Messages {
+    /// Says that the backup is incomplete, if it is.
+    pub(super) fn fault(self) -> Option<String> {
+        let count = self.omitted;
+        (count > 0).then(|| format!("the backup lacks {count} messages that no replica could read"))
+    }
 }
 
 /// A file of a backup.

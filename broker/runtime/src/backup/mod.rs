@@ -172,6 +172,9 @@ impl Backups {
                 if info.messages.is_some() {
                     self.set_newest_with_messages(Some(info.created_ms));
                 }
+                if let Some(fault) = info.messages.and_then(Messages::fault) {
+                    self.report_failure(&fault);
+                }
                 tracing::info!(
                     backup = info.name,
                     objects = info.objects,
@@ -181,14 +184,18 @@ impl Backups {
                 );
             }
             Err(error) => {
-                counter!(FAILED).increment(1);
-                tracing::error!(%error, folder = self.store().location(), "backup failed");
-                let me = Some(self.broker.lane().node());
-                let text = format!("a backup failed: {error}");
-                self.broker.events().tell("backup-failed", me, None, text);
+                self.report_failure(&error.to_string());
                 self.state().failed.notify_one();
             }
         }
+    }
+
+    fn report_failure(&self, error: &str) {
+        counter!(FAILED).increment(1);
+        tracing::error!(%error, folder = self.store().location(), "backup failed");
+        let me = Some(self.broker.lane().node());
+        let text = format!("a backup failed: {error}");
+        self.broker.events().tell("backup-failed", me, None, text);
     }
 
     /// The value can decrease, because a backup from a clock that was ahead must not count.

@@ -36,10 +36,11 @@ impl Backups {
         let _held = self.take_job("a backup verification", who).await?;
         let manifest = self.existing_manifest(name).await?;
         let info = self.describe(name.to_owned(), &manifest);
-        let faults = match manifest {
+        let mut faults = match manifest {
             Ok(manifest) => self.faults_of_files(name, &manifest).await?,
             Err(fault) => vec![fault],
         };
+        faults.extend(info.messages.and_then(super::Messages::fault));
         Ok((info, faults))
     }
 

@@ -75,6 +75,19 @@ impl Selection {
                     "the backup has no queue '{queue}' in vhost '{vhost}'"
                 ))
             })?;
+            let exists = |name: &[u8]| {
+                present
+                    .vhost(vhost)
+                    .is_some_and(|it| it.exchange(name).is_some())
+            };
+            let mut arguments = contents.queues.values().map(|it| &it.arguments);
+            let target = arguments.find_map(|it| it.get("x-dead-letter-exchange")?.as_long_str());
+            if target.is_some_and(|it| !it.is_empty() && !exists(it)) {
+                part.notes.push(format!(
+                    "the dead-letter exchange of queue '{queue}' does not exist here, so its dead \
+                     letters would be unroutable; restore the whole vhost to keep them"
+                ));
+            }
         } else {
             // Users belong to the whole cluster, so a vhost does not bring them along.
             let applies = |user: &str, of: &str| of == vhost && present.user(user).is_some();

@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 
 use bytes::BufMut as _;
+use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::{CheckpointWriter, Context, Malformed};
 
 use super::BackupState;
@@ -16,7 +17,7 @@ use crate::shard::queue::blocks::{Block, Blocks};
 use crate::shard::queue::reference::MessageRef;
 use crate::shard::reader::Reader;
 
-/// The backup, whether it is cut, and the number of removed messages.
+/// The backup, the time of its cut or 0, and the number of removed messages.
 const SNAPSHOT: u8 = 1;
 const HISTORY: u8 = 2;
 const ENDS: u8 = 3;
@@ -86,7 +87,11 @@ impl BackupState {
         let restored = restored.map(|((queue, source), id)| [queue.0, *source, *id]);
         write_records(RESTORED, restored, emit);
         if let Some(it) = &self.snapshot {
-            let head = [it.backup, it.is_cut.into(), self.removed_count()];
+            let head = [
+                it.backup,
+                it.cut.unwrap_or_default().0,
+                self.removed_count(),
+            ];
             write_records(SNAPSHOT, [head].into_iter(), emit);
             write_records(ENDS, it.ends.iter().map(|(id, end)| [id.0, *end]), emit);
         }
@@ -139,7 +144,8 @@ impl BackupState {
                 }
                 SNAPSHOT => {
                     let snapshot = self.snapshot.get_or_insert_default();
-                    (snapshot.backup, snapshot.is_cut) = (first, reader.u64()? != 0);
+                    snapshot.backup = first;
+                    snapshot.cut = Some(Time(reader.u64()?)).filter(|it| it.0 > 0);
                     self.expected = reader.u64()?;
                 }
                 ENDS => {

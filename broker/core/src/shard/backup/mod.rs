@@ -60,7 +60,8 @@ pub(super) struct BackupState {
 struct Snapshot {
     /// A random number. It is 0 only while a checkpoint is being read.
     backup: u64,
-    is_cut: bool,
+    /// The time of the cut, once it is logged.
+    cut: Option<Time>,
     /// After the cut: the first excluded id of each queue that has messages in the snapshot.
     ends: BTreeMap<QueueId, u64>,
     /// Messages that have left their queues. A dead one is marked as posted.
@@ -135,6 +136,13 @@ impl BackupState {
         }
     }
 
+    pub(super) fn has_restored(&self, queue: QueueId) -> bool {
+        self.restored
+            .range((queue, 0)..=(queue, u64::MAX))
+            .next()
+            .is_some()
+    }
+
     /// The queue was deleted.
     pub(super) fn forget_restores(&mut self, queue: QueueId) {
         let all = (queue, 0)..=(queue, u64::MAX);
@@ -176,9 +184,9 @@ impl BackupState {
 
 impl Snapshot {
     fn end_of(&self, queue: QueueId) -> u64 {
-        match self.is_cut {
-            true => self.ends.get(&queue).copied().unwrap_or(0),
-            false => u64::MAX,
+        match self.cut {
+            Some(_) => self.ends.get(&queue).copied().unwrap_or(0),
+            None => u64::MAX,
         }
     }
 }
@@ -208,7 +216,7 @@ impl Shard {
                     ..Snapshot::default()
                 });
             }
-            BackupCommand::Step(Step::Cut, backup) if running == Some(backup) => self.cut(),
+            BackupCommand::Step(Step::Cut, backup) if running == Some(backup) => self.cut(now),
             BackupCommand::Step(Step::Release, backup) if running == Some(backup) => {
                 self.release_snapshot(context);
             }
@@ -216,11 +224,11 @@ impl Shard {
         }
     }
 
-    fn cut(&mut self) {
-        let Some(snapshot) = self.backup.snapshot.as_mut().filter(|it| !it.is_cut) else {
+    fn cut(&mut self, now: Time) {
+        let Some(snapshot) = self.backup.snapshot.as_mut().filter(|it| it.cut.is_none()) else {
             return;
         };
-        snapshot.is_cut = true;
+        snapshot.cut = Some(now.max(Time(1)));
         // A queue that was deleted meanwhile gets no further messages.
         let removed = snapshot.removed.keys().map(|queue| (*queue, u64::MAX));
         snapshot.ends = removed.collect();

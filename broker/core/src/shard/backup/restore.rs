@@ -34,12 +34,19 @@ impl Shard {
         if self.leader.is_here() {
             self.leader.used(slot, context.now);
         }
+        let next = slot.queue.next;
         if let Some(reason) = state.death.filter(|_| slot.queue.has_letters()) {
             let body = (place, bytes.len());
-            return self.turn_away(restore.queue, body, (reason, now), context);
+            self.turn_away(restore.queue, body, (reason, now), context);
+            // Without this mark, its `x-death` header would be taken for a client's and replaced.
+            let dead = self.slots.at_mut(at).and_then(|it| it.queue.dead_mut());
+            let dead = dead.and_then(|it| it.messages.get_mut(next));
+            if let Some(message) = dead.filter(|_| state.was_letter) {
+                message.set_was_letter();
+            }
+            return;
         }
         let (queue, epoch) = (&mut slot.queue, self.saving.epoch());
-        let next = queue.next;
         self.saving.before(queue, next..=next, context);
         // This records the message's value, so that a later publish of it is a duplicate.
         queue.is_repeated(bytes, state.was_letter, now, true);

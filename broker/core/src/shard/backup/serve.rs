@@ -2,13 +2,13 @@
 //!
 //! Invariant: each query examines a bounded number of messages.
 
-use warren_cluster_core::ids::Instant;
+use warren_cluster_core::ids::{Instant, Time};
 use warren_cluster_core::machine::Context;
 
 use super::{Entry, IdRange, MessageState, Query, Response, Run, SavedMessage, Step, encode_step};
 use crate::ids::{QueueId, SessionId, Token};
 use crate::shard::Shard;
-use crate::shard::effect::{Effect, Reply};
+use crate::shard::effect::{DeathReason, Effect, Reply};
 use crate::shard::leader::answer;
 
 /// A snapshot is released if its backup sends no query for this long.
@@ -40,11 +40,20 @@ impl Serving {
 }
 
 impl Entry<'_> {
-    fn state(self) -> MessageState {
+    /// The state at the time of the cut. A later death is undone, because its cause, such as a
+    /// newer message in a full queue, is not in the backup. Death overwrites the expiry, so only
+    /// a message that has expired still has one.
+    fn state(self, cut: Time) -> MessageState {
+        let (expiry, death) = match self.is_dead.then(|| self.message.death()) {
+            None => (self.message.expiry(), None),
+            Some((reason, time)) if time <= cut => (None, Some(reason)),
+            Some((reason, time)) => ((reason == DeathReason::Expired).then_some(time), None),
+        };
+        let was_letter = self.message.was_letter();
         MessageState {
-            expiry: self.message.expiry().filter(|_| !self.is_dead),
-            death: self.is_dead.then(|| self.message.death().0),
-            was_letter: self.message.was_letter(),
+            expiry,
+            death,
+            was_letter,
         }
     }
 }
@@ -97,18 +106,18 @@ impl Shard {
                 *backup
             }
         };
-        let is_cut = match &self.backup.snapshot {
+        let cut = match &self.backup.snapshot {
             None => return Some(Response::NoSnapshot),
             Some(snapshot) if snapshot.backup != backup => return Some(Response::Busy),
-            Some(snapshot) => snapshot.is_cut,
+            Some(snapshot) => snapshot.cut,
         };
         if let Some((_, Some(end))) = &mut self.leader.backup.lease {
             *end = context.now.mono.plus_millis(LEASE_MILLIS);
         }
-        match query {
-            Query::Index { from, .. } if is_cut => Some(self.index(*from)),
-            Query::Read { ranges, .. } if is_cut => self.read(ranges, context),
-            Query::Status { .. } => Some(Response::Running {
+        match (query, cut) {
+            (Query::Index { from, .. }, Some(cut)) => Some(self.index(*from, cut)),
+            (Query::Read { ranges, .. }, Some(cut)) => self.read(ranges, cut, context),
+            (Query::Status { .. }, _) => Some(Response::Running {
                 history: self.backup.history.iter().copied().collect(),
             }),
             _ => Some(Response::NoSnapshot),
@@ -123,7 +132,7 @@ impl Shard {
         Response::Restored(sources.iter().map(id).collect())
     }
 
-    fn index(&self, from: (QueueId, u64)) -> Response {
+    fn index(&self, from: (QueueId, u64), cut: Time) -> Response {
         let (mut runs, mut room) = (Vec::<Run>::new(), INDEX_MESSAGES);
         let snapshot = self.backup.snapshot.iter();
         for (&queue, &end) in snapshot.flat_map(|it| it.ends.range(from.0..)) {
@@ -139,7 +148,7 @@ impl Shard {
                 let run = Run {
                     ids: IdRange { queue, first, last },
                     delivery_count: entry.message.delivery_count,
-                    death: entry.state().death,
+                    death: entry.state(cut).death,
                 };
                 match runs.last_mut().filter(|it| it.continues_with(&run)) {
                     Some(previous) => previous.ids.last = last,
@@ -151,7 +160,12 @@ impl Shard {
         Response::Index { runs, next: None }
     }
 
-    fn read(&self, ranges: &[IdRange], context: &mut Context<'_, Effect>) -> Option<Response> {
+    fn read(
+        &self,
+        ranges: &[IdRange],
+        cut: Time,
+        context: &mut Context<'_, Effect>,
+    ) -> Option<Response> {
         let mut entries = ranges.iter().flat_map(|range| {
             let entries = self.entries(range.queue, range.first..=range.last);
             entries.map(|entry| (range.queue, entry))
@@ -173,7 +187,7 @@ impl Shard {
             found.push(SavedMessage {
                 queue,
                 id: entry.id,
-                state: entry.state(),
+                state: entry.state(cut),
                 message: message.unwrap_or_default(),
             });
         }

@@ -137,7 +137,7 @@ impl MessageRef {
         self.flags & WAS_LETTER != 0
     }
 
-    pub(super) fn set_was_letter(&mut self) {
+    pub(crate) fn set_was_letter(&mut self) {
         self.flags |= WAS_LETTER;
     }
 }

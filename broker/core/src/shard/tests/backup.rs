@@ -285,8 +285,9 @@ fn restored_messages_keep_their_expiry_and_their_death() {
         was_letter: true,
     };
     let dead = MessageState {
+        expiry: None,
         death: Some(DeathReason::DeliveryLimit),
-        ..MessageState::default()
+        was_letter: true,
     };
     restore(&mut rig, 0, living);
     restore(&mut rig, 1, dead);
@@ -296,5 +297,13 @@ fn restored_messages_keep_their_expiry_and_their_death() {
     assert_eq!(states, [living, dead]);
     assert!(rig.pass(50));
     rig.commit();
+    assert_eq!(
+        saved(&mut rig)[0].state,
+        living,
+        "it has expired after the cut"
+    );
+    log(&mut rig, Step::Release);
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
     assert_eq!(saved(&mut rig)[0].state.death, Some(DeathReason::Expired));
 }

@@ -142,10 +142,12 @@ impl Backups {
             return Ok(());
         }
         let root = self.store().list("").await?;
-        let marked = root.iter().filter_map(|it| marked_backup(&it.name));
-        let running = BTreeSet::from_iter(marked.filter_map(stamp::of_name));
-        // A backup whose list cannot be read may need any pack that existed at its time.
-        let (mut needed, mut protected_ms) = (BTreeSet::new(), 0);
+        let own = root
+            .iter()
+            .filter(|it| it.name.starts_with(&format!(".part-{cluster}-")));
+        let running = own.filter_map(|it| stamp::of_name(marked_backup(&it.name)?));
+        // A backup that is running, or whose list cannot be read, may need any pack up to its time.
+        let (mut needed, mut protected_ms) = (BTreeSet::new(), running.max().unwrap_or(0));
         for info in self.list().await? {
             if info.is_foreign || (info.fault.is_none() && info.messages.is_none()) {
                 continue;
@@ -160,8 +162,7 @@ impl Backups {
             }
         }
         unused.retain(|file, _| {
-            let is_free = |time: u64| time > protected_ms && !running.contains(&time);
-            created_ms(file).is_some_and(is_free)
+            created_ms(file).is_some_and(|time| time > protected_ms)
                 && !needed.contains(file.trim_end_matches(CORRUPT))
         });
         for file in unused.keys() {

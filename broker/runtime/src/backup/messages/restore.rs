@@ -4,7 +4,7 @@
 //! - A queue receives each message of a backup once and in order, however often the restore runs.
 //! - At the end, each queue confirms its last message. Anything else is reported as a fault.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use metrics::{counter, describe_counter};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
+use warren_broker_core::definitions::HOLDING_QUEUE;
 use warren_broker_core::shard::backup::{MessageState, Query, Response, Restore, SavedMessage};
 use warren_broker_core::shard::effect::Reply;
 use warren_broker_core::topology::Queue;
@@ -65,6 +66,8 @@ struct Restorer<'a> {
     tracker: &'a Tracker,
     submitter: Submitter<'a>,
     shift_millis: u64,
+    /// The ids of the original queues that are left out because they still have messages.
+    spared: BTreeSet<u64>,
 }
 
 impl Source {
@@ -87,7 +90,9 @@ impl Source {
             tracker,
             submitter: Submitter::new(broker),
             shift_millis: if options.shift_time { age } else { 0 },
+            spared: BTreeSet::new(),
         };
+        self.report_omitted(tracker);
         // The catalogs are read twice, because keeping all of them could take much memory.
         let mut selected_files = Vec::new();
         for file in self.catalog_files() {
@@ -100,6 +105,8 @@ impl Source {
                 selected.iter().map(|it| it.messages()).sum::<u64>(),
             );
             tracker.count(|it| (it.queues, it.total) = (it.queues + queues, it.total + messages));
+            // This precedes the first write, which may send dead letters to any queue.
+            restorer.spare_originals(&catalog).await?;
             selected_files.extend((queues > 0).then_some(file));
         }
         for file in selected_files {
@@ -120,9 +127,7 @@ impl Restorer<'_> {
                 _ => self.give_up(&mut targets, (catalog, at), "the queue was deleted"),
             }
         }
-        if !self.options.allow_duplicates {
-            self.spare_originals(catalog, &mut targets).await;
-        }
+        targets.retain(|at, _| !self.spared.contains(&catalog.queues[*at].id));
         let mut windows = self
             .source
             .windows(catalog, self.remaining_runs(catalog, &targets));
@@ -162,8 +167,11 @@ impl Restorer<'_> {
                 .filter(|it| it.is_kept() || is_own_original(it))
                 .cloned();
             if queue.is_none() && !self.options.dry_run {
-                let cause =
-                    format!("there is no durable queue '{name}'; restore the definitions first");
+                let advice = match name.as_bytes() {
+                    HOLDING_QUEUE => "set a policy with `hold-until-header` in the vhost",
+                    _ => "restore the definitions first",
+                };
+                let cause = format!("there is no durable queue '{name}'; {advice}");
                 self.give_up(&mut targets, (catalog, at), &cause);
                 continue;
             }
@@ -215,20 +223,24 @@ impl Restorer<'_> {
     }
 
     /// Leaves out queues that may still have the very messages of the backup.
-    async fn spare_originals(&self, catalog: &Catalog, targets: &mut Targets) {
-        if self.source.manifest.cluster != self.source.backups.cluster.to_string() {
-            return;
+    async fn spare_originals(&mut self, catalog: &Catalog) -> Result<(), Error> {
+        let is_foreign = self.source.manifest.cluster != self.source.backups.cluster.to_string();
+        if is_foreign || self.options.allow_duplicates {
+            return Ok(());
         }
-        let new = targets.iter().filter(|(_, it)| it.latest == 0);
-        let queues = new.filter_map(|(at, it)| Some((*at, it.queue.clone()?)));
-        let originals = queues.filter(|(at, it)| it.id().0 == catalog.queues[*at].id);
-        let (indexes, queues): (Vec<_>, Vec<_>) = originals.unzip();
-        for (indexes, queues) in indexes
-            .chunks(QUEUES_PER_QUERY)
-            .zip(queues.chunks(QUEUES_PER_QUERY))
-        {
-            let counts = self.broker.count(queues, CREATION_WAIT).await;
-            for (at, counts) in indexes.iter().zip(counts) {
+        let mut targets = self.find_targets(catalog);
+        targets.retain(|at, it| {
+            it.queue
+                .as_ref()
+                .is_some_and(|it| it.id().0 == catalog.queues[*at].id)
+        });
+        let mut untouched = self.latest_ids(&targets).await?;
+        untouched.retain(|(_, latest)| *latest == Some(0));
+        for some in untouched.chunks(QUEUES_PER_QUERY) {
+            let queues =
+                Vec::from_iter(some.iter().filter_map(|(at, _)| targets[at].queue.clone()));
+            let counts = self.broker.count(&queues, CREATION_WAIT).await;
+            for ((at, _), counts) in some.iter().zip(counts) {
                 if !matches!(
                     counts,
                     Some(Reply::Counts {
@@ -239,10 +251,12 @@ impl Restorer<'_> {
                 ) {
                     let cause = "it is the original queue and still has messages; purge it, \
                                  restore under another name, or allow duplicates";
-                    self.give_up(targets, (catalog, *at), cause);
+                    self.give_up(&mut targets, (catalog, *at), cause);
+                    self.spared.insert(catalog.queues[*at].id);
                 }
             }
         }
+        Ok(())
     }
 
     /// The runs that an earlier attempt has not restored.
@@ -278,7 +292,9 @@ impl Restorer<'_> {
                     target.is_stopped = !self.options.skip_corrupt;
                     let result = match target.is_stopped {
                         true => "is restored only up to a corrupt block",
-                        false => "lacks the messages of a corrupt block",
+                        false => {
+                            "lacks the messages of a corrupt block, also if the restore is repeated"
+                        }
                     };
                     self.tracker
                         .fault(format!("{} {result}: {fault}", saved.title()));

@@ -21,7 +21,6 @@ use crate::backup::write::Draft;
 use crate::backup::{Backups, Error};
 
 const RANGES_PER_READ: usize = 512;
-const NOTES_MAX: usize = 200;
 
 /// The request to include messages in a backup.
 #[derive(Clone, Copy)]
@@ -74,6 +73,7 @@ impl Backups {
                 snapshot: snapshot.id,
                 count: 0,
                 queues: 0,
+                omitted: 0,
                 bytes: 0,
                 added_bytes: 0,
             },
@@ -266,15 +266,11 @@ impl Saver<'_> {
     /// A corrupt message does not fail the backup, because it would fail all later ones too.
     fn note_corrupt(&mut self, queue: QueueId) {
         let queue = saved_queue(queue, &self.snapshot.topology).unwrap_or_default();
-        let note = format!(
-            "{} has messages that are corrupt on all replicas and are not in the backup",
+        self.totals.omitted += 1;
+        self.tracker.fault(format!(
+            "{} has corrupt messages that no replica could provide; they are not in the backup",
             queue.title()
-        );
-        let notes = &mut self.draft.manifest.notes;
-        if notes.len() < NOTES_MAX && !notes.contains(&note) {
-            notes.push(note.clone());
-        }
-        self.tracker.fault(note);
+        ));
     }
 }
 

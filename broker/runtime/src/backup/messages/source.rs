@@ -15,9 +15,10 @@ use super::{block, packs};
 use crate::background;
 use crate::backup::encryption::Key;
 use crate::backup::jobs::Tracker;
-use crate::backup::manifest::Manifest;
+use crate::backup::manifest::{Manifest, Messages};
 use crate::backup::read::{Checked, fault_of};
 use crate::backup::{Backups, Error};
+use crate::storage::Kind;
 
 const WINDOW_BYTES: u64 = 24 << 20;
 const DOWNLOADS_MAX: usize = 4;
@@ -66,6 +67,12 @@ impl Source {
         })
     }
 
+    pub(super) fn report_omitted(&self, tracker: &Tracker) {
+        if let Some(fault) = self.manifest.messages.and_then(Messages::fault) {
+            tracker.fault(fault);
+        }
+    }
+
     pub(super) fn catalog_files(&self) -> Vec<&str> {
         let files = self.manifest.files.iter().map(|it| it.name.as_str());
         files.filter(|it| catalog::is_catalog(it)).collect()
@@ -100,6 +107,7 @@ impl Source {
 
     /// Reads all files and messages, and reports their faults to the tracker.
     pub(in crate::backup) async fn verify(&self, tracker: &Tracker) -> Result<(), Error> {
+        self.report_omitted(tracker);
         if let Some(totals) = self.manifest.messages {
             tracker.count(|it| (it.queues, it.total) = (totals.queues, totals.count));
         }
@@ -139,7 +147,12 @@ impl Source {
         let range = place.offset..place.offset + place.bytes;
         let sealed = match self.backups.store().get_range(&path, range).await {
             Ok(sealed) => sealed,
-            Err(error) => return fault_of(&path, error).map(Err),
+            Err(error) => {
+                if error.cause.kind == Kind::Refused {
+                    self.backups.mark_corrupt(cluster, &pack).await;
+                }
+                return fault_of(&path, error).map(Err);
+            }
         };
         let key = self.key.clone();
         let opened = background::spawn(move || block::open(sealed, &place, key.as_ref())).await?;
