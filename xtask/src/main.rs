@@ -73,7 +73,7 @@ cargo xtask TASK
       --only TEXT       of `versus`, `cluster` and `workloads`, the loads whose name contains TEXT
       --seconds N       of `tls`, `scale-out` and `workloads`, how long each load runs
       --connections N   of `tls`, how many connections are idle
-      --messages N      of `shovel` and `workloads`, the size of the backlog
+      --messages N      of `backups`, `shovel` and `workloads`, the size of the backlog
       --baseline FILE   of `workloads`, an earlier `warren` to compare with
       --other URI       of `workloads`, a running broker to compare with
       --nodes N,N..     of `scale-out`, the cluster sizes

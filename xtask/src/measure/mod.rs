@@ -5,6 +5,7 @@
 
 mod admin;
 mod awake;
+mod backups;
 mod brokers;
 mod capacity;
 mod checked_load;
@@ -44,6 +45,11 @@ type Measurement = (
 );
 
 const MEASUREMENTS: &[Measurement] = &[
+    (
+        "backups",
+        "the rate and the memory of backing up and restoring a backlog of 1 GiB",
+        backups::run,
+    ),
     (
         "capacity",
         "300,000 and 3,000,000 queues with bindings: memory, import, backup, restart, failover",
