@@ -41,6 +41,7 @@ fn job_request(wanted: Option<Job>) -> Result<jobs::Request, Status> {
             options: RestoreOptions {
                 selection: selection(it.selection)?,
                 dry_run: it.dry_run,
+                assumes_definitions: it.assume_definitions,
                 shift_time: it.shift_time,
                 skip_corrupt: it.skip_corrupt,
                 allow_duplicates: it.allow_duplicates,

@@ -207,6 +207,27 @@ pub(crate) fn backups_are_incremental_and_a_restore_is_selective_and_repeatable(
         "{planned}"
     );
     ensure!(!done(&node, &["queue", "list"])?.contains("copy"));
+    ends_with(
+        &node,
+        &[&copy[..], &["--dry-run", "--messages-only"]].concat(),
+        3,
+    )?;
+    let typo = [
+        "backup",
+        "restore",
+        &name,
+        "--queue",
+        "c",
+        "--messages-only",
+    ];
+    ensure!(ends_with(&node, &typo, 1)?.contains("no queue 'c'"));
+    let api = http::Api::of(&node).login("guest", "guest");
+    api.must(400, "POST /api/backups?messages=true", "")?;
+    api.must(
+        400,
+        &format!("POST /api/backup-jobs/restore/{name}"),
+        r#"{"dry_run":true}"#,
+    )?;
     done(&node, &copy)?;
     running.kill()?;
     let running = node.start()?;
@@ -217,23 +238,30 @@ pub(crate) fn backups_are_incremental_and_a_restore_is_selective_and_repeatable(
             .eq(0..BACKLOG + 5)
     );
 
-    // Packs go with the last backup that needs them.
     drain(runtime, &node, "a")?;
+    packs_are_deleted_with_their_last_backup(&node, &backups, &first)?;
+    running.stop()
+}
+
+fn packs_are_deleted_with_their_last_backup(
+    node: &Node,
+    backups: &Folder,
+    first: &str,
+) -> Result<()> {
     fs::remove_dir_all(backups.path().join(first))?;
-    let before = packs(&backups)?;
-    let last = done(&node, &["backup", "create", "--messages", "--full"])?;
+    let before = packs(backups)?;
+    let last = done(node, &["backup", "create", "--messages", "--full"])?;
     ensure!(before.iter().all(|it| it.exists()));
-    for backup in json(&node, &["backup", "list"])?["backups"]
+    for backup in json(node, &["backup", "list"])?["backups"]
         .as_array()
         .context("no list")?
     {
         let name = backup["name"].as_str().filter(|it| *it != last.trim());
         name.map_or(Ok(()), |it| fs::remove_dir_all(backups.path().join(it)))?;
     }
-    done(&node, &["backup", "create"])?;
+    done(node, &["backup", "create"])?;
     ensure!(!before.iter().any(|it| it.exists()));
-    done(&node, &["backup", "verify", last.trim()])?;
-    running.stop()
+    done(node, &["backup", "verify", last.trim()]).map(drop)
 }
 
 pub(crate) fn restored_messages_keep_their_properties_expiry_and_delay(

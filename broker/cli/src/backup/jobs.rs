@@ -82,7 +82,7 @@ pub(super) async fn list(client: &mut Client, is_json: bool) -> Result<i32> {
             (None, _) => "running".to_owned(),
             _ if !job.error.is_empty() => format!("failed: {}", job.error),
             (_, 0) => "done".to_owned(),
-            (_, count) => format!("done with {count} faults, such as: {}", job.faults[0]),
+            _ => format!("done with faults, such as: {}", job.faults[0]),
         };
         [
             super::age(job.started_ms),

@@ -75,6 +75,7 @@ impl Arguments {
             name: self.name.clone(),
             selection: self.selection(),
             dry_run: self.dry_run,
+            assume_definitions: !self.messages_only,
             shift_time: self.shift_time,
             skip_corrupt: self.skip_corrupt,
             allow_duplicates: self.allow_duplicates,
@@ -139,8 +140,12 @@ fn summarize(job: &proto::BackupJob) -> std::io::Result<()> {
         ));
     }
     if job.expired > 0 {
+        let advice = match job.dry_run {
+            true => "--shift-time keeps the time that they had left",
+            false => "to get them, delete their queue and restore it with --shift-time",
+        };
         lines.push(format!(
-            "{} messages are past their TTL or delay; --shift-time keeps the time that was left",
+            "{} messages are past their TTL or delay; {advice}",
             job.expired
         ));
     }

@@ -5,7 +5,7 @@ use warren_runtime::backup::jobs::{Job, Request, RestoreOptions};
 use warren_runtime::backup::{Backups, peers};
 use warren_runtime::{audit, cluster};
 
-use super::backups::{SELECTION, failed, flag, selection};
+use super::backups::{SELECTION, failed, flag, require_no_body, selection};
 use super::cluster::node_name;
 use crate::answer::{self, Answer};
 use crate::call::Call;
@@ -93,6 +93,7 @@ async fn list(call: Call) -> Answer {
 }
 
 async fn start(call: &Call, request: Request) -> Answer {
+    require_no_body(call)?;
     request
         .audit_event()
         .map_or_else(audit::pass_over, audit::describe);
@@ -118,6 +119,7 @@ async fn restore(call: Call) -> Answer {
     let options = RestoreOptions {
         selection: selection(&call)?,
         dry_run: flag(&call, "dry_run")?,
+        assumes_definitions: false,
         shift_time: flag(&call, "shift_time")?,
         skip_corrupt: flag(&call, "skip_corrupt")?,
         allow_duplicates: flag(&call, "allow_duplicates")?,

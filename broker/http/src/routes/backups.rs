@@ -155,6 +155,12 @@ fn exclusive(call: &Call, job: &Arc<ExclusiveJob>, what: &'static str) -> Result
 
 async fn create(call: Call) -> Answer {
     audit::describe(Event::new("backup", "create"));
+    if call.option("messages").is_some() || !is_bodiless(&call) {
+        return Err(Error::bad_request(
+            "this route takes no options, and saves only definitions; to save messages too, use \
+             POST /api/backup-jobs/create",
+        ));
+    }
     let backups = backup::Backups::of(&call.broker);
     let who = call.caller.to_string();
     let info = backups.create(&who).await.map_err(failed)?;
@@ -192,6 +198,18 @@ pub(super) fn flag(call: &Call, name: &str) -> Result<bool, Error> {
     Ok(call.parsed(name, "true or false")?.unwrap_or_default())
 }
 
+/// Options in a body would be ignored, so a request for a dry run would make changes.
+fn is_bodiless(call: &Call) -> bool {
+    matches!(call.body.bytes.trim_ascii(), b"" | b"{}")
+}
+
+pub(super) fn require_no_body(call: &Call) -> Result<(), Error> {
+    let text = "this route takes its options in the query, and no body";
+    is_bodiless(call)
+        .then_some(())
+        .ok_or_else(|| Error::bad_request(text))
+}
+
 pub(super) fn selection(call: &Call) -> Result<Selection, Error> {
     let [vhost, queue, to] = SELECTION.map(|(name, _)| call.option(name).unwrap_or_default());
     Selection::new(vhost, queue, to).map_err(failed)
@@ -207,6 +225,7 @@ fn options(call: &Call, resets: bool) -> Result<ImportOptions, Error> {
 }
 
 async fn restore(call: Call) -> Answer {
+    require_no_body(&call)?;
     let (name, options) = (call.text("name")?, options(&call, true)?);
     let (selection, without_links) = (selection(&call)?, flag(&call, "without_links")?);
     if !options.dry_run {

@@ -172,10 +172,13 @@ pub async fn jobs_of(backups: &Backups, node: NodeId) -> Result<Vec<Job>, Error>
 }
 
 async fn owner(backups: &Backups, name: &str) -> Result<Option<(Arc<Cluster>, NodeId)>, Error> {
-    let mut all = catalog(backups).await?.backups.into_iter();
-    let node = all
-        .find(|it| it.0.name == name)
-        .and_then(|mut it| it.1.pop());
+    let mut catalog = catalog(backups).await?;
+    let found = catalog.backups.into_iter().find(|it| it.0.name == name);
+    let node = found.and_then(|mut it| it.1.pop());
+    if let (None, Some((NodeId(node), cause))) = (node, catalog.missing.pop_first()) {
+        let cause = format!("{cause}, and no other node has the backup '{name}'");
+        return Err(Error::Peer { node, cause });
+    }
     Ok(backups.broker.cluster().zip(node))
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use warren_broker_core::definitions::DestinationKind;
-use warren_broker_core::interchange::{Contents, Definitions};
+use warren_broker_core::interchange::{Contents, Definitions, NAME_BYTES_MAX};
 use warren_broker_core::topology::Topology;
 
 use super::Error;
@@ -19,12 +19,18 @@ impl Selection {
     /// An empty text counts as absent.
     pub fn new(vhost: &str, queue: &str, to: &str) -> Result<Self, Error> {
         let [vhost, queue, to] = [vhost, queue, to].map(|it| (!it.is_empty()).then(|| it.into()));
-        let missing = match (&vhost, &queue, &to) {
+        let is_invalid = |it: &String| {
+            it.len() > NAME_BYTES_MAX || it.contains(['\r', '\n']) || it.starts_with("amq.")
+        };
+        let cause = match (&vhost, &queue, &to) {
+            (_, _, Some(to)) if is_invalid(to) => {
+                "`to` must have at most 255 bytes and no line break, and not begin with `amq.`"
+            }
             (None, Some(_), _) => "`queue` needs `vhost`",
             (_, None, Some(_)) => "`to` needs `queue`",
             _ => return Ok(Self { vhost, queue, to }),
         };
-        Err(Error::Invalid(missing.to_owned()))
+        Err(Error::Invalid(cause.to_owned()))
     }
 
     pub fn is_all(&self) -> bool {
@@ -168,6 +174,9 @@ mod tests {
             (["b", "r", ""], false, "no queue 'r' in vhost 'b'"),
             (["", "q", ""], false, "needs `vhost`"),
             (["a", "", "copy"], false, "needs `queue`"),
+            (["a", "q", "amq.held"], false, "not begin with"),
+            (["a", "q", "a\nb"], false, "no line break"),
+            (["a", "q", &"y".repeat(256)], false, "255 bytes"),
             (["a", "", ""], true, "needs the whole backup"),
         ] {
             let error = select(selection, prune).expect_err("is refused");

@@ -20,6 +20,7 @@ use crate::checker::MessageKey;
 use crate::client_kinds::Kind;
 use crate::node::Node;
 
+/// The other runs have no backups, so that nothing delays the release of message bodies.
 pub(super) const ONE_SEED_IN: u64 = 2;
 /// A backup is abandoned if a request has no response for this long.
 const RESPONSE_MICROS: u64 = 3_000_000;
@@ -32,7 +33,7 @@ enum Request {
     /// All shards have begun: this is the backup's time.
     Moment,
     Index(ShardId, (QueueId, u64)),
-    Read(ShardId, IdRange),
+    Read(ShardId, Vec<IdRange>),
     Check,
 }
 
@@ -66,8 +67,8 @@ impl Backup {
             }
             Request::Status(shard) => (shard, Query::Status { backup }),
             Request::Index(shard, from) => (shard, Query::Index { backup, from }),
-            Request::Read(shard, range) => {
-                let ranges = vec![range];
+            Request::Read(shard, ref ranges) => {
+                let ranges = ranges.clone();
                 (shard, Query::Read { backup, ranges })
             }
             Request::Moment | Request::Check => return None,
@@ -81,26 +82,33 @@ impl Backup {
         Some(Item::Ask { shard, input })
     }
 
+    fn read(&mut self, shard: ShardId, ranges: Vec<IdRange>) {
+        if !ranges.is_empty() {
+            self.requests.push_front(Request::Read(shard, ranges));
+        }
+    }
+
     /// Takes the response to the first request. `None` if the backup has failed.
     fn take(&mut self, response: Response) -> Option<()> {
         match (self.requests.pop_front()?, response) {
             (Request::Status(_), Response::Running { .. }) => {}
             (Request::Index(shard, _), Response::Index { runs, next }) => {
-                let reads = runs.iter().map(|run| Request::Read(shard, run.ids));
-                for request in reads.chain(next.map(|it| Request::Index(shard, it))) {
-                    self.requests.push_front(request);
+                if let Some(next) = next {
+                    self.requests.push_front(Request::Index(shard, next));
                 }
+                self.read(shard, runs.iter().map(|run| run.ids).collect());
             }
-            (Request::Read(shard, range), Response::Messages(messages)) => {
+            (Request::Read(shard, mut ranges), Response::Messages(messages)) => {
                 for saved in &messages {
                     let (key, _) = body::read(MessageParts::decode(&saved.message)?.body)?;
                     self.saved.insert((key.publisher, key.seq));
                 }
-                if let Some(last) = messages.last().filter(|it| it.id < range.last) {
-                    let first = last.id + 1;
-                    let rest = Request::Read(shard, IdRange { first, ..range });
-                    self.requests.push_front(rest);
+                let last = messages.last().map(|it| (it.queue, it.id))?;
+                ranges.retain(|it| (it.queue, it.last) > last);
+                if let Some(range) = ranges.first_mut().filter(|it| it.queue == last.0) {
+                    range.first = range.first.max(last.1 + 1);
                 }
+                self.read(shard, ranges);
             }
             _ => return None,
         }
@@ -192,6 +200,8 @@ impl Cluster {
             _ => {
                 self.next_id += 1;
                 let number = u64::from(self.next_id);
+                self.trace
+                    .say(|| format!("backup {}: {:?}", backup.id, backup.requests.front()));
                 node.submit_for_backup(backup.item(node.backup_session(), number)?);
                 (backup.sent, backup.due) = (Some(number), self.now + RESPONSE_MICROS);
                 return Some(backup);

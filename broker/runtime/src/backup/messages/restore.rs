@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use warren_broker_core::definitions::HOLDING_QUEUE;
+use warren_broker_core::interchange::parse;
 use warren_broker_core::shard::backup::{MessageState, Query, Response, Restore, SavedMessage};
 use warren_broker_core::shard::effect::Reply;
 use warren_broker_core::topology::Queue;
@@ -22,6 +23,7 @@ use super::catalog::{Catalog, SavedQueue, SavedRun};
 use super::shards::{self, unexpected};
 use super::source::{QueueRun, Source, Window};
 use super::submit::Submitter;
+use crate::background;
 use crate::backup::jobs::Tracker;
 use crate::backup::{Error, Selection};
 use crate::broker::Broker;
@@ -37,6 +39,8 @@ pub struct RestoreOptions {
     pub selection: Selection,
     /// Read and count the messages, but change nothing.
     pub dry_run: bool,
+    /// The dry run assumes that the definitions are restored first, so a queue may be missing.
+    pub assumes_definitions: bool,
     /// Give each message the TTL or delay that it had left at the time of the backup.
     pub shift_time: bool,
     /// Continue a queue after a corrupt block, without the messages of that block.
@@ -109,12 +113,25 @@ impl Source {
             restorer.spare_originals(&catalog).await?;
             selected_files.extend((queues > 0).then_some(file));
         }
+        if selected_files.is_empty() && !options.selection.is_all() {
+            self.check_selection(&options.selection).await?;
+        }
         for file in selected_files {
             restorer
                 .restore_catalog(&self.catalog(file, tracker).await?)
                 .await?;
         }
         Ok(())
+    }
+
+    /// Tells a mistyped name from a vhost or a queue that had no messages.
+    async fn check_selection(&self, selection: &Selection) -> Result<(), Error> {
+        let file = self.backups.read(&self.name).await?;
+        let all = background::spawn(move || parse(&file, None)).await?;
+        let all = all.map_err(|error| Error::Invalid(error.to_string()))?;
+        selection
+            .apply(all, (false, false), &self.backups.broker.topology())
+            .map(drop)
     }
 }
 
@@ -166,7 +183,7 @@ impl Restorer<'_> {
             let queue = queue
                 .filter(|it| it.is_kept() || is_own_original(it))
                 .cloned();
-            if queue.is_none() && !self.options.dry_run {
+            if queue.is_none() && !(self.options.dry_run && self.options.assumes_definitions) {
                 let advice = match name.as_bytes() {
                     HOLDING_QUEUE => "set a policy with `hold-until-header` in the vhost",
                     _ => "restore the definitions first",

@@ -60,7 +60,11 @@ const COLUMNS: Column<Schema["Backup"]>[] = [
     ),
   },
   wideOnly(countColumn("Objects", "objects")),
-  { label: "Size", wideOnly: true, cell: ({ bytes, messages }) => formatBytes(bytes + (messages?.bytes ?? 0)) },
+  {
+    label: "Size",
+    wideOnly: true,
+    cell: ({ bytes, messages }) => formatBytes(bytes + (messages?.bytes ?? 0)),
+  },
   {
     label: "Stored on",
     wideOnly: true,
@@ -82,7 +86,9 @@ const COLUMNS: Column<Schema["Backup"]>[] = [
       >
         Restore
       </Button>
-      {backup.messages && <Button opens={<RestoreMessagesDialog name={backup.name} />}>Restore messages</Button>}
+      {backup.messages && (
+        <Button opens={<RestoreMessagesDialog name={backup.name} />}>Restore messages</Button>
+      )}
     </>
   )),
 ];
@@ -94,10 +100,12 @@ export function BackupsPage() {
       title="Backups"
       description="A backup contains all definitions, and optionally the messages. You see every change to the definitions before a restore."
       actions={
-        <><ActionButton run={createWithMessages}>Back up with messages</ActionButton>
-        <ActionButton primary run={create}>
-          Back up now
-        </ActionButton></>
+        <>
+          <ActionButton run={createWithMessages}>Back up with messages</ActionButton>
+          <ActionButton primary run={create}>
+            Back up now
+          </ActionButton>
+        </>
       }
     >
       <BackupJobs />
