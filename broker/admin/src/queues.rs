@@ -1,4 +1,5 @@
-//! The gRPC service `Queues`, which purges and deletes queues, and lists and discards messages.
+//! The gRPC service `Queues`, which purges and deletes queues, lists and discards messages, and
+//! manages the offsets of streams.
 
 use std::sync::Arc;
 
@@ -6,10 +7,12 @@ use tonic::{Request, Response, Status};
 use warren_broker_core::ids::MessageId;
 use warren_broker_core::operations::{Actor, Answer, Operation};
 use warren_broker_core::shard::effect::WaitingMessage;
+use warren_broker_core::shard::stream::{OFFSETS_MAX, StreamAnswer, StreamRequest};
 
 use super::access::who;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::queues_server::Queues;
+use warren_runtime::audit::{self, Event};
 use warren_runtime::broker::Broker;
 use warren_runtime::grpc_status;
 
@@ -32,12 +35,33 @@ impl Service {
         answer.map_err(|exception| grpc_status::of_exception(&exception))
     }
 
-    /// The same where messages are deleted: gives how many, or `None` for a queue that is missing.
+    async fn ask_stream(
+        &self,
+        vhost: &str,
+        name: &[u8],
+        request: StreamRequest,
+    ) -> Result<StreamAnswer, Status> {
+        let name = name.to_vec();
+        Ok(
+            match self
+                .run(vhost, Operation::AskStream { name, request })
+                .await?
+            {
+                Answer::Stream(answer) => *answer,
+                _ => StreamAnswer::Gone,
+            },
+        )
+    }
+
+    /// Runs an operation that deletes messages. Returns their number, or `None` without a queue.
     async fn delete(&self, vhost: &str, operation: Operation) -> Result<Option<u64>, Status> {
         Ok(match self.run(vhost, operation).await? {
             Answer::QueuePurged { messages } | Answer::QueueDeleted { messages } => Some(messages),
             Answer::QueueMissing => None,
-            Answer::QueueDeclared { .. } | Answer::Messages(_) | Answer::Done => Some(0),
+            Answer::QueueDeclared { .. }
+            | Answer::Messages(_)
+            | Answer::Stream(_)
+            | Answer::Done => Some(0),
         })
     }
 }
@@ -129,6 +153,62 @@ impl Queues for Service {
         let messages = self.delete(&vhost, discard).await?.unwrap_or(0);
         tracing::info!(queue, vhost, messages, %who, "messages discarded");
         Ok(Response::new(proto::DiscardMessagesResponse { messages }))
+    }
+
+    async fn list_stream_offsets(
+        &self,
+        request: Request<proto::ListStreamOffsetsRequest>,
+    ) -> Result<Response<proto::ListStreamOffsetsResponse>, Status> {
+        who(&request)?;
+        let proto::ListStreamOffsetsRequest { vhost, name } = request.into_inner();
+        let answer = self
+            .ask_stream(&vhost, &name, StreamRequest::Describe)
+            .await?;
+        let StreamAnswer::Summary(summary) = answer else {
+            return Err(Status::not_found("the stream was deleted"));
+        };
+        let consumers = summary.offsets.into_iter().map(|it| proto::StreamOffset {
+            consumer: it.name,
+            offset: it.offset,
+            lag: it.lag,
+        });
+        Ok(Response::new(proto::ListStreamOffsetsResponse {
+            first_offset: summary.first,
+            next_offset: summary.next,
+            consumers: consumers.collect(),
+        }))
+    }
+
+    async fn set_stream_offset(
+        &self,
+        request: Request<proto::SetStreamOffsetRequest>,
+    ) -> Result<Response<proto::SetStreamOffsetResponse>, Status> {
+        who(&request)?;
+        let proto::SetStreamOffsetRequest {
+            vhost,
+            name,
+            consumer,
+            offset,
+        } = request.into_inner();
+        let event = Event::new("queue", "set_offset")
+            .vhost(&vhost)
+            .name(String::from_utf8_lossy(&name).into_owned());
+        audit::describe(
+            event
+                .with("consumer", String::from_utf8_lossy(&consumer).into_owned())
+                .with("offset", offset),
+        );
+        let store = StreamRequest::Store {
+            name: consumer,
+            offset,
+        };
+        match self.ask_stream(&vhost, &name, store).await? {
+            StreamAnswer::Stored => Ok(Response::new(proto::SetStreamOffsetResponse {})),
+            StreamAnswer::TooManyOffsets => Err(Status::resource_exhausted(format!(
+                "the stream already stores the maximum of {OFFSETS_MAX} consumer offsets"
+            ))),
+            _ => Err(Status::not_found("the stream was deleted")),
+        }
     }
 }
 

@@ -33,6 +33,7 @@ mod roles;
 mod shard;
 mod start;
 mod statistics;
+mod stream;
 mod tables;
 mod tls;
 mod top;

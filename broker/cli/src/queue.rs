@@ -57,6 +57,8 @@ enum Verb {
     Look(Look),
     #[command(flatten)]
     Contents(Contents),
+    #[command(flatten)]
+    Stream(super::stream::Verb),
 }
 
 #[derive(Subcommand)]
@@ -103,7 +105,7 @@ enum Contents {
         /// Maximum number of messages to list.
         #[arg(long, value_name = "COUNT", default_value_t = 100)]
         limit: u32,
-        /// List only messages with this ID or a higher one.
+        /// List only messages with this ID or a higher one. In a stream, the ID is the offset.
         #[arg(long, value_name = "ID", default_value_t = 0)]
         from: u64,
     },
@@ -140,6 +142,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
     match verb {
         Verb::Look(verb) => client::run(look(verb, &target)).map(|()| 0),
         Verb::Contents(verb) => contents(verb, &target),
+        Verb::Stream(verb) => client::run(super::stream::run(verb, &target)).map(|()| 0),
     }
 }
 

@@ -477,9 +477,9 @@ const SECTIONS: &[(&str, &[Row])] = &[
             (
                 "default_queue_type",
                 "classic",
-                "`classic` or `quorum`: the type of a durable queue that is declared without one, \
-                 unless its vhost has a default. Both types are replicated. Set the same value on \
-                 all nodes.",
+                "`classic`, `quorum` or `stream`: the type of a durable queue that is declared \
+                 without one, unless its vhost has a default. All types are replicated. Set the \
+                 same value on all nodes.",
             ),
             (
                 "handshake_timeout",

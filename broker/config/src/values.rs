@@ -215,8 +215,10 @@ pub(super) fn queue_kind(value: &toml::Value) -> Result<QueueKind, String> {
     let all = [
         ("classic", QueueKind::Classic),
         ("quorum", QueueKind::Quorum),
+        ("stream", QueueKind::Stream),
         ("rabbit_classic_queue", QueueKind::Classic),
         ("rabbit_quorum_queue", QueueKind::Quorum),
+        ("rabbit_stream_queue", QueueKind::Stream),
     ];
     one_of(value, &all)
 }

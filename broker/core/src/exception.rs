@@ -46,6 +46,14 @@ impl Exception {
         )
     }
 
+    /// 540 for an operation that would remove messages from a stream.
+    #[must_use]
+    pub fn not_for_streams(operation: &str, name: &[u8], vhost: &str) -> Self {
+        let stream = resource("queue", name, vhost);
+        let text = format!("{operation} not supported by stream queues {stream}");
+        Self::new(ReplyCode::NotImplemented, text)
+    }
+
     /// 406 with this text.
     #[must_use]
     pub fn precondition(text: impl Into<String>) -> Self {

@@ -70,6 +70,9 @@ pub(super) struct Traffic {
     /// Prefetch count per consumer and queue; 0 means no limit.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(super) prefetch: u16,
+    /// Where consumers of a stream start: first, last, next, an offset, or an age such as 1h.
+    #[arg(long, value_name = "OFFSET")]
+    pub(super) stream_offset: Option<String>,
     /// Publish with delivery mode 2.
     #[arg(long)]
     pub(super) persistent: bool,

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use warren_protocol::methods::{BasicConsume, BasicDeliver, BasicQos};
-use warren_protocol::{ContentHeader, Frame, FrameKind, Method, ShortStr, Table, hot};
+use warren_protocol::{
+    ContentHeader, FieldTable, FieldValue, Frame, FrameKind, Method, ShortStr, Table, hot,
+};
 
 use super::arguments::Ack;
 use super::client::{self, Connection};
@@ -153,6 +155,15 @@ impl Consumer {
             connection.call(CHANNEL, &Method::BasicQos(qos)).await?;
         }
         self.starting = 0;
+        let arguments = plan
+            .stream_offset
+            .as_deref()
+            .map_or_else(Vec::new, |offset| {
+                let offset = offset
+                    .parse()
+                    .map_or_else(|_| offset.into(), FieldValue::Long);
+                FieldTable::new().with("x-stream-offset", offset).to_bytes()
+            });
         for queue in plan.sources(self.id) {
             let name = plan.queue_name(queue);
             let tag = queue.to_string();
@@ -163,7 +174,7 @@ impl Consumer {
                 no_ack: plan.ack == Ack::Auto,
                 exclusive: false,
                 nowait: false,
-                arguments: Table::EMPTY,
+                arguments: Table::from_raw(&arguments),
             };
             connection.put(CHANNEL, &Method::BasicConsume(consume));
             self.starting += 1;

@@ -8,11 +8,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_broker_core::auth::access::{Access, AccessCache, Resource};
+use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::MessageId;
 use warren_broker_core::message::{self, DEATHS, MessageParts};
 use warren_broker_core::operations::{Actor, Answer, Operation};
 use warren_broker_core::shard::effect::{MessagePage, WaitingMessage};
+use warren_broker_core::shard::stream::{StreamAnswer, StreamRequest};
 use warren_broker_core::topology::Queue;
 use warren_protocol::table::Value;
 use warren_protocol::{Properties, ReplyCode};
@@ -123,6 +125,17 @@ impl Browser {
         })
     }
 
+    /// Sends a request to the leader of the queue, which must be a stream.
+    pub async fn ask_stream(&self, request: StreamRequest) -> Result<StreamAnswer, Exception> {
+        let name = self.queue.name.to_vec();
+        Ok(
+            match self.run(Operation::AskStream { name, request }).await? {
+                Answer::Stream(answer) => *answer,
+                _ => StreamAnswer::Gone,
+            },
+        )
+    }
+
     /// Returns how many of the messages were still waiting in the queue.
     pub async fn discard(&self, messages: Vec<MessageId>) -> Result<u64, Exception> {
         if messages.is_empty() {
@@ -179,6 +192,12 @@ impl Browser {
         listed: &[WaitingMessage],
         target: Option<&[u8]>,
     ) -> Result<(u64, Option<String>), Exception> {
+        let Queue {
+            name, vhost, row, ..
+        } = &*self.queue;
+        if row.kind == QueueKind::Stream {
+            return Err(Exception::not_for_streams("moving messages", name, vhost));
+        }
         let mut batches = BTreeMap::<&[u8], (Vec<MessageId>, Vec<Message>)>::new();
         let (mut moved, mut removed, mut failure) = (0, 0, None);
         let mut fail = |id: MessageId, cause: &str| {

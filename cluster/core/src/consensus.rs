@@ -264,6 +264,12 @@ impl Consensus {
         self.group().is_none_or(|group| group.is_settled(now))
     }
 
+    /// Whether a leader has sent a message within the election timeout.
+    #[must_use]
+    pub fn hears_leader(&self) -> bool {
+        self.group().is_none_or(Group::hears_leader)
+    }
+
     /// Whether a group has anything for [`Self::ready`].
     #[must_use]
     pub fn has_work(&self) -> bool {
@@ -292,6 +298,13 @@ impl Consensus {
     pub fn set_fitness(&mut self, fitness: Fitness) {
         if let Some(group) = self.group_mut() {
             group.set_fitness(fitness);
+        }
+    }
+
+    /// Changes [`Start::tells_commits`].
+    pub fn tell_commits(&mut self, tells: bool) {
+        if let Some(group) = self.group_mut() {
+            group.tell_commits(tells);
         }
     }
 

@@ -238,6 +238,7 @@ impl BodyLocation {
     }
 
     /// The place `bytes` further on in the same segment.
+    #[inline]
     #[must_use]
     pub fn plus(self, bytes: u32) -> Self {
         Self {

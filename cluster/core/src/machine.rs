@@ -149,6 +149,12 @@ pub trait ShardClient<I, E>: Default + Send {
     /// leader on this node alone.
     fn is_of_session(input: &I) -> bool;
 
+    /// Whether this node's replica may serve an input that is not [of a
+    /// session](Self::is_of_session), even as a follower ([`Machine::read`]).
+    fn is_local_read(_input: &I) -> bool {
+        false
+    }
+
     /// The input is on its way to the leader, as its number `seq` of the term. Gives the form in
     /// which it goes.
     fn send(&mut self, seq: Seq, input: I) -> I;
@@ -272,6 +278,21 @@ pub trait Machine {
 
     /// Handles a leader-only input; on a follower it answers with an effect that says so.
     fn input(&mut self, input: Self::Input, context: &mut Context<'_, Self::Effect>);
+
+    /// Handles a [local read](ShardClient::is_local_read) on any replica. It may emit effects for
+    /// this node's sessions, but it must not propose.
+    fn read(&mut self, _input: Self::Input, _context: &mut Context<'_, Self::Effect>) {}
+
+    /// Removes the local reads that are not answered yet.
+    fn take_reads(&mut self) -> Vec<Self::Input> {
+        Vec::new()
+    }
+
+    /// Whether sessions may be reading from the followers of this leader. The followers are then
+    /// notified of each commit immediately.
+    fn has_readers(&mut self) -> bool {
+        false
+    }
 
     /// This replica leads from here on: its first entry of the term is applied. Nothing is handed
     /// out before each of `nodes` has made its claim, or is ruled out ([`Machine::node_down`]).

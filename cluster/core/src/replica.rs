@@ -11,6 +11,7 @@ mod clients;
 pub mod head;
 mod node_lease;
 mod peers;
+mod reads;
 mod recovery;
 mod reliable_channel;
 mod reopen;
@@ -117,6 +118,8 @@ pub(crate) struct Replica<M: Machine, T> {
     sends_to: Option<(Term, NodeId)>,
     /// The lease had run out when the machine was last flushed.
     lapsed: bool,
+    /// This follower may lack recent entries, so the leader serves its node's reads.
+    is_behind: bool,
     /// Who takes part in the state that was installed, until consensus has heard of it.
     installed: Option<Members>,
     /// How far what the log (with its checkpoint) holds is known to be agreed on.
@@ -164,6 +167,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             reconciled: None,
             sends_to: None,
             lapsed: false,
+            is_behind: false,
             installed: None,
             unrecorded_bytes: 0,
             forgotten: ReplicaId(0),

@@ -125,6 +125,12 @@ const BY_THE_QUEUE: &[&str] = &[
     "firehose",
     "vhost_limits",
     "user_limits",
+    "stream_offsets",
+    "stream_filters",
+    "stream_prefetch",
+    "stream_refusals",
+    "stream_dead_letters",
+    "stream_stored_offsets",
 ];
 
 /// Programs of frameworks with the settings that they come with.
@@ -151,6 +157,7 @@ const FRAMEWORKS: &[&str] = &[
     "nameko_services",
     "oslo_messaging_rpc",
     "oslo_messaging_rpc_quorum",
+    "oslo_messaging_rpc_stream",
     "taskiq_delay",
     "taskiq_result",
 ];

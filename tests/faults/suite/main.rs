@@ -269,6 +269,7 @@ const TESTS: &[(&str, Test)] = tests![
     shovels::shovel_reports_failures_and_loses_nothing_to_them,
     tls_shovels::tls_shovel_verifies_its_peer_and_logs_in_with_a_certificate,
     cluster::cluster_shovel_loses_nothing_when_its_node_is_killed,
+    cluster::cluster_stream_has_no_gaps_after_kills_catch_up_and_corruption,
     migration::migration_keeps_order_and_routing_keys_and_can_be_reversed,
     federation::federation_in_both_directions_delivers_each_message_once,
     federation::federation_follows_bindings_over_two_hops_and_cleans_up,
@@ -285,6 +286,7 @@ const SERIAL: &[(&str, Test)] = tests![
 
 /// Tests that `cargo xtask ci-long` runs instead of the gate. The filter `[long]` selects them.
 const LONG: &[(&str, Test)] = tests![
+    cluster::cluster_stream_has_no_gaps_after_kills_catch_up_and_corruption,
     released::rolling_upgrade_from_ace249d,
     rabbitmq::shovels_and_federation_work_in_both_directions_with_rabbitmq,
     migration::migration_under_load_survives_a_killed_node_with_rabbitmq,

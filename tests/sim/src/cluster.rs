@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use warren_broker_core::ids::SessionId;
 use warren_cluster_core::ids::{Index, NodeId, ShardId, Term};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;
@@ -40,6 +41,7 @@ mod placement_driver;
 mod policy;
 mod run_options;
 mod staged;
+mod streams;
 mod watch;
 
 use clients::{ClientSlot, Link};
@@ -48,6 +50,7 @@ use late_claim::LateClaim;
 use net::{Event, Net, Nodes};
 use operator::Operator;
 use run_options::RunOptions;
+use streams::Streams;
 
 /// Time within which all first nodes must have joined.
 const FORMING_MICROS_MAX: u64 = 60_000_000;
@@ -59,6 +62,16 @@ const MEASURE_MICROS: u64 = 100_000;
 pub fn run(seed: u64, steps: u64, trace: Trace) -> Report {
     let mut cluster = Cluster::new(seed, trace);
     cluster.form();
+    cluster.go(steps);
+    cluster.report()
+}
+
+/// Like [`run`], with additional clients that use streams.
+#[must_use]
+pub fn run_with_streams(seed: u64, steps: u64, trace: Trace) -> Report {
+    let mut cluster = Cluster::new(seed, trace);
+    cluster.form();
+    cluster.streams = Some(Streams::new(seed));
     cluster.go(steps);
     cluster.report()
 }
@@ -111,6 +124,9 @@ struct Cluster {
     calm_since: Option<(u64, u64)>,
     takes_backups: bool,
     backup: Option<backup::Backup>,
+    streams: Option<Streams>,
+    /// The host, its incarnation and the session of each disconnected stream client.
+    stream_sessions: Vec<(usize, u64, SessionId)>,
     over: bool,
 }
 
@@ -196,6 +212,8 @@ impl Cluster {
             calm_since: None,
             takes_backups: seed.is_multiple_of(backup::ONE_SEED_IN),
             backup: None,
+            streams: None,
+            stream_sessions: Vec::new(),
             over: false,
             rng,
         };
@@ -266,6 +284,7 @@ impl Cluster {
             self.end_faults();
             self.watch();
         }
+        self.finish_streams();
         if !self.is_over() {
             self.break_links();
         }
@@ -305,6 +324,8 @@ impl Cluster {
         for _ in 0..4 {
             self.client_moves();
         }
+        self.move_stream_clients(150);
+        self.end_stream_sessions();
         self.operate();
     }
 
@@ -320,6 +341,7 @@ impl Cluster {
             }
         }
         let moved = self.clients_move();
+        self.end_stream_sessions();
         self.operate();
         self.back_up(false);
         self.watch_roles();

@@ -14,11 +14,12 @@ const CLUSTER_STEPS: u64 = 8_000;
 const PRINTED_MAX: usize = 10;
 
 const USAGE: &str = "\
-warren-sim [--cluster] [--seed S | --seeds N] [--start S] [--steps K] [--first]
+warren-sim [--cluster] [--streams] [--seed S | --seeds N] [--start S] [--steps K] [--first]
            [--trace] [--break NAME]
 
   --cluster   whole clusters instead of one node
-  --seed S    run this seed
+  --streams   whole clusters whose clients also use streams
+--seed S    run this seed
   --seeds N   run N seeds (20), from --start on (1)
   --steps K   steps of a run before it heals (20000; of a cluster 8000)
   --first     stop at the first seed that fails
@@ -31,6 +32,7 @@ struct Arguments {
     first: u64,
     count: u64,
     cluster: bool,
+    streams: bool,
     steps: u64,
     first_only: bool,
     trace: bool,
@@ -42,6 +44,7 @@ impl Arguments {
             first: 1,
             count: 20,
             cluster: false,
+            streams: false,
             steps: 0,
             first_only: false,
             trace: false,
@@ -70,6 +73,7 @@ impl Arguments {
                 "--start" => arguments.first = number()?,
                 "--steps" => arguments.steps = number()?,
                 "--cluster" => arguments.cluster = true,
+                "--streams" => (arguments.cluster, arguments.streams) = (true, true),
                 "--first" => arguments.first_only = true,
                 "--trace" => arguments.trace = true,
                 _ => return Err(format!("{word}: unknown")),
@@ -89,9 +93,12 @@ impl Arguments {
     fn replay(&self, seed: u64) -> String {
         let cluster = if self.cluster { " --cluster" } else { "" };
         let steps = self.steps;
+        let streams = if self.streams { " --streams" } else { "" };
         let broken = broken::taken_out().map(|name| format!(" --break {name}"));
         let broken = broken.unwrap_or_default();
-        format!("cargo xtask sim{broken}{cluster} --seed {seed} -- --steps {steps} --trace")
+        format!(
+            "cargo xtask sim{broken}{cluster} --seed {seed} --{streams} --steps {steps} --trace"
+        )
     }
 }
 
@@ -127,7 +134,9 @@ fn main() -> ExitCode {
 
 /// A run, or the text of its panic: a broken invariant inside the node stops it.
 fn run_one(seed: u64, arguments: Arguments, trace: Trace) -> Result<Report, String> {
-    let run = if arguments.cluster {
+    let run = if arguments.streams {
+        cluster::run_with_streams
+    } else if arguments.cluster {
         cluster::run
     } else {
         world::run

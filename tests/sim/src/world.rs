@@ -68,6 +68,8 @@ pub struct Figures {
     /// Publishes to queues with names of the server's, and those of them that must have found them.
     pub calls: u64,
     pub calls_certain: u64,
+    /// Deliveries from streams.
+    pub streamed: u64,
 }
 
 impl Figures {
@@ -84,6 +86,7 @@ impl Figures {
         self.cuts += other.cuts;
         self.calls += other.calls;
         self.calls_certain += other.calls_certain;
+        self.streamed += other.streamed;
         self.leads += other.leads;
         self.joins += other.joins;
         self.removals += other.removals;

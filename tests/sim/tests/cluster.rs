@@ -3,7 +3,7 @@
 //! A test is named after the bug that its seed found. The simulator changes, so the seed may no
 //! longer reach the same situation.
 
-use warren_sim::cluster::run;
+use warren_sim::cluster::{run, run_with_streams};
 use warren_sim::trace::Trace;
 
 const STEPS: u64 = 8_000;
@@ -20,6 +20,15 @@ fn the_same_seed_is_the_same_run() {
         let first = run(seed, 2_000, Trace::new(false));
         let second = run(seed, 2_000, Trace::new(false));
         assert_eq!(first, second, "seed {seed}");
+    }
+}
+
+#[test]
+fn streams_keep_their_invariants() {
+    for seed in 1..=2 {
+        let report = run_with_streams(seed, STEPS, Trace::new(false));
+        assert_eq!(report.violations, [], "seed {seed}");
+        assert!(report.figures.streamed > 0, "seed {seed}");
     }
 }
 

@@ -45,6 +45,7 @@ impl Queue {
             is_quorum: queue.kind == "quorum",
             obstacle: match str::from_utf8(&queue.name) {
                 Ok(name) if name.starts_with("amq.") => Some("has a reserved name"),
+                Ok(_) if queue.kind == "stream" => Some("is a stream"),
                 Ok(_) => obstacle(
                     [queue.durable, queue.auto_delete, queue.exclusive],
                     &arguments,

@@ -30,8 +30,8 @@ pub const BUILT_IN: [&str; 17] = [
 
 const INTERNAL: &str = "An internal change of RabbitMQ; listed for tools that require it";
 
-/// Names and descriptions: all flags of RabbitMQ except those of streams.
-pub const FEATURE_FLAGS: [(&str, &str); 23] = [
+/// Names and descriptions: all flags of RabbitMQ except those of its stream coordinator.
+pub const FEATURE_FLAGS: [(&str, &str); 25] = [
     ("classic_mirrored_queue_version", INTERNAL),
     ("classic_queue_type_delivery_support", INTERNAL),
     (
@@ -67,6 +67,8 @@ pub const FEATURE_FLAGS: [(&str, &str); 23] = [
     ("rabbitmq_4.1.0", "Compatible with RabbitMQ 4.1"),
     ("rabbitmq_4.2.0", "Compatible with RabbitMQ 4.2"),
     ("rabbitmq_4.3.0", "Compatible with RabbitMQ 4.3"),
+    ("stream_filtering", "Stream consumers can filter messages"),
+    ("stream_queue", "Streams"),
     ("tracking_records_in_ets", INTERNAL),
     ("user_limits", "Per-user connection and channel limits"),
     ("virtual_host_metadata", "Descriptions and tags of vhosts"),

@@ -32,7 +32,6 @@ const HOLDING: &[(&str, &str)] = &[
     ("event_exchange", "/ amqp_0_9_1"),
     ("exchange_types", "true"),
     ("queue_types", "true"),
-    ("queue_types.stream", "false"),
     ("log.console$", "true"),
     ("log.exchange$", "false"),
     ("log.syslog$", "false"),

@@ -8,8 +8,8 @@ use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::{
-    ExchangeKind, MIGRATION_SINCE, OPTIONS_SINCE, OwnQueue, QueueKind, deduplication, delayed_type,
-    exchange,
+    ExchangeKind, MIGRATION_SINCE, OPTIONS_SINCE, OwnQueue, QueueKind, STREAMS_SINCE,
+    deduplication, delayed_type, exchange,
 };
 use crate::definitions::DeclareQueue;
 use crate::exception::{Exception, resource};
@@ -27,6 +27,7 @@ const QUEUE_TYPE: &str = "x-queue-type";
 /// RabbitMQ exports this for the default type, and tools pass it back.
 const UNDEFINED_TYPE: &str = "undefined";
 pub(super) const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
+pub(super) const FILTER_SIZE: &str = "x-stream-filter-size-bytes";
 const DELIVERY_LIMIT: &str = "x-delivery-limit";
 const NAME_PREFIX: &str = "x-name-prefix";
 const ALTERNATE_EXCHANGE: &str = "alternate-exchange";
@@ -53,23 +54,33 @@ pub(super) struct Rule {
 struct Types {
     classic: bool,
     quorum: bool,
+    stream: bool,
 }
+
+const ALL: Types = Types {
+    stream: true,
+    ..BOTH
+};
 
 const BOTH: Types = Types {
     classic: true,
     quorum: true,
+    stream: false,
 };
 const CLASSIC: Types = Types {
     classic: true,
     quorum: false,
+    stream: false,
 };
 const QUORUM: Types = Types {
     classic: false,
     quorum: true,
+    stream: false,
 };
 const STREAM: Types = Types {
     classic: false,
     quorum: false,
+    stream: true,
 };
 
 /// In the order in which RabbitMQ looks at them.
@@ -80,7 +91,7 @@ pub(super) const RULES: &[Rule] = &[
     Rule::obeyed("x-dead-letter-routing-key", BOTH, dead_letter_key),
     Rule::obeyed("x-dead-letter-strategy", QUORUM, dead_letter_strategy),
     Rule::obeyed("x-max-length", BOTH, not_negative),
-    Rule::obeyed("x-max-length-bytes", BOTH, not_negative),
+    Rule::obeyed("x-max-length-bytes", ALL, not_negative),
     Rule::accepted("x-max-in-memory-length", QUORUM, not_negative).tolerated(),
     Rule::accepted("x-max-in-memory-bytes", QUORUM, not_negative).tolerated(),
     Rule::obeyed("x-max-priority", CLASSIC, max_priority),
@@ -88,15 +99,15 @@ pub(super) const RULES: &[Rule] = &[
     Rule::accepted("x-queue-mode", CLASSIC, anything),
     Rule::accepted("x-queue-version", CLASSIC, queue_version),
     Rule::obeyed("x-single-active-consumer", BOTH, boolean),
-    Rule::accepted(QUEUE_TYPE, BOTH, queue_type),
+    Rule::accepted(QUEUE_TYPE, ALL, queue_type),
     Rule::accepted("x-quorum-initial-group-size", QUORUM, positive).tolerated(),
-    Rule::refused("x-max-age", STREAM, max_age),
-    Rule::refused("x-stream-max-segment-size-bytes", STREAM, segment_size),
-    Rule::refused("x-stream-filter-size-bytes", STREAM, filter_size).tolerated(),
-    Rule::refused("x-initial-cluster-size", STREAM, positive),
-    Rule::obeyed("x-queue-leader-locator", BOTH, leader_locator),
+    Rule::obeyed("x-max-age", STREAM, max_age),
+    Rule::accepted("x-stream-max-segment-size-bytes", STREAM, segment_size),
+    Rule::accepted(FILTER_SIZE, STREAM, filter_size).tolerated(),
+    Rule::accepted("x-initial-cluster-size", STREAM, positive),
+    Rule::obeyed("x-queue-leader-locator", ALL, leader_locator),
     Rule::obeyed(DELIVERY_LIMIT, QUORUM, integer_or_digits),
-    Rule::obeyed(CONSUMER_TIMEOUT, BOTH, consumer_timeout),
+    Rule::obeyed(CONSUMER_TIMEOUT, ALL, consumer_timeout),
     Rule::accepted("x-consumer-disconnected-timeout", QUORUM, not_negative).tolerated(),
     Rule::obeyed("x-delayed-retry-type", QUORUM, retry_type).tolerated(),
     Rule::obeyed("x-delayed-retry-min", QUORUM, not_negative).tolerated(),
@@ -107,7 +118,7 @@ pub(super) const RULES: &[Rule] = &[
     Rule::obeyed("x-deduplication-header", BOTH, not_empty),
     Rule::obeyed("x-cache-size", BOTH, cache_size),
     Rule::obeyed("x-cache-ttl", BOTH, expiry),
-    Rule::obeyed(super::shard_choice::PLACEMENT_GROUP, BOTH, not_empty),
+    Rule::obeyed(super::shard_choice::PLACEMENT_GROUP, ALL, not_empty),
 ];
 
 /// Whether an argument of this name has a meaning for a queue, an exchange or a binding.
@@ -174,6 +185,7 @@ impl Rule {
         match kind {
             QueueKind::Classic => self.types.classic,
             QueueKind::Quorum => self.types.quorum,
+            QueueKind::Stream => self.types.stream,
         }
     }
 }
@@ -205,7 +217,10 @@ pub fn check_queue(
     given()
         .filter(|(rule, _)| rule.key == QUEUE_TYPE)
         .try_for_each(check)?;
-    let kind = queue_kind(default, wanted)?;
+    let kind = queue_kind(default, wanted);
+    if kind == QueueKind::Stream {
+        check_streams_since(cluster_version)?;
+    }
     given()
         .filter(|(rule, _)| rule.is_known_to(kind))
         .try_for_each(check)?;
@@ -217,8 +232,8 @@ pub fn check_queue(
             kind.name()
         )));
     }
-    if kind == QueueKind::Quorum {
-        check_quorum_properties(&name, wanted)?;
+    if kind != QueueKind::Classic {
+        check_replicated_properties(&name, wanted)?;
     }
     let given = || given().filter(|(rule, _)| rule.is_known_to(kind));
     let lacking = given().filter(|(rule, _)| !rule.is_supported);
@@ -270,41 +285,49 @@ fn check_lacking(arguments: &[String]) -> Result<(), Exception> {
 }
 
 /// The type that a declaration asks for, or the vhost's default where the queue can have it.
-///
-/// # Errors
-/// 540 for streams.
-pub fn queue_kind(default: QueueKind, wanted: &DeclareQueue) -> Result<QueueKind, Exception> {
+#[must_use]
+pub fn queue_kind(default: QueueKind, wanted: &DeclareQueue) -> QueueKind {
     match wanted
         .arguments
         .get(QUEUE_TYPE)
         .and_then(FieldValue::as_str)
         .filter(|kind| *kind != UNDEFINED_TYPE)
     {
-        Some("quorum") => Ok(QueueKind::Quorum),
-        Some("stream") => Err(Exception::new(
-            ReplyCode::NotImplemented,
-            "queue type 'stream' is not supported yet",
-        )),
-        Some(_) => Ok(QueueKind::Classic),
-        None if wanted.durable && !wanted.exclusive && !wanted.auto_delete => Ok(default),
-        None => Ok(QueueKind::Classic),
+        Some("quorum") => QueueKind::Quorum,
+        Some("stream") => QueueKind::Stream,
+        None if wanted.durable && !wanted.exclusive && !wanted.auto_delete => default,
+        _ => QueueKind::Classic,
     }
+}
+
+/// Checks that all nodes of a cluster of this version have streams.
+///
+/// # Errors
+/// 540 if one of them does not.
+pub fn check_streams_since(cluster_version: u32) -> Result<(), Exception> {
+    if cluster_version >= STREAMS_SINCE {
+        return Ok(());
+    }
+    let text =
+        "queue type 'stream' is not supported until all nodes of the cluster have been upgraded";
+    Err(Exception::new(ReplyCode::NotImplemented, text))
 }
 
 /// Whether the server may name the queue.
 ///
 /// # Errors
-/// 406 for a quorum queue, 540 for a stream.
+/// 406 for a quorum queue or a stream.
 pub fn check_server_named(default: QueueKind, wanted: &DeclareQueue) -> Result<(), Exception> {
-    match queue_kind(default, wanted)? {
+    match queue_kind(default, wanted) {
         QueueKind::Classic => Ok(()),
-        QueueKind::Quorum => Err(Exception::precondition(
-            "Cannot declare a server-named queue for type rabbit_quorum_queue",
-        )),
+        kind => Err(Exception::precondition(format!(
+            "Cannot declare a server-named queue for type rabbit_{}_queue",
+            kind.name()
+        ))),
     }
 }
 
-fn check_quorum_properties(name: &str, wanted: &DeclareQueue) -> Result<(), Exception> {
+fn check_replicated_properties(name: &str, wanted: &DeclareQueue) -> Result<(), Exception> {
     let wrong = if wanted.auto_delete {
         "auto-delete"
     } else if wanted.exclusive {
@@ -678,13 +701,26 @@ fn retry_type(value: &FieldValue, _: &FieldTable) -> Checked {
 
 fn max_age(value: &FieldValue, arguments: &FieldTable) -> Checked {
     text(value, arguments)?;
-    let whole = value.as_str().unwrap_or_default();
-    let number = whole.strip_suffix(['Y', 'M', 'D', 'h', 'm', 's']);
-    let number = number.and_then(|number| number.parse::<u64>().ok());
-    match number {
-        Some(number) if number > 0 => Ok(()),
-        _ => Err("invalid_max_age".to_owned()),
-    }
+    let millis = value.as_str().and_then(age_millis);
+    millis.map(drop).ok_or_else(|| "invalid_max_age".to_owned())
+}
+
+/// The milliseconds of an age such as `7D`. A month has 30 days, and a year has 365.
+#[must_use]
+pub fn age_millis(text: &str) -> Option<u64> {
+    const DAY: u64 = 86_400;
+    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let seconds = match unit {
+        "Y" => 365 * DAY,
+        "M" => 30 * DAY,
+        "D" => DAY,
+        "h" => 3600,
+        "m" => 60,
+        "s" => 1,
+        _ => return None,
+    };
+    let number = number.parse::<u64>().ok().filter(|it| *it > 0)?;
+    Some(number.saturating_mul(seconds * 1000))
 }
 
 fn segment_size(value: &FieldValue, arguments: &FieldTable) -> Checked {

@@ -7,7 +7,7 @@
 use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};
 
-use super::arguments::{CONSUMER_TIMEOUT, RULES, erlang_value, queue_kind};
+use super::arguments::{CONSUMER_TIMEOUT, FILTER_SIZE, RULES, erlang_value, queue_kind};
 use super::{ExchangeRow, QueueKind, QueueRow};
 use crate::definitions::{DeclareExchange, DeclareQueue};
 use crate::exception::{Exception, resource};
@@ -48,10 +48,10 @@ pub fn check_queue(
     )?;
     for rule in RULES {
         if rule.key == QUEUE_TYPE {
-            let wanted = queue_kind(default, wanted)?;
+            let wanted = queue_kind(default, wanted);
             field(&name, rule.key, present.kind.name(), wanted.name())?;
-        } else if rule.key == CONSUMER_TIMEOUT {
-            // RabbitMQ 4.2 does not compare it, so producers often omit it.
+        } else if rule.key == CONSUMER_TIMEOUT || rule.key == FILTER_SIZE {
+            // RabbitMQ 4.2 does not compare them, so producers often omit them.
         } else if rule.is_known_to(present.kind) {
             argument(&name, rule.key, &present.arguments, &wanted.arguments)?;
         }

@@ -6,7 +6,9 @@
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::arguments::{CACHE_SIZE_MAX, EXPIRY_MS_MAX, LOCATORS, erlang_value, is_max_age};
-use super::{ApplyTo, MIGRATION_SINCE, Pattern, PolicyKind, PolicyRow, QueueKind, links};
+use super::{
+    ApplyTo, MIGRATION_SINCE, Pattern, PolicyKind, PolicyRow, QueueKind, STREAMS_SINCE, links,
+};
 
 /// One key.
 struct Setting {
@@ -44,6 +46,22 @@ const STREAM_KEYS: [&str; 3] = [
     "max-age",
     "stream-max-segment-size-bytes",
     "initial-cluster-size",
+];
+
+/// A policy with one of these keys does not apply to streams.
+const QUEUE_KEYS: [&str; 12] = [
+    "expires",
+    "message-ttl",
+    "dead-letter-exchange",
+    "dead-letter-routing-key",
+    "dead-letter-strategy",
+    "max-length",
+    "max-in-memory-length",
+    "max-in-memory-bytes",
+    "overflow",
+    "queue-mode",
+    "delivery-limit",
+    "target-group-size",
 ];
 
 const SETTINGS: &[Setting] = &[
@@ -154,7 +172,10 @@ const SETTINGS: &[Setting] = &[
         since: MIGRATION_SINCE,
         ..Setting::both(COUNTS_NACK, |it| it.as_bool().is_some(), "boolean")
     },
-    Setting::user("max-age", is_max_age, "max age").without_effect(),
+    Setting {
+        since: STREAMS_SINCE,
+        ..Setting::user("max-age", is_max_age, "max age")
+    },
     Setting::user(
         "stream-max-segment-size-bytes",
         not_negative,
@@ -179,6 +200,7 @@ const SETTINGS: &[Setting] = &[
     Setting::federation(links::POLICY_UPSTREAM_SET, text, "upstream set name"),
     Setting::federation(links::POLICY_UPSTREAM_PATTERN, pattern, "upstream pattern"),
     Setting::lacking("member-placement-tag"),
+    Setting::lacking("read-replicas"),
 ];
 
 impl Setting {
@@ -324,13 +346,12 @@ pub fn suits(definition: &FieldTable, kind: QueueKind) -> bool {
             "target-group-size",
         ],
         QueueKind::Quorum => &["queue-mode"],
+        QueueKind::Stream => &QUEUE_KEYS,
     };
     definition.iter().all(|(key, _)| {
         let key = key.as_bytes();
-        let is_foreign = foreign
-            .iter()
-            .chain(&STREAM_KEYS)
-            .any(|it| it.as_bytes() == key);
+        let is_in = |keys: &[&str]| keys.iter().any(|it| it.as_bytes() == key);
+        let is_foreign = is_in(foreign) || (kind != QueueKind::Stream && is_in(&STREAM_KEYS));
         !is_foreign && (kind == QueueKind::Classic || !is_of_mirroring(key))
     })
 }

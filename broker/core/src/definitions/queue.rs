@@ -27,12 +27,14 @@ pub struct QueueKey<'a> {
     pub name: &'a [u8],
 }
 
-/// `x-queue-type`: both run the same code; the arguments they take differ.
+/// `x-queue-type`. Classic and quorum queues run the same code and differ in their arguments.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum QueueKind {
     #[default]
     Classic,
     Quorum,
+    /// Keeps messages after they are consumed. Since cluster version 3.
+    Stream,
 }
 
 /// The connection that an exclusive queue lives and dies with.
@@ -68,6 +70,7 @@ impl QueueKind {
         match self {
             Self::Classic => "classic",
             Self::Quorum => "quorum",
+            Self::Stream => "stream",
         }
     }
 }
@@ -135,6 +138,7 @@ impl QueueRow {
         let code = match self.kind {
             QueueKind::Classic => 1,
             QueueKind::Quorum => 2,
+            QueueKind::Stream => 3,
         };
         let mut writer = Writer::value(VERSION)
             .u8(code)
@@ -172,6 +176,7 @@ impl QueueRow {
         let kind = match reader.u8("queue type")? {
             1 => QueueKind::Classic,
             2 => QueueKind::Quorum,
+            3 => QueueKind::Stream,
             value => {
                 let field = "queue type";
                 return Err(RowError::Unknown { field, value });

@@ -15,6 +15,9 @@ pub const LOSSLESS_SINCE: u32 = 3;
 /// exchange names of RabbitMQ 3.8 to 4.2 in the same way.
 pub const MIGRATION_SINCE: u32 = 3;
 
+/// The cluster version from which there are streams.
+pub const STREAMS_SINCE: u32 = 3;
+
 const KIND: u8 = 2;
 const MESSAGE_TTL: u8 = 3;
 const EXPIRES: u8 = 4;
@@ -30,6 +33,7 @@ const CONSUMER_TIMEOUT: u8 = 13;
 const DELAYED_RETRY: u8 = 14;
 const DROP_AFTER: u8 = 15;
 const DEDUPLICATION: u8 = 17;
+const STREAM: u8 = 25;
 
 const QUORUM: u8 = 1;
 const SINGLE_ACTIVE_CONSUMER: u8 = 2;
@@ -85,6 +89,14 @@ impl Deduplication {
     pub const HEADER: &[u8] = b"x-deduplication-header";
 }
 
+/// Which messages a stream keeps. Without a limit it keeps all of them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Retention {
+    /// In milliseconds.
+    pub max_age: Option<u64>,
+    pub max_bytes: Option<u64>,
+}
+
 /// See the module.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct QueueOptions {
@@ -117,6 +129,8 @@ pub struct QueueOptions {
     /// The header with the time at which a message expires.
     pub drop_after: Option<Box<[u8]>>,
     pub deduplication: Option<Deduplication>,
+    /// Set for a stream, which has no other options.
+    pub stream: Option<Retention>,
 }
 
 impl QueueOptions {
@@ -168,6 +182,11 @@ impl QueueOptions {
         put(&mut out, DROP_AFTER, self.drop_after.as_ref());
         let deduplication = self.deduplication.as_ref().map(Deduplication::encode);
         put(&mut out, DEDUPLICATION, deduplication.as_ref());
+        put(
+            &mut out,
+            STREAM,
+            self.stream.map(Retention::encode).as_ref(),
+        );
         out.into()
     }
 
@@ -221,10 +240,29 @@ impl QueueOptions {
                 DELAYED_RETRY => options.delayed_retry = Some(DelayedRetry::decode(value)?),
                 DROP_AFTER => options.drop_after = Some(Box::from(value)),
                 DEDUPLICATION => options.deduplication = Some(Deduplication::decode(value)?),
+                STREAM => options.stream = Some(Retention::decode(value)?),
                 _ => {}
             }
         }
         bytes.is_empty().then_some(options)
+    }
+}
+
+impl Retention {
+    fn encode(self) -> Vec<u8> {
+        let limits = [self.max_age, self.max_bytes];
+        limits
+            .map(|it| it.unwrap_or(u64::MAX).to_le_bytes())
+            .concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (age, size) = bytes.split_at_checked(8)?;
+        let limit = |value: u64| (value < u64::MAX).then_some(value);
+        Some(Self {
+            max_age: limit(number(age)?),
+            max_bytes: limit(number(size)?),
+        })
     }
 }
 
@@ -289,6 +327,10 @@ mod tests {
     fn options_read_back_and_none_are_no_bytes() {
         assert!(QueueOptions::default().encode().is_empty());
         let options = QueueOptions {
+            stream: Some(Retention {
+                max_age: Some(7),
+                max_bytes: None,
+            }),
             quorum: true,
             single_active_consumer: true,
             delays: true,

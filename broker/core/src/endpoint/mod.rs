@@ -36,6 +36,7 @@ use warren_protocol::ShortString;
 
 use self::consumer::holders::HolderTable;
 use self::consumer::requeue::WatchedRequeue;
+use self::consumer::stream::StreamWork;
 use self::context::StepContext;
 use self::counters::SessionCounters;
 use self::flow::Flow;
@@ -90,6 +91,8 @@ pub struct Endpoint {
     counters: Option<Box<SessionCounters>>,
     watched: Option<Box<WatchedRequeue>>,
     next_token: u64,
+    /// Only during a step in which a stream consumer has changed.
+    streams: Option<Box<StreamWork>>,
 }
 
 impl Endpoint {
@@ -114,6 +117,7 @@ impl Endpoint {
             counters: None,
             watched: None,
             next_token: 0,
+            streams: None,
             options,
         }
     }
@@ -147,6 +151,9 @@ impl Endpoint {
     pub(crate) fn end_step(&mut self, cx: &mut StepContext<'_, '_>) {
         self.publisher.flush(cx.work);
         self.settles.flush(cx.work);
+        if self.streams.is_some() {
+            self.flush_streams(cx.work);
+        }
         if self.publisher.is_slowed() {
             self.schedule_full_report(cx.now);
         }

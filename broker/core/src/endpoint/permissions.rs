@@ -45,6 +45,7 @@ pub(crate) struct FoundQueue {
     pub(crate) shard: ShardId,
     /// Redeliveries carry a delivery count, as in a quorum queue.
     pub(crate) counts: bool,
+    pub(crate) is_stream: bool,
 }
 
 impl Endpoint {
@@ -80,6 +81,7 @@ impl Endpoint {
             id: destination.queue,
             shard: destination.shard,
             counts: queue.row.kind == QueueKind::Quorum,
+            is_stream: queue.row.kind == QueueKind::Stream,
         })
     }
 

@@ -80,13 +80,14 @@ pub fn give_types(file: &mut Definitions, topology: &Topology) {
     let none = VhostRow::default();
     for (vhost, contents) in &mut file.contents {
         let said = file.vhosts.get(vhost);
-        let said = said.filter(|it| ["classic", "quorum"].contains(&&*it.default_queue_type));
+        let said =
+            said.filter(|it| ["classic", "quorum", "stream"].contains(&&*it.default_queue_type));
         let row = said.or_else(|| Some(topology.vhost(vhost)?.row()));
         let default = topology.default_queue_kind(row.unwrap_or(&none));
         let queues = contents.queues.iter_mut();
         for (name, queue) in queues.filter(|(_, it)| it.kind.is_none()) {
             let kind = queue_kind(default, &queue.declare(name));
-            queue.kind = kind.ok().map(|it| it.name().to_owned());
+            queue.kind = Some(kind.name().to_owned());
         }
     }
 }

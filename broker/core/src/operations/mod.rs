@@ -19,6 +19,7 @@ pub mod policies;
 mod queues;
 mod removal;
 mod request;
+mod streams;
 pub mod users;
 pub mod vhosts;
 
@@ -200,6 +201,7 @@ impl Control {
             } => step.delete_queue(name, *if_unused, *if_empty),
             Operation::PurgeQueue { name }
             | Operation::ListMessages { name, .. }
+            | Operation::AskStream { name, .. }
             | Operation::DiscardMessages { name, .. } => step.ask_queue(name, &self.operation),
             Operation::DeclareExchange(declare) => step.declare_exchange(declare),
             Operation::DeleteExchange { name, if_unused } => step.delete_exchange(name, *if_unused),

@@ -6,7 +6,7 @@ use warren_cluster_core::ids::ShardId;
 use warren_protocol::ReplyCode;
 
 use super::removal::Removal;
-use super::{Next, Stage, Step};
+use super::{Next, Stage, Step, streams};
 use crate::auth::access::{self, Access, Resource};
 use crate::definitions::shard_choice::is_client_local;
 use crate::definitions::{
@@ -19,6 +19,7 @@ use crate::operations::{Actor, Answer, Operation};
 use crate::server_names;
 use crate::shard::effect::Reply;
 use crate::shard::input::{BROWSING_SINCE, Input};
+use crate::shard::stream::StreamAnswer;
 use crate::topology::object_limits::NewObjects;
 use crate::topology::{Queue, Vhost};
 
@@ -242,6 +243,7 @@ impl Step<'_, '_> {
             | Reply::Recalled
             | Reply::Pending { .. }
             | Reply::Backup(_)
+            | Reply::Stream(_)
             | Reply::Messages(_) => 0,
         };
         Ok(self.remove_queue(queue, messages))
@@ -295,6 +297,9 @@ impl Step<'_, '_> {
         if self.actor.user.is_some() {
             access::check_not_own(&queue)?;
         }
+        if let Some(request) = streams::request(&queue, operation)? {
+            return Ok(self.ask_stream(&queue, request));
+        }
         let (asker, token) = (self.asker(), self.token);
         let shard = queue.row.shard;
         let queue = queue.id();
@@ -318,6 +323,7 @@ impl Step<'_, '_> {
                 asker,
                 token,
             },
+
             _ => Input::Purge {
                 queue,
                 asker,
@@ -349,10 +355,14 @@ impl Step<'_, '_> {
         match (reply, operation) {
             (Reply::Purged { messages }, _) => Ok(Next::Done(Answer::QueuePurged { messages })),
             (Reply::Messages(page), _) => Ok(Next::Done(Answer::Messages(page))),
+            (Reply::Stream(reply), _) if reply.answer != StreamAnswer::Gone => {
+                Ok(Next::Done(streams::answer(operation, reply.answer)))
+            }
             (
                 _,
                 Operation::PurgeQueue { name }
                 | Operation::ListMessages { name, .. }
+                | Operation::AskStream { name, .. }
                 | Operation::DiscardMessages { name, .. },
             ) => Err(Exception::no_such("queue", name, &self.actor.vhost)),
             _ => Ok(Next::Done(Answer::QueuePurged { messages: 0 })),

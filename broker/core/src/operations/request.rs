@@ -10,6 +10,7 @@ use crate::dispatch::work::Ended;
 use crate::exception::Exception;
 use crate::ids::{MessageId, SessionId};
 use crate::shard::effect::{MessagePage, Reply};
+use crate::shard::stream::{StreamAnswer, StreamRequest};
 
 /// Who asks: what permissions are checked against.
 #[derive(Clone, Debug)]
@@ -47,6 +48,11 @@ pub enum Operation {
         name: Vec<u8>,
         messages: Vec<MessageId>,
     },
+    /// Describes a stream, finds a position in it, or changes a stored offset.
+    AskStream {
+        name: Vec<u8>,
+        request: StreamRequest,
+    },
     DeclareExchange(DeclareExchange),
     DeleteExchange {
         name: Vec<u8>,
@@ -68,7 +74,10 @@ impl Operation {
             Self::DeleteExchange { name, .. } => (("exchange", "delete"), name, None),
             Self::Bind(it) => (("binding", "create"), &it.destination, Some(&it.source)),
             Self::Unbind(it) => (("binding", "delete"), &it.destination, Some(&it.source)),
-            Self::DeclareQueue(_) | Self::DeclareExchange(_) | Self::ListMessages { .. } => {
+            Self::DeclareQueue(_)
+            | Self::DeclareExchange(_)
+            | Self::ListMessages { .. }
+            | Self::AskStream { .. } => {
                 return None;
             }
         };
@@ -99,6 +108,7 @@ pub enum Answer {
         messages: u64,
     },
     Messages(Box<MessagePage>),
+    Stream(Box<StreamAnswer>),
     Done,
 }
 

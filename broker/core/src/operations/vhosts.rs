@@ -6,6 +6,7 @@ use warren_cluster_core::rows::{Precondition, Transaction, Write};
 use super::removal::Removal;
 use super::users::{check_name, checked_tags, delete_grants};
 use super::{Refusal, limits};
+use crate::definitions::arguments::check_streams_since;
 use crate::definitions::limits::TEXT_BYTES_MAX;
 use crate::definitions::{
     OPTIONS_SINCE, ParameterKey, ParameterRow, PolicyKey, StoreBatches, VhostKey, VhostLimits,
@@ -25,7 +26,7 @@ pub fn add(
     limits: VhostLimits,
 ) -> Result<Transaction, Refusal> {
     check_name("the vhost's name", name)?;
-    let value = checked(row.clone())?.encode();
+    let value = checked(topology, row.clone())?.encode();
     if topology.vhost(name).is_some() {
         return Err(Refusal::Exists(format!("vhost '{name}' already exists")));
     }
@@ -50,7 +51,7 @@ pub fn change(
     let vhost = find(topology, name)?;
     let mut row = vhost.row().clone();
     change(&mut row);
-    let value = checked(row)?.encode();
+    let value = checked(topology, row)?.encode();
     let key = VhostKey { name }.encode();
     Ok(Transaction {
         preconditions: vec![Precondition::Unchanged(key.clone(), vhost.version())],
@@ -64,13 +65,16 @@ fn find<'a>(topology: &'a Topology, name: &str) -> Result<&'a Vhost, Refusal> {
 }
 
 /// A row as it is stored, if it can be.
-fn checked(row: VhostRow) -> Result<VhostRow, Refusal> {
+fn checked(topology: &Topology, row: VhostRow) -> Result<VhostRow, Refusal> {
     let tags = checked_tags(&row.tags)?;
     if row.description.len() > TEXT_BYTES_MAX {
         return Err(Refusal::Invalid("the description is too long".to_owned()));
     }
     let kind = &row.default_queue_type;
-    if !["", "classic", "quorum"].contains(&&**kind) {
+    if kind == "stream" {
+        let upgraded = check_streams_since(topology.cluster_version());
+        upgraded.map_err(|error| Refusal::Invalid(error.text))?;
+    } else if !["", "classic", "quorum"].contains(&&**kind) {
         let text = format!("default queue type '{kind}' is not supported");
         return Err(Refusal::Invalid(text));
     }

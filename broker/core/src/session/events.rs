@@ -142,6 +142,9 @@ impl Session {
     }
 
     fn shard_replied(&mut self, token: Token, reply: Reply, cx: &mut StepContext<'_, '_>) {
+        if let Reply::Stream(reply) = reply {
+            return self.stream_replied(token, *reply, cx);
+        }
         match self
             .conn
             .endpoint

@@ -97,6 +97,9 @@ impl Shard {
                 Command::Activate { queue, holder } => self.make_active(queue, holder, context),
                 Command::HandedOut { queue, below } => self.note_handed_out(queue, below, context),
                 Command::Dead(dead) => self.apply_dead(dead, meta.time, context),
+                Command::Stream(it) => {
+                    self.apply_stream(it, place_of(meta, &reader, it), context)?;
+                }
                 Command::TurnAway { queue, message } => {
                     let body = (place_of(meta, &reader, message), message.len());
                     self.turn_away(queue, body, (DeathReason::MaxLength, meta.time), context);
@@ -108,10 +111,7 @@ impl Shard {
                 Command::Barrier { session, token } => self.reach_barrier(session, token, context),
             }
         }
-        match reader.is_empty() {
-            true => Ok(()),
-            false => Err(reader.malformed("unexpected bytes after the last command")),
-        }
+        reader.finish("unexpected bytes after the last command")
     }
 
     fn reach_barrier(&self, session: SessionId, token: Token, context: &mut Context<'_, Effect>) {
@@ -141,7 +141,8 @@ impl Shard {
         message: Message<'_>,
         context: &mut Context<'_, Effect>,
     ) {
-        let len = message.bytes.len() as u32;
+        let (bytes, time, is_letter) = (message.bytes, message.time, message.is_letter);
+        let len = bytes.len() as u32;
         let is_upgraded = self.configured.cluster >= LOSSLESS_SINCE;
         for id in queues.iter() {
             let found = self.slots.find(id);
@@ -152,33 +153,33 @@ impl Shard {
             };
             let next = slot.queue.next;
             self.saving.before(&mut slot.queue, next..=next, context);
-            if slot.queue.options.is_some()
-                && slot.queue.is_repeated(
-                    message.bytes,
-                    message.is_letter,
-                    message.time,
-                    is_upgraded,
-                )
-            {
-                self.tally.discards[Discard::Duplicate] += u64::from(self.leader.is_here());
-                continue;
+            if let Some(options) = &slot.queue.options {
+                if options.stream.is_some() {
+                    let head = command::enqueue_head_len(queues, message.ttl.is_some(), is_letter);
+                    self.append_to_stream(at, message.place, (head, len), time, context);
+                    continue;
+                }
+
+                if slot.queue.is_repeated(bytes, is_letter, time, is_upgraded) {
+                    self.tally.discards[Discard::Duplicate] += u64::from(self.leader.is_here());
+                    continue;
+                }
             }
             let epoch = self.saving.epoch();
-            let expiry = slot.queue.expiry(message.time, message.ttl, message.bytes);
+            let expiry = slot.queue.expiry(time, message.ttl, bytes);
 
             let (band, head) = match &slot.queue.options {
                 Some(options) if options.are_fields() => {
-                    let band = slot.queue.band(message.bytes);
-                    (band, message::head_len(message.bytes))
+                    (slot.queue.band(bytes), message::head_len(bytes))
                 }
-                _ if is_upgraded => (0, message::head_len(message.bytes)),
+                _ if is_upgraded => (0, message::head_len(bytes)),
                 // Earlier versions record no body size in a queue without options.
                 _ => (0, 0),
             };
             let id = slot.queue.enqueue(
                 message.place,
                 (len, head),
-                (expiry, message.is_letter, band),
+                (expiry, is_letter, band),
                 epoch,
                 context.bodies,
             );
@@ -207,6 +208,8 @@ impl Shard {
             return;
         };
         self.saving.before(&mut slot.queue, 0..=u64::MAX, context);
+        self.saving
+            .before_blocks(&mut slot.queue, 0..u64::MAX, context);
         if let Some(delivery) = slot.delivery.take() {
             delivery.end(&slot.queue, &mut self.leader.sessions, context.effects);
         }

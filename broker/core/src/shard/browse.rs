@@ -146,6 +146,7 @@ impl Listing {
                 self.found.push(WaitingMessage {
                     id: MessageId(id),
                     due: due(slot, id, message, context.now),
+                    stored: None,
                     size: parts.map_or_else(|| message.body_len(), |it| it.body.len() as u64),
                     names: parts.map(|it| (copy(it.exchange), copy(it.routing_key))),
                     content: self.content(bytes.as_ref()).unwrap_or_default(),

@@ -9,7 +9,7 @@
 //! restored in any order. Numbers are little endian.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use warren_cluster_core::broken;
 use warren_cluster_core::machine::{CheckpointWriter, Context, Malformed};
@@ -29,7 +29,8 @@ use super::dead_letter::outbox::Outbox;
 use super::deleted_queues::DeletedQueues;
 use super::effect::Effect;
 use super::reader::Reader;
-use super::slots::Slots;
+use super::slots::{Slot, Slots};
+use super::stream::checkpoint::{self as stream, STREAM};
 
 const VERSION: u8 = 1;
 
@@ -160,6 +161,23 @@ impl CheckpointState {
         }
     }
 
+    /// The same for the blocks of a stream. `offsets` is a prefix or a suffix of the stream.
+    pub(super) fn before_blocks(
+        &self,
+        queue: &mut Queue,
+        offsets: Range<u64>,
+        context: &mut Context<'_, Effect>,
+    ) {
+        self.before_header(queue, context);
+        let id = queue.id;
+        if self.active
+            && !broken!("fuzzy_checkpoint")
+            && let (Some(state), Some(out)) = (queue.stream_mut(), &mut context.checkpoint)
+        {
+            stream::write_changing(id, state, offsets, |record| write_record(record, *out));
+        }
+    }
+
     #[cold]
     fn save(
         &self,
@@ -180,6 +198,7 @@ impl CheckpointState {
             write_queue(queue, &mut chunk);
             out.chunk(&chunk);
             write_seen(queue, *out);
+            begin_stream(queue, *out);
         }
         let Some(ids) = ids else {
             return;
@@ -249,8 +268,18 @@ impl CheckpointState {
             queue.epoch = self.epoch;
             write_queue(queue, chunk);
             write_seen(queue, out);
+            begin_stream(queue, out);
         }
         let id = queue.id;
+        if let Some(state) = queue.stream_mut() {
+            let mut unsaved = state.unsaved.clone();
+            let has_written =
+                stream::write_some(id, state, &mut unsaved, |it| chunk.extend_from_slice(it));
+            state.unsaved = unsaved;
+            if has_written {
+                return;
+            }
+        }
         let (tag, messages) = if self.in_dead {
             (DEAD_BLOCK, queue.dead_mut().map(|dead| &mut dead.messages))
         } else {
@@ -296,6 +325,10 @@ impl CheckpointState {
                 }
                 QUEUE => state.headers.push(read_queue(slots, &mut reader)?),
                 tag @ (BLOCK | DEAD_BLOCK) => read_block(tag, slots, &mut reader)?,
+                STREAM => {
+                    let queue = present(slots, QueueId(reader.u64()?));
+                    stream::read(queue.stream_or_default(), &mut reader)?;
+                }
                 LETTERS => letters.decode(&mut reader)?,
                 CONFIGURED => configured.definitions = Version(reader.u64()?),
                 UPGRADED => configured.cluster = reader.u32()?,
@@ -342,6 +375,10 @@ impl CheckpointState {
         let headers = state.headers.len();
         if slots.len() != headers {
             return Err(broken("messages without their queue"));
+        }
+        let is_complete = |slot: &mut Slot| slot.queue.stream_mut().is_none_or(stream::restored);
+        if !slots.iter_mut().all(is_complete) {
+            return Err(broken("blocks of a stream are missing"));
         }
         if broken!("fuzzy_checkpoint") {
             return Ok(());
@@ -444,6 +481,19 @@ fn write_seen(queue: &Queue, out: &mut dyn CheckpointWriter) {
             .iter()
             .for_each(|entry| chunk.extend_from_slice(entry));
         out.chunk(&chunk);
+    }
+}
+
+fn write_record(record: &[u8], out: &mut dyn CheckpointWriter) {
+    out.chunk(&[&[VERSION], record].concat());
+}
+
+/// Writes the header of a stream, and marks all its blocks as unwritten.
+fn begin_stream(queue: &mut Queue, out: &mut dyn CheckpointWriter) {
+    let id = queue.id;
+    if let Some(state) = queue.stream_mut() {
+        stream::write_header(id, state, |record| write_record(record, out));
+        state.unsaved = state.first()..state.next;
     }
 }
 
@@ -596,6 +646,9 @@ impl Shard {
                 continue;
             };
             write_queue(&slot.queue, out);
+            if let Some(state) = slot.queue.stream() {
+                stream::dump(id, state, out);
+            }
             let dead = slot
                 .queue
                 .dead()

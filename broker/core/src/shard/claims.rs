@@ -154,6 +154,9 @@ impl Shard {
         let consumer = holding.consumer.as_ref();
         let sessions = &mut self.leader.sessions;
         delivery.restore_holder(holding.holder, holding.queue, consumer, sessions);
+        if slot.queue.is_stream() {
+            self.leader.stream_is_consumed(holding.queue);
+        }
         Some(at)
     }
 }

@@ -19,7 +19,7 @@ use warren_cluster_core::send_buffer::SendBuffer;
 
 use crate::ids::{Holder, QueueId, SessionId, Token};
 use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
-use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict};
+use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict, Window};
 use crate::shard::wire;
 
 use super::client::cancelled_consumers::CancelledConsumers;
@@ -48,6 +48,8 @@ struct LocalHolder {
     consumer: Option<Attach>,
     /// Runs of ids, first to last.
     held: BTreeMap<u64, u64>,
+    /// It consumes from a stream, so its session has a position that the leader does not know.
+    reads_stream: bool,
 }
 
 impl LocalHolder {
@@ -133,6 +135,13 @@ impl QueueClient {
         if let Some(attach) = holding.and_then(|holding| holding.consumer.as_mut()) {
             attach.window.messages = attach.window.messages.saturating_add(messages);
             attach.window.bytes = attach.window.bytes.saturating_add(bytes);
+        }
+    }
+
+    fn cancelling(&mut self, seq: Seq, queue: QueueId, holder: Holder) {
+        let holding = self.holders.get(&key(queue, holder));
+        if let Some(consumer) = holding.and_then(|holding| holding.consumer.as_ref()) {
+            self.cancelled_consumers.left(seq, consumer);
         }
     }
 
@@ -251,7 +260,9 @@ impl QueueClient {
             return false;
         };
         let key = key(attach.queue, attach.holder);
-        self.holders.entry(key).or_default().consumer = Some(attach);
+        let holding = self.holders.entry(key).or_default();
+        holding.reads_stream = attach.window == Window::STREAM;
+        holding.consumer = Some(attach);
         true
     }
 
@@ -307,18 +318,23 @@ fn settle_all(messages: &[Delivered], queue: QueueId, holder: Holder, inputs: &m
 }
 
 impl machine::ShardClient<Input, Effect> for QueueClient {
+    fn is_local_read(input: &Input) -> bool {
+        matches!(input, Input::Stream(input) if input.is_local_read())
+    }
+
     fn is_of_session(input: &Input) -> bool {
-        !matches!(
-            input,
-            Input::Create { .. }
-                | Input::Configure { .. }
-                | Input::Drop { .. }
-                | Input::Post { .. }
-                | Input::PutOff { .. }
-                | Input::LookUp { .. }
-                | Input::ReadHeads(_)
-                | Input::Forwarded { .. }
-        )
+        !Self::is_local_read(input)
+            && !matches!(
+                input,
+                Input::Create { .. }
+                    | Input::Configure { .. }
+                    | Input::Drop { .. }
+                    | Input::Post { .. }
+                    | Input::PutOff { .. }
+                    | Input::LookUp { .. }
+                    | Input::ReadHeads(_)
+                    | Input::Forwarded { .. }
+            )
     }
 
     fn send(&mut self, seq: Seq, input: Input) -> Input {
@@ -344,10 +360,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 if self.cancelled_consumers.sent_again(seq, *token) {
                     return input;
                 }
-                let holding = self.holders.get(&key(*queue, *holder));
-                if let Some(consumer) = holding.and_then(|holding| holding.consumer.as_ref()) {
-                    self.cancelled_consumers.left(seq, consumer);
-                }
+                self.cancelling(seq, *queue, *holder);
                 self.ask(holder.session, *token, &input);
             }
             Input::Get {
@@ -374,6 +387,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Backup { asker, token, .. }
             | Input::Recall { asker, token, .. } => self.ask(*asker, *token, &input),
             Input::SettleBarrier { session, token } => self.ask(*session, *token, &input),
+            Input::Stream(it) => self.ask(it.asker.session, it.asker.token, &input),
             Input::Gone { queue, holder } => self.holder_gone(seq, *queue, *holder),
             Input::SessionGone { session } => self.session_gone(seq, *session),
             Input::Credit {
@@ -410,7 +424,12 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             Effect::Refused { session, token, .. } | Effect::Settled { session, token } => {
                 self.answered(*session, *token).is_some()
             }
-            Effect::Reply { asker, token, .. } => self.answered(*asker, *token).is_some(),
+            // A local read was never sent to a leader. Its session ignores repeated answers.
+            Effect::Reply {
+                asker,
+                token,
+                reply,
+            } => self.answered(*asker, *token).is_some() || matches!(reply, Reply::Stream(_)),
             Effect::Cancelled {
                 session,
                 number,
@@ -522,6 +541,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         self.holders.retain(|&(session, queue, number), holding| {
             let is_automatic = holding.consumer.as_ref().is_some_and(|it| it.auto_ack);
             let stays = std::mem::take(&mut holding.held).is_empty() || is_automatic;
+            let stays = stays && !holding.reads_stream;
             if !stays {
                 effects.push(Effect::Overdue {
                     session,
@@ -597,6 +617,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Credit { .. }
             | Input::Settle(_)
             | Input::SessionGone { .. }
+            | Input::Stream(_)
             | Input::Claim(_) => None,
         }
     }

@@ -21,6 +21,7 @@ use super::backup::{self, BackupCommand};
 use super::command::id_runs::{CountedRuns, Runs, encode_counted, encode_runs};
 use super::queue::dead::DeathReason;
 use super::reader::Reader;
+use super::stream::command::{STREAM, StreamCommand};
 
 const ENQUEUE: u8 = 1;
 const CREATE: u8 = 2;
@@ -182,6 +183,8 @@ pub enum Command<'a> {
     },
     Dead(DeadCommand<'a>),
     Backup(BackupCommand<'a>),
+    /// A command for a stream, still encoded.
+    Stream(&'a [u8]),
     /// Later commands are applied by the rules of this cluster version.
     Upgrade {
         version: u32,
@@ -296,6 +299,13 @@ impl<'a> Queues<'a> {
 pub fn enqueue_len(queues: usize, ttl: Option<u64>, message: &MessageParts<'_>) -> usize {
     let ttl = if ttl.is_some() { 8 } else { 0 };
     1 + 1 + ttl + 4 + 8 * queues + 4 + message.encoded_len()
+}
+
+/// Bytes that precede the message in an enqueue command.
+// Inlined, it is moved out of the branch for streams, and all queues pay for it.
+#[inline(never)]
+pub(super) fn enqueue_head_len(queues: Queues<'_>, has_ttl: bool, is_letter: bool) -> u32 {
+    2 + 8 * u32::from(has_ttl) + 12 * u32::from(is_letter) + 4 + queues.0.len() as u32 + 4
 }
 
 /// Appends an enqueue: the one copy that a publish costs. A message with a `ttl` expires so many
@@ -573,6 +583,7 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
         },
         BACKUP => Command::Backup(backup::decode(reader)?),
         tag @ (DIE | POST | ARRIVED | ARRIVED_AT_QUEUE) => Command::Dead(decode_dead(tag, reader)?),
+        STREAM => Command::Stream(StreamCommand::skip(reader)?),
         _ => return Err(reader.malformed("unknown command")),
     })
 }
@@ -609,6 +620,8 @@ fn decode_dead<'a>(tag: u8, reader: &mut Reader<'a>) -> Result<DeadCommand<'a>, 
     })
 }
 
+// This runs for each message.
+#[inline(always)]
 fn decode_enqueue<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {
     let flags = reader.u8()?;
     if flags & !(TTL | LETTER | WHEN_FULL) != 0 {

@@ -6,6 +6,7 @@ use warren_cluster_core::ids::{NodeId, ShardId, Time};
 use warren_cluster_core::rows::Version;
 
 use super::command::WhenFull;
+use super::stream::StreamReply;
 use crate::definitions::DeadLetterTarget;
 use crate::ids::{MessageId, QueueId, SessionId, Token};
 use crate::shard::input::Recipient;
@@ -68,6 +69,8 @@ pub struct WaitingMessage {
     pub id: MessageId,
     /// When it goes on or out, where it waits for that: it is delayed, held, or rests.
     pub due: Option<Time>,
+    /// When it was appended. Only streams know that.
+    pub stored: Option<Time>,
     /// Bytes of its body.
     pub size: u64,
     /// Its exchange and its routing key; `None` where no node has it as it was published.
@@ -111,6 +114,7 @@ pub enum Reply {
     Recalled,
     Messages(Box<MessagePage>),
     Backup(Box<super::backup::Response>),
+    Stream(Box<StreamReply>),
 }
 
 /// An effect of a queue shard. They may be lost with the leader; each can be asked for again.

@@ -8,6 +8,7 @@ use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::rows::Version;
 
 use super::command::Target;
+use super::stream::StreamInput;
 use crate::definitions::DestinationKind;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
@@ -34,6 +35,12 @@ pub struct Window {
 }
 
 impl Window {
+    /// The window of a stream consumer, which requests its messages instead.
+    pub const STREAM: Self = Self {
+        messages: 0,
+        bytes: 0,
+    };
+
     /// Its messages, where a limit of `shared` is over the consumer too; 0 is none.
     #[must_use]
     pub fn most(self, shared: u16) -> u32 {
@@ -247,6 +254,8 @@ pub enum Input {
     /// out of its sight: the first thing that it hears of that node (rule 7). What an earlier
     /// claim said, and this one does not, is gone.
     Claim(Claim),
+    /// Answered by `Reply::Stream`. Needs cluster version 3.
+    Stream(Box<StreamInput>),
 }
 
 /// All that a node's sessions have and hold in a shard.
@@ -287,6 +296,7 @@ impl Input {
             | Self::CountDemand { queue, .. }
             | Self::Recall { queue, .. } => Some(*queue),
             Self::Attach(attach) => Some(attach.queue),
+            Self::Stream(input) => Some(input.queue),
             Self::Settle(settle) => Some(settle.queue),
             Self::SettleBarrier { .. }
             | Self::Backup { .. }
@@ -313,6 +323,7 @@ impl Input {
             | Self::Forwarded { .. }
             | Self::Claim(_) => None,
             Self::Attach(attach) => Some(attach.holder.session),
+            Self::Stream(input) => Some(input.asker.session),
             Self::Settle(settle) => Some(settle.holder.session),
             Self::Detach { holder, .. }
             | Self::Gone { holder, .. }

@@ -31,6 +31,7 @@ use super::overflow::{Admitted, Rejected, Reserved};
 use super::slots::Slot;
 use super::stats::Attempts;
 use super::stats::head_timestamp::HeadTimestamps;
+use super::stream::upkeep::Upkeep;
 use super::timers::deadlines::Deadlines;
 
 /// Inputs that a replica keeps while it is about to lead: more than the messages that consumers can
@@ -76,6 +77,8 @@ pub(super) struct Leader {
     pub(super) reserved: Reserved,
     pub(super) rejected: Rejected,
     pub(super) reconfiguring: Reconfiguring,
+    /// Only if the shard has streams.
+    pub(super) streams: Option<Box<Upkeep>>,
     /// It gives its lead away and has said what it has handed out: nothing more in this term.
     pub(super) resigned: bool,
     /// When the first of both is due, by the clock that deadlines are told in.
@@ -439,6 +442,7 @@ impl Shard {
                 self.take_answer(&input, context);
             }
             Input::Claim(claim) => self.take_claim(claim, context),
+            Input::Stream(input) => self.ask_stream(*input, false, context),
         }
     }
 
@@ -543,9 +547,10 @@ impl Shard {
             return Some(Reply::Closed { messages });
         }
         let delivery = Delivery::of(&mut slot.delivery, &slot.queue);
+        let others = slot.queue.counted_dead().0 + slot.queue.retained();
         let refusal = if if_unused && delivery.consumers() > 0 {
             Some(Reply::InUse)
-        } else if if_empty && delivery.waiting(&slot.queue) + slot.queue.counted_dead().0 > 0 {
+        } else if if_empty && delivery.waiting(&slot.queue) + others > 0 {
             Some(Reply::NotEmpty)
         } else {
             None
@@ -584,6 +589,9 @@ impl Shard {
         }
         let delivery = Delivery::of(&mut slot.delivery, &slot.queue);
         let result = delivery.attach(attach, &mut self.leader.sessions);
+        if slot.queue.is_stream() {
+            self.leader.stream_is_consumed(attach.queue);
+        }
         if result.is_ok() {
             self.leader.activate(at, delivery);
         }

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - `apply`, and the code in `queue` that it calls, are pure functions of state and command.
 //! - Leader-only state is in `leader` and in each slot's `delivery`. It is never checkpointed.
-//! - A replica emits effects and makes proposals only while it is the leader.
+//! - A replica makes proposals only while it is the leader. A follower's only effects are the
+//!   answers to stream reads.
 //!
 //! # Structure
 //!
@@ -34,6 +35,7 @@
 //! - Recent-history exchange: `history_replay.rs`
 //! - Single active consumer: `delivery/single_active_consumer.rs`
 //! - Statistics: `stats.rs`
+//! - Streams: `stream/`
 
 mod apply;
 pub mod backup;
@@ -59,6 +61,7 @@ pub(crate) mod reader;
 pub(crate) mod rig;
 mod slots;
 pub mod stats;
+pub mod stream;
 #[cfg(test)]
 mod tests;
 mod timers;
@@ -118,6 +121,8 @@ pub struct Shard {
     saving: CheckpointState,
     configured: configure::Configured,
     tally: ShardCounters,
+    /// Only while reads of streams are waiting.
+    reads: Option<Box<stream::reads::Reads>>,
 }
 
 impl Shard {
@@ -135,6 +140,7 @@ impl Shard {
             saving: CheckpointState::default(),
             configured: configure::Configured::default(),
             tally: ShardCounters::default(),
+            reads: None,
         }
     }
 
@@ -227,6 +233,23 @@ impl Machine for Shard {
         self.take_input(input, context);
     }
 
+    fn read(&mut self, input: Input, context: &mut Context<'_, Effect>) {
+        if let Input::Stream(input) = input {
+            self.ask_stream(*input, true, context);
+        }
+    }
+
+    fn take_reads(&mut self) -> Vec<Input> {
+        self.reads
+            .as_mut()
+            .map_or_else(Vec::new, |reads| reads.take_local())
+    }
+
+    fn has_readers(&mut self) -> bool {
+        let upkeep = self.leader.streams.as_mut();
+        upkeep.is_some_and(|upkeep| upkeep.has_consumers(&self.slots))
+    }
+
     fn lead(&mut self, nodes: &[NodeId], before: Term, context: &mut Context<'_, Effect>) {
         self.begin_to_lead(nodes, before, context);
     }
@@ -241,6 +264,9 @@ impl Machine for Shard {
 
     fn follow(&mut self, _context: &mut Context<'_, Effect>) {
         self.cease_to_lead();
+        if let Some(reads) = &mut self.reads {
+            reads.follow();
+        }
     }
 
     fn resume(&mut self, key: u64, context: &mut Context<'_, Effect>) {
@@ -248,6 +274,12 @@ impl Machine for Shard {
             self.leader.heads.resume(&slot.queue, context.bodies);
         }
         self.leader.forwarding.is_due = true;
+        if let Some(reads) = &mut self.reads {
+            reads.resume(QueueId(key));
+        }
+        if let Some(upkeep) = &mut self.leader.streams {
+            upkeep.resume();
+        }
         if let Some(slot) = self.slots.find(QueueId(key))
             && let Some(delivery) = self
                 .slots
@@ -261,6 +293,9 @@ impl Machine for Shard {
 
     fn flush(&mut self, context: &mut Context<'_, Effect>) {
         self.hand_out(context);
+        if self.reads.is_some() || self.leader.streams.is_some() {
+            self.flush_streams(context);
+        }
     }
 
     fn has_parked(&self) -> bool {

@@ -19,6 +19,14 @@ impl<'a> Reader<'a> {
         self.at == self.bytes.len()
     }
 
+    /// Fails with this cause if bytes are left.
+    pub(crate) fn finish(&self, cause: &'static str) -> Result<(), Malformed> {
+        match self.is_empty() {
+            true => Ok(()),
+            false => Err(self.malformed(cause)),
+        }
+    }
+
     /// How many bytes have been read.
     pub(crate) fn position(&self) -> usize {
         self.at
@@ -53,7 +61,7 @@ impl<'a> Reader<'a> {
         Ok(*taken)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn u8(&mut self) -> Result<u8, Malformed> {
         Ok(self.array::<1>()?[0])
     }
@@ -62,7 +70,7 @@ impl<'a> Reader<'a> {
         Ok(u16::from_le_bytes(self.array()?))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn u32(&mut self) -> Result<u32, Malformed> {
         Ok(u32::from_le_bytes(self.array()?))
     }

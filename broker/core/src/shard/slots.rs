@@ -90,6 +90,8 @@ impl Slots {
         self.end
     }
 
+    // This runs for each message.
+    #[inline(always)]
     pub(super) fn find(&self, id: QueueId) -> Option<u32> {
         self.index.get(&id).copied()
     }

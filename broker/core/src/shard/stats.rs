@@ -13,6 +13,7 @@ use super::leader::Leader;
 use super::queue::Queue;
 use super::queue::dead::DeathReason;
 use super::queue::reference::MessageRef;
+use super::queue::stream::Block;
 use super::slots::Slot;
 
 /// A queue as its leader sees it.
@@ -41,6 +42,10 @@ pub struct QueueLevels {
     pub attempts: Attempts,
     /// When the statistics collector last saw a change, in seconds since 1970, or 0.
     pub changed_at: u64,
+    /// Of a stream: the largest number of messages that follow a stored consumer offset.
+    pub offset_lag: u64,
+    /// Of a stream: the number of blocks in its index.
+    pub blocks: u64,
 }
 
 /// Uses of a queue that did not change it, since its leader was elected.
@@ -87,6 +92,9 @@ impl QueueLevels {
     /// Bytes of memory that its messages take.
     #[must_use]
     pub fn memory(&self) -> u64 {
+        if self.blocks > 0 {
+            return self.blocks.saturating_mul(size_of::<Block>() as u64);
+        }
         let references = self.total().saturating_mul(Self::REFERENCE_BYTES);
         references.saturating_add(self.in_memory(self.bytes))
     }
@@ -152,7 +160,7 @@ impl ShardCounters {
     /// Counts the messages that are deleted with their queue. Routed dead letters are still sent.
     pub(super) fn count_deletion(&mut self, queue: &Queue) {
         let unrouted = queue.dead().map_or(0, |dead| dead.unrouted);
-        self.discards[Discard::QueueDeleted] += queue.messages.len() + unrouted;
+        self.discards[Discard::QueueDeleted] += queue.messages.len() + unrouted + queue.retained();
     }
 
     pub(super) fn count_arrival(&mut self, queue: &Queue) {
@@ -207,13 +215,15 @@ fn levels(shard: ShardId, slot: &Slot, leader: &Leader) -> QueueLevels {
     let all = queue.messages.len();
     let ready = delivery.map_or(all, |it| it.waiting(queue));
     let unacked = delivery.map_or(0, |it| it.unacked());
+    let stream = queue.stream();
+    let oldest = stream.and_then(|it| Some(it.lag(*it.offsets.values().min()?)));
     QueueLevels {
         id: queue.id,
         shard,
-        ready,
+        ready: ready + queue.retained(),
         unacked,
         // Those whose removal is on its way are taken to be as long as the others.
-        bytes: share(queue.bytes, ready + unacked, all),
+        bytes: stream.map_or_else(|| share(queue.bytes, ready + unacked, all), |it| it.bytes),
         awaiting_retry: delivery.map_or(0, |it| ready - it.ready(queue)),
         dead: queue.dead().map_or(0, |it| it.messages.len()),
         published: queue.next - 1,
@@ -227,5 +237,7 @@ fn levels(shard: ShardId, slot: &Slot, leader: &Leader) -> QueueLevels {
             .unwrap_or(0),
         attempts: leader.attempts.get(&queue.id).copied().unwrap_or_default(),
         changed_at: 0,
+        offset_lag: oldest.unwrap_or(0),
+        blocks: stream.map_or(0, |it| it.blocks.len() as u64),
     }
 }

@@ -22,6 +22,7 @@ mod limits;
 mod pending_commands;
 mod retries_and_timeouts;
 mod stats;
+mod streams;
 
 #[derive(Clone, Debug)]
 enum Action {

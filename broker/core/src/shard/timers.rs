@@ -52,6 +52,9 @@ impl Leader {
         {
             self.due.by(queue.id, Time(time));
         }
+        if queue.is_stream() {
+            self.review_stream(queue.id);
+        }
         if queue.options.is_some() {
             self.used(slot, now);
             self.check_length(slot);
@@ -96,6 +99,9 @@ impl Leader {
         self.retries.set(queue, None);
         self.heads.forget(queue);
         self.attempts.remove(&queue);
+        if let Some(upkeep) = &mut self.streams {
+            upkeep.forget(queue);
+        }
     }
 
     /// Messages are out: where consumers have a time for each, it is counted from here on.

@@ -20,6 +20,7 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use super::effect::{Delivered, Effect, Refusal, Reply};
 use super::input::{Attach, Claim, ClaimedHolder, Input, Recipient, Settle, Verdict, Window};
 use super::reader::Reader;
+use super::stream::wire as stream;
 
 const DELIVER: u8 = 1;
 const GOT: u8 = 2;
@@ -62,6 +63,8 @@ const BROWSE: u8 = 18;
 /// Since cluster version 3.
 const COUNT_DEMAND: u8 = 19;
 const BACKUP: u8 = 20;
+/// An input, and a kind of reply. Since cluster version 3.
+const STREAM: u8 = 27;
 
 /// Appends an input for a leader elsewhere.
 ///
@@ -89,6 +92,10 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
             put_attach(attach, out);
         }
         Input::Settle(settle) => put_settle(settle, out),
+        Input::Stream(input) => {
+            out.put_u8(STREAM);
+            stream::put_input(input, out);
+        }
         Input::Claim(claim) => {
             out.put_u8(CLAIM);
             put_claim(claim, out);
@@ -336,6 +343,7 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
             session: SessionId(reader.u64()?),
         },
         CLAIM => Input::Claim(claim(reader)?),
+        STREAM => Input::Stream(Box::new(stream::read_input(reader)?)),
         _ => return Err(reader.malformed("unknown kind")),
     })
 }
@@ -557,8 +565,7 @@ pub fn encode_effect(effect: &Effect, out: &mut SendBuffer) {
             reply,
         } => {
             put_answer(REPLY, *asker, *token, head);
-            put_reply(reply, head);
-            messages::put_contents(reply, out);
+            put_reply(reply, out);
         }
         Effect::Closed { .. }
         | Effect::Dropped { .. }
@@ -605,7 +612,8 @@ fn put_delivered(message: &Delivered, out: &mut SendBuffer) {
     out.attach(&message.message);
 }
 
-fn put_reply(reply: &Reply, out: &mut impl BufMut) {
+fn put_reply(reply: &Reply, buffer: &mut SendBuffer) {
+    let out = buffer.open();
     match reply {
         Reply::NoQueue => out.put_u8(0),
         Reply::Counts {
@@ -639,7 +647,12 @@ fn put_reply(reply: &Reply, out: &mut impl BufMut) {
             out.put_u8(if messages::has_contents(page) { 9 } else { 7 });
             messages::put_page(page, out);
         }
+        Reply::Stream(reply) => {
+            out.put_u8(STREAM);
+            stream::put_reply(reply, buffer);
+        }
     }
+    messages::put_contents(reply, buffer);
 }
 
 /// Reads an effect for sessions of this node. Bodies are slices where they are a good part of the
@@ -778,6 +791,7 @@ fn reply(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Reply, Malformed> {
         },
         9 => Reply::Messages(Box::new(messages::page_with_contents(reader, whole)?)),
         10 => Reply::Backup(Box::new(super::backup::wire::response(reader, whole)?)),
+        STREAM => Reply::Stream(Box::new(stream::read_reply(reader, whole)?)),
         _ => return Err(reader.malformed("unknown reply")),
     })
 }

@@ -15,8 +15,8 @@ use super::policies::Policy;
 use super::{Queue, Topology, Vhost};
 use crate::definitions::{
     DeadLetterTarget, Deduplication, DelayedRetry, OPTIONS_SINCE, Overflow, OwnQueue, PolicyKind,
-    PolicyRow, QueueKind, QueueOptions,
-    arguments::lenient_integer,
+    PolicyRow, QueueKind, QueueOptions, Retention,
+    arguments::{age_millis, lenient_integer},
     deduplication, history_length,
     policy_settings::{self, SLOW_PUBLISH},
 };
@@ -93,6 +93,12 @@ impl Topology {
             return QueueOptions::default();
         }
         let sources = Sources::of(vhost, queue);
+        if queue.row.kind == QueueKind::Stream {
+            return QueueOptions {
+                stream: Some(sources.retention()),
+                ..QueueOptions::default()
+            };
+        }
         let slows = sources.slows();
         QueueOptions {
             quorum: queue.row.kind == QueueKind::Quorum,
@@ -112,18 +118,19 @@ impl Topology {
             max_priority: sources.max_priority(),
             delivery_limit: match queue.row.kind {
                 QueueKind::Quorum => sources.delivery_limit(),
-                QueueKind::Classic => None,
+                _ => None,
             },
             consumer_timeout: match queue.row.kind {
                 QueueKind::Quorum => sources.consumer_timeout(self.consumer_timeout),
-                QueueKind::Classic => sources.consumer_timeout(0),
+                _ => sources.consumer_timeout(0),
             },
             delayed_retry: match queue.row.kind {
                 QueueKind::Quorum => sources.delayed_retry(),
-                QueueKind::Classic => None,
+                _ => None,
             },
             drop_after: sources.by_policy("drop-after-header").map(Box::from),
             deduplication: sources.deduplication(),
+            stream: None,
         }
     }
 }
@@ -310,7 +317,7 @@ impl<'a> Sources<'a> {
         // Messages wait in such a queue by its own time, and go on from there.
         let is_passage = || self.least("message-ttl").is_some() && self.dead_letters().is_some();
         let header = self.by_policy(policy_settings::HOLD_UNTIL);
-        header.filter(|_| !is_passage())
+        header.filter(|_| self.kind != QueueKind::Stream && !is_passage())
     }
 
     /// Here an operator's word comes first, and of a quorum queue the argument last.
@@ -320,7 +327,7 @@ impl<'a> Sources<'a> {
         let by_argument = self.argument("overflow");
         let by_others = match self.kind {
             QueueKind::Classic => by_argument.or(by_user),
-            QueueKind::Quorum => by_user.or(by_argument),
+            QueueKind::Quorum | QueueKind::Stream => by_user.or(by_argument),
         };
         by_operator.or(by_others).and_then(FieldValue::as_str)
     }
@@ -340,6 +347,28 @@ impl<'a> Sources<'a> {
 
     fn argument(&self, key: &str) -> Option<&'a FieldValue> {
         self.arguments.get(&format!("x-{key}"))
+    }
+
+    /// As in RabbitMQ, a policy overrides the arguments of a stream, so retention can grow.
+    fn of_stream(&self, key: &str) -> Option<&'a FieldValue> {
+        self.user
+            .and_then(|it| it.get(key))
+            .or_else(|| self.argument(key))
+    }
+
+    fn retention(&self) -> Retention {
+        let size = self
+            .of_stream("max-length-bytes")
+            .and_then(|it| u64::try_from(it.as_i64()?).ok());
+        Retention {
+            max_age: self
+                .of_stream("max-age")
+                .and_then(|it| age_millis(it.as_str()?)),
+            max_bytes: size
+                .into_iter()
+                .chain(self.by_operator("max-length-bytes"))
+                .min(),
+        }
     }
 
     /// The smallest number that any of them says.

@@ -218,8 +218,9 @@ pub fn check_binding(
             format!("Non empty binding '{key}' key not permitted")
         }
         (ExchangeKind::LocalRandom, None) => "Destination not found".to_owned(),
-        (ExchangeKind::LocalRandom, Some(QueueKind::Quorum)) => {
-            "Queue type rabbit_quorum_queue not valid for this exchange type".to_owned()
+        (ExchangeKind::LocalRandom, Some(kind @ (QueueKind::Quorum | QueueKind::Stream))) => {
+            let kind = kind.name();
+            format!("Queue type rabbit_{kind}_queue not valid for this exchange type")
         }
         _ => return Ok(()),
     };

@@ -340,6 +340,7 @@ impl Topology {
         match vhost.default_queue_type.as_str() {
             "" => self.default_queue_kind,
             "quorum" => QueueKind::Quorum,
+            "stream" => QueueKind::Stream,
             _ => QueueKind::Classic,
         }
     }

@@ -64,10 +64,11 @@ pub(super) fn type_label(kind: QueueKind) -> (&'static str, &'static [u8]) {
     match kind {
         QueueKind::Classic => ("queue_type", b"rabbit_classic_queue"),
         QueueKind::Quorum => ("queue_type", b"rabbit_quorum_queue"),
+        QueueKind::Stream => ("queue_type", b"rabbit_stream_queue"),
     }
 }
 
-fn labels(queue: &Queue) -> [(&'static str, &[u8]); 2] {
+pub(super) fn labels(queue: &Queue) -> [(&'static str, &[u8]); 2] {
     [("vhost", queue.vhost.as_bytes()), ("queue", &queue.name)]
 }
 
@@ -79,7 +80,7 @@ impl Scrape {
     }
 
     /// The queues that this node leads.
-    fn led(&self) -> impl Iterator<Item = (&Queue, QueueLevels)> {
+    pub(super) fn led(&self) -> impl Iterator<Item = (&Queue, QueueLevels)> {
         let queues = &self.snapshot.queues;
         let led: BTreeSet<u32> = queues.led.iter().copied().collect();
         let all = self.topology.queues();
@@ -107,6 +108,7 @@ impl Scrape {
                     .into_iter()
                     .chain(NonZero::new(levels.head_timestamp));
                 sums.oldest = timestamps.min();
+                sums.offset_lag = sums.offset_lag.max(levels.offset_lag);
                 add(&mut sums.lengths, &LENGTHS, &levels);
                 add(&mut sums.consumers, &CONSUMERS, &levels);
                 add(&mut sums.others, &OTHERS, &levels);
@@ -130,7 +132,8 @@ impl Scrape {
 
     /// What the node's clients have got from all queues that there ever were.
     pub(super) fn delivered(&self) -> Traffic {
-        let [mut classic, quorum] = self.snapshot.totals.delivered;
+        let [mut classic, quorum, stream] = self.snapshot.totals.delivered;
+        classic += &stream;
         classic += &quorum;
         classic
     }
@@ -148,6 +151,8 @@ pub(super) struct Sums {
     pub(super) internal_queues: u64,
     /// Delayed and held messages that are not due yet.
     pub(super) delayed: u64,
+    /// The largest lag of a named stream consumer.
+    pub(super) offset_lag: u64,
 }
 
 #[rustfmt::skip]

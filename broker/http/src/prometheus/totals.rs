@@ -14,7 +14,7 @@ use warren_runtime::metrics::BUCKETS;
 const AMQP: (&str, &[u8]) = ("protocol", b"amqp091");
 /// Nobody speaks it here, so its figures are 0; dashboards that ask for them show that.
 const STREAM: (&str, &[u8]) = ("protocol", b"stream");
-const KINDS: [QueueKind; 2] = [QueueKind::Classic, QueueKind::Quorum];
+const KINDS: [QueueKind; 3] = [QueueKind::Classic, QueueKind::Quorum, QueueKind::Stream];
 
 const STREAM_ERRORS: [&str; 17] = [
     "access_refused",

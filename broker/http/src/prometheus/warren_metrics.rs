@@ -1,21 +1,40 @@
 //! Warren's own metrics, for the log, shards and peer links.
 
+use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::discards::Discard;
 use warren_cluster::link::LinkStatus;
 use warren_cluster_core::latencies::BOUNDS_MICROS;
 
 use super::Scrape;
+use super::queues::labels;
 use super::text::{Kind, Metric, Text, counter, gauge};
 
 pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
     text.prefix = "warren_";
     messages(scrape, text);
+    streams(scrape, text);
     log(scrape, text);
     lane(scrape, text);
     shards(scrape, text);
     disk(scrape, text);
     links(scrape, text);
     text.verbatim(&scrape.broker.registry().render());
+}
+
+fn streams(scrape: &Scrape, text: &mut Text<'_>) {
+    text.begin(gauge(
+        "stream_offset_lag",
+        "Messages that the slowest named consumer of a stream has not processed.",
+    ));
+    if scrape.is_aggregated() {
+        return text.sample(&[], scrape.queue_sums().offset_lag);
+    }
+    for (queue, levels) in scrape
+        .led()
+        .filter(|(it, _)| it.row.kind == QueueKind::Stream)
+    {
+        text.sample(&labels(queue), levels.offset_lag);
+    }
 }
 
 fn log(scrape: &Scrape, text: &mut Text<'_>) {

@@ -44,6 +44,7 @@ described! {
     struct QueuedMessage {
         id: u64,
         due_at: Option<u64>,
+        stored_at: Option<u64>,
         corrupt: bool,
         exchange: String,
         routing_key: String,
@@ -142,7 +143,7 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-fn open(call: &Call) -> Result<Browser, Error> {
+pub(super) fn open(call: &Call) -> Result<Browser, Error> {
     let ((_, queue), caller) = (find(call)?, caller(call)?);
     // An internal queue has messages for many queues, so no permission pattern can cover it.
     let reads_as_operator = queue.is_own() && call.caller.may(Right::Administration);
@@ -270,6 +271,7 @@ fn show(listed: &WaitingMessage) -> QueuedMessage {
     QueuedMessage {
         id: listed.id.0,
         due_at: listed.due.map(|it| it.0),
+        stored_at: listed.stored.map(|it| it.0),
         corrupt: listed.names.is_none(),
         exchange: names::text(&message.exchange),
         routing_key: names::text(&message.routing_key),

@@ -31,6 +31,7 @@ mod queue_changes;
 mod queue_lists;
 mod search;
 mod sessions;
+mod streams;
 mod unsupported;
 mod users;
 mod vhosts;
@@ -72,6 +73,7 @@ pub fn all() -> &'static [Route] {
             problems::routes,
             search::routes,
             browse::routes,
+            streams::routes,
             explain::routes,
             membership::routes,
             backups::routes,

@@ -62,6 +62,9 @@ const QUEUE: Schema = Object(
         ("messages_dlx", Optional(&Integer)),
         ("memory", Optional(&Integer)),
         ("delivery_limit", Optional(&Any)),
+        ("first_offset", Optional(&Integer)),
+        ("next_offset", Optional(&Integer)),
+        ("max_offset_lag", Optional(&Integer)),
         ("owner_pid_details", Optional(&Map)),
     ],
 );
@@ -153,7 +156,7 @@ async fn one(call: Call) -> Answer {
 
 async fn status(call: Call) -> Answer {
     let (_, queue) = find(&call)?;
-    if queue.row.kind != QueueKind::Quorum {
+    if queue.row.kind == QueueKind::Classic {
         return failed(json!({ "reason": "classic_queue_not_supported" }));
     }
     let (view, shard) = (
@@ -295,7 +298,7 @@ impl QueueRow {
         if let Some(encoded) = names::encoded(&queue.name) {
             entries!(map, "name_encoded" => encoded);
         }
-        if row.kind == QueueKind::Quorum {
+        if row.kind != QueueKind::Classic {
             let members = || self.figures().view.members(row.shard);
             let online = members().filter(|it| it.is_running);
             entries!(map,
@@ -356,6 +359,13 @@ impl QueueRow {
             let limit = figures.view.topology.options(&self.queue).delivery_limit;
             let limit = limit.map_or_else(|| json!("unlimited"), |it| json!(it));
             entries!(map, "delivery_limit" => limit);
+        }
+        if self.queue.row.kind == QueueKind::Stream {
+            entries!(map,
+                "first_offset" => levels.published.saturating_sub(levels.ready),
+                "next_offset" => levels.published,
+                "max_offset_lag" => levels.offset_lag,
+            );
         }
         let timestamp = Some(levels.head_timestamp).filter(|it| *it > 0);
         if timestamp.is_some() || self.is_detailed {

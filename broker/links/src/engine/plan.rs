@@ -9,7 +9,9 @@ use sha2::{Digest as _, Sha256};
 use warren_broker_core::definitions::links::{
     self, Component, Shovel, ShovelSource, Upstream, Uri, set_members,
 };
-use warren_broker_core::definitions::{ExchangeRow, Pattern, PolicyKind, PolicyRow, QueueRow};
+use warren_broker_core::definitions::{
+    ExchangeRow, Pattern, PolicyKind, PolicyRow, QueueKind, QueueRow,
+};
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::{Policy, Topology, Vhost};
 use warren_cluster_core::ids::NodeId;
@@ -195,7 +197,9 @@ fn federate_exchanges(vhost: &Vhost, policies: &BTreeMap<&str, Selected>, specs:
 }
 
 fn federate_queues(vhost: &Vhost, policies: &BTreeMap<&str, Selected>, specs: &mut Vec<Spec>) {
-    for queue in vhost.queues() {
+    // A new consumer of an upstream stream would skip what was published since the last one.
+    let is_stream = |row: &QueueRow| row.kind == QueueKind::Stream;
+    for queue in vhost.queues().filter(|it| !is_stream(&it.row)) {
         let row = &queue.row;
         // A link often cancels its consumer, which would delete an auto-delete queue upstream.
         let is_temporary = row.is_exclusive() || row.auto_delete;

@@ -4,6 +4,7 @@ mod browsing;
 mod inspection;
 mod operations;
 mod security;
+mod streams;
 
 use serde_json::{Value, json};
 use warren_runtime::ports::Service;

@@ -24,7 +24,7 @@ async fn a_vhost_is_changed_in_what_is_given() {
     for request in [of("quorum"), other] {
         vhosts.change_vhost(request).await.expect("changes");
     }
-    let refused = vhosts.change_vhost(of("stream")).await;
+    let refused = vhosts.change_vhost(of("heap")).await;
     assert_eq!(refused.expect_err("refused").code(), Code::InvalidArgument);
     let nowhere = proto::ChangeVhostRequest {
         name: "nowhere".into(),

@@ -25,7 +25,7 @@ const OTHERS: [(&str, &str); 19] = [
         "node",
         "add change configure drain join remove replace resume shutdown start stop",
     ),
-    ("queue", "discard purge"),
+    ("queue", "discard purge set_offset"),
     ("request", ""),
     ("session", "revoke"),
     ("shard", "move recover transfer"),

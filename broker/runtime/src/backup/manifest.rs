@@ -46,6 +46,9 @@ pub struct Messages {
     pub queues: u64,
     /// Messages that no replica could read.
     pub omitted: u64,
+    /// Streams that existed. A backup has their definitions, but not their messages.
+    #[serde(default)]
+    pub omitted_streams: u64,
     /// The size of the packs that the backup needs. It shares them with other backups.
     pub bytes: u64,
     /// The size of the packs that the backup has added.

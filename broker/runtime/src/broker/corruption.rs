@@ -1,7 +1,9 @@
 //! Reports corrupt message bodies on this node's disk to operators.
 
 use metrics::{counter, describe_counter};
+use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::ids::QueueId;
+use warren_broker_core::shard::stream::first_offset_of_block;
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::inbox::Damage;
 
@@ -41,19 +43,29 @@ pub(crate) fn tell(damage: &Damage, topology: &Topology, events: &Events) {
 
 fn describe_one(damage: &Damage, topology: &Topology) -> String {
     let body = &damage.body;
-    let queue = match topology.queue(QueueId(body.key)) {
+    let found = topology.queue(QueueId(body.key));
+    let (subject, consequence) = match found.is_some_and(|it| it.row.kind == QueueKind::Stream) {
+        true => (
+            format!("the block at offset {}", first_offset_of_block(body.id)),
+            "a consumer that reaches it gets an error",
+        ),
+        false => (
+            format!("message {}", body.id),
+            "counts as unacknowledged until the queue is purged or deleted",
+        ),
+    };
+    let queue = match found {
         Some(queue) => format!("queue '{}' in vhost '{}'", queue.name, queue.vhost),
         None => format!("queue {}", body.key),
     };
     let message = format!(
-        "message {} of {queue} is corrupt on this node's disk ({}, {} bytes)",
-        body.id, body.place, body.len
+        "{subject} of {queue} is corrupt on this node's disk ({}, {} bytes)",
+        body.place, body.len
     );
     match damage.helper {
         Some(node) => format!("{message}: it was repaired from node {node}, and nothing is lost"),
         None => format!(
-            "{message}, and no other node has a copy: it will not be delivered, and counts as \
-             unacknowledged until the queue is purged or deleted"
+            "{message}, and no other node has a copy: it will not be delivered, and {consequence}"
         ),
     }
 }

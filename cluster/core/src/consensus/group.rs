@@ -217,6 +217,15 @@ impl Group {
         }
     }
 
+    pub(super) fn hears_leader(&self) -> bool {
+        let raft = &self.node.raft;
+        raft.leader_id != 0 && raft.election_elapsed < ELECTION_TICKS as usize
+    }
+
+    pub(super) fn tell_commits(&mut self, tells: bool) {
+        self.node.skip_bcast_commit(!tells);
+    }
+
     pub(super) fn has_work(&self) -> bool {
         self.node.has_ready() || !self.free.is_empty()
     }

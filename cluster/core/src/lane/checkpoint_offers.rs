@@ -50,6 +50,10 @@ impl Offers {
         }
     }
 
+    pub(super) fn has(&self, shard: ShardId) -> bool {
+        self.0.iter().any(|it| it.shard == shard)
+    }
+
     /// The next one that still holds.
     pub(super) fn next(&mut self, now: Instant) -> Option<Offered> {
         while let Some(offer) = self.0.pop_front() {

@@ -251,11 +251,28 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             replica.tell_again(nodes, &mut self.store.mail, now.mono);
         }
         self.quiet = tick.quiet;
+        self.review_reads();
         self.next_tick = Some(if any {
             next_moment(now, TICK_MILLIS, TICK_MILLIS_MIN)
         } else {
             NEVER
         });
+    }
+
+    /// Sends reads to the leaders of the shards whose replicas here are not up to date.
+    fn review_reads(&mut self) {
+        let installing = self.installing_shard();
+        let is_full = self.store.log.room_for_publishes().is_none();
+        for replica in self.queues.iter_mut().skip(1) {
+            let shard = replica.shard();
+            let lacks_entries = is_full
+                || installing == Some(shard)
+                || self.offers.has(shard)
+                || self.deferred.contains_key(&shard);
+            if replica.review_reads(lacks_entries) {
+                self.touched.insert(shard);
+            }
+        }
     }
 
     /// Every leader here says that it is there, and what waited for that goes along. Nodes do so at

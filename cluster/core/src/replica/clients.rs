@@ -104,6 +104,11 @@ impl<M: Machine> LocalClient<M> {
             receiver: Receiver::default(),
         }
     }
+
+    /// Queues reads for the leader. A consumer has one read in flight, which bounds their number.
+    pub(super) fn defer(&mut self, reads: impl IntoIterator<Item = M::Input>) {
+        self.waiting.extend(reads);
+    }
 }
 
 impl RemoteClients {
@@ -165,6 +170,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             if self.client.waiting.len() < WAITING_MAX {
                 self.client.waiting.push_back(input);
             }
+        } else if M::Client::is_local_read(&input) {
+            self.read(input, turn);
         } else if self.leads.is_some() {
             self.input(input, turn);
         }

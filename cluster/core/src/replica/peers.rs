@@ -103,6 +103,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 self.settle(origin, Seq(seq), outcome, now, settled);
             }
         }
+        self.redirect_reads();
         self.installed = Some(members);
         self.state = state;
     }
@@ -121,6 +122,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// Has no replica from here on: gives what it held. This node's own batch sequence into the
     /// shard goes on, to whoever leads it.
     pub(crate) fn vacate(&mut self) -> State<M> {
+        self.redirect_reads();
         self.forget(self.id());
         self.told = self.leader();
         self.consensus = Consensus::vacant();

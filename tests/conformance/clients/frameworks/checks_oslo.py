@@ -80,3 +80,14 @@ def oslo_messaging_rpc(c: Context):
 @check
 def oslo_messaging_rpc_quorum(c: Context):
     talks(c, rabbit_quorum_queue=True)
+
+
+@check
+def oslo_messaging_rpc_stream(c: Context):
+    talks(
+        c,
+        rabbit_quorum_queue=True,
+        rabbit_transient_quorum_queue=True,
+        rabbit_stream_fanout=True,
+        rabbit_qos_prefetch_count=10,
+    )

@@ -15,6 +15,7 @@ import checks_operated  # noqa: F401
 import checks_plugins  # noqa: F401
 import checks_queue  # noqa: F401
 import checks_queue_options  # noqa: F401
+import checks_streams  # noqa: F401
 import harness
 
 

@@ -9,6 +9,7 @@ mod operated;
 mod operator;
 mod processes;
 mod shovels;
+mod streams;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -28,6 +29,7 @@ pub(crate) use operated::*;
 pub(crate) use operator::Operator;
 pub(crate) use processes::*;
 pub(crate) use shovels::*;
+pub(crate) use streams::*;
 
 use load::Tally;
 use net::Net;

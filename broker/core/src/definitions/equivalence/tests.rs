@@ -336,8 +336,19 @@ fn quorum_queues_and_streams() {
                 of queue type rabbit_quorum_queue";
     assert_eq!(check("d", lazy), Err(text.to_owned()));
     let stream = none().with("x-queue-type", "stream");
-    let text = "queue type 'stream' is not supported yet";
-    assert_eq!(check("d", stream), Err(text.to_owned()));
+    let version = |version| {
+        arguments::check_queue(
+            "/",
+            QueueKind::Classic,
+            &wanted("d", stream.clone()),
+            version,
+        )
+    };
+    assert_eq!(
+        version(2).map_err(|it| it.code),
+        Err(ReplyCode::NotImplemented)
+    );
+    assert_eq!(version(3), Ok(QueueKind::Stream));
 
     let named = "Cannot declare a server-named queue for type rabbit_quorum_queue";
     let server_named = arguments::check_server_named(QueueKind::Classic, &wanted("d", quorum()));
@@ -347,8 +358,8 @@ fn quorum_queues_and_streams() {
     );
 
     let kind = |flags| queue_kind(QueueKind::Quorum, &wanted(flags, none()));
-    assert_eq!(kind("d"), Ok(QueueKind::Quorum));
-    assert_eq!(kind("dx"), Ok(QueueKind::Classic));
+    assert_eq!(kind("d"), QueueKind::Quorum);
+    assert_eq!(kind("dx"), QueueKind::Classic);
 }
 
 #[test]

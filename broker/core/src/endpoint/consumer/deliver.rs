@@ -182,6 +182,9 @@ impl Endpoint {
         let Some(holding) = self.holders.get_mut(number) else {
             return;
         };
+        if holding.stream.is_some() {
+            return self.stream_changed(number);
+        }
         let (missing, least) = if shared == 0 || holding.auto_ack {
             let missing = window.messages.saturating_sub(holding.window);
             (missing, window.messages / 2)

@@ -37,6 +37,13 @@ impl Consumers {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<PendingGet, Exception> {
         let queue = endpoint.readable_queue(cx, name.as_bytes())?;
+        if queue.is_stream {
+            return Err(Exception::not_for_streams(
+                "basic.get",
+                name.as_bytes(),
+                endpoint.vhost_name(),
+            ));
+        }
         endpoint.may_get(cx, name.as_bytes())?;
         let number = self.getter(queue, endpoint, cx);
         let token = endpoint.token(self.channel);

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::ShortString;
 
+use super::stream::Cursor;
 use crate::endpoint::spans::OpenSpans;
 use crate::ids::QueueId;
 
@@ -44,6 +45,8 @@ pub(crate) struct HolderState {
     pub(crate) timeout: Option<u32>,
     /// The spans of its unacknowledged messages, by message ID.
     pub(crate) spans: OpenSpans,
+    /// Of a consumer of a stream.
+    pub(crate) stream: Option<Box<Cursor>>,
 }
 
 /// Holders by number.

@@ -5,6 +5,7 @@ pub(crate) mod get;
 pub(crate) mod holders;
 pub(super) mod requeue;
 pub(crate) mod settle;
+pub(crate) mod stream;
 pub(crate) mod unacked;
 
 use warren_cluster_core::ids::ShardId;
@@ -122,6 +123,7 @@ impl Consumers {
             acked: 0,
             timeout: settings.timeout,
             spans: OpenSpans::default(),
+            stream: None,
         }
     }
 
@@ -157,6 +159,7 @@ impl Endpoint {
 
     /// Asks the shard to stop deliveries to a holder. Returns the token of `Effect::Detached`.
     pub(crate) fn detach(&mut self, number: u32, channel: u16, work: &mut Work) -> Option<Token> {
+        self.stop_reading(number);
         let holding = self.holders.get(number)?;
         let (queue, shard) = (holding.queue, holding.shard);
         let token = self.token(channel);

@@ -57,6 +57,9 @@ impl Endpoint {
             let id = entry.message.0;
             holding.spans.end(id..id + 1, verdict.into());
         }
+        if holding.stream.is_some() {
+            return self.settle_in_stream(entry.holder, entry.message.0, verdict);
+        }
         let settle = single(holding.queue, holder, entry.message, verdict);
         self.settles.add(holding.shard, settle, cx.work);
         if holding.detached && holding.outstanding == 0 {
@@ -80,6 +83,7 @@ impl Endpoint {
             }
             self.settle(entry, *verdict, cx);
         }
+        self.flush_streams(cx.work);
         let after = self.token(channel);
         for shard in &shards {
             let (session, token) = (self.id, self.token(channel));

@@ -281,7 +281,7 @@ impl VhostImport<'_> {
         };
         let says_it = declare.arguments.get("x-queue-type").is_some();
         let by_default = arguments::queue_kind(self.default_kind, &declare);
-        let needs_to = by_default.map_or(true, |default| default.name() != kind);
+        let needs_to = by_default.name() != kind;
         if !says_it
             && needs_to
             && let Ok(argument) = ShortString::try_from("x-queue-type")
@@ -452,7 +452,7 @@ impl VhostImport<'_> {
         let present = self.present.and_then(|vhost| vhost.queue(name.as_bytes()));
         present.map(|queue| queue.row.kind).or_else(|| {
             let wanted = self.typed(name, self.wanted.queues.get(name)?);
-            arguments::queue_kind(self.default_kind, &wanted).ok()
+            Some(arguments::queue_kind(self.default_kind, &wanted))
         })
     }
 }

@@ -12,7 +12,8 @@ use crate::auth::identity::ADMINISTRATOR;
 use crate::auth::password;
 use crate::definitions::{
     CLUSTER_NAME, ParameterKey, ParameterRow, Pattern, PatternError, PermissionKey, PermissionRow,
-    Store, TopicPermissionKey, UserKey, UserLimits, UserRow, VhostKey, VhostLimits, VhostRow,
+    STREAMS_SINCE, Store, TopicPermissionKey, UserKey, UserLimits, UserRow, VhostKey, VhostLimits,
+    VhostRow,
 };
 use crate::interchange::{Notes, ObjectKind, Secret, Section, UserDefinition, diff};
 use crate::names::Name;
@@ -298,6 +299,7 @@ impl Planner<'_> {
         let kind = match &*wanted.default_queue_type {
             "" if !self.options.resets => None,
             "" | "classic" | "quorum" => return (row, None),
+            "stream" if self.topology.cluster_version() >= STREAMS_SINCE => return (row, None),
             other => Some(other),
         };
         let present = self.topology.vhost(name).map(|vhost| vhost.row());

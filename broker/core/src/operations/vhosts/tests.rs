@@ -126,9 +126,9 @@ fn a_vhost_that_cannot_be_is_refused() {
     let control = invalid("the vhost's name contains control characters");
     assert_eq!(refused("a\n", none()), control);
     let row = VhostRow {
-        default_queue_type: "stream".to_owned(),
+        default_queue_type: "heap".to_owned(),
         ..none()
     };
-    let text = "default queue type 'stream' is not supported";
+    let text = "default queue type 'heap' is not supported";
     assert_eq!(refused("v", row), invalid(text));
 }

@@ -186,7 +186,7 @@ impl Channel {
                 QueuePurgeOk { message_count }.encode_frame(channel, out);
             }
             // No method asks for them.
-            Answer::Messages(_) => {}
+            Answer::Messages(_) | Answer::Stream(_) => {}
             Answer::Done => match reply.ids {
                 (40, 10) => ExchangeDeclareOk.encode_frame(channel, out),
                 (40, 20) => ExchangeDeleteOk.encode_frame(channel, out),

@@ -8,6 +8,7 @@ mod acknowledge;
 pub(super) mod deliver;
 pub(super) mod direct_reply;
 mod revocation;
+mod stream;
 
 use warren_protocol::methods::{BasicCancel, BasicConsume, BasicConsumeOk, BasicGet};
 use warren_protocol::{ReplyCode, ShortStr, ShortString, Table};
@@ -38,6 +39,11 @@ impl Channel {
         self.check_room_for_consumer(conn)?;
         let queue = conn.endpoint.readable_queue(cx, name.as_bytes())?;
         consume.arguments.validate()?;
+        let stream = queue.is_stream.then(|| {
+            let stream = conn.endpoint.queue_text(name.as_bytes());
+            stream::subscription(consume, self.prefetch, &stream)
+        });
+        let stream = stream.transpose()?;
         let priority = priority(consume.arguments, conn, name.as_bytes())?;
         let timeout = timeout(consume.arguments, conn, cx, name.as_bytes())?;
         let tag = if consume.consumer_tag.is_empty() {
@@ -53,9 +59,11 @@ impl Channel {
             prefetch: u32::from(self.prefetch),
             timeout,
         };
-        let (number, token) = self
-            .consumers
-            .attach(queue, subscription, &mut conn.endpoint, cx);
+        let (consumers, endpoint) = (&mut self.consumers, &mut conn.endpoint);
+        let (number, token) = match stream {
+            Some(stream) => consumers.attach_to_stream(queue, (subscription, stream), endpoint, cx),
+            None => consumers.attach(queue, subscription, endpoint, cx),
+        };
         self.wait = Some(Box::new(Wait::Attach {
             token,
             number,
@@ -118,6 +126,7 @@ impl Channel {
             return true;
         };
         conn.announce_consumer("consumer.created", &holding, cx);
+        conn.endpoint.start_reading(number);
         if !nowait {
             let consumer_tag = holding.tag.as_short_str();
             BasicConsumeOk { consumer_tag }.encode_frame(self.number, conn.out());

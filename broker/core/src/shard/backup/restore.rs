@@ -24,7 +24,8 @@ impl Shard {
         );
         let found = self.slots.find(restore.queue);
         let found = found.and_then(|at| Some((at, self.slots.at_mut(at)?)));
-        let Some((at, slot)) = found.filter(|(_, slot)| !slot.queue.closed) else {
+        let Some((at, slot)) = found.filter(|(_, it)| !it.queue.closed && !it.queue.is_stream())
+        else {
             return;
         };
         if self.backup.restored.get(&key).copied().unwrap_or(0) != restore.after {

@@ -71,9 +71,10 @@ impl Shard {
         if slot.queue.closed {
             return Some(Reply::Closed { messages });
         }
+        let retained = slot.queue.retained();
         let Some(delivery) = &mut slot.delivery else {
             return Some(Reply::Counts {
-                ready: messages,
+                ready: messages + retained,
                 unacked: 0,
                 consumers: 0,
             });
@@ -84,7 +85,7 @@ impl Shard {
             return None;
         }
         Some(Reply::Counts {
-            ready: delivery.waiting(&slot.queue),
+            ready: delivery.waiting(&slot.queue) + retained,
             unacked: delivery.unacked(),
             consumers: delivery.consumers(),
         })

@@ -110,6 +110,8 @@ impl<T: Record> Block<T> {
     }
 
     /// Where the record of `offset` is, or where it would be.
+    // This runs several times for each message.
+    #[inline(always)]
     fn position(&self, offset: u16) -> Result<usize, usize> {
         let Some(first) = self.items.first() else {
             return Err(0);
@@ -124,6 +126,7 @@ impl<T: Record> Block<T> {
             .binary_search_by_key(&offset, |item| item.offset() & !GONE)
     }
 
+    #[inline(always)]
     fn find(&self, offset: u16) -> Option<usize> {
         let at = self.position(offset).ok()?;
         (!is_gone(&self.items[at])).then_some(at)

@@ -13,6 +13,7 @@ pub(crate) mod dead;
 pub(crate) mod deduplication;
 pub(crate) mod options;
 pub(crate) mod reference;
+pub(crate) mod stream;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -32,6 +33,7 @@ use dead::{DeadMessages, DeathReason};
 use deduplication::DeduplicationCache;
 use options::{Options, UndeliveredMark};
 use reference::MessageRef;
+use stream::Stream;
 
 /// The highest priority of a quorum queue, and that of messages without one.
 const QUORUM_PRIORITY_MAX: u8 = 31;
@@ -137,6 +139,8 @@ struct QueueExtras {
     dead: DeadMessages,
     seen: DeduplicationCache,
     dropped: bool,
+    /// Of a stream, from its first message or stored offset on.
+    stream: Option<Box<Stream>>,
 }
 
 impl Queue {
@@ -240,6 +244,30 @@ impl Queue {
         self.options.as_ref().is_some_and(|options| options.quorum)
     }
 
+    pub(crate) fn is_stream(&self) -> bool {
+        self.options.as_ref().is_some_and(|it| it.stream.is_some())
+    }
+
+    pub(crate) fn stream(&self) -> Option<&Stream> {
+        self.more.as_ref()?.stream.as_deref()
+    }
+
+    pub(crate) fn stream_mut(&mut self) -> Option<&mut Stream> {
+        self.more.as_mut()?.stream.as_deref_mut()
+    }
+
+    pub(crate) fn stream_or_default(&mut self) -> &mut Stream {
+        self.more
+            .get_or_insert_default()
+            .stream
+            .get_or_insert_default()
+    }
+
+    /// The number of messages that a stream retains. They are not in `messages`.
+    pub(crate) fn retained(&self) -> u64 {
+        self.stream().map_or(0, Stream::len)
+    }
+
     pub(crate) fn unseen(&self) -> Option<UndeliveredMark> {
         self.more.as_ref()?.unseen
     }
@@ -276,7 +304,7 @@ impl Queue {
         let is_empty = more.unseen.is_none() && more.active.is_none() && more.counted_from == 0;
         let has_dead = more.dead.messages.len() > 0 || !more.dead.former.is_empty();
         let is_empty = is_empty && !has_dead && more.handed_out.is_empty();
-        if is_empty && more.seen.is_empty() && !more.dropped {
+        if is_empty && more.seen.is_empty() && !more.dropped && more.stream.is_none() {
             self.more = None;
         }
         result
@@ -590,6 +618,9 @@ impl Queue {
         }
         self.messages = Blocks::default();
         self.bytes = 0;
+        if let Some(stream) = self.stream_mut() {
+            stream.trim(u64::MAX, bodies);
+        }
     }
 
     /// Whether its definition is gone: it goes when its last dead message does.
@@ -622,19 +653,31 @@ impl Queue {
         for (id, message) in self.all(0..=u64::MAX) {
             bodies.retain(self.id.0, id, message.place, message.len);
         }
+        for block in self
+            .stream()
+            .into_iter()
+            .flat_map(|it| it.live(0..=u64::MAX))
+        {
+            bodies.retain(self.id.0, block.id, block.place, block.len);
+        }
     }
 
     /// The queue's key with one range of ids for each block that has messages.
     pub(crate) fn live_ranges(&self) -> impl Iterator<Item = (u64, RangeInclusive<u64>)> {
+        let blocks = self.stream().into_iter().flat_map(Stream::live_ranges);
         let mut from = 0;
-        std::iter::from_fn(move || {
+        let messages = std::iter::from_fn(move || {
             let (first, _) = self.all(from..=u64::MAX).next()?;
             from = (first + 1).next_multiple_of(blocks::BLOCK_IDS);
-            Some((self.id.0, first..=from - 1))
-        })
+            Some(first..=from - 1)
+        });
+        messages.chain(blocks).map(|ids| (self.id.0, ids))
     }
 
     pub(crate) fn live(&self, ids: RangeInclusive<u64>, out: &mut Vec<LiveRef>) {
+        if let Some(stream) = self.stream() {
+            return out.extend(stream.live(ids));
+        }
         let live = self.all(ids);
         out.extend(live.map(|(id, message)| LiveRef {
             id,
@@ -651,6 +694,10 @@ impl Queue {
         to: BodyLocation,
         bodies: &mut dyn Bodies,
     ) {
+        let key = self.id.0;
+        if let Some(stream) = self.stream_mut() {
+            return stream.relocate((key, id), from, to, bodies);
+        }
         let dead = self.more.as_mut().map(|more| &mut more.dead.messages);
         let message = self.messages.get_mut(id);
         let Some(message) = message.or_else(|| dead?.get_mut(id)) else {

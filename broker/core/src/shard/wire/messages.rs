@@ -120,6 +120,7 @@ pub(super) fn page(reader: &mut Reader<'_>) -> Result<MessagePage, Malformed> {
             due: some(reader.u64()?).map(Time),
             size: reader.u64()?,
             content: Bytes::new(),
+            stored: None,
             names: match flag(reader)? {
                 true => Some((name(reader)?, name(reader)?)),
                 false => None,

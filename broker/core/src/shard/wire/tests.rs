@@ -223,6 +223,7 @@ fn page(content: &'static [u8]) -> Reply {
     let delayed = WaitingMessage {
         id: MessageId(7),
         due: Some(Time(1 << 41)),
+        stored: None,
         size: 1 << 33,
         content: Bytes::from_static(content),
         names: Some((Bytes::new(), Bytes::from_static(b"key"))),
@@ -230,6 +231,7 @@ fn page(content: &'static [u8]) -> Reply {
     let damaged = WaitingMessage {
         id: MessageId(8),
         due: None,
+        stored: None,
         size: 0,
         names: None,
         content: Bytes::new(),

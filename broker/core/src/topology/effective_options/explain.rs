@@ -42,7 +42,11 @@ impl Topology {
             (HOLD_UNTIL, sources.hold_until().map(text)),
             (COUNTS_NACK, vhost.counts_nack(queue).map(Into::into)),
         ]);
-        if sources.slows() {
+        if let Some(retention) = self.options(queue).stream {
+            values.retain(|(key, _)| *key == "queue-type");
+            values.push(("max-age", sources.of_stream("max-age").cloned()));
+            values.push(("max-length-bytes", retention.max_bytes.map(number)));
+        } else if sources.slows() {
             values.push(("overflow", Some(SLOW_PUBLISH.into())));
             values.push(("max-length", sources.least("max-length").map(number)));
         }

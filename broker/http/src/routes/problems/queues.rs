@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use warren_broker_core::definitions::Overflow;
+use warren_broker_core::definitions::{Overflow, QueueKind};
 use warren_broker_core::topology::{Queue, Vhost};
 use warren_runtime::broker::statistics::View;
 use warren_runtime::broker::statistics::history::{Figure, Past, Range, Series};
@@ -63,7 +63,8 @@ fn check(
     let Some(levels) = view.levels(queue) else {
         return (state_of(view, queue.row.shard) != "running").then_some((Kind::Unavailable, 0));
     };
-    let ready = Some(levels.ready).filter(|it| *it > 0)?;
+    // The messages of a stream are its history, and no backlog.
+    let ready = Some(levels.ready).filter(|it| *it > 0 && queue.row.kind != QueueKind::Stream)?;
     let options = view.topology.options(queue);
     let reaches = |value, limit: Option<u64>| limit.is_some_and(|limit| value >= limit);
     let is_at_limit = reaches(ready, options.max_length)

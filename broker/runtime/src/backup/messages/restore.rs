@@ -12,8 +12,9 @@ use metrics::{counter, describe_counter};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
-use warren_broker_core::definitions::HOLDING_QUEUE;
+use warren_broker_core::definitions::{HOLDING_QUEUE, QueueKind};
 use warren_broker_core::interchange::parse;
+
 use warren_broker_core::shard::backup::{MessageState, Query, Response, Restore, SavedMessage};
 use warren_broker_core::shard::effect::Reply;
 use warren_broker_core::topology::Queue;
@@ -189,6 +190,14 @@ impl Restorer<'_> {
                     _ => "restore the definitions first",
                 };
                 let cause = format!("there is no durable queue '{name}'; {advice}");
+                self.give_up(&mut targets, (catalog, at), &cause);
+                continue;
+            }
+            if queue
+                .as_ref()
+                .is_some_and(|it| it.row.kind == QueueKind::Stream)
+            {
+                let cause = format!("'{name}' is a stream; restore into a classic or quorum queue");
                 self.give_up(&mut targets, (catalog, at), &cause);
                 continue;
             }

@@ -1,13 +1,15 @@
 //! Writes the messages of a snapshot to the storage, one shard at a time.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
 use tokio::time::Instant;
+use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::shard::backup::{MessageState, Query, Response, Run, SavedMessage};
-use warren_broker_core::topology::Topology;
+use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::ShardId;
 
 use super::block::{self, BLOCK_BYTES};
@@ -59,6 +61,15 @@ impl Backups {
         Saving { full, tracker }: Saving<'_>,
     ) -> Result<(), Error> {
         tracker.update(|job| job.backup.clone_from(&draft.name));
+        let is_stream = |queue: &&Arc<Queue>| queue.row.kind == QueueKind::Stream;
+        let omitted_streams = snapshot.topology.queues().filter(is_stream).count() as u64;
+        if omitted_streams > 0 {
+            tracing::warn!(
+                omitted_streams,
+                "the backup does not contain the messages of streams"
+            );
+        }
+        tracker.count(|it| it.omitted_streams = omitted_streams);
         let mut saver = Saver {
             backups: self,
             tracker,
@@ -74,6 +85,7 @@ impl Backups {
                 count: 0,
                 queues: 0,
                 omitted: 0,
+                omitted_streams,
                 bytes: 0,
                 added_bytes: 0,
             },

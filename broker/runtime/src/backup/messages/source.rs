@@ -68,6 +68,8 @@ impl Source {
     }
 
     pub(super) fn report_omitted(&self, tracker: &Tracker) {
+        let streams = self.manifest.messages.map_or(0, |it| it.omitted_streams);
+        tracker.count(|it| it.omitted_streams = streams);
         if let Some(fault) = self.manifest.messages.and_then(Messages::fault) {
             tracker.fault(fault);
         }

@@ -55,7 +55,7 @@ pub struct Totals {
     /// Publishes and what came of them.
     pub published: Traffic,
     /// Deliveries and what came of them: of classic queues, and of quorum queues.
-    pub delivered: [Traffic; 2],
+    pub delivered: [Traffic; 3],
     pub sizes: Sizes,
     pub socket: SocketCounts,
     pub churn: Churn,
@@ -183,8 +183,8 @@ impl Ledger {
         for (id, traffic) in tally.queues.into_entries() {
             all += &traffic;
             let queue = topology.queue(id);
-            let is_quorum = queue.is_some_and(|it| it.row.kind == QueueKind::Quorum);
-            self.totals.delivered[usize::from(is_quorum)] += &traffic;
+            let kind = queue.map_or(QueueKind::Classic, |it| it.row.kind);
+            self.totals.delivered[kind as usize] += &traffic;
             if queue.is_none() {
                 continue;
             }

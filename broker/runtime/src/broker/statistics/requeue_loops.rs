@@ -23,6 +23,8 @@ impl LoopHints {
                  count it, set the policy key delivery-limit-counts-nack or the setting \
                  warren.delivery_limit_counts_nack to true"
             }
+            // A stream never redelivers a message.
+            QueueKind::Stream => return,
             QueueKind::Classic => {
                 "classic queues have no delivery limit. Reject the message without requeue, or \
                  use a quorum queue"

@@ -21,7 +21,7 @@ use warren_broker_core::ids::{Holder, QueueId, SessionId};
 use warren_broker_core::shard::stats::{Attempts, QueueLevels};
 use warren_cluster_core::ids::ShardId;
 
-const FIGURES: usize = 16;
+const FIGURES: usize = 18;
 type Figures = [u64; FIGURES];
 
 // The length of a row is to fit its byte.
@@ -63,6 +63,8 @@ impl TableValue for QueueLevels {
             self.head_timestamp,
             self.attempts.refused,
             self.attempts.empty_gets,
+            self.blocks,
+            self.offset_lag,
         ]
     }
 
@@ -80,6 +82,8 @@ impl TableValue for QueueLevels {
             dead: figures[8],
             changed_at: figures[12],
             head_timestamp: figures[13],
+            blocks: figures[16],
+            offset_lag: figures[17],
             attempts: Attempts {
                 refused: figures[14],
                 empty_gets: figures[15],
@@ -294,6 +298,8 @@ mod tests {
             has_capacity: true,
             changed_at: u64::MAX - 8,
             head_timestamp: u64::MAX - 9,
+            blocks: 11,
+            offset_lag: 12,
             attempts: Attempts {
                 refused: u64::MAX - 10,
                 empty_gets: u64::MAX - 11,

@@ -18,11 +18,12 @@ import { GetMessagesDialog } from "./GetMessagesDialog";
 import { MessageDialog } from "./MessageDialog";
 import { messageColumns } from "./messageColumns";
 import { type MessageOperation, ProcessMessagesDialog } from "./ProcessMessagesDialog";
+import { SeekDialog } from "./SeekDialog";
 
 const ROW_PREVIEW_BYTES = 200;
 
 interface Props {
-  queue: ObjectRef & { messages_ready?: number | null };
+  queue: ObjectRef & { messages_ready?: number | null; type?: string };
   /** The queue is the internal queue of a delayed exchange. */
   delayed?: boolean;
 }
@@ -43,6 +44,7 @@ export function MessageBrowser({ queue, delayed }: Props) {
   const { items = [], queue_id, next } = query.data ?? {};
   const rowKey = (message: Schema["QueuedMessage"]) => keyOf(queue_id, message.id);
   const selection = useSelection(items, rowKey, ({ id }) => `message ${id}`);
+  const isStream = queue.type === "stream";
   const ids = selection.rows.map(({ id }) => id);
   const onSelected = (operation: MessageOperation) => (
     <ProcessMessagesDialog
@@ -81,7 +83,8 @@ export function MessageBrowser({ queue, delayed }: Props) {
       <Button icon={RefreshCwIcon} onClick={refreshAll}>
         Reload
       </Button>
-      {!delayed && !reason && (
+      {isStream && <Button opens={<SeekDialog queue={queue} />}>Go to</Button>}
+      {!delayed && !reason && !isStream && (
         <>
           <Button opens={<GetMessagesDialog queue={queue} />}>Get messages</Button>
           <Button disabled={items.length === 0} opens={moveAll}>
@@ -94,7 +97,9 @@ export function MessageBrowser({ queue, delayed }: Props) {
   const empty =
     next == null ? (
       <Empty title="No messages to show">
-        Messages that are delivered but not yet acknowledged are not listed.
+        {isStream
+          ? "This is the end of the stream."
+          : "Messages that are delivered but not yet acknowledged are not listed."}
       </Empty>
     ) : (
       <Empty title="No matches in this part of the queue">Continue with the next page.</Empty>
@@ -128,7 +133,7 @@ export function MessageBrowser({ queue, delayed }: Props) {
             columns={messageColumns(items)}
             rows={items}
             rowKey={rowKey}
-            selection={selection}
+            selection={isStream ? undefined : selection}
             empty={empty}
           />
         )}

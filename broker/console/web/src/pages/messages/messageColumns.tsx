@@ -28,6 +28,11 @@ const DEATH: Column<Message> = {
 };
 const DUE: Column<Message> = { label: "Due", cell: (message) => formatTime(message.due_at) };
 
+const STORED: Column<Message> = {
+  label: "Stored",
+  cell: (message) => formatTime(message.stored_at),
+};
+
 /** The columns of the message browser. Columns that no message has a value for are omitted. */
 export function messageColumns(messages: Message[]): Column<Message>[] {
   const linkTo = (id: number) => hrefWith({ message: String(id) });
@@ -38,6 +43,7 @@ export function messageColumns(messages: Message[]): Column<Message>[] {
     wideOnly(textColumn("Exchange", "exchange")),
     ...(messages.some((it) => it.death) ? [DEATH] : []),
     ...(messages.some((it) => it.due_at) ? [DUE] : []),
+    ...(messages.some((it) => it.stored_at) ? [STORED] : []),
     countColumn("Size", "payload_bytes", formatBytes),
   ];
 }

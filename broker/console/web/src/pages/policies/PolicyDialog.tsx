@@ -8,12 +8,13 @@ import { TextField } from "~/components/forms/TextField";
 import { VhostField } from "~/components/forms/VhostField";
 import { Notice } from "~/components/Notice";
 import { quoted } from "~/lib/format";
-import { OPERATOR_POLICY_KEYS, QUEUE_POLICY_KEYS } from "~/pages/queues/queueKeys";
+import { MAX_AGE_KEY, OPERATOR_POLICY_KEYS, QUEUE_POLICY_KEYS } from "~/pages/queues/queueKeys";
 import type { PolicyKind } from "./PolicyList";
 
-const QUEUE_TARGETS = ["queues", "classic_queues", "quorum_queues"];
+const QUEUE_TARGETS = ["queues", "classic_queues", "quorum_queues", "streams"];
 const POLICY_KEYS: Suggestion[] = [
   ...QUEUE_POLICY_KEYS,
+  MAX_AGE_KEY,
   ["Alternate exchange", "alternate-exchange", "text"],
   ["Federation upstream", "federation-upstream", "text"],
   ["Federation upstream set", "federation-upstream-set", "text", "all"],

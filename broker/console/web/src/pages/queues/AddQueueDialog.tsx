@@ -16,6 +16,7 @@ import { queueArguments } from "./queueKeys";
 export function AddQueueDialog({ template }: { template?: Schema["Queue"] }) {
   const [type, setType] = useState(template?.type ?? "");
   const { "x-queue-type": _type, ...initialArguments } = template?.arguments ?? {};
+  const isAlwaysDurable = type === "quorum" || type === "stream";
   async function submit(form: FormValues) {
     const [vhost, name] = [form.text("vhost"), form.text("name")];
     await ensureAbsent(
@@ -23,7 +24,7 @@ export function AddQueueDialog({ template }: { template?: Schema["Queue"] }) {
       `Queue ${quoted(name)}`,
     );
     await api.put("/api/queues/{vhost}/{name}", [vhost, name], {
-      durable: type === "quorum" || form.checked("durable"),
+      durable: isAlwaysDurable || form.checked("durable"),
       auto_delete: form.checked("auto_delete"),
       arguments: { ...form.table("arguments"), ...(type && { "x-queue-type": type }) },
     });
@@ -39,11 +40,11 @@ export function AddQueueDialog({ template }: { template?: Schema["Queue"] }) {
           label="Type"
           name="type"
           initial={type}
-          options={[["", "Default of the vhost"], "classic", "quorum"]}
+          options={[["", "Default of the vhost"], "classic", "quorum", "stream"]}
           onChange={setType}
         />
       </div>
-      {type !== "quorum" && (
+      {!isAlwaysDurable && (
         <div>
           <Checkbox
             label="Durable"

@@ -23,6 +23,7 @@ import { PurgeQueuesDialog } from "./PurgeQueuesDialog";
 import { QueueActivity } from "./QueueActivity";
 import { QueueFeatures } from "./QueueFeatures";
 import { QueueSettings } from "./QueueSettings";
+import { StreamOffsets } from "./StreamOffsets";
 
 export function QueuePage({ vhost, name }: ObjectRef) {
   const query = useQuery(
@@ -41,9 +42,11 @@ export function QueuePage({ vhost, name }: ObjectRef) {
         Publish
       </Button>
       <Button opens={<AddQueueDialog template={data} />}>Clone</Button>
-      <Button danger opens={<PurgeQueuesDialog queues={[data]} />}>
-        Purge
-      </Button>
+      {data.type !== "stream" && (
+        <Button danger opens={<PurgeQueuesDialog queues={[data]} />}>
+          Purge
+        </Button>
+      )}
       <Button danger opens={<DeleteQueuesDialog queues={[data]} />}>
         Delete
       </Button>
@@ -88,7 +91,9 @@ export function QueuePage({ vhost, name }: ObjectRef) {
               tabs={{
                 Activity: <QueueActivity queue={queue} />,
                 Messages: <MessageBrowser queue={queue} />,
-                "Dead letters": <DeadLetterGroups vhost={vhost} name={name} />,
+                ...(queue.type === "stream"
+                  ? { Offsets: <StreamOffsets vhost={vhost} name={name} /> }
+                  : { "Dead letters": <DeadLetterGroups vhost={vhost} name={name} /> }),
                 Bindings: <BindingsCard vhost={vhost} name={name} side="queue" />,
                 Settings: <QueueSettings queue={queue} />,
               }}

@@ -25,7 +25,14 @@ const ARGUMENT_KEYS: Suggestion[] = [
   ["Max priority", "max-priority", "number", "1 to 255"],
 ];
 
+export const MAX_AGE_KEY: Suggestion = ["Max age of a stream", "max-age", "text", "7D"];
+
 export function queueArguments(type: string): Suggestion[] {
+  if (type === "stream")
+    return [
+      ["Max age", "x-max-age", "text", "7D"],
+      ["Max bytes", "x-max-length-bytes", "number", "Bytes"],
+    ];
   const unsupported =
     type === "quorum" ? ["max-priority"] : ["delivery-limit", "dead-letter-strategy"];
   return ARGUMENT_KEYS.filter(([, key]) => !unsupported.includes(key)).map(

@@ -44,7 +44,7 @@ export function VhostDialog({ vhost }: { vhost?: Schema["Vhost"] }) {
         <SelectField
           label="Default queue type"
           name="type"
-          options={["classic", "quorum"]}
+          options={["classic", "quorum", "stream"]}
           initial={vhost?.default_queue_type}
         />
       </div>

@@ -106,7 +106,8 @@ fn what_warren_lacks_is_named_and_left_out() {
         "create policy 'ttl' in vhost 'shop'",
         "create operator policy 'cap' in vhost 'shop'",
         "create queue 'dead' in vhost 'shop'",
-        "unsupported queue 'stream' in vhost 'shop': queue type 'stream' is not supported yet",
+        "unsupported queue 'stream' in vhost 'shop': queue type 'stream' is not supported \
+             until all nodes of the cluster have been upgraded",
         "create queue 'transient' in vhost 'shop'",
         &format!(
             "conflict binding 'inner' -> queue 'plain' with key 'x' in vhost 'shop': no exchange \

@@ -76,7 +76,10 @@ const QUEUES: &[(&str, &[&str])] = &[
     ),
     (
         r#"{"name":"n","vhost":"/","type":"stream"}"#,
-        &["unsupported queue 'n' in vhost '/': queue type 'stream' is not supported yet"],
+        &[
+            "unsupported queue 'n' in vhost '/': queue type 'stream' is not supported \
+             until all nodes of the cluster have been upgraded",
+        ],
     ),
     (
         r#"{"name":"n","vhost":"/","type":"quorum",
@@ -479,7 +482,8 @@ fn what_is_left_out_takes_along_what_needs_it() {
             "create vhost '/'",
             "unsupported exchange 'late' in vhost '/': unknown exchange type 'x-jms-topic'",
             "create exchange 'passing' in vhost '/'",
-            "unsupported queue 'log' in vhost '/': queue type 'stream' is not supported yet",
+            "unsupported queue 'log' in vhost '/': queue type 'stream' is not supported \
+             until all nodes of the cluster have been upgraded",
             "create queue 'q' in vhost '/'",
             "create binding 'passing' -> queue 'q' in vhost '/'",
             "unsupported binding 'amq.rabbitmq.log' -> queue 'q' in vhost '/': exchange \

@@ -1,0 +1,126 @@
+//! Applies publishes and stream commands to the replicated state of a stream.
+
+use bytes::Bytes;
+use warren_cluster_core::ids::{BodyLocation, Time};
+use warren_cluster_core::machine::{Context, Malformed};
+
+use super::command::{OffsetChange, StreamCommand};
+use super::request::{Position, StreamAnswer};
+use crate::discards::Discard;
+use crate::shard::Shard;
+use crate::shard::effect::Effect;
+use crate::shard::queue::stream::{OFFSETS_MAX, Stream};
+use crate::shard::reader::Reader;
+
+impl Shard {
+    /// Appends the message of `len` bytes at `place` to the stream in slot `at`. Its enqueue
+    /// command begins `head` bytes earlier. The caller has saved the stream's header.
+    #[inline(never)]
+    pub(in crate::shard) fn append_to_stream(
+        &mut self,
+        at: u32,
+        mut place: BodyLocation,
+        (head, len): (u32, u32),
+        time: Time,
+        context: &mut Context<'_, Effect>,
+    ) {
+        let Some(queue) = self.slots.at_mut(at).map(|slot| &mut slot.queue) else {
+            return;
+        };
+        let id = queue.id;
+        queue.next += 1;
+        let stream = queue.stream_or_default();
+        place.offset -= head;
+        if !stream.append(id.0, (place, head + len), (len, time), context.bodies) {
+            return;
+        }
+        if let Some(reads) = &mut self.reads {
+            reads.appended(id);
+        }
+        if self.leader.is_here() {
+            self.leader.review_stream(id);
+        }
+    }
+
+    /// Applies a stream command whose bytes begin at `place`.
+    #[inline(never)]
+    pub(in crate::shard) fn apply_stream(
+        &mut self,
+        bytes: &[u8],
+        place: BodyLocation,
+        context: &mut Context<'_, Effect>,
+    ) -> Result<(), Malformed> {
+        let (id, command) = StreamCommand::decode(&mut Reader::new("stream command", bytes))?;
+        let is_leader = self.leader.is_here();
+        if let (StreamCommand::Pack { block, .. }, Some(upkeep)) =
+            (command, &mut self.leader.streams)
+        {
+            upkeep.packed(block.len());
+        }
+        let queue = self.slots.get_mut(id).map(|slot| &mut slot.queue);
+        let Some(queue) = queue.filter(|it| it.is_stream() && !it.closed) else {
+            if let (StreamCommand::Offset { asker, .. }, true) = (command, is_leader) {
+                context.effects.push(asker.answer(StreamAnswer::Gone));
+            }
+            return Ok(());
+        };
+        match command {
+            StreamCommand::Pack { first, end, block } => {
+                self.saving.before_blocks(queue, first..u64::MAX, context);
+                let place = place.plus((bytes.len() - block.len()) as u32);
+                let packed = (place, block.len() as u32);
+                let stream = queue.stream_or_default();
+                stream.pack(id.0, first..end, packed, context.bodies);
+            }
+            StreamCommand::Trim { below, is_expired } => {
+                self.saving.before_blocks(queue, 0..below, context);
+                let removed = queue.stream_or_default().trim(below, context.bodies);
+                if is_leader {
+                    let reason = match is_expired {
+                        true => Discard::Expired,
+                        false => Discard::MaxLength,
+                    };
+                    self.tally.discards[reason] += removed;
+                    self.leader.trimmed_stream(id);
+                }
+            }
+            StreamCommand::Offset {
+                asker,
+                name,
+                change,
+            } => {
+                self.saving.before_header(queue, context);
+                let answer = change_offset(queue.stream_or_default(), name, change);
+                if is_leader {
+                    context.effects.push(asker.answer(answer));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn change_offset(stream: &mut Stream, name: &[u8], change: OffsetChange) -> StreamAnswer {
+    let is_full = stream.offsets.len() >= OFFSETS_MAX;
+    let (offset, answer) = match (change, stream.offsets.get_mut(name)) {
+        (OffsetChange::Forget, _) => {
+            stream.offsets.remove(name);
+            return StreamAnswer::Stored;
+        }
+        (OffsetChange::Start { .. }, Some(stored)) => {
+            return StreamAnswer::Position(Position::new(*stored, Time(0)));
+        }
+        (OffsetChange::Store(offset), Some(stored)) => {
+            *stored = offset;
+            return StreamAnswer::Stored;
+        }
+        (_, None) if is_full => return StreamAnswer::TooManyOffsets,
+        (OffsetChange::Start { offset, not_before }, None) => {
+            let position = Position::new(offset, not_before);
+            (offset, StreamAnswer::Position(position))
+        }
+        (OffsetChange::Store(offset), None) => (offset, StreamAnswer::Stored),
+    };
+    stream.offsets.insert(Bytes::copy_from_slice(name), offset);
+    answer
+}

@@ -1,0 +1,44 @@
+//! The two formats of a block.
+//!
+//! An unpacked block is a run of enqueue commands, as they lie in their log entry. A packed block
+//! has one record per message: time u64, length u32 and the message, little endian.
+
+use bytes::BufMut;
+use warren_cluster_core::ids::Time;
+use warren_cluster_core::machine::Malformed;
+
+use crate::shard::command::{self, Command};
+use crate::shard::queue::stream::Block;
+use crate::shard::reader::Reader;
+
+/// A reader for the bytes of a block.
+pub(super) fn reader(bytes: &[u8]) -> Reader<'_> {
+    Reader::new("block of a stream", bytes)
+}
+
+/// Reads the next message of a block, and the time at which it was stored.
+pub(super) fn next_message<'a>(
+    block: &Block,
+    reader: &mut Reader<'a>,
+) -> Result<(Time, &'a [u8]), Malformed> {
+    if block.is_packed {
+        let (time, len) = (Time(reader.u64()?), reader.u32()?);
+        return Ok((time, reader.take(len as usize)?));
+    }
+    match command::decode(reader)? {
+        Command::Enqueue { message, .. } => Ok((block.time, message)),
+        _ => Err(reader.malformed("not a message")),
+    }
+}
+
+/// Appends the messages of a block in the packed format.
+pub(super) fn pack(block: &Block, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+    let mut reader = reader(bytes);
+    for _ in 0..block.count {
+        let (time, message) = next_message(block, &mut reader)?;
+        out.put_u64_le(time.0);
+        out.put_u32_le(message.len() as u32);
+        out.put_slice(message);
+    }
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! The log commands that only streams have. They need cluster version 3.
+//!
+//! Layout, little endian: the tag, the queue id, a kind byte, and the fields of that kind.
+
+use bytes::{BufMut, BytesMut};
+use warren_cluster_core::ids::Time;
+use warren_cluster_core::machine::Malformed;
+
+use super::request::Asker;
+use super::wire::{put_asker, read_asker};
+use crate::ids::QueueId;
+use crate::shard::reader::Reader;
+
+/// The tag of all these commands.
+pub(in crate::shard) const STREAM: u8 = 26;
+
+const PACK: u8 = 1;
+const TRIM: u8 = 2;
+const START: u8 = 3;
+const STORE: u8 = 4;
+const FORGET: u8 = 5;
+
+/// A command for one stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::shard) enum StreamCommand<'a> {
+    /// Replaces the blocks from offset `first` to below `end`. The new block ends the command.
+    Pack {
+        first: u64,
+        end: u64,
+        block: &'a [u8],
+    },
+    /// Removes the blocks below an offset, because of their age or the size of the stream.
+    Trim { below: u64, is_expired: bool },
+    /// Changes a named offset, and answers the request for that.
+    Offset {
+        asker: Asker,
+        name: &'a [u8],
+        change: OffsetChange,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::shard) enum OffsetChange {
+    /// Stores the offset only if the name has none.
+    Start {
+        offset: u64,
+        not_before: Time,
+    },
+    Store(u64),
+    Forget,
+}
+
+impl<'a> StreamCommand<'a> {
+    pub(super) fn encode(&self, queue: QueueId, out: &mut BytesMut) {
+        out.put_u8(STREAM);
+        out.put_u64_le(queue.0);
+        match *self {
+            Self::Pack { first, end, block } => {
+                out.put_u8(PACK);
+                out.put_u64_le(first);
+                out.put_u64_le(end);
+                out.put_u32_le(block.len() as u32);
+                out.put_slice(block);
+            }
+            Self::Trim { below, is_expired } => {
+                out.put_u8(TRIM);
+                out.put_u64_le(below);
+                out.put_u8(u8::from(is_expired));
+            }
+            Self::Offset {
+                asker,
+                name,
+                change,
+            } => {
+                match change {
+                    OffsetChange::Start { offset, not_before } => {
+                        out.put_u8(START);
+                        out.put_u64_le(offset);
+                        out.put_u64_le(not_before.0);
+                    }
+                    OffsetChange::Store(offset) => {
+                        out.put_u8(STORE);
+                        out.put_u64_le(offset);
+                    }
+                    OffsetChange::Forget => out.put_u8(FORGET),
+                }
+                put_asker(asker, out);
+                put_name(name, out);
+            }
+        }
+    }
+
+    /// Validates the command after the tag and returns its bytes. The decoded form would enlarge
+    /// every `Command`, and slow down the other commands.
+    #[inline(never)]
+    pub(in crate::shard) fn skip(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+        let mut walk = reader.clone();
+        Self::decode(&mut walk)?;
+        reader.take(walk.position() - reader.position())
+    }
+
+    /// Reads what follows the tag.
+    pub(super) fn decode(reader: &mut Reader<'a>) -> Result<(QueueId, Self), Malformed> {
+        Ok((QueueId(reader.u64()?), Self::decode_kind(reader)?))
+    }
+
+    fn decode_kind(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        let change = match reader.u8()? {
+            PACK => {
+                let (first, end, len) = (reader.u64()?, reader.u64()?, reader.u32()?);
+                if end <= first {
+                    return Err(reader.malformed("a block has no messages"));
+                }
+                let block = reader.take(len as usize)?;
+                return Ok(Self::Pack { first, end, block });
+            }
+            TRIM => {
+                let (below, is_expired) = (reader.u64()?, reader.u8()? != 0);
+                return Ok(Self::Trim { below, is_expired });
+            }
+            START => OffsetChange::Start {
+                offset: reader.u64()?,
+                not_before: Time(reader.u64()?),
+            },
+            STORE => OffsetChange::Store(reader.u64()?),
+            FORGET => OffsetChange::Forget,
+            _ => return Err(reader.malformed("unknown stream command")),
+        };
+        Ok(Self::Offset {
+            asker: read_asker(reader)?,
+            name: read_name(reader)?,
+            change,
+        })
+    }
+}
+
+/// Appends the name of a consumer. Longer names than 255 bytes are refused before they get here.
+pub(super) fn put_name(name: &[u8], out: &mut impl BufMut) {
+    let name = &name[..name.len().min(255)];
+    out.put_u8(name.len() as u8);
+    out.put_slice(name);
+}
+
+pub(super) fn read_name<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+    let len = reader.u8()?;
+    reader.take(len.into())
+}

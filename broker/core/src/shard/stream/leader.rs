@@ -1,0 +1,111 @@
+//! Handles requests about streams, and connects streams to the steps of their shard.
+
+use warren_cluster_core::ids::Time;
+use warren_cluster_core::machine::Context;
+
+use super::command::{OffsetChange, StreamCommand};
+use super::reads::Pending;
+use super::request::{
+    ConsumerOffset, Position, Start, StreamAnswer, StreamInput, StreamRequest, Summary,
+};
+use crate::shard::Shard;
+use crate::shard::effect::Effect;
+use crate::shard::queue::stream::Stream;
+
+impl Shard {
+    /// Handles a request on the leader, or a read of this node's session on any replica.
+    #[inline(never)]
+    pub(in crate::shard) fn ask_stream(
+        &mut self,
+        input: StreamInput,
+        is_local: bool,
+        context: &mut Context<'_, Effect>,
+    ) {
+        let (queue, asker) = (input.queue, input.asker);
+        let found = self.slots.get(queue).map(|slot| &slot.queue);
+        let empty = Stream::default();
+        let stream = found.filter(|it| it.is_stream() && !it.closed);
+        let stream = stream.map(|it| it.stream().unwrap_or(&empty));
+        let (name, change) = match (input.request, stream) {
+            (StreamRequest::Read(read), _) => {
+                return self.reads.get_or_insert_default().push(Pending {
+                    queue,
+                    asker,
+                    read,
+                    is_local,
+                    arrived: context.now.mono,
+                    missed: None,
+                });
+            }
+            (_, None) => return context.effects.push(asker.answer(StreamAnswer::Gone)),
+            (StreamRequest::Describe, Some(stream)) => {
+                let answer = StreamAnswer::Summary(summary(stream));
+                return context.effects.push(asker.answer(answer));
+            }
+            (StreamRequest::Seek { start, name }, Some(stream)) => {
+                let position = seek(stream, start, context.now.wall);
+                let Some(name) = name else {
+                    let answer = StreamAnswer::Position(position);
+                    return context.effects.push(asker.answer(answer));
+                };
+                // Through the log, so that it follows the offsets that are not applied yet.
+                context.urgent = true;
+                let (offset, not_before) = (position.offset, position.not_before);
+                (name, OffsetChange::Start { offset, not_before })
+            }
+            (StreamRequest::Store { name, offset }, Some(_)) => (
+                name,
+                offset.map_or(OffsetChange::Forget, OffsetChange::Store),
+            ),
+        };
+        let command = StreamCommand::Offset {
+            asker,
+            name: &name,
+            change,
+        };
+        context.proposals.push(|out| command.encode(queue, out));
+    }
+
+    /// The end of a step for the streams of the shard.
+    #[inline(never)]
+    pub(in crate::shard) fn flush_streams(&mut self, context: &mut Context<'_, Effect>) {
+        let reads = self.reads.as_mut();
+        let read = reads.and_then(|reads| reads.serve(&self.slots, context));
+        if read.is_none() {
+            self.reads = None;
+        }
+        let may_propose = self.leader.leads && context.leads.is_some() && !self.leader.resigned;
+        let upkeep = self.leader.streams.as_mut().filter(|_| may_propose);
+        let upkeep = upkeep.and_then(|upkeep| upkeep.propose(&self.slots, context));
+        self.leader.wake = [self.leader.wake, read, upkeep].into_iter().flatten().min();
+    }
+}
+
+fn seek(stream: &Stream, start: Start, now: Time) -> Position {
+    let time = match start {
+        Start::Offset(offset) => return Position::new(offset, Time(0)),
+        Start::Last => return Position::new(stream.last_batch, Time(0)),
+        Start::Next => return Position::new(stream.next, Time(0)),
+        Start::Time(time) => time,
+        Start::Age(millis) => Time(now.0.saturating_sub(millis)),
+    };
+    // As in RabbitMQ, a time in the future means the next message.
+    match stream.block_at(time) {
+        Some(block) => Position::new(block.first, time),
+        None => Position::new(stream.next, Time(0)),
+    }
+}
+
+fn summary(stream: &Stream) -> Summary {
+    let offsets = stream.offsets.iter().map(|(name, &offset)| ConsumerOffset {
+        name: name.clone(),
+        offset,
+        lag: stream.lag(offset),
+    });
+    Summary {
+        first: stream.first(),
+        next: stream.next,
+        bytes: stream.bytes,
+        offsets: offsets.collect(),
+    }
+}

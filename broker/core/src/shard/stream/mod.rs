@@ -1,0 +1,26 @@
+//! Streams: append-only queues that consumers read by offset (decision 0084).
+//!
+//! A stream is published to like a queue. Its replicated state is in `queue/stream.rs`. A consumer
+//! keeps its position in its session and requests pages, which any replica can serve.
+//!
+//! - `request`: the requests and their answers. `wire` encodes them for other nodes.
+//! - `command`, `apply` and `checkpoint`: the logged commands, their effect, and the saved state.
+//! - `block`: the formats of a block.
+//! - `reads`: serves pages on every replica.
+//! - `leader`: handles the other requests. `upkeep` proposes packing and retention.
+
+mod apply;
+mod block;
+pub(super) mod checkpoint;
+pub(super) mod command;
+mod leader;
+pub(super) mod reads;
+mod request;
+pub(super) mod upkeep;
+pub(super) mod wire;
+
+pub use crate::shard::queue::stream::{OFFSETS_MAX, first_offset_of_block};
+pub use request::{
+    Asker, ConsumerOffset, Entry, Filter, Position, Read, Source, Start, StreamAnswer, StreamInput,
+    StreamReply, StreamRequest, Summary,
+};

@@ -1,0 +1,208 @@
+//! The requests that sessions and operators send about a stream, and their answers.
+//!
+//! Invariant: every request is answered, and repeating a request is harmless.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_cluster_core::ids::Time;
+use warren_protocol::Properties;
+
+use crate::ids::{QueueId, SessionId, Token};
+use crate::message::MessageParts;
+use crate::shard::effect::{Effect, Reply};
+
+const FILTER_VALUE: &[u8] = b"x-stream-filter-value";
+
+/// The receiver of an answer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Asker {
+    pub session: SessionId,
+    pub token: Token,
+    /// The holder number of the consumer, or 0.
+    pub consumer: u32,
+}
+
+/// A request with its stream and its sender.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StreamInput {
+    pub queue: QueueId,
+    pub asker: Asker,
+    pub request: StreamRequest,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StreamRequest {
+    /// Finds the position of a new consumer. The offset stored under `name` takes precedence, and
+    /// is created if it is missing. Answered by `Position` or `TooManyOffsets`.
+    Seek { start: Start, name: Option<Bytes> },
+    /// Answered by `Page`, `Elsewhere` or `Corrupt`.
+    Read(Read),
+    /// Stores or deletes a named offset. Answered by `Stored` or `TooManyOffsets`.
+    Store { name: Bytes, offset: Option<u64> },
+    /// Answered by `Summary`.
+    Describe,
+}
+
+/// The value of `x-stream-offset`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Start {
+    /// This offset, or the oldest retained message if that is later.
+    Offset(u64),
+    /// The batch that was published last.
+    Last,
+    Next,
+    Time(Time),
+    /// This many milliseconds before now.
+    Age(u64),
+}
+
+/// A position in a stream. It is valid on every replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Position {
+    pub offset: u64,
+    /// Messages that were stored before this time are skipped.
+    pub not_before: Time,
+    /// The id of the block that contains `offset`, and the byte at which that message begins.
+    pub(super) hint: (u64, u32),
+}
+
+/// The replica that serves a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Source {
+    /// This node's replica if it is up to date, and otherwise the leader.
+    Nearest,
+    Leader,
+    /// The leader, which answers with an empty page instead of waiting at the end of the stream.
+    LeaderNow,
+}
+
+/// A request for the next messages.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Read {
+    pub from: Position,
+    /// The page ends at this number of messages, or once it has this many bytes.
+    pub messages: u32,
+    pub bytes: u32,
+    pub filter: Option<Arc<Filter>>,
+    pub source: Source,
+}
+
+/// Selects messages by their `x-stream-filter-value` header.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Filter {
+    /// Sorted.
+    pub(super) values: Vec<Bytes>,
+    pub(super) matches_unfiltered: bool,
+}
+
+/// An answer with the consumer that asked.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StreamReply {
+    pub consumer: u32,
+    pub answer: StreamAnswer,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StreamAnswer {
+    /// The stream was deleted. Any request can get this answer.
+    Gone,
+    Position(Position),
+    /// Empty if the filter matched nothing, or if no message arrived for some seconds.
+    Page {
+        entries: Vec<Entry>,
+        next: Position,
+    },
+    /// This node's replica cannot serve the read, but the leader may.
+    Elsewhere,
+    /// No reachable replica has an intact copy of these offsets.
+    Corrupt {
+        first: u64,
+        last: u64,
+    },
+    Stored,
+    TooManyOffsets,
+    Summary(Summary),
+}
+
+/// A message of a stream.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Entry {
+    pub offset: u64,
+    /// When it was stored.
+    pub time: Time,
+    /// Encoded as [`MessageParts`]. It shares the buffer of its whole block.
+    pub message: Bytes,
+}
+
+/// A stream as its leader sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Summary {
+    pub first: u64,
+    pub next: u64,
+    pub bytes: u64,
+    pub offsets: Vec<ConsumerOffset>,
+}
+
+/// The stored offset of a named consumer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConsumerOffset {
+    pub name: Bytes,
+    /// The offset at which the consumer continues.
+    pub offset: u64,
+    /// The number of retained messages from that offset on.
+    pub lag: u64,
+}
+
+impl Asker {
+    pub(super) fn answer(self, answer: StreamAnswer) -> Effect {
+        let consumer = self.consumer;
+        Effect::Reply {
+            asker: self.session,
+            token: self.token,
+            reply: Reply::Stream(Box::new(StreamReply { consumer, answer })),
+        }
+    }
+}
+
+impl StreamInput {
+    /// Whether this node's replica may serve it, even as a follower.
+    #[must_use]
+    pub fn is_local_read(&self) -> bool {
+        matches!(&self.request, StreamRequest::Read(read) if read.source == Source::Nearest)
+    }
+}
+
+impl Position {
+    /// The first message from `offset` on that was not stored before `not_before`.
+    #[must_use]
+    pub fn new(offset: u64, not_before: Time) -> Self {
+        Self {
+            offset,
+            not_before,
+            hint: (0, 0),
+        }
+    }
+}
+
+impl Filter {
+    /// With `matches_unfiltered`, messages without a filter value are selected too.
+    #[must_use]
+    pub fn new(mut values: Vec<Bytes>, matches_unfiltered: bool) -> Self {
+        values.sort_unstable();
+        Self {
+            values,
+            matches_unfiltered,
+        }
+    }
+
+    pub(super) fn matches(&self, message: &[u8]) -> bool {
+        let parts = MessageParts::decode(message).unwrap_or_default();
+        let headers = Properties::from_raw(parts.properties).headers();
+        let value = headers.and_then(|it| it.get(FILTER_VALUE).ok()??.as_long_str());
+        value.map_or(self.matches_unfiltered, |value| {
+            let found = self.values.binary_search_by(|it| it[..].cmp(value));
+            found.is_ok()
+        })
+    }
+}

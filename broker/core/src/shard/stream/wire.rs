@@ -1,0 +1,252 @@
+//! Encodes requests about streams, and their answers, for other nodes.
+//!
+//! Layout, little endian: a kind byte, then the fields in order. A list begins with its count u32.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes};
+use warren_cluster_core::ids::Time;
+use warren_cluster_core::machine::Malformed;
+use warren_cluster_core::send_buffer::SendBuffer;
+
+use super::command::{put_name, read_name};
+use super::request::{
+    Asker, ConsumerOffset, Entry, Filter, Position, Read, Source, Start, StreamAnswer, StreamInput,
+    StreamReply, StreamRequest, Summary,
+};
+use crate::ids::{QueueId, SessionId, Token};
+use crate::shard::reader::Reader;
+
+const SEEK: u8 = 1;
+const READ: u8 = 2;
+const STORE: u8 = 3;
+const DESCRIBE: u8 = 4;
+
+const GONE: u8 = 1;
+const POSITION: u8 = 2;
+const PAGE: u8 = 3;
+const ELSEWHERE: u8 = 4;
+const CORRUPT: u8 = 5;
+const STORED: u8 = 6;
+const TOO_MANY_OFFSETS: u8 = 7;
+const SUMMARY: u8 = 8;
+
+/// Bytes that precede each message of a page.
+const ENTRY_HEAD_BYTES: usize = 20;
+
+pub(super) fn put_asker(asker: Asker, out: &mut impl BufMut) {
+    out.put_u64_le(asker.session.0);
+    out.put_u64_le(asker.token.0);
+    out.put_u32_le(asker.consumer);
+}
+
+pub(super) fn read_asker(reader: &mut Reader<'_>) -> Result<Asker, Malformed> {
+    Ok(Asker {
+        session: SessionId(reader.u64()?),
+        token: Token(reader.u64()?),
+        consumer: reader.u32()?,
+    })
+}
+
+fn put_position(position: Position, out: &mut impl BufMut) {
+    out.put_u64_le(position.offset);
+    out.put_u64_le(position.not_before.0);
+    out.put_u64_le(position.hint.0);
+    out.put_u32_le(position.hint.1);
+}
+
+fn read_position(reader: &mut Reader<'_>) -> Result<Position, Malformed> {
+    Ok(Position {
+        offset: reader.u64()?,
+        not_before: Time(reader.u64()?),
+        hint: (reader.u64()?, reader.u32()?),
+    })
+}
+
+pub(in crate::shard) fn put_input(input: &StreamInput, out: &mut impl BufMut) {
+    out.put_u64_le(input.queue.0);
+    put_asker(input.asker, out);
+    match &input.request {
+        StreamRequest::Seek { start, name } => {
+            let (kind, value) = match *start {
+                Start::Offset(offset) => (0, offset),
+                Start::Last => (1, 0),
+                Start::Next => (2, 0),
+                Start::Time(time) => (3, time.0),
+                Start::Age(millis) => (4, millis),
+            };
+            out.put_slice(&[SEEK, kind]);
+            out.put_u64_le(value);
+            put_name(name.as_deref().unwrap_or_default(), out);
+        }
+        StreamRequest::Read(read) => {
+            out.put_slice(&[READ, u8::from(read.source == Source::LeaderNow)]);
+            put_position(read.from, out);
+            out.put_u32_le(read.messages);
+            out.put_u32_le(read.bytes);
+            out.put_u8(u8::from(read.filter.is_some()));
+            if let Some(filter) = &read.filter {
+                out.put_u8(u8::from(filter.matches_unfiltered));
+                out.put_u32_le(filter.values.len() as u32);
+                for value in &filter.values {
+                    out.put_u32_le(value.len() as u32);
+                    out.put_slice(value);
+                }
+            }
+        }
+        StreamRequest::Store { name, offset } => {
+            out.put_slice(&[STORE, u8::from(offset.is_some())]);
+            out.put_u64_le(offset.unwrap_or(0));
+            put_name(name, out);
+        }
+        StreamRequest::Describe => out.put_u8(DESCRIBE),
+    }
+}
+
+pub(in crate::shard) fn read_input(reader: &mut Reader<'_>) -> Result<StreamInput, Malformed> {
+    let (queue, asker) = (QueueId(reader.u64()?), read_asker(reader)?);
+    let request = match reader.u8()? {
+        SEEK => StreamRequest::Seek {
+            start: match (reader.u8()?, reader.u64()?) {
+                (0, offset) => Start::Offset(offset),
+                (1, _) => Start::Last,
+                (2, _) => Start::Next,
+                (3, millis) => Start::Time(Time(millis)),
+                (4, millis) => Start::Age(millis),
+                _ => return Err(reader.malformed("unknown start of a stream consumer")),
+            },
+            name: Some(Bytes::copy_from_slice(read_name(reader)?)).filter(|it| !it.is_empty()),
+        },
+        READ => StreamRequest::Read(Read {
+            source: match reader.u8()? {
+                0 => Source::Leader,
+                _ => Source::LeaderNow,
+            },
+            from: read_position(reader)?,
+            messages: reader.u32()?,
+            bytes: reader.u32()?,
+            filter: (reader.u8()? != 0)
+                .then(|| read_filter(reader))
+                .transpose()?,
+        }),
+        STORE => StreamRequest::Store {
+            offset: (reader.u8()? != 0).then_some(reader.u64()?),
+            name: Bytes::copy_from_slice(read_name(reader)?),
+        },
+        DESCRIBE => StreamRequest::Describe,
+        _ => return Err(reader.malformed("unknown stream request")),
+    };
+    Ok(StreamInput {
+        queue,
+        asker,
+        request,
+    })
+}
+
+fn read_filter(reader: &mut Reader<'_>) -> Result<Arc<Filter>, Malformed> {
+    let matches_unfiltered = reader.u8()? != 0;
+    let mut values = Vec::new();
+    for _ in 0..reader.u32()? {
+        let len = reader.u32()? as usize;
+        values.push(Bytes::copy_from_slice(reader.take(len)?));
+    }
+    Ok(Arc::new(Filter::new(values, matches_unfiltered)))
+}
+
+/// Appends a reply. Large messages are attached by reference.
+pub(in crate::shard) fn put_reply(reply: &StreamReply, buffer: &mut SendBuffer) {
+    let out = buffer.open();
+    out.put_u32_le(reply.consumer);
+    match &reply.answer {
+        StreamAnswer::Gone => out.put_u8(GONE),
+        StreamAnswer::Elsewhere => out.put_u8(ELSEWHERE),
+        StreamAnswer::Stored => out.put_u8(STORED),
+        StreamAnswer::TooManyOffsets => out.put_u8(TOO_MANY_OFFSETS),
+        StreamAnswer::Position(position) => {
+            out.put_u8(POSITION);
+            put_position(*position, out);
+        }
+        StreamAnswer::Corrupt { first, last } => {
+            out.put_u8(CORRUPT);
+            out.put_u64_le(*first);
+            out.put_u64_le(*last);
+        }
+        StreamAnswer::Summary(summary) => {
+            out.put_u8(SUMMARY);
+            out.put_u64_le(summary.first);
+            out.put_u64_le(summary.next);
+            out.put_u64_le(summary.bytes);
+            out.put_u32_le(summary.offsets.len() as u32);
+            for stored in &summary.offsets {
+                put_name(&stored.name, out);
+                out.put_u64_le(stored.offset);
+                out.put_u64_le(stored.lag);
+            }
+        }
+        StreamAnswer::Page { entries, next } => {
+            out.put_u8(PAGE);
+            put_position(*next, out);
+            out.put_u32_le(entries.len() as u32);
+            buffer.reserve(entries.iter().map(|it| it.message.len()), ENTRY_HEAD_BYTES);
+            for entry in entries {
+                let out = buffer.open();
+                out.put_u64_le(entry.offset);
+                out.put_u64_le(entry.time.0);
+                out.put_u32_le(entry.message.len() as u32);
+                buffer.attach(&entry.message);
+            }
+        }
+    }
+}
+
+pub(in crate::shard) fn read_reply(
+    reader: &mut Reader<'_>,
+    whole: &Bytes,
+) -> Result<StreamReply, Malformed> {
+    let consumer = reader.u32()?;
+    let answer = match reader.u8()? {
+        GONE => StreamAnswer::Gone,
+        ELSEWHERE => StreamAnswer::Elsewhere,
+        STORED => StreamAnswer::Stored,
+        TOO_MANY_OFFSETS => StreamAnswer::TooManyOffsets,
+        POSITION => StreamAnswer::Position(read_position(reader)?),
+        CORRUPT => StreamAnswer::Corrupt {
+            first: reader.u64()?,
+            last: reader.u64()?,
+        },
+        SUMMARY => StreamAnswer::Summary(read_summary(reader)?),
+        PAGE => {
+            let next = read_position(reader)?;
+            let mut entries = Vec::new();
+            for _ in 0..reader.u32()? {
+                let (offset, time, len) = (reader.u64()?, Time(reader.u64()?), reader.u32()?);
+                let message = whole.slice_ref(reader.take(len as usize)?);
+                entries.push(Entry {
+                    offset,
+                    time,
+                    message,
+                });
+            }
+            StreamAnswer::Page { entries, next }
+        }
+        _ => return Err(reader.malformed("unknown stream answer")),
+    };
+    Ok(StreamReply { consumer, answer })
+}
+
+fn read_summary(reader: &mut Reader<'_>) -> Result<Summary, Malformed> {
+    let mut summary = Summary {
+        first: reader.u64()?,
+        next: reader.u64()?,
+        bytes: reader.u64()?,
+        offsets: Vec::new(),
+    };
+    for _ in 0..reader.u32()? {
+        summary.offsets.push(ConsumerOffset {
+            name: Bytes::copy_from_slice(read_name(reader)?),
+            offset: reader.u64()?,
+            lag: reader.u64()?,
+        });
+    }
+    Ok(summary)
+}
