@@ -9,5 +9,5 @@ mod peers;
 mod status;
 mod supervisor;
 
-pub use self::peers::{RestartError, list, restart};
+pub use self::peers::{RestartError, await_removed, list, restart};
 pub use self::supervisor::Supervisor;

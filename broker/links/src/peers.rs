@@ -17,7 +17,7 @@ use warren_runtime::broker::Broker;
 use crate::engine::plan;
 use crate::status;
 
-/// The response is a [`Presence`].
+/// The response is a [`Presence`]. A request that is not empty also wakes the supervisor.
 pub(crate) const PRESENCE: &str = "links.presence";
 /// The response is a `ListLinksResponse` with the node's own links.
 pub(crate) const STATUS: &str = "links.status";
@@ -25,6 +25,9 @@ pub(crate) const STATUS: &str = "links.status";
 pub(crate) const RESTART: &str = "links.restart";
 
 const RESPONSE_LIMIT: Duration = Duration::from_secs(1);
+/// It is longer than the time for which a link waits for its last confirms.
+const REMOVAL_LIMIT: Duration = Duration::from_secs(4);
+const REMOVAL_PERIOD: Duration = Duration::from_millis(25);
 
 /// A node's part in the assignment of links.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -85,6 +88,28 @@ pub async fn list(broker: &Broker) -> Vec<Link> {
         links
     });
     merging.await.expect("merging the reports does not panic")
+}
+
+/// Waits until the links without a definition have stopped, so that a deleted shovel does not take
+/// the caller's next message. A node that does not respond stops its links by itself.
+pub async fn await_removed(broker: &Broker) {
+    let Some(cluster) = broker.cluster() else {
+        return;
+    };
+    let topology = Arc::clone(&broker.topology());
+    let planning = background::spawn(move || plan::plan(&topology));
+    let plan = planning.await.expect("planning does not panic");
+    let has_removed = |(_, response): (NodeId, Bytes)| {
+        let running = Presence::decode(response).unwrap_or_default().links;
+        running.iter().any(|id| !plan.contains_key(id))
+    };
+    let stopped = async {
+        let ask = || ask_all(&cluster, PRESENCE, b"wake");
+        while ask().await.into_iter().any(has_removed) {
+            tokio::time::sleep(REMOVAL_PERIOD).await;
+        }
+    };
+    let _ = tokio::time::timeout(REMOVAL_LIMIT, stopped).await;
 }
 
 /// Makes a link close its connections and start again, and describes that to the audit log.

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use warren_api::admin_v1::{Link, ListLinksResponse};
 use warren_cluster::cluster::Cluster;
 use warren_cluster::{until_next_look, vital};
@@ -60,6 +60,8 @@ pub struct Supervisor {
     links: Mutex<BTreeMap<u64, Running>>,
     accepts_links: AtomicBool,
     is_shutting_down: AtomicBool,
+    /// Starts the next check at once.
+    wake: Notify,
 }
 
 /// The state that the supervisor's task keeps between its checks.
@@ -118,6 +120,9 @@ impl Supervisor {
             }
             .encode_to_vec(),
             PRESENCE => {
+                if !request.is_empty() {
+                    self.wake.notify_one();
+                }
                 let mut links = lock(&self.links);
                 links.retain(|_, it| !it.task.is_finished());
                 let (accepts_links, links) =
@@ -143,7 +148,7 @@ impl Supervisor {
     async fn run(self: Arc<Self>, broker: Arc<Broker>, cluster: Arc<Cluster>) {
         let (mut assignment, mut fresh_at) = (Assignment::default(), None);
         loop {
-            sleep(until_next_look()).await;
+            let _ = timeout(until_next_look(), self.wake.notified()).await;
             if !broker.lane().is_behind() {
                 fresh_at = Some(Instant::now());
             }

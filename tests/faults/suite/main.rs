@@ -227,6 +227,7 @@ const TESTS: &[(&str, Test)] = tests![
     message_backups::backups_are_incremental_and_a_restore_is_selective_and_repeatable,
     message_backups::restored_messages_keep_their_properties_expiry_and_delay,
     message_backups::corrupt_pack_wrong_key_and_failed_backup_are_reported_and_lose_nothing,
+    message_backups::stopped_node_ends_its_backup_and_deletes_the_files_at_its_next_start,
     s3::s3_message_backup_restores_into_a_new_cluster,
     s3::unreachable_bucket_is_reported_at_startup,
     s3::s3_backups_expire_and_restore_into_a_new_cluster,

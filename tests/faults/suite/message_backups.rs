@@ -390,3 +390,27 @@ pub(crate) fn corrupt_pack_wrong_key_and_failed_backup_are_reported_and_lose_not
     ensure!(drain(runtime, &node, "q")?.into_iter().eq(0..BACKLOG));
     running.stop()
 }
+
+pub(crate) fn stopped_node_ends_its_backup_and_deletes_the_files_at_its_next_start(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("interrupted-backups")?;
+    let mut node = node(context, "backup-interrupted", &backups)?;
+    node.set("WARREN_BACKUP_RATE", "1KiB");
+    let running = node.start()?;
+    fill(runtime, &node, "q", 0..BACKLOG)?;
+    let api = http::Api::of(&node).login("guest", "guest");
+    api.must(200, "POST /api/backup-jobs/create", "")?;
+    let has_marker = || {
+        let mut entries = fs::read_dir(backups.path())?.flatten();
+        Ok(entries.any(|it| it.file_name().to_string_lossy().starts_with(".part-")))
+    };
+    system::until("the backup to begin", LIMIT, has_marker)?;
+    running.stop()?;
+    node.set("WARREN_BACKUP_RATE", "0");
+    let running = node.start()?;
+    system::until("the cleanup", LIMIT, || has_marker().map(|it| !it))?;
+    ensure!(back_up(&node)?.1["count"] == BACKLOG);
+    running.stop()
+}

@@ -123,6 +123,8 @@ struct Cluster {
     /// Since when nothing is in the way of an answer, and how many confirms there were by then.
     calm_since: Option<(u64, u64)>,
     takes_backups: bool,
+    /// Begins a backup at the next opportunity, instead of at a random time.
+    wants_backup: bool,
     backup: Option<backup::Backup>,
     streams: Option<Streams>,
     /// The host, its incarnation and the session of each disconnected stream client.
@@ -210,6 +212,7 @@ impl Cluster {
             heals: false,
             has_small_disks: false,
             calm_since: None,
+            wants_backup: false,
             takes_backups: seed.is_multiple_of(backup::ONE_SEED_IN),
             backup: None,
             streams: None,

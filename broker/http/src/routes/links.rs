@@ -128,6 +128,7 @@ async fn delete_shovel(call: Call) -> Answer {
     let key = (call.text("vhost")?, Component::Shovel, call.text("name")?);
     call.change(|topology: &Topology| links::clear(topology, key))
         .await?;
+    warren_links::await_removed(&call.broker).await;
     answer::done()
 }
 

@@ -102,7 +102,7 @@ pub(crate) async fn run(mut config: Config) -> anyhow::Result<i32> {
     };
     let mut disks = DiskWatch::default();
     disks.look(&broker).await;
-    let accepting = serve(&broker, backups, listeners, limit, disks)?;
+    let accepting = serve(&broker, Arc::clone(&backups), listeners, limit, disks)?;
     let watch = readiness::watch(readiness.clone(), broker.clone(), cluster.clone());
     let watch = tokio::spawn(vital("the readiness monitor", watch));
     listeners::announce(broker.config(), broker.ports())?;
@@ -121,7 +121,7 @@ pub(crate) async fn run(mut config: Config) -> anyhow::Result<i32> {
     let idles = !is_member && formation::mark_removed(broker.config(), &cluster);
     // New connections are refused from here on, so that clients try another node at once.
     accepting.iter().for_each(AbortHandle::abort);
-    links.shut_down().await;
+    tokio::join!(links.shut_down(), backup::jobs::shut_down(&backups));
     let code = stop_unless_interrupted(&broker, &cluster, is_member, &mut signals).await;
     drop(pid_file);
     if idles && code == 0 {

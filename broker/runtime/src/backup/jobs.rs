@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::messages::RestoreOptions;
 use super::messages::{Saving, Source};
-use super::{Backups, Error, SCHEDULE};
+use super::{Backups, Error, JOB_PERIOD, SCHEDULE};
 use crate::audit::Event;
 use crate::broker::backup_state::Counts;
 pub use crate::broker::backup_state::{Action, Job};
@@ -116,6 +116,14 @@ pub async fn start(backups: &Backups, request: Request, who: &str) -> Result<Job
     Ok(job)
 }
 
+/// Ends this node's jobs. A backup then releases its snapshot, so that the next one need not wait.
+pub async fn shut_down(backups: &Backups) {
+    while list(backups).iter().any(|it| it.ended_ms.is_none()) {
+        backups.state().stopping.notify_waiters();
+        tokio::time::sleep(JOB_PERIOD).await;
+    }
+}
+
 pub(super) async fn create_on_schedule(backups: &Backups) -> Result<(), Error> {
     // Waiting for another job is no failure that the list has to show.
     drop(backups.job().take("a backup", SCHEDULE)?);
@@ -156,7 +164,12 @@ fn register(backups: &Backups, work: &Work, who: &str) -> Result<(Job, Tracker),
 }
 
 async fn run(work: Work, tracker: Tracker, who: String) -> Result<(), Error> {
-    let result = perform(work, &tracker, &who).await;
+    let result = tokio::select! {
+        result = perform(work, &tracker, &who) => result,
+        () = tracker.backups.state().stopping.notified() => {
+            Err(Error::Cluster("the job's node is stopping".to_owned()))
+        }
+    };
     let now = tracker.backups.now_ms();
     tracker.update(|job| {
         (job.ended_ms, job.error) = (Some(now), result.as_ref().err().map(Error::to_string));

@@ -45,6 +45,9 @@ async fn check(backups: &Backups, tests_writing: bool) -> Result<(), Error> {
         backups.store().get(&key, 1 << 10).await?;
         backups.store().delete(&key).await?;
     }
+    if tests_writing {
+        backups.delete_unfinished().await?;
+    }
     Ok(())
 }
 

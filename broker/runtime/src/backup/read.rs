@@ -212,7 +212,7 @@ impl Backups {
 pub(super) fn fault_of(file: &str, error: storage::Error) -> Result<String, Error> {
     match error.cause.kind {
         Kind::Missing => Ok(format!("{file} is missing")),
-        Kind::TooLarge | Kind::Refused => {
+        Kind::TooLarge | Kind::Refused | Kind::Denied => {
             Ok(format!("{file} cannot be read: {}", error.cause.text))
         }
         Kind::Unavailable => Err(error.into()),

@@ -14,7 +14,7 @@ use warren_broker_core::topology::Topology;
 use super::encryption::{self, Key};
 use super::manifest::{FileSum, MANIFEST, Manifest};
 use super::messages::{Saving, Snapshot};
-use super::{Backups, DAY_MS, Error, Info, stamp};
+use super::{Backups, DAY_MS, Error, Info, SCHEDULE, stamp};
 use crate::background;
 use crate::definitions::export_topology;
 use crate::storage::Entry;
@@ -65,6 +65,18 @@ impl Backups {
         };
         warn_of_leftovers(self.remove_marker(&marker).await);
         written
+    }
+
+    /// Deletes what this node was writing when it stopped, without waiting for the next backup.
+    pub(super) async fn delete_unfinished(&self) -> Result<(), Error> {
+        let (entries, prefix) = (self.store().list("").await?, self.marker_prefix());
+        if entries.iter().any(|it| it.name.starts_with(&prefix))
+            && let Ok(_held) = self.job().take("a cleanup of backups", SCHEDULE)
+        {
+            self.delete_abandoned().await?;
+            warn_of_leftovers(self.delete_unused_packs().await);
+        }
+        Ok(())
     }
 
     async fn delete_abandoned(&self) -> Result<(), Error> {

@@ -85,6 +85,8 @@ pub(crate) struct BackupState {
     pub(crate) failed: Notify,
     /// Tells the schedule that the storage works again.
     pub(crate) recovered: Notify,
+    /// Ends the jobs when the node stops.
+    pub(crate) stopping: Notify,
 }
 
 impl BackupState {
@@ -96,6 +98,7 @@ impl BackupState {
             jobs: Mutex::default(),
             failed: Notify::new(),
             recovered: Notify::new(),
+            stopping: Notify::new(),
         }
     }
 }

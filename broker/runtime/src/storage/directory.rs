@@ -15,6 +15,7 @@ impl From<io::Error> for Cause {
     fn from(error: io::Error) -> Self {
         let kind = match error.kind() {
             ErrorKind::NotFound => Kind::Missing,
+            ErrorKind::PermissionDenied => Kind::Denied,
             _ => Kind::Refused,
         };
         Self::new(kind, error.to_string())

@@ -63,6 +63,8 @@ pub enum Kind {
     TooLarge,
     /// The file system or the service has refused the request. Other objects may still work.
     Refused,
+    /// Warren lacks a permission, which says nothing about the object's contents.
+    Denied,
     /// The service gave no usable response, so nothing is known about the object.
     Unavailable,
 }

@@ -232,7 +232,7 @@ async fn error_responses_name_the_remedy_and_omit_the_signed_request() {
             Kind::Unavailable,
             "secret_acc",
         ),
-        (403, "AccessDenied", Kind::Refused, "must allow"),
+        (403, "AccessDenied", Kind::Denied, "must allow"),
         (404, "NoSuchBucket", Kind::Unavailable, "create the bucket"),
         (301, "PermanentRedirect", Kind::Unavailable, "s3.region"),
         (501, "NotImplemented", Kind::Unavailable, "NotImplemented"),

@@ -76,9 +76,11 @@ pub(crate) fn shovel_keeps_order_and_properties_and_hides_its_password(
     check_outputs(&node, &new, &export)?;
     rabbitmqctl(&node, &["delete_shovel", "move"])?;
     ensure!(cli_json(&node, &["link", "list"])? == json!([]));
+    old.publish("", "orders", 1510..1520)?;
+    let left = runtime.block_on(old.client.declare("orders", Kind::Passive))?;
+    ensure!(left == 10, "the deleted shovel still takes messages");
     fs::write(&file, export)?;
     done(&node, &["definitions", "import", &file.to_string_lossy()])?;
-    old.publish("", "orders", 1510..1520)?;
     inbox.expect(1510..1520)?;
 
     // A vhost of the same name must not inherit the shovel.

@@ -136,7 +136,8 @@ impl Cluster {
     fn begin_backup(&mut self, may_begin: bool) -> Option<Backup> {
         // The checker learns of an automatic acknowledgement only after the message has left.
         let acknowledges_late = |kind| matches!(kind, Kind::Consumer { auto_ack: true, .. });
-        if !self.rng.permille(50) || self.places.iter().any(|it| acknowledges_late(it.kind)) {
+        let is_due = self.wants_backup || self.rng.permille(50);
+        if !is_due || self.places.iter().any(|it| acknowledges_late(it.kind)) {
             return None;
         }
         let at = self.any_serving()?;
@@ -144,7 +145,7 @@ impl Cluster {
         let shards = || (1..=self.run_options.lane.shards).map(ShardId);
         let log = |step| shards().map(move |shard| Request::Log(shard, step));
         let (left, mut requests) = (self.snapshot_left(), VecDeque::new());
-        if left.is_none() && may_begin {
+        if left.is_none() && (may_begin || std::mem::take(&mut self.wants_backup)) {
             requests.extend(log(Step::Begin).chain(shards().map(Request::Status)));
             requests.extend([Request::Moment].into_iter().chain(log(Step::Cut)));
             requests.extend(shards().map(|shard| Request::Index(shard, (QueueId(0), 0))));
@@ -192,7 +193,11 @@ impl Cluster {
             return Some(backup);
         }
         match backup.requests.front().filter(|_| backup.sent.is_none())? {
-            Request::Moment => backup.queued = self.checker.queued(),
+            Request::Moment => {
+                backup.queued = self.checker.queued();
+                self.trace
+                    .note("backup needs", backup.id, backup.queued.len() as u64);
+            }
             Request::Check => {
                 self.figures.backups += u64::from(!backup.queued.is_empty());
                 self.checker.backed_up(&backup.queued, &backup.saved);

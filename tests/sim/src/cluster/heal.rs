@@ -37,6 +37,8 @@ impl Cluster {
         self.trace.note("healing", self.now, 0);
         self.heals = true;
         self.end_all_faults();
+        // Queues are longest now, and the drains remove their messages during the backup.
+        self.wants_backup = true;
         self.add_drains();
         self.settle();
         if self.is_over() {

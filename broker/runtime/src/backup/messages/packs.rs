@@ -149,6 +149,9 @@ impl Backups {
         // A backup that is running, or whose list cannot be read, may need any pack up to its time.
         let (mut needed, mut protected_ms) = (BTreeSet::new(), running.max().unwrap_or(0));
         for info in self.list().await? {
+            // A manifest of another time may have been copied over this backup's own.
+            let stamped = stamp::of_name(&info.name).filter(|it| *it != info.created_ms);
+            protected_ms = protected_ms.max(stamped.unwrap_or(0));
             if info.is_foreign || (info.fault.is_none() && info.messages.is_none()) {
                 continue;
             }

@@ -90,10 +90,12 @@ impl Source {
             .backups
             .catalog((&self.name, &self.manifest), file)
             .await?;
-        Ok(Arc::new(
-            read.map_err(|fault| tracker.fault(fault))
-                .unwrap_or_default(),
-        ))
+        let report = |fault| {
+            tracker.fault(format!(
+                "{fault}; the queues of this shard cannot be restored"
+            ));
+        };
+        Ok(Arc::new(read.map_err(report).unwrap_or_default()))
     }
 
     pub(super) fn windows(&self, catalog: &Arc<Catalog>, runs: Vec<QueueRun>) -> Windows {
@@ -113,12 +115,12 @@ impl Source {
         if let Some(totals) = self.manifest.messages {
             tracker.count(|it| (it.queues, it.total) = (totals.queues, totals.count));
         }
-        for fault in self
-            .backups
-            .faults_of_files(&self.name, &self.manifest)
-            .await?
-        {
-            tracker.fault(fault);
+        let faults = self.backups.faults_of_files(&self.name, &self.manifest);
+        for fault in faults.await? {
+            // The faults of catalogs are reported below, with their consequence.
+            if !self.catalog_files().iter().any(|it| fault.starts_with(it)) {
+                tracker.fault(fault);
+            }
         }
         for file in self.catalog_files() {
             let catalog = self.catalog(file, tracker).await?;
@@ -149,6 +151,8 @@ impl Source {
         let range = place.offset..place.offset + place.bytes;
         let sealed = match self.backups.store().get_range(&path, range).await {
             Ok(sealed) => sealed,
+            // The pack may be intact, so it must be neither marked nor skipped.
+            Err(error) if error.cause.kind == Kind::Denied => return Err(error.into()),
             Err(error) => {
                 if error.cause.kind == Kind::Refused {
                     self.backups.mark_corrupt(cluster, &pack).await;

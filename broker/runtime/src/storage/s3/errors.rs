@@ -54,7 +54,7 @@ fn of_text(text: &str) -> Cause {
         ),
         (404, "" | "NoSuchKey") => (Kind::Missing, ""),
         (401 | 403, _) => (
-            Kind::Refused,
+            Kind::Denied,
             "; the credentials must allow listing, reading, writing and deleting",
         ),
         (416, _) => (Kind::Refused, ""),
