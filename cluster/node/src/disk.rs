@@ -29,6 +29,7 @@ use crate::clock::Clock;
 use crate::fatal::vital_call;
 use crate::files;
 use crate::local::log;
+use crate::preallocation::Preallocator;
 
 /// Files kept open: a read of a backlog goes through its segments one by one.
 const OPEN_FILES_MAX: usize = 64;
@@ -38,10 +39,6 @@ const OPEN_SEGMENTS_KEPT: u32 = 8;
 const RETRY_PERIOD: Duration = Duration::from_millis(20);
 /// Buffers in one `pwritev` (the kernel's limit is 1024).
 const BUFFERS_MAX: usize = 1024;
-/// Zeros written at once into a new file, and how long the disk is left to others after them, at
-/// most.
-const ZEROS_BYTES: usize = 512 << 10;
-const ZEROS_PAUSE_MAX: Duration = Duration::from_micros(500);
 
 /// Called by a disk thread with what came of an operation.
 pub(crate) type Complete = Arc<dyn Fn(Completion) + Send + Sync>;
@@ -53,6 +50,7 @@ pub(crate) struct Files {
     /// The directory itself, to sync it.
     directory: File,
     open: Mutex<Open>,
+    preallocator: Preallocator,
 }
 
 /// Open files, the oldest first. All threads share them: a removed file is closed everywhere.
@@ -124,15 +122,6 @@ fn patiently<T>(what: FileName, mut call: impl FnMut() -> io::Result<T>) -> io::
     }
 }
 
-/// Has the disk take these bytes of a new file, and leaves it to others for about as long: a whole
-/// segment at once would keep the log's syncs waiting, and who waits for a confirm with them.
-fn breathe(file: &File, offset: u64, len: usize) -> io::Result<()> {
-    let began = std::time::Instant::now();
-    warren_platform::write_back(file, offset, len as u64)?;
-    std::thread::sleep(began.elapsed().min(ZEROS_PAUSE_MAX));
-    Ok(())
-}
-
 /// What metrics say about the disk.
 #[derive(Debug, Default)]
 pub(crate) struct Gauges {
@@ -160,6 +149,7 @@ impl Files {
             folder: folder.to_owned(),
             directory,
             open: Mutex::default(),
+            preallocator: Preallocator::default(),
         })
     }
 
@@ -208,15 +198,7 @@ impl Files {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
         let file = patiently(name, || options.open(self.path(name)))?;
-        let zeros = vec![0; ZEROS_BYTES.min(usize::try_from(zeroed).unwrap_or(ZEROS_BYTES))];
-        let mut offset = 0;
-        while offset < zeroed {
-            let left = usize::try_from(zeroed - offset).unwrap_or(usize::MAX);
-            let piece = &zeros[..zeros.len().min(left)];
-            file.write_all_at(piece, offset)?;
-            breathe(&file, offset, piece.len())?;
-            offset += piece.len() as u64;
-        }
+        self.preallocator.extend(&file, zeroed)?;
         if matches!(name, FileName::CheckpointPart { .. }) {
             // Of no worth before it is whole, synced and renamed.
             self.opened().made(name, Arc::new(file));
@@ -315,6 +297,9 @@ impl Files {
         let mut written = write_all_at(&file, buffers, offset);
         if written.is_ok() && sync {
             written = file.sync_data();
+            if matches!(name, FileName::Segment(id) if !id.is_compacted()) {
+                self.preallocator.record_write(bytes);
+            }
             gauges.syncs.fetch_add(1, Ordering::Relaxed);
             crate::peers::lock(&gauges.latencies).add(clock.mono().micros_since(began));
         }

@@ -38,6 +38,18 @@ pub fn write_back(file: &File, offset: u64, len: u64) -> io::Result<()> {
     }
 }
 
+/// Reserves disk space for a range of a file without writing it. The range reads as zeros.
+///
+/// # Errors
+/// If the disk is full, or with `Unsupported` if the file system cannot do this.
+pub fn allocate(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    let flags = rustix::fs::FallocateFlags::empty();
+    rustix::fs::fallocate(file, flags, offset, len).map_err(|errno| match errno {
+        rustix::io::Errno::OPNOTSUPP => io::ErrorKind::Unsupported.into(),
+        errno => errno.into(),
+    })
+}
+
 /// Ends a TCP connection whose sent bytes stay unacknowledged for `timeout`.
 ///
 /// # Errors

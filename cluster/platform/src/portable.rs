@@ -23,6 +23,14 @@ pub fn write_back(file: &File, _offset: u64, _len: u64) -> io::Result<()> {
     Ok(rustix::fs::fsync(file)?)
 }
 
+/// macOS lacks `posix_fallocate`, so the caller has to write zeros.
+///
+/// # Errors
+/// Always, with `Unsupported`.
+pub fn allocate(_file: &File, _offset: u64, _len: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// POSIX has no such timeout. Keep-alive probes end a dead connection, though later.
 ///
 /// # Errors

@@ -1,0 +1,90 @@
+//! Gives a new log file its full size before the log writes to it (decision 0005).
+//!
+//! A file that is filled with zeros has the fastest syncs, because they change no metadata. But the
+//! zeros take as much disk bandwidth as the log, which only pays off while the writes are small.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+const CHUNK_BYTES: u64 = 512 << 10;
+const PAUSE_MAX: Duration = Duration::from_micros(500);
+/// Writing this many zeros takes about as long as a commit of the file system's journal.
+const LARGE_WRITE_BYTES: u64 = 128 << 10;
+/// The average follows about this many writes.
+const AVERAGED_WRITES: u64 = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct Preallocator {
+    /// The moving average of the bytes per sync. A lost update does no harm.
+    write_bytes: AtomicU64,
+}
+
+impl Preallocator {
+    pub(crate) fn record_write(&self, bytes: u64) {
+        let average = self.write_bytes.load(Ordering::Relaxed);
+        let average = (average * (AVERAGED_WRITES - 1) + bytes) / AVERAGED_WRITES;
+        self.write_bytes.store(average, Ordering::Relaxed);
+    }
+
+    fn has_large_writes(&self) -> bool {
+        self.write_bytes.load(Ordering::Relaxed) >= LARGE_WRITE_BYTES
+    }
+
+    /// Extends an empty file to `bytes`, which read as zeros and have their space on the disk.
+    pub(crate) fn extend(&self, file: &File, bytes: u64) -> io::Result<()> {
+        let mut offset = 0;
+        let (zeros, mut can_allocate) = (vec![0; CHUNK_BYTES.min(bytes) as usize], true);
+        while offset < bytes {
+            // This is checked for each chunk, because a burst may begin while a file is filled.
+            if can_allocate && self.has_large_writes() {
+                match warren_platform::allocate(file, offset, bytes - offset) {
+                    Err(error) if error.kind() == ErrorKind::Unsupported => can_allocate = false,
+                    Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                    allocated => return allocated,
+                }
+            }
+            let chunk = &zeros[..CHUNK_BYTES.min(bytes - offset) as usize];
+            write_and_pause(file, chunk, offset)?;
+            offset += chunk.len() as u64;
+        }
+        Ok(())
+    }
+}
+
+/// Leaves the disk to others for about as long as the write took, because a whole segment at once
+/// would delay the log's syncs.
+fn write_and_pause(file: &File, chunk: &[u8], offset: u64) -> io::Result<()> {
+    file.write_all_at(chunk, offset)?;
+    let began = Instant::now();
+    warren_platform::write_back(file, offset, chunk.len() as u64)?;
+    std::thread::sleep(began.elapsed().min(PAUSE_MAX));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+    use crate::testing::Folder;
+
+    #[test]
+    fn a_file_reads_as_zeros_and_has_its_space_after_writes_of_any_size() {
+        let (folder, preallocator) = (Folder::new("preallocation"), Preallocator::default());
+        fs::create_dir_all(folder.path()).expect("creates");
+        let bytes = 2 * CHUNK_BYTES + 5;
+        for (write_bytes, is_large) in [(4096, false), (1 << 20, true), (4096, false)] {
+            (0..100).for_each(|_| preallocator.record_write(write_bytes));
+            assert_eq!(preallocator.has_large_writes(), is_large);
+            let path = folder.path().join("segment");
+            let file = File::create(&path).expect("creates");
+            preallocator.extend(&file, bytes).expect("extends");
+            assert!(fs::read(&path).expect("reads") == vec![0; bytes as usize]);
+            assert!(file.metadata().expect("exists").blocks() * 512 >= bytes);
+        }
+    }
+}
