@@ -173,7 +173,10 @@ impl<'a> Reader<'a> {
         if self.0.is_empty() {
             return Ok(FieldTable::new());
         }
-        Ok(Table::from_raw(self.0).to_field_table()?)
+        let mut table = Table::from_raw(self.0).to_field_table()?;
+        // Spare capacity would cost each queue with an argument more than its row does.
+        table.0.shrink_to_fit();
+        Ok(table)
     }
 
     /// Says that nothing must be left.

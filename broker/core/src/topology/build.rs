@@ -9,14 +9,14 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdSet;
 use warren_cluster_core::rows::{Change, RowKey, Version};
 
 use super::effective_options;
 use super::table::{Table, Target};
 use super::{
-    ApplyError, Binding, ByKey, Dangling, Exchange, Grants, HashedName, Indexes, Map, Permission,
-    Queue, QueueByName, Seed, SourceKey, TopicPermission, Topology, User, Vhost,
+    ApplyError, Binding, ByKey, BySource, Dangling, Exchange, Grants, HashedName, Indexes, Map,
+    Permission, Queue, QueueByName, Seed, SourceKey, TopicPermission, Topology, User, Vhost,
 };
 use crate::definitions::links::Component;
 use crate::definitions::{
@@ -395,7 +395,7 @@ impl Vhost {
             exchanges,
             queues: OrdSet::new(),
             by_destination: OrdSet::new(),
-            by_source: OrdMap::new(),
+            by_source: OrdSet::new(),
             unbound: OrdSet::new(),
             policies: Arc::default(),
             link_parameters: Default::default(),
@@ -608,8 +608,7 @@ impl Vhost {
         });
         self.unbound.remove(&binding.source);
         self.by_destination.insert(ByKey(Arc::clone(&binding)));
-        self.by_source
-            .insert(SourceKey::of(&binding), Arc::clone(&binding));
+        self.by_source.insert(BySource(Arc::clone(&binding)));
         self.link(&binding, step.serial, indexes);
     }
 
@@ -668,16 +667,6 @@ impl Vhost {
             source.generation = serial;
             source.table.remove(binding, target);
             indexes.dangle_binding(binding);
-        }
-    }
-}
-
-impl SourceKey {
-    fn of(binding: &Binding) -> Self {
-        Self {
-            source: binding.source.clone(),
-            store: binding.store,
-            version: binding.version,
         }
     }
 }

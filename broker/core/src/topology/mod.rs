@@ -12,14 +12,11 @@
 //!   an exchange of the same name.
 //! - Each name is stored once and shared.
 
-use std::borrow::Borrow;
-use std::cmp::Ordering;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use equivalent::{Comparable, Equivalent};
 use foldhash::fast::{FixedState, FoldHasher};
 use imbl::shared_ptr::DefaultSharedPtr;
 use imbl::{GenericHashMap, OrdMap, OrdSet};
@@ -42,6 +39,7 @@ mod disabled_patterns;
 mod effective_options;
 pub mod hash_and_random;
 pub mod headers;
+mod index_entries;
 mod link_parameters;
 pub mod object_limits;
 mod password_cache;
@@ -56,6 +54,7 @@ mod web_sessions;
 pub use connection_counts::Open;
 use connection_counts::Usage;
 pub use effective_options::{PublishRules, explain};
+use index_entries::{ByKey, BySource, HashedName, QueueByName, SourceKey};
 pub use link_parameters::{LinkParameter, LinkParameters};
 pub use password_cache::PasswordCache;
 pub use policies::{Policies, Policy};
@@ -141,7 +140,7 @@ pub struct Vhost {
     exchanges: Map<Name, Arc<Exchange>>,
     queues: OrdSet<QueueByName>,
     by_destination: OrdSet<ByKey>,
-    by_source: OrdMap<SourceKey, Arc<Binding>>,
+    by_source: OrdSet<BySource>,
     /// Auto-delete exchanges that have lost their last binding.
     unbound: OrdSet<Name>,
     policies: Arc<Policies>,
@@ -240,32 +239,6 @@ pub struct TopicPermission {
 pub struct Destination {
     pub shard: ShardId,
     pub queue: QueueId,
-}
-
-/// A queue as an entry of its vhost, in the order of its name's hash. A tree of these takes half
-/// of what a hash map takes, and is copied in smaller pieces.
-#[derive(Clone)]
-struct QueueByName {
-    hash: u64,
-    queue: Arc<Queue>,
-}
-
-/// What a queue is looked for by.
-struct HashedName<'a> {
-    hash: u64,
-    name: &'a [u8],
-}
-
-/// A binding in the order of its row key.
-#[derive(Clone)]
-struct ByKey(Arc<Binding>);
-
-/// A binding in the order of its source, then of its making.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct SourceKey {
-    source: Name,
-    store: Store,
-    version: Version,
 }
 
 impl Topology {
@@ -709,82 +682,6 @@ impl BuildHasher for Seed {
     #[inline]
     fn build_hasher(&self) -> FoldHasher<'static> {
         FixedState::with_seed(self.0).build_hasher()
-    }
-}
-
-impl QueueByName {
-    fn hashed(&self) -> HashedName<'_> {
-        HashedName {
-            hash: self.hash,
-            name: &self.queue.name,
-        }
-    }
-}
-
-impl HashedName<'_> {
-    #[inline]
-    fn order(&self, other: &HashedName<'_>) -> Ordering {
-        let by_hash = self.hash.cmp(&other.hash);
-        by_hash.then_with(|| self.name.cmp(other.name))
-    }
-}
-
-impl Comparable<QueueByName> for HashedName<'_> {
-    #[inline]
-    fn compare(&self, entry: &QueueByName) -> Ordering {
-        self.order(&entry.hashed())
-    }
-}
-
-impl Equivalent<QueueByName> for HashedName<'_> {
-    fn equivalent(&self, entry: &QueueByName) -> bool {
-        self.compare(entry).is_eq()
-    }
-}
-
-impl Ord for QueueByName {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.hashed().order(&other.hashed())
-    }
-}
-
-impl PartialOrd for QueueByName {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for QueueByName {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for QueueByName {}
-
-impl Borrow<[u8]> for ByKey {
-    fn borrow(&self) -> &[u8] {
-        &self.0.key
-    }
-}
-
-impl PartialEq for ByKey {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.key == other.0.key
-    }
-}
-
-impl Eq for ByKey {}
-
-impl PartialOrd for ByKey {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for ByKey {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.0.key.cmp(&other.0.key)
     }
 }
 

@@ -39,6 +39,8 @@ pub(super) struct LinkId(u64);
 /// A set of links in the order of their targets.
 #[derive(Clone)]
 pub(super) enum Links {
+    /// Most routing keys have one binding, which needs no allocation.
+    One(Link),
     Few(Vec<Link>),
     Many(OrdSet<Link>),
 }
@@ -87,6 +89,7 @@ impl Default for Links {
 impl Links {
     pub(super) fn is_empty(&self) -> bool {
         match self {
+            Self::One(_) => false,
             Self::Few(links) => links.is_empty(),
             Self::Many(links) => links.is_empty(),
         }
@@ -94,6 +97,11 @@ impl Links {
 
     pub(super) fn insert(&mut self, link: Link) {
         match self {
+            Self::One(first) => {
+                *self = Self::Few(vec![first.clone()]);
+                self.insert(link);
+            }
+            Self::Few(links) if links.is_empty() => *self = Self::One(link),
             Self::Few(links) => {
                 let Err(at) = links.binary_search(&link) else {
                     return;
@@ -115,6 +123,8 @@ impl Links {
 
     pub(super) fn remove(&mut self, link: &Link) {
         match self {
+            Self::One(only) if only == link => *self = Self::default(),
+            Self::One(_) => {}
             Self::Few(links) => {
                 if let Ok(at) = links.binary_search(link) {
                     links.remove(at);
@@ -134,6 +144,7 @@ impl Links {
     #[inline]
     pub(super) fn for_each<'a>(&'a self, mut show: impl FnMut(&'a Target)) {
         match self {
+            Self::One(link) => show(&link.target),
             Self::Few(links) => links.iter().for_each(|link| show(&link.target)),
             Self::Many(links) => links.iter().for_each(|link| show(&link.target)),
         }
@@ -163,7 +174,7 @@ impl Table {
             Self::Direct(keys) => match keys.get_mut(&binding.routing_key) {
                 Some(links) => links.insert(link),
                 None => {
-                    keys.insert(binding.routing_key.clone(), Links::Few(vec![link]));
+                    keys.insert(binding.routing_key.clone(), Links::One(link));
                 }
             },
             Self::Fanout(links) => links.insert(link),

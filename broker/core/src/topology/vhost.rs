@@ -7,11 +7,11 @@ use std::sync::Arc;
 use warren_cluster_core::rows::{RowKey, Version};
 
 use super::{
-    Binding, ByKey, Exchange, HashedName, LinkParameters, Policies, Queue, SourceKey, Vhost,
+    Binding, ByKey, BySource, Exchange, HashedName, LinkParameters, Policies, Queue, SourceKey,
+    Vhost,
 };
 use crate::definitions::{BindingKey, DestinationKind, Store, VhostLimits, VhostRow};
 use crate::exception::Exception;
-use crate::names::Name;
 
 impl Vhost {
     #[must_use]
@@ -131,14 +131,13 @@ impl Vhost {
 
     /// The bindings that lead from an exchange, whether or not it exists.
     pub fn bindings_of_source(&self, source: &[u8]) -> impl Iterator<Item = &Arc<Binding>> {
-        let source = Name::new(source);
         let first = |store, version| SourceKey {
-            source: source.clone(),
+            source,
             store,
             version: Version(version),
         };
         let range = first(Store::Replicated, 0)..=first(Store::Local, u64::MAX);
-        self.by_source.range(range).map(|(_, binding)| binding)
+        self.by_source.range(range).map(|BySource(binding)| binding)
     }
 
     /// The bindings that lead to a queue or an exchange, whether or not it exists.
