@@ -18,6 +18,7 @@ EVERYTHING = (
     "--api-versions=monitoring.coreos.com/v1",
     "--set=autoscaling.enabled=true,tls.allowPlaintext=true,service.type=LoadBalancer,service.nodePorts.amqps=30671",
     "--set=backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=s3,backup.s3.endpoint=http://127.0.0.1:1",
+    "--set=backup.messages=true,backup.encryptionSecret=backup",
     "--set=priorityClassName=high,nodeSelector.disk=ssd,imagePullSecrets[0].name=registry,podLabels.team=a",
     f"--set-file=definitions.json={DEPLOY}/terraform/environments/definitions.json",
 )
@@ -58,6 +59,7 @@ def test_warren_accepts_the_configuration(values: tuple[str, ...], tmp_path: Pat
     objects = render(*values)
     secrets = {name: it["data"] for name, it in objects.items() if it["kind"] == "Secret"}
     secrets["Secret/warren-s3"] = {"AWS_ACCESS_KEY_ID": "a2V5", "AWS_SECRET_ACCESS_KEY": "a2V5"}
+    secrets["Secret/warren-backup"] = {"key": "a2V5" * 12}
     for name, data in secrets.items():
         directory = tmp_path / name.removeprefix("Secret/warren-")
         directory.mkdir(mode=0o700)

@@ -51,11 +51,15 @@ persistence:
   # The default is the cluster's default StorageClass.
   storageClass: ""
 
-# Daily backups of the definitions. Without a bucket, they stay on the nodes' volumes.
+# Daily backups. Without a bucket, they stay on the nodes' volumes.
 backup:
   # HH:MM in UTC, or "off".
   time: "02:00"
   keepDays: 30
+  # Whether they contain the messages as well as the definitions.
+  messages: false
+  # A Secret with the key "key", which encrypts the backups.
+  encryptionSecret: ""
   s3:
     # s3://BUCKET/PREFIX
     url: ""

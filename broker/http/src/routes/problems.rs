@@ -135,8 +135,15 @@ async fn list(call: Call) -> Answer {
         if let Some(statuses) = &backups {
             items.extend(nodes::unusable_backup_storage(&view, statuses));
             let newest = statuses.values().filter_map(|it| it.newest_ms).max();
-            let uptime = uptime.filter(|_| call.broker.config().backup.time.is_some());
-            items.extend(uptime.and_then(|it| nodes::stale_backup(newest, it, now)));
+            let with_messages = statuses
+                .values()
+                .filter_map(|it| it.newest_messages_ms)
+                .max();
+            let config = &call.broker.config().backup;
+            let uptime = uptime.filter(|_| config.time.is_some());
+            let stale = |what, newest| nodes::stale_backup(what, newest, uptime?, now);
+            let messages = stale("messages", with_messages).filter(|_| config.messages);
+            items.extend(stale("definitions", newest).or(messages));
         }
         let omitted = queues::find(&view, &call.vhosts()?, (&queue_history, now), &mut items);
         items.sort_by_key(|it| it.severity != CRITICAL);

@@ -62,18 +62,19 @@ fn check_spread(nodes: &[Node], findings: &mut Findings) {
 }
 
 fn check_backups(nodes: &[Node], now_ms: u64, findings: &mut Findings) {
-    let newest = nodes
-        .iter()
-        .filter_map(|it| it.facts.backups.newest_ms)
-        .max();
+    let statuses = || nodes.iter().map(|it| &it.facts.backups);
+    let (what, newest) = match nodes.iter().any(|it| it.facts.has_daily_message_backups) {
+        true => (
+            "backup with messages",
+            statuses().filter_map(|it| it.newest_messages_ms).max(),
+        ),
+        false => ("backup", statuses().filter_map(|it| it.newest_ms).max()),
+    };
     match newest.map(|it| now_ms.saturating_sub(it) / HOUR_MS) {
-        None => findings.add(checks::BACKUP, "", "the cluster has no backup"),
+        None => findings.add(checks::BACKUP, "", format!("the cluster has no {what}")),
         Some(hours @ BACKUP_HOURS_MAX..) => {
-            findings.add(
-                checks::BACKUP,
-                "",
-                format!("the newest backup is {hours} hours old"),
-            );
+            let message = format!("the newest {what} is {hours} hours old");
+            findings.add(checks::BACKUP, "", message);
         }
         Some(_) => {}
     }
@@ -236,6 +237,7 @@ mod tests {
             (|it| it.facts.backups.newest_ms = None, "backup="),
             (|it| it.facts.backups.newest_ms = Some(NOW_MS - 25 * HOUR_MS), "backup="),
             (|it| it.facts.backups.fault = Some("refused".into()), "backup=c"),
+            (|it| it.facts.has_daily_message_backups = true, "backup="),
             (|it| it.facts.has_daily_backups = false, "backup=c"),
             (|it| it.facts.has_backups_on_node = true, "backup-location=c"),
             (|it| it.facts.has_token_on_data_disk = true, "bootstrap-token=c"),

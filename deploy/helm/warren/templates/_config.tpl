@@ -19,6 +19,12 @@ warren.cluster.secret_file: /etc/warren/auth/cluster-secret
 warren.cluster.rejoin: true
 warren.backup.time: {{ .Values.backup.time | toJson }}
 warren.backup.keep_days: {{ int .Values.backup.keepDays }}
+{{- if .Values.backup.messages }}
+warren.backup.messages: true
+{{- end }}
+{{- if .Values.backup.encryptionSecret }}
+warren.backup.encryption_key_file: /etc/warren/backup/key
+{{- end }}
 {{- /* Backups are named after the cluster and the time, so the colours' daily backups could collide. */}}
 {{- with .Values.backup.s3.url }}
 warren.backup.s3.url: {{ eq $.Values.blueGreen.colour "green" | ternary (print (trimSuffix "/" .) "/green") . | toJson }}

@@ -121,6 +121,9 @@ spec:
             {{- if .Values.backup.s3.existingSecret }}
             - {name: s3, mountPath: /etc/warren/s3}
             {{- end }}
+            {{- if .Values.backup.encryptionSecret }}
+            - {name: backup, mountPath: /etc/warren/backup}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -154,6 +157,12 @@ spec:
         {{- end }}
         {{- with .Values.backup.s3.existingSecret }}
         - name: s3
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288 # 0440
+        {{- end }}
+        {{- with .Values.backup.encryptionSecret }}
+        - name: backup
           secret:
             secretName: {{ quote . }}
             defaultMode: 288 # 0440

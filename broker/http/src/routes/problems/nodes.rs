@@ -154,13 +154,18 @@ pub(super) fn unusable_backup_storage(
     Some(Problem::new("backup-storage", "backup", None, cause))
 }
 
-pub(super) fn stale_backup(newest_ms: Option<u64>, uptime_ms: u64, now: u64) -> Option<Problem> {
+pub(super) fn stale_backup(
+    what: &str,
+    newest_ms: Option<u64>,
+    uptime_ms: u64,
+    now: u64,
+) -> Option<Problem> {
     let cause = match newest_ms.map(|it| now.saturating_sub(it) / HOUR_MS) {
         // A cluster that has just started is about to create its backup.
         _ if uptime_ms < 2 * MINUTE_MS => return None,
         Some(..=24) => return None,
-        Some(hours) => format!("The newest backup on a reachable node is {hours} hours old."),
-        None => "No reachable node has a backup of the definitions.".to_owned(),
+        Some(hours) => format!("The newest reachable backup of the {what} is {hours} hours old."),
+        None => format!("No reachable node has a backup of the {what}."),
     };
     Some(Problem::new("backup-stale", "backup", None, cause))
 }
@@ -195,7 +200,8 @@ mod tests {
 
     #[test]
     fn backup_is_stale_after_25_hours_unless_the_cluster_has_just_started() {
-        let is_stale = |newest_ms, uptime| stale_backup(newest_ms, uptime, 25 * HOUR_MS).is_some();
+        let is_stale =
+            |newest_ms, uptime| stale_backup("messages", newest_ms, uptime, 25 * HOUR_MS).is_some();
         assert!(is_stale(Some(0), HOUR_MS) && is_stale(None, HOUR_MS));
         assert!(!is_stale(Some(1), HOUR_MS) && !is_stale(None, 0));
     }
