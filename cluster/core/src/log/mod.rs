@@ -31,6 +31,7 @@ mod record_index;
 mod recovery;
 mod recycled;
 mod repair;
+mod replay_limit;
 mod runs;
 mod segments;
 mod series;
@@ -195,6 +196,8 @@ pub struct Log {
     wanted: Option<ShardId>,
     looking: bool,
     unlooked_bytes: u64,
+    /// Where a replay begins according to the latest checkpoint.
+    replay_from: u32,
     events: VecDeque<Event>,
     jobs: BTreeMap<Token, (Job, FileName)>,
     last_token: u64,
@@ -290,6 +293,7 @@ impl Log {
             wanted: None,
             looking: false,
             unlooked_bytes: 0,
+            replay_from: 0,
             events: VecDeque::new(),
             jobs: BTreeMap::new(),
             last_token: 0,
@@ -499,7 +503,7 @@ impl Log {
     }
 
     /// The shard whose checkpoint should be written next, if one should and none is under way:
-    /// one that pins an old segment with little in it, or one with much log since its last.
+    /// one that pins a sparse or very old segment, or one with much log since its last.
     #[must_use]
     pub fn checkpoint_wanted(&self) -> Option<ShardId> {
         self.wanted.filter(|_| self.checkpoints.is_idle())
@@ -551,7 +555,8 @@ impl Log {
                 .find(has_much_log)
                 .map(|(shard, _)| *shard)
         };
-        self.due_to_free().or_else(long)
+        let due = self.due_to_free().or_else(long);
+        due.or_else(|| self.due_to_limit_replay())
     }
 
     /// A checkpoint that is being written need not be written again. Holding one only saves work,
@@ -605,6 +610,7 @@ impl Log {
             Some(before) => covers.insert(shard, before),
             None => covers.remove(&shard),
         };
+        self.replay_from = pinned.unwrap_or(u32::MAX).min(begun.number());
         self.checkpoints.begin(Header {
             shard,
             index,
@@ -612,7 +618,7 @@ impl Log {
             log: self.options.log,
             number: 0,
             begun,
-            replay_from: pinned.unwrap_or(u32::MAX).min(begun.number()),
+            replay_from: self.replay_from,
             compacted: self.compacted.tail().number(),
             floor: self.floors.get(&shard).copied().unwrap_or_default(),
         });

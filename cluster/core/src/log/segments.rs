@@ -557,6 +557,10 @@ impl Segments {
         pinned.map(|(number, _)| number)
     }
 
+    pub(super) fn first_number(&self) -> u32 {
+        self.first
+    }
+
     pub(super) fn sealed_count(&self) -> usize {
         let sealed = |segment: &&Segment| segment.state == State::Sealed;
         self.table.iter().filter(sealed).count()

@@ -425,6 +425,21 @@ fn hard_states_come_back_unless_a_checkpoint_has_them() {
     assert_eq!(recovery.next(&mut model.disk), Ok(None));
 }
 
+#[test]
+fn an_idle_shard_does_not_make_a_restart_replay_the_whole_backlog() {
+    let mut model = Model::new(15, 2, small());
+    model.append(0, &[publish(1, 1, 100)]);
+    for id in 1..=200 {
+        model.append(1, &[publish(1, id, 8000)]);
+        model.settle();
+    }
+    assert!(model.log.status().segments > 40);
+    let replayed = model.log.main.tail().number() - model.log.replay_from;
+    assert!(replayed < 8, "{replayed} segments would be replayed");
+    model.recover().expect("recovers");
+    model.check_bodies();
+}
+
 /// A log in which a leader of term 2 replaced all but the first of four entries of term 1, each of
 /// `len` bytes, and then a checkpoint of all that there is.
 fn replaced(seed: u64, len: usize) -> Model {
