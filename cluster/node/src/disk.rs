@@ -7,6 +7,8 @@
 //!
 //! `unsafe` is used for one call (`pwritev`).
 
+mod preallocation;
+
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -25,11 +27,11 @@ use warren_cluster_core::log::disk::{
     Completion, Data, DiskError, FileName, Op, Queue, RecoveryDisk,
 };
 
+use self::preallocation::Preallocator;
 use crate::clock::Clock;
 use crate::fatal::vital_call;
 use crate::files;
 use crate::local::log;
-use crate::preallocation::Preallocator;
 
 /// Files kept open: a read of a backlog goes through its segments one by one.
 const OPEN_FILES_MAX: usize = 64;

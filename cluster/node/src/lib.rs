@@ -33,7 +33,6 @@ mod node_rpc;
 mod options;
 mod peers;
 mod placement_driver;
-mod preallocation;
 mod proto;
 mod queries;
 mod recovery;
