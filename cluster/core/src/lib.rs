@@ -15,6 +15,7 @@ pub mod log;
 pub mod machine;
 pub mod members;
 pub mod origin;
+pub mod packed_set;
 pub mod peer_message;
 pub mod placement;
 mod read;

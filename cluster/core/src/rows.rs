@@ -9,7 +9,7 @@
 
 pub(crate) mod codec;
 mod machine;
-pub(crate) mod stored_row;
+pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 

@@ -120,12 +120,20 @@ const BANS: &[Ban] = &[
         name: None,
         words: &[Word::CrateBut(
             "warren_cluster_core",
-            &["batch", "broken", "ids", "machine", "rows", "send_buffer"],
+            &[
+                "batch",
+                "broken",
+                "ids",
+                "machine",
+                "packed_set",
+                "rows",
+                "send_buffer",
+            ],
         )],
         within: &["broker/core/src/"],
         except: &["broker/core/src/node/"],
         tests: Tests::Included,
-        why: "broker/core may use only batch, broken, ids, machine, rows and send_buffer",
+        why: "broker/core may use only batch, broken, ids, machine, packed_set, rows and send_buffer",
     },
     Ban {
         name: None,

@@ -5,6 +5,8 @@
 //!
 //! The destination precedes the source, so that the bindings of a queue are adjacent.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;
 use warren_protocol::table::FieldTable;
@@ -26,6 +28,65 @@ pub struct BindingKey<'a> {
     pub arguments: FieldTable,
 }
 
+/// The parts of a row key after the vhost, with the arguments still encoded. The order is that of
+/// the keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct BindingFields<'a> {
+    pub(crate) destination_kind: DestinationKind,
+    pub(crate) destination: &'a [u8],
+    pub(crate) source: &'a [u8],
+    pub(crate) routing_key: &'a [u8],
+    pub(crate) arguments: &'a [u8],
+}
+
+impl<'a> BindingFields<'a> {
+    pub(crate) fn encode(&self, vhost: &str) -> RowKey {
+        let writer = Writer::key()
+            .bytes(vhost.as_bytes())
+            .u8(destination_letter(self.destination_kind))
+            .bytes(self.destination)
+            .bytes(self.source)
+            .bytes(self.routing_key);
+        RowKey {
+            kind: kind::BINDING,
+            key: writer.raw(self.arguments).finish(),
+        }
+    }
+
+    /// Also returns the vhost.
+    pub(crate) fn decode(key: &'a [u8]) -> Result<(&'a str, Self), RowError> {
+        let mut reader = Reader::key(key);
+        let vhost = reader.text("vhost")?;
+        let destination_kind = match reader.u8("destination type")? {
+            0 => DestinationKind::Queue,
+            1 => DestinationKind::Exchange,
+            value => {
+                let field = "destination type";
+                return Err(RowError::Unknown { field, value });
+            }
+        };
+        let fields = Self {
+            destination_kind,
+            destination: reader.bytes("destination")?,
+            source: reader.bytes("source")?,
+            routing_key: reader.bytes("routing key")?,
+            arguments: reader.rest(),
+        };
+        Ok((vhost, fields))
+    }
+
+    pub(crate) fn order(&self, other: &BindingFields<'_>) -> Ordering {
+        // In a key, a string follows its length.
+        let strings = |a: &[u8], b: &[u8]| (a.len(), a).cmp(&(b.len(), b));
+        destination_letter(self.destination_kind)
+            .cmp(&destination_letter(other.destination_kind))
+            .then_with(|| strings(self.destination, other.destination))
+            .then_with(|| strings(self.source, other.source))
+            .then_with(|| strings(self.routing_key, other.routing_key))
+            .then_with(|| self.arguments.cmp(other.arguments))
+    }
+}
+
 /// The same fields in the order of their names: two bindings are the same when these are, in types
 /// and values. Fields of one name keep their order.
 #[must_use]
@@ -39,31 +100,18 @@ impl<'a> BindingKey<'a> {
     /// The row's key; arguments are put into canonical order.
     #[must_use]
     pub fn encode(&self) -> RowKey {
-        let writer = Self::destination_writer(self.vhost, self.destination_kind, self.destination)
-            .bytes(self.source)
-            .bytes(self.routing_key);
-        let writer = if self.arguments.is_empty() {
-            writer
-        } else {
-            writer.table(&canonical_arguments(&self.arguments))
-        };
-        RowKey {
-            kind: kind::BINDING,
-            key: writer.finish(),
+        let mut arguments = Vec::new();
+        if !self.arguments.is_empty() {
+            canonical_arguments(&self.arguments).encode(&mut arguments);
         }
-    }
-
-    /// What the keys of all bindings to one destination begin with.
-    #[must_use]
-    pub fn destination_prefix(vhost: &str, kind: DestinationKind, destination: &[u8]) -> Bytes {
-        Self::destination_writer(vhost, kind, destination).finish()
-    }
-
-    fn destination_writer(vhost: &str, kind: DestinationKind, destination: &[u8]) -> Writer {
-        Writer::key()
-            .bytes(vhost.as_bytes())
-            .u8(destination_letter(kind))
-            .bytes(destination)
+        let fields = BindingFields {
+            destination_kind: self.destination_kind,
+            destination: self.destination,
+            source: self.source,
+            routing_key: self.routing_key,
+            arguments: &arguments,
+        };
+        fields.encode(self.vhost)
     }
 
     /// The row's value, the same for all.
@@ -76,23 +124,14 @@ impl<'a> BindingKey<'a> {
     /// # Errors
     /// When the bytes are no such key.
     pub fn decode(key: &'a [u8]) -> Result<Self, RowError> {
-        let mut reader = Reader::key(key);
-        let vhost = reader.text("vhost")?;
-        let destination_kind = match reader.u8("destination type")? {
-            0 => DestinationKind::Queue,
-            1 => DestinationKind::Exchange,
-            value => {
-                let field = "destination type";
-                return Err(RowError::Unknown { field, value });
-            }
-        };
+        let (vhost, fields) = BindingFields::decode(key)?;
         Ok(Self {
             vhost,
-            destination_kind,
-            destination: reader.bytes("destination")?,
-            source: reader.bytes("source")?,
-            routing_key: reader.bytes("routing key")?,
-            arguments: reader.table()?,
+            destination_kind: fields.destination_kind,
+            destination: fields.destination,
+            source: fields.source,
+            routing_key: fields.routing_key,
+            arguments: Reader::key(fields.arguments).table()?,
         })
     }
 

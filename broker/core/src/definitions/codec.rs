@@ -168,6 +168,10 @@ impl<'a> Reader<'a> {
         }
     }
 
+    pub(super) fn rest(self) -> &'a [u8] {
+        self.0
+    }
+
     /// All that is left, a table.
     pub(super) fn table(self) -> Result<FieldTable, RowError> {
         if self.0.is_empty() {

@@ -40,6 +40,7 @@ mod web_session;
 
 pub use batching::TRANSACTION_BYTES_MAX;
 pub(crate) use batching::{StoreBatches, TransactionBatcher};
+pub(crate) use binding::BindingFields;
 pub use binding::{BindingKey, canonical_arguments};
 pub use codec::RowError;
 pub use connection::ConnectionRow;

@@ -283,8 +283,10 @@ fn bindings_are_the_same_in_any_order_of_arguments() {
     assert_eq!(key(ab.clone()), key(ba));
     assert_ne!(key(ab), key(FieldTable::new().with("a", 1)));
     assert_ne!(key(FieldTable::new()), key(FieldTable::new().with("a", 1)));
-    let prefix = BindingKey::destination_prefix("/", DestinationKind::Queue, b"d");
-    assert!(key(FieldTable::new()).key.starts_with(&prefix));
+    for key in [key(FieldTable::new()), key(FieldTable::new().with("a", 1))] {
+        let (vhost, fields) = BindingFields::decode(&key.key).expect("it was just encoded");
+        assert_eq!(fields.encode(vhost), key);
+    }
 }
 
 #[test]

@@ -89,7 +89,7 @@ impl Endpoint {
     pub(crate) fn may_get(&self, cx: &StepContext<'_, '_>, name: &[u8]) -> Result<(), Exception> {
         let vhost = cx.env.topology.vhost(self.vhost_name());
         let queue = vhost.and_then(|vhost| vhost.queue(name));
-        let row = queue.map(|queue| &queue.row);
+        let row = queue.map(|queue| &*queue.row);
         if row.is_none_or(|row| row.kind != QueueKind::Quorum || !row.is_single_active()) {
             return Ok(());
         }

@@ -10,29 +10,32 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use imbl::OrdSet;
+use warren_cluster_core::packed_set::PackedSet;
 use warren_cluster_core::rows::{Change, RowKey, Version};
 
 use super::effective_options;
 use super::table::{Table, Target};
+use super::vhost::name_order;
 use super::{
-    ApplyError, Binding, ByKey, BySource, Dangling, Exchange, Grants, HashedName, Indexes, Map,
-    Permission, Queue, QueueByName, Seed, SourceKey, TopicPermission, Topology, User, Vhost,
+    ApplyError, Binding, BindingArguments, Exchange, Grants, Indexes, Map, Permission, Queue, Seed,
+    TopicPermission, Topology, User, Vhost,
 };
 use crate::definitions::links::Component;
 use crate::definitions::{
-    BindingKey, ConnectionRow, DestinationKind, ExchangeKey, ExchangeRow, IncarnationRow,
-    ParameterKey, ParameterRow, Pattern, PermissionKey, PermissionRow, PolicyKey, PolicyKind,
-    PolicyRow, Predeclared, QueueKey, QueueRow, RowError, Store, Tombstone, TopicPermissionKey,
-    TopicPermissionRow, UserKey, UserRow, VhostKey, VhostLimits, VhostRow, kind,
+    BindingFields, BindingKey, ConnectionRow, DestinationKind, ExchangeKey, ExchangeRow,
+    IncarnationRow, ParameterKey, ParameterRow, Pattern, PermissionKey, PermissionRow, PolicyKey,
+    PolicyKind, PolicyRow, Predeclared, QueueKey, QueueRow, RowError, Store, Tombstone,
+    TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey, VhostLimits, VhostRow,
+    kind,
 };
 use crate::names::Name;
 
 /// One change, its store and the serial that it gets.
-struct Step<'a> {
-    store: Store,
+pub(super) struct Step<'a> {
+    pub(super) store: Store,
     serial: u64,
     seed: Seed,
-    change: &'a Change,
+    pub(super) change: &'a Change,
 }
 
 impl Topology {
@@ -96,7 +99,7 @@ impl Topology {
             }
             kind::QUEUE => {
                 let key = QueueKey::decode(&step.change.row.key)?;
-                let row = step.value(QueueRow::decode)?;
+                let row = step.value(|value| self.indexes.queue_row(value))?;
                 self.in_vhost(key.vhost, step, |vhost, indexes| match row {
                     Some(row) => vhost.put_queue(key.name, row, step, indexes),
                     None => vhost.delete_queue(key.name, step, indexes),
@@ -106,11 +109,12 @@ impl Topology {
             kind::BINDING => {
                 let key = BindingKey::decode(&step.change.row.key)?;
                 let present = step.value(BindingKey::check_value)?.is_some();
-                let vhost = key.vhost;
+                let (vhost, fields) = BindingFields::decode(&step.change.row.key)?;
                 self.in_vhost(vhost, step, |vhost, indexes| {
                     vhost.delete_binding(step, indexes);
                     if present {
-                        vhost.put_binding(key, step, indexes);
+                        let arguments = BindingArguments::new(key.arguments, fields.arguments);
+                        vhost.put_binding(fields, arguments, step, indexes);
                     }
                 });
                 Ok(())
@@ -393,9 +397,9 @@ impl Vhost {
             row,
             serial: step.serial,
             exchanges,
-            queues: OrdSet::new(),
-            by_destination: OrdSet::new(),
-            by_source: OrdSet::new(),
+            queues: PackedSet::default(),
+            by_destination: PackedSet::default(),
+            by_source: PackedSet::default(),
             unbound: OrdSet::new(),
             policies: Arc::default(),
             link_parameters: Default::default(),
@@ -507,7 +511,13 @@ impl Vhost {
         }
     }
 
-    fn put_queue(&mut self, name: &[u8], row: QueueRow, step: &Step<'_>, indexes: &mut Indexes) {
+    fn put_queue(
+        &mut self,
+        name: &[u8],
+        row: Arc<QueueRow>,
+        step: &Step<'_>,
+        indexes: &mut Indexes,
+    ) {
         let known = self.queue(name).cloned();
         // Two nodes can have been asked at once while they did not know each other.
         let outranked = |known: &Arc<Queue>| known.store < step.store;
@@ -531,12 +541,9 @@ impl Vhost {
             self.remove_queue(&known, step.serial, indexes);
         }
         let hash = self.seed.hash_one(name);
-        let entry = QueueByName {
-            hash,
-            queue: Arc::clone(&queue),
-        };
-        let before = self.queues.insert(entry);
-        self.count_refusing(before, Some(&queue));
+        let compare = |a: &_, b: &(u64, Arc<Queue>)| name_order(a, b.0, &b.1.name);
+        let before = self.queues.insert((hash, Arc::clone(&queue)), compare);
+        self.count_refusing(before.as_ref().map(|it| &*it.1), Some(&queue));
         indexes.add_queue(&queue);
         if moved {
             let waiting: Vec<_> = self
@@ -565,25 +572,30 @@ impl Vhost {
             self.unlink(&binding, serial, indexes);
         }
         let hash = self.seed.hash_one(&*queue.name);
-        let name = &*queue.name;
-        let gone = self.queues.remove(&HashedName { hash, name });
-        self.count_refusing(gone, None);
+        let gone = self.queues.remove(|it| name_order(it, hash, &queue.name));
+        self.count_refusing(gone.as_ref().map(|it| &*it.1), None);
         indexes.remove_queue(queue);
     }
 
     /// A queue has gone or come, or something else has changed that publishers go by.
-    fn count_refusing(&mut self, gone: Option<QueueByName>, come: Option<&Queue>) {
+    fn count_refusing(&mut self, gone: Option<&Queue>, come: Option<&Queue>) {
         let refuses = |queue: &Queue| {
             let overflow = queue.row.arguments.get("x-overflow");
             usize::from(effective_options::refuses(overflow))
         };
         self.refusing += come.map_or(0, refuses);
-        self.refusing -= gone.map_or(0, |it| refuses(&it.queue));
+        self.refusing -= gone.map_or(0, refuses);
         let by_policy = self.policies.concern_publishers;
         self.may_refuse = self.refusing > 0 || by_policy || self.is_traced;
     }
 
-    fn put_binding(&mut self, key: BindingKey<'_>, step: &Step<'_>, indexes: &mut Indexes) {
+    fn put_binding(
+        &mut self,
+        key: BindingFields<'_>,
+        arguments: BindingArguments,
+        step: &Step<'_>,
+        indexes: &mut Indexes,
+    ) {
         let source = self.exchanges.get(key.source);
         let destination = match key.destination_kind {
             DestinationKind::Queue => self.queue(key.destination).map(|queue| &queue.name),
@@ -597,18 +609,21 @@ impl Vhost {
             Name::new(key.routing_key)
         };
         let binding = Arc::new(Binding {
-            key: step.change.row.key.clone(),
+            vhost: Arc::clone(&self.name),
             store: step.store,
             version: step.change.version,
             source: source.map_or_else(|| Name::new(key.source), |source| source.name.clone()),
             destination,
             destination_kind: key.destination_kind,
             routing_key,
-            arguments: key.arguments,
+            arguments,
         });
         self.unbound.remove(&binding.source);
-        self.by_destination.insert(ByKey(Arc::clone(&binding)));
-        self.by_source.insert(BySource(Arc::clone(&binding)));
+        self.by_destination
+            .insert(Arc::clone(&binding), |a, b| a.fields().order(&b.fields()));
+        self.by_source.insert(Arc::clone(&binding), |a, b| {
+            a.source_order().cmp(&b.source_order())
+        });
         self.link(&binding, step.serial, indexes);
     }
 
@@ -622,8 +637,10 @@ impl Vhost {
         }
         self.unlink(&binding, step.serial, indexes);
         indexes.settle(&step.change.row, binding.store);
-        self.by_source.remove(&SourceKey::of(&binding));
-        self.by_destination.remove(&*binding.key);
+        self.by_source
+            .remove(|it| it.source_order().cmp(&binding.source_order()));
+        self.by_destination
+            .remove(|it| it.fields().order(&binding.fields()));
         let source = self.exchanges.get(&binding.source);
         let goes = source.is_some_and(|source| source.row.auto_delete);
         if goes && self.bindings_of_source(&binding.source).next().is_none() {
@@ -653,7 +670,9 @@ impl Vhost {
                 let source = Arc::make_mut(source);
                 source.generation = serial;
                 source.table.insert(binding, target);
-                indexes.settle(&binding.row_key(), binding.store);
+                if !indexes.dangling.is_empty() {
+                    indexes.settle(&binding.row_key(), binding.store);
+                }
             }
             _ => indexes.dangle_binding(binding),
         }
@@ -667,109 +686,6 @@ impl Vhost {
             source.generation = serial;
             source.table.remove(binding, target);
             indexes.dangle_binding(binding);
-        }
-    }
-}
-
-impl Indexes {
-    fn add_queue(&mut self, queue: &Arc<Queue>) {
-        self.queues.insert(queue.id(), Arc::clone(queue));
-        if let Some(owner) = &queue.row.owner {
-            self.owned.insert((owner.session, queue.id()));
-        }
-    }
-
-    fn remove_queue(&mut self, queue: &Queue) {
-        self.queues.remove(&queue.id());
-        if let Some(owner) = &queue.row.owner {
-            self.owned.remove(&(owner.session, queue.id()));
-        }
-    }
-
-    /// A row of a vhost that is not there.
-    fn dangle(&mut self, row: &RowKey, step: &Step<'_>) {
-        let early = match step.store {
-            Store::Local => step.change.value.clone(),
-            // It comes after its vhost: that is gone.
-            Store::Replicated => None,
-        };
-        let value = step.change.value.as_deref();
-        let value = value.filter(|_| row.kind == kind::QUEUE);
-        let queue = value.and_then(|value| QueueRow::decode(value).ok());
-        let queue = queue.map(|queue| Tombstone {
-            queue: queue.id(step.store, step.change.version),
-            shard: queue.shard,
-        });
-        let it = Dangling {
-            store: step.store,
-            version: step.change.version,
-            early,
-            queue,
-        };
-        self.dangling.insert(row.clone(), it);
-    }
-
-    /// A row that is kept where its other end or its vhost was, or went with that.
-    fn dangle_known(
-        &mut self,
-        row: RowKey,
-        store: Store,
-        version: Version,
-        queue: Option<Tombstone>,
-    ) {
-        let it = Dangling {
-            store,
-            version,
-            early: None,
-            queue,
-        };
-        self.dangling.insert(row, it);
-    }
-
-    fn dangle_binding(&mut self, binding: &Binding) {
-        self.dangle_known(binding.row_key(), binding.store, binding.version, None);
-    }
-
-    /// The row means something now, or is gone.
-    fn settle(&mut self, row: &RowKey, store: Store) {
-        if self.dangling.is_empty() {
-            return;
-        }
-        if self.dangling.get(row).is_some_and(|it| it.store == store) {
-            self.dangling.remove(row);
-        }
-    }
-
-    /// Lists what is left in a vhost whose row is gone: its rows are dangling now.
-    fn forget_vhost(&mut self, vhost: &Vhost) {
-        for queue in vhost.queues() {
-            self.remove_queue(queue);
-            let tombstone = Some(queue.tombstone());
-            self.dangle_known(queue.row_key(), queue.store, queue.version, tombstone);
-        }
-        for exchange in vhost.exchanges.values() {
-            if exchange.is_predeclared() {
-                continue;
-            }
-            let key = ExchangeKey {
-                vhost: &vhost.name,
-                name: &exchange.name,
-            };
-            self.dangle_known(key.encode(), exchange.store, exchange.version, None);
-        }
-        for binding in vhost.bindings() {
-            self.dangle_binding(binding);
-        }
-        for policy in vhost.policies.iter() {
-            let key = PolicyKey {
-                vhost: &vhost.name,
-                kind: policy.kind,
-                name: &policy.name,
-            };
-            self.dangle_known(key.encode(), Store::Replicated, policy.version, None);
-        }
-        for it in vhost.link_parameters.iter() {
-            self.dangle_known(it.row_key(&vhost.name), Store::Replicated, it.version, None);
         }
     }
 }

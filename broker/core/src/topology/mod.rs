@@ -21,25 +21,26 @@ use foldhash::fast::{FixedState, FoldHasher};
 use imbl::shared_ptr::DefaultSharedPtr;
 use imbl::{GenericHashMap, OrdMap, OrdSet};
 use warren_cluster_core::ids::{NodeId, ShardId};
+use warren_cluster_core::packed_set::PackedSet;
 use warren_cluster_core::rows::{RowKey, Transaction, Version};
-use warren_protocol::table::FieldTable;
 
 use crate::definitions::{
-    ARGON_SINCE, DestinationKind, ExchangeKey, ExchangeRow, HOLDING_QUEUE, HashingAlgorithm,
-    IncarnationRow, NodeIncarnation, OwnQueue, ParameterRow, Pattern, PermissionRow, QueueKey,
-    QueueKind, QueueRow, Store, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow,
-    changes,
+    ARGON_SINCE, ExchangeKey, ExchangeRow, HOLDING_QUEUE, HashingAlgorithm, IncarnationRow,
+    NodeIncarnation, OwnQueue, ParameterRow, Pattern, PermissionRow, QueueKey, QueueKind, QueueRow,
+    Store, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow, changes,
 };
 use crate::ids::{QueueId, SessionId};
 use crate::names::Name;
 
+mod binding;
 mod build;
 mod connection_counts;
+mod direct;
 mod disabled_patterns;
 mod effective_options;
 pub mod hash_and_random;
 pub mod headers;
-mod index_entries;
+mod indexes;
 mod link_parameters;
 pub mod object_limits;
 mod password_cache;
@@ -51,10 +52,10 @@ mod unreadable;
 mod vhost;
 mod web_sessions;
 
+pub use binding::{Binding, BindingArguments};
 pub use connection_counts::Open;
 use connection_counts::Usage;
 pub use effective_options::{PublishRules, explain};
-use index_entries::{ByKey, BySource, HashedName, QueueByName, SourceKey};
 pub use link_parameters::{LinkParameter, LinkParameters};
 pub use password_cache::PasswordCache;
 pub use policies::{Policies, Policy};
@@ -116,7 +117,9 @@ struct Dangling {
 /// What is found without a vhost's name.
 #[derive(Clone)]
 struct Indexes {
-    queues: OrdMap<QueueId, Arc<Queue>>,
+    queues: PackedSet<(QueueId, Arc<Queue>)>,
+    /// Recently decoded rows of queues, by their bytes. Most queues have one of a few rows.
+    queue_rows: OrdMap<Box<[u8]>, Arc<QueueRow>>,
     owned: OrdSet<(SessionId, QueueId)>,
     tombstones: OrdMap<QueueId, Tombstone>,
     dangling: OrdMap<RowKey, Dangling>,
@@ -138,9 +141,11 @@ pub struct Vhost {
     /// The topology's serial at the last change of anything in the vhost.
     serial: u64,
     exchanges: Map<Name, Arc<Exchange>>,
-    queues: OrdSet<QueueByName>,
-    by_destination: OrdSet<ByKey>,
-    by_source: OrdSet<BySource>,
+    /// In the order of the hashes of their names, which are compared without following a pointer.
+    queues: PackedSet<(u64, Arc<Queue>)>,
+    /// In the order of their row keys.
+    by_destination: PackedSet<Arc<Binding>>,
+    by_source: PackedSet<Arc<Binding>>,
     /// Auto-delete exchanges that have lost their last binding.
     unbound: OrdSet<Name>,
     policies: Arc<Policies>,
@@ -180,24 +185,9 @@ pub struct Queue {
     pub name: Name,
     pub store: Store,
     pub version: Version,
-    pub row: QueueRow,
+    pub row: Arc<QueueRow>,
     /// What publishers found out about it, see [`Vhost::intake`].
     known: AtomicU64,
-}
-
-/// A binding; all of it is its identity.
-#[derive(Debug)]
-pub struct Binding {
-    /// The row's key.
-    key: Bytes,
-    pub store: Store,
-    pub version: Version,
-    pub source: Name,
-    pub destination: Name,
-    pub destination_kind: DestinationKind,
-    pub routing_key: Name,
-    /// In canonical order.
-    pub arguments: FieldTable,
 }
 
 /// A user.
@@ -263,7 +253,8 @@ impl Topology {
             users: Map::with_hasher(seed),
             grants: Map::with_hasher(seed),
             indexes: Indexes {
-                queues: OrdMap::new(),
+                queues: PackedSet::default(),
+                queue_rows: OrdMap::new(),
                 owned: OrdSet::new(),
                 tombstones: OrdMap::new(),
                 dangling: OrdMap::new(),
@@ -485,17 +476,19 @@ impl Topology {
     /// The queue of that id, while it exists.
     #[must_use]
     pub fn queue(&self, id: QueueId) -> Option<&Arc<Queue>> {
-        self.indexes.queues.get(&id)
+        let found = self.indexes.queues.get(|it| it.0.cmp(&id));
+        found.map(|(_, queue)| queue)
     }
 
     /// The queues of all vhosts whose ids are this one or greater, ascending.
     pub fn queues_from(&self, first: QueueId) -> impl Iterator<Item = &Arc<Queue>> {
-        self.indexes.queues.range(first..).map(|(_, queue)| queue)
+        let queues = self.indexes.queues.iter_from(|it| it.0 < first);
+        queues.map(|(_, queue)| queue)
     }
 
     /// Every queue of every vhost, in no order.
     pub fn queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
-        self.indexes.queues.values()
+        self.indexes.queues.iter().map(|(_, queue)| queue)
     }
 
     /// The exclusive queues of a connection, in the order of their making.
@@ -637,17 +630,6 @@ impl Queue {
         Destination {
             shard: self.row.shard,
             queue: self.id(),
-        }
-    }
-}
-
-impl Binding {
-    /// The key of its row.
-    #[must_use]
-    pub fn row_key(&self) -> RowKey {
-        RowKey {
-            kind: crate::definitions::kind::BINDING,
-            key: self.key.clone(),
         }
     }
 }

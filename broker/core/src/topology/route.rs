@@ -283,11 +283,7 @@ impl Vhost {
             show(target);
         };
         match &exchange.table {
-            Table::Direct(keys) => message.for_each_key(|key| {
-                if let Some(links) = keys.get(key) {
-                    links.for_each(&mut show);
-                }
-            }),
+            Table::Direct(table) => message.for_each_key(|key| table.for_each(key, &mut show)),
             Table::Fanout(links) => links.for_each(show),
             Table::Topic(trie) => message.for_each_key(|key| trie.for_each(key, &mut show)),
             Table::Headers(table) => table.for_each(message.headers, show),

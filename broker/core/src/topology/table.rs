@@ -8,10 +8,11 @@ use std::sync::Arc;
 use imbl::OrdSet;
 use warren_cluster_core::rows::Version;
 
+use super::direct::DirectTable;
 use super::hash_and_random::BindingSelector;
 use super::headers::HeadersTable;
 use super::topic::Trie;
-use super::{Binding, Destination, Map, Seed};
+use super::{Binding, Destination, Seed};
 use crate::definitions::{ExchangeKind, ExchangeRow, Store};
 use crate::names::Name;
 
@@ -48,8 +49,7 @@ pub(super) enum Links {
 /// An exchange's bindings, arranged for its type.
 #[derive(Clone)]
 pub(super) enum Table {
-    /// By routing key.
-    Direct(Map<Name, Links>),
+    Direct(DirectTable),
     Fanout(Links),
     Topic(Trie),
     Headers(HeadersTable),
@@ -154,7 +154,7 @@ impl Links {
 impl Table {
     pub(super) fn new(row: &ExchangeRow, seed: Seed) -> Self {
         match row.routes_as() {
-            ExchangeKind::Direct | ExchangeKind::Delayed => Self::Direct(Map::with_hasher(seed)),
+            ExchangeKind::Direct | ExchangeKind::Delayed => Self::Direct(DirectTable::new(seed)),
             ExchangeKind::Fanout
             | ExchangeKind::RecentHistory
             | ExchangeKind::Deduplicating
@@ -171,12 +171,7 @@ impl Table {
     pub(super) fn insert(&mut self, binding: &Arc<Binding>, target: Target) {
         let link = Link::new(binding, target);
         match self {
-            Self::Direct(keys) => match keys.get_mut(&binding.routing_key) {
-                Some(links) => links.insert(link),
-                None => {
-                    keys.insert(binding.routing_key.clone(), Links::One(link));
-                }
-            },
+            Self::Direct(table) => table.insert(binding, link.target),
             Self::Fanout(links) => links.insert(link),
             Self::Topic(trie) => trie.insert(&binding.routing_key, link),
             Self::Headers(table) => table.insert(binding, link),
@@ -187,15 +182,7 @@ impl Table {
     pub(super) fn remove(&mut self, binding: &Binding, target: Target) {
         let link = Link::new(binding, target);
         match self {
-            Self::Direct(keys) => {
-                let Some(links) = keys.get_mut(&binding.routing_key) else {
-                    return;
-                };
-                links.remove(&link);
-                if links.is_empty() {
-                    keys.remove(&binding.routing_key);
-                }
-            }
+            Self::Direct(table) => table.remove(binding, &link.target),
             Self::Fanout(links) => links.remove(&link),
             Self::Topic(trie) => trie.remove(&binding.routing_key, &link),
             Self::Headers(table) => table.remove(&link),

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::rows::Change;
-use warren_protocol::table::FieldValue;
+use warren_protocol::table::{FieldTable, FieldValue};
 use warren_protocol::{Properties, ShortString};
 
 use super::*;
 use crate::definitions::{
-    BindingKey, ExchangeKey, ExchangeKind, Owner, QueueKey, QueueKind, VhostKey,
+    BindingKey, DestinationKind, ExchangeKey, ExchangeKind, Owner, QueueKey, QueueKind, VhostKey,
 };
 use crate::exception::Exception;
 

@@ -1,17 +1,21 @@
 //! Looks up the exchanges, queues and bindings of a vhost.
 
+use std::cmp::Ordering;
 use std::hash::BuildHasher;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use warren_cluster_core::rows::{RowKey, Version};
 
-use super::{
-    Binding, ByKey, BySource, Exchange, HashedName, LinkParameters, Policies, Queue, SourceKey,
-    Vhost,
-};
-use crate::definitions::{BindingKey, DestinationKind, Store, VhostLimits, VhostRow};
+use super::{Binding, Exchange, LinkParameters, Policies, Queue, Vhost};
+use crate::definitions::{BindingFields, DestinationKind, Store, VhostLimits, VhostRow};
 use crate::exception::Exception;
+
+/// The order of a vhost's queues.
+#[inline]
+pub(super) fn name_order(entry: &(u64, Arc<Queue>), hash: u64, name: &[u8]) -> Ordering {
+    let by_hash = entry.0.cmp(&hash);
+    by_hash.then_with(|| entry.1.name.as_bytes().cmp(name))
+}
 
 impl Vhost {
     #[must_use]
@@ -46,8 +50,8 @@ impl Vhost {
     #[inline]
     pub fn queue(&self, name: &[u8]) -> Option<&Arc<Queue>> {
         let hash = self.seed.hash_one(name);
-        let found = self.queues.get(&HashedName { hash, name });
-        found.map(|entry| &entry.queue)
+        let found = self.queues.get(|it| name_order(it, hash, name));
+        found.map(|(_, queue)| queue)
     }
 
     /// The exchange, or 404 in RabbitMQ's words.
@@ -75,7 +79,7 @@ impl Vhost {
 
     /// In no order.
     pub fn queues(&self) -> impl ExactSizeIterator<Item = &Arc<Queue>> {
-        self.queues.iter().map(|entry| &entry.queue)
+        self.queues.iter().map(|(_, queue)| queue)
     }
 
     /// Whether copies of its messages go to `amq.rabbitmq.trace`.
@@ -115,7 +119,7 @@ impl Vhost {
     /// Every binding that has a row, those to one destination side by side. The default exchange
     /// has none: every queue is bound to it by its name.
     pub fn bindings(&self) -> impl Iterator<Item = &Arc<Binding>> {
-        self.by_destination.iter().map(|ByKey(binding)| binding)
+        self.by_destination.iter()
     }
 
     /// Auto-delete exchanges that have lost their last binding, and are to go.
@@ -131,13 +135,8 @@ impl Vhost {
 
     /// The bindings that lead from an exchange, whether or not it exists.
     pub fn bindings_of_source(&self, source: &[u8]) -> impl Iterator<Item = &Arc<Binding>> {
-        let first = |store, version| SourceKey {
-            source,
-            store,
-            version: Version(version),
-        };
-        let range = first(Store::Replicated, 0)..=first(Store::Local, u64::MAX);
-        self.by_source.range(range).map(|BySource(binding)| binding)
+        let bindings = self.by_source.iter_from(|it| *it.source < *source);
+        bindings.take_while(move |it| *it.source == *source)
     }
 
     /// The bindings that lead to a queue or an exchange, whether or not it exists.
@@ -146,11 +145,16 @@ impl Vhost {
         kind: DestinationKind,
         name: &[u8],
     ) -> impl Iterator<Item = &Arc<Binding>> {
-        let prefix = BindingKey::destination_prefix(&self.name, kind, name);
-        let from: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(&prefix), Bound::Unbounded);
-        let rows = self.by_destination.range::<_, [u8]>(from);
-        rows.map(|ByKey(binding)| binding)
-            .take_while(move |binding| binding.key.starts_with(&prefix))
+        let first = BindingFields {
+            destination_kind: kind,
+            destination: name,
+            source: &[],
+            routing_key: &[],
+            arguments: &[],
+        };
+        self.by_destination
+            .iter_from(|it| it.fields().order(&first).is_lt())
+            .take_while(move |it| it.destination_kind == kind && *it.destination == *name)
     }
 
     /// Whether a binding is what files and backups have: both ends stay when nodes go.
@@ -175,9 +179,8 @@ impl Vhost {
     /// The binding that this key names.
     #[must_use]
     pub fn binding(&self, key: &RowKey) -> Option<&Arc<Binding>> {
-        let at: (Bound<&[u8]>, Bound<&[u8]>) =
-            (Bound::Included(&key.key), Bound::Included(&key.key));
-        let mut found = self.by_destination.range::<_, [u8]>(at);
-        found.next().map(|ByKey(binding)| binding)
+        let (vhost, fields) = BindingFields::decode(&key.key).ok()?;
+        let found = self.by_destination.get(|it| it.fields().order(&fields));
+        found.filter(|_| vhost == &*self.name)
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct Spec {
 pub(crate) enum Job {
     Shovel(Arc<Shovel>, Version),
     Exchange(Arc<Upstream>, ExchangeRow),
-    Queue(Arc<Upstream>, QueueId, QueueRow),
+    Queue(Arc<Upstream>, QueueId, Arc<QueueRow>),
 }
 
 /// All links by their ids.

@@ -5,7 +5,6 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::stored_row::StoredRow;
 use super::{Change, Precondition, Row, RowKey, Transaction, Version, Write};
 use crate::batch::Batch;
 use crate::machine::Malformed;
@@ -210,12 +209,10 @@ impl Transaction {
 }
 
 /// Appends a row of a checkpoint.
-pub(super) fn put_row(out: &mut impl BufMut, row: &StoredRow) {
-    let (kind, key) = row.named();
-    out.put_u8(kind);
-    put_bytes(out, key);
-    out.put_u64_le(row.version().0);
-    put_bytes(out, row.value());
+pub(super) fn put_row(out: &mut impl BufMut, row: &RowKey, version: Version, value: &[u8]) {
+    put_row_key(out, row);
+    out.put_u64_le(version.0);
+    put_bytes(out, value);
 }
 
 /// Reads what [`put_row`] wrote.

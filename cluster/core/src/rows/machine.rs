@@ -4,13 +4,12 @@
 //! over a snapshot of the persistent map and never sees later writes.
 
 use std::convert::Infallible;
-use std::ops::{Bound, RangeInclusive};
+use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes};
-use imbl::OrdSet;
 
 use super::codec::{self, Reader, VERSION};
-use super::stored_row::StoredRow;
+use super::table::RowTable;
 use super::{Change, Committed, Precondition, Row, RowKey, Transaction, Version, Write};
 use crate::ids::{BodyLocation, Instant, NodeId, Term};
 use crate::machine::{
@@ -26,7 +25,7 @@ const ROWS: u8 = 2;
 /// The state of a rows shard.
 #[derive(Clone, Debug, Default)]
 pub struct Rows {
-    rows: OrdSet<StoredRow>,
+    rows: RowTable,
     last: Version,
     /// What came of the transaction applied last, until it is taken.
     committed: Option<Committed>,
@@ -37,7 +36,7 @@ pub struct Rows {
 /// The rows as they were when a checkpoint began, and the last one that is written.
 #[derive(Clone, Debug)]
 struct Snapshot {
-    rows: OrdSet<StoredRow>,
+    rows: RowTable,
     written: Option<RowKey>,
 }
 
@@ -52,7 +51,7 @@ impl Rows {
     }
 
     /// The rows of this moment; cheap.
-    pub(crate) fn snapshot(&self) -> OrdSet<StoredRow> {
+    pub(crate) fn snapshot(&self) -> RowTable {
         self.rows.clone()
     }
 
@@ -70,23 +69,26 @@ impl Rows {
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        self.len() == 0
     }
 
     /// The row `key`, if it exists; a copy.
     #[must_use]
     pub fn row(&self, key: &RowKey) -> Option<Row> {
-        self.rows.get(key).map(StoredRow::row)
+        self.rows.get(key).map(|row| Row {
+            value: Bytes::copy_from_slice(row.value),
+            version: row.version,
+        })
     }
 
     fn version_of(&self, key: &RowKey) -> Option<Version> {
-        self.rows.get(key).map(StoredRow::version)
+        self.rows.get(key).map(|row| row.version)
     }
 
     /// All rows as changes, in the order of their keys: what a watcher starts with.
     #[must_use]
     pub fn all(&self) -> Vec<Change> {
-        self.rows.iter().map(StoredRow::change).collect()
+        self.rows.changes()
     }
 
     /// What came of the transaction applied last; only once.
@@ -98,8 +100,8 @@ impl Rows {
     fn conflict(&self, transaction: &Transaction) -> Option<Committed> {
         let broken = |precondition: &Precondition| {
             let (row, holds) = match precondition {
-                Precondition::Absent(row) => (row, !self.rows.contains(row)),
-                Precondition::Present(row) => (row, self.rows.contains(row)),
+                Precondition::Absent(row) => (row, self.version_of(row).is_none()),
+                Precondition::Present(row) => (row, self.version_of(row).is_some()),
                 Precondition::Unchanged(row, version) => {
                     (row, self.version_of(row) == Some(*version))
                 }
@@ -129,13 +131,15 @@ impl Rows {
         let version = self.last;
         match write {
             Write::Put { row, value } => {
-                let kept = StoredRow::new(row, value, version);
-                let change = kept.change();
-                self.rows.insert(kept);
-                Some(change)
+                self.rows.set(row, Some(value), version);
+                Some(Change {
+                    row: copied_key(row),
+                    value: Some(Bytes::copy_from_slice(value)),
+                    version,
+                })
             }
             Write::Delete { row } => {
-                self.rows.remove(row);
+                self.rows.set(row, None, version);
                 Some(Change {
                     row: copied_key(row),
                     value: None,
@@ -246,8 +250,7 @@ impl Machine for Rows {
             ROWS => {
                 for _ in 0..reader.u32()? {
                     let (key, row) = codec::row(&mut reader)?;
-                    self.rows
-                        .insert(StoredRow::new(&key, &row.value, row.version));
+                    self.rows.set(&key, Some(&row.value), row.version);
                 }
             }
             _ => return Err(reader.malformed("unknown chunk")),
@@ -256,7 +259,7 @@ impl Machine for Rows {
     }
 
     fn restored(&mut self) -> Result<(), Malformed> {
-        let newest = self.rows.iter().map(StoredRow::version).max();
+        let newest = self.rows.after(None).map(|row| row.version).max();
         let whole = self.restoring == Some(self.rows.len() as u64);
         if !whole || newest > Some(self.last) {
             return Err(Malformed {
@@ -279,22 +282,18 @@ impl Machine for Rows {
 impl Snapshot {
     /// Writes the next chunk; false when there is no row left.
     fn chunk(&mut self, out: &mut dyn CheckpointWriter) -> bool {
-        let from = self
-            .written
-            .as_ref()
-            .map_or(Bound::Unbounded, Bound::Excluded);
         let mut rows = Vec::new();
         let mut count: u32 = 0;
         let mut last = None;
-        for row in self.rows.range::<_, RowKey>((from, Bound::Unbounded)) {
-            codec::put_row(&mut rows, row);
+        for row in self.rows.after(self.written.as_ref()) {
+            rows.extend_from_slice(row.encoded);
             count += 1;
             last = Some(row);
             if rows.len() >= CHUNK_BYTES {
                 break;
             }
         }
-        let Some(last) = last.map(StoredRow::row_key) else {
+        let Some(last) = last.map(|row| row.row_key()) else {
             return false;
         };
         let mut chunk = Vec::with_capacity(6 + rows.len());

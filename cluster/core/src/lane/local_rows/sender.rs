@@ -10,15 +10,13 @@
 //! value (u32 length).
 
 use std::collections::VecDeque;
-use std::ops::Bound;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use imbl::OrdSet;
 
 use crate::ids::{Incarnation, Instant, Seq};
 use crate::peer_message::{PeerMessage, RowChunk};
 use crate::replica::Sender;
-use crate::rows::stored_row::StoredRow;
+use crate::rows::table::RowTable;
 use crate::rows::{Change, RowKey, Rows, Version, codec};
 
 /// The piece begins with the first of all rows.
@@ -53,7 +51,7 @@ pub(crate) struct RowSender {
 /// All rows of a moment, and how many of them were sent.
 #[derive(Debug)]
 struct Walk {
-    rows: OrdSet<StoredRow>,
+    rows: RowTable,
     version: Version,
     begun: bool,
     after: Option<RowKey>,
@@ -194,24 +192,20 @@ impl Walk {
 
     /// The next rows, and whether they are the last.
     fn next_piece(&mut self) -> (Bytes, bool) {
-        let from = self
-            .after
-            .as_ref()
-            .map_or(Bound::Unbounded, Bound::Excluded);
         let mut out = BytesMut::with_capacity(FEW_BYTES);
         let mut last = None;
         let mut ended = true;
-        for row in self.rows.range::<_, RowKey>((from, Bound::Unbounded)) {
+        for row in self.rows.after(self.after.as_ref()) {
             if out.len() >= PIECE_BYTES {
                 ended = false;
                 break;
             }
-            codec::put_change(&mut out, &row.change());
+            codec::put_change(&mut out, &row.change(Bytes::copy_from_slice));
             last = Some(row);
         }
         let flags = u8::from(!self.begun) * BEGINS + u8::from(ended) * WHOLE;
         self.begun = true;
-        self.after = last.map(StoredRow::row_key).or_else(|| self.after.take());
+        self.after = last.map(|row| row.row_key()).or_else(|| self.after.take());
         (piece(flags, self.version, &out), ended)
     }
 }

@@ -1,0 +1,134 @@
+//! Maintains the indexes that span all vhosts: queues by id and by owner, and dangling rows.
+
+use std::sync::Arc;
+
+use warren_cluster_core::rows::{RowKey, Version};
+
+use super::build::Step;
+use super::{Binding, Dangling, Indexes, Queue, Vhost};
+use crate::definitions::{ExchangeKey, PolicyKey, QueueRow, RowError, Store, Tombstone, kind};
+
+/// A row includes its shard, so this covers 64 sets of arguments in the default 64 shards.
+const SHARED_ROWS_MAX: usize = 4096;
+const SHARED_ROW_BYTES_MAX: usize = 512;
+
+impl Indexes {
+    /// Decodes a queue's row, or shares the row of an earlier queue that has the same bytes.
+    pub(super) fn queue_row(&mut self, value: &[u8]) -> Result<Arc<QueueRow>, RowError> {
+        if let Some(row) = self.queue_rows.get(value) {
+            return Ok(Arc::clone(row));
+        }
+        let row = Arc::new(QueueRow::decode(value)?);
+        let is_unique = row.is_exclusive() || row.created.is_some();
+        if !is_unique && value.len() <= SHARED_ROW_BYTES_MAX {
+            if self.queue_rows.len() >= SHARED_ROWS_MAX {
+                self.queue_rows.clear();
+            }
+            self.queue_rows.insert(value.into(), Arc::clone(&row));
+        }
+        Ok(row)
+    }
+
+    pub(super) fn add_queue(&mut self, queue: &Arc<Queue>) {
+        self.queues
+            .insert((queue.id(), Arc::clone(queue)), |a, b| a.0.cmp(&b.0));
+        if let Some(owner) = &queue.row.owner {
+            self.owned.insert((owner.session, queue.id()));
+        }
+    }
+
+    pub(super) fn remove_queue(&mut self, queue: &Queue) {
+        let id = queue.id();
+        self.queues.remove(|it| it.0.cmp(&id));
+        if let Some(owner) = &queue.row.owner {
+            self.owned.remove(&(owner.session, queue.id()));
+        }
+    }
+
+    /// A row of a vhost that is not there.
+    pub(super) fn dangle(&mut self, row: &RowKey, step: &Step<'_>) {
+        let early = match step.store {
+            Store::Local => step.change.value.clone(),
+            // It comes after its vhost: that is gone.
+            Store::Replicated => None,
+        };
+        let value = step.change.value.as_deref();
+        let value = value.filter(|_| row.kind == kind::QUEUE);
+        let queue = value.and_then(|value| QueueRow::decode(value).ok());
+        let queue = queue.map(|queue| Tombstone {
+            queue: queue.id(step.store, step.change.version),
+            shard: queue.shard,
+        });
+        let it = Dangling {
+            store: step.store,
+            version: step.change.version,
+            early,
+            queue,
+        };
+        self.dangling.insert(row.clone(), it);
+    }
+
+    /// A row that is kept where its other end or its vhost was, or went with that.
+    fn dangle_known(
+        &mut self,
+        row: RowKey,
+        store: Store,
+        version: Version,
+        queue: Option<Tombstone>,
+    ) {
+        let it = Dangling {
+            store,
+            version,
+            early: None,
+            queue,
+        };
+        self.dangling.insert(row, it);
+    }
+
+    pub(super) fn dangle_binding(&mut self, binding: &Binding) {
+        self.dangle_known(binding.row_key(), binding.store, binding.version, None);
+    }
+
+    /// The row means something now, or is gone.
+    pub(super) fn settle(&mut self, row: &RowKey, store: Store) {
+        if self.dangling.is_empty() {
+            return;
+        }
+        if self.dangling.get(row).is_some_and(|it| it.store == store) {
+            self.dangling.remove(row);
+        }
+    }
+
+    /// Lists what is left in a vhost whose row is gone: its rows are dangling now.
+    pub(super) fn forget_vhost(&mut self, vhost: &Vhost) {
+        for queue in vhost.queues() {
+            self.remove_queue(queue);
+            let tombstone = Some(queue.tombstone());
+            self.dangle_known(queue.row_key(), queue.store, queue.version, tombstone);
+        }
+        for exchange in vhost.exchanges.values() {
+            if exchange.is_predeclared() {
+                continue;
+            }
+            let key = ExchangeKey {
+                vhost: &vhost.name,
+                name: &exchange.name,
+            };
+            self.dangle_known(key.encode(), exchange.store, exchange.version, None);
+        }
+        for binding in vhost.bindings() {
+            self.dangle_binding(binding);
+        }
+        for policy in vhost.policies.iter() {
+            let key = PolicyKey {
+                vhost: &vhost.name,
+                kind: policy.kind,
+                name: &policy.name,
+            };
+            self.dangle_known(key.encode(), Store::Replicated, policy.version, None);
+        }
+        for it in vhost.link_parameters.iter() {
+            self.dangle_known(it.row_key(&vhost.name), Store::Replicated, it.version, None);
+        }
+    }
+}
