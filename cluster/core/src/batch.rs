@@ -126,6 +126,11 @@ impl Batch {
         self.commands += other.commands;
     }
 
+    /// Makes room for this many more bytes of commands.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
+    }
+
     /// It has an entry, and so an outcome, of its own.
     pub fn stay_alone(&mut self) {
         self.alone = true;

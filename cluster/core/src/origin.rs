@@ -216,6 +216,9 @@ impl<T: Copy> Origin<T> {
             let fits = batch.len() + next.len() <= MERGED_BYTES_MAX;
             merges && fits && !next.stays_alone()
         }) {
+            if tickets.more.is_empty() {
+                batch.reserve(self.waiting_bytes.min(MERGED_BYTES_MAX - batch.len()));
+            }
             self.waiting_bytes -= next.len() + HEADER_BYTES;
             self.bytes -= HEADER_BYTES;
             batch.append(&next);

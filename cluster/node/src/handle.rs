@@ -55,8 +55,11 @@ pub struct Status {
     pub disk: lane::DiskStatus,
 }
 
+/// A larger batch is logged immediately, while it is still in the CPU cache.
+const DEFERRED_BYTES_MAX: usize = 32 << 10;
+
 /// How many shards a node leads.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LeaderCounts {
     pub shards: u32,
     /// Their replicas that are connected and caught up.
@@ -200,14 +203,24 @@ where
     M::Effect: Send,
     T: Copy + Send + 'static,
 {
-    /// Hands inputs over, in order, and steps the lane in this thread when it is idle. Never
-    /// waits for a disk. Must not be called from [`Sink::outputs`].
+    /// Hands inputs over, in order, and steps the lane in this thread when it is idle. Small
+    /// batches for the log share a later step. Never waits for a disk. Must not be called from
+    /// [`Sink::outputs`].
     pub fn submit(&self, inputs: &mut Vec<Input<M::Input, T>>) {
         if inputs.is_empty() {
             return;
         }
+        let can_wait = inputs.iter().all(|input| match input {
+            Input::Propose { shard, batch, .. } => {
+                !shard.is_unlogged() && batch.len() < DEFERRED_BYTES_MAX
+            }
+            _ => false,
+        });
         self.shared().inbox().extend(inputs.drain(..));
-        self.shared().step_in_place();
+        match can_wait {
+            true => self.shared().step_soon(),
+            false => self.shared().step_in_place(),
+        }
     }
 
     /// How many inputs wait for their turn: what back-pressure looks at.

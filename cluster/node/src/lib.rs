@@ -13,6 +13,7 @@ mod clock;
 pub mod cluster;
 mod cluster_mismatch;
 mod connection_limit;
+mod deferred_step;
 mod disk;
 mod erasure;
 mod error;

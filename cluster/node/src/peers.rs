@@ -199,6 +199,7 @@ where
     T: Copy + Send + 'static,
 {
     pub(crate) fn new(shared: &Arc<Shared<M, T>>) -> Self {
+        shared.start_deferred_steps();
         Self {
             shared: Arc::downgrade(shared),
             intake: Arc::clone(&shared.peers.intake),
@@ -240,7 +241,7 @@ where
     M::Effect: Send,
     T: Copy + Send + 'static,
 {
-    fn message(&self, from: NodeId, _class: TrafficClass, bytes: Bytes) {
+    fn message(&self, from: NodeId, class: TrafficClass, bytes: Bytes) {
         let (length, envelope) = (bytes.len(), bytes);
         let patient = is_patient(&envelope);
         let Some(shared) = self.shared.upgrade() else {
@@ -250,8 +251,10 @@ where
         let input = Input::Received { from, envelope, at };
         self.leave(&shared, input, length);
         // A lane that has peers ticks: no wake-up is worth the moment that it comes earlier.
-        if !patient {
-            shared.step_in_place();
+        match class {
+            _ if patient => {}
+            TrafficClass::Control => shared.step_in_place(),
+            TrafficClass::Data | TrafficClass::Effects => shared.step_soon(),
         }
     }
 

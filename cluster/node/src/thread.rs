@@ -19,6 +19,7 @@ use warren_cluster_core::log::disk::{Completion, Op};
 use warren_cluster_core::machine::Machine;
 
 use crate::clock::{Clock, Sleeps, wall_ahead};
+use crate::deferred_step::DeferredStep;
 use crate::disk::{Disk, Files};
 use crate::fatal::fail;
 use crate::free_space::FreeSpaceMonitor;
@@ -45,6 +46,7 @@ pub(crate) struct Shared<M: Machine, T> {
     pub(crate) node: NodeId,
     pub(crate) shards: u32,
     driver: Mutex<Driver<M, T>>,
+    deferred: DeferredStep,
     files: Arc<Files>,
     /// The lane's own thread, and until when it sleeps (microseconds of the clock).
     thread: OnceLock<Thread>,
@@ -128,6 +130,7 @@ where
                 led: false,
                 took_all: true,
             }),
+            deferred: DeferredStep::default(),
             files,
             thread: OnceLock::new(),
             sleeps_until: AtomicU64::new(0),
@@ -163,6 +166,20 @@ where
 
     pub(crate) fn inbox(&self) -> MutexGuard<'_, VecDeque<Input<M::Input, T>>> {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Enables [`Self::step_soon`]. Must be called on the runtime.
+    pub(crate) fn start_deferred_steps(self: &Arc<Self>) {
+        let weak = Arc::downgrade(self);
+        let step = move || weak.upgrade().inspect(|it| it.step_in_place()).is_some();
+        self.deferred.start(step);
+    }
+
+    /// Steps the lane after the other ready tasks of the runtime have run.
+    pub(crate) fn step_soon(&self) {
+        if !self.deferred.request() {
+            self.step_in_place();
+        }
     }
 
     /// Steps the lane in this thread if nobody else does.

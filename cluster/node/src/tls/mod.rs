@@ -110,7 +110,13 @@ impl std::fmt::Debug for Fingerprint {
 
 /// ring, handed to every configuration: no process-wide default is relied on.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let mut provider = rustls::crypto::ring::default_provider();
+    // Encryption is the largest cost of replication, and AES-128 needs 10 rounds instead of 14.
+    let fastest = rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
+    provider
+        .cipher_suites
+        .sort_by_key(|it| it.suite() != fastest);
+    Arc::new(provider)
 }
 
 /// Random bytes for ids and secrets.

@@ -32,6 +32,8 @@ pub(crate) const PUBLISH: (u16, u16) = (60, 40);
 
 /// Room for a body is taken in steps, whatever its header announces.
 const BODY_STEP_BYTES: usize = 64 * 1024;
+/// A step is this multiple of the received bytes, because each step copies them.
+const BODY_GROWTH: usize = 8;
 
 /// A publish of which some frames have not come.
 #[derive(Debug)]
@@ -238,7 +240,7 @@ impl Channel {
         conn.buffered.content_bytes = bytes;
         conn.count_unfinished();
         if body.bytes.capacity() - body.bytes.len() < piece.len() {
-            let step = body.bytes.len().max(BODY_STEP_BYTES).max(piece.len());
+            let step = ((body.bytes.len() + piece.len()) * BODY_GROWTH).max(BODY_STEP_BYTES);
             body.bytes.reserve(step.min(body.size - body.bytes.len()));
         }
         body.bytes.extend_from_slice(piece);

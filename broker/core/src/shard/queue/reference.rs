@@ -122,15 +122,17 @@ impl MessageRef {
 
     /// What replicas compare, and the place behind it.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.offset().to_le_bytes());
-        out.extend_from_slice(&self.delivery_count.to_le_bytes());
-        out.extend_from_slice(&self.len.to_le_bytes());
-        out.extend_from_slice(&self.expiry_millis().to_le_bytes());
-        out.push(self.band);
-        out.push(self.flags & !HEAD_IN_FLAGS);
-        out.extend_from_slice(&self.head().to_le_bytes());
-        out.extend_from_slice(&self.place.segment.0.to_le_bytes());
-        out.extend_from_slice(&self.place.offset.to_le_bytes());
+        // One append, because a checkpoint of a backlog does this for every message.
+        let mut bytes = [0; ENCODED_BYTES];
+        bytes[..2].copy_from_slice(&self.offset().to_le_bytes());
+        bytes[2..4].copy_from_slice(&self.delivery_count.to_le_bytes());
+        bytes[4..8].copy_from_slice(&self.len.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.expiry_millis().to_le_bytes());
+        (bytes[16], bytes[17]) = (self.band, self.flags & !HEAD_IN_FLAGS);
+        bytes[18..20].copy_from_slice(&self.head().to_le_bytes());
+        bytes[20..24].copy_from_slice(&self.place.segment.0.to_le_bytes());
+        bytes[24..].copy_from_slice(&self.place.offset.to_le_bytes());
+        out.extend_from_slice(&bytes);
     }
 
     /// Reads [`MessageRef::encode`]'s bytes; `None` when a field is out of its range.
