@@ -75,6 +75,7 @@ cargo xtask TASK
       --connections N   of `tls`, how many connections are idle
       --messages N      of `backups`, `shovel` and `workloads`, the size of the backlog
       --baseline FILE   of `workloads`, an earlier `warren` to compare with
+      --chart FILE      of `workloads`, where to write an SVG chart
       --other URI       of `workloads`, a running broker to compare with
       --nodes N,N..     of `scale-out`, the cluster sizes
       --quota PERCENT   of `scale-out`, each node's share of one core (default 12)

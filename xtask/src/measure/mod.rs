@@ -8,6 +8,7 @@ mod awake;
 mod backups;
 mod brokers;
 mod capacity;
+mod chart;
 mod checked_load;
 mod connections;
 mod contents;
@@ -142,7 +143,7 @@ const MEASUREMENTS: &[Measurement] = &[
     ),
     (
         "workloads",
-        "five checked workloads, compared with RabbitMQ and with an earlier Warren",
+        "checked workloads of queues and streams, compared with RabbitMQ and an earlier Warren",
         workloads::run,
     ),
 ];
