@@ -109,7 +109,6 @@ pub(super) fn job(job: backup::jobs::Job) -> proto::BackupJob {
         done: job.counts.done,
         skipped: job.counts.skipped,
         expired: job.counts.expired,
-        omitted_streams: job.counts.omitted_streams,
         bytes: job.counts.bytes,
         faults: job.faults,
         error: job.error.unwrap_or_default(),

@@ -132,6 +132,14 @@ pub struct Context<'a, E> {
     pub checkpoint: Option<&'a mut dyn CheckpointWriter>,
 }
 
+/// The non-voting replicas that a shard is to have in addition, so that more nodes can serve reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ReadReplicas {
+    pub count: u16,
+    /// There must also be at least as many as there are zones.
+    pub per_zone: bool,
+}
+
 /// A checkpoint chunk or command that cannot be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{what} at byte {at}: {cause}")]

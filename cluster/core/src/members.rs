@@ -23,6 +23,7 @@ use bytes::Bytes;
 use crate::ids::{NodeId, ReplicaId, ShardId, Time};
 use crate::rows::{Change, RowKey, Version};
 
+pub use crate::machine::ReadReplicas;
 pub use directory::{Admission, Directory, Founding, Wanted};
 
 /// The version from which on every node keeps the authority's key itself, and no row has it.
@@ -59,6 +60,8 @@ pub(crate) mod kind {
     pub(crate) const REPLICAS: u8 = 245;
     /// Passed over by programs of version 1.
     pub(crate) const ADMIN: u8 = 246;
+    /// Since cluster version 3.
+    pub(crate) const READ_REPLICAS: u8 = 247;
 }
 
 const _: () = assert!(kind::CLUSTER >= KINDS_FIRST, "no kind of a user's");

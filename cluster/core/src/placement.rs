@@ -7,7 +7,8 @@
 //!
 //! Goals, in order of priority:
 //! 1. Each shard has the configured number of replicas and an odd number of voters. Every node has
-//!    the definitions. A two-node cluster has one voter and one learner.
+//!    the definitions. A two-node cluster has one voter and one learner. Read replicas are further
+//!    learners.
 //! 2. Replicas leave nodes that are removed, or down for longer than a delay, as soon as another
 //!    node can take them.
 //! 3. A shard's replicas span as many zones as possible.
@@ -37,12 +38,13 @@ mod target;
 mod tests;
 mod view;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::consensus::Members;
 use crate::ids::{Index, NodeId, ReplicaId, ShardId, Time};
 use crate::lane::DiskStatus;
-use crate::members::Wanted;
+use crate::members::{ReadReplicas, Wanted};
 pub use problems::{Problem, problems};
 pub use risk::{needs_node, nodes_of_zone, quorum_risk, would_break};
 pub use view::{Known, cluster, gone};
@@ -101,6 +103,7 @@ pub struct Shard {
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub shards: Vec<Shard>,
+    pub read_replicas: BTreeMap<ShardId, ReadReplicas>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

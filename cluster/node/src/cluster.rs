@@ -562,6 +562,17 @@ impl Cluster {
         self.registrar.directory.clone()
     }
 
+    /// Proposes these read replicas for all shards. Returns false if the rows already match.
+    pub fn request_read_replicas(
+        &self,
+        wanted: &BTreeMap<ShardId, warren_cluster_core::members::ReadReplicas>,
+    ) -> bool {
+        let transaction = self.directory().put_read_replicas(wanted);
+        transaction
+            .map(|it| self.registrar.lane.transact(it))
+            .is_some()
+    }
+
     /// The shards that this node leads.
     #[must_use]
     pub fn led(&self) -> Vec<ShardStatus> {

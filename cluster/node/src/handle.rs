@@ -72,6 +72,8 @@ pub struct LeaderCounts {
     pub blocked: u32,
     /// Bytes that this node's own replicas are known to lack.
     pub catch_up_bytes: u64,
+    /// The committed entries that each read replica of the led shards lacks.
+    pub read_replica_lags: Vec<(ShardId, NodeId, u64)>,
 }
 
 /// A running node. Cheap to clone; the node stops when the last handle is gone, without writing
@@ -292,6 +294,17 @@ where
             let row = directory.replicas.get(&status.shard);
             let settled = row.is_none_or(|row| is_settled(&row.value, &status));
             leads.unsettled += u32::from(!settled || lagging > 0);
+            let row = row.filter(|_| directory.read_replicas.contains_key(&status.shard));
+            for learner in row.iter().flat_map(|row| &row.value.learners) {
+                let matched = status.matched.iter().find(|it| it.0 == *learner);
+                let lag = status
+                    .committed
+                    .0
+                    .saturating_sub(matched.map_or(0, |it| it.1.0));
+                leads
+                    .read_replica_lags
+                    .push((status.shard, learner.node(), lag));
+            }
         }
         leads
     }

@@ -125,13 +125,13 @@ const BY_THE_QUEUE: &[&str] = &[
     "firehose",
     "vhost_limits",
     "user_limits",
-    "stream_offsets",
-    "stream_filters",
-    "stream_prefetch",
     "stream_refusals",
     "stream_dead_letters",
     "stream_stored_offsets",
 ];
+
+/// Checks of streams whose arguments each client encodes differently.
+const STREAMS: &[&str] = &["stream_offsets", "stream_filters", "stream_prefetch"];
 
 /// Programs of frameworks with the settings that they come with.
 const FRAMEWORKS: &[&str] = &[
@@ -279,9 +279,11 @@ pub(crate) fn checks_of(client: &str) -> Vec<&'static str> {
     }
     let cannot = |check: &str| CANNOT.contains(&(client, check));
     let by_the_queue = if client == "pika" { BY_THE_QUEUE } else { &[] };
+    let has_streams = ["pika", "lapin", "java"].contains(&client);
     CHECKS
         .iter()
         .chain(by_the_queue)
+        .chain(if has_streams { STREAMS } else { &[] })
         .copied()
         .filter(|check| !cannot(check))
         .collect()

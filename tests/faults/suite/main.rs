@@ -50,6 +50,7 @@ mod s3;
 mod secrets;
 mod seed;
 mod statistics;
+mod streams;
 mod sync_order;
 mod system;
 mod telemetry;
@@ -271,6 +272,9 @@ const TESTS: &[(&str, Test)] = tests![
     tls_shovels::tls_shovel_verifies_its_peer_and_logs_in_with_a_certificate,
     cluster::cluster_shovel_loses_nothing_when_its_node_is_killed,
     cluster::cluster_stream_has_no_gaps_after_kills_catch_up_and_corruption,
+    streams::stream_policy_adds_and_removes_a_read_replica,
+    streams::stream_is_restored_with_its_offsets_from_an_incremental_backup,
+    streams::stream_is_migrated_once_although_the_new_cluster_is_killed,
     migration::migration_keeps_order_and_routing_keys_and_can_be_reversed,
     federation::federation_in_both_directions_delivers_each_message_once,
     federation::federation_follows_bindings_over_two_hops_and_cleans_up,
@@ -288,6 +292,7 @@ const SERIAL: &[(&str, Test)] = tests![
 /// Tests that `cargo xtask ci-long` runs instead of the gate. The filter `[long]` selects them.
 const LONG: &[(&str, Test)] = tests![
     cluster::cluster_stream_has_no_gaps_after_kills_catch_up_and_corruption,
+    streams::stream_policy_adds_and_removes_a_read_replica,
     released::rolling_upgrade_from_ace249d,
     rabbitmq::shovels_and_federation_work_in_both_directions_with_rabbitmq,
     migration::migration_under_load_survives_a_killed_node_with_rabbitmq,

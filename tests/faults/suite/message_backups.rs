@@ -34,7 +34,7 @@ fn node(context: &Context, name: &str, backups: &Folder) -> Result<Node> {
     Ok(node)
 }
 
-fn cluster(
+pub(crate) fn cluster(
     context: &Context,
     name: &str,
     size: usize,

@@ -72,6 +72,9 @@ pub fn run_with_streams(seed: u64, steps: u64, trace: Trace) -> Report {
     let mut cluster = Cluster::new(seed, trace);
     cluster.form();
     cluster.streams = Some(Streams::new(seed));
+    if seed.is_multiple_of(3) {
+        cluster.operator.push(operator::Task::ReadReplicas);
+    }
     cluster.go(steps);
     cluster.report()
 }

@@ -19,7 +19,7 @@ warren-sim [--cluster] [--streams] [--seed S | --seeds N] [--start S] [--steps K
 
   --cluster   whole clusters instead of one node
   --streams   whole clusters whose clients also use streams
---seed S    run this seed
+  --seed S    run this seed
   --seeds N   run N seeds (20), from --start on (1)
   --steps K   steps of a run before it heals (20000; of a cluster 8000)
   --first     stop at the first seed that fails

@@ -183,7 +183,7 @@ pub(crate) fn long() -> Result<()> {
             Step::new("other platforms", own(&["platforms"])),
             fuzz(LONG_FUZZ_MILLIS),
         ];
-        let streams = sim::seeds(&workspace, PROFILE, LONG_SEEDS / 4).arg("--streams");
+        let streams = sim::seeds(&workspace, PROFILE, LONG_SEEDS).arg("--streams");
         let mut simulations = Vec::from(simulations(&workspace, LONG_SEEDS));
         simulations.push(Step::new("simulator of streams", streams));
         runner.stage(&foreground, &simulations)

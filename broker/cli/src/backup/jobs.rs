@@ -56,10 +56,6 @@ pub(super) async fn run(
         progress.set(done, total);
     }
     progress.finish();
-    if job.omitted_streams > 0 {
-        let count = job.omitted_streams;
-        eprintln!("warning: the backup lacks the messages of streams ({count} in all)");
-    }
     if !job.error.is_empty() {
         job.faults
             .iter()
@@ -115,7 +111,6 @@ pub(super) fn as_json(job: &proto::BackupJob) -> Value {
         "done": job.done,
         "skipped": job.skipped,
         "expired": job.expired,
-        "omitted_streams": job.omitted_streams,
         "bytes": job.bytes,
         "faults": job.faults,
         "error": job.error,

@@ -133,8 +133,8 @@ fn notes(facts: &Facts) -> Vec<String> {
         ),
         (
             facts.queues.len() - queues,
-            "queues are temporary, streams or internal, and are not moved; switch the clients \
-             that share such a queue together",
+            "queues are temporary, streams or internal, and are not moved by default; switch the \
+             clients that share such a queue together",
         ),
         (
             facts.delayed_messages as usize,

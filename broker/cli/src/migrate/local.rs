@@ -12,7 +12,9 @@ use crate::client::{ANSWER_BYTES_MAX, Connection, refused};
 use crate::{link, output};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_client::ClusterClient;
+use warren_api::admin_v1::queues_client::QueuesClient;
 use warren_api::admin_v1::vhosts_client::VhostsClient;
+use warren_broker_core::definitions::links::offset_name;
 
 const SHOVEL: &str = "shovel";
 /// The longest queue name that fits into a shovel's name.
@@ -66,6 +68,15 @@ pub(super) fn is_migration(parameter: &Value) -> bool {
     [Direction::In, Direction::Back]
         .iter()
         .any(|it| name.starts_with(it.prefix()))
+}
+
+/// The shovels by the vhost and name of their source queue.
+pub(super) fn sources(shovels: &[proto::Link]) -> BTreeMap<(String, String), &proto::Link> {
+    let key = |it: &proto::Link| Some((it.vhost.clone(), it.source.as_ref()?.queue.clone()?));
+    shovels
+        .iter()
+        .filter_map(|it| Some((key(it)?, it)))
+        .collect()
 }
 
 pub(super) struct Local {
@@ -173,7 +184,7 @@ impl Local {
                 format!("amqp:///{}", percent_encoded(vhost)),
                 source.uri(vhost),
             );
-            let value = match direction {
+            let mut value = match direction {
                 Direction::In => json!({
                     "src-uri": there, "src-queue": queue, "src-predeclared": true,
                     "dest-uri": here, "dest-queue": queue, "dest-predeclared": true,
@@ -184,6 +195,9 @@ impl Local {
                     "dest-uri": there, "dest-queue": queue, "dest-queue-args": arguments(details),
                 }),
             };
+            if details.is_stream {
+                value["src-consumer-args"] = json!({ "x-stream-offset": "first" });
+            }
             let key = (vhost.clone(), direction.shovel_name(queue));
             if present.get(&key) != Some(&value) {
                 let ((vhost, name), component, value) = (key, SHOVEL.to_owned(), value.to_string());
@@ -196,6 +210,21 @@ impl Local {
                 let request = proto::SetLinkParameterRequest { parameter };
                 client.set_link_parameter(request).await.map_err(refused)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Deletes the offsets that the stopped shovels of streams have stored in their copies.
+    pub(super) async fn delete_offsets(&self, from: &Queues) -> Result<()> {
+        let mut client = QueuesClient::new(self.connection.clone());
+        for ((vhost, name), _) in queues::movable(from).filter(|it| it.1.is_stream) {
+            let request = proto::SetStreamOffsetRequest {
+                vhost: vhost.clone(),
+                name: name.clone().into(),
+                consumer: offset_name(Direction::In.shovel_name(name).as_bytes()).into(),
+                offset: None,
+            };
+            client.set_stream_offset(request).await.map_err(refused)?;
         }
         Ok(())
     }

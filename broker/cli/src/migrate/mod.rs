@@ -66,7 +66,13 @@ enum Verb {
         with_links: bool,
     },
     /// Move the messages of all durable queues, and keep moving new ones until `finish`.
-    Move(Moving),
+    Move {
+        #[command(flatten)]
+        moving: Moving,
+        /// Also copy the history of streams. Their clients must switch only after `finish`.
+        #[arg(long)]
+        streams: bool,
+    },
     /// Like `move`, but from this cluster back to the source.
     Back(Moving),
     /// Verify that the queues have been emptied, and then stop moving messages.
@@ -92,7 +98,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
         Verb::Check(source) | Verb::Definitions { source, .. } | Verb::Finish { source, .. } => {
             source
         }
-        Verb::Move(it) | Verb::Back(it) => &it.source,
+        Verb::Move { moving, .. } | Verb::Back(moving) => &moving.source,
     };
     let (target, source) = (target.with_password()?, Source::new(flags)?);
     client::run(async {
@@ -106,8 +112,10 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
         match &verb {
             Verb::Check(_) => migration.check().await,
             Verb::Definitions { with_links, .. } => migration.import(*with_links, false).await,
-            Verb::Move(moving) => migration.start(Direction::In, moving).await,
-            Verb::Back(moving) => migration.start(Direction::Back, moving).await,
+            Verb::Move { moving, streams } => {
+                migration.start(Direction::In, moving, *streams).await
+            }
+            Verb::Back(moving) => migration.start(Direction::Back, moving, false).await,
             Verb::Finish { waiting, .. } => migration.finish(waiting).await,
         }
     })
@@ -188,9 +196,10 @@ impl Migration {
         definitions::import_from(&self.target, file, options).await
     }
 
-    async fn start(&self, direction: Direction, moving: &Moving) -> Result<i32> {
+    async fn start(&self, direction: Direction, moving: &Moving, streams: bool) -> Result<i32> {
         self.source.require_complete_view().await?;
-        let from = self.queues(direction).await?;
+        let mut from = self.queues(direction).await?;
+        queues::select_streams(&mut from, |_| streams);
         let running = self.local.shovels(direction).await?;
         let others = progress::Survey::new(&from, &running).other_consumers;
         ensure!(
@@ -200,7 +209,9 @@ impl Migration {
             direction.origin()
         );
         if direction == Direction::In {
-            queues::require_copies(&from, &self.local.queues().await?)?;
+            let (to, shovelled) = (self.local.queues().await?, local::sources(&running));
+            queues::require_copies(&from, &to)?;
+            queues::require_empty_streams(&from, &to, |it| shovelled.contains_key(it))?;
         }
         self.local.stop(direction.reversed()).await?;
         self.local.start(direction, &from, &self.source).await?;
@@ -215,6 +226,9 @@ impl Migration {
             true => "Stop the publishers, and do not switch them yet.",
             false => "Publishers can switch now. Their new messages may overtake the backlog.",
         });
+        if streams {
+            self.say("Switch the publishers and consumers of streams only after `migrate finish`.");
+        }
         let quiet = Duration::from_secs(moving.waiting.quiet_period);
         let waiting = self.await_empty(
             direction,
@@ -248,9 +262,13 @@ impl Migration {
         };
         let (from, to) = (
             self.queues(direction).await?,
-            self.queues(direction.reversed()).await?,
+            match direction {
+                Direction::In => self.local.queues().await?,
+                Direction::Back => self.source.queues().await?,
+            },
         );
         self.local.stop(direction).await?;
+        self.local.delete_offsets(&from).await?;
         survey.print(&to, self.target.json)?;
         self.report_unmovable(&from);
         self.say(&format!(
@@ -263,7 +281,12 @@ impl Migration {
     /// The queues of the cluster that messages leave in this direction.
     async fn queues(&self, direction: Direction) -> Result<queues::Queues> {
         match direction {
-            Direction::In => self.source.queues().await,
+            Direction::In => {
+                let running = self.local.shovels(direction).await?;
+                let (mut all, shovelled) = (self.source.queues().await?, local::sources(&running));
+                queues::select_streams(&mut all, |it| shovelled.contains_key(it));
+                Ok(all)
+            }
             Direction::Back => self.local.queues().await,
         }
     }

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::Migration;
-use super::local::Direction;
+use super::local::{self, Direction};
 use super::queues::{self, Queues};
 use crate::output::{self, Progress};
 use warren_api::admin_v1 as proto;
@@ -32,10 +32,7 @@ pub(super) struct Survey {
 
 impl Survey {
     pub(super) fn new(from: &Queues, shovels: &[proto::Link]) -> Self {
-        let shovels = shovels
-            .iter()
-            .filter_map(|it| Some(((it.vhost.clone(), it.source.as_ref()?.queue.clone()?), it)));
-        let (shovels, mut survey) = (BTreeMap::from_iter(shovels), Self::default());
+        let (shovels, mut survey) = (local::sources(shovels), Self::default());
         for (key @ (vhost, name), queue) in queues::movable(from) {
             let shovel = shovels.get(key);
             let unmoved = shovel.map_or(0, |it| it.backlog.unwrap_or(0) + it.pending);
@@ -95,6 +92,7 @@ impl Migration {
     ) -> Result<Option<Survey>> {
         let (began, mut progress) = (Instant::now(), Progress::counting("moved", "messages"));
         let (mut last, mut empty_since) = (Survey::default(), None);
+        let mut first_total = None;
         loop {
             // A node of either cluster may restart while this runs.
             let survey = self
@@ -106,7 +104,9 @@ impl Migration {
                 });
             let moved: u64 = survey.moved.values().sum();
             let small = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-            progress.set(small(moved), small(moved + survey.remaining));
+            // The source's length is some seconds old, so it can include moved messages.
+            let total = *first_total.get_or_insert(moved + survey.remaining);
+            progress.set(small(moved), small(total.max(moved)));
             if let Some(problem) = survey
                 .problem
                 .as_ref()

@@ -7,6 +7,8 @@ use serde_json::Value;
 
 use warren_api::admin_v1 as proto;
 
+const STREAM: &str = "is a stream, which only `move --streams` copies";
+
 /// By vhost and name.
 pub(super) type Queues = BTreeMap<(String, String), Queue>;
 
@@ -17,6 +19,7 @@ pub(super) struct Queue {
     pub(super) consumers: u64,
     pub(super) arguments: Value,
     pub(super) is_quorum: bool,
+    pub(super) is_stream: bool,
     /// Why the queue's messages cannot be moved.
     pub(super) obstacle: Option<&'static str>,
 }
@@ -30,8 +33,9 @@ impl Queue {
             consumers: queue["consumers"].as_u64().unwrap_or(0),
             arguments: queue["arguments"].clone(),
             is_quorum: queue["type"] == "quorum",
+            is_stream: queue["type"] == "stream",
             obstacle: match queue["type"] == "stream" {
-                true => Some("is a stream"),
+                true => Some(STREAM),
                 false => obstacle(flags, &queue["arguments"]),
             },
         }
@@ -43,9 +47,10 @@ impl Queue {
             messages: queue.counts.map(|it| it.ready + it.unacked),
             consumers: queue.counts.map_or(0, |it| it.consumers.into()),
             is_quorum: queue.kind == "quorum",
+            is_stream: queue.kind == "stream",
             obstacle: match str::from_utf8(&queue.name) {
                 Ok(name) if name.starts_with("amq.") => Some("has a reserved name"),
-                Ok(_) if queue.kind == "stream" => Some("is a stream"),
+                Ok(_) if queue.kind == "stream" => Some(STREAM),
                 Ok(_) => obstacle(
                     [queue.durable, queue.auto_delete, queue.exclusive],
                     &arguments,
@@ -72,6 +77,32 @@ fn obstacle(
         ),
     ];
     reasons.into_iter().find(|it| it.0).map(|it| it.1)
+}
+
+/// Makes the selected streams movable. Copying does not empty a stream, and its consumers take
+/// nothing from the shovel, so neither is counted.
+pub(super) fn select_streams(queues: &mut Queues, is_selected: impl Fn(&(String, String)) -> bool) {
+    let streams = queues.iter_mut().filter(|it| it.1.obstacle == Some(STREAM));
+    for (_, stream) in streams.filter(|it| is_selected(it.0)) {
+        (stream.obstacle, stream.messages, stream.consumers) = (None, Some(0), 0);
+    }
+}
+
+/// Fails unless the copy of each stream that has no shovel yet is an empty stream.
+pub(super) fn require_empty_streams(
+    from: &Queues,
+    to: &Queues,
+    has_shovel: impl Fn(&(String, String)) -> bool,
+) -> Result<()> {
+    let mut new = movable(from).filter(|(key, it)| it.is_stream && !has_shovel(key));
+    let is_empty = |it: &Queue| it.is_stream && it.messages == Some(0);
+    match new.find(|it| !to.get(it.0).is_some_and(is_empty)) {
+        Some(((vhost, name), _)) => bail!(
+            "'{name}' in vhost '{vhost}' must be an empty stream in this cluster, because the \
+             history would follow its messages; delete it and run `warren migrate definitions`"
+        ),
+        None => Ok(()),
+    }
 }
 
 pub(super) fn movable(queues: &Queues) -> impl Iterator<Item = (&(String, String), &Queue)> {

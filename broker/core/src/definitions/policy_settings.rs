@@ -3,6 +3,7 @@
 //! Invariant: a key is refused if ignoring it would change what happens to messages. A policy key
 //! has the same effect as the queue argument of that name ([`crate::topology`] combines them).
 
+use warren_cluster_core::machine::ReadReplicas;
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::arguments::{CACHE_SIZE_MAX, EXPIRY_MS_MAX, LOCATORS, erlang_value, is_max_age};
@@ -41,8 +42,12 @@ pub const HOLD_UNTIL: &str = "hold-until-header";
 /// The setting that makes `basic.nack` count towards the delivery limit.
 pub const COUNTS_NACK: &str = "delivery-limit-counts-nack";
 
+/// The setting that adds non-voting replicas to the shards of streams.
+pub const READ_REPLICAS: &str = "read-replicas";
+
 /// A policy with one of these keys applies only to streams.
-const STREAM_KEYS: [&str; 3] = [
+const STREAM_KEYS: [&str; 4] = [
+    READ_REPLICAS,
     "max-age",
     "stream-max-segment-size-bytes",
     "initial-cluster-size",
@@ -200,7 +205,14 @@ const SETTINGS: &[Setting] = &[
     Setting::federation(links::POLICY_UPSTREAM_SET, text, "upstream set name"),
     Setting::federation(links::POLICY_UPSTREAM_PATTERN, pattern, "upstream pattern"),
     Setting::lacking("member-placement-tag"),
-    Setting::lacking("read-replicas"),
+    Setting {
+        since: STREAMS_SINCE,
+        ..Setting::user(
+            READ_REPLICAS,
+            |it| read_replicas(it).is_some(),
+            "number of read replicas (use 0 to 1000, or per-zone)",
+        )
+    },
 ];
 
 impl Setting {
@@ -392,6 +404,14 @@ pub fn is_idle(definition: &FieldTable) -> bool {
         let setting = settings.find(|it| it.key.as_bytes() == key.as_bytes());
         setting.is_some_and(|it| it.support == Support::Accepted)
     })
+}
+
+/// Parses the value of [`READ_REPLICAS`].
+pub(crate) fn read_replicas(value: &FieldValue) -> Option<ReadReplicas> {
+    let per_zone = value.as_str() == Some("per-zone");
+    let count = if per_zone { 0 } else { value.as_i64()? };
+    let count = u16::try_from(count).ok().filter(|it| *it <= 1000)?;
+    Some(ReadReplicas { count, per_zone })
 }
 
 fn text(value: &FieldValue) -> bool {

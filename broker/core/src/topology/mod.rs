@@ -45,6 +45,7 @@ mod link_parameters;
 pub mod object_limits;
 mod password_cache;
 mod policies;
+mod read_replicas;
 pub mod route;
 mod table;
 mod topic;

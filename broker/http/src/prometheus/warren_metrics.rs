@@ -117,6 +117,17 @@ fn lane(scrape: &Scrape, text: &mut Text<'_>) {
 fn shards(scrape: &Scrape, text: &mut Text<'_>) {
     let lane = scrape.broker.lane();
     let leads = &scrape.live.leads;
+    text.begin(gauge(
+        "read_replica_lag_entries",
+        "Committed log entries that a read replica lacks, for shards that this node leads.",
+    ));
+    for (shard, node, lag) in &leads.read_replica_lags {
+        let (shard, node) = (shard.to_string(), node.to_string());
+        text.sample(
+            &[("shard", shard.as_bytes()), ("peer_id", node.as_bytes())],
+            *lag,
+        );
+    }
     for (name, help, value) in [
         ("shards", "Shards in the cluster.", lane.shards() + 1),
         ("shards_led", "Shards that this node leads.", leads.shards),

@@ -4,6 +4,7 @@
 //! - The source stays connected while the destination fails, so that its messages are not requeued.
 //! - After a failure of the source, the link consumes again only when the destination works.
 
+mod bookmark;
 mod connection;
 mod declare;
 mod destination;
@@ -24,6 +25,7 @@ use warren_broker_core::operations::{Refusal, links};
 use warren_broker_core::topology::Topology;
 use warren_runtime::broker::Broker;
 
+use self::bookmark::Bookmark;
 use self::connection::{Connection, alongside};
 use self::destination::Destination;
 use self::source::{Consumer, Source};
@@ -74,6 +76,7 @@ struct Link {
     failures: [usize; 2],
     /// The number of messages after which a shovel deletes itself.
     limit: Option<u64>,
+    bookmark: Option<Bookmark>,
     timers: Timers,
 }
 
@@ -92,6 +95,7 @@ pub(crate) async fn run(
         }
     };
     let mut link = Link {
+        bookmark: Bookmark::of(&job),
         context: Context { broker, spec, job },
         status,
         window: Window::default(),
@@ -158,6 +162,13 @@ impl Link {
                 self.open_source().await.map_err(|it| (End::Source, it))?;
             }
             let deadline = self.run_timers().await;
+            let due = self.bookmark.as_ref().and_then(Bookmark::due);
+            if due.is_some_and(|at| at <= Instant::now()) {
+                self.store_offset()
+                    .await
+                    .map_err(|it| (End::Destination, it))?;
+            }
+            let deadline = due.map_or(deadline, |due| due.min(deadline));
             self.report();
             if self.remaining() == Some(0) {
                 return Ok(());
@@ -174,6 +185,10 @@ impl Link {
             opening,
         )
         .await?;
+        if let Some(bookmark) = &mut self.bookmark {
+            let place = (&self.context, &destination_uri);
+            bookmark.resume(place, &mut source.arguments).await?;
+        }
         source.route.destination_uri = destination_uri.to_string();
         if let (Job::Shovel(shovel, _), None) = (&self.context.job, self.limit) {
             let unknown = || Error::Other("the user may not read the queue's length".to_owned());
@@ -186,10 +201,18 @@ impl Link {
         let (job, remaining) = (&self.context.job, self.remaining().unwrap_or(u64::MAX));
         source.set_prefetch(job, remaining).await?;
         if remaining > 0 && !matches!(job, Job::Queue(..)) {
-            source.consume(job);
+            source.consume();
         }
         self.source = Some(source);
         Ok(())
+    }
+
+    async fn store_offset(&mut self) -> Result<(), Error> {
+        let uri = self.uri(End::Destination);
+        match self.bookmark.as_mut().filter(|it| it.due().is_some()) {
+            Some(bookmark) => bookmark.store(&self.context, &uri).await,
+            None => Ok(()),
+        }
     }
 
     fn uri(&self, end: End) -> Uri {
@@ -249,6 +272,8 @@ impl Link {
     }
 
     async fn close(&mut self) {
+        // If this fails, the latest messages are forwarded again.
+        let _ = timeout(DRAIN_LIMIT, self.store_offset()).await;
         let source = OptionFuture::from(self.source.take().map(|it| it.connection.close()));
         let destination = OptionFuture::from(self.destination.take().map(Destination::close));
         tokio::join!(source, destination);

@@ -32,6 +32,8 @@ pub(super) struct Source {
     pub(super) backlog: Option<u32>,
     /// A request for the backlog has no response yet.
     pub(super) is_counting: bool,
+    /// The arguments of the consumer.
+    pub(super) arguments: FieldTable,
     queue: ShortString,
     tag: ShortString,
 }
@@ -66,6 +68,12 @@ impl Source {
             mirror: None,
             backlog: None,
             is_counting: false,
+            arguments: match job {
+                Job::Shovel(shovel, _) => shovel.consumer_arguments.clone(),
+                Job::Exchange(..) => FieldTable::new(),
+                // The upstream's own consumers come first.
+                Job::Queue(..) => FieldTable::new().with("x-priority", -1),
+            },
             queue,
             tag: tag.unwrap_or_else(|| ShortStr::truncated(&spec.title()).to_short_string()),
         };
@@ -141,16 +149,10 @@ impl Source {
         self.connection.call(&Method::BasicQos(qos)).await.map(drop)
     }
 
-    pub(super) fn consume(&mut self, job: &Job) {
+    pub(super) fn consume(&mut self) {
         if self.consumer != Consumer::Absent {
             return;
         }
-        let arguments = match job {
-            Job::Shovel(shovel, _) => shovel.consumer_arguments.clone(),
-            Job::Exchange(..) => FieldTable::new(),
-            // The upstream's own consumers come first.
-            Job::Queue(..) => FieldTable::new().with("x-priority", -1),
-        };
         self.connection
             .client
             .send(&Method::BasicConsume(BasicConsume {
@@ -160,7 +162,7 @@ impl Source {
                 no_ack: false,
                 exclusive: false,
                 nowait: false,
-                arguments: Table::from_raw(&arguments.to_bytes()),
+                arguments: Table::from_raw(&self.arguments.to_bytes()),
             }));
         self.consumer = Consumer::Starting;
     }

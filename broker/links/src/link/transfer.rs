@@ -111,6 +111,9 @@ impl Link {
             match event {
                 // A delivery beyond the limit is requeued when the connection closes.
                 Event::Delivered(delivery) if self.window.received() < limit => {
+                    self.bookmark
+                        .iter_mut()
+                        .for_each(|it| it.delivered(&delivery));
                     let (tag, link) = (delivery.tag, (&*context.spec, &context.job));
                     let message = source.route.forward(link, delivery, now_seconds);
                     if message.is_none() {
@@ -137,6 +140,9 @@ impl Link {
     fn acknowledge(&mut self) {
         let tag = self.window.take_acknowledgement();
         if let Some((delivery_tag, source)) = tag.zip(self.source.as_mut()) {
+            self.bookmark
+                .iter_mut()
+                .for_each(|it| it.acknowledged(delivery_tag));
             let ack = BasicAck {
                 delivery_tag,
                 multiple: true,
@@ -200,7 +206,7 @@ impl Link {
             let queue = context.broker.topology().queue(*id).cloned()?;
             let has_demand = context.broker.has_demand(&queue, DEMAND_LIMIT).await;
             match has_demand {
-                Some(true) if self.window.is_empty() => source.consume(&context.job),
+                Some(true) if self.window.is_empty() => source.consume(),
                 Some(true) => {}
                 _ => source.cancel(),
             }
@@ -232,7 +238,9 @@ impl Link {
         let (source, destination) = (self.source.as_ref(), self.destination.as_ref());
         let backlog = source
             .filter(|it| it.consumer != Consumer::Absent)
-            .and_then(|it| it.backlog);
+            .and_then(|it| it.backlog)
+            // The length of a stream includes the messages that were already forwarded.
+            .filter(|_| self.bookmark.is_none());
         self.status
             .set_levels(self.window.unconfirmed(), backlog, self.remaining());
         if let Some(reason) = destination.and_then(|it| it.blocked_reason()) {

@@ -285,6 +285,9 @@ fn serve(
     tokio::spawn(warren_runtime::tasks::patterns::report_disabled(
         Arc::clone(broker),
     ));
+    tokio::spawn(warren_runtime::tasks::read_replicas::maintain(Arc::clone(
+        broker,
+    )));
     let incarnations = incarnations::watch(Arc::clone(broker));
     tokio::spawn(vital("the fencing task", incarnations));
     Ok(accepting)

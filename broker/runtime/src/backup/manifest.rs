@@ -44,11 +44,8 @@ pub struct Messages {
     pub(super) snapshot: u64,
     pub count: u64,
     pub queues: u64,
-    /// Messages that no replica could read.
+    /// Messages that no replica could read, or whose stream was deleted during the backup.
     pub omitted: u64,
-    /// Streams that existed. A backup has their definitions, but not their messages.
-    #[serde(default)]
-    pub omitted_streams: u64,
     /// The size of the packs that the backup needs. It shares them with other backups.
     pub bytes: u64,
     /// The size of the packs that the backup has added.
@@ -59,7 +56,8 @@ impl Messages {
     /// Says that the backup is incomplete, if it is.
     pub(super) fn fault(self) -> Option<String> {
         let count = self.omitted;
-        (count > 0).then(|| format!("the backup lacks {count} messages that no replica could read"))
+        let cause = "were corrupt, or in a stream that was deleted meanwhile";
+        (count > 0).then(|| format!("the backup lacks {count} messages that {cause}"))
     }
 }
 

@@ -58,8 +58,6 @@ pub struct Counts {
     pub skipped: u64,
     /// Restored messages whose TTL or delay was over.
     pub expired: u64,
-    /// Streams whose messages the backup does not contain.
-    pub omitted_streams: u64,
     /// The bytes that were written to the storage or read from it.
     pub bytes: u64,
 }

@@ -23,6 +23,7 @@ use warren_broker_core::operations::{
 };
 use warren_broker_core::shard::effect::{Effect, Reply};
 use warren_broker_core::shard::input::Input;
+use warren_broker_core::shard::stream::{Asker, StreamAnswer, StreamInput, StreamRequest};
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::batch::{Batch, Outcome};
 use warren_cluster_core::ids::ShardId;
@@ -373,6 +374,30 @@ impl Broker {
         {
             Response::Reply(reply) => Some(reply),
             Response::Committed(_) | Response::NotCommitted => None,
+        }
+    }
+
+    /// Sends a request to the leader of a stream. `None` if it does not respond for 30 s.
+    pub async fn ask_stream(&self, stream: &Queue, request: StreamRequest) -> Option<StreamAnswer> {
+        let input = |session, token| {
+            let asker = Asker {
+                session,
+                token,
+                consumer: 0,
+            };
+            let queue = stream.id();
+            Input::Stream(Box::new(StreamInput {
+                queue,
+                asker,
+                request,
+            }))
+        };
+        match self
+            .ask_leader(stream.row.shard, input, Duration::from_secs(30))
+            .await?
+        {
+            Reply::Stream(reply) => Some(reply.answer),
+            _ => None,
         }
     }
 

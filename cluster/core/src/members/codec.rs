@@ -9,8 +9,8 @@
 use bytes::{BufMut, Bytes};
 
 use super::{
-    AdminKey, Administrator, Authority, Cluster, FormerAuthority, Next, Node, NodeState, Replicas,
-    kind,
+    AdminKey, Administrator, Authority, Cluster, FormerAuthority, Next, Node, NodeState,
+    ReadReplicas, Replicas, kind,
 };
 use crate::ids::{NodeId, ReplicaId, ShardId, Time};
 use crate::machine::Malformed;
@@ -75,6 +75,13 @@ pub(super) fn replicas_key(shard: ShardId) -> RowKey {
     RowKey {
         kind: kind::REPLICAS,
         key: Bytes::copy_from_slice(&shard.0.to_be_bytes()),
+    }
+}
+
+pub(super) fn read_replicas_key(shard: ShardId) -> RowKey {
+    RowKey {
+        kind: kind::READ_REPLICAS,
+        ..replicas_key(shard)
     }
 }
 
@@ -215,6 +222,22 @@ impl Value for Node {
             },
             joined: Time(read::u64(rest)?),
             key: blob(rest)?,
+        })
+    }
+}
+
+impl Value for ReadReplicas {
+    const WHAT: &'static str = "read replicas row";
+
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u16_le(self.count);
+        out.put_u8(self.per_zone.into());
+    }
+
+    fn take(rest: &mut Bytes) -> Result<Self, &'static str> {
+        Ok(Self {
+            count: read::u16(rest)?,
+            per_zone: read::u8(rest)? != 0,
         })
     }
 }

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::codec::{Value, grant_key, node_key, number, replicas_key, single};
+use super::codec::{Value, grant_key, node_key, number, read_replicas_key, replicas_key, single};
 use super::{
     AdminKey, Administrator, Authority, Cluster, FormerAuthority, KEY_WAS_LOGGED, KEYS_SINCE, Next,
-    Node, NodeState, Replicas, Versioned, all_shards, is_own, kind, steps,
+    Node, NodeState, ReadReplicas, Replicas, Versioned, all_shards, is_own, kind, steps,
 };
 use crate::ids::founding;
 use crate::ids::{NodeId, ReplicaId, ShardId};
@@ -29,6 +29,7 @@ pub struct Directory {
     /// By token; what a grant says is the affair of who lets nodes in.
     pub grants: BTreeMap<u64, Versioned<Bytes>>,
     pub replicas: BTreeMap<ShardId, Versioned<Replicas>>,
+    pub read_replicas: BTreeMap<ShardId, Versioned<ReadReplicas>>,
     pub admins: BTreeMap<AdminKey, Versioned<Administrator>>,
 }
 
@@ -159,6 +160,10 @@ impl Directory {
                 let shard = ShardId(u32::from_be_bytes(number(&change.row)?));
                 set(&mut self.replicas, shard, read(change)?);
                 moved.insert(shard);
+            }
+            kind::READ_REPLICAS => {
+                let shard = ShardId(u32::from_be_bytes(number(&change.row)?));
+                set(&mut self.read_replicas, shard, read(change)?);
             }
             kind::ADMIN => {
                 let key = AdminKey(number(&change.row)?);
@@ -303,6 +308,29 @@ impl Directory {
             preconditions: vec![Precondition::Unchanged(row.clone(), before.version)],
             writes: vec![put(row, &cluster)],
         })
+    }
+
+    /// Replaces the read replicas of all shards. `None` if the rows already match.
+    #[must_use]
+    pub fn put_read_replicas(
+        &self,
+        wanted: &BTreeMap<ShardId, ReadReplicas>,
+    ) -> Option<Transaction> {
+        let mut transaction = Transaction::default();
+        for shard in BTreeSet::from_iter(self.read_replicas.keys().chain(wanted.keys())) {
+            let (row, before) = (read_replicas_key(*shard), self.read_replicas.get(shard));
+            if before.map(|it| &it.value) != wanted.get(shard) {
+                transaction.preconditions.push(match before {
+                    Some(before) => Precondition::Unchanged(row.clone(), before.version),
+                    None => Precondition::Absent(row.clone()),
+                });
+                transaction.writes.push(match wanted.get(shard) {
+                    Some(value) => put(row, value),
+                    None => Write::Delete { row },
+                });
+            }
+        }
+        (!transaction.writes.is_empty()).then_some(transaction)
     }
 
     /// Gives the cluster another authority, and forgets the join tokens: they name the one of

@@ -16,6 +16,8 @@ pub(super) struct Facts<'a> {
     pub(super) nodes: Vec<NodeFacts>,
     pub(super) shards: Vec<ShardFacts<'a>>,
     pub(super) zones: usize,
+    /// The number of read replicas, for the shards that have any.
+    readers: BTreeMap<ShardId, usize>,
 }
 
 #[derive(Clone, Copy)]
@@ -125,8 +127,15 @@ impl<'a> Facts<'a> {
             .map(|shard| ShardFacts::new(shard, &nodes, options))
             .collect();
         shards.sort_by_key(|facts| facts.shard.id);
+        let kept = nodes.iter().filter(|node| !node.is_removed);
+        let kept_zones = BTreeSet::from_iter(kept.map(|node| node.zone)).len();
+        let readers = cluster.read_replicas.iter().map(|(shard, wanted)| {
+            let by_zone = if wanted.per_zone { kept_zones } else { 0 };
+            (*shard, by_zone.max(wanted.count.into()))
+        });
         Self {
             options,
+            readers: readers.collect(),
             zones: zones.len().max(1),
             nodes,
             shards,
@@ -161,7 +170,8 @@ impl<'a> Facts<'a> {
             let lingering = self.nodes.iter().filter(|node| node.lingers).count();
             return (room + lingering, odd(voters));
         }
-        (copies, odd(copies))
+        let readers = self.readers.get(&shard).copied().unwrap_or(0);
+        (room.min(copies + readers), odd(copies))
     }
 }
 

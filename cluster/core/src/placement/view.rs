@@ -107,7 +107,13 @@ pub fn cluster(directory: &Directory, known: &Known, options: &Options, now: Tim
     let shards = directory.replicas.iter();
     let shards = shards.map(|(id, row)| shard(*id, &row.value, known, is_bad));
     let shards = shards.collect();
-    Cluster { nodes, shards }
+    let read_replicas = directory.read_replicas.iter();
+    let read_replicas = read_replicas.map(|(id, row)| (*id, row.value)).collect();
+    Cluster {
+        nodes,
+        shards,
+        read_replicas,
+    }
 }
 
 fn shard(id: ShardId, row: &Replicas, known: &Known, is_bad: impl Fn(ReplicaId) -> bool) -> Shard {

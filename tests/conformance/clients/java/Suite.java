@@ -26,6 +26,7 @@ final class Suite {
     MessageChecks.register(checks);
     DeliveryChecks.register(checks);
     ExchangeChecks.register(checks);
+    StreamChecks.register(checks);
     for (String name : names.length > 0 ? Arrays.asList(names) : checks.keySet()) {
       System.out.println(run(name, checks.get(name)).replaceAll("\\s+", " "));
       System.out.flush();

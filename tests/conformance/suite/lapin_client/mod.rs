@@ -9,6 +9,7 @@ mod delivery;
 mod exchange;
 mod message;
 mod queue;
+mod stream;
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -52,6 +53,7 @@ pub(crate) fn trials(broker: &Arc<Broker>) -> Vec<Trial> {
         message::CHECKS,
         delivery::CHECKS,
         exchange::CHECKS,
+        stream::CHECKS,
     ];
     let known: HashMap<&str, Check> = groups.into_iter().flatten().copied().collect();
     list::checks_of("lapin")

@@ -1,99 +1,19 @@
 //! Tests streams while nodes are killed and while a disk is corrupt.
 
 use std::fs;
-use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 use anyhow::{Context as _, Result, ensure};
-use futures_lite::StreamExt as _;
-use lapin::Consumer;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
-use lapin::types::{AMQPValue, FieldTable};
 use tokio::runtime::Runtime;
 
 use super::{Cluster, NODES};
 use crate::Context;
 use crate::admin::metric;
 use crate::broker::Node;
-use crate::client::{Client, Kind, answer};
+use crate::streams::{consume, expect, publish};
 
-const STREAM: &str = "events";
-const BODY_BYTES: usize = 20_000;
 /// More than a leader keeps in memory, so a replica that misses them needs a checkpoint.
 const MISSED: u64 = 2_000;
-
-fn body(offset: u64) -> Vec<u8> {
-    let mut body = format!("offset {offset:06} ").into_bytes();
-    body.resize(BODY_BYTES, b'a' + (offset % 26) as u8);
-    body
-}
-
-async fn publish(uri: &str, offsets: Range<u64>) -> Result<()> {
-    let client = Client::connect(uri).await?;
-    let mut arguments = FieldTable::default();
-    arguments.insert(
-        "x-queue-type".into(),
-        AMQPValue::LongString("stream".into()),
-    );
-    client
-        .declare_with(STREAM, Kind::Durable, arguments)
-        .await?;
-    for first in offsets.clone().step_by(50) {
-        let mut confirms = Vec::new();
-        for offset in first..offsets.end.min(first + 50) {
-            confirms.push(client.send(STREAM, &body(offset)).await?);
-        }
-        for confirm in confirms {
-            ensure!(answer("a confirm", confirm).await?.is_ack());
-        }
-    }
-    client.close().await
-}
-
-/// A consumer that starts at offset 0, or at the stored offset of its name.
-async fn consume(uri: &str, name: &str) -> Result<(Client, Consumer)> {
-    let client = Client::connect(uri).await?;
-    answer(
-        "basic.qos-ok",
-        client.channel.basic_qos(20, BasicQosOptions::default()),
-    )
-    .await?;
-    let mut arguments = FieldTable::default();
-    arguments.insert("x-stream-offset".into(), AMQPValue::LongLongInt(0));
-    let is_named = AMQPValue::Boolean(!name.is_empty());
-    arguments.insert("x-stream-automatic-offset-tracking".into(), is_named);
-    let options = BasicConsumeOptions::default();
-    let consume = client
-        .channel
-        .basic_consume(STREAM.into(), name.into(), options, arguments);
-    let consumer = answer("basic.consume-ok", consume).await?;
-    Ok((client, consumer))
-}
-
-async fn expect(consumer: &mut Consumer, offsets: Range<u64>) -> Result<()> {
-    for offset in offsets {
-        let next = async { consumer.next().await.transpose() };
-        let delivery = answer(&format!("offset {offset}"), next)
-            .await?
-            .context("cancelled")?;
-        let headers = delivery.properties.headers().as_ref();
-        let found = headers.and_then(|it| it.inner().get("x-stream-offset")?.as_long_long_int());
-        ensure!(
-            found == Some(offset.cast_signed()),
-            "got {found:?} instead of {offset}"
-        );
-        ensure!(
-            delivery.data == body(offset),
-            "offset {offset} has another body"
-        );
-        answer(
-            "an ack to be taken",
-            delivery.acker.ack(BasicAckOptions::default()),
-        )
-        .await?;
-    }
-    Ok(())
-}
 
 /// Flips a bit in every copy of the message on the node's disk.
 fn corrupt(node: &Node, offset: u64) -> Result<()> {

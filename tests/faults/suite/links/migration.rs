@@ -8,7 +8,12 @@ use crate::Context;
 use crate::admin::{said, verb};
 
 /// Runs `warren migrate` against `node`, and fails unless it exits with `code`.
-fn migrate(node: &Node, (http, amqp): (&str, &str), words: &str, code: i32) -> Result<String> {
+pub(crate) fn migrate(
+    node: &Node,
+    (http, amqp): (&str, &str),
+    words: &str,
+    code: i32,
+) -> Result<String> {
     let words = Vec::from_iter(["migrate"].into_iter().chain(words.split(' ')));
     let output = verb(node, &words)
         .args(["--from", &format!("http://{http}"), "--from-user", "guest"])

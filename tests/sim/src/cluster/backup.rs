@@ -15,6 +15,7 @@ use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::ShardId;
 
 use super::Cluster;
+use super::streams::SavedStreams;
 use crate::body;
 use crate::checker::MessageKey;
 use crate::client_kinds::Kind;
@@ -49,6 +50,8 @@ pub(super) struct Backup {
     due: u64,
     queued: Vec<MessageKey>,
     saved: BTreeSet<(u32, u64)>,
+    /// Present in runs with streams.
+    streams: Option<SavedStreams>,
 }
 
 impl Backup {
@@ -96,12 +99,27 @@ impl Backup {
                 if let Some(next) = next {
                     self.requests.push_front(Request::Index(shard, next));
                 }
-                self.read(shard, runs.iter().map(|run| run.ids).collect());
+                // The range of a stream must be read alone.
+                let at_once = if self.streams.is_some() {
+                    1
+                } else {
+                    usize::MAX
+                };
+                for some in runs.chunks(at_once) {
+                    self.read(shard, some.iter().map(|run| run.ids).collect());
+                }
             }
             (Request::Read(shard, mut ranges), Response::Messages(messages)) => {
                 for saved in &messages {
-                    let (key, _) = body::read(MessageParts::decode(&saved.message)?.body)?;
-                    self.saved.insert((key.publisher, key.seq));
+                    let parts = MessageParts::decode(&saved.message)?;
+                    if self
+                        .streams
+                        .as_mut()
+                        .is_none_or(|it| !it.add(saved.id, &parts))
+                    {
+                        let (key, _) = body::read(parts.body)?;
+                        self.saved.insert((key.publisher, key.seq));
+                    }
                 }
                 let last = messages.last().map(|it| (it.queue, it.id))?;
                 ranges.retain(|it| (it.queue, it.last) > last);
@@ -162,6 +180,7 @@ impl Cluster {
             due: self.now,
             queued: Vec::new(),
             saved: BTreeSet::new(),
+            streams: None,
         })
     }
 
@@ -195,12 +214,16 @@ impl Cluster {
         match backup.requests.front().filter(|_| backup.sent.is_none())? {
             Request::Moment => {
                 backup.queued = self.checker.queued();
+                backup.streams = self.streams.as_ref().map(|it| it.begin_backup());
                 self.trace
                     .note("backup needs", backup.id, backup.queued.len() as u64);
             }
             Request::Check => {
                 self.figures.backups += u64::from(!backup.queued.is_empty());
                 self.checker.backed_up(&backup.queued, &backup.saved);
+                if let Some((streams, saved)) = self.streams.as_mut().zip(backup.streams.take()) {
+                    streams.check_backup(saved);
+                }
             }
             _ => {
                 self.next_id += 1;

@@ -18,6 +18,8 @@ const LOOK_MICROS: u64 = 20_000;
 pub(super) enum Task {
     Found,
     Grant,
+    /// Every shard gets a read replica, if there is a node for it.
+    ReadReplicas,
     /// A node joins, with this key.
     Join {
         key: u64,
@@ -109,6 +111,7 @@ impl Cluster {
         let transaction = match task {
             Task::Found => Some(placement_driver::found(node.id(), shards)),
             Task::Grant => Some(placement_driver::grant(directory)),
+            Task::ReadReplicas => placement_driver::read_replicas(directory, shards),
             Task::Join { key } if placement_driver::admitted(directory, key).is_none() => {
                 placement_driver::admit(directory, key)
             }
@@ -135,6 +138,7 @@ impl Cluster {
         match task {
             Task::Found => directory.cluster.is_some(),
             Task::Grant => placement_driver::has_grant(directory),
+            Task::ReadReplicas => !directory.read_replicas.is_empty(),
             Task::State { node, state } => {
                 let now = placement_driver::state_of(directory, node);
                 // One that nothing is on may be gone before anybody looks.

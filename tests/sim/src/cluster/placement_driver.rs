@@ -9,6 +9,7 @@ use warren_cluster_core::inbox::Input;
 use warren_cluster_core::members::steps::Step;
 use warren_cluster_core::members::{
     Authority, CLUSTER_VERSION, Cluster, Directory, Founding, Node as NodeRow, NodeState,
+    ReadReplicas,
 };
 use warren_cluster_core::placement;
 use warren_cluster_core::placement::driver::{self, Driver, Next, Plan, Report, Reports, View};
@@ -103,6 +104,15 @@ pub(super) fn found(first: NodeId, shards: u32) -> Transaction {
 /// A token that nodes can join with.
 pub(super) fn grant(directory: &Directory) -> Transaction {
     directory.put_grant(TOKEN, Bytes::from_static(b"many"), &[])
+}
+
+/// One read replica for every shard.
+pub(super) fn read_replicas(directory: &Directory, shards: u32) -> Option<Transaction> {
+    let one = ReadReplicas {
+        count: 1,
+        per_zone: false,
+    };
+    directory.put_read_replicas(&(1..=shards).map(|it| (ShardId(it), one)).collect())
 }
 
 pub(super) fn has_grant(directory: &Directory) -> bool {

@@ -138,6 +138,14 @@ impl Shovel {
     }
 }
 
+/// The name under which a shovel stores its source offset in a destination stream.
+#[must_use]
+pub fn offset_name(shovel: &[u8]) -> Vec<u8> {
+    let mut name = [b"shovel:", shovel].concat();
+    name.truncate(u8::MAX.into());
+    name
+}
+
 fn uris(fields: &mut Fields, end: &str) -> Result<Vec<Uri>, String> {
     let key = format!("{end}-protocol");
     let protocol = fields.choice(&key, &["amqp091", "local", "amqp10"])?;

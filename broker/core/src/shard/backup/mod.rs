@@ -30,11 +30,11 @@ use super::queue::blocks::{BLOCK_IDS, Blocks};
 use super::queue::reference::MessageRef;
 use crate::ids::QueueId;
 
-pub(super) use command::decode;
 pub use command::{BackupCommand, Restore, Step, encode_restore, encode_step};
+pub(super) use command::{RESTORE_HEAD_BYTES, decode};
 pub use query::{IdRange, MessageState, Query, Response, Run, SavedMessage};
 pub use serve::LEASE_MILLIS;
-pub(super) use serve::Serving;
+pub(super) use serve::{READ_BYTES, READ_MESSAGES, Serving};
 
 /// The cluster version from which all nodes know the commands and queries of message backups.
 pub const MESSAGE_BACKUPS_SINCE: u32 = 3;
@@ -136,6 +136,10 @@ impl BackupState {
         }
     }
 
+    pub(super) fn has_snapshot(&self) -> bool {
+        self.snapshot.is_some()
+    }
+
     pub(super) fn has_restored(&self, queue: QueueId) -> bool {
         self.restored
             .range((queue, 0)..=(queue, u64::MAX))
@@ -234,7 +238,9 @@ impl Shard {
         snapshot.ends = removed.collect();
         for queue in self.slots.iter().map(|slot| &slot.queue) {
             let has_messages = queue.messages.len() > 0 || queue.dead().is_some();
-            if has_messages || snapshot.removed.contains_key(&queue.id) {
+            if let Some(stream) = queue.stream().filter(|it| it.len() > 0) {
+                snapshot.ends.insert(queue.id, stream.next + 1);
+            } else if has_messages || snapshot.removed.contains_key(&queue.id) {
                 snapshot.ends.insert(queue.id, queue.next);
             }
         }

@@ -13,7 +13,7 @@ pub enum Query {
     Status { backup: u64 },
     /// Lists the snapshot from this queue and id on. Answered by [`Response::Index`].
     Index { backup: u64, from: (QueueId, u64) },
-    /// Answered by [`Response::Messages`].
+    /// Answered by [`Response::Messages`]. The range of a stream must be the only one.
     Read { backup: u64, ranges: Vec<IdRange> },
     /// Asks for each queue's latest id from a source. Answered by [`Response::Restored`].
     Restored(Vec<(QueueId, u64)>),
@@ -58,7 +58,8 @@ pub struct Run {
 /// What a queue knows about a message, apart from its bytes and its delivery count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MessageState {
-    /// When it expires or its delay ends. A dead message has no expiry.
+    /// When it expires or its delay ends. A dead message has no expiry. In a stream, this is
+    /// when the message was stored.
     pub expiry: Option<Time>,
     pub death: Option<DeathReason>,
     /// Whether it came into its queue as a dead letter.

@@ -24,14 +24,16 @@ impl Shard {
         );
         let found = self.slots.find(restore.queue);
         let found = found.and_then(|at| Some((at, self.slots.at_mut(at)?)));
-        let Some((at, slot)) = found.filter(|(_, it)| !it.queue.closed && !it.queue.is_stream())
-        else {
+        let Some((at, slot)) = found.filter(|(_, it)| !it.queue.closed) else {
             return;
         };
         if self.backup.restored.get(&key).copied().unwrap_or(0) != restore.after {
             return;
         }
         self.backup.restored.insert(key, restore.id);
+        if slot.queue.is_stream() {
+            return self.restore_to_stream(at, restore, (place, now), context);
+        }
         if self.leader.is_here() {
             self.leader.used(slot, context.now);
         }

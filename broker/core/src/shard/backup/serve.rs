@@ -10,14 +10,16 @@ use crate::ids::{QueueId, SessionId, Token};
 use crate::shard::Shard;
 use crate::shard::effect::{DeathReason, Effect, Reply};
 use crate::shard::leader::answer;
+use crate::shard::queue::stream::Stream;
+use crate::shard::stream;
 
 /// A snapshot is released if its backup sends no query for this long.
 pub const LEASE_MILLIS: u64 = 60_000;
 const INDEX_MESSAGES: usize = 16_384;
 /// The number of messages that take as long to list as it takes to look up a queue.
 const QUEUE_COST: usize = 8;
-const READ_MESSAGES: usize = 4096;
-const READ_BYTES: usize = 1 << 20;
+pub(in crate::shard) const READ_MESSAGES: usize = 4096;
+pub(in crate::shard) const READ_BYTES: usize = 1 << 20;
 
 /// The state of a backup that is not replicated.
 #[derive(Debug, Default)]
@@ -90,7 +92,13 @@ impl Shard {
         lease.take_if(|(backup, _)| *backup != snapshot.backup);
         let first = (snapshot.backup, Some(now.plus_millis(LEASE_MILLIS)));
         let (backup, end) = lease.get_or_insert(first);
-        let blocks_space = context.allowance.is_some() && !snapshot.removed.is_empty();
+        let delays_retention = self
+            .leader
+            .streams
+            .as_ref()
+            .is_some_and(|it| it.has_retention());
+        let keeps_messages = delays_retention || !snapshot.removed.is_empty();
+        let blocks_space = context.allowance.is_some() && keeps_messages;
         if end.take_if(|end| *end <= now || blocks_space).is_some() {
             let write = |out: &mut _| encode_step(out, Step::Release, *backup);
             context.proposals.push(write);
@@ -132,11 +140,27 @@ impl Shard {
         Response::Restored(sources.iter().map(id).collect())
     }
 
+    fn stream(&self, queue: QueueId) -> Option<&Stream> {
+        self.slots.get(queue)?.queue.stream()
+    }
+
     fn index(&self, from: (QueueId, u64), cut: Time) -> Response {
         let (mut runs, mut room) = (Vec::<Run>::new(), INDEX_MESSAGES);
         let snapshot = self.backup.snapshot.iter();
         for (&queue, &end) in snapshot.flat_map(|it| it.ends.range(from.0..)) {
             let first = if queue == from.0 { from.1 } else { 0 };
+            if let Some(stream) = self.stream(queue).filter(|it| it.first() + 1 < end) {
+                if room == 0 {
+                    let next = Some((queue, 0));
+                    return Response::Index { runs, next };
+                }
+                let (first, last) = (stream.first() + 1, end - 1);
+                runs.push(Run {
+                    ids: IdRange { queue, first, last },
+                    delivery_count: 0,
+                    death: None,
+                });
+            }
             let entries = self.entries(queue, first..=u64::MAX);
             for entry in entries.take_while(|it| it.id < end) {
                 if room == 0 {
@@ -166,6 +190,11 @@ impl Shard {
         cut: Time,
         context: &mut Context<'_, Effect>,
     ) -> Option<Response> {
+        if let [range] = ranges
+            && let Some(stream) = self.stream(range.queue)
+        {
+            return stream::backup::read(stream, *range, context.bodies).map(Response::Messages);
+        }
         let mut entries = ranges.iter().flat_map(|range| {
             let entries = self.entries(range.queue, range.first..=range.last);
             entries.map(|entry| (range.queue, entry))

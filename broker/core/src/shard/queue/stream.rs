@@ -132,6 +132,7 @@ impl Stream {
             bodies.release(last.place, last.len);
             last.len += len;
             last.count += 1;
+            last.time = time;
             last.bytes += bytes;
             return false;
         }

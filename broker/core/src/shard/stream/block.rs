@@ -1,12 +1,13 @@
 //! The two formats of a block.
 //!
-//! An unpacked block is a run of enqueue commands, as they lie in their log entry. A packed block
-//! has one record per message: time u64, length u32 and the message, little endian.
+//! An unpacked block is a run of enqueue or restore commands, as they lie in their log entry. A
+//! packed block has one record per message: time u64, length u32 and the message, little endian.
 
 use bytes::BufMut;
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::Malformed;
 
+use crate::shard::backup::BackupCommand;
 use crate::shard::command::{self, Command};
 use crate::shard::queue::stream::Block;
 use crate::shard::reader::Reader;
@@ -27,6 +28,10 @@ pub(super) fn next_message<'a>(
     }
     match command::decode(reader)? {
         Command::Enqueue { message, .. } => Ok((block.time, message)),
+        Command::Backup(BackupCommand::Restore(it)) => {
+            let time = it.state.expiry.map_or(block.time, |it| it.min(block.time));
+            Ok((time, it.message))
+        }
         _ => Err(reader.malformed("not a message")),
     }
 }

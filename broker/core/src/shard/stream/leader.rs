@@ -76,7 +76,8 @@ impl Shard {
         }
         let may_propose = self.leader.leads && context.leads.is_some() && !self.leader.resigned;
         let upkeep = self.leader.streams.as_mut().filter(|_| may_propose);
-        let upkeep = upkeep.and_then(|upkeep| upkeep.propose(&self.slots, context));
+        let upkeep = upkeep
+            .and_then(|upkeep| upkeep.propose(&self.slots, self.backup.has_snapshot(), context));
         self.leader.wake = [self.leader.wake, read, upkeep].into_iter().flatten().min();
     }
 }

@@ -5,11 +5,12 @@
 //!
 //! - `request`: the requests and their answers. `wire` encodes them for other nodes.
 //! - `command`, `apply` and `checkpoint`: the logged commands, their effect, and the saved state.
-//! - `block`: the formats of a block.
+//! - `block`: the formats of a block. `backup` reads and restores messages for backups.
 //! - `reads`: serves pages on every replica.
 //! - `leader`: handles the other requests. `upkeep` proposes packing and retention.
 
 mod apply;
+pub(super) mod backup;
 mod block;
 pub(super) mod checkpoint;
 pub(super) mod command;

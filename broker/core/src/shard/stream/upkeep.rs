@@ -6,6 +6,7 @@
 //! Invariants:
 //! - A step does a bounded amount of work, and the packed bytes in flight are limited.
 //! - Nothing is packed while a disk is full. Retention continues.
+//! - Retention pauses while a backup has a snapshot of the shard.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -90,6 +91,11 @@ impl Upkeep {
         self.consumed.remove(&queue);
     }
 
+    /// Whether any stream has messages that retention will remove.
+    pub(in crate::shard) fn has_retention(&self) -> bool {
+        self.expiring.first().is_some()
+    }
+
     /// A pack command of this size was applied.
     pub(super) fn packed(&mut self, bytes: usize) {
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
@@ -115,6 +121,7 @@ impl Upkeep {
     pub(super) fn propose(
         &mut self,
         slots: &Slots,
+        has_snapshot: bool,
         context: &mut Context<'_, Effect>,
     ) -> Option<Instant> {
         let now = context.now;
@@ -124,7 +131,12 @@ impl Upkeep {
                 break;
             };
             if let Some((stream, retention)) = open_stream(slots, queue) {
-                self.trim(queue, stream, retention, context);
+                if !has_snapshot {
+                    self.trim(queue, stream, retention, context);
+                } else if retention != Retention::default() {
+                    let later = Time(now.wall.0 + CHECK_MILLIS_MIN);
+                    self.expiring.set(queue, Some(later));
+                }
                 let group = self.groups.entry(queue);
                 let group = group.or_insert_with(|| Group::after_packed(stream));
                 let span = retention

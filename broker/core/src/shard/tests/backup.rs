@@ -25,7 +25,7 @@ pub(super) fn offer_step(rig: &mut Rig, step: Step, backup: u64) {
     rig.offer(batch);
 }
 
-fn log(rig: &mut Rig, step: Step) {
+pub(super) fn log(rig: &mut Rig, step: Step) {
     offer_step(rig, step, BACKUP);
     rig.commit();
 }
@@ -69,7 +69,7 @@ fn read_all(rig: &mut Rig) -> Option<Response> {
     ask(rig, Query::Read { backup, ranges })
 }
 
-fn saved(rig: &mut Rig) -> Vec<SavedMessage> {
+pub(super) fn saved(rig: &mut Rig) -> Vec<SavedMessage> {
     match read_all(rig) {
         Some(Response::Messages(messages)) => messages,
         other => panic!("{other:?}"),

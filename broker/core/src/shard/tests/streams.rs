@@ -9,10 +9,12 @@ use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::Machine;
 use warren_cluster_core::send_buffer::SendBuffer;
 
+use super::backup;
 use crate::definitions::{QueueOptions, Retention};
 use crate::discards::Discard;
 use crate::ids::{QueueId, SessionId, Token};
 use crate::message::MessageParts;
+use crate::shard::backup::{Restore, Step, encode_restore};
 use crate::shard::effect::{Effect, Reply};
 use crate::shard::input::Input;
 use crate::shard::rig::Rig;
@@ -253,6 +255,54 @@ fn size_limit_keeps_at_least_that_many_bytes() {
     (0..10).for_each(|at| publish(&mut rig, at..at + 1, 100_000));
     assert_eq!(read(&mut rig, Start::Offset(0), 9), all(7..10));
     assert_eq!(rig.shard.tally().discards[Discard::MaxLength], 7);
+}
+
+#[test]
+fn backup_pauses_retention_and_its_restore_keeps_offsets_and_times() {
+    let mut source = rig(Retention {
+        max_age: None,
+        max_bytes: Some(250_000),
+    });
+    let start = source.now.wall;
+    for at in 0..10 {
+        publish(&mut source, at..at + 1, 100_000);
+        source.pass(1);
+    }
+    backup::log(&mut source, Step::Begin);
+    backup::log(&mut source, Step::Cut);
+    (10..20).for_each(|at| publish(&mut source, at..at + 1, 100_000));
+    let saved = backup::saved(&mut source);
+    backup::log(&mut source, Step::Release);
+    assert!(source.pass(1_000));
+    source.commit();
+    assert_eq!(read(&mut source, Start::Offset(0), 9), all(17..20));
+
+    let mut target = rig(Retention::default());
+    target.pass(5_000);
+    for _ in 0..2 {
+        let (mut batch, mut after) = (Batch::default(), 0);
+        for it in &saved {
+            let restore = Restore {
+                queue: STREAM,
+                source: 1,
+                id: it.id,
+                after: std::mem::replace(&mut after, it.id),
+                delivery_count: 0,
+                state: it.state,
+                message: &it.message,
+            };
+            batch.push(|out| encode_restore(out, &restore));
+        }
+        target.offer(batch);
+        target.commit();
+    }
+    publish(&mut target, 10..11, 8);
+    target.restart(&[], 0);
+    assert_eq!(read(&mut target, Start::Offset(0), 2), all(7..11));
+    assert_eq!(
+        read(&mut target, Start::Time(Time(start.0 + 8)), 9),
+        all(8..11)
+    );
 }
 
 #[test]

@@ -26,6 +26,19 @@ pub(super) struct SavedQueue {
     pub(super) name: String,
     #[prost(message, repeated, tag = "4")]
     pub(super) runs: Vec<SavedRun>,
+    #[prost(bool, tag = "5")]
+    pub(super) is_stream: bool,
+    #[prost(message, repeated, tag = "6")]
+    pub(super) offsets: Vec<SavedOffset>,
+}
+
+/// The stored offset of a stream's named consumer.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct SavedOffset {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(super) name: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub(super) offset: u64,
 }
 
 /// Messages with consecutive ids that are in one block.
@@ -171,10 +184,15 @@ impl Catalog {
         found.map_or(&[], |it| &it.runs)
     }
 
+    pub(super) fn queue(&mut self, queue: QueueId) -> Option<&mut SavedQueue> {
+        let at = self.queues.binary_search_by_key(&queue.0, |it| it.id);
+        self.queues.get_mut(at.ok()?)
+    }
+
     /// Adds messages of a queue that the catalog has. [`Self::sort`] must follow.
     pub(super) fn add(&mut self, queue: QueueId, run: SavedRun) {
-        if let Ok(at) = self.queues.binary_search_by_key(&queue.0, |it| it.id) {
-            push_run(&mut self.queues[at].runs, run);
+        if let Some(queue) = self.queue(queue) {
+            push_run(&mut queue.runs, run);
         }
     }
 

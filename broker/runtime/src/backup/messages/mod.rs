@@ -16,6 +16,7 @@ mod restore;
 mod save;
 mod shards;
 mod source;
+mod streams;
 mod submit;
 
 pub use restore::RestoreOptions;

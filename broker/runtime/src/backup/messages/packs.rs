@@ -119,12 +119,22 @@ impl Backups {
         {
             faults.extend(self.catalog((name, manifest), &file.name).await?.err());
         }
+        faults.extend(self.faults_of_packs(name, manifest).await?);
+        faults.truncate(FAULTS_MAX);
+        Ok(faults)
+    }
+
+    pub(super) async fn faults_of_packs(
+        &self,
+        name: &str,
+        manifest: &Manifest,
+    ) -> Result<Vec<String>, Error> {
         let packs = self.pack_list((name, manifest)).await?;
         let (listing, directory) = (
             self.list_packs(&manifest.cluster).await?,
             directory(&manifest.cluster),
         );
-        faults.extend(packs.as_ref().err().cloned());
+        let mut faults = Vec::from_iter(packs.as_ref().err().cloned());
         for (pack, wanted) in packs.unwrap_or_default() {
             let fault = listing.fault_of(&pack, wanted);
             faults.extend(fault.map(|it| format!("{directory}/{pack} {it}")));

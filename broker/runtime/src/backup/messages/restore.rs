@@ -23,6 +23,7 @@ use warren_cluster_core::ids::{ShardId, Time};
 use super::catalog::{Catalog, SavedQueue, SavedRun};
 use super::shards::{self, unexpected};
 use super::source::{QueueRun, Source, Window};
+use super::streams;
 use super::submit::Submitter;
 use crate::background;
 use crate::backup::jobs::Tracker;
@@ -160,6 +161,22 @@ impl Restorer<'_> {
                     self.give_up(&mut targets, (catalog, at), cause);
                 }
             }
+            self.restore_offsets(catalog, &targets).await?;
+        }
+        Ok(())
+    }
+
+    async fn restore_offsets(&self, catalog: &Catalog, targets: &Targets) -> Result<(), Error> {
+        for (at, target) in targets {
+            let saved = &catalog.queues[*at];
+            if let Some(stream) = target.queue.as_ref().filter(|_| !saved.offsets.is_empty())
+                && let Some(cause) = streams::restore_offsets(self.broker, saved, stream).await?
+            {
+                let stream = saved.title();
+                self.tracker.fault(format!(
+                    "cannot restore the stored offsets of {stream}: {cause}"
+                ));
+            }
         }
         Ok(())
     }
@@ -193,11 +210,17 @@ impl Restorer<'_> {
                 self.give_up(&mut targets, (catalog, at), &cause);
                 continue;
             }
+            let is_stream = |it: &Arc<Queue>| it.row.kind == QueueKind::Stream;
             if queue
                 .as_ref()
-                .is_some_and(|it| it.row.kind == QueueKind::Stream)
+                .is_some_and(|it| is_stream(it) != saved.is_stream)
             {
-                let cause = format!("'{name}' is a stream; restore into a classic or quorum queue");
+                let cause = match saved.is_stream {
+                    true => format!("'{name}' is not a stream; restore into a stream"),
+                    false => {
+                        format!("'{name}' is a stream; restore into a classic or quorum queue")
+                    }
+                };
                 self.give_up(&mut targets, (catalog, at), &cause);
                 continue;
             }
@@ -275,8 +298,8 @@ impl Restorer<'_> {
                         ..
                     })
                 ) {
-                    let cause = "it is the original queue and still has messages; purge it, \
-                                 restore under another name, or allow duplicates";
+                    let cause = "it is the original queue and still has messages; purge or \
+                                 delete it, restore under another name, or allow duplicates";
                     self.give_up(&mut targets, (catalog, *at), cause);
                     self.spared.insert(catalog.queues[*at].id);
                 }
@@ -313,7 +336,10 @@ impl Restorer<'_> {
                 continue;
             };
             match window.messages(saved.id, run) {
-                Ok(messages) => self.restore_run(messages, run, target).await?,
+                Ok(messages) => {
+                    self.restore_run(messages, (run, saved.is_stream), target)
+                        .await?;
+                }
                 Err(fault) => {
                     target.is_stopped = !self.options.skip_corrupt;
                     let result = match target.is_stopped {
@@ -333,7 +359,7 @@ impl Restorer<'_> {
     async fn restore_run(
         &mut self,
         messages: &[SavedMessage],
-        run: &SavedRun,
+        (run, is_stream): (&SavedRun, bool),
         target: &mut Target,
     ) -> Result<(), Error> {
         let (now, mut expired) = (self.source.backups.now_ms(), 0);
@@ -346,7 +372,7 @@ impl Restorer<'_> {
                 .or_else(|| MessageState::death_of(run.death as u8));
             let expiry = saved.state.expiry.filter(|_| death.is_none());
             let expiry = expiry.map(|it| Time(it.0.saturating_add(self.shift_millis)));
-            expired += u64::from(expiry.is_some_and(|it| it.0 <= now));
+            expired += u64::from(!is_stream && expiry.is_some_and(|it| it.0 <= now));
             let after = std::mem::replace(&mut target.latest, saved.id);
             if let Some(destination) = destination {
                 let restore = Restore {

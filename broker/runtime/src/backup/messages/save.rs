@@ -1,7 +1,6 @@
 //! Writes the messages of a snapshot to the storage, one shard at a time.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -9,7 +8,7 @@ use tokio::time::Instant;
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::shard::backup::{MessageState, Query, Response, Run, SavedMessage};
-use warren_broker_core::topology::{Queue, Topology};
+use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::ShardId;
 
 use super::block::{self, BLOCK_BYTES};
@@ -61,15 +60,6 @@ impl Backups {
         Saving { full, tracker }: Saving<'_>,
     ) -> Result<(), Error> {
         tracker.update(|job| job.backup.clone_from(&draft.name));
-        let is_stream = |queue: &&Arc<Queue>| queue.row.kind == QueueKind::Stream;
-        let omitted_streams = snapshot.topology.queues().filter(is_stream).count() as u64;
-        if omitted_streams > 0 {
-            tracing::warn!(
-                omitted_streams,
-                "the backup does not contain the messages of streams"
-            );
-        }
-        tracker.count(|it| it.omitted_streams = omitted_streams);
         let mut saver = Saver {
             backups: self,
             tracker,
@@ -85,7 +75,6 @@ impl Backups {
                 count: 0,
                 queues: 0,
                 omitted: 0,
-                omitted_streams,
                 bytes: 0,
                 added_bytes: 0,
             },
@@ -158,6 +147,10 @@ impl Saver<'_> {
         if catalog.queues.is_empty() {
             return Ok(());
         }
+        for queue in &mut catalog.queues {
+            let offsets = self.snapshot.offsets.remove(&QueueId(queue.id));
+            queue.offsets = offsets.unwrap_or_default();
+        }
         for (block, bytes) in catalog.used_bytes() {
             self.used.entry(block.pack.clone()).or_default().used += bytes;
         }
@@ -221,18 +214,24 @@ impl Saver<'_> {
         catalog: &mut Catalog,
     ) -> Result<(), Error> {
         let (mut open, mut count) = (Vec::new(), 0);
-        while !unsaved.is_empty() {
-            let ranges = unsaved
-                .iter()
-                .take(RANGES_PER_READ)
-                .map(|it| it.0)
-                .collect();
+        while let Some(&(first, _)) = unsaved.front() {
+            let mut is_stream = |queue| catalog.queue(queue).is_some_and(|it| it.is_stream);
+            let reads_stream = is_stream(first.queue);
+            let others = unsaved.iter().take(RANGES_PER_READ).skip(1).map(|it| it.0);
+            let others = others.take_while(|it| !reads_stream && !is_stream(it.queue));
+            let ranges = std::iter::once(first).chain(others).collect();
             let query = Query::Read {
                 backup: self.snapshot.id,
                 ranges,
             };
             let messages = match self.snapshot.ask(shard, query).await? {
                 Response::Messages(messages) if !messages.is_empty() => messages,
+                Response::Messages(none) if reads_stream => {
+                    unsaved.pop_front();
+                    let cause = "was deleted during the backup, which lacks some of its messages";
+                    self.note_omitted(first.queue, (first.last - first.first + 1, cause));
+                    none
+                }
                 _ => return Err(unexpected(shard)),
             };
             let bytes: usize = messages.iter().map(|it| it.message.len()).sum();
@@ -240,7 +239,9 @@ impl Saver<'_> {
             for saved in &messages {
                 let run = take_next(&mut unsaved, saved).ok_or_else(|| unexpected(shard))?;
                 if saved.message.is_empty() {
-                    self.note_corrupt(saved.queue);
+                    let cause = "has corrupt messages that no replica could provide; they are not \
+                                 in the backup";
+                    self.note_omitted(saved.queue, (1, cause));
                     continue;
                 }
                 block::append(&mut open, saved);
@@ -275,14 +276,11 @@ impl Saver<'_> {
         }
     }
 
-    /// A corrupt message does not fail the backup, because it would fail all later ones too.
-    fn note_corrupt(&mut self, queue: QueueId) {
+    /// This does not fail the backup, because a corrupt message would fail all later ones too.
+    fn note_omitted(&mut self, queue: QueueId, (messages, cause): (u64, &str)) {
         let queue = saved_queue(queue, &self.snapshot.topology).unwrap_or_default();
-        self.totals.omitted += 1;
-        self.tracker.fault(format!(
-            "{} has corrupt messages that no replica could provide; they are not in the backup",
-            queue.title()
-        ));
+        self.totals.omitted += messages;
+        self.tracker.fault(format!("{} {cause}", queue.title()));
     }
 }
 
@@ -295,7 +293,8 @@ fn saved_queue(id: QueueId, topology: &Topology) -> Option<SavedQueue> {
         id: id.0,
         vhost: queue.vhost.to_string(),
         name: queue.name.to_text(),
-        runs: Vec::new(),
+        is_stream: queue.row.kind == QueueKind::Stream,
+        ..SavedQueue::default()
     })
 }
 

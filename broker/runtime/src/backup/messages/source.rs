@@ -68,8 +68,6 @@ impl Source {
     }
 
     pub(super) fn report_omitted(&self, tracker: &Tracker) {
-        let streams = self.manifest.messages.map_or(0, |it| it.omitted_streams);
-        tracker.count(|it| it.omitted_streams = streams);
         if let Some(fault) = self.manifest.messages.and_then(Messages::fault) {
             tracker.fault(fault);
         }
@@ -115,12 +113,13 @@ impl Source {
         if let Some(totals) = self.manifest.messages {
             tracker.count(|it| (it.queues, it.total) = (totals.queues, totals.count));
         }
-        let faults = self.backups.faults_of_files(&self.name, &self.manifest);
-        for fault in faults.await? {
-            // The faults of catalogs are reported below, with their consequence.
-            if !self.catalog_files().iter().any(|it| fault.starts_with(it)) {
-                tracker.fault(fault);
-            }
+        let (backups, name, manifest) = (&self.backups, &self.name, &self.manifest);
+        let definitions = backups.fault_of_definitions(name, manifest).await?;
+        for fault in definitions
+            .into_iter()
+            .chain(backups.faults_of_packs(name, manifest).await?)
+        {
+            tracker.fault(fault);
         }
         for file in self.catalog_files() {
             let catalog = self.catalog(file, tracker).await?;

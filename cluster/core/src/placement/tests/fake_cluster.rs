@@ -185,6 +185,14 @@ impl FakeCluster {
         self.unheard = shards.filter(is_lost).map(|it| it.shard).collect();
     }
 
+    pub(super) fn request_readers(&mut self, wanted: &[(ShardId, members::ReadReplicas)]) {
+        let wanted = wanted.iter().copied().collect();
+        let transaction = self.directory.put_read_replicas(&wanted);
+        assert!(self.transact(&transaction.expect("the rows differ")));
+        assert_eq!(self.directory.put_read_replicas(&wanted), None);
+        self.look();
+    }
+
     pub(super) fn weigh(&mut self, shard: ShardId, weight: u64) {
         self.known.weights.insert(shard, weight);
         self.look();

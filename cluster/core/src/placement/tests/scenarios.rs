@@ -2,6 +2,7 @@
 
 use super::fake_cluster::{FakeCluster, NodeState, is_even};
 use crate::ids::{NodeId, ShardId};
+use crate::members::ReadReplicas;
 use crate::placement::{Hold, Options, Shard, needs_node, nodes_of_zone, quorum_risk, would_break};
 
 const SHARDS: u32 = 24;
@@ -513,4 +514,38 @@ fn a_node_that_a_shard_waits_for_and_that_is_gone_is_given_up() {
         let nodes: Vec<u64> = voters.iter().map(|it| it.node().0).collect();
         assert_eq!(nodes, [1, 2, 3], "shard {id}");
     }
+}
+
+#[test]
+fn read_replicas_are_learners_that_survive_a_removal_and_go_with_their_row() {
+    let mut fake = zones(3);
+    let readers = |count, per_zone| ReadReplicas { count, per_zone };
+    let wanted = [readers(2, false), readers(0, true), readers(500, false)];
+    fake.request_readers(&Vec::from_iter((1..).map(ShardId).zip(wanted)));
+    let sizes = |fake: &FakeCluster| {
+        let rows = (1..=4).map(|shard| fake.row(ShardId(shard)));
+        Vec::from_iter(rows.map(|row| (row.voters.len(), row.learners.len())))
+    };
+    fake.settle();
+    assert_eq!(sizes(&fake), [(3, 2), (3, 3), (3, 6), (3, 0)]);
+    let zone = |node: NodeId| {
+        fake.cluster
+            .nodes
+            .iter()
+            .find(|it| it.id == node)
+            .map(|it| &it.zone)
+    };
+    let learners = fake.row(ShardId(2)).learners.iter();
+    let zones = std::collections::BTreeSet::from_iter(learners.map(|it| zone(it.node())));
+    assert_eq!(zones.len(), 3);
+
+    fake.set(fake.row(ShardId(1)).learners[0].node(), NodeState::Removed);
+    fake.settle();
+    assert_eq!(sizes(&fake), [(3, 2), (3, 3), (3, 5), (3, 0)]);
+    assert!(fake.plan().is_empty());
+
+    fake.request_readers(&[]);
+    fake.settle();
+    fake.check_rest();
+    check_sizes(&fake);
 }

@@ -4,6 +4,7 @@
 //! At the end, every node reads the unlimited stream from its start. The streams are then deleted,
 //! so that the run's check for leaks covers their blocks.
 
+mod backup;
 mod client;
 mod ledger;
 
@@ -12,6 +13,7 @@ use warren_broker_core::ids::SessionId;
 
 use super::Cluster;
 use crate::rng::Rng;
+pub(super) use backup::SavedStreams;
 use client::{Client, Role};
 use ledger::{LIMITED, Ledger, UNLIMITED};
 

@@ -27,8 +27,6 @@ function Result({ job }: { job: Job }) {
     formatBytes(job.bytes),
     job.skipped > 0 && `${formatCount(job.skipped)} were there already`,
     job.expired > 0 && `${formatCount(job.expired)} are past their TTL or delay`,
-    job.omitted_streams > 0 &&
-      `without the messages of streams (${formatCount(job.omitted_streams)})`,
   ];
   return (
     <>

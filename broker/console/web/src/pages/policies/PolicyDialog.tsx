@@ -15,6 +15,7 @@ const QUEUE_TARGETS = ["queues", "classic_queues", "quorum_queues", "streams"];
 const POLICY_KEYS: Suggestion[] = [
   ...QUEUE_POLICY_KEYS,
   MAX_AGE_KEY,
+  ["Read replicas of a stream", "read-replicas", "number"],
   ["Alternate exchange", "alternate-exchange", "text"],
   ["Federation upstream", "federation-upstream", "text"],
   ["Federation upstream set", "federation-upstream-set", "text", "all"],

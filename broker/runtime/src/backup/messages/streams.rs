@@ -1,0 +1,91 @@
+//! Saves and restores the stored consumer offsets of streams.
+//!
+//! The messages of a stream take the same path as those of a queue. A message's id is its offset
+//! plus one, and its time of storage takes the place of the expiry.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use warren_broker_core::definitions::QueueKind;
+use warren_broker_core::ids::QueueId;
+use warren_broker_core::shard::stream::{Start, StreamAnswer, StreamRequest};
+use warren_broker_core::topology::Queue;
+
+use super::catalog::{SavedOffset, SavedQueue};
+use crate::backup::Error;
+use crate::broker::Broker;
+
+const REQUESTS_MAX: usize = 64;
+
+pub(super) type Offsets = BTreeMap<QueueId, Vec<SavedOffset>>;
+
+async fn ask(
+    broker: &Broker,
+    stream: &Queue,
+    request: StreamRequest,
+) -> Result<StreamAnswer, Error> {
+    let shard = stream.row.shard;
+    let silent = || format!("shard {shard} does not respond; see `warren cluster status`");
+    let answer = broker.ask_stream(stream, request).await;
+    answer.ok_or_else(|| Error::Cluster(silent()))
+}
+
+/// The offsets of all streams. They must be read before the cut, so that the backup has everything
+/// that the consumers have published for the messages before them.
+pub(super) async fn offsets(broker: &Broker) -> Result<Offsets, Error> {
+    let topology = std::sync::Arc::clone(&broker.topology());
+    let streams = crate::background::spawn(move || {
+        let streams = topology
+            .queues()
+            .filter(|it| it.row.kind == QueueKind::Stream);
+        Vec::from_iter(streams.cloned())
+    });
+    let describe = Vec::from_iter(streams.await?.into_iter().map(|stream| async move {
+        let offsets = match ask(broker, &stream, StreamRequest::Describe).await? {
+            StreamAnswer::Summary(summary) => summary.offsets,
+            _ => Vec::new(),
+        };
+        let offsets = offsets.into_iter().map(|it| SavedOffset {
+            name: it.name.to_vec(),
+            offset: it.offset,
+        });
+        Ok((stream.id(), offsets.collect()))
+    }));
+    let described = stream::iter(describe).buffer_unordered(REQUESTS_MAX);
+    described.try_collect().await
+}
+
+/// Stores the offsets that the stream does not have yet. Returns the cause if it cannot.
+pub(super) async fn restore_offsets(
+    broker: &Broker,
+    saved: &SavedQueue,
+    stream: &Queue,
+) -> Result<Option<&'static str>, Error> {
+    let next = saved.runs.last().map_or(0, |run| run.end() - 1);
+    let StreamAnswer::Summary(summary) = ask(broker, stream, StreamRequest::Describe).await? else {
+        return Ok(Some("the stream was deleted"));
+    };
+    let is_missing = |saved: &&SavedOffset| {
+        let found = summary
+            .offsets
+            .binary_search_by(|it| it.name[..].cmp(&saved.name));
+        found.is_err()
+    };
+    for saved in saved.offsets.iter().filter(is_missing) {
+        if summary.next != next {
+            return Ok(Some(
+                "the stream has other messages or lacks some, so the offsets may have changed; set \
+                 them with `warren queue set-offset`",
+            ));
+        }
+        let request = StreamRequest::Seek {
+            start: Start::Offset(saved.offset),
+            name: Some(Bytes::copy_from_slice(&saved.name)),
+        };
+        if ask(broker, stream, request).await? == StreamAnswer::TooManyOffsets {
+            return Ok(Some("the stream has too many stored offsets"));
+        }
+    }
+    Ok(None)
+}
