@@ -101,7 +101,7 @@ impl Served for Service {
                 Ok(mut exported) => {
                     if exported.own_hashes > 0 {
                         exported.notes.push(format!(
-                            "RabbitMQ can import this file, but {} of its users will need a new \
+                            "if RabbitMQ imports this file, {} of its users will need a new \
                              password there (see password_hashing_module)",
                             exported.own_hashes
                         ));

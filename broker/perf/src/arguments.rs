@@ -70,7 +70,8 @@ pub(super) struct Traffic {
     /// Prefetch count per consumer and queue; 0 means no limit.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(super) prefetch: u16,
-    /// Where consumers of a stream start: first, last, next, an offset, or an age such as 1h.
+    /// Where consumers of a stream start: first, last, next, an offset, or an age such as 1h
+    /// [default: first, with --queue-arg x-queue-type=stream].
     #[arg(long, value_name = "OFFSET")]
     pub(super) stream_offset: Option<String>,
     /// Publish with delivery mode 2.
@@ -142,6 +143,11 @@ impl Declare {
     pub(super) fn prefix(&self) -> String {
         let unique = || format!("perf-{}", std::process::id());
         self.prefix.clone().unwrap_or_else(unique)
+    }
+
+    pub(super) fn is_stream(&self) -> bool {
+        let mut arguments = self.queue_arg.iter();
+        arguments.any(|it| it.0.as_bytes() == b"x-queue-type" && it.1.as_str() == Some("stream"))
     }
 
     /// The arguments in wire form.

@@ -102,7 +102,10 @@ impl Plan {
             confirm: flags.confirm,
             ack: flags.ack,
             prefetch: flags.prefetch,
-            stream_offset: flags.stream_offset.clone(),
+            stream_offset: flags
+                .stream_offset
+                .clone()
+                .or_else(|| flags.declare.is_stream().then(|| "first".to_owned())),
             persistent: flags.persistent,
             mandatory: flags.mandatory,
             prefix: flags.declare.prefix(),
@@ -121,7 +124,23 @@ impl Plan {
             threads: usize::from(threads),
             run,
         };
-        plan.contradiction().map_or(Ok(plan), Err)
+        let contradiction = plan.contradiction().or_else(|| plan.stream_contradiction());
+        contradiction.map_or(Ok(plan), Err)
+    }
+
+    fn stream_contradiction(&self) -> Option<String> {
+        self.stream_offset.as_ref()?;
+        let can_consume = self.consumers == 0 || (self.prefetch > 0 && self.ack != Ack::Auto);
+        let cause = if !can_consume || !(self.durable || self.predeclared) {
+            "a stream needs --durable, --prefetch, and --ack each or multiple:N"
+        } else if self.check && self.consumers > self.queues {
+            "--check allows one consumer per stream, because each receives all messages"
+        } else if self.producers == 0 && self.messages.is_some() {
+            "--messages counts publishes; to replay a stream without producers, use --time"
+        } else {
+            return None;
+        };
+        Some(cause.to_owned())
     }
 
     fn contradiction(&self) -> Option<String> {
@@ -320,6 +339,18 @@ mod tests {
         for (line, word) in [
             ("--ack multiple:10 --prefetch 5", "--prefetch"),
             ("--check --size 8", "--size"),
+            (
+                "--queue-arg x-queue-type=stream --durable",
+                "a stream needs",
+            ),
+            (
+                "--stream-offset 0 --durable --prefetch 9 --ack each --check --consumers 2",
+                "one consumer",
+            ),
+            (
+                "--stream-offset 0 --durable --prefetch 9 --ack each --producers 0 --messages 1",
+                "--time",
+            ),
             ("--check --reconnect", "--confirm"),
             ("--until-stopped --time 1", "cannot be used with"),
             ("--producers 0 --consumers 0", "cannot both be 0"),

@@ -154,6 +154,8 @@ pub enum Reason {
     Removed(NodeId),
     /// More or fewer voters are wanted, or others.
     Voters,
+    /// A policy requests more read replicas.
+    ReadReplicas,
     /// Two copies are in one zone while another zone has room.
     Zones,
     /// This node has more copies than others.
@@ -235,6 +237,7 @@ impl fmt::Display for Reason {
             Self::Down(node) => write!(f, "node {node} is down"),
             Self::Removed(node) => write!(f, "node {node} is being removed"),
             Self::Voters => write!(f, "the set of voters must change"),
+            Self::ReadReplicas => write!(f, "too few read replicas"),
             Self::Zones => write!(f, "spreading replicas across zones"),
             Self::Copies(node) => write!(f, "node {node} has more replicas than other nodes"),
             Self::Weight(node) => write!(f, "node {node} stores more data than other nodes"),

@@ -274,6 +274,7 @@ const TESTS: &[(&str, Test)] = tests![
     cluster::cluster_stream_has_no_gaps_after_kills_catch_up_and_corruption,
     streams::stream_policy_adds_and_removes_a_read_replica,
     streams::stream_is_restored_with_its_offsets_from_an_incremental_backup,
+    streams::stream_shovel_starts_again_when_its_source_is_recreated,
     streams::stream_is_migrated_once_although_the_new_cluster_is_killed,
     migration::migration_keeps_order_and_routing_keys_and_can_be_reversed,
     federation::federation_in_both_directions_delivers_each_message_once,

@@ -9,12 +9,12 @@ use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::runtime::Runtime;
 
-use crate::admin::{done, json};
+use crate::admin::{done, ends_with, json};
 use crate::broker::Node;
 use crate::client::{Client, Kind, answer};
 use crate::folder::Folder;
-use crate::links::LIMIT;
 use crate::links::migration::migrate;
+use crate::links::{LIMIT, Site};
 use crate::message_backups::{back_up, cluster};
 use crate::{Context, http, system};
 
@@ -177,6 +177,9 @@ pub(crate) fn stream_is_restored_with_its_offsets_from_an_incremental_backup(
         "{saved}"
     );
 
+    let refused = ends_with(node, &["backup", "restore", &name, "--messages-only"], 3)?;
+    ensure!(refused.contains("already has messages"), "{refused}");
+
     let target = cluster(context, "stream-target", 1, &backups)?;
     let node = &target[0].0;
     // The second restore must add nothing.
@@ -211,4 +214,26 @@ pub(crate) fn stream_is_migrated_once_although_the_new_cluster_is_killed(
     ensure!(run("move --streams", 1)?.contains("must be an empty stream"));
     runtime.block_on(publish(&new.uri(), 90..91))?;
     read(runtime, &new, "", 0..91)
+}
+
+pub(crate) fn stream_shovel_starts_again_when_its_source_is_recreated(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let node = Node::new(context, "stream-shovel")?;
+    let (_running, site) = (node.start()?, Site::of(runtime, &node, "%2F")?);
+    runtime.block_on(publish(&node.uri(), 0..30))?;
+    let shovel = serde_json::json!({
+        "src-uri": "amqp://", "src-queue": STREAM, "dest-uri": "amqp://", "dest-queue": "copy",
+        "src-consumer-args": { "x-stream-offset": "first" },
+    });
+    site.declare("copy")?;
+    site.define("shovel", "copier", shovel)?;
+    site.await_length("copy", 30)?;
+    done(&node, &["queue", "delete", STREAM])?;
+    // The shovel declares its source again, and must declare a stream.
+    let path = format!("/api/queues/%2F/{STREAM}");
+    system::until("the source", LIMIT, || Ok(site.api.get(&path).is_ok()))?;
+    runtime.block_on(publish(&node.uri(), 0..10))?;
+    site.await_length("copy", 40)
 }

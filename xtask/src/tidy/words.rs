@@ -133,7 +133,8 @@ const BANS: &[Ban] = &[
         within: &["broker/core/src/"],
         except: &["broker/core/src/node/"],
         tests: Tests::Included,
-        why: "broker/core may use only batch, broken, ids, machine, packed_set, rows and send_buffer",
+        why: "broker/core may use only batch, broken, ids, machine, packed_set, rows and \
+              send_buffer",
     },
     Ban {
         name: None,

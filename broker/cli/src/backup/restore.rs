@@ -39,7 +39,7 @@ pub(super) struct Arguments {
     /// Do not import definitions. The queues must exist.
     #[arg(long)]
     messages_only: bool,
-    /// Give each message the TTL or delay that it had left at the time of the backup.
+    /// Give each message the TTL, delay or max-age that it had left at the time of the backup.
     #[arg(long)]
     shift_time: bool,
     /// Continue a queue after a corrupt block, without the messages of that block.
@@ -145,7 +145,7 @@ fn summarize(job: &proto::BackupJob) -> std::io::Result<()> {
             false => "to get them, delete their queue and restore it with --shift-time",
         };
         lines.push(format!(
-            "{} messages are past their TTL or delay; {advice}",
+            "{} messages are past their TTL, delay or max-age; {advice}",
             job.expired
         ));
     }

@@ -81,12 +81,15 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let closed = facts.closed_vhosts.iter().map(|vhost| {
         format!("the user has no permissions in vhost '{vhost}', so its messages cannot be moved")
     });
+    let is_stream = |(_, queue): &(_, Queue)| queue.is_stream;
+    let (streams, others): (Queues, Queues) = facts.queues.clone().into_iter().partition(is_stream);
     let obstacles = clients
         .chain(closed)
-        .chain(queues::unmovable(&facts.queues))
+        .chain(queues::unmovable(&others))
         .map(|it| (true, it));
     let all = notes(facts)
         .into_iter()
+        .chain(queues::unmovable(&streams))
         .map(|it| (false, it))
         .chain(obstacles);
     all.map(|(is_obstacle, text)| Finding { is_obstacle, text })
@@ -172,13 +175,11 @@ mod tests {
     }
 
     #[test]
-    fn other_protocols_and_streams_with_messages_are_obstacles() {
+    fn other_protocols_are_obstacles_and_streams_get_a_note() {
         let stream = json!({ "type": "stream", "durable": true, "messages": 5 });
-        let mut found = texts("4.3.0", &stream, "MQTT 5-0");
-        found.retain(|it| it.0);
-        assert!(
-            found[0].1.contains("MQTT") && found[1].1.contains("is a stream"),
-            "{found:?}"
-        );
+        let found = texts("4.3.0", &stream, "MQTT 5-0");
+        let is_obstacle = |word| found.iter().find(|it| it.1.contains(word)).map(|it| it.0);
+        assert_eq!(is_obstacle("MQTT"), Some(true), "{found:?}");
+        assert_eq!(is_obstacle("move --streams"), Some(false), "{found:?}");
     }
 }

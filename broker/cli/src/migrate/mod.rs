@@ -9,6 +9,7 @@ mod progress;
 mod queues;
 mod source;
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -81,6 +82,9 @@ enum Verb {
         source: source::Flags,
         #[command(flatten)]
         waiting: Waiting,
+        /// Finish although the copy of a stream is shorter than its source, as after retention.
+        #[arg(long)]
+        allow_shorter_streams: bool,
     },
 }
 
@@ -116,7 +120,11 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
                 migration.start(Direction::In, moving, *streams).await
             }
             Verb::Back(moving) => migration.start(Direction::Back, moving, false).await,
-            Verb::Finish { waiting, .. } => migration.finish(waiting).await,
+            Verb::Finish {
+                waiting,
+                allow_shorter_streams,
+                ..
+            } => migration.finish(waiting, *allow_shorter_streams).await,
         }
     })
 }
@@ -213,7 +221,9 @@ impl Migration {
             queues::require_copies(&from, &to)?;
             queues::require_empty_streams(&from, &to, |it| shovelled.contains_key(it))?;
         }
+        let before = self.queues(direction.reversed()).await?;
         self.local.stop(direction.reversed()).await?;
+        self.local.delete_offsets(&before).await?;
         self.local.start(direction, &from, &self.source).await?;
         self.report_unmovable(&from);
         if others > 0 {
@@ -222,13 +232,12 @@ impl Migration {
                 direction.origin()
             ));
         }
+        let has_streams = queues::movable(&from).any(|it| it.1.is_stream);
         self.say(match moving.ordered {
             true => "Stop the publishers, and do not switch them yet.",
+            false if has_streams => "Publishers whose messages reach no stream can switch now.",
             false => "Publishers can switch now. Their new messages may overtake the backlog.",
         });
-        if streams {
-            self.say("Switch the publishers and consumers of streams only after `migrate finish`.");
-        }
         let quiet = Duration::from_secs(moving.waiting.quiet_period);
         let waiting = self.await_empty(
             direction,
@@ -239,13 +248,17 @@ impl Migration {
             return Ok(output::EXIT_NO);
         }
         self.say(match moving.ordered {
+            _ if has_streams => {
+                "The queues have moved, but streams may still be copying. Stop the publishers of \
+                 streams, run `migrate finish`, and only then switch the clients of streams."
+            }
             true => "All messages have moved. Switch the publishers, and run `migrate finish`.",
             false => "The backlog has moved. Run `migrate finish` when all clients have switched.",
         });
         Ok(0)
     }
 
-    async fn finish(&self, waiting: &Waiting) -> Result<i32> {
+    async fn finish(&self, waiting: &Waiting, allows_shorter: bool) -> Result<i32> {
         self.source.require_complete_view().await?;
         let direction = match self.local.shovels(Direction::Back).await?.is_empty() {
             true => Direction::In,
@@ -267,8 +280,22 @@ impl Migration {
                 Direction::Back => self.source.queues().await?,
             },
         );
+        let shorter = queues::uneven_streams(&from, &to, Ordering::Less);
+        if let Some(text) = shorter.first().filter(|_| !allows_shorter) {
+            self.say(&format!(
+                "Not done yet: {text}. The shovels keep running. If retention explains the \
+                 difference, pass --allow-shorter-streams."
+            ));
+            return Ok(output::EXIT_NO);
+        }
         self.local.stop(direction).await?;
         self.local.delete_offsets(&from).await?;
+        for text in queues::uneven_streams(&from, &to, Ordering::Greater) {
+            self.say(&format!(
+                "warning: {text}; the causes can be retention at the source, duplicates, or a \
+                 publisher that has switched too early"
+            ));
+        }
         survey.print(&to, self.target.json)?;
         self.report_unmovable(&from);
         self.say(&format!(

@@ -1,5 +1,6 @@
 //! The queues of either cluster, and which of them can be moved.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
@@ -7,7 +8,8 @@ use serde_json::Value;
 
 use warren_api::admin_v1 as proto;
 
-const STREAM: &str = "is a stream, which only `move --streams` copies";
+const STREAM: &str =
+    "is a stream, which is copied only into this cluster and with `move --streams`";
 
 /// By vhost and name.
 pub(super) type Queues = BTreeMap<(String, String), Queue>;
@@ -20,6 +22,8 @@ pub(super) struct Queue {
     pub(super) arguments: Value,
     pub(super) is_quorum: bool,
     pub(super) is_stream: bool,
+    /// The length of a stream that is being copied.
+    pub(super) retained: Option<u64>,
     /// Why the queue's messages cannot be moved.
     pub(super) obstacle: Option<&'static str>,
 }
@@ -34,6 +38,7 @@ impl Queue {
             arguments: queue["arguments"].clone(),
             is_quorum: queue["type"] == "quorum",
             is_stream: queue["type"] == "stream",
+            retained: None,
             obstacle: match queue["type"] == "stream" {
                 true => Some(STREAM),
                 false => obstacle(flags, &queue["arguments"]),
@@ -48,6 +53,7 @@ impl Queue {
             consumers: queue.counts.map_or(0, |it| it.consumers.into()),
             is_quorum: queue.kind == "quorum",
             is_stream: queue.kind == "stream",
+            retained: None,
             obstacle: match str::from_utf8(&queue.name) {
                 Ok(name) if name.starts_with("amq.") => Some("has a reserved name"),
                 Ok(_) if queue.kind == "stream" => Some(STREAM),
@@ -84,6 +90,7 @@ fn obstacle(
 pub(super) fn select_streams(queues: &mut Queues, is_selected: impl Fn(&(String, String)) -> bool) {
     let streams = queues.iter_mut().filter(|it| it.1.obstacle == Some(STREAM));
     for (_, stream) in streams.filter(|it| is_selected(it.0)) {
+        stream.retained = stream.messages;
         (stream.obstacle, stream.messages, stream.consumers) = (None, Some(0), 0);
     }
 }
@@ -103,6 +110,20 @@ pub(super) fn require_empty_streams(
         ),
         None => Ok(()),
     }
+}
+
+/// A sentence for each copy of a stream that is shorter or longer than its source, as `order` says.
+pub(super) fn uneven_streams(from: &Queues, to: &Queues, order: Ordering) -> Vec<String> {
+    let streams = movable(from).filter(|it| it.1.is_stream);
+    let uneven = streams.filter_map(|(key @ (vhost, name), stream)| {
+        let copied = to.get(key).and_then(|it| it.messages).unwrap_or(0);
+        let retained = stream.retained.filter(|it| copied.cmp(it) == order)?;
+        Some(format!(
+            "stream '{name}' in vhost '{vhost}' has {retained} messages at the source, and \
+             {copied} here"
+        ))
+    });
+    uneven.collect()
 }
 
 pub(super) fn movable(queues: &Queues) -> impl Iterator<Item = (&(String, String), &Queue)> {
@@ -127,5 +148,25 @@ pub(super) fn require_copies(from: &Queues, to: &Queues) -> Result<()> {
              definitions`, or declare the queue"
         ),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn copy_of_a_stream_is_compared_with_the_length_of_its_source() {
+        let of_length = |messages: u64| {
+            let stream = Queue::of_json(&json!({ "type": "stream", "messages": messages }));
+            Queues::from([(Default::default(), stream)])
+        };
+        let mut from = of_length(5);
+        select_streams(&mut from, |_| true);
+        let count = |copied, order| uneven_streams(&from, &of_length(copied), order).len();
+        assert_eq!([4, 5, 6].map(|it| count(it, Ordering::Less)), [1, 0, 0]);
+        assert_eq!([4, 5, 6].map(|it| count(it, Ordering::Greater)), [0, 0, 1]);
     }
 }

@@ -231,7 +231,8 @@ fn foreign(verb: &str) -> Result<()> {
             "to join a cluster, start an empty node with `--join` and a join token"
         }
         "forget_cluster_node" => "use `warren node remove`",
-        "grow" | "shrink" | "add_member" | "delete_member" | "quorum_status" => {
+        "grow" | "shrink" | "add_member" | "delete_member" | "quorum_status" | "stream_status"
+        | "add_replica" | "delete_replica" => {
             "replicas are placed automatically; see `warren shard`"
         }
         _ => "`rabbitmqctl help` lists the supported commands",

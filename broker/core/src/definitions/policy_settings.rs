@@ -523,6 +523,7 @@ cache-ttl=-1: -1 is not a valid cache TTL
 target-group-size=-1: -1 is not a valid target group size
 delivery-limit-counts-nack=1: 1 is not a valid boolean
 max-age=-1: -1 is not a valid max age
+read-replicas=-1: -1 is not a valid number of read replicas (use 0 to 1000, or per-zone)
 stream-max-segment-size-bytes=-1: -1 is not a valid segment size
 stream-filter-size-bytes=-1: -1 is not a valid filter size
 initial-cluster-size=-1: -1 is not a valid cluster size

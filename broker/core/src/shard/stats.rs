@@ -216,7 +216,12 @@ fn levels(shard: ShardId, slot: &Slot, leader: &Leader) -> QueueLevels {
     let ready = delivery.map_or(all, |it| it.waiting(queue));
     let unacked = delivery.map_or(0, |it| it.unacked());
     let stream = queue.stream();
-    let oldest = stream.and_then(|it| Some(it.lag(*it.offsets.values().min()?)));
+    let oldest = stream.and_then(|it| {
+        it.offsets
+            .iter()
+            .map(|(name, offset)| it.lag(name, *offset))
+            .max()
+    });
     QueueLevels {
         id: queue.id,
         shard,

@@ -65,6 +65,7 @@ const QUEUE: Schema = Object(
         ("first_offset", Optional(&Integer)),
         ("next_offset", Optional(&Integer)),
         ("max_offset_lag", Optional(&Integer)),
+        ("shard", Optional(&Integer)),
         ("owner_pid_details", Optional(&Map)),
     ],
 );
@@ -365,6 +366,7 @@ impl QueueRow {
                 "first_offset" => levels.published.saturating_sub(levels.ready),
                 "next_offset" => levels.published,
                 "max_offset_lag" => levels.offset_lag,
+                "shard" => self.queue.row.shard.0,
             );
         }
         let timestamp = Some(levels.head_timestamp).filter(|it| *it > 0);

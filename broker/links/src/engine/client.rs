@@ -77,6 +77,8 @@ pub(crate) enum Error {
          limit or remove the message, and then restart the link"
     )]
     TooLarge { size: u64, limit: u64 },
+    #[error("the broker cancelled the consumer; the queue may have been deleted")]
+    Cancelled,
     #[error("{0}")]
     Other(String),
 }
@@ -246,10 +248,7 @@ impl Client {
             }
             Method::BasicAck(it) => confirmed(it.delivery_tag, it.multiple, true),
             Method::BasicNack(it) => confirmed(it.delivery_tag, it.multiple, false),
-            Method::BasicCancel(_) => {
-                let text = "the broker cancelled the consumer; the queue may have been deleted";
-                return Err(Error::Other(text.to_owned()));
-            }
+            Method::BasicCancel(_) => return Err(Error::Cancelled),
             Method::BasicConsumeOk(_) => Event::Consuming,
             Method::BasicCancelOk(_) => Event::Cancelled,
             Method::QueueDeclareOk(it) => Event::Declared(it.message_count),

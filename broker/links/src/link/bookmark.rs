@@ -25,7 +25,7 @@ const OFFSET: &str = "x-stream-offset";
 const STORE_PERIOD: Duration = Duration::from_millis(100);
 
 pub(super) struct Bookmark {
-    /// The offset after the last acknowledged message.
+    /// The offset of the first message that is not acknowledged.
     next: Option<u64>,
     stored: Option<u64>,
     store_at: Instant,
@@ -61,8 +61,11 @@ impl Bookmark {
         if let Some(StreamAnswer::Summary(summary)) = answer {
             let name = name(context);
             let found = summary.offsets.iter().find(|it| it.name == name);
-            self.stored = found.map(|it| it.offset);
-            self.next = self.next.max(self.stored);
+            // It differs after a restart, or if an operator has changed it.
+            let found = found.map(|it| it.offset);
+            if found != self.stored {
+                (self.next, self.stored) = (found, found);
+            }
         }
         if let Some(next) = self.next {
             arguments
@@ -77,6 +80,8 @@ impl Bookmark {
         let headers = Properties::from_raw(&delivery.message.properties).headers();
         let offset = headers.and_then(|it| it.get(OFFSET.as_bytes()).ok()??.as_i64());
         if let Some(offset) = offset.and_then(|it| u64::try_from(it).ok()) {
+            // A start such as `next` would mean a later message after a reconnect.
+            self.next.get_or_insert(offset);
             self.unacknowledged.push_back((delivery.tag, offset));
         }
     }
@@ -86,6 +91,12 @@ impl Bookmark {
         while let Some((_, offset)) = self.unacknowledged.pop_front_if(|it| it.0 <= tag) {
             self.next = Some(offset + 1);
         }
+    }
+
+    /// The source may have been deleted. A new stream of its name must be read from its own start.
+    pub(super) fn forget(&mut self) {
+        self.next = None;
+        self.unacknowledged.clear();
     }
 
     /// When to call [`Self::store`], if the offset has changed.

@@ -241,6 +241,9 @@ impl Link {
         };
         let text = format!("{name} {}: {error}", self.uri(end));
         self.failures[end as usize] += 1;
+        if let (Some(bookmark), Error::Cancelled) = (&mut self.bookmark, error) {
+            bookmark.forget();
+        }
         if let Some(destination) = self.destination.take() {
             tokio::spawn(destination.close());
         }

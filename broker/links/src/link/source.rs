@@ -100,7 +100,14 @@ impl Source {
         let (connection, queue) = (&mut self.connection, &self.queue);
         match &context.job {
             Job::Shovel(shovel, _) => {
-                let arguments = shovel.source_arguments.as_ref();
+                // Otherwise a deleted stream would come back as a classic queue.
+                let arguments = shovel.source_arguments.clone().map(|it| {
+                    match shovel.reads_stream() && it.get("x-queue-type").is_none() {
+                        true => it.with("x-queue-type", "stream"),
+                        false => it,
+                    }
+                });
+                let arguments = arguments.as_ref();
                 let ShovelSource::Exchange { name, key } = &shovel.source else {
                     self.backlog = connection.ensure_queue(queue, true, arguments).await?;
                     return Ok(());

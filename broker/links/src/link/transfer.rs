@@ -240,7 +240,7 @@ impl Link {
             .filter(|it| it.consumer != Consumer::Absent)
             .and_then(|it| it.backlog)
             // The length of a stream includes the messages that were already forwarded.
-            .filter(|_| self.bookmark.is_none());
+            .filter(|_| !matches!(&self.context.job, Job::Shovel(it, _) if it.reads_stream()));
         self.status
             .set_levels(self.window.unconfirmed(), backlog, self.remaining());
         if let Some(reason) = destination.and_then(|it| it.blocked_reason()) {

@@ -118,7 +118,8 @@ fn check_queues<'a>(topology: &'a Topology, groups: &mut Groups<'a>) {
                 "queue(s) discard messages that keep failing",
             );
         }
-        if options.max_length.is_none() && options.max_length_bytes.is_none() {
+        let has_retention = options.stream.is_some_and(|it| it != Default::default());
+        if options.max_length.is_none() && options.max_length_bytes.is_none() && !has_retention {
             add(checks::LENGTH_LIMIT, "queue(s) can fill the disks");
         }
     }

@@ -341,6 +341,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         self.nodes.insert(node);
         self.store.log.ask_for_lost_again();
+        self.repairs.node_connected(now);
         self.seen.remove(&node);
         self.wake_ticks();
         self.disks.report_again();

@@ -27,6 +27,8 @@ const ANSWER_MILLIS: u64 = 1_000;
 const BYTES_A_MILLI: u64 = 10_000;
 /// What nobody had is asked for again after this.
 const AGAIN_MILLIS: u64 = 30_000;
+/// A node that has just connected may still be starting, and is asked again after this.
+const STARTING_MILLIS: u64 = 3_000;
 
 #[derive(Default)]
 pub(super) struct Repairs {
@@ -57,6 +59,12 @@ struct PeerRead {
 }
 
 impl Repairs {
+    pub(super) fn node_connected(&mut self, now: Instant) {
+        self.again = self
+            .again
+            .map(|at| at.min(now.plus_millis(STARTING_MILLIS)));
+    }
+
     pub(super) fn deadline(&self) -> Option<Instant> {
         let asking = self.asking.iter().map(|it| it.until);
         asking.chain(self.again).min()

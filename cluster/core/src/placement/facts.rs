@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Cluster, Node, NodeState, Options, Shard};
 use crate::ids::{NodeId, ReplicaId, ShardId, Time};
+use crate::members::Wanted;
 
 /// New replicas leave this fraction of a node's space for messages to publishers.
 const HEADROOM_ONE_IN: u64 = 5;
@@ -151,6 +152,23 @@ impl<'a> Facts<'a> {
         let left = usable.saturating_sub(majority(voters));
         let is_better = fewer >= 3 && fewer - majority(fewer) > left;
         (copies, if is_better { fewer } else { voters })
+    }
+
+    /// The number of replicas that a shard needs without its read replicas.
+    pub(super) fn required(&self, shard: ShardId) -> usize {
+        let (copies, _) = self.has_room_for(shard);
+        match self.readers.contains_key(&shard) {
+            true => copies.min(self.options.replication.max(1)),
+            false => copies,
+        }
+    }
+
+    /// Whether the shard's row assigns this node a replica beyond the required ones.
+    pub(super) fn is_read_replica(&self, shard: &Shard, node: usize) -> bool {
+        let Wanted { voters, learners } = &shard.wanted;
+        shard.id != ShardId::DEFINITIONS
+            && voters.len() + learners.len() > self.options.replication
+            && learners.contains(&self.nodes[node].id)
     }
 
     /// Whether what a node has of a shard should be elsewhere.

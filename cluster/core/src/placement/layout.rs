@@ -10,6 +10,8 @@ use crate::members::Wanted;
 /// How much more may be under way.
 struct Budget {
     copying: usize,
+    /// Read replicas that are behind. They delay only further read replicas.
+    copying_readers: usize,
     changing: usize,
 }
 
@@ -35,7 +37,7 @@ pub(super) fn layout(facts: &Facts<'_>, targets: &[Target]) -> Layout {
     changes.sort_by_key(|(change, _)| (urgency(change.reason), change.shard));
     layout.waiting = changes.len();
     let mut budget = Budget::of(facts);
-    changes.retain(|(_, copies)| budget.allows(*copies));
+    changes.retain(|(change, copies)| budget.allows(change.reason, *copies));
     layout.waiting -= changes.len();
     layout.changes = changes.into_iter().map(|(change, _)| change).collect();
     layout
@@ -57,7 +59,7 @@ fn urgency(reason: Reason) -> u8 {
         Reason::Down(_) => 1,
         Reason::Removed(_) | Reason::Draining(_) => 2,
         Reason::Voters | Reason::Replaced => 3,
-        Reason::Zones => 4,
+        Reason::Zones | Reason::ReadReplicas => 4,
         Reason::Copies(_) => 5,
         Reason::Weight(_) => 6,
         Reason::Leaders(_) | Reason::Load(_) => 7,
@@ -167,19 +169,30 @@ impl Budget {
         let heavy = |shard: &&ShardFacts<'_>| !shard.is_light(facts.options);
         let queues = shards.filter(|shard| shard.shard.id != ShardId::DEFINITIONS);
         let queues = queues.filter(heavy);
-        let copying = queues.flat_map(|shard| &shard.copies).filter(|copy| {
-            let is_new = copy.role != Role::Voter && !copy.is_caught_up;
-            is_new && facts.nodes[copy.node].is_alive
-        });
+        let (mut copying, mut copying_readers) = (0, 0);
+        for shard in queues {
+            let is_new = |copy: &&Copy| copy.role != Role::Voter && !copy.is_caught_up;
+            let copies = shard.copies.iter().filter(is_new);
+            for copy in copies.filter(|it| facts.nodes[it.node].is_alive) {
+                match facts.is_read_replica(shard.shard, copy.node) {
+                    true => copying_readers += 1,
+                    false => copying += 1,
+                }
+            }
+        }
         let changing = facts.shards.iter().filter(|shard| shard.is_changing());
         let options = facts.options;
         Self {
-            copying: options.copying_max.saturating_sub(copying.count()),
+            copying: options.copying_max.saturating_sub(copying),
+            copying_readers,
             changing: options.changes_max.saturating_sub(changing.count()),
         }
     }
 
-    fn allows(&mut self, copies: usize) -> bool {
+    fn allows(&mut self, reason: Reason, copies: usize) -> bool {
+        if reason == Reason::ReadReplicas && copies > 0 && self.copying <= self.copying_readers {
+            return false;
+        }
         let left = if copies > 0 {
             &mut self.copying
         } else {

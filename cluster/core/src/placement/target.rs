@@ -92,7 +92,8 @@ fn begun(facts: &Facts<'_>, shard: &ShardFacts<'_>) -> Target {
 fn fit(facts: &Facts<'_>, shard: &ShardFacts<'_>, target: &mut Target, load: &mut Load) {
     let counts = shard.shard.id != ShardId::DEFINITIONS;
     let weight = shard.shard.weight;
-    let (wanted, _) = facts.wanted(shard.shard.id);
+    let (mut wanted, _) = facts.wanted(shard.shard.id);
+    let required = facts.required(shard.shard.id);
     let mut bad: Vec<_> = target.copies.clone();
     bad.retain(|node| facts.is_bad_for(shard.shard.id, *node));
     // Of those that should go, what still helps goes last.
@@ -100,12 +101,21 @@ fn fit(facts: &Facts<'_>, shard: &ShardFacts<'_>, target: &mut Target, load: &mu
     let good = |target: &Target, bad: &[usize]| target.copies.len() - bad.len();
     while good(target, &bad) < wanted {
         let fits = |node| !counts || load.has_space(node, weight);
+        let is_required = good(target, &bad) < required;
         let Some(node) = roomiest(facts, target, load, fits) else {
-            target.hold = roomiest(facts, target, load, |_| true).map(|_| Hold::NoDiskSpace);
+            // A read replica that fits nowhere must not hold up anything else.
+            wanted = required.max(good(target, &bad));
+            let is_full = is_required && roomiest(facts, target, load, |_| true).is_some();
+            target.hold = is_full.then_some(Hold::NoDiskSpace);
             break;
         };
         let from = (!bad.is_empty()).then(|| bad.remove(0));
-        let reason = from.map_or(Reason::Missing, |from| cause(&facts.nodes[from]));
+        let missing = if is_required {
+            Reason::Missing
+        } else {
+            Reason::ReadReplicas
+        };
+        let reason = from.map_or(missing, |from| cause(&facts.nodes[from]));
         let shift = Shift {
             from,
             to: node,
@@ -113,20 +123,14 @@ fn fit(facts: &Facts<'_>, shard: &ShardFacts<'_>, target: &mut Target, load: &mu
         };
         target.shift(facts, shift);
         load.shift(shift, weight, counts);
+        // One at a time, so that the limit on simultaneous copies holds.
+        if reason == Reason::ReadReplicas {
+            break;
+        }
     }
     while target.copies.len() > wanted {
         let node = if bad.is_empty() {
-            let pending = |node: &usize| {
-                let copy = shard.on(*node).map(|at| shard.copies[at].role);
-                copy != Some(Role::Voter)
-            };
-            let crowd = |node: usize| target.crowd[facts.nodes[node].zone];
-            let worst = target.copies.iter().copied();
-            let leads = |node: usize| shard.leader == shard.on(node);
-            worst.max_by_key(|node| {
-                let busy = load.copies[*node];
-                (crowd(*node), !leads(*node), busy, pending(node), *node)
-            })
+            least_needed(facts, shard, target, load)
         } else {
             Some(bad.remove(0))
         };
@@ -137,6 +141,38 @@ fn fit(facts: &Facts<'_>, shard: &ShardFacts<'_>, target: &mut Target, load: &mu
     let left = bad.iter().find(|node| facts.nodes[**node].is_removed);
     let left = left.map(|node| Hold::NoRoom(facts.nodes[*node].id));
     target.hold = target.hold.or(left);
+}
+
+/// The node that should give up its replica of a shard that has too many.
+fn least_needed(
+    facts: &Facts<'_>,
+    shard: &ShardFacts<'_>,
+    target: &Target,
+    load: &Load,
+) -> Option<usize> {
+    let pending = |node: &usize| {
+        let copy = shard.on(*node).map(|at| shard.copies[at].role);
+        copy != Some(Role::Voter)
+    };
+    let crowd = |node: usize| target.crowd[facts.nodes[node].zone];
+    let worst = target.copies.iter().copied();
+    let leads = |node: usize| shard.leader == shard.on(node);
+    worst.max_by_key(|node| {
+        let busy = load.copies[*node];
+        let reads = facts.is_read_replica(shard.shard, *node);
+        let lags = reads
+            && shard
+                .on(*node)
+                .is_none_or(|at| !shard.copies[at].is_caught_up);
+        (
+            (lags, reads),
+            crowd(*node),
+            !leads(*node),
+            busy,
+            pending(node),
+            *node,
+        )
+    })
 }
 
 fn cause(node: &NodeFacts) -> Reason {

@@ -12,7 +12,9 @@ mod tests;
 
 use warren_protocol::table::FieldValue;
 
-pub use self::shovel::{DeleteAfter, Shovel, ShovelDestination, ShovelSource, offset_name};
+pub use self::shovel::{
+    DeleteAfter, SHOVEL_OFFSET_PREFIX, Shovel, ShovelDestination, ShovelSource, offset_name,
+};
 pub use self::upstream::{Upstream, set_members};
 pub use self::uri::{Address, TlsFiles, Uri};
 use super::{ParameterKey, ParameterRow};

@@ -7,6 +7,9 @@ use super::Uri;
 use super::fields::Fields;
 use crate::definitions::ParameterRow;
 
+/// A stored offset with this prefix is a position in another stream, so it has no lag.
+pub const SHOVEL_OFFSET_PREFIX: &[u8] = b"shovel:";
+
 /// A shovel, which moves messages from a source to a destination.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shovel {
@@ -124,6 +127,14 @@ impl Shovel {
         )
     }
 
+    /// Whether the consumer has arguments that only streams use.
+    #[must_use]
+    pub fn reads_stream(&self) -> bool {
+        self.consumer_arguments
+            .iter()
+            .any(|(key, _)| key.as_bytes().starts_with(b"x-stream-"))
+    }
+
     fn is_loop(&self) -> bool {
         let is_source = |uri| self.source_uris.iter().any(|it| it.is_same_place(uri));
         let returns = match (&self.source, &self.destination) {
@@ -141,7 +152,7 @@ impl Shovel {
 /// The name under which a shovel stores its source offset in a destination stream.
 #[must_use]
 pub fn offset_name(shovel: &[u8]) -> Vec<u8> {
-    let mut name = [b"shovel:", shovel].concat();
+    let mut name = [SHOVEL_OFFSET_PREFIX, shovel].concat();
     name.truncate(u8::MAX.into());
     name
 }

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use warren_cluster_core::ids::{BodyLocation, Time};
 use warren_cluster_core::machine::{Bodies, LiveRef};
 
+use crate::definitions::links::SHOVEL_OFFSET_PREFIX;
+
 /// The maximum number of stored offsets per stream.
 pub const OFFSETS_MAX: usize = 10_000;
 /// Blocks per range of [`Stream::live_ranges`].
@@ -104,9 +106,12 @@ impl Stream {
         self.blocks.get(at)
     }
 
-    /// The number of retained messages that a consumer at `offset` has not processed.
-    pub(crate) fn lag(&self, offset: u64) -> u64 {
-        self.next.saturating_sub(offset.max(self.first()))
+    /// The number of retained messages that a named consumer at `offset` has not processed.
+    pub(crate) fn lag(&self, name: &[u8], offset: u64) -> u64 {
+        match name.starts_with(SHOVEL_OFFSET_PREFIX) {
+            true => 0,
+            false => self.next.saturating_sub(offset.max(self.first())),
+        }
     }
 
     /// Appends the message of the enqueue command at `place`. Returns whether it begins a block.

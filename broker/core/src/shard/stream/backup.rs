@@ -72,10 +72,11 @@ impl Shard {
             return;
         };
         self.saving.before_header(queue, context);
-        let stream = queue.stream_or_default();
-        if stream.next == 0 {
-            stream.next = restore.id.saturating_sub(1);
+        if queue.stream_or_default().next == 0 {
+            queue.next = restore.id.max(1);
+            queue.stream_or_default().next = queue.next - 1;
         }
+        let stream = queue.stream_or_default();
         let earliest = stream.blocks.back().map_or(Time(0), |block| block.time);
         let time = restore.state.expiry.unwrap_or(now).min(now).max(earliest);
         let lengths = (RESTORE_HEAD_BYTES, restore.message.len() as u32);

@@ -101,7 +101,7 @@ fn summary(stream: &Stream) -> Summary {
     let offsets = stream.offsets.iter().map(|(name, &offset)| ConsumerOffset {
         name: name.clone(),
         offset,
-        lag: stream.lag(offset),
+        lag: stream.lag(name, offset),
     });
     Summary {
         first: stream.first(),

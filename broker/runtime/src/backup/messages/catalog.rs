@@ -30,6 +30,9 @@ pub(super) struct SavedQueue {
     pub(super) is_stream: bool,
     #[prost(message, repeated, tag = "6")]
     pub(super) offsets: Vec<SavedOffset>,
+    /// The retention of a stream, which lets a restore count the messages that are too old.
+    #[prost(uint64, optional, tag = "7")]
+    pub(super) max_age_ms: Option<u64>,
 }
 
 /// The stored offset of a stream's named consumer.

@@ -271,17 +271,20 @@ impl Restorer<'_> {
         }
     }
 
-    /// Leaves out queues that may still have the very messages of the backup.
+    /// Leaves out queues that may still have the very messages of the backup, and streams that
+    /// have any, because appended messages get other offsets and cannot be removed.
     async fn spare_originals(&mut self, catalog: &Catalog) -> Result<(), Error> {
         let is_foreign = self.source.manifest.cluster != self.source.backups.cluster.to_string();
-        if is_foreign || self.options.allow_duplicates {
+        if self.options.allow_duplicates {
             return Ok(());
         }
         let mut targets = self.find_targets(catalog);
         targets.retain(|at, it| {
+            let saved = &catalog.queues[*at];
+            let is_original = |it: &Arc<Queue>| !is_foreign && it.id().0 == saved.id;
             it.queue
                 .as_ref()
-                .is_some_and(|it| it.id().0 == catalog.queues[*at].id)
+                .is_some_and(|it| saved.is_stream || is_original(it))
         });
         let mut untouched = self.latest_ids(&targets).await?;
         untouched.retain(|(_, latest)| *latest == Some(0));
@@ -298,8 +301,16 @@ impl Restorer<'_> {
                         ..
                     })
                 ) {
-                    let cause = "it is the original queue and still has messages; purge or \
-                                 delete it, restore under another name, or allow duplicates";
+                    let cause = match catalog.queues[*at].is_stream {
+                        true => {
+                            "the target stream already has messages; delete it, restore under \
+                                 another name, or allow duplicates"
+                        }
+                        false => {
+                            "it is the original queue and still has messages; purge it, \
+                                  restore under another name, or allow duplicates"
+                        }
+                    };
                     self.give_up(&mut targets, (catalog, *at), cause);
                     self.spared.insert(catalog.queues[*at].id);
                 }
@@ -337,8 +348,7 @@ impl Restorer<'_> {
             };
             match window.messages(saved.id, run) {
                 Ok(messages) => {
-                    self.restore_run(messages, (run, saved.is_stream), target)
-                        .await?;
+                    self.restore_run(messages, (run, saved), target).await?;
                 }
                 Err(fault) => {
                     target.is_stopped = !self.options.skip_corrupt;
@@ -359,7 +369,7 @@ impl Restorer<'_> {
     async fn restore_run(
         &mut self,
         messages: &[SavedMessage],
-        (run, is_stream): (&SavedRun, bool),
+        (run, of): (&SavedRun, &SavedQueue),
         target: &mut Target,
     ) -> Result<(), Error> {
         let (now, mut expired) = (self.source.backups.now_ms(), 0);
@@ -372,7 +382,11 @@ impl Restorer<'_> {
                 .or_else(|| MessageState::death_of(run.death as u8));
             let expiry = saved.state.expiry.filter(|_| death.is_none());
             let expiry = expiry.map(|it| Time(it.0.saturating_add(self.shift_millis)));
-            expired += u64::from(!is_stream && expiry.is_some_and(|it| it.0 <= now));
+            let lifetime = if of.is_stream { of.max_age_ms } else { Some(0) };
+            let end = expiry
+                .zip(lifetime)
+                .map(|(from, more)| from.0.saturating_add(more));
+            expired += u64::from(end.is_some_and(|it| it <= now));
             let after = std::mem::replace(&mut target.latest, saved.id);
             if let Some(destination) = destination {
                 let restore = Restore {

@@ -16,12 +16,14 @@ use super::catalog::{self, Catalog, SavedQueue, SavedRun, Unsaved};
 use super::pack_writer::PackWriter;
 use super::packs::{PACK_LIST, PackList};
 use super::shards::{Snapshot, unexpected};
+use super::streams;
 use crate::backup::jobs::Tracker;
 use crate::backup::manifest::{Manifest, Messages};
 use crate::backup::write::Draft;
 use crate::backup::{Backups, Error};
 
 const RANGES_PER_READ: usize = 512;
+const DELETED: &str = "was deleted during the backup, which lacks some or all of its messages";
 
 /// The request to include messages in a backup.
 #[derive(Clone, Copy)]
@@ -143,13 +145,10 @@ impl Saver<'_> {
             .count(|it| (it.done, it.skipped) = (it.done + reused, it.skipped + reused));
         self.read(shard, unsaved.into(), &mut catalog).await?;
         self.snapshot.release(shard).await;
+        self.add_offsets(shard, &mut catalog).await?;
         catalog.sort();
         if catalog.queues.is_empty() {
             return Ok(());
-        }
-        for queue in &mut catalog.queues {
-            let offsets = self.snapshot.offsets.remove(&QueueId(queue.id));
-            queue.offsets = offsets.unwrap_or_default();
         }
         for (block, bytes) in catalog.used_bytes() {
             self.used.entry(block.pack.clone()).or_default().used += bytes;
@@ -162,6 +161,26 @@ impl Saver<'_> {
             .count(|it| (it.queues, it.bytes) = (queues, it.bytes + bytes));
         let key = self.draft.key.clone();
         self.backups.put_file(self.draft, (&name, file), key).await
+    }
+
+    /// Adds the stored offsets of the shard's streams, and reports streams that the index lacked
+    /// because they were deleted.
+    async fn add_offsets(&mut self, shard: ShardId, catalog: &mut Catalog) -> Result<(), Error> {
+        let range = (shard, QueueId(0))..=(shard, QueueId(u64::MAX));
+        let described = Vec::from_iter(self.snapshot.streams.extract_if(range, |_, _| true));
+        for ((_, id), it) in described {
+            if let Some(saved) = catalog.queue(id) {
+                saved.offsets = it.offsets;
+            } else if it.messages > 0
+                && self.snapshot.topology.queue(id).is_some()
+                && streams::summary(&self.backups.broker, &it.stream)
+                    .await?
+                    .is_none()
+            {
+                self.note_omitted(id, (it.messages, DELETED));
+            }
+        }
+        Ok(())
     }
 
     /// A catalog of the shard's part of the snapshot, without blocks.
@@ -228,8 +247,7 @@ impl Saver<'_> {
                 Response::Messages(messages) if !messages.is_empty() => messages,
                 Response::Messages(none) if reads_stream => {
                     unsaved.pop_front();
-                    let cause = "was deleted during the backup, which lacks some of its messages";
-                    self.note_omitted(first.queue, (first.last - first.first + 1, cause));
+                    self.note_omitted(first.queue, (first.last - first.first + 1, DELETED));
                     none
                 }
                 _ => return Err(unexpected(shard)),
@@ -294,6 +312,7 @@ fn saved_queue(id: QueueId, topology: &Topology) -> Option<SavedQueue> {
         vhost: queue.vhost.to_string(),
         name: queue.name.to_text(),
         is_stream: queue.row.kind == QueueKind::Stream,
+        max_age_ms: topology.options(queue).stream.and_then(|it| it.max_age),
         ..SavedQueue::default()
     })
 }

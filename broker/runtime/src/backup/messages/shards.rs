@@ -16,7 +16,7 @@ use warren_broker_core::topology::Topology;
 use warren_cluster_core::batch::{Batch, Outcome};
 use warren_cluster_core::ids::ShardId;
 
-use super::streams::{self, Offsets};
+use super::streams::{self, Streams};
 use crate::backup::Error;
 use crate::broker::{Broker, random};
 
@@ -33,7 +33,7 @@ pub(in crate::backup) struct Snapshot {
     pub(in crate::backup) topology: Arc<Topology>,
     /// The shards that are not released yet.
     pub(super) shards: BTreeSet<ShardId>,
-    pub(super) offsets: Offsets,
+    pub(super) streams: Streams,
     renewal: JoinHandle<()>,
 }
 
@@ -100,13 +100,13 @@ impl Snapshot {
             time_ms: 0,
             topology: Arc::clone(&broker.topology()),
             shards: (1..=shards).map(ShardId).collect(),
-            offsets: Offsets::new(),
+            streams: Streams::new(),
             renewal: tokio::spawn(renew(Arc::clone(broker), id, shards)),
         };
         // The first shard decides between two backups that begin together.
         snapshot.begin(ShardId(1)).await?;
         try_join_all((2..=shards).map(|shard| snapshot.begin(ShardId(shard)))).await?;
-        snapshot.offsets = streams::offsets(broker).await?;
+        snapshot.streams = streams::describe_all(broker).await?;
         if !broker.await_fresh_definitions().await {
             let text = "this node has no current definitions; see `warren cluster status`";
             return Err(Error::Cluster(text.to_owned()));

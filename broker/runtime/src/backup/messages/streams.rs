@@ -4,13 +4,15 @@
 //! plus one, and its time of storage takes the place of the expiry.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::ids::QueueId;
-use warren_broker_core::shard::stream::{Start, StreamAnswer, StreamRequest};
+use warren_broker_core::shard::stream::{Start, StreamAnswer, StreamRequest, Summary};
 use warren_broker_core::topology::Queue;
+use warren_cluster_core::ids::ShardId;
 
 use super::catalog::{SavedOffset, SavedQueue};
 use crate::backup::Error;
@@ -18,7 +20,14 @@ use crate::broker::Broker;
 
 const REQUESTS_MAX: usize = 64;
 
-pub(super) type Offsets = BTreeMap<QueueId, Vec<SavedOffset>>;
+/// A stream as it was just before the cut.
+pub(super) struct Described {
+    pub(super) stream: Arc<Queue>,
+    pub(super) messages: u64,
+    pub(super) offsets: Vec<SavedOffset>,
+}
+
+pub(super) type Streams = BTreeMap<(ShardId, QueueId), Described>;
 
 async fn ask(
     broker: &Broker,
@@ -31,10 +40,18 @@ async fn ask(
     answer.ok_or_else(|| Error::Cluster(silent()))
 }
 
-/// The offsets of all streams. They must be read before the cut, so that the backup has everything
+/// `None` if the stream was deleted.
+pub(super) async fn summary(broker: &Broker, stream: &Queue) -> Result<Option<Summary>, Error> {
+    Ok(match ask(broker, stream, StreamRequest::Describe).await? {
+        StreamAnswer::Summary(summary) => Some(summary),
+        _ => None,
+    })
+}
+
+/// The offsets must be read before the cut, so that the backup has everything
 /// that the consumers have published for the messages before them.
-pub(super) async fn offsets(broker: &Broker) -> Result<Offsets, Error> {
-    let topology = std::sync::Arc::clone(&broker.topology());
+pub(super) async fn describe_all(broker: &Broker) -> Result<Streams, Error> {
+    let topology = Arc::clone(&broker.topology());
     let streams = crate::background::spawn(move || {
         let streams = topology
             .queues()
@@ -42,15 +59,18 @@ pub(super) async fn offsets(broker: &Broker) -> Result<Offsets, Error> {
         Vec::from_iter(streams.cloned())
     });
     let describe = Vec::from_iter(streams.await?.into_iter().map(|stream| async move {
-        let offsets = match ask(broker, &stream, StreamRequest::Describe).await? {
-            StreamAnswer::Summary(summary) => summary.offsets,
-            _ => Vec::new(),
-        };
-        let offsets = offsets.into_iter().map(|it| SavedOffset {
+        let summary = summary(broker, &stream).await?.unwrap_or_default();
+        let offsets = summary.offsets.into_iter().map(|it| SavedOffset {
             name: it.name.to_vec(),
             offset: it.offset,
         });
-        Ok((stream.id(), offsets.collect()))
+        let key = (stream.row.shard, stream.id());
+        let described = Described {
+            stream,
+            messages: summary.next - summary.first,
+            offsets: offsets.collect(),
+        };
+        Ok((key, described))
     }));
     let described = stream::iter(describe).buffer_unordered(REQUESTS_MAX);
     described.try_collect().await
@@ -63,7 +83,7 @@ pub(super) async fn restore_offsets(
     stream: &Queue,
 ) -> Result<Option<&'static str>, Error> {
     let next = saved.runs.last().map_or(0, |run| run.end() - 1);
-    let StreamAnswer::Summary(summary) = ask(broker, stream, StreamRequest::Describe).await? else {
+    let Some(summary) = summary(broker, stream).await? else {
         return Ok(Some("the stream was deleted"));
     };
     let is_missing = |saved: &&SavedOffset| {

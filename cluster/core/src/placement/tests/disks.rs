@@ -3,9 +3,11 @@
 use crate::consensus::Members;
 use crate::ids::{Index, NodeId, ShardId, Term, Time};
 use crate::lane::{CatchUp, DiskStatus, ShardHealth, ShardStatus, founding};
-use crate::members::{Directory, Replicas, Versioned, fixtures};
+use crate::members::{Directory, NodeState, ReadReplicas, Replicas, Versioned, Wanted, fixtures};
 use crate::placement::driver::{Report, Reports};
-use crate::placement::{Hold, Known, Options, cluster, layout, needs_node, problems, quorum_risk};
+use crate::placement::{
+    Hold, Known, Layout, Options, cluster, layout, needs_node, problems, quorum_risk,
+};
 use crate::rows::Version;
 
 const MIB: u64 = 1 << 20;
@@ -127,5 +129,89 @@ fn a_node_keeps_its_replica_until_the_remaining_ones_have_caught_up() {
     assert!(
         changes.iter().map(|it| it.shard.0).eq([2, 3]),
         "{changes:?}"
+    );
+}
+
+/// Gives node 4 a read replica of each shard that has never caught up.
+fn add_lagging_read_replicas(directory: &mut Directory, reports: &mut Reports) {
+    for (shard, row) in &mut directory.replicas {
+        row.value.learners.push(founding(*shard, NodeId(4)));
+    }
+    for status in reports
+        .values_mut()
+        .flatten()
+        .flat_map(|it| &mut it.replicas)
+    {
+        let learner = founding(status.shard, NodeId(4));
+        status.members.learners.push(learner);
+        status.health.lagging.push(learner);
+    }
+}
+
+fn request_read_replicas(directory: &mut Directory) {
+    let value = ReadReplicas {
+        count: 1,
+        per_zone: false,
+    };
+    let rows = directory.replicas.iter();
+    let rows = rows.map(|(shard, row)| {
+        (
+            *shard,
+            Versioned {
+                value,
+                version: row.version,
+            },
+        )
+    });
+    directory.read_replicas = rows.collect();
+}
+
+fn plan(directory: &Directory, reports: &Reports, options: &Options) -> Layout {
+    let known = Known::of_reports(reports);
+    layout(
+        &cluster(directory, &known, options, Time(0)),
+        options,
+        Time(0),
+    )
+}
+
+#[test]
+fn read_replica_that_fits_on_no_disk_holds_up_nothing() {
+    let (mut directory, reports) = four_nodes(None);
+    request_read_replicas(&mut directory);
+    assert_eq!(plan(&directory, &reports, &Options::default()).held, []);
+}
+
+#[test]
+fn lagging_read_replica_is_dropped_before_any_voter() {
+    let (mut directory, mut reports) = four_nodes(None);
+    add_lagging_read_replicas(&mut directory, &mut reports);
+    let changes = plan(&directory, &reports, &Options::default()).changes;
+    assert_eq!(changes.len(), 3);
+    for Wanted { voters, learners } in changes.into_iter().map(|it| it.wanted) {
+        assert!(learners.is_empty() && !voters.contains(&NodeId(4)));
+    }
+}
+
+#[test]
+fn lagging_read_replicas_do_not_delay_the_removal_of_a_node() {
+    let (mut directory, mut reports) = four_nodes(None);
+    request_read_replicas(&mut directory);
+    add_lagging_read_replicas(&mut directory, &mut reports);
+    let (value, version) = (fixtures::node(5), Version(1));
+    directory
+        .nodes
+        .insert(NodeId(5), Versioned { value, version });
+    let leaving = directory.nodes.get_mut(&NodeId(3)).expect("it is a member");
+    leaving.value.state = NodeState::Leaving;
+    let options = Options {
+        copying_max: 2,
+        ..Options::default()
+    };
+    let changes = plan(&directory, &reports, &options).changes;
+    assert!(
+        changes
+            .iter()
+            .any(|it| it.wanted.voters.contains(&NodeId(5)))
     );
 }

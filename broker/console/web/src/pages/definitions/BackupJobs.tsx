@@ -26,7 +26,7 @@ function Result({ job }: { job: Job }) {
     `${formatCount(job.done)} of ${plural(job.messages, "message")}`,
     formatBytes(job.bytes),
     job.skipped > 0 && `${formatCount(job.skipped)} were there already`,
-    job.expired > 0 && `${formatCount(job.expired)} are past their TTL or delay`,
+    job.expired > 0 && `${formatCount(job.expired)} are past their TTL, delay or max-age`,
   ];
   return (
     <>
