@@ -19,6 +19,8 @@ use super::users;
 use crate::arguments::Arguments;
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(3600);
+/// A definitions file may have at most 256 MiB.
+const QUEUES_PER_FILE: u64 = 300_000;
 /// A node with a large heap releases the import's memory only once a minute.
 const REST_SECONDS: u64 = 100;
 /// The load uses this many queues, so that every node leads some of them.
@@ -74,14 +76,20 @@ fn import(
     figures: &mut Figures,
 ) -> Result<()> {
     let path = cluster.file("definitions.json");
-    users::write(&path, queues)?;
     let before = largest(cluster, |usage| usage.resident)?;
-    let words = ["definitions", "import", &path.to_string_lossy()];
-    let (took, output) = admin.timed_within(&words, COMMAND_LIMIT)?;
-    ensure!(
-        output.starts_with(&format!("{} created", 2 * queues + 1)),
-        "the import did not create an exchange and {queues} queues and bindings: {output}"
-    );
+    let mut took = 0.0;
+    for first in (0..queues).step_by(QUEUES_PER_FILE as usize) {
+        let part = first..queues.min(first + QUEUES_PER_FILE);
+        let created = 2 * (part.end - first) + u64::from(first == 0);
+        users::write(&path, part)?;
+        let words = ["definitions", "import", &path.to_string_lossy()];
+        let (seconds, output) = admin.timed_within(&words, COMMAND_LIMIT)?;
+        ensure!(
+            output.starts_with(&format!("{created} created")),
+            "the import did not create {created} objects: {output}"
+        );
+        took += seconds;
+    }
     figures.add("`definitions import`, s", took);
     thread::sleep(rest);
     let after = largest(cluster, |usage| usage.resident)?;

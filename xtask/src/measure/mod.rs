@@ -14,6 +14,7 @@ mod connections;
 mod contents;
 mod cpu_quota;
 mod definitions;
+mod disk;
 mod empty;
 mod failover;
 mod http;

@@ -2,6 +2,7 @@
 //! Each user has a connection, a channel, a replicated queue, a binding and a consumer, and
 //! receives 1 KiB every ten seconds.
 
+use std::ops::Range;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -69,7 +70,7 @@ fn measure(binary: &Path, users: u64, figures: &mut Figures) -> Result<()> {
         Ok(())
     };
     let path = cluster.file("definitions.json");
-    write(&path, users)?;
+    write(&path, 0..users)?;
     let words = ["definitions", "import", &path.to_string_lossy()];
     admin.timed_within(&words, IMPORT_LIMIT)?;
     grown("a queue and a binding, bytes", figures)?;
@@ -126,8 +127,8 @@ fn cpu(cluster: &Broker) -> Result<f64> {
 }
 
 /// A queue and a binding for each user.
-pub(super) fn write(path: &Path, users: u64) -> Result<()> {
-    let names = || (0..users).map(|at| format!("{PREFIX}-{at}"));
+pub(super) fn write(path: &Path, users: Range<u64>) -> Result<()> {
+    let names = || users.clone().map(|at| format!("{PREFIX}-{at}"));
     let queues = names().map(|name| contents::queue(&name, &json!({})));
     let bindings = names().map(|name| contents::binding(EXCHANGE, &name, &name));
     let exchanges = std::iter::once(contents::exchange(EXCHANGE));

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::brokers::{self, Broker};
 use super::chart;
 use super::checked_load::CheckedLoad;
+use super::disk;
 use super::table::{Series, field, markdown, ratio};
 use crate::arguments::Arguments;
 
@@ -65,6 +66,16 @@ const WORKLOADS: &[Workload] = &[
         nodes: 1,
         flags: TEN_QUEUES,
         results: &[("10 publishers, consumers and queues", RATE)],
+    },
+    Workload {
+        nodes: 1,
+        flags: "backlog --confirm 1000 --ack each --prefetch 1 --messages 20000",
+        results: &[("draining a backlog with prefetch 1", DRAINED)],
+    },
+    Workload {
+        nodes: 1,
+        flags: "fanout --queues 50 --confirm 100 --ack multiple:100 --prefetch 1000",
+        results: &[("fanout to 50 queues, deliveries", RATE)],
     },
     Workload {
         nodes: 3,
@@ -129,9 +140,9 @@ pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
         seconds,
         messages,
     };
-    let mut rows = Vec::new();
+    let (mut rows, mut bandwidth) = (Vec::new(), Series::default());
     for workload in &workloads {
-        rows.extend(workload.measure(&settings)?);
+        rows.extend(workload.measure(&settings, &mut bandwidth)?);
     }
     let head = [
         &["messages/s"][..],
@@ -140,6 +151,7 @@ pub(super) fn run(arguments: &mut Arguments, profile: &str) -> Result<()> {
     ];
     let table = markdown(&head.concat(), &Vec::from_iter(rows.iter().map(Row::cells)));
     println!("\nMedians of {rounds} rounds (least..most).\n\n{table}");
+    println!("- synced writes of the disk, MiB/s: {}", bandwidth.shown());
     for workload in workloads {
         let (name, flags) = (workload.results[0].0, workload.flags(&settings));
         println!("- {name}: `warren perf {flags} --check`");
@@ -171,7 +183,9 @@ impl Workload {
         let Settings {
             seconds, messages, ..
         } = settings;
-        let end = if self.flags.starts_with("backlog") {
+        let end = if self.flags.contains("--messages") {
+            String::new()
+        } else if self.flags.starts_with("backlog") {
             format!("--messages {messages}")
         } else {
             format!("--warmup {} --time {seconds}", f64::from(*seconds) / 2.0)
@@ -179,7 +193,7 @@ impl Workload {
         format!("{} --durable --persistent {end}", self.flags)
     }
 
-    fn measure(&self, settings: &Settings) -> Result<Vec<Row>> {
+    fn measure(&self, settings: &Settings, bandwidth: &mut Series) -> Result<Vec<Row>> {
         let mut rows = Vec::from_iter(self.results.iter().map(|(name, _)| Row {
             name,
             series: Default::default(),
@@ -219,6 +233,9 @@ impl Workload {
                     (Some(binary), nodes) => Broker::warren_cluster(binary, nodes)?,
                 };
                 load(column, &broker.uri, &broker.pids)?;
+                if column == WARREN && self.flags.contains("--size 1m") {
+                    bandwidth.take("disk", disk::synced_bandwidth(&broker.data)?);
+                }
             }
             // The CPU time of another broker is unknown, so it runs only those for one node.
             if let Some(uri) = settings.other.as_ref().filter(|_| self.nodes == 1) {
