@@ -109,7 +109,9 @@ pub async fn await_removed(broker: &Broker) {
             tokio::time::sleep(REMOVAL_PERIOD).await;
         }
     };
-    let _ = tokio::time::timeout(REMOVAL_LIMIT, stopped).await;
+    if tokio::time::timeout(REMOVAL_LIMIT, stopped).await.is_err() {
+        tracing::warn!("a deleted link is still stopping, and may move a few more messages");
+    }
 }
 
 /// Makes a link close its connections and start again, and describes that to the audit log.

@@ -28,8 +28,8 @@ use crate::broker::{Broker, random};
 
 /// How often a lost race is planned again.
 const TRIES: usize = 5;
-/// Transactions, of 1 MiB at most, that may be under way.
-const WINDOW: usize = 4;
+/// Transactions that may be under way. A lane may apply all of them in one step.
+const WINDOW: usize = 3;
 /// Entries that are told of at a time.
 const ENTRIES_AT_A_TIME: usize = 500;
 

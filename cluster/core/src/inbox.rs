@@ -67,6 +67,9 @@ pub enum Input<I, T> {
     /// All inputs that follow from rows were asked of a shard that this node leads in this term
     /// (`Outputs::roles`): from here on it acts.
     Reconciled { shard: ShardId, term: Term },
+    /// More inputs follow from rows. The lane asks for them when it has time
+    /// (`Outputs::reconcile`).
+    Reconciling(Reconciling),
     /// Hands the lead of a shard over, if this node has it.
     TransferLeadership { shard: ShardId, to: ReplicaId },
     /// The majority of this shard is lost for ever: this node's replica decides alone from here
@@ -102,6 +105,15 @@ pub fn put_first<I, T>(inputs: &mut VecDeque<Input<I, T>>, mut follow_ups: VecDe
     while let Some(input) = follow_ups.pop_back() {
         inputs.push_front(input);
     }
+}
+
+/// How far a new leader has been told of the rows that concern its shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Reconciling {
+    pub shard: ShardId,
+    pub term: Term,
+    /// Where to continue. The lane does not interpret it.
+    pub next: u64,
 }
 
 /// What came of a message whose body is damaged on this node's disk.
@@ -152,6 +164,8 @@ pub struct Outputs<E, T> {
     pub taken_back: bool,
     /// Shards that this node leads from here on (with the term), or no longer leads (`None`).
     pub roles: Vec<(ShardId, Option<Term>)>,
+    /// Asks for the next inputs of a shard after an [`Input::Reconciling`].
+    pub reconcile: Option<Reconciling>,
     /// Envelopes for other nodes, in order for each and class. They may be lost.
     pub mail: Vec<Envelope>,
     /// What other nodes posted, in order for each.
@@ -175,6 +189,7 @@ impl<E, T> Default for Outputs<E, T> {
             effects: Vec::new(),
             taken_back: false,
             roles: Vec::new(),
+            reconcile: None,
             mail: Vec::new(),
             posts: Vec::new(),
             foreign: Vec::new(),
@@ -196,6 +211,7 @@ impl<E, T> Outputs<E, T> {
             && self.effects.is_empty()
             && !self.taken_back
             && self.roles.is_empty()
+            && self.reconcile.is_none()
             && self.mail.is_empty()
             && self.posts.is_empty()
             && self.foreign.is_empty()
@@ -213,6 +229,7 @@ impl<E, T> Outputs<E, T> {
         self.effects.clear();
         self.taken_back = false;
         self.roles.clear();
+        self.reconcile = None;
         self.mail.clear();
         self.posts.clear();
         self.foreign.clear();

@@ -59,7 +59,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::batch::Outcome;
 pub use crate::ids::founding;
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId};
-use crate::inbox::{Input, Outputs};
+use crate::inbox::{Input, Outputs, Reconciling};
 use crate::latencies::Latencies;
 use crate::log::disk::{DiskError, Op};
 use crate::machine::{Machine, Malformed};
@@ -246,6 +246,8 @@ pub struct Lane<M: Machine, T> {
     follows: bool,
     /// Rows are told once, all of them, before anything else.
     told_rows: bool,
+    /// New leaders that wait for more of their rows.
+    reconciling: BTreeMap<ShardId, Reconciling>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -315,6 +317,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.move_shards(now, outputs)?;
         self.release_waiting(now, outputs);
         self.tell_roles(outputs);
+        if inputs.is_empty() {
+            self.resume_reconciling(outputs);
+        }
         self.send_transfers(now.mono);
         self.go_on_installing(now, outputs);
         self.go_on_vacating();
@@ -417,6 +422,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         Some(self.rows[rows_at(shard)?].machine())
     }
 
+    /// Asks for one page per step, and only when no input waits, so peers and clients come first.
+    fn resume_reconciling(&mut self, outputs: &mut Outputs<M::Effect, T>) {
+        while outputs.reconcile.is_none()
+            && let Some((shard, at)) = self.reconciling.pop_first()
+        {
+            let leads = queue_at(shard, &self.options).and_then(|it| self.queues[it].leads());
+            outputs.reconcile = Some(at).filter(|it| leads == Some(it.term));
+        }
+    }
+
     /// After a start, watchers begin with all rows.
     fn tell_rows(&mut self, outputs: &mut Outputs<M::Effect, T>) {
         if !self.told_rows {
@@ -483,6 +498,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                         self.touched.insert(shard);
                     }
                 }
+                Input::Reconciling(at) => drop(self.reconciling.insert(at.shard, at)),
                 Input::Fence { node, incarnation } => self.fence(node, incarnation, outputs),
                 Input::Renew { incarnation } => self.renew(incarnation, now.mono),
                 Input::Post { to, bytes } => self.post(to, bytes),

@@ -13,6 +13,10 @@ use super::limits::{ARGUMENTS_BYTES_MAX, NAME_BYTES_MAX, TAGS_MAX, TEXT_BYTES_MA
 /// The most bytes of one transaction: an entry of the log has 1 MiB, its header included.
 pub const TRANSACTION_BYTES_MAX: usize = (1 << 20) - 1024;
 
+/// The size of the transactions after the first. A change that needs several is not atomic anyway,
+/// and with millions of queues, full entries in a row would block the lane for an election timeout.
+const LATER_TRANSACTION_BYTES: usize = 128 << 10;
+
 /// What is not split fits: the arguments of a queue or exchange, the key of a binding, the tags and
 /// texts of a user, vhost or permission, each with some names.
 const _: () = assert!(2 * ARGUMENTS_BYTES_MAX + 16 * NAME_BYTES_MAX < TRANSACTION_BYTES_MAX);
@@ -61,7 +65,12 @@ impl TransactionBatcher {
 impl StoreBatches {
     pub(crate) fn add(&mut self, piece: Transaction) {
         let bytes = piece.encoded_len();
-        if self.bytes + bytes > TRANSACTION_BYTES_MAX {
+        let limit = if self.done.is_empty() {
+            TRANSACTION_BYTES_MAX
+        } else {
+            LATER_TRANSACTION_BYTES
+        };
+        if self.bytes + bytes > limit {
             self.close();
         }
         self.bytes += bytes;

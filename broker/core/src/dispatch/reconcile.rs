@@ -6,8 +6,6 @@
 //! before the first publish or consumer can name it. Both commands are idempotent, because all rows
 //! are reported as changes after a restart.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Change, Transaction, Version};
@@ -16,6 +14,10 @@ use crate::definitions::{QueueRow, Store, Tombstone, kind};
 use crate::ids::QueueId;
 use crate::shard::input::{Input, QueueConfig};
 use crate::topology::{Queue, Topology};
+
+/// The lane reads heartbeats between two pages. Without that, a node that takes over a million
+/// queues would lose its leaderships before it has finished.
+const PAGE_QUEUES: usize = 1000;
 
 /// The inputs that follow from rows of `store` that changed; `topology` has them.
 ///
@@ -79,19 +81,20 @@ fn create(topology: &Topology, queue: &Queue) -> Input {
     }
 }
 
-/// The inputs for shards that this node leads from here on: every queue that there is, and every
-/// tombstone. What changes later comes through [`reconcile`].
+/// A page of the inputs for a shard that this node has begun to lead, starting at queue `first`,
+/// and where the next page starts. The pages cover every queue, and the last one has every
+/// tombstone. What changes meanwhile or later comes through [`reconcile`].
 #[must_use]
-pub fn lead(topology: &Topology, shards: &BTreeSet<ShardId>) -> Vec<(ShardId, Input)> {
-    let queues = topology
-        .queues()
-        .filter(|queue| shards.contains(&queue.row.shard));
-    let creates = queues.map(|queue| (queue.row.shard, create(topology, queue)));
-    let gone = topology
-        .tombstones()
-        .filter(|it| shards.contains(&it.shard));
-    let drops = gone.map(|it| (it.shard, Input::Drop { queue: it.queue }));
-    creates.chain(drops).collect()
+pub fn lead(topology: &Topology, shard: ShardId, first: QueueId) -> (Vec<Input>, Option<QueueId>) {
+    let mut queues = topology.queues_of_shard(shard, first);
+    let page = queues.by_ref().take(PAGE_QUEUES);
+    let mut inputs: Vec<Input> = page.map(|queue| create(topology, queue)).collect();
+    let next = queues.next().map(|queue| queue.id());
+    if next.is_none() {
+        let gone = topology.tombstones().filter(|it| it.shard == shard);
+        inputs.extend(gone.map(|it| Input::Drop { queue: it.queue }));
+    }
+    (inputs, next)
 }
 
 /// The shard has dropped the queue: its tombstone is not needed any more.
@@ -107,4 +110,53 @@ pub fn forget(queue: QueueId) -> (ShardId, Transaction) {
         writes: vec![Tombstone::delete(queue)],
     };
     (store.shard(), transaction)
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_protocol::FieldTable;
+
+    use super::*;
+    use crate::definitions::{QueueKey, QueueKind, VhostKey, VhostRow};
+
+    #[test]
+    fn a_new_leader_gets_each_queue_of_its_shard_once_in_pages() {
+        let queue = |at: usize| {
+            let name = at.to_string();
+            let key = QueueKey {
+                vhost: "/",
+                name: name.as_bytes(),
+            };
+            let row = QueueRow {
+                kind: QueueKind::Classic,
+                durable: true,
+                auto_delete: false,
+                owner: None,
+                shard: [ShardId(1), ShardId(2), ShardId(3)][at % 3],
+                created: None,
+                home: None,
+                arguments: FieldTable::new(),
+            };
+            (key.encode(), row.encode())
+        };
+        let mut rows = vec![(
+            VhostKey { name: "/" }.encode(),
+            VhostRow::default().encode(),
+        )];
+        rows.extend((0..3 * (PAGE_QUEUES + 1)).map(queue));
+        let topology = Topology::of_rows(rows);
+
+        let (first_page, next) = lead(&topology, ShardId(2), QueueId(0));
+        let (last_page, end) = lead(&topology, ShardId(2), next.expect("one queue is left"));
+        assert_eq!((first_page.len(), end), (PAGE_QUEUES, None));
+        let created = first_page
+            .iter()
+            .chain(&last_page)
+            .map(|input| match input {
+                Input::Create { queue, .. } => *queue,
+                other => panic!("{other:?}"),
+            });
+        let expected = topology.queues().filter(|it| it.row.shard == ShardId(2));
+        assert!(created.eq(expected.map(|it| it.id())));
+    }
 }

@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use warren_cluster_core::ids::{ShardId, Term};
-use warren_cluster_core::inbox::Input;
+use warren_cluster_core::inbox::{Input, Reconciling};
 
 use super::dead_letters::LetterBatches;
 use super::{Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice, changes};
 use crate::dispatch::reconcile;
 use crate::dispatch::work::DirectReply;
 use crate::endpoint::event::Event;
-use crate::ids::{SessionId, Token};
+use crate::ids::{QueueId, SessionId, Token};
 use crate::operations::cleanups::Cleanup;
 use crate::shard::effect::Effect;
+use crate::topology::Topology;
 
 /// Takes what concerns the broker out of a step's outputs. The lane is to have `follow_ups` ahead
 /// of all inputs that it has not taken yet.
@@ -37,6 +38,9 @@ pub fn take(
     if !outputs.roles.is_empty() {
         take_roles(driver, &outputs.roles, follow_ups);
         outputs.roles.clear();
+    }
+    if let Some(at) = outputs.reconcile.take() {
+        reconcile_page(&driver.topology(), at, follow_ups);
     }
 }
 
@@ -137,10 +141,24 @@ fn take_roles(
     if led.is_empty() {
         return;
     }
-    let shards = led.keys().copied().collect();
     let topology = driver.topology();
-    let inputs = reconcile::lead(&topology, &shards).into_iter();
-    follow_ups.extend(inputs.map(|(shard, input)| Input::Machine { shard, input }));
-    let reconciled = led.into_iter();
-    follow_ups.extend(reconciled.map(|(shard, term)| Input::Reconciled { shard, term }));
+    for (shard, term) in led {
+        let start = Reconciling {
+            shard,
+            term,
+            next: 0,
+        };
+        reconcile_page(&topology, start, follow_ups);
+    }
+}
+
+fn reconcile_page(topology: &Topology, at: Reconciling, follow_ups: &mut VecDeque<LaneInput>) {
+    let Reconciling { shard, term, next } = at;
+    let (inputs, next) = reconcile::lead(topology, shard, QueueId(next));
+    let inputs = inputs.into_iter();
+    follow_ups.extend(inputs.map(|input| Input::Machine { shard, input }));
+    follow_ups.push_back(match next {
+        Some(QueueId(next)) => Input::Reconciling(Reconciling { next, ..at }),
+        None => Input::Reconciled { shard, term },
+    });
 }

@@ -1,16 +1,24 @@
-//! Maintains the indexes that span all vhosts: queues by id and by owner, and dangling rows.
+//! Maintains the indexes that span all vhosts: queues by id, shard and owner, and dangling rows.
 
 use std::sync::Arc;
 
+use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{RowKey, Version};
 
 use super::build::Step;
 use super::{Binding, Dangling, Indexes, Queue, Vhost};
 use crate::definitions::{ExchangeKey, PolicyKey, QueueRow, RowError, Store, Tombstone, kind};
+use crate::ids::QueueId;
 
 /// A row includes its shard, so this covers 64 sets of arguments in the default 64 shards.
 const SHARED_ROWS_MAX: usize = 4096;
 const SHARED_ROW_BYTES_MAX: usize = 512;
+
+impl Queue {
+    pub(super) fn shard_and_id(&self) -> (ShardId, QueueId) {
+        (self.row.shard, self.id())
+    }
+}
 
 impl Indexes {
     /// Decodes a queue's row, or shares the row of an earlier queue that has the same bytes.
@@ -32,6 +40,9 @@ impl Indexes {
     pub(super) fn add_queue(&mut self, queue: &Arc<Queue>) {
         self.queues
             .insert((queue.id(), Arc::clone(queue)), |a, b| a.0.cmp(&b.0));
+        self.queues_by_shard.insert(Arc::clone(queue), |a, b| {
+            a.shard_and_id().cmp(&b.shard_and_id())
+        });
         if let Some(owner) = &queue.row.owner {
             self.owned.insert((owner.session, queue.id()));
         }
@@ -40,6 +51,8 @@ impl Indexes {
     pub(super) fn remove_queue(&mut self, queue: &Queue) {
         let id = queue.id();
         self.queues.remove(|it| it.0.cmp(&id));
+        self.queues_by_shard
+            .remove(|it| it.shard_and_id().cmp(&queue.shard_and_id()));
         if let Some(owner) = &queue.row.owner {
             self.owned.remove(&(owner.session, queue.id()));
         }

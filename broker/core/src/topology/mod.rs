@@ -119,6 +119,8 @@ struct Dangling {
 #[derive(Clone)]
 struct Indexes {
     queues: PackedSet<(QueueId, Arc<Queue>)>,
+    /// Ordered by [`Queue::shard_and_id`].
+    queues_by_shard: PackedSet<Arc<Queue>>,
     /// Recently decoded rows of queues, by their bytes. Most queues have one of a few rows.
     queue_rows: OrdMap<Box<[u8]>, Arc<QueueRow>>,
     owned: OrdSet<(SessionId, QueueId)>,
@@ -255,6 +257,7 @@ impl Topology {
             grants: Map::with_hasher(seed),
             indexes: Indexes {
                 queues: PackedSet::default(),
+                queues_by_shard: PackedSet::default(),
                 queue_rows: OrdMap::new(),
                 owned: OrdSet::new(),
                 tombstones: OrdMap::new(),
@@ -485,6 +488,17 @@ impl Topology {
     pub fn queues_from(&self, first: QueueId) -> impl Iterator<Item = &Arc<Queue>> {
         let queues = self.indexes.queues.iter_from(|it| it.0 < first);
         queues.map(|(_, queue)| queue)
+    }
+
+    /// The queues of a shard whose ids are `first` or greater, ascending.
+    pub fn queues_of_shard(
+        &self,
+        shard: ShardId,
+        first: QueueId,
+    ) -> impl Iterator<Item = &Arc<Queue>> {
+        let index = &self.indexes.queues_by_shard;
+        let queues = index.iter_from(|it| it.shard_and_id() < (shard, first));
+        queues.take_while(move |it| it.row.shard == shard)
     }
 
     /// Every queue of every vhost, in no order.

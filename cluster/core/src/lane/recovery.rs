@@ -199,6 +199,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             has_resigned: false,
             follows: true,
             told_rows: false,
+            reconciling: BTreeMap::new(),
             options,
         })
     }

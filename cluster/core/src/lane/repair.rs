@@ -214,8 +214,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             Some(bytes) => {
                 let RepairRequest { body, .. } = self.repairs.asking.swap_remove(at);
                 self.store.log.repair(body, bytes);
-                let helper = Some(from);
-                self.repairs.repaired.push(Damage { body, helper });
+                // A follower that has caught up from a checkpoint lacks the bodies that later
+                // entries remove. A stream's reader may want one first, which is no corruption.
+                let leads = queue_at(shard, &self.options).and_then(|it| self.queues[it].leads());
+                if leads.is_some() || body.place.segment != SegmentId::NOWHERE {
+                    let helper = Some(from);
+                    self.repairs.repaired.push(Damage { body, helper });
+                }
             }
             None if self.repairs.asking[at].asked == Some(from) => {
                 self.repairs.asking[at].until = Instant(0);

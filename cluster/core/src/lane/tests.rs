@@ -160,6 +160,26 @@ fn every_shard_leads_after_one_write() {
 }
 
 #[test]
+fn reconciling_resumes_one_shard_per_step_and_only_in_the_same_term() {
+    let mut bench = Bench::new();
+    let roles = std::mem::take(&mut bench.outputs.roles);
+    let at = |shard| {
+        let role = roles.iter().find(|it| it.0 == shard);
+        let term = role.and_then(|it| it.1).expect("it leads");
+        let next = 7;
+        Reconciling { shard, term, next }
+    };
+    let [outdated, second, third] = [ShardId(1), ShardId(2), ShardId(3)].map(at);
+    let term = crate::ids::Term(outdated.term.0 + 1);
+    let pages = [Reconciling { term, ..outdated }, second, third];
+    bench.inputs.extend(pages.map(Input::Reconciling));
+    for expected in [Some(second), Some(third), None] {
+        bench.run();
+        assert_eq!(bench.outputs.reconcile.take(), expected);
+    }
+}
+
+#[test]
 fn a_logged_batch_is_answered_when_it_is_on_disk() {
     let mut bench = Bench::new();
     bench.propose(ShardId(1), 1, &[1]);

@@ -186,6 +186,9 @@ fn many_queues_in_parts() {
         .map(|it| it.transaction.encoded_len());
     let largest = sizes.max().expect("there are some");
     assert!(largest <= TRANSACTION_BYTES_MAX, "{largest}");
+    for later in &plan.transactions[1..] {
+        assert!(later.transaction.encoded_len() <= TRANSACTION_BYTES_MAX / 4);
+    }
     let first = &plan.transactions[0];
     let committed = world.commit(first.store, &first.transaction);
     assert!(matches!(committed, Committed::Yes { .. }), "{committed:?}");
