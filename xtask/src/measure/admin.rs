@@ -11,7 +11,8 @@ use super::brokers::Broker;
 use crate::run::Call;
 
 /// For one command, and for what is waited for.
-const LIMIT: Duration = Duration::from_secs(120);
+/// A node with millions of queues takes minutes to start.
+const LIMIT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(50);
 
 /// Who may do everything to a broker.

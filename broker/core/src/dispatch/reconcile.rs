@@ -158,5 +158,7 @@ mod tests {
             });
         let expected = topology.queues().filter(|it| it.row.shard == ShardId(2));
         assert!(created.eq(expected.map(|it| it.id())));
+        let counts = topology.queue_counts().map(|(_, count)| count as usize);
+        assert!(counts.eq([PAGE_QUEUES + 1; 3]));
     }
 }

@@ -204,7 +204,7 @@ fn sweep(
     };
     let mut removal = Removal::new(topology);
     let mut is_done = is_known;
-    let queues = topology.queues();
+    let queues = topology.queues_living_with(node);
     for queue in queues.filter(|queue| over(queue.row.lives_with())) {
         // What a node had of its own goes with what is known of it here.
         is_done &= queue.store == Store::Local;

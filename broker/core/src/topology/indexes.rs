@@ -40,9 +40,16 @@ impl Indexes {
     pub(super) fn add_queue(&mut self, queue: &Arc<Queue>) {
         self.queues
             .insert((queue.id(), Arc::clone(queue)), |a, b| a.0.cmp(&b.0));
-        self.queues_by_shard.insert(Arc::clone(queue), |a, b| {
+        let replaced = self.queues_by_shard.insert(Arc::clone(queue), |a, b| {
             a.shard_and_id().cmp(&b.shard_and_id())
         });
+        if replaced.is_none() {
+            *self.queue_counts.entry(queue.row.shard).or_insert(0) += 1;
+        }
+        if let Some(home) = queue.row.lives_with() {
+            self.queues_by_node
+                .insert((home.node, queue.id()), Ord::cmp);
+        }
         if let Some(owner) = &queue.row.owner {
             self.owned.insert((owner.session, queue.id()));
         }
@@ -51,8 +58,19 @@ impl Indexes {
     pub(super) fn remove_queue(&mut self, queue: &Queue) {
         let id = queue.id();
         self.queues.remove(|it| it.0.cmp(&id));
-        self.queues_by_shard
-            .remove(|it| it.shard_and_id().cmp(&queue.shard_and_id()));
+        let shard = queue.row.shard;
+        let order = |it: &Arc<Queue>| it.shard_and_id().cmp(&(shard, id));
+        if self.queues_by_shard.remove(order).is_some() {
+            match self.queue_counts.get_mut(&shard) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => {
+                    self.queue_counts.remove(&shard);
+                }
+            }
+        }
+        if let Some(home) = queue.row.lives_with() {
+            self.queues_by_node.remove(|it| it.cmp(&(home.node, id)));
+        }
         if let Some(owner) = &queue.row.owner {
             self.owned.remove(&(owner.session, queue.id()));
         }

@@ -121,6 +121,9 @@ struct Indexes {
     queues: PackedSet<(QueueId, Arc<Queue>)>,
     /// Ordered by [`Queue::shard_and_id`].
     queues_by_shard: PackedSet<Arc<Queue>>,
+    queue_counts: OrdMap<ShardId, u32>,
+    /// Queues that end with an incarnation of the node.
+    queues_by_node: PackedSet<(NodeId, QueueId)>,
     /// Recently decoded rows of queues, by their bytes. Most queues have one of a few rows.
     queue_rows: OrdMap<Box<[u8]>, Arc<QueueRow>>,
     owned: OrdSet<(SessionId, QueueId)>,
@@ -258,6 +261,8 @@ impl Topology {
             indexes: Indexes {
                 queues: PackedSet::default(),
                 queues_by_shard: PackedSet::default(),
+                queue_counts: OrdMap::new(),
+                queues_by_node: PackedSet::default(),
                 queue_rows: OrdMap::new(),
                 owned: OrdSet::new(),
                 tombstones: OrdMap::new(),
@@ -499,6 +504,19 @@ impl Topology {
         let index = &self.indexes.queues_by_shard;
         let queues = index.iter_from(|it| it.shard_and_id() < (shard, first));
         queues.take_while(move |it| it.row.shard == shard)
+    }
+
+    /// The number of queues in each shard that has any.
+    pub fn queue_counts(&self) -> impl Iterator<Item = (ShardId, u32)> {
+        let counts = self.indexes.queue_counts.iter();
+        counts.map(|(shard, count)| (*shard, *count))
+    }
+
+    /// The queues that end with some incarnation of the node, ascending by id.
+    pub fn queues_living_with(&self, node: NodeId) -> impl Iterator<Item = &Arc<Queue>> {
+        let ids = self.indexes.queues_by_node.iter_from(|it| it.0 < node);
+        let ids = ids.take_while(move |it| it.0 == node);
+        ids.filter_map(|it| self.queue(it.1))
     }
 
     /// Every queue of every vhost, in no order.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::Topology;
 use warren_cluster::Overview;
 use warren_cluster::administration::is_settled;
@@ -165,28 +166,20 @@ fn state(state: NodeState) -> proto::NodeState {
 
 /// How many durable queues each shard has.
 pub fn queues_by_shard(topology: &Topology) -> BTreeMap<ShardId, u32> {
-    let mut queues = BTreeMap::new();
-    for queue in topology.queues() {
-        *queues.entry(queue.row.shard).or_default() += 1;
-    }
-    queues
+    topology.queue_counts().collect()
 }
 
 /// Queues of these shards by name, at most so many, and how many there are.
 pub fn queues_of(topology: &Topology, shards: &[ShardId], max: usize) -> (Vec<String>, u64) {
-    let mut names = Vec::new();
-    let mut count = 0;
-    for queue in topology.queues() {
-        if shards.contains(&queue.row.shard) {
-            count += 1;
-            if names.len() < max {
-                let name = String::from_utf8_lossy(&queue.name);
-                names.push(format!("{}/{name}", queue.vhost));
-            }
-        }
-    }
+    let counts = || topology.queue_counts().filter(|it| shards.contains(&it.0));
+    let queues = counts().flat_map(|(shard, _)| topology.queues_of_shard(shard, QueueId(0)));
+    let names = queues.take(max).map(|queue| {
+        let name = String::from_utf8_lossy(&queue.name);
+        format!("{}/{name}", queue.vhost)
+    });
+    let mut names: Vec<String> = names.collect();
     names.sort_unstable();
-    (names, count)
+    (names, counts().map(|it| u64::from(it.1)).sum())
 }
 
 pub fn of_shards(overview: &Overview, queues: &BTreeMap<ShardId, u32>) -> Vec<proto::Shard> {

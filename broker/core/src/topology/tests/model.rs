@@ -222,6 +222,8 @@ proptest! {
             apply(step, &mut world, &mut model);
             let dangling = model.bindings.iter().filter(|bound| !model.exists(bound)).count();
             prop_assert_eq!(world.topology.dangling().count(), dangling);
+            let counted: u32 = world.topology.queue_counts().map(|it| it.1).sum();
+            prop_assert_eq!(counted as usize, model.queues.len());
             for (exchange, _) in EXCHANGES {
                 if model.kind(exchange).is_none() {
                     continue;
