@@ -494,12 +494,14 @@ impl Model {
 
     fn flush(&mut self) {
         let queues = self.queues.values();
-        let before: Vec<_> = queues.map(ModelQueue::ready_by_turn).collect();
+        let before: Vec<_> = queues
+            .map(|it| (it.ready_by_turn(), it.held.clone()))
+            .collect();
         self.check_effects();
         self.rig.flush();
         self.check_effects();
         let now = self.rig.now.wall;
-        for ((id, model), before) in self.queues.iter_mut().zip(before) {
+        for ((id, model), (before, held)) in self.queues.iter_mut().zip(before) {
             let slot = self.rig.shard.slots.get(*id).expect("made at the start");
             // Of a full queue some may have left before others could go out.
             let is_there = |id: u64| {
@@ -507,10 +509,12 @@ impl Model {
                 model.options.max_length.is_none()
                     || message.is_some_and(|message| waits(slot, id, message))
             };
-            let out: BTreeSet<_> = std::mem::take(&mut model.out).into_iter().collect();
+            let mut out: BTreeSet<_> = std::mem::take(&mut model.out).into_iter().collect();
             if self.rig.options.logged && slot.queue.next > slot.queue.reserved {
                 model.held_up = out.len() as u64;
             }
+            // A consumer timeout can return a message and deliver it again in the same flush.
+            out.retain(|id| !held.contains_key(id));
             let went = |id: &u64| out.contains(id) || !model.has_expired(*id, now) && is_there(*id);
             let first = before.into_iter().filter(went).take(out.len());
             assert_eq!(

@@ -24,8 +24,6 @@ const REST_ROUNDS: u32 = 25;
 /// Once all nodes run, hear each other and all shards are led, who published has its answer within
 /// this: far less than a node waits for one before it sends a batch again.
 const ANSWERED_MICROS_MAX: u64 = 5_000_000;
-/// A session with such a window has only a few publishes confirmed per round trip.
-const SMALL_WINDOW_BYTES: usize = 8 << 10;
 /// Outcomes of batches that may be left: of those that were under way at once at the end.
 const OUTCOMES_FLOOR: usize = 2_000;
 /// Checkpoints of empty shards, all together, and of one that was begun just before it was empty.
@@ -141,12 +139,10 @@ impl Cluster {
         // Nobody is told of a message that found no room: the timer is for that.
         let again_at = self.net.lost_at + 1_000 * self.run_options.lane.resend_after_millis;
         // A queue that slows its publishers is in the way for as long as they get on. So is a
-        // backlog of publishes after a disk alarm, or one that must pass a small window.
-        let window = self.run_options.session.endpoint.in_flight_bytes_max;
-        let has_backlog = self.has_small_disks || window <= SMALL_WINDOW_BYTES;
+        // backlog of publishes after a disk alarm.
         let (slows, confirmed) = (self.checker.may_slow(CHANGING), self.checker.confirmed);
         self.calm_since
-            .take_if(|it| (slows || has_backlog) && it.1 < confirmed);
+            .take_if(|it| (slows || self.has_small_disks) && it.1 < confirmed);
         let (since, _) = *self.calm_since.get_or_insert((self.now, confirmed));
         if self.now < since.max(again_at) + ANSWERED_MICROS_MAX {
             return;
