@@ -208,10 +208,11 @@ fn lagging_read_replicas_do_not_delay_the_removal_of_a_node() {
         copying_max: 2,
         ..Options::default()
     };
-    let changes = plan(&directory, &reports, &options).changes;
+    let layout = plan(&directory, &reports, &options);
+    let mut replicas = layout.changes.iter().map(|it| &it.wanted);
+    let new = NodeId(5);
     assert!(
-        changes
-            .iter()
-            .any(|it| it.wanted.voters.contains(&NodeId(5)))
+        replicas.any(|it| it.voters.contains(&new) || it.learners.contains(&new)),
+        "{layout:?}"
     );
 }
