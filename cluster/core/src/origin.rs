@@ -100,6 +100,8 @@ pub struct Origin<T> {
     /// Not numbered yet: the origin is not open, or they wait for others.
     waiting: VecDeque<(Batch, T)>,
     waiting_bytes: usize,
+    /// How many of `waiting` need an entry of their own.
+    waiting_alone: usize,
     in_flight: VecDeque<InFlight<T>>,
     /// How many of `in_flight` are on their way, and how many bytes those are.
     sent: usize,
@@ -145,6 +147,7 @@ impl<T: Copy> Origin<T> {
             state: State::Closed,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
+            waiting_alone: 0,
             in_flight: VecDeque::new(),
             sent: 0,
             sent_bytes: 0,
@@ -179,6 +182,7 @@ impl<T: Copy> Origin<T> {
             }
             _ => {
                 self.waiting_bytes += bytes;
+                self.waiting_alone += usize::from(batch.stays_alone());
                 self.waiting.push_back((batch, ticket));
             }
         }
@@ -204,13 +208,16 @@ impl<T: Copy> Origin<T> {
         }
         let alone = |(batch, _): &(Batch, T)| batch.stays_alone();
         let merges = self.options.merges && !self.waiting.front().is_some_and(alone);
-        if merges && self.sent >= ON_THEIR_WAY && self.waiting_bytes < COMPANY_BYTES {
+        // No later batch can join an entry from behind a batch that stays alone.
+        let can_grow = merges && self.waiting_alone == 0;
+        if can_grow && self.sent >= ON_THEIR_WAY && self.waiting_bytes < COMPANY_BYTES {
             return;
         }
         let Some((mut batch, first)) = self.waiting.pop_front() else {
             return;
         };
         self.waiting_bytes -= batch.len() + HEADER_BYTES;
+        self.waiting_alone -= usize::from(batch.stays_alone());
         let mut tickets = Tickets::one(first);
         while let Some((next, ticket)) = self.waiting.pop_front_if(|(next, _)| {
             let fits = batch.len() + next.len() <= MERGED_BYTES_MAX;
@@ -425,7 +432,7 @@ impl<T: Copy> Origin<T> {
 
     /// Whoever has the shard is gone, with all that it had: gives those who wait, in order.
     pub fn abandon(&mut self) -> Vec<T> {
-        (self.bytes, self.waiting_bytes) = (0, 0);
+        (self.bytes, self.waiting_bytes, self.waiting_alone) = (0, 0, 0);
         let in_flight = std::mem::take(&mut self.in_flight).into_iter();
         let waiting = std::mem::take(&mut self.waiting).into_iter();
         let in_flight = in_flight.flat_map(|it| it.tickets);
@@ -725,6 +732,23 @@ mod tests {
         push(&mut origin, 8, 10);
         assert_eq!(origin.abandon(), [7, 8]);
         assert_eq!((origin.bytes(), origin.waiting_bytes), (0, 0));
+    }
+
+    /// Seed 73 of the simulator with streams: only two such entries were sent per round trip.
+    #[test]
+    fn batches_between_those_that_stay_alone_do_not_wait_to_be_merged() {
+        let mut origin = origin();
+        (origin.options.merges, origin.options.unpaid_bytes_limit) = (true, 1 << 20);
+        origin.opened(OriginId(7), Incarnation(5), Time(0));
+        for ticket in 0..9 {
+            let mut batch = batch(b"a");
+            if ticket % 2 == 1 {
+                batch.stay_alone();
+            }
+            assert!(origin.push(batch, ticket, Time(0)));
+        }
+        assert_eq!(sent(&mut origin, at(0)).len(), 8);
+        assert_eq!(origin.waiting.len(), 1, "the last batch can still grow");
     }
 
     #[test]
