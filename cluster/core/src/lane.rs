@@ -58,7 +58,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::batch::Outcome;
 pub use crate::ids::founding;
-use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId};
+use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId, Term};
 use crate::inbox::{Input, Outputs, Reconciling};
 use crate::latencies::Latencies;
 use crate::log::disk::{DiskError, Op};
@@ -427,9 +427,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         while outputs.reconcile.is_none()
             && let Some((shard, at)) = self.reconciling.pop_first()
         {
-            let leads = queue_at(shard, &self.options).and_then(|it| self.queues[it].leads());
-            outputs.reconcile = Some(at).filter(|it| leads == Some(it.term));
+            outputs.reconcile = Some(at).filter(|it| self.led_term(shard) == Some(it.term));
         }
+    }
+
+    /// The term in which this node leads a shard of queues.
+    fn led_term(&self, shard: ShardId) -> Option<Term> {
+        self.queues[queue_at(shard, &self.options)?].leads()
     }
 
     /// After a start, watchers begin with all rows.

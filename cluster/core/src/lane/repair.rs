@@ -128,10 +128,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let all = members.voters.iter().chain(&members.learners);
         let others = all.map(|it| it.node());
         let others = others.filter(|it| *it != self.options.node && self.nodes.contains(it));
+        let mut others = Vec::from_iter(others);
+        if body.place.segment == SegmentId::NOWHERE {
+            // The leader is asked first, because its answer shows whether this is corruption.
+            others.sort_by_key(|it| self.leader_of(body.shard) == Some(*it));
+        }
         self.repairs.asking.push(RepairRequest {
             body,
             replica,
-            others: others.collect(),
+            others,
             asked: None,
             until: now,
         });
@@ -171,8 +176,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Nobody has it. A leader says so; to another replica it may only seem to be wanted.
     fn give_up_body(&mut self, body: Damaged, now: Instant) -> Option<Damage> {
-        let at = queue_at(body.shard, &self.options)?;
-        if self.queues[at].leads().is_none() {
+        if self.led_term(body.shard).is_none() {
             self.store.log.forget_damaged(body);
             return None;
         }
@@ -214,10 +218,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             Some(bytes) => {
                 let RepairRequest { body, .. } = self.repairs.asking.swap_remove(at);
                 self.store.log.repair(body, bytes);
-                // A follower that has caught up from a checkpoint lacks the bodies that later
-                // entries remove. A stream's reader may want one first, which is no corruption.
-                let leads = queue_at(shard, &self.options).and_then(|it| self.queues[it].leads());
-                if leads.is_some() || body.place.segment != SegmentId::NOWHERE {
+                if self.was_corrupt(body, from) {
                     let helper = Some(from);
                     self.repairs.repaired.push(Damage { body, helper });
                 }
@@ -227,6 +228,20 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
             None => {}
         }
+    }
+
+    /// A follower that has restarted or installed a checkpoint also lacks the bodies that entries
+    /// ahead of it remove, and a stream's reader may want one. The leader has applied those
+    /// entries, so a missing body was corrupt only if the leader still needs it.
+    fn was_corrupt(&self, body: Damaged, helper: NodeId) -> bool {
+        let leader = self.leader_of(body.shard);
+        body.place.segment != SegmentId::NOWHERE
+            || leader.is_some_and(|it| it == helper || it == self.options.node)
+    }
+
+    fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
+        let (_, node) = self.queues[queue_at(shard, &self.options)?].leader()?;
+        Some(node)
     }
 
     /// Answers with the body, or that it is not to be had here, at once or when it was read.

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 
 use super::double::{Ask, Double, KEY, Told, put};
 use crate::consensus::MemberChange;
-use crate::ids::{Incarnation, NodeId, Now, ReplicaId, ShardId, Time};
+use crate::ids::{BodyLocation, Incarnation, Index, NodeId, Now, ReplicaId, ShardId, Time};
 use crate::inbox::{Damage, Input, Outputs};
 use crate::lane::{Lane, Options, ShardStatus, queue_at};
 use crate::log::disk::{FileName, Op};
 use crate::log::sim::SimDisk;
-use crate::machine::Machine as _;
-use crate::peer_message::{self, PeerMessage, TransferKind};
+use crate::machine::{Bodies as _, Machine as _};
+use crate::peer_message::{self, BodyOf, PeerMessage, Transfer, TransferKind};
 
 const SHARD: ShardId = ShardId(1);
 
@@ -591,6 +591,54 @@ fn a_body_that_rots_comes_from_another_replica() {
     pair.pass(400);
     let (id, value, bytes) = (3, 3, vec![3; 100].into());
     assert_eq!(pair.told.last(), Some(&Told::Body { id, value, bytes }));
+}
+
+/// The follower loses its copy of a body, as after a restart, and then needs it.
+fn want_missing_body(pair: &mut Pair, id: u64) -> BodyOf {
+    let lane = pair.nodes[1].lane.as_mut().expect("started");
+    let at = queue_at(SHARD, &lane.options).expect("hosted");
+    let (machine, mut bodies) = (lane.queues[at].machine_mut(), lane.store.log.bodies(SHARD));
+    let mut live = Vec::new();
+    machine.live(KEY, id..=id, &mut live);
+    let (key, len, missing) = (KEY, live[0].len, BodyLocation::default());
+    machine.relocate(key, id, live[0].place, missing, &mut bodies);
+    assert!(bodies.want(key, id, missing, len));
+    pair.pass(400);
+    BodyOf { key, id, len }
+}
+
+#[test]
+fn a_follower_reports_a_missing_body_that_its_leader_still_has() {
+    let mut pair = Pair::new();
+    pair.join();
+    pair.pass(2_000);
+    want_missing_body(&mut pair, 2);
+    let helpers = Vec::from_iter(pair.damaged.iter().map(|it| it.helper));
+    assert_eq!(helpers, [Some(NodeId(1))]);
+}
+
+/// Seed 226 of the simulator with streams: retention had removed the block on the leader.
+#[test]
+fn a_missing_body_that_only_another_follower_has_is_not_reported() {
+    let mut pair = Pair::new();
+    pair.join();
+    pair.pass(2_000);
+    pair.withheld = true;
+    let first = want_missing_body(&mut pair, 2);
+    let bodies = vec![Some(vec![2; 100].into())];
+    let answer = Transfer {
+        replica: ReplicaId::new(NodeId(2), 9),
+        index: Index(u64::MAX),
+        number: 0,
+        about: TransferKind::Bodies { first, bodies },
+    };
+    let lane = pair.nodes[1].lane.as_mut().expect("started");
+    lane.heard_about_bodies(NodeId(3), SHARD, answer);
+    pair.pass(400);
+    let (machine, mut live) = (pair.lane(1).machine(SHARD).expect("hosted"), Vec::new());
+    machine.live(KEY, 2..=2, &mut live);
+    assert_ne!(live[0].place, BodyLocation::default(), "it was fetched");
+    assert_eq!(pair.damaged, []);
 }
 
 #[test]
