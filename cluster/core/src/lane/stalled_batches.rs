@@ -3,7 +3,9 @@
 //!
 //! Invariants:
 //! - Each shard's batches are processed in order of arrival and do not block other shards.
-//! - The waiting time of each batch and the total size are bounded.
+//! - The total size is bounded, and so is the wait for definitions or disk space.
+//! - No batch is refused because the new leader is still reconciling, which takes seconds with
+//!   millions of queues. That wait ends when the leader is ready or steps down.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -96,10 +98,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) -> bool {
-        let (ours, acts) = (self.store.known, self.acts(shard));
+        if !self.acts(shard) {
+            return false;
+        }
+        let ours = self.store.known;
         let first = self.stalled.batches.get(&shard).and_then(VecDeque::front);
         let fits = first.is_some_and(|it| !self.lacks_room_for(shard, &it.entry));
-        let due = |known| known <= ours && acts && fits;
+        let due = |known| known <= ours && fits;
         let Some((batch, is_due)) = self.stalled.take(shard, now.mono, due) else {
             return false;
         };

@@ -10,6 +10,7 @@ mod rebuild;
 mod reconnects;
 mod remote_queues;
 mod reordering;
+mod stalled;
 
 use std::collections::VecDeque;
 
@@ -23,8 +24,8 @@ type Ins = VecDeque<Input<Ask, u32>>;
 type Outs = Outputs<Told, u32>;
 
 /// Steps a lane once, and gives its disk what it is to do. Whether the lane has more to do.
-fn step<T: Copy>(
-    lane: &mut Lane<Double, T>,
+fn step<T: Copy, const RECONCILES: bool>(
+    lane: &mut Lane<Double<RECONCILES>, T>,
     now: Now,
     inputs: &mut VecDeque<Input<Ask, T>>,
     outputs: &mut Outputs<Told, T>,
@@ -34,8 +35,8 @@ fn step<T: Copy>(
     more.expect("the disk does not fail")
 }
 
-fn try_step<T: Copy>(
-    lane: &mut Lane<Double, T>,
+fn try_step<T: Copy, const RECONCILES: bool>(
+    lane: &mut Lane<Double<RECONCILES>, T>,
     now: Now,
     inputs: &mut VecDeque<Input<Ask, T>>,
     outputs: &mut Outputs<Told, T>,

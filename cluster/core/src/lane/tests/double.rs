@@ -26,7 +26,7 @@ pub(super) struct Kept {
 }
 
 #[derive(Default)]
-pub(super) struct Double {
+pub(super) struct Double<const RECONCILES: bool = false> {
     pub(super) kept: BTreeMap<u64, Kept>,
     next: u64,
     /// Ids whose body was asked for.
@@ -65,7 +65,7 @@ pub(super) fn put(values: &[u64], len: u32) -> Batch {
     batch
 }
 
-impl Double {
+impl<const RECONCILES: bool> Double<RECONCILES> {
     pub(super) fn values(&self) -> Vec<u64> {
         self.kept.values().map(|kept| kept.value).collect()
     }
@@ -98,11 +98,11 @@ fn malformed(cause: &'static str) -> Malformed {
     }
 }
 
-impl Machine for Double {
+impl<const RECONCILES: bool> Machine for Double<RECONCILES> {
     type Input = Ask;
     type Effect = Told;
     type Client = crate::machine::NoClient;
-    const RECONCILES: bool = false;
+    const RECONCILES: bool = RECONCILES;
 
     fn blank(&self) -> Self {
         Self::default()

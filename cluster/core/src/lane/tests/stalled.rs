@@ -1,0 +1,110 @@
+//! Tests how long batches from other nodes wait for a new leader.
+
+use std::collections::VecDeque;
+
+use super::double::{Double, put};
+use super::{Ins, Outs};
+use crate::batch::{Header, Kind};
+use crate::ids::{Incarnation, NodeId, Now, OriginId, Seq, ShardId, Time};
+use crate::inbox::Input;
+use crate::lane::{Lane, Options};
+use crate::log::sim::SimDisk;
+use crate::origin::opening;
+use crate::peer_message::{self, PeerMessage};
+use crate::rows::Version;
+
+const SHARD: ShardId = ShardId(1);
+const SENDER: NodeId = NodeId(2);
+
+/// A node that leads its shard, and waits to be told that it has reconciled the shard's queues.
+struct Leader {
+    lane: Lane<Double<true>, u32>,
+    disk: SimDisk,
+    now: Now,
+    inputs: Ins,
+    outputs: Outs,
+}
+
+impl Leader {
+    fn new() -> Self {
+        let options = Options {
+            founders: vec![NodeId(1)],
+            ..Options::new(NodeId(1), Incarnation(1), 1)
+        };
+        let mut disk = SimDisk::new(1);
+        let lane = Lane::recover(options, &mut disk, |_| Double::default());
+        let mut leader = Self {
+            lane: lane.expect("the disk is empty"),
+            disk,
+            now: Now::default(),
+            inputs: VecDeque::from([Input::Connected { node: SENDER }]),
+            outputs: Outs::default(),
+        };
+        leader.pass(100);
+        leader
+    }
+
+    fn pass(&mut self, millis: u64) {
+        for _ in 0..millis / 50 {
+            self.now.mono = self.now.mono.plus_millis(50);
+            self.inputs.push_back(Input::Tick);
+            super::rest(|| {
+                let (inputs, outputs) = (&mut self.inputs, &mut self.outputs);
+                let more = super::step(&mut self.lane, self.now, inputs, outputs, &mut self.disk);
+                let completions = std::iter::from_fn(|| self.disk.complete_one());
+                self.inputs.extend(completions.map(Input::Disk));
+                more || !self.inputs.is_empty()
+            });
+        }
+    }
+
+    fn receive(&mut self, entry: bytes::Bytes) {
+        let known = Version(0);
+        let message = PeerMessage::Propose { known, entry };
+        self.lane
+            .deliver(SENDER, SHARD, message, self.now, &mut self.outputs);
+        self.pass(100);
+    }
+
+    /// The origin that the leader has opened for the sender.
+    fn opened_origin(&self) -> Option<OriginId> {
+        let envelopes = self.outputs.mail.iter();
+        let opened = envelopes.map(|it| peer_message::open(&it.parts.concat().into()));
+        let mut messages = opened.flat_map(|it| it.expect("the envelope is well formed"));
+        messages.find_map(|(_, message)| match message {
+            PeerMessage::Opened { origin, .. } => Some(origin),
+            _ => None,
+        })
+    }
+
+    fn values(&self) -> Vec<u64> {
+        self.lane.machine(SHARD).expect("hosted").values()
+    }
+}
+
+#[test]
+fn a_batch_waits_for_as_long_as_the_new_leader_reconciles() {
+    let mut leader = Leader::new();
+    let term = leader.lane.led_term(SHARD).expect("it is the only voter");
+    let reconciled = |term| Input::Reconciled { shard: SHARD, term };
+    leader.inputs.push_back(reconciled(term));
+    leader.receive(opening(SENDER, Incarnation(1), Time(0)));
+    let origin = leader.opened_origin().expect("the leader has answered");
+
+    // Having reconciled in another term is the state of a leader that was just elected.
+    leader.inputs.push_back(reconciled(Default::default()));
+    leader.pass(100);
+    leader.receive(put(&[7], 10).seal(Header {
+        kind: Kind::Numbered,
+        commands: 0,
+        origin,
+        seq: Seq(1),
+        acked_below: Seq(1),
+        time: Time(0),
+    }));
+    leader.pass(10_000);
+    assert_eq!(leader.values(), []);
+    leader.inputs.push_back(reconciled(term));
+    leader.pass(100);
+    assert_eq!(leader.values(), [7]);
+}
