@@ -233,9 +233,11 @@ fn voters(facts: &Facts<'_>, shard: &ShardFacts<'_>, copies: &[usize]) -> Vec<us
             let behind = shard
                 .on(*at)
                 .is_none_or(|copy| !shard.copies[copy].is_caught_up);
+            // The shard waits for its new voter, and a lagging learner may never catch up.
+            let lags = behind && role(*at) == Some(Role::Learner);
             let voted = role(*at) == Some(Role::Voter);
             let useless = (node.is_bad(), !node.is_alive, !node.receives);
-            (useless, crowd[node.zone], !voted, behind, *at)
+            (useless, crowd[node.zone], !voted, behind, lags, *at)
         });
         let Some(best) = best else { break };
         crowd[facts.nodes[best].zone] += 1;

@@ -209,10 +209,9 @@ fn lagging_read_replicas_do_not_delay_the_removal_of_a_node() {
         ..Options::default()
     };
     let layout = plan(&directory, &reports, &options);
-    let mut replicas = layout.changes.iter().map(|it| &it.wanted);
-    let new = NodeId(5);
-    assert!(
-        replicas.any(|it| it.voters.contains(&new) || it.learners.contains(&new)),
-        "{layout:?}"
-    );
+    assert_eq!(layout.changes.len(), 2, "{layout:?}");
+    for Wanted { voters, learners } in layout.changes.into_iter().map(|it| it.wanted) {
+        assert!(voters.contains(&NodeId(5)), "{voters:?}");
+        assert_eq!(learners, [NodeId(4)]);
+    }
 }
