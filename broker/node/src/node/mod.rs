@@ -19,6 +19,7 @@ pub(crate) mod preload;
 mod reload;
 pub(crate) mod supervisor;
 pub(crate) mod telemetry;
+mod trim_schedule;
 mod writable;
 
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use warren_cluster_core::ids::Time;
 
 use self::descriptors::DescriptorBudget;
 use self::listeners::Listeners;
+use self::trim_schedule::TrimSchedule;
 use warren_config::Config;
 use warren_http::MetricsServer;
 use warren_links::Supervisor;
@@ -52,12 +54,6 @@ use warren_runtime::traces::Traces;
 
 /// How often memory and disk are measured; about once a second while there is plenty of both.
 const ALARM_PERIOD: Duration = Duration::from_millis(250);
-/// How often memory is given back at the most, without an alarm.
-const TRIM_PERIOD: Duration = Duration::from_secs(5);
-/// To look at a large heap locks others out of the allocator for milliseconds: the next look comes
-/// after so many times that, and after this at the latest.
-const TRIM_TIMES: u32 = 2000;
-const TRIM_PERIOD_MAX: Duration = Duration::from_secs(60);
 /// Exit code when a second signal cuts a stop short.
 const EXIT_INTERRUPTED: i32 = 130;
 
@@ -332,7 +328,7 @@ async fn watch_start(broker: Arc<Broker>) {
 /// Measures, and gives back what the allocator keeps after a load: seldom, but at once when the
 /// memory alarm would rise on it.
 async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
-    let mut trim_at = Instant::now() + TRIM_PERIOD;
+    let mut trims = TrimSchedule::new(Instant::now());
     let mut self_check = SelfCheck::default();
     loop {
         let plenty = broker.has_plenty();
@@ -341,16 +337,16 @@ async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
         disks.look(&broker).await;
         broker.check_alarms();
         self_check.look(&broker);
-        if Instant::now() < trim_at && !broker.alarms().memory {
+        let (began, resident) = (Instant::now(), broker.resident());
+        if !trims.is_due(began, resident) && !broker.alarms().memory {
             continue;
         }
-        let (began, resident) = (Instant::now(), broker.resident());
         let trim = move || alarms::give_back(resident);
         // Whatever came of it: alarms are looked at for as long as the node runs.
         let _ = tokio::task::spawn_blocking(trim).await;
-        let pause = began.elapsed() * TRIM_TIMES;
-        trim_at = Instant::now() + pause.clamp(TRIM_PERIOD, TRIM_PERIOD_MAX);
+        let ended = Instant::now();
         broker.check_alarms();
+        trims.looked(began, ended, broker.resident());
     }
 }
 
