@@ -476,9 +476,10 @@ impl File<'_> {
 
     fn queues(&mut self, vhost: &Vhost) {
         let queues = vhost.queues().filter(|queue| queue.is_kept());
-        let mut queues: Vec<_> = queues.collect();
-        queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        for queue in queues {
+        // With the name beside it, a comparison does not have to load the queue from memory.
+        let mut queues = Vec::from_iter(queues.map(|queue| (&*queue.name, queue)));
+        queues.sort_unstable_by_key(|(name, _)| *name);
+        for (_, queue) in queues {
             self.item(|file| {
                 let mut lossy = false;
                 file.text_field("name", &values::text(&queue.name, &mut lossy));
@@ -503,7 +504,8 @@ impl File<'_> {
                 && (self.internal || !touches_internal(vhost, binding))
         };
         let mut bindings: Vec<_> = vhost.bindings().filter(written).collect();
-        bindings.sort_unstable_by(|a, b| in_order(a, b));
+        // The bindings come in long sorted runs, which only the stable sort merges.
+        bindings.sort_by(|a, b| in_order(a, b));
         for binding in bindings {
             self.item(|file| {
                 let mut lossy = false;
