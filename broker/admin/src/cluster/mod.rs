@@ -257,8 +257,7 @@ impl Cluster for Service {
     ) -> Result<Response<proto::ListShardsResponse>, Status> {
         who(&request)?;
         let overview = self.node()?.overview().await;
-        let queues = status::queues_by_shard(&self.broker.topology());
-        let shards = status::of_shards(&overview, &queues);
+        let shards = status::of_shards(&overview, &self.broker.topology());
         Ok(Response::new(proto::ListShardsResponse { shards }))
     }
 

@@ -2,23 +2,15 @@
 
 use std::sync::Arc;
 
-use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{RowKey, Version};
 
 use super::build::Step;
-use super::{Binding, Dangling, Indexes, Queue, Vhost};
+use super::{Binding, Dangling, Destination, Indexes, Queue, Vhost};
 use crate::definitions::{ExchangeKey, PolicyKey, QueueRow, RowError, Store, Tombstone, kind};
-use crate::ids::QueueId;
 
 /// A row includes its shard, so this covers 64 sets of arguments in the default 64 shards.
 const SHARED_ROWS_MAX: usize = 4096;
 const SHARED_ROW_BYTES_MAX: usize = 512;
-
-impl Queue {
-    pub(super) fn shard_and_id(&self) -> (ShardId, QueueId) {
-        (self.row.shard, self.id())
-    }
-}
 
 impl Indexes {
     /// Decodes a queue's row, or shares the row of an earlier queue that has the same bytes.
@@ -41,7 +33,7 @@ impl Indexes {
         self.queues
             .insert((queue.id(), Arc::clone(queue)), |a, b| a.0.cmp(&b.0));
         let replaced = self.queues_by_shard.insert(Arc::clone(queue), |a, b| {
-            a.shard_and_id().cmp(&b.shard_and_id())
+            a.destination().cmp(&b.destination())
         });
         if replaced.is_none() {
             *self.queue_counts.entry(queue.row.shard).or_insert(0) += 1;
@@ -59,7 +51,7 @@ impl Indexes {
         let id = queue.id();
         self.queues.remove(|it| it.0.cmp(&id));
         let shard = queue.row.shard;
-        let order = |it: &Arc<Queue>| it.shard_and_id().cmp(&(shard, id));
+        let order = |it: &Arc<Queue>| it.destination().cmp(&Destination { shard, queue: id });
         if self.queues_by_shard.remove(order).is_some() {
             match self.queue_counts.get_mut(&shard) {
                 Some(count) if *count > 1 => *count -= 1,

@@ -119,7 +119,7 @@ struct Dangling {
 #[derive(Clone)]
 struct Indexes {
     queues: PackedSet<(QueueId, Arc<Queue>)>,
-    /// Ordered by [`Queue::shard_and_id`].
+    /// Ordered by [`Queue::destination`].
     queues_by_shard: PackedSet<Arc<Queue>>,
     queue_counts: OrdMap<ShardId, u32>,
     /// Queues that end with an incarnation of the node.
@@ -502,7 +502,13 @@ impl Topology {
         first: QueueId,
     ) -> impl Iterator<Item = &Arc<Queue>> {
         let index = &self.indexes.queues_by_shard;
-        let queues = index.iter_from(|it| it.shard_and_id() < (shard, first));
+        let queues = index.iter_from(|it| {
+            it.destination()
+                < Destination {
+                    shard,
+                    queue: first,
+                }
+        });
         queues.take_while(move |it| it.row.shard == shard)
     }
 

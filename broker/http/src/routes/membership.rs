@@ -117,7 +117,7 @@ async fn show(call: Call) -> Answer {
     let overview = cluster.overview().await;
     answer::blocking(move || {
         let status = status::of_cluster(&cluster, &overview);
-        let shards = status::of_shards(&overview, &status::queues_by_shard(&call.topology()));
+        let shards = status::of_shards(&overview, &call.topology());
         let nodes = status.nodes.into_iter().map(|it| {
             let id = NodeId(it.id);
             match it.state() {

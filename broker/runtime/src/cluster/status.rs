@@ -164,11 +164,6 @@ fn state(state: NodeState) -> proto::NodeState {
     }
 }
 
-/// How many durable queues each shard has.
-pub fn queues_by_shard(topology: &Topology) -> BTreeMap<ShardId, u32> {
-    topology.queue_counts().collect()
-}
-
 /// Queues of these shards by name, at most so many, and how many there are.
 pub fn queues_of(topology: &Topology, shards: &[ShardId], max: usize) -> (Vec<String>, u64) {
     let counts = || topology.queue_counts().filter(|it| shards.contains(&it.0));
@@ -182,7 +177,8 @@ pub fn queues_of(topology: &Topology, shards: &[ShardId], max: usize) -> (Vec<St
     (names, counts().map(|it| u64::from(it.1)).sum())
 }
 
-pub fn of_shards(overview: &Overview, queues: &BTreeMap<ShardId, u32>) -> Vec<proto::Shard> {
+pub fn of_shards(overview: &Overview, topology: &Topology) -> Vec<proto::Shard> {
+    let queues = BTreeMap::from_iter(topology.queue_counts());
     let led = overview.led();
     let rows = overview.directory.replicas.iter();
     let shards = rows.map(|(shard, row)| {
