@@ -8,11 +8,12 @@
 
 mod counts;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use warren_cluster_core::ids::{Instant, NodeId, Now, Term, Time};
 use warren_cluster_core::machine::Context;
 
+use crate::definitions::Overflow;
 use crate::discards::Discard;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::delivery::{Counter, Delivery, RESERVE_AHEAD, ServeContext, Sessions};
@@ -52,8 +53,10 @@ pub(super) struct Leader {
     barriers: Vec<(SessionId, Token)>,
     /// Queues whose create is proposed, and what waits for it.
     pub(super) creating: BTreeMap<QueueId, Vec<Input>>,
+    /// Those of `creating` that will refuse publishes when they are full.
+    pub(super) creating_refusing: BTreeSet<QueueId>,
     #[cfg(warren_breaks)]
-    pub(super) wanted: std::collections::BTreeSet<QueueId>,
+    pub(super) wanted: BTreeSet<QueueId>,
     /// Inputs whose queue is there now, or that have their turn in the next step.
     pub(super) unparked: Vec<Input>,
     /// Inputs that came before this replica could act.
@@ -173,6 +176,7 @@ impl Leader {
     pub(super) fn created(&mut self, queue: QueueId) {
         if let Some(inputs) = self.creating.remove(&queue) {
             self.unparked.extend(inputs);
+            self.creating_refusing.remove(&queue);
         }
     }
 
@@ -486,6 +490,10 @@ impl Shard {
         }
         self.ask_upgrade(config.cluster_version, context);
         self.leader.creating.insert(queue, Vec::new());
+        let options = self.slots.options(&config.options);
+        if options.is_some_and(|it| it.overflow != Overflow::DropHead) {
+            self.leader.creating_refusing.insert(queue);
+        }
         let create = Create {
             queue,
             auto_delete: config.auto_delete,

@@ -225,6 +225,10 @@ impl Shard {
             return Admission::Accept;
         };
         let queue = first.queue;
+        // A declare is answered before the shard has applied the queue and its limit.
+        if self.leader.creating_refusing.contains(&queue) {
+            return Admission::Defer;
+        }
         let slot = self.slots.get(queue).filter(|slot| !slot.queue.closed);
         let options = slot.and_then(|slot| slot.queue.options.as_ref());
         let refusing = options.filter(|options| options.overflow != Overflow::DropHead);

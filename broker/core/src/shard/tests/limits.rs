@@ -459,3 +459,26 @@ fn a_long_queue_is_purged_in_pieces() {
     };
     assert_eq!(replies, [purged]);
 }
+
+/// Seed 694 of the simulator with streams: a queue with a limit of 5 took 45 messages.
+#[test]
+fn publishes_wait_until_a_new_queue_has_its_limit() {
+    let mut rig = Rig::new(true);
+    let options = QueueOptions {
+        max_length: Some(1),
+        overflow: Overflow::RejectPublish,
+        ..QueueOptions::default()
+    };
+    rig.ask_create(queue_of(0), 0, &options);
+    rig.ask_create(queue_of(1), 0, &QueueOptions::default());
+    let offer = |rig: &mut Rig, queue| {
+        let mut batch = Batch::default();
+        batch.push(|out| command::encode_enqueue(out, &[queue], None, &MessageParts::default()));
+        rig.offer(batch)
+    };
+    assert_eq!(offer(&mut rig, queue_of(0)), Admission::Defer);
+    assert_eq!(offer(&mut rig, queue_of(1)), Admission::Accept);
+    rig.commit();
+    assert_eq!(offer(&mut rig, queue_of(0)), Admission::Accept);
+    assert_eq!(offer(&mut rig, queue_of(0)), Admission::Refuse);
+}
