@@ -171,7 +171,7 @@ fn reconciling_resumes_one_shard_per_step_and_only_in_the_same_term() {
         Reconciling { shard, term, next }
     };
     let [outdated, second, third] = [ShardId(1), ShardId(2), ShardId(3)].map(at);
-    let term = crate::ids::Term(outdated.term.0 + 1);
+    let term = Term(outdated.term.0 + 1);
     let pages = [Reconciling { term, ..outdated }, second, third];
     bench.inputs.extend(pages.map(Input::Reconciling));
     for expected in [Some(second), Some(third), None] {

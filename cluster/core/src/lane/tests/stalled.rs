@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
+
 use super::double::{Double, put};
 use super::{Ins, Outs};
 use crate::batch::{Header, Kind};
-use crate::ids::{Incarnation, NodeId, Now, OriginId, Seq, ShardId, Time};
+use crate::ids::{Incarnation, NodeId, Now, OriginId, Seq, ShardId, Term, Time};
 use crate::inbox::Input;
 use crate::lane::{Lane, Options};
 use crate::log::sim::SimDisk;
@@ -58,7 +60,7 @@ impl Leader {
         }
     }
 
-    fn receive(&mut self, entry: bytes::Bytes) {
+    fn receive(&mut self, entry: Bytes) {
         let known = Version(0);
         let message = PeerMessage::Propose { known, entry };
         self.lane
@@ -92,7 +94,7 @@ fn a_batch_waits_for_as_long_as_the_new_leader_reconciles() {
     let origin = leader.opened_origin().expect("the leader has answered");
 
     // Having reconciled in another term is the state of a leader that was just elected.
-    leader.inputs.push_back(reconciled(Default::default()));
+    leader.inputs.push_back(reconciled(Term(0)));
     leader.pass(100);
     leader.receive(put(&[7], 10).seal(Header {
         kind: Kind::Numbered,
