@@ -8,12 +8,12 @@
 
 mod counts;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use warren_cluster_core::ids::{Instant, NodeId, Now, Term, Time};
 use warren_cluster_core::machine::Context;
 
-use crate::definitions::Overflow;
 use crate::discards::Discard;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::delivery::{Counter, Delivery, RESERVE_AHEAD, ServeContext, Sessions};
@@ -29,6 +29,7 @@ use super::effect::{Effect, Refusal, Reply};
 use super::history_replay::HistoryReplay;
 use super::input::{Attach, Input, QueueConfig, Settle, Verdict};
 use super::overflow::{Admitted, Rejected, Reserved};
+use super::queue::options::Options;
 use super::slots::Slot;
 use super::stats::Attempts;
 use super::stats::head_timestamp::HeadTimestamps;
@@ -53,10 +54,11 @@ pub(super) struct Leader {
     barriers: Vec<(SessionId, Token)>,
     /// Queues whose create is proposed, and what waits for it.
     pub(super) creating: BTreeMap<QueueId, Vec<Input>>,
-    /// Those of `creating` that will refuse publishes when they are full.
-    pub(super) creating_refusing: BTreeSet<QueueId>,
+    /// Their options. A declare is answered before its create command is applied, so publishes can
+    /// arrive earlier.
+    pub(super) creating_options: BTreeMap<QueueId, Arc<Options>>,
     #[cfg(warren_breaks)]
-    pub(super) wanted: BTreeSet<QueueId>,
+    pub(super) wanted: std::collections::BTreeSet<QueueId>,
     /// Inputs whose queue is there now, or that have their turn in the next step.
     pub(super) unparked: Vec<Input>,
     /// Inputs that came before this replica could act.
@@ -176,7 +178,7 @@ impl Leader {
     pub(super) fn created(&mut self, queue: QueueId) {
         if let Some(inputs) = self.creating.remove(&queue) {
             self.unparked.extend(inputs);
-            self.creating_refusing.remove(&queue);
+            self.creating_options.remove(&queue);
         }
     }
 
@@ -490,9 +492,9 @@ impl Shard {
         }
         self.ask_upgrade(config.cluster_version, context);
         self.leader.creating.insert(queue, Vec::new());
-        let options = self.slots.options(&config.options);
-        if options.is_some_and(|it| it.overflow != Overflow::DropHead) {
-            self.leader.creating_refusing.insert(queue);
+        // This also turns on the shard's length checks if it is the first queue that can refuse.
+        if let Some(options) = self.slots.options(&config.options) {
+            self.leader.creating_options.insert(queue, options);
         }
         let create = Create {
             queue,

@@ -13,7 +13,7 @@ use warren_cluster_core::machine::{Admission, Context};
 
 use super::command::WhenFull;
 use super::timers::deadlines::Deadlines;
-use crate::definitions::Overflow;
+use crate::definitions::{Overflow, QueueOptions};
 use crate::discards::Discard;
 use crate::ids::QueueId;
 use crate::message;
@@ -225,14 +225,9 @@ impl Shard {
             return Admission::Accept;
         };
         let queue = first.queue;
-        // A declare is answered before the shard has applied the queue and its limit.
-        if self.leader.creating_refusing.contains(&queue) {
-            return Admission::Defer;
-        }
-        let slot = self.slots.get(queue).filter(|slot| !slot.queue.closed);
-        let options = slot.and_then(|slot| slot.queue.options.as_ref());
+        let options = self.admission_options(queue);
         let refusing = options.filter(|options| options.overflow != Overflow::DropHead);
-        let Some(limits) = refusing.and_then(|options| Limits::of(options)) else {
+        let Some(limits) = refusing.and_then(Limits::of) else {
             return Admission::Accept;
         };
         self.leader.let_in.forget(applied);
@@ -249,6 +244,15 @@ impl Shard {
         }
     }
 
+    /// The options of a queue that is open or is being created.
+    fn admission_options(&self, queue: QueueId) -> Option<&QueueOptions> {
+        let options = match self.slots.get(queue) {
+            Some(slot) => slot.queue.options.as_ref().filter(|_| !slot.queue.closed),
+            None => self.leader.creating_options.get(&queue),
+        };
+        Some(options?)
+    }
+
     fn admit_publish(&mut self, publish: Arrival<'_>, limits: Limits, at: Index) -> Admission {
         let queue = publish.queue;
         match self.fits(publish, publish.length(), limits) {
@@ -259,11 +263,7 @@ impl Shard {
             Some(false) => {}
             None => return Admission::Defer,
         }
-        let options = self
-            .slots
-            .get(queue)
-            .and_then(|it| it.queue.options.as_ref());
-        if options.is_some_and(|it| {
+        if self.admission_options(queue).is_some_and(|it| {
             it.overflow == Overflow::RejectPublishDeadLetter && it.dead_letters.is_some()
         }) {
             if publish.when_full == WhenFull::Discard {
@@ -320,7 +320,9 @@ impl Shard {
     /// Whether the queue of `first` has capacity for `more`, or `None` if that is not known yet.
     fn fits(&mut self, first: Arrival<'_>, mut more: Length, limits: Limits) -> Option<bool> {
         let Some(slot) = self.slots.get_mut(first.queue) else {
-            return Some(true);
+            // It is being created, so it has only what was admitted meanwhile.
+            let admitted = self.leader.let_in.behind(first.queue, 0);
+            return Some(!limits.are_exceeded_by(admitted.and(more)));
         };
         let (queue, leader) = (&slot.queue, &mut self.leader);
         // Pending dead letters count only against publishers. Otherwise two full queues that

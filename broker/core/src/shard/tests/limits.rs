@@ -462,23 +462,23 @@ fn a_long_queue_is_purged_in_pieces() {
 
 /// Seed 694 of the simulator with streams: a queue with a limit of 5 took 45 messages.
 #[test]
-fn publishes_wait_until_a_new_queue_has_its_limit() {
-    let mut rig = Rig::new(true);
-    let options = QueueOptions {
-        max_length: Some(1),
-        overflow: Overflow::RejectPublish,
-        ..QueueOptions::default()
-    };
-    rig.ask_create(queue_of(0), 0, &options);
-    rig.ask_create(queue_of(1), 0, &QueueOptions::default());
-    let offer = |rig: &mut Rig, queue| {
-        let mut batch = Batch::default();
-        batch.push(|out| command::encode_enqueue(out, &[queue], None, &MessageParts::default()));
-        rig.offer(batch)
-    };
-    assert_eq!(offer(&mut rig, queue_of(0)), Admission::Defer);
-    assert_eq!(offer(&mut rig, queue_of(1)), Admission::Accept);
-    rig.commit();
-    assert_eq!(offer(&mut rig, queue_of(0)), Admission::Accept);
-    assert_eq!(offer(&mut rig, queue_of(0)), Admission::Refuse);
+fn a_limit_holds_while_its_queue_is_being_created() {
+    for logged in [true, false] {
+        let mut rig = Rig::new(logged);
+        let options = QueueOptions {
+            max_length: Some(1),
+            overflow: Overflow::RejectPublish,
+            ..QueueOptions::default()
+        };
+        rig.ask_create(queue_of(0), 0, &options);
+        let offer = |rig: &mut Rig| {
+            let (mut batch, parts) = (Batch::default(), MessageParts::default());
+            batch.push(|out| command::encode_enqueue(out, &[queue_of(0)], None, &parts));
+            rig.offer(batch)
+        };
+        assert_eq!(offer(&mut rig), Admission::Accept);
+        assert_eq!(offer(&mut rig), Admission::Refuse);
+        rig.commit();
+        assert_eq!(offer(&mut rig), Admission::Refuse);
+    }
 }
