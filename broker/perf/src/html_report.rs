@@ -30,10 +30,18 @@ td { white-space: pre-wrap; overflow-wrap: anywhere }
 </style>
 "#;
 
-/// Detects a wrong path before the load runs. An existing report keeps its contents.
+/// Detects a wrong path before the load runs. An existing report keeps its contents, and a load
+/// that fails leaves no empty one.
 pub(super) fn check_writable(path: &Path) -> Result<()> {
-    let file = File::options().create(true).append(true).open(path);
-    file.map(drop).with_context(|| cannot_write(path))
+    let checked = match File::create_new(path) {
+        Ok(_) => fs::remove_file(path),
+        Err(_) => File::options()
+            .create(true)
+            .append(true)
+            .open(path)
+            .map(drop),
+    };
+    checked.with_context(|| cannot_write(path))
 }
 
 fn cannot_write(path: &Path) -> String {
@@ -101,6 +109,9 @@ fn settings(plan: &Plan) -> Value {
         "producers": plan.producers,
         "consumers": plan.consumers,
         "queues": plan.queues,
+        "random": plan.random,
+        "consume_elsewhere": plan.consume_elsewhere,
+        "stream_offset": plan.stream_offset,
         "size": plan.size,
         "rate": plan.rate,
         "confirm": plan.confirm,
@@ -152,6 +163,14 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn checking_a_path_leaves_no_file() {
+        let path = std::env::temp_dir().join(format!("warren-report-{}", std::process::id()));
+        check_writable(&path).expect("the directory is writable");
+        assert!(!path.exists());
+        assert!(check_writable(&path.join("report.html")).is_err());
+    }
 
     #[test]
     fn markup_in_an_error_is_shown_as_text() {
