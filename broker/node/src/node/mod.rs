@@ -346,7 +346,7 @@ async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
         let _ = tokio::task::spawn_blocking(trim).await;
         let ended = Instant::now();
         broker.check_alarms();
-        trims.looked(began, ended, broker.resident());
+        trims.checked(began, ended, broker.resident());
     }
 }
 
