@@ -8,6 +8,7 @@ mod audited;
 mod body;
 mod browser;
 mod call;
+mod closing;
 mod columns;
 pub mod console;
 mod cors;

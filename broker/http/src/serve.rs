@@ -18,6 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 
+use super::closing::ClosingConnections;
 use super::flush::{Watched, watching};
 use super::limits;
 use super::proxies::TrustedProxies;
@@ -61,6 +62,7 @@ impl Server {
     pub(super) async fn serve(self, listener: TcpListener, limit: usize) {
         let places = Arc::new(Semaphore::new(limit));
         let networks = Arc::<ConnectionLimit>::default();
+        let closing = Arc::<ClosingConnections>::default();
         while let Ok(place) = Arc::clone(&places).acquire_owned().await {
             let (stream, peer) = match listener.accept().await {
                 Ok(accepted) => accepted,
@@ -71,35 +73,47 @@ impl Server {
                 }
             };
             // This connection already holds its permit.
-            let free = places.available_permits() + 1;
+            let take = || networks.take(peer.ip(), places.available_permits() + 1);
+            // If there is nothing to reclaim, the closing connections may have ended just now.
+            let admit = || take().or_else(|_| closing.reclaim(peer.ip()).map_or_else(take, Ok));
             // A trusted proxy carries many clients, so the limit per address does not apply to it.
-            let own = (!self.proxies.contains(peer.ip())).then(|| networks.take(peer.ip(), free));
-            if let Some(Err(crowd)) = &own {
-                note_refusal("http", peer, crowd);
-                continue;
-            }
-            let server = self.clone();
+            let permit = match (!self.proxies.contains(peer.ip())).then(admit).transpose() {
+                Ok(permit) => permit,
+                Err(refusal) => {
+                    note_refusal("http", peer, &refusal);
+                    continue;
+                }
+            };
+            let (server, closing) = (self.clone(), Arc::clone(&closing));
             tokio::spawn(async move {
-                converse(stream, peer, server).await;
-                drop((place, own));
+                let _place = place;
+                let Some(socket) = converse(stream, peer, server).await else {
+                    return;
+                };
+                // A client that is refused during an upload reads the response only afterwards.
+                let mut close = LingeringClose::lingering(socket, UNREAD_MAX);
+                let close = std::future::poll_fn(|cx| close.poll(cx));
+                match permit {
+                    Some(permit) => closing.linger(peer.ip(), permit, close).await,
+                    None => close.await,
+                }
             });
         }
     }
 }
 
-async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) {
+/// Serves a connection's requests. Returns the socket if it needs a lingering close.
+async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) -> Option<Socket> {
     let (tls, silence) = (server.tls.as_deref(), server.silence);
     let tuned = stream
         .set_nodelay(true)
         .and_then(|()| warren_platform::set_unacknowledged_timeout(&stream, UNREAD_MAX));
     if let Err(error) = tuned {
         tracing::debug!(%peer, %error, "connection lost during socket setup");
-        return;
+        return None;
     }
-    let stream = match Socket::accept(stream, tls, tokio::time::Instant::now() + silence).await {
-        Ok(stream) => stream,
-        Err(error) => return note_failure(peer, &error),
-    };
+    let stream = Socket::accept(stream, tls, tokio::time::Instant::now() + silence).await;
+    let stream = stream.inspect_err(|error| note_failure(peer, error)).ok()?;
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         let client = server.proxies.client(peer, request.headers());
@@ -135,12 +149,10 @@ async fn converse(stream: TcpStream, peer: SocketAddr, server: Server) {
         }
         // A head that cannot be read has had hyper's own answer.
         if !error.is_parse() {
-            return;
+            return None;
         }
     }
-    // A client that is refused in the middle of its upload reads why only once it has sent all.
-    let mut lingering_close = LingeringClose::lingering(watched.socket, UNREAD_MAX);
-    std::future::poll_fn(|cx| lingering_close.poll(cx)).await;
+    Some(watched.socket)
 }
 
 #[cfg(test)]
@@ -197,6 +209,38 @@ mod tests {
             assert!(answer.starts_with(status), "{answer}");
             server.abort();
         }
+    }
+
+    #[tokio::test]
+    async fn closing_connections_yield_their_slots_but_open_ones_do_not() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
+        let address = listener.local_addr().expect("bound");
+        let server = Server {
+            silence: Duration::from_secs(3600),
+            ..Server::new(Router::new())
+        };
+        // One address may use 13 of these 16 slots.
+        let server = tokio::spawn(server.serve(listener, 16));
+        let connect = async || TcpStream::connect(address).await.expect("connects");
+        // To the server, a held socket looks like one whose close it has not noticed yet.
+        let mut held = Vec::new();
+        for _ in 0..40 {
+            let mut stream = connect().await;
+            assert!(ask(&mut stream).await.starts_with("HTTP/1.1 404"));
+            held.push(stream);
+        }
+        let mut open = Vec::new();
+        for _ in 0..13 {
+            open.push(connect().await);
+        }
+        let mut refused = connect().await;
+        let mut byte = [0];
+        let end = tokio::time::timeout(Duration::from_secs(60), refused.read(&mut byte)).await;
+        assert_eq!(end.expect("is refused").expect("is closed"), 0);
+        for stream in &mut open {
+            assert!(ask(stream).await.starts_with("HTTP/1.1 404"));
+        }
+        server.abort();
     }
 
     #[tokio::test]

@@ -96,9 +96,11 @@ impl Reply {
     pub(crate) fn read(mut stream: TcpStream) -> Result<Self> {
         let mut bytes = Vec::new();
         // A node that has not read the body may reset the connection behind its answer.
-        let _ = stream.read_to_end(&mut bytes);
+        let end = stream.read_to_end(&mut bytes);
         let text = String::from_utf8(bytes)?;
-        let (head, text) = text.split_once("\r\n\r\n").context("no answer")?;
+        let (head, text) = text
+            .split_once("\r\n\r\n")
+            .with_context(|| format!("no response; reading ended with {end:?}"))?;
         Ok(Self {
             status: head.split(' ').nth(1).context("no status")?.parse()?,
             head: head.to_owned(),
