@@ -20,12 +20,17 @@ const TESTS: &str = "tests/console";
 pub(crate) fn run(arguments: &mut Arguments) -> Result<()> {
     let subcommand = arguments.next_word().unwrap_or_default();
     let long = subcommand == "test" && arguments.flag("--long");
+    let playwright = if subcommand == "test" {
+        arguments.passed_on()
+    } else {
+        Vec::new()
+    };
     arguments.finish()?;
     let workspace = Workspace::load()?;
     match subcommand.as_str() {
         "build" => script(&workspace, SOURCE, "build")?.run(),
         "check" => check(&workspace),
-        "test" => test(&workspace, long),
+        "test" => test(&workspace, long, playwright),
         _ => bail!("`console` needs one of the subcommands build, check and test"),
     }
 }
@@ -38,12 +43,12 @@ fn check(workspace: &Workspace) -> Result<()> {
     script(workspace, TESTS, "check")?.run()
 }
 
-fn test(workspace: &Workspace, long: bool) -> Result<()> {
+fn test(workspace: &Workspace, long: bool, playwright: Vec<String>) -> Result<()> {
     let chromium = std::env::var("CHROMIUM").unwrap_or_else(|_| "/usr/bin/chromium".to_owned());
     if !is_installed("npm")? || !is_installed(&chromium)? {
         return Ok(());
     }
-    let mut tests = script(workspace, TESTS, "test")?;
+    let mut tests = script(workspace, TESTS, "test")?.arg("--").args(playwright);
     if std::env::var_os("WARREN_BIN").is_none() {
         ci::build_program("warren").run()?;
         let warren = workspace.binary(ci::PROFILE, "warren");
@@ -52,7 +57,7 @@ fn test(workspace: &Workspace, long: bool) -> Result<()> {
     if long {
         tests.env("CONSOLE_LONG", "1").run()
     } else {
-        tests.args(["--", "--grep-invert", "@long"]).run()
+        tests.args(["--grep-invert", "@long"]).run()
     }
 }
 

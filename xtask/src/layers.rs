@@ -276,7 +276,12 @@ const LAYERS: &[Layer] = &[
     Layer {
         package: "warren-faults",
         folder: "tests/faults",
-        ours: &["warren-launcher", "warren-outbound", "warren-protocol"],
+        ours: &[
+            "warren-cluster-core",
+            "warren-launcher",
+            "warren-outbound",
+            "warren-protocol",
+        ],
         banned: &[],
     },
     Layer {

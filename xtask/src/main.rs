@@ -35,8 +35,15 @@ cargo xtask TASK
 
   check [PACKAGE..]     before a commit: fmt, tidy, and clippy and tests of these packages;
                         without a package, all unit tests and 20 simulator seeds
-  ci                    the gate: lints, tests, real clients on three nodes, faults, 50 seeds
-  ci-long               the long suites: older upgrades, one node, rustdoc, 1,000 seeds, fuzzing
+  ci [PART..]           the gate: lints, tests, real clients on three nodes, the main fault tests
+  ci-long [PART..]      the long suites: other fault tests, older upgrades, 1,000 seeds, fuzzing
+      --list            lists the parts, and shows which have passed for the current files
+      --resume          skips the parts that have passed for the current files
+      --keep-going      continues after a part has failed
+      --since REV       of `ci`, skips Docker, deployment and browser tests if their paths are
+                        unchanged since this commit
+      --fast            builds the simulator with the `fast` profile, without debug assertions
+  suites                builds the broker and the conformance and fault tests (target/ci/suites)
   tidy                  the house rules that no compiler knows: layers, words, lengths, headers
   codegen [--check]     writes the generated files; with --check fails when one is stale
   features [--check]    unifies the features of dependencies; run it after changing a dependency
@@ -47,7 +54,8 @@ cargo xtask TASK
   console check         lints and type-checks the console, and compares the bundle with its source
   console test          runs the console's browser tests (needs Chromium)
       --long            also clusters, large lists, and accessibility of every page and dialog
-  platforms             type-checks the broker for macOS, musl and aarch64 (needs zig)
+      -- ARGS           passed to Playwright
+  platforms [TARGET]    type-checks the broker for macOS, musl and aarch64 (needs zig)
   deny                  checks dependencies: known faults, licences, sources (deny.toml)
   docker                lints docker/, and checks the command line of each service with `warren`
   deploy [NAME]         validates deploy/ without a cluster (needs helm, tofu and shellcheck)
@@ -109,9 +117,14 @@ fn task(arguments: &mut Arguments) -> Result<()> {
             arguments.finish().and_then(|()| features::check())
         }
         "features" => arguments.finish().and_then(|()| features::write()),
-        "ci" => arguments.finish().and_then(|()| ci::gate()),
-        "ci-long" => arguments.finish().and_then(|()| ci::long()),
-        "platforms" => arguments.finish().and_then(|()| platforms::run()),
+        "ci" => ci::gate(arguments),
+        "ci-long" => ci::long(arguments),
+        "suites" => arguments.finish().and_then(|()| ci::build_suites()),
+        "platforms" => {
+            let target = arguments.next_word();
+            arguments.finish()?;
+            platforms::run(target.as_deref())
+        }
         "deny" => arguments.finish().and_then(|()| deny::run()),
         "docker" => arguments.finish().and_then(|()| docker::run()),
         "deploy" => deploy::validate(arguments),

@@ -13,7 +13,7 @@ use crate::run::{Call, is_ci};
 use crate::workspace::Workspace;
 
 /// The names of each target in Rust and in Zig.
-const TARGETS: [(&str, &str); 5] = [
+pub(crate) const TARGETS: [(&str, &str); 5] = [
     ("aarch64-apple-darwin", "aarch64-macos"),
     ("x86_64-apple-darwin", "x86_64-macos"),
     ("aarch64-unknown-linux-gnu", "aarch64-linux-gnu.2.28"),
@@ -30,11 +30,18 @@ done
 exec zig cc -target "$ZIG_TARGET" "$@"
 "#;
 
-/// Checks every target.
+/// Checks the named target, or all of them.
 ///
 /// # Errors
 /// If a check fails, or if a tool is missing in CI.
-pub(crate) fn run() -> Result<()> {
+pub(crate) fn run(only: Option<&str>) -> Result<()> {
+    let mut targets = TARGETS.to_vec();
+    targets.retain(|(target, _)| only.is_none_or(|only| only == *target));
+    let known = TARGETS.map(|(target, _)| target).join(", ");
+    ensure!(
+        !targets.is_empty(),
+        "unknown target; the targets are: {known}"
+    );
     let directory = Workspace::load()?.target.join("platforms");
     fs::create_dir_all(&directory)?;
     let compiler = directory.join("cc");
@@ -43,7 +50,7 @@ pub(crate) fn run() -> Result<()> {
     let sysroot = Call::new("rustc").args(["--print", "sysroot"]).output()?;
     let libraries = Path::new(sysroot.trim()).join("lib/rustlib");
     let has_zig = Call::new("zig").arg("version").output().is_ok();
-    for (target, zig_target) in TARGETS {
+    for (target, zig_target) in targets {
         let has_std = libraries.join(target).exists();
         if !has_zig || !(has_std || libraries.join("src").exists()) {
             let missing = format!("{target} needs zig, and `rustup target add {target}`");

@@ -1,6 +1,10 @@
 //! Builds released versions from the repository's history, for upgrade tests and contract checks.
+//!
+//! The binaries are cached by commit outside the clone, so a machine builds each release once.
 
-use std::path::PathBuf;
+use std::env::consts::{ARCH, OS};
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 
@@ -18,7 +22,7 @@ pub(crate) struct Release {
 }
 
 /// Oldest first.
-pub(crate) const RELEASES: [Release; 2] = [
+pub(crate) const RELEASES: [Release; 3] = [
     Release {
         name: "ace249d",
         commit: "ace249d0ca448abcbe3365eb52df853f75054106",
@@ -28,6 +32,11 @@ pub(crate) const RELEASES: [Release; 2] = [
         name: "a58e50cd",
         commit: "a58e50cda23ba368a20f447a1d50a48d915deb97",
         codegen_units: 18,
+    },
+    Release {
+        name: "45fa73ee",
+        commit: "45fa73ee81e28daaa2ec44c91f17eb8aeb62d9c2",
+        codegen_units: 19,
     },
 ];
 
@@ -40,14 +49,27 @@ impl Release {
 
 /// The path of a release's `warren` once it is built.
 pub(crate) fn binary(workspace: &Workspace, release: &Release) -> PathBuf {
-    folder(workspace, release).join(PROFILE).join("warren")
+    let variable = |name| std::path::absolute(std::env::var_os(name)?).ok();
+    let cache = variable("XTASK_CACHE")
+        .or_else(|| Some(variable("XDG_CACHE_HOME")?.join("warren-xtask")))
+        .or_else(|| Some(variable("HOME")?.join(".cache/warren-xtask")))
+        .unwrap_or_else(|| workspace.target.clone());
+    cache.join(format!("released/{}-{ARCH}-{OS}/warren", release.commit))
+}
+
+/// Copies a binary into the cache. The rename keeps other runs from seeing a partial file.
+fn store(built: &Path, cached: &Path) -> std::io::Result<()> {
+    cached.parent().map(fs::create_dir_all).transpose()?;
+    let partial = cached.with_extension(std::process::id().to_string());
+    fs::copy(built, &partial)?;
+    fs::rename(partial, cached)
 }
 
 fn folder(workspace: &Workspace, release: &Release) -> PathBuf {
     workspace.target.join("released").join(release.name)
 }
 
-/// Builds the named release, or all of them, and prints the paths of the binaries.
+/// Builds the named release, or all of them, unless cached. Prints the paths of the binaries.
 ///
 /// # Errors
 /// If the name is unknown, the repository lacks the commit, or the build fails.
@@ -62,8 +84,14 @@ pub(crate) fn run(name: Option<&str>) -> Result<()> {
     let workspace = Workspace::load()?;
     for release in &RELEASES {
         if name.is_none_or(|name| name == release.name) {
-            build(&workspace, release)?;
             let binary = binary(&workspace, release);
+            if !binary.exists() {
+                build(&workspace, release)?;
+                let built = folder(&workspace, release).join(PROFILE).join("warren");
+                store(&built, &binary).with_context(|| {
+                    format!("cannot write {binary:?}; set XTASK_CACHE to another directory")
+                })?;
+            }
             println!("{}={}", release.variable(), binary.display());
         }
     }
@@ -86,14 +114,23 @@ pub(crate) fn source(workspace: &Workspace, release: &Release) -> Result<PathBuf
         bail!("this clone lacks the released commit {commit}; run `git fetch --unshallow`");
     }
     let source = folder(workspace, release).join("source");
-    std::fs::create_dir_all(&source).with_context(|| source.display().to_string())?;
-    let source = source.to_string_lossy().into_owned();
-    let archive = format!("{source}.tar");
+    if source.exists() {
+        return Ok(source);
+    }
+    // The contract check and a build may get here concurrently. Only one rename succeeds.
+    let partial = format!("{}.{}", source.display(), std::process::id());
+    fs::create_dir_all(&partial).with_context(|| format!("cannot create {partial}"))?;
+    let archive = format!("{partial}.tar");
     git(&["archive", "--output", &archive, commit]).run()?;
     Call::new("tar")
-        .args(["xf", &archive, "-C", &source])
+        .args(["xf", &archive, "-C", &partial])
         .run()?;
-    Ok(source.into())
+    fs::remove_file(archive)?;
+    match fs::rename(&partial, &source) {
+        Err(_) if source.exists() => fs::remove_dir_all(partial)?,
+        renamed => renamed?,
+    }
+    Ok(source)
 }
 
 /// Builds in the workspace's own build directory, to reuse the compiled dependencies. That needs

@@ -14,7 +14,7 @@ use crate::folder::{Folder, disk_bytes};
 use crate::system;
 
 /// What is said to this suite and not to nodes.
-pub(crate) const OWN_VARIABLES: [&str; 9] = [
+pub(crate) const OWN_VARIABLES: [&str; 10] = [
     "WARREN_FAULTS_KEEP",
     "WARREN_FAULTS_NET",
     "WARREN_FAULTS",
@@ -24,6 +24,7 @@ pub(crate) const OWN_VARIABLES: [&str; 9] = [
     "WARREN_RABBITMQ",
     "WARREN_BIN_ACE249D",
     "WARREN_BIN_A58E50CD",
+    "WARREN_BIN_45FA73EE",
 ];
 
 /// A node's settings, data and ports; it may run or not.

@@ -125,39 +125,79 @@ macro_rules! tests {
     };
 }
 
-const TESTS: &[(&str, Test)] = tests![
+/// The tests of `cargo xtask ci`: durability, disks, clusters, and one test per feature.
+const GATE: &[(&str, Test)] = tests![
     kills::kill_9_under_confirmed_load,
     sync_order::no_confirm_before_sync,
     sync_order::the_trace_tells_when_nothing_is_synced,
     failed_sync::failed_sync_stops_the_node,
     backlog::restart_with_backlog,
     backlog::backlog_beyond_memory,
-    backlog::tiny_messages_leave_as_fast_as_they_come,
-    backlog::one_old_message_does_not_pin_the_disk,
     alarms::memory_alarm_blocks_publishers_alone,
-    alarms::disk_alarm_blocks_publishers_alone,
     full_disk::disk_alarm_comes_before_the_disk_is_full,
-    full_disk::disk_alarm_tells_of_the_disk_of_the_log,
     full_disk::dead_letters_move_on_a_full_disk,
     full_disk::full_disk_blocks_and_loses_nothing,
     full_disk::kill_on_a_full_disk_loses_nothing,
-    full_disk::a_start_that_waits_for_room_says_so_and_goes_on,
     corruption::a_rotten_message_is_set_aside_and_the_others_come,
-    descriptors::idle_connections_leave_the_log_its_files,
     refusals::second_start_on_a_folder_is_refused,
+    lifecycle::sigterm_tells_clients_and_exits_with_0,
+    telemetry::spans_are_exported_and_a_failing_collector_stops_nothing,
+    management::management_answers_as_a_rabbitmq_did,
+    management::management_refuses_bad_input_and_changes_nothing,
+    management::management_has_the_metrics_of_a_rabbitmq,
+    file_permissions::nobody_else_reads_what_is_written,
+    audit::audit_records_outlive_a_kill_and_a_torn_line,
+    secrets::planted_secrets_are_nowhere,
+    hardening::roles_allow_only_their_own_operations,
+    hardening::doctor_finds_unsafe_queues_and_clients,
+    drop_in::drop_in_starts_by_the_images_variables_and_passes_its_health_checks,
+    drop_in::drop_in_does_what_scripts_ask_of_rabbitmqctl,
+    tls::tls_carries_messages_and_is_reloaded_beside_open_connections,
+    oversized::oversized_input_is_refused_on_every_port_under_a_memory_cap,
+    revocation::a_consumer_ends_with_its_right_its_password_or_its_user,
+    released::data_of_ace249d_opens,
+    released::data_of_a58e50cd_opens,
+    released::data_of_45fa73ee_opens,
+    released::rolling_upgrade_from_45fa73ee,
+    restart::restart_keeps_what_is_durable,
+    operating::operators_publish_get_and_move_messages,
+    admin::backups_are_made_verified_and_restored,
+    message_backups::backups_are_incremental_and_a_restore_is_selective_and_repeatable,
+    provisioning::changed_definitions_files_are_imported_without_a_restart,
+    transient_objects::replies_reach_requesters_on_other_nodes,
+    transient_objects::what_lives_with_a_node_goes_with_it,
+    statistics::any_node_shows_the_queues_and_clients_of_all,
+    dev::dev_runs_a_cluster,
+    cluster::cluster_kill_9,
+    cluster::cluster_stopped_process,
+    cluster::cluster_partition,
+    cluster::cluster_hung_disk,
+    cluster::cluster_full_disk,
+    disasters::one_command_recovers_a_lost_majority_and_lost_shards,
+    formation::identical_nodes_form_one_cluster_and_replace_a_lost_disk,
+    shovels::shovel_reports_failures_and_loses_nothing_to_them,
+    streams::stream_is_restored_with_its_offsets_from_an_incremental_backup,
+    migration::migration_keeps_order_and_routing_keys_and_can_be_reversed,
+    federation::federation_in_both_directions_delivers_each_message_once,
+];
+
+/// Further tests, which `cargo xtask ci-long` runs.
+const LONG: &[(&str, Test)] = tests![
+    backlog::tiny_messages_leave_as_fast_as_they_come,
+    backlog::one_old_message_does_not_pin_the_disk,
+    alarms::disk_alarm_blocks_publishers_alone,
+    full_disk::disk_alarm_tells_of_the_disk_of_the_log,
+    full_disk::a_start_that_waits_for_room_says_so_and_goes_on,
+    descriptors::idle_connections_leave_the_log_its_files,
     refusals::taken_port_is_refused,
     refusals::tests_are_given_each_port_once,
     refusals::unknown_flags_and_keys_are_refused,
     refusals::check_starts_nothing,
-    lifecycle::sigterm_tells_clients_and_exits_with_0,
     lifecycle::second_signal_exits_at_once,
     audit::names_cannot_drive_a_terminal_through_logs_or_exports,
     logs::a_log_that_cannot_be_written_stops_nobody,
     logs::a_log_that_nobody_reads_stops_nobody,
     telemetry::ecs_log_lines_have_only_the_documented_fields,
-    telemetry::spans_are_exported_and_a_failing_collector_stops_nothing,
-    management::management_answers_as_a_rabbitmq_did,
-    management::management_refuses_bad_input_and_changes_nothing,
     management::management_takes_back_what_is_revoked_and_keeps_what_is_protected,
     management::management_streams_long_lists_and_files,
     management::management_bounds_unread_gets_and_loses_nothing_to_them,
@@ -167,20 +207,12 @@ const TESTS: &[(&str, Test)] = tests![
     management::management_serves_below_a_prefix_and_the_pages_of_allowed_sites,
     management::management_ends_every_call_without_a_majority,
     management::management_counts_a_node_that_hangs_as_down,
-    management::management_has_the_metrics_of_a_rabbitmq,
-    file_permissions::nobody_else_reads_what_is_written,
     file_permissions::volume_of_another_user_needs_group_access_and_causes_no_warning,
     open_ended_load::sigterm_ends_a_load_after_its_backlog_is_checked,
-    audit::audit_records_outlive_a_kill_and_a_torn_line,
     audit::audit_records_go_after_the_days_that_are_configured,
-    secrets::planted_secrets_are_nowhere,
-    hardening::roles_allow_only_their_own_operations,
     hardening::doctor_finds_planted_faults_on_all_nodes,
-    hardening::doctor_finds_unsafe_queues_and_clients,
-    drop_in::drop_in_starts_by_the_images_variables_and_passes_its_health_checks,
     drop_in::drop_in_is_ready_for_a_ci_job_once_its_health_command_passes,
     drop_in::drop_in_loads_definitions_ahead_of_its_first_client,
-    drop_in::drop_in_does_what_scripts_ask_of_rabbitmqctl,
     drop_in::drop_in_answers_what_provisioning_tools_ask,
     drop_in::drop_in_lists_what_each_verb_has_changed,
     drop_in::drop_in_gives_queues_the_default_type_of_their_node,
@@ -190,7 +222,6 @@ const TESTS: &[(&str, Test)] = tests![
     drop_in_runtime::drop_in_applies_configured_limits_and_paths,
     tls_formats::tls_accepts_the_certificates_and_keys_that_openssl_creates,
     tls_formats::tls_refuses_invalid_chains_and_logs_the_remedy,
-    tls::tls_carries_messages_and_is_reloaded_beside_open_connections,
     tls::tls_certificates_that_end_soon_show_in_metric_event_and_check,
     tls::tls_connections_are_listed_with_their_certificate_behind_a_balancer,
     tls::tls_certificates_log_in_whom_they_name_and_nobody_else,
@@ -198,107 +229,84 @@ const TESTS: &[(&str, Test)] = tests![
     tls::tls_handshakes_that_fail_by_the_thousand_keep_nobody_out,
     tls::perf_accepts_a_self_signed_ca_as_server_and_writes_its_report,
     tls::a_proxy_header_names_the_client_and_makes_nobody_local,
-    oversized::oversized_input_is_refused_on_every_port_under_a_memory_cap,
     oversized::refusals_are_logged_with_an_address_and_a_rate_limit,
     unauthenticated::idle_strangers_at_each_port_keep_nobody_out,
-    revocation::a_consumer_ends_with_its_right_its_password_or_its_user,
-    released::data_of_ace249d_opens,
-    released::data_of_a58e50cd_opens,
     released::rolling_upgrade_from_ace249d,
     released::rolling_upgrade_from_a58e50cd,
     released::rolling_upgrade_copes_with_unreadable_rows_and_costly_patterns,
     restart::ready_line_and_node_json_agree,
-    restart::restart_keeps_what_is_durable,
     admin::a_first_start_keeps_its_defaults_beside_a_user_who_is_added_at_once,
     admin::users_of_the_command_line_log_in_over_amqp,
     objects::operators_purge_and_delete_queues_and_vhosts,
-    operating::operators_publish_get_and_move_messages,
     operating::a_move_loses_nothing_when_its_node_is_killed,
     operating::operators_see_queues_and_clients_and_close_connections,
     operating::shells_and_man_are_told_of_all_commands,
-    api_clients::api_client_rabbitmqadmin_v2,
-    api_clients::api_client_rabbitmqadmin_in_python,
-    api_clients::api_client_in_rust,
-    api_clients::api_client_flower,
     admin::strangers_are_told_why_they_are_not_let_in,
     admin::definitions_go_out_and_come_in,
-    admin::backups_are_made_verified_and_restored,
     admin::a_failed_backup_is_counted_and_logged,
     message_backups::backup_under_load_restores_every_message_on_one_node_and_on_five,
-    message_backups::backups_are_incremental_and_a_restore_is_selective_and_repeatable,
     message_backups::restored_messages_keep_their_properties_expiry_and_delay,
     message_backups::corrupt_pack_wrong_key_and_failed_backup_are_reported_and_lose_nothing,
     message_backups::stopped_node_ends_its_backup_and_deletes_the_files_at_its_next_start,
-    s3::s3_message_backup_restores_into_a_new_cluster,
     s3::unreachable_bucket_is_reported_at_startup,
-    s3::s3_backups_expire_and_restore_into_a_new_cluster,
     provisioning::passwords_are_read_from_files_and_a_changed_one_is_reported,
-    provisioning::changed_definitions_files_are_imported_without_a_restart,
     provisioning::zone_is_read_from_kubernetes_and_outlasts_its_api_server,
-    transient_objects::replies_reach_requesters_on_other_nodes,
     transient_objects::transient_objects_are_the_whole_clusters,
     transient_objects::exclusive_queues_are_locked_on_every_node,
-    transient_objects::what_lives_with_a_node_goes_with_it,
     transient_objects::a_fenced_node_goes_on_in_a_new_life,
     transient_objects::consumers_go_on_after_a_pause,
     transient_objects::who_needs_what_is_deleted_is_sent_away_everywhere,
-    statistics::any_node_shows_the_queues_and_clients_of_all,
     statistics::statistics_have_one_order_of_consumers_and_sums_of_all_objects,
     statistics::discards_and_pending_dead_letters_are_reported,
     statistics::top_draws_each_picture_over_the_last_within_its_terminal,
-    statistics::prometheus_has_data_for_every_query_of_the_dashboards,
-    recovery::clients_recover_by_themselves,
-    dev::dev_runs_a_cluster,
     dev::dev_keeps_what_it_is_to_keep,
-    cluster::cluster_kill_9,
-    cluster::cluster_stopped_process,
-    cluster::cluster_partition,
     cluster::cluster_one_way_partition,
     cluster::cluster_lossy_network,
-    cluster::cluster_hung_disk,
-    cluster::cluster_full_disk,
     cluster::cluster_is_operated,
-    disasters::one_command_recovers_a_lost_majority_and_lost_shards,
     disasters::an_old_copy_of_a_disk_is_quarantined_before_it_votes,
     disasters::the_first_node_accepts_join_without_a_token,
-    formation::identical_nodes_form_one_cluster_and_replace_a_lost_disk,
     formation::unlisted_member_keeps_wiped_nodes_from_forming_a_second_cluster,
     formation::resize_removes_nodes_that_then_idle_and_can_join_again,
     lifecycle::sighup_is_ignored,
     shovels::shovel_keeps_order_and_properties_and_hides_its_password,
     shovels::shovel_options_select_exchanges_headers_and_a_last_message,
     shovels::shovel_of_a_policymaker_cannot_use_another_vhost,
-    shovels::shovel_reports_failures_and_loses_nothing_to_them,
     tls_shovels::tls_shovel_verifies_its_peer_and_logs_in_with_a_certificate,
     cluster::cluster_shovel_loses_nothing_when_its_node_is_killed,
     cluster::cluster_stream_has_no_gaps_after_kills_catch_up_and_corruption,
     streams::stream_policy_adds_and_removes_a_read_replica,
-    streams::stream_is_restored_with_its_offsets_from_an_incremental_backup,
     streams::stream_shovel_starts_again_when_its_source_is_recreated,
     streams::stream_is_migrated_once_although_the_new_cluster_is_killed,
-    migration::migration_keeps_order_and_routing_keys_and_can_be_reversed,
-    federation::federation_in_both_directions_delivers_each_message_once,
     federation::federation_follows_bindings_over_two_hops_and_cleans_up,
+];
+
+/// Tests with other projects' servers and clients, which `cargo xtask ci-long` runs.
+const EXTERNAL: &[(&str, Test)] = tests![
+    api_clients::api_client_rabbitmqadmin_v2,
+    api_clients::api_client_rabbitmqadmin_in_python,
+    api_clients::api_client_in_rust,
+    api_clients::api_client_flower,
+    s3::s3_message_backup_restores_into_a_new_cluster,
+    s3::s3_backups_expire_and_restore_into_a_new_cluster,
+    statistics::prometheus_has_data_for_every_query_of_the_dashboards,
+    recovery::clients_recover_by_themselves,
     rabbitmq::shovels_and_federation_work_in_both_directions_with_rabbitmq,
     migration::migration_under_load_survives_a_killed_node_with_rabbitmq,
 ];
+
+/// All tests, with their kind. A filter such as `[gate]` selects one kind.
+fn all_tests() -> impl Iterator<Item = (&'static str, &'static str, Test)> {
+    let kinds = [("gate", GATE), ("long", LONG), ("external", EXTERNAL)];
+    kinds
+        .into_iter()
+        .flat_map(|(kind, tests)| tests.iter().map(move |&(name, test)| (kind, name, test)))
+}
 
 /// Tests that run while no other test does, because they compare memory or disk use with a limit
 /// that holds only if the consumer gets enough CPU time to keep up.
 const SERIAL: &[(&str, Test)] = tests![
     backlog::tiny_messages_leave_as_fast_as_they_come,
     backlog::one_old_message_does_not_pin_the_disk,
-];
-
-/// Tests that `cargo xtask ci-long` runs instead of the gate. The filter `[long]` selects them.
-const LONG: &[(&str, Test)] = tests![
-    cluster::cluster_stream_has_no_gaps_after_kills_catch_up_and_corruption,
-    streams::stream_policy_adds_and_removes_a_read_replica,
-    released::rolling_upgrade_from_ace249d,
-    rabbitmq::shovels_and_federation_work_in_both_directions_with_rabbitmq,
-    migration::migration_under_load_survives_a_killed_node_with_rabbitmq,
-    s3::s3_backups_expire_and_restore_into_a_new_cluster,
-    s3::s3_message_backup_restores_into_a_new_cluster,
 ];
 
 /// The default of `--test-threads`. Most tests wait more than they compute.
@@ -315,11 +323,10 @@ fn main() -> ExitCode {
     }
     args.test_threads.get_or_insert(CONCURRENT_TESTS);
     let capture = !args.nocapture;
-    let mut names: Vec<&str> = TESTS.iter().map(|(name, _)| *name).collect();
+    let mut tests: Vec<_> = all_tests().collect();
     // Cluster tests take longest. If they started last, they would end up running alone.
-    names.sort_by_key(|name| (!is_in(SERIAL, name), !name.starts_with("cluster_")));
-    let trials = names.into_iter().map(|name| {
-        let kind = if is_in(LONG, name) { "long" } else { "" };
+    tests.sort_by_key(|(_, name, _)| (!is_in(SERIAL, name), !name.starts_with("cluster_")));
+    let trials = tests.into_iter().map(|(kind, name, _)| {
         Trial::ignorable_test(name, move || schedule(name, capture)).with_kind(kind)
     });
     libtest_mimic::run(&args, trials.collect()).exit_code()
@@ -355,8 +362,8 @@ fn schedule(name: &str, capture: bool) -> Result<Completion, Failed> {
 
 /// Runs a test in this process.
 fn run_here(name: &str) -> anyhow::Result<()> {
-    let found = TESTS.iter().find(|(known, _)| *known == name);
-    let (_, test) = found.with_context(|| format!("unknown test `{name}`"))?;
+    let found = all_tests().find(|(_, known, _)| *known == name);
+    let (_, _, test) = found.with_context(|| format!("unknown test `{name}`"))?;
     let number = |name| {
         let parsed = variable(name).map(|text| text.parse::<u64>()).transpose();
         parsed.with_context(|| format!("{name} must be a number"))

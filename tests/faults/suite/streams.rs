@@ -51,6 +51,14 @@ pub(crate) async fn publish(uri: &str, offsets: Range<u64>) -> Result<()> {
 
 /// A consumer that starts at offset 0, or at the stored offset of its name.
 pub(crate) async fn consume(uri: &str, name: &str) -> Result<(Client, Consumer)> {
+    consume_from(uri, STREAM, name).await
+}
+
+pub(crate) async fn consume_from(
+    uri: &str,
+    stream: &str,
+    name: &str,
+) -> Result<(Client, Consumer)> {
     let client = Client::connect(uri).await?;
     answer(
         "basic.qos-ok",
@@ -64,7 +72,7 @@ pub(crate) async fn consume(uri: &str, name: &str) -> Result<(Client, Consumer)>
     let options = BasicConsumeOptions::default();
     let consume = client
         .channel
-        .basic_consume(STREAM.into(), name.into(), options, arguments);
+        .basic_consume(stream.into(), name.into(), options, arguments);
     let consumer = answer("basic.consume-ok", consume).await?;
     Ok((client, consumer))
 }
@@ -95,7 +103,7 @@ pub(crate) async fn expect(consumer: &mut Consumer, offsets: Range<u64>) -> Resu
 }
 
 /// Reads exactly these offsets, from the stored offset of `name` or from the start.
-fn read(runtime: &Runtime, node: &Node, name: &str, offsets: Range<u64>) -> Result<()> {
+pub(crate) fn read(runtime: &Runtime, node: &Node, name: &str, offsets: Range<u64>) -> Result<()> {
     runtime.block_on(async {
         let (client, mut consumer) = consume(&node.uri(), name).await?;
         expect(&mut consumer, offsets).await?;
@@ -103,7 +111,7 @@ fn read(runtime: &Runtime, node: &Node, name: &str, offsets: Range<u64>) -> Resu
     })
 }
 
-fn await_offset(node: &Node, name: &str, offset: u64) -> Result<()> {
+pub(crate) fn await_offset(node: &Node, name: &str, offset: u64) -> Result<()> {
     system::until(&format!("'{name}' to be at offset {offset}"), LIMIT, || {
         let found = http::Api::of(node).login("guest", "guest");
         let found = found.get(&format!("/api/queues/%2F/{STREAM}/offsets"))?;

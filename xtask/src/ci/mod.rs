@@ -1,47 +1,36 @@
-//! The steps of `check` (before a commit), `ci` (the gate) and `ci-long` (the long suites).
+//! The commands `check` (before a commit), `ci` (the gate) and `ci-long` (the long suites).
 //!
-//! Tests with real processes mostly wait. They are therefore built first, and the remaining builds
-//! and CPU-bound checks run in the background. All steps share one profile and target directory,
+//! `parts.rs` lists the contents of the last two. All steps share one profile and target directory,
 //! so a dependency is compiled once for clippy and once for everything else.
 
+mod parts;
+mod record;
+mod runner;
+mod selection;
 mod steps;
 
+use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use crate::arguments::Arguments;
-use crate::released::{self, RELEASES, Release};
 use crate::run::Call;
+use crate::sim;
 use crate::workspace::Workspace;
-use crate::{counts, sim};
-use steps::{Runner, Step};
+use record::Record;
+use runner::{Part, Runner};
+use steps::Step;
 
 /// The profile of everything that is not a measurement.
 pub(crate) const PROFILE: &str = "ci";
 
 /// Simulator seeds per mode (single node and cluster).
 const CHECK_SEEDS: u64 = 20;
-const GATE_SEEDS: u64 = 50;
-const LONG_SEEDS: u64 = 1_000;
-/// Running time per fuzz target.
-const GATE_FUZZ_MILLIS: u64 = 2_000;
-const LONG_FUZZ_MILLIS: u64 = 30_000;
 
 /// Read by proptest, for all of its tests.
 const RANDOM_SEED: &str = "PROPTEST_RNG_SEED";
-
-const FUZZ: &str = "warren-fuzz";
-/// Packages whose tests have a step of their own.
-const SUITES: [&str; 3] = ["warren-conformance", "warren-faults", FUZZ];
-/// Selects the fault tests that only `ci-long` runs.
-const LONG_FAULTS: &str = "[long]";
-/// Selects the fault tests that need the binary of a released version.
-const UPGRADES: &str = "rolling_upgrade";
-
-/// A test program that is not a member of the workspace.
-const API_CLIENT: &str = "tests/faults/clients/rust/Cargo.toml";
 
 /// Checks the packages that the command line names, or the whole workspace.
 ///
@@ -51,7 +40,7 @@ pub(crate) fn check(arguments: &mut Arguments) -> Result<()> {
     let names: Vec<String> = std::iter::from_fn(|| arguments.next_word()).collect();
     arguments.finish()?;
     let steps = check_steps(&Workspace::load()?, &names)?;
-    Runner::run(|runner| runner.stage(&steps, &[]))
+    Runner::new(&[Part::foreground("check", steps)], false, None).run()
 }
 
 fn check_steps(workspace: &Workspace, names: &[String]) -> Result<Vec<Step>> {
@@ -72,7 +61,12 @@ fn check_steps(workspace: &Workspace, names: &[String]) -> Result<Vec<Step>> {
             Step::new("unit tests", unit),
             Step::new("protocol tests", protocol),
         ]);
-        steps.extend(simulations(workspace, CHECK_SEEDS));
+        let seeds = sim::seeds(workspace, PROFILE, CHECK_SEEDS);
+        steps.extend([
+            Step::new("build the simulator", sim::build(PROFILE)),
+            Step::new("simulator", seeds.clone()),
+            Step::new("simulator of clusters", seeds.arg("--cluster")),
+        ]);
     } else {
         let selection: Vec<&str> = names.iter().flat_map(|name| ["-p", name]).collect();
         steps.push(clippy(&selection));
@@ -85,136 +79,83 @@ fn check_steps(workspace: &Workspace, names: &[String]) -> Result<Vec<Step>> {
 ///
 /// # Errors
 /// If a step fails.
-pub(crate) fn gate() -> Result<()> {
+pub(crate) fn gate(arguments: &mut Arguments) -> Result<()> {
     let workspace = Workspace::load()?;
-    let [.., latest] = &RELEASES;
-    let quick = [
-        fmt(),
-        tidy(),
-        Step::new("features", own(&["features", "--check"])),
-        Step::new("dependencies", own(&["deny"])),
-        Step::new("codegen", own(&["codegen", "--check"])),
-        Step::new("contracts", own(&["contracts"])),
-        Step::new("console lints and bundle", own(&["console", "check"])),
-    ];
-    let build = cargo("build").args(["--workspace", "--bins", "--tests"]);
-    let builds = [
-        clippy(&["--workspace"]),
-        Step::new("build the other tests", build),
-        build_release(latest),
-    ];
-    let mut computing = Vec::from(simulations(&workspace, GATE_SEEDS));
-    if counts::can_count() {
-        let count = own(&["bench", "--check"]);
-        computing.push(Step::new("instructions of hot paths", count));
-    } else {
-        println!("instructions of hot paths: ignored, valgrind is not installed");
-    }
-    computing.push(fuzz(GATE_FUZZ_MILLIS));
-    Runner::run(|runner| {
-        runner.stage(&quick, &[])?;
-        let Suites {
-            conformance,
-            faults,
-        } = Suites::build(runner, &workspace)?;
-        let faults = faults.args(["--skip", LONG_FAULTS]);
-        let waiting = [
-            Step::new(
-                "conformance on three nodes",
-                conformance.env("WARREN_CLUSTER", "3"),
-            ),
-            Step::new("faults", faults.clone().args(["--skip", UPGRADES])),
-            Step::new("docker", with_broker(&workspace, &["docker"])),
-            Step::new("deployment files", with_broker(&workspace, &["deploy"])),
-            Step::new(
-                "examples of the manual",
-                with_broker(&workspace, &["manual"]),
-            ),
-            browser_tests(&workspace, &[]),
-        ];
-        runner.stage(&waiting, &builds)?;
-        let others = SUITES.iter().flat_map(|name| ["--exclude", name]);
-        let waiting = [
-            Step::new(
-                "tests",
-                test().args(["--workspace", "--tests"]).args(others),
-            ),
-            Step::new("rolling upgrade", faults.arg(UPGRADES)),
-        ];
-        runner.stage(&waiting, &computing)
-    })
+    let parts = parts::gate(&workspace, arguments.profile(PROFILE)?);
+    run_parts(&workspace, "ci", parts, arguments)
 }
 
 /// Runs the checks that the gate omits or shortens.
 ///
 /// # Errors
 /// If a step fails.
-pub(crate) fn long() -> Result<()> {
+pub(crate) fn long(arguments: &mut Arguments) -> Result<()> {
     let workspace = Workspace::load()?;
-    let doc = cargo("doc").args(["--workspace", "--no-deps", "--document-private-items"]);
-    let client = |subcommand| Call::cargo(subcommand).args(["--manifest-path", API_CLIENT]);
-    let client_clippy = client("clippy")
-        .args(["--locked", "--", "-D", "warnings"])
-        .env("CARGO_TARGET_DIR", workspace.target.to_string_lossy());
-    let benchmarks = cargo("build").args(["--workspace", "--bench", "*"]);
-    Runner::run(|runner| {
-        let Suites {
-            conformance,
-            faults,
-        } = Suites::build(runner, &workspace)?;
-        let conformance = Step::new("conformance on one node", conformance);
-        runner.stage(&[conformance], &RELEASES.each_ref().map(build_release))?;
-        let foreground = [
-            Step::new("long faults", faults.arg(LONG_FAULTS)),
-            browser_tests(&workspace, &["--long"]),
-            Step::new(
-                "deployment files",
-                with_broker(&workspace, &["deploy", "--long"]),
-            ),
-            Step::new("docs", doc.env("RUSTDOCFLAGS", "-D warnings")),
-            Step::new("doc tests", test().args(["--workspace", "--doc"])),
-            Step::new("build the benchmarks", benchmarks),
-            Step::new(
-                "one round of the end-to-end benchmarks",
-                test().args(["--workspace", "--bench", "end_to_end"]),
-            ),
-            Step::new("fmt of the API client", client("fmt").arg("--check")),
-            Step::new("clippy of the API client", client_clippy),
-            Step::new("other platforms", own(&["platforms"])),
-            fuzz(LONG_FUZZ_MILLIS),
-        ];
-        let streams = sim::seeds(&workspace, PROFILE, LONG_SEEDS).arg("--streams");
-        let mut simulations = Vec::from(simulations(&workspace, LONG_SEEDS));
-        simulations.push(Step::new("simulator of streams", streams));
-        runner.stage(&foreground, &simulations)
-    })
+    let parts = parts::long(&workspace, arguments.profile(PROFILE)?);
+    run_parts(&workspace, "ci-long", parts, arguments)
 }
 
-/// The suites that start real brokers. They are run directly, because `cargo test` would wait for
-/// a background build to unlock the target directory.
-struct Suites {
-    conformance: Call,
-    faults: Call,
-}
-
-impl Suites {
-    fn build(runner: &mut Runner, workspace: &Workspace) -> Result<Self> {
-        let build = build_program("warren").args(["--test", "conformance", "--test", "faults"]);
-        runner.stage(&[Step::new("build the broker", build.clone())], &[])?;
-        let messages = build.arg("--message-format=json").quiet().output()?;
-        let warren = executable(&messages, "warren")?;
-        let suite = |name| {
-            executable(&messages, name).map(|path| Call::new(path).env("WARREN_BIN", &warren))
-        };
-        let faults = RELEASES.iter().fold(suite("faults")?, |call, release| {
-            let binary = released::binary(workspace, release);
-            call.env(&release.variable(), binary.to_string_lossy())
-        });
-        Ok(Self {
-            conformance: suite("conformance")?,
-            faults,
-        })
+fn run_parts(
+    workspace: &Workspace,
+    task: &str,
+    parts: Vec<Part>,
+    arguments: &mut Arguments,
+) -> Result<()> {
+    let [list, resume, keep_going] =
+        ["--list", "--resume", "--keep-going"].map(|flag| arguments.flag(flag));
+    let base: Option<String> = arguments.value("--since")?;
+    let names: Vec<String> = std::iter::from_fn(|| arguments.next_word()).collect();
+    arguments.finish()?;
+    let mut parts = selection::by_name(parts, &names)?;
+    let record = Record::open(&workspace.root, workspace.target.join("passed").join(task))?;
+    let changes = base.and_then(|base| {
+        let changes = record.changes_since(&base);
+        changes
+            .inspect_err(|error| println!("--since skips nothing: {error:#}"))
+            .ok()
+    });
+    for part in &mut parts {
+        if (resume || list) && record.has_passed(part) {
+            part.skipped = Some("passed earlier");
+        } else if changes
+            .as_ref()
+            .is_some_and(|paths| !selection::is_affected(part, paths))
+        {
+            part.skipped = Some("paths unchanged");
+        }
     }
+    if !list {
+        return Runner::new(&parts, keep_going, Some(&record)).run();
+    }
+    for part in &parts {
+        let steps: Vec<&str> = part.steps.iter().map(|step| &*step.name).collect();
+        let state = part.skipped.unwrap_or("to run");
+        println!("{:<36} {state:<16} {}", part.name, steps.join(", "));
+    }
+    Ok(())
+}
+
+/// Builds the broker and the suites that start it, and links the suites to fixed paths. They are
+/// run directly, because `cargo test` would wait for background builds to release their lock.
+///
+/// # Errors
+/// If the build fails.
+pub(crate) fn build_suites() -> Result<()> {
+    let directory = suites_directory(&Workspace::load()?);
+    let build = build_program("warren").args(["--test", "conformance", "--test", "faults"]);
+    let messages = build
+        .arg("--message-format=json-render-diagnostics")
+        .output()?;
+    fs::create_dir_all(&directory)?;
+    for name in ["conformance", "faults"] {
+        let link = Call::new("ln").args(["-sf", &executable(&messages, name)?]);
+        link.arg(directory.join(name).to_string_lossy()).run()?;
+    }
+    Ok(())
+}
+
+fn suites_directory(workspace: &Workspace) -> PathBuf {
+    workspace.target.join(PROFILE).join("suites")
 }
 
 /// Finds the path of a target's executable in cargo's JSON messages.
@@ -241,33 +182,6 @@ fn clippy(selection: &[&str]) -> Step {
         "clippy",
         call.args(["--all-targets", "--", "-D", "warnings"]),
     )
-}
-
-fn simulations(workspace: &Workspace, count: u64) -> [Step; 3] {
-    let seeds = sim::seeds(workspace, PROFILE, count);
-    [
-        Step::new("build the simulator", sim::build(PROFILE)),
-        Step::new("simulator", seeds.clone()),
-        Step::new("simulator of clusters", seeds.arg("--cluster")),
-    ]
-}
-
-fn browser_tests(workspace: &Workspace, flags: &[&str]) -> Step {
-    let call = with_broker(workspace, &["console", "test"]);
-    Step::new("console in a browser", call.args(flags.iter().copied()))
-}
-
-fn fuzz(millis: u64) -> Step {
-    let call = test().args(["-p", FUZZ, "--tests"]);
-    Step::new(
-        "fuzz",
-        call.env("BOLERO_RANDOM_TEST_TIME_MS", millis.to_string()),
-    )
-}
-
-fn build_release(release: &Release) -> Step {
-    let name = format!("build release {}", release.name);
-    Step::new(&name, own(&["released", release.name]))
 }
 
 /// Builds one of the workspace's binaries.
@@ -310,12 +224,6 @@ fn random_seed() -> Option<String> {
 
 fn seed_of(tree: &str) -> Option<u64> {
     u64::from_str_radix(tree.get(..15)?, 16).ok()
-}
-
-/// A task of this program that tests the broker which an earlier step has built.
-fn with_broker(workspace: &Workspace, task: &[&str]) -> Call {
-    let warren = workspace.binary(PROFILE, "warren");
-    own(task).env("WARREN_BIN", warren.to_string_lossy())
 }
 
 /// A task of this program.

@@ -1,17 +1,13 @@
-//! Runs steps in stages, stops at the first failure, and ends with a summary of results and times.
+//! Runs single steps, and collects their test results and times for the summary.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
-
-use anyhow::{Result, bail};
 
 use crate::run::Call;
 
 /// A named command that can be repeated by hand.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Step {
-    name: String,
+    pub(super) name: String,
     pub(super) call: Call,
 }
 
@@ -22,81 +18,46 @@ impl Step {
     }
 }
 
-pub(super) struct Runner(Results);
-
-impl Runner {
-    /// Runs the stages and prints the summary, even after a failure.
-    pub(super) fn run(stages: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        let (began, mut runner) = (Instant::now(), Self(Results::default()));
-        let outcome = stages(&mut runner);
-        runner.0.print();
-        outcome?;
-        let count = runner.0.times.len();
-        println!("\nall {count} steps passed in {}", seconds(began.elapsed()));
-        Ok(())
-    }
-
-    /// Runs two lists of steps concurrently. The background list has the lowest CPU priority, so
-    /// it must not contain tests with timeouts.
-    pub(super) fn stage(&mut self, foreground: &[Step], background: &[Step]) -> Result<()> {
-        let (mut other, has_failed) = (Results::default(), AtomicBool::new(false));
-        thread::scope(|scope| {
-            scope.spawn(|| other.run(background, true, &has_failed));
-            self.0.run(foreground, false, &has_failed);
-        });
-        self.0.lines.extend(other.lines);
-        self.0.times.extend(other.times);
-        if let Some(failure) = self.0.failure.take().or(other.failure) {
-            bail!(failure);
-        }
-        Ok(())
-    }
-}
-
-fn seconds(duration: Duration) -> String {
+pub(super) fn seconds(duration: Duration) -> String {
     format!("{:.1} s", duration.as_secs_f64())
 }
 
 /// The test results and step times for the summary.
 #[derive(Default)]
-struct Results {
+pub(super) struct Results {
     running: String,
     lines: Vec<String>,
     times: Vec<(String, Duration)>,
-    failure: Option<String>,
 }
 
 impl Results {
-    /// Runs steps until one fails, here or elsewhere. The output of a background step is printed
-    /// when the step ends.
-    fn run(&mut self, steps: &[Step], background: bool, has_failed: &AtomicBool) {
-        for Step { name, call } in steps {
-            if has_failed.load(Ordering::Relaxed) {
-                return;
-            }
-            // Suites that are run without cargo print no such line themselves.
-            self.running = format!("Running {name}");
-            let (began, mut kept) = (Instant::now(), String::new());
-            let outcome = if background {
-                let outcome = call.clone().niced().quiet().run_watched(|line| {
-                    self.take(line);
-                    kept.extend([line, "\n"]);
-                });
-                print!("\n== {name}\n+ {call}\n{kept}");
-                outcome
-            } else {
-                println!("\n== {name}");
-                call.run_watched(|line| self.take(line))
-            };
-            let suffix = if background { " (background)" } else { "" };
-            self.times
-                .push((format!("{name}{suffix}"), began.elapsed()));
-            println!("== {name}: {}", seconds(began.elapsed()));
-            if let Err(error) = outcome {
-                has_failed.store(true, Ordering::Relaxed);
-                self.failure = Some(format!("step `{name}`: {error:#}\nrepeat with: {call}"));
-            }
-        }
+    /// Runs a step. A background step has the lowest CPU priority, and prints only at its end.
+    pub(super) fn run(&mut self, step: &Step, background: bool) -> Result<(), String> {
+        let Step { name, call } = step;
+        // Suites that are run without cargo print no such line themselves.
+        self.running = format!("Running {name}");
+        let (began, mut kept) = (Instant::now(), String::new());
+        let outcome = if background {
+            let outcome = call.clone().niced().quiet().run_watched(|line| {
+                self.take(line);
+                kept.extend([line, "\n"]);
+            });
+            print!("\n== {name}\n+ {call}\n{kept}");
+            outcome
+        } else {
+            println!("\n== {name}");
+            call.run_watched(|line| self.take(line))
+        };
+        let suffix = if background { " (background)" } else { "" };
+        self.times
+            .push((format!("{name}{suffix}"), began.elapsed()));
+        println!("== {name}: {}", seconds(began.elapsed()));
+        outcome.map_err(|error| format!("step `{name}`: {error:#}"))
+    }
+
+    pub(super) fn extend(&mut self, other: Self) {
+        self.lines.extend(other.lines);
+        self.times.extend(other.times);
     }
 
     fn take(&mut self, line: &str) {
@@ -112,7 +73,7 @@ impl Results {
         }
     }
 
-    fn print(&self) {
+    pub(super) fn print(&self) {
         println!("\n== results");
         self.lines.iter().for_each(|line| println!("{line}"));
         println!("\n== times");
@@ -161,24 +122,5 @@ mod tests {
                 "test result: ok. 0 passed; 0 failed"
             ]
         );
-    }
-
-    #[test]
-    fn a_failing_step_ends_the_run() {
-        let step = |name, code: &str| Step::new(name, Call::new("sh").args(["-c", code]).quiet());
-        let run = |first, background| {
-            Runner::run(|runner| {
-                runner.stage(&[step("one", first)], &[])?;
-                runner.stage(&[step("two", "true")], &[step("three", background)])
-            })
-        };
-        run("true", "true").unwrap();
-        for (outcome, name) in [
-            (run("false", "exit 7"), "one"),
-            (run("true", "false"), "three"),
-        ] {
-            let error = outcome.unwrap_err().to_string();
-            assert!(error.starts_with(&format!("step `{name}`")), "{error}");
-        }
     }
 }

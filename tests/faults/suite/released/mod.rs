@@ -1,8 +1,9 @@
 //! Compatibility with released versions: their data directories open with nothing missing, and
 //! their clusters survive a rolling upgrade under load. Each release has its own module.
 
-mod a58e50cd;
-mod ace249d;
+mod v0_1;
+mod v0_2;
+mod v0_3;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,8 +17,9 @@ use crate::cluster::{CRITICAL, FAILOVER_LIMIT, Load};
 use crate::transient_objects::Trio;
 use crate::{Context, Ignored, http, system};
 
-pub(crate) use a58e50cd::*;
-pub(crate) use ace249d::*;
+pub(crate) use v0_1::*;
+pub(crate) use v0_2::*;
+pub(crate) use v0_3::*;
 
 /// The longest wait for a node's background work, such as catching up.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);

@@ -8,16 +8,17 @@ use lapin::options::{BasicAckOptions, BasicPublishOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use serde_json::json;
 use tokio::runtime::Runtime;
+use warren_cluster_core::members::CLUSTER_VERSION;
 
 use super::{WAIT_LIMIT, binary_of, node_with_data_of, upgrade};
-use crate::broker::Node;
+use crate::broker::{Node, Running};
 use crate::client::{Client, Kind, answer};
 use crate::http::{self, Api};
 use crate::transient_objects::{Trio, eventually};
 use crate::{Context, system};
 
 const RELEASE: &str = "a58e50cd";
-const CLUSTER_VERSION: u64 = 2;
+const RELEASED_VERSION: u64 = 2;
 /// The `max-length` of the queue `short`, which dead-letters its overflow to the queue `dead`.
 const MAX_LENGTH: u64 = 10;
 
@@ -25,14 +26,19 @@ const MAX_LENGTH: u64 = 10;
 /// TTLs and delays end in December 2035.
 pub(crate) fn data_of_a58e50cd_opens(context: &Context, runtime: &Runtime) -> Result<()> {
     let node = node_with_data_of(context, RELEASE)?;
+    check_data(runtime, &node)?.stop()
+}
+
+/// Starts the node and checks the contents that all fixtures since this release have.
+pub(super) fn check_data(runtime: &Runtime, node: &Node) -> Result<Running> {
     // The second start reads a log to which both versions have written.
     let running = node.start()?;
-    await_new_version(&node, "retried")?;
+    await_new_version(node, "retried")?;
     running.kill()?;
     let running = node.start()?;
-    check_definitions(&node)?;
-    runtime.block_on(check_messages(&node))?;
-    running.stop()
+    check_definitions(node)?;
+    runtime.block_on(check_messages(node))?;
+    Ok(running)
 }
 
 fn check_definitions(node: &Node) -> Result<()> {
@@ -91,11 +97,21 @@ async fn publish_duplicate(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Messages are dead-lettered with every mix of versions, and the cluster version rises only
-/// after the last node is upgraded.
 pub(crate) fn rolling_upgrade_from_a58e50cd(context: &Context, runtime: &Runtime) -> Result<()> {
     let released = binary_of(RELEASE)?;
-    let mut trio = Trio::start_with(context, "upgraded", |node| node.set_program(&released))?;
+    let trio = Trio::start_with(context, "upgraded", |node| node.set_program(&released))?;
+    upgrade_with_dead_letters(context, runtime, trio, RELEASED_VERSION, |_, _| Ok(()))
+}
+
+/// Messages are dead-lettered with every mix of versions, and the cluster version rises only
+/// after the last node is upgraded. `check` runs for each mix, with the number of upgraded nodes.
+pub(super) fn upgrade_with_dead_letters(
+    context: &Context,
+    runtime: &Runtime,
+    mut trio: Trio,
+    released_version: u64,
+    check: impl Fn(&Trio, usize) -> Result<()>,
+) -> Result<()> {
     let short = json!({ "durable": true, "arguments": {
         "x-queue-type": "quorum",
         "x-max-length": MAX_LENGTH,
@@ -108,15 +124,17 @@ pub(crate) fn rolling_upgrade_from_a58e50cd(context: &Context, runtime: &Runtime
     let mut published = 0;
     for node in 0..3 {
         runtime.block_on(publish_at_each_node(&trio, &mut published))?;
+        check(&trio, node)?;
         let version = cluster_version(trio.node(0), "short")?;
         ensure!(
-            version == CLUSTER_VERSION,
+            version == released_version,
             "cluster version {version} with {node} upgraded nodes"
         );
         let nacked = upgrade(context, runtime, &mut trio, node)?;
         ensure!(nacked == 0, "{nacked} publishes were nacked");
     }
     (0..3).try_for_each(|node| await_new_version(trio.node(node), "short"))?;
+    check(&trio, 3)?;
     runtime.block_on(async {
         publish_at_each_node(&trio, &mut published).await?;
         let client = trio.client(1).await?;
@@ -151,7 +169,7 @@ async fn check_overflow(client: &Client, published: u64) -> Result<()> {
 }
 
 /// Empties a queue that must hold exactly these numbers, in this order.
-async fn take_all(
+pub(super) async fn take_all(
     client: &Client,
     queue: &str,
     numbers: impl Iterator<Item = u64> + Clone,
@@ -190,7 +208,7 @@ fn cluster_version(node: &Node, quorum_queue: &str) -> Result<u64> {
 
 fn await_new_version(node: &Node, quorum_queue: &str) -> Result<()> {
     system::until("the cluster version to rise", WAIT_LIMIT, || {
-        Ok(cluster_version(node, quorum_queue)? > CLUSTER_VERSION)
+        Ok(cluster_version(node, quorum_queue)? == u64::from(CLUSTER_VERSION))
     })
 }
 

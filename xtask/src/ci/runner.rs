@@ -1,0 +1,270 @@
+//! Runs named parts on two threads, and ends with the outcome of each part.
+//!
+//! Tests with real processes mostly wait. They run one part at a time in the foreground, while a
+//! background thread uses the idle CPU time for later builds and for checks without timeouts.
+//!
+//! Invariant: each part and each build runs at most once.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+
+use super::record::Record;
+use super::steps::{Results, Step, seconds};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Schedule {
+    First,
+    Foreground,
+    Background,
+}
+
+/// Steps that are selected, recorded and resumed together. A part needs no other part.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) name: String,
+    schedule: Schedule,
+    /// Parts share the builds that have the same name.
+    builds: Vec<Step>,
+    pub(super) steps: Vec<Step>,
+    /// Prefixes of the paths that `--since` compares. A part without any always runs.
+    pub(super) paths: &'static [&'static str],
+    /// The reason why this run omits the part.
+    pub(super) skipped: Option<&'static str>,
+}
+
+impl Part {
+    /// A part that needs normal CPU priority, because it has timeouts.
+    pub(super) fn foreground(name: &str, steps: impl Into<Vec<Step>>) -> Self {
+        Self {
+            name: name.to_owned(),
+            schedule: Schedule::Foreground,
+            builds: Vec::new(),
+            steps: steps.into(),
+            paths: &[],
+            skipped: None,
+        }
+    }
+
+    /// A part that may run at the lowest CPU priority.
+    pub(super) fn background(name: &str, steps: impl Into<Vec<Step>>) -> Self {
+        let schedule = Schedule::Background;
+        Self {
+            schedule,
+            ..Self::foreground(name, steps)
+        }
+    }
+
+    /// A quick part that should fail before any long build starts.
+    pub(super) fn first(name: &str, steps: impl Into<Vec<Step>>) -> Self {
+        let schedule = Schedule::First;
+        Self {
+            schedule,
+            ..Self::foreground(name, steps)
+        }
+    }
+
+    pub(super) fn needs(mut self, build: Step) -> Self {
+        self.builds.push(build);
+        self
+    }
+
+    pub(super) fn covers(self, paths: &'static [&'static str]) -> Self {
+        Self { paths, ..self }
+    }
+}
+
+type Outcome = Result<(), String>;
+
+struct Job<'a> {
+    part: &'a Part,
+    is_started: AtomicBool,
+    outcome: OnceLock<Outcome>,
+}
+
+pub(super) struct Runner<'a> {
+    jobs: Vec<Job<'a>>,
+    builds: BTreeMap<&'a str, OnceLock<Outcome>>,
+    keep_going: bool,
+    record: Option<&'a Record>,
+}
+
+impl<'a> Runner<'a> {
+    pub(super) fn new(parts: &'a [Part], keep_going: bool, record: Option<&'a Record>) -> Self {
+        let job = |part| Job {
+            part,
+            is_started: AtomicBool::new(false),
+            outcome: OnceLock::new(),
+        };
+        let builds = parts.iter().flat_map(|part| &part.builds);
+        Self {
+            jobs: parts.iter().map(job).collect(),
+            builds: builds.map(|step| (&*step.name, OnceLock::new())).collect(),
+            keep_going,
+            record,
+        }
+    }
+
+    /// Runs the parts and prints the summary, even after a failure.
+    pub(super) fn run(&self) -> Result<()> {
+        let began = Instant::now();
+        let (mut results, mut background) = (Results::default(), Results::default());
+        self.run_in_foreground(Schedule::First, &mut results);
+        // Nothing can overlap with the first build, so it runs here and shows its progress.
+        if let Some(job) = self.pending().next() {
+            self.prepare(job, false, &mut results);
+        }
+        thread::scope(|scope| {
+            if self.pending().count() > 1 {
+                scope.spawn(|| self.run_in_background(&mut background));
+            }
+            self.run_in_foreground(Schedule::Foreground, &mut results);
+            self.run_in_foreground(Schedule::Background, &mut results);
+        });
+        results.extend(background);
+        results.print();
+        println!("\n== parts, after {}", seconds(began.elapsed()));
+        self.report()
+    }
+
+    /// The jobs that may still start. The iterator is lazy, so it sees the other thread's progress.
+    fn pending(&self) -> impl Iterator<Item = &Job<'a>> {
+        let has_failed = |job: &Job<'_>| matches!(job.outcome.get(), Some(Err(_)));
+        self.jobs
+            .iter()
+            .take_while(move |_| self.keep_going || !self.jobs.iter().any(has_failed))
+            .filter(|job| job.part.skipped.is_none() && !job.is_started.load(Ordering::Relaxed))
+    }
+
+    fn run_in_foreground(&self, schedule: Schedule, results: &mut Results) {
+        for job in self.pending().filter(|job| job.part.schedule == schedule) {
+            self.run_job(job, false, results);
+        }
+    }
+
+    fn run_in_background(&self, results: &mut Results) {
+        for job in self.pending() {
+            if job.part.schedule == Schedule::Background {
+                self.run_job(job, true, results);
+            } else {
+                self.prepare(job, true, results);
+            }
+        }
+    }
+
+    /// Runs a job's builds, or waits for the thread that runs them. A failed build fails the job.
+    fn prepare(&self, job: &Job<'_>, background: bool, results: &mut Results) {
+        let built = job.part.builds.iter().try_for_each(|step| {
+            let build = &self.builds[&*step.name];
+            build.get_or_init(|| results.run(step, background)).clone()
+        });
+        if built.is_err() {
+            job.outcome.get_or_init(|| self.finish(job.part, built));
+        }
+    }
+
+    fn run_job(&self, job: &Job<'_>, background: bool, results: &mut Results) {
+        if job.is_started.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        self.prepare(job, background, results);
+        job.outcome.get_or_init(|| {
+            let mut steps = job.part.steps.iter();
+            self.finish(
+                job.part,
+                steps.try_for_each(|step| results.run(step, background)),
+            )
+        });
+    }
+
+    fn finish(&self, part: &Part, outcome: Outcome) -> Outcome {
+        if let Err(error) = &outcome {
+            println!("== part `{}` FAILED in {error}", part.name);
+        }
+        if let Some(Err(error)) = self.record.map(|it| it.store(part, outcome.is_ok())) {
+            println!("== part `{}` is not recorded: {error:#}", part.name);
+        }
+        outcome
+    }
+
+    fn report(&self) -> Result<()> {
+        let mut failures = Vec::new();
+        for Job { part, outcome, .. } in &self.jobs {
+            let state = match (outcome.get(), part.skipped) {
+                (Some(Ok(())), _) => "passed".to_owned(),
+                (Some(Err(error)), _) => {
+                    failures.push(format!("part `{}`, {error}", part.name));
+                    "FAILED".to_owned()
+                }
+                (None, Some(reason)) => format!("skipped: {reason}"),
+                (None, None) => "not run".to_owned(),
+            };
+            println!("{:<36} {state}", part.name);
+        }
+        ensure!(failures.is_empty(), "{}", failures.join("\n"));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::Call;
+
+    fn step(script: &str) -> Step {
+        Step::new(script, Call::new("sh").args(["-c", script]).quiet())
+    }
+
+    /// Whether each part passed, or `None` if it did not run.
+    fn outcomes(parts: &[Part], keep_going: bool) -> Vec<Option<bool>> {
+        let runner = Runner::new(parts, keep_going, None);
+        let has_failed = runner.run().is_err();
+        let outcomes = runner
+            .jobs
+            .iter()
+            .map(|job| job.outcome.get().map(Result::is_ok));
+        let outcomes: Vec<_> = outcomes.collect();
+        assert_eq!(has_failed, outcomes.contains(&Some(false)));
+        outcomes
+    }
+
+    #[test]
+    fn failure_ends_the_run_unless_it_keeps_going() {
+        let parts = [
+            Part::first("a", [step("false"), step("true")]),
+            Part::foreground("b", [step("true")]),
+            Part::background("c", [step("false")]),
+        ];
+        assert_eq!(outcomes(&parts, false), [Some(false), None, None]);
+        assert_eq!(outcomes(&parts, true), [false, true, false].map(Some));
+    }
+
+    #[test]
+    fn failed_build_fails_only_the_parts_that_need_it() {
+        let parts = [
+            Part::foreground("a", [step("true")]),
+            Part::foreground("b", [step("true")]).needs(step("false")),
+            Part::background("c", [step("true")]).needs(step("false")),
+        ];
+        assert_eq!(outcomes(&parts, true), [true, false, false].map(Some));
+    }
+
+    #[test]
+    fn shared_build_runs_once_and_skipped_parts_do_not_run() {
+        let path = std::env::temp_dir().join(format!("xtask-build-{}", std::process::id()));
+        // A second `mkdir` would fail.
+        let [build, check] = ["mkdir", "test -d"].map(|it| step(&format!("{it} {path:?}")));
+        let mut parts = [
+            Part::foreground("a", [step("false")]).needs(step("false")),
+            Part::foreground("b", [check.clone()]).needs(build.clone()),
+            Part::background("c", [check]).needs(build),
+        ];
+        parts[0].skipped = Some("passed earlier");
+        assert_eq!(outcomes(&parts, false), [None, Some(true), Some(true)]);
+        std::fs::remove_dir(path).unwrap();
+    }
+}
