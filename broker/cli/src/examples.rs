@@ -77,6 +77,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Measure throughput with durable queues and confirms",
         "warren perf throughput --durable --persistent --confirm 1000"),
     ("Measure latency at 5,000 messages per second", "warren perf latency --rate 5000"),
+    ("Simulate 100,000 connected users", "warren perf users --users 100000 --report users.html"),
     ("List queues in RabbitMQ's format", "warren rabbitmqctl list_queues name messages"),
 ];
 

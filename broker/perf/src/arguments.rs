@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use serde::{Serialize, Serializer};
 use warren_protocol::{FieldTable, FieldValue, ShortString};
 
 use super::uri::Uri;
 
 /// Flags of every load.
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Debug, Clone)]
 pub(super) struct Common {
     /// Broker URIs, repeated or separated by commas. Connections use them round-robin.
     /// If a URI has a user but no password, the password is read from WARREN_PASSWORD.
@@ -139,25 +140,23 @@ pub(super) struct Declare {
     pub(super) queue_arg: Vec<QueueArgument>,
 }
 
+pub(super) fn default_prefix() -> String {
+    format!("perf-{}", std::process::id())
+}
+
 impl Declare {
     pub(super) fn prefix(&self) -> String {
-        let unique = || format!("perf-{}", std::process::id());
-        self.prefix.clone().unwrap_or_else(unique)
+        self.prefix.clone().unwrap_or_else(default_prefix)
     }
 
     pub(super) fn is_stream(&self) -> bool {
         let mut arguments = self.queue_arg.iter();
-        arguments.any(|it| it.0.as_bytes() == b"x-queue-type" && it.1.as_str() == Some("stream"))
+        arguments.any(|it| it.is_queue_type() && it.value.as_str() == Some("stream"))
     }
 
     /// The arguments in wire form.
     pub(super) fn arguments(&self) -> Vec<u8> {
-        let pair = |argument: &QueueArgument| (argument.0.clone(), argument.1.clone());
-        self.queue_arg
-            .iter()
-            .map(pair)
-            .collect::<FieldTable>()
-            .to_bytes()
+        QueueArgument::table(&self.queue_arg).to_bytes()
     }
 }
 
@@ -187,7 +186,29 @@ impl FromStr for Ack {
 
 /// A queue argument with its type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct QueueArgument(ShortString, FieldValue);
+pub(super) struct QueueArgument {
+    name: ShortString,
+    value: FieldValue,
+    /// The flag's text, which reports show.
+    text: String,
+}
+
+impl QueueArgument {
+    pub(super) fn table<'a>(arguments: impl IntoIterator<Item = &'a Self>) -> FieldTable {
+        let pair = |argument: &Self| (argument.name.clone(), argument.value.clone());
+        arguments.into_iter().map(pair).collect()
+    }
+
+    pub(super) fn is_queue_type(&self) -> bool {
+        self.name.as_bytes() == b"x-queue-type"
+    }
+}
+
+impl Serialize for QueueArgument {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.text)
+    }
+}
 
 impl FromStr for QueueArgument {
     type Err = String;
@@ -195,14 +216,18 @@ impl FromStr for QueueArgument {
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, value) = text.split_once('=').ok_or("expected K=V")?;
         let name = ShortString::try_from(name).map_err(|_| "the name is too long")?;
-        let text = |text: &str| FieldValue::LongStr(text.as_bytes().to_vec());
+        let string = |text: &str| FieldValue::LongStr(text.as_bytes().to_vec());
         let value = match (value.strip_prefix("str:"), value.parse(), value.parse()) {
-            (Some(value), ..) => text(value),
+            (Some(value), ..) => string(value),
             (None, Ok(number), _) => FieldValue::Long(number),
             (None, _, Ok(flag)) => FieldValue::Bool(flag),
-            (None, ..) => text(value),
+            (None, ..) => string(value),
         };
-        Ok(Self(name, value))
+        Ok(Self {
+            name,
+            value,
+            text: text.to_owned(),
+        })
     }
 }
 
@@ -282,7 +307,7 @@ mod tests {
 
     #[test]
     fn queue_arguments_have_types() {
-        let value = |text: &str| text.parse::<QueueArgument>().expect(text).1;
+        let value = |text: &str| text.parse::<QueueArgument>().expect(text).value;
         assert_eq!(value("x-max-length=10"), FieldValue::Long(10));
         assert_eq!(
             value("x-single-active-consumer=true"),

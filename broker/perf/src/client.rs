@@ -328,6 +328,21 @@ impl Connection {
         write(&mut self.stream, bytes)
     }
 
+    /// Writes `out` and reads once. If neither makes progress, it waits for the socket. Returns
+    /// whether it has read anything. It is cancel-safe.
+    ///
+    /// # Errors
+    /// If the connection is lost.
+    pub(super) async fn transfer(&mut self) -> Result<bool> {
+        let unwritten = self.out.len();
+        let is_flushed = self.flush()?;
+        let has_read = self.fill()?;
+        if !has_read && self.out.len() == unwritten {
+            self.ready(!is_flushed).await?;
+        }
+        Ok(has_read)
+    }
+
     /// Waits until there is something to read, or, with `write`, room to write.
     ///
     /// # Errors

@@ -4,7 +4,9 @@
 //! - The file has no scripts and loads nothing else.
 //! - Text from the user or the broker is escaped, and passwords are omitted.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
@@ -56,13 +58,38 @@ pub(super) fn write(
     timeline: &Timeline,
     latencies: [&Histogram; 2],
 ) -> Result<()> {
-    let outcome = if report.ok { "succeeded" } else { "failed" };
-    let title = format!("warren perf {}: {outcome}", report.load);
+    let tables = [
+        ("Summary", serde_json::to_value(report)?),
+        ("Settings", settings(plan)),
+    ];
+    write_page(path, (report.load, report.ok), &tables, timeline, latencies)
+}
+
+/// Writes the plots, and then each of `tables` under its title.
+pub(super) fn write_page(
+    path: &Path,
+    (load, ok): (&str, bool),
+    tables: &[(&str, Value)],
+    timeline: &Timeline,
+    latencies: [&Histogram; 2],
+) -> Result<()> {
+    let outcome = if ok { "succeeded" } else { "failed" };
+    let title = format!("warren perf {load}: {outcome}");
     let mut page = format!("{HEAD}<title>{title}</title>\n<h1>{title}</h1>\n");
     page.extend(charts(timeline, latencies).iter().map(Chart::html));
-    page += &table("Summary", &serde_json::to_value(report)?);
-    page += &table("Settings", &settings(plan));
-    fs::write(path, page + "</html>\n").with_context(|| cannot_write(path))
+    page.extend(tables.iter().map(|(title, fields)| table(title, fields)));
+    save(path, &(page + "</html>\n")).with_context(|| cannot_write(path))
+}
+
+/// The umask of `warren` makes new files private, but a report has no secrets and is meant to be
+/// shared. An existing file keeps its mode.
+fn save(path: &Path, page: &str) -> io::Result<()> {
+    let Ok(mut file) = File::create_new(path) else {
+        return fs::write(path, page);
+    };
+    // Some file systems have no modes, which is no reason to lose the report.
+    let _ = file.set_permissions(Permissions::from_mode(0o644));
+    file.write_all(page.as_bytes())
 }
 
 fn charts(timeline: &Timeline, [end_to_end, confirm]: [&Histogram; 2]) -> [Chart; 3] {
@@ -109,6 +136,7 @@ fn settings(plan: &Plan) -> Value {
         "producers": plan.producers,
         "consumers": plan.consumers,
         "queues": plan.queues,
+        "queue_arguments": plan.queue_arguments,
         "random": plan.random,
         "consume_elsewhere": plan.consume_elsewhere,
         "stream_offset": plan.stream_offset,

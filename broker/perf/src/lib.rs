@@ -35,6 +35,7 @@ mod timeline;
 mod topology;
 mod traffic;
 mod uri;
+mod users;
 
 use clap::Subcommand;
 
@@ -61,6 +62,8 @@ enum Load {
     Queues(queues::Arguments),
     /// Repeatedly connect, declare an exclusive queue, publish, get and close.
     Churn(churn::Arguments),
+    /// Simulate many connected users: arrival, steady load, broadcasts and reconnects.
+    Users(users::Arguments),
 }
 
 /// Runs the load; gives the exit code.
@@ -76,6 +79,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<i32> {
         Load::Connections(flags) => connections::run(flags),
         Load::Queues(flags) => queues::run(flags),
         Load::Churn(flags) => churn::run(flags),
+        Load::Users(flags) => users::run(flags),
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::arguments::{Ack, Traffic};
+use super::arguments::{Ack, QueueArgument, Traffic};
 use super::stamp::{STREAMS_MAX, Stamp};
 use super::uri::Uri;
 
@@ -32,6 +32,8 @@ pub(super) struct Plan {
     pub(super) durable: bool,
     /// Wire form.
     pub(super) arguments: Vec<u8>,
+    /// The same arguments, for the report.
+    pub(super) queue_arguments: Vec<QueueArgument>,
     pub(super) predeclared: bool,
     pub(super) keep: bool,
     /// How long to publish; `None` for as long as `messages` take.
@@ -111,6 +113,7 @@ impl Plan {
             prefix: flags.declare.prefix(),
             durable: flags.declare.durable,
             arguments: flags.declare.arguments(),
+            queue_arguments: flags.declare.queue_arg.clone(),
             predeclared: flags.predeclared,
             keep: flags.keep || flags.predeclared,
             time: flags.time.or_else(|| (!has_end).then_some(TIME)),

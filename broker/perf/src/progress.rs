@@ -1,4 +1,4 @@
-//! Prints one progress line per second to stderr.
+//! Formats one progress line per second.
 
 use super::clock::seconds;
 use super::gauge::Totals;
@@ -25,8 +25,8 @@ impl Progress {
         now - self.last_ns >= INTERVAL_NS
     }
 
-    /// Says what has happened since the last line.
-    pub(super) fn say(&mut self, totals: &Totals, latency: &Histogram, now: u64) {
+    /// Describes the interval since the previous line.
+    pub(super) fn line(&mut self, totals: &Totals, latency: &Histogram, now: u64) -> String {
         let passed = seconds(now - self.last_ns);
         let since = |of: fn(&Totals) -> u64| rate(of(totals) - of(&self.last), passed);
         let mut line = format!(
@@ -49,8 +49,8 @@ impl Progress {
                 line += &format!(", {what} {count}");
             }
         }
-        eprintln!("{line}");
         self.last_ns = now;
         self.last = *totals;
+        line
     }
 }

@@ -313,7 +313,7 @@ impl<'a> Leader<'a> {
                 &confirm_latency
             };
             if self.progress.is_due(now) {
-                self.progress.say(totals, shown, now);
+                eprintln!("{}", self.progress.line(totals, shown, now));
             }
             self.timeline.add(now, totals, [&latency, &confirm_latency]);
         }

@@ -1,0 +1,205 @@
+//! Names, declares and deletes the exchanges and queues of the load.
+
+use std::fmt::Display;
+use std::iter::StepBy;
+use std::ops::Range;
+use std::sync::Arc;
+
+use anyhow::Result;
+use bytes::BytesMut;
+use warren_protocol::methods::{
+    BasicConsume, ExchangeDeclare, ExchangeDelete, QueueBind, QueueDeclare, QueueDelete,
+};
+use warren_protocol::{FieldValue, FrameKind, Method, ShortStr, Table};
+
+use super::shared::Shared;
+use crate::arguments::QueueArgument;
+use crate::client::Connection;
+use crate::context::CHANNEL;
+
+/// The types of the two exchanges, which are also the suffixes of their names.
+pub(super) const TOPIC: &str = "topic";
+pub(super) const FANOUT: &str = "fanout";
+/// The number of users that a gateway subscribes or deletes concurrently.
+pub(super) const WINDOW: usize = 8;
+/// Several queues make it likely that the unrelated publisher depends on several nodes.
+const UNRELATED_QUEUES: u32 = 6;
+
+pub(super) type Users = StepBy<Range<u32>>;
+
+pub(super) fn users_of(shared: &Shared, gateway: u32) -> Users {
+    (gateway..shared.flags.users).step_by(shared.flags.gateways() as usize)
+}
+
+pub(super) fn name(shared: &Shared, suffix: impl Display) -> String {
+    format!("{}-{suffix}", shared.prefix)
+}
+
+pub(super) fn unrelated_queues(shared: &Shared) -> Vec<String> {
+    Vec::from_iter((0..UNRELATED_QUEUES).map(|at| name(shared, format!("unrelated-{at}"))))
+}
+
+/// The limit on `--prefix` ensures that no name is truncated.
+pub(super) fn short(name: &str) -> ShortStr<'_> {
+    ShortStr::truncated(name)
+}
+
+fn durable_queue<'a>(name: &'a str, arguments: &'a [u8]) -> QueueDeclare<'a> {
+    QueueDeclare {
+        queue: short(name),
+        passive: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        nowait: false,
+        arguments: Table::from_raw(arguments),
+    }
+}
+
+/// Encodes a user's queue, bindings and consumer. The only reply is `basic.consume-ok`.
+pub(super) fn subscribe(shared: &Shared, user: u32, out: &mut BytesMut) {
+    let queue = name(shared, user);
+    let declare = QueueDeclare {
+        durable: !shared.flags.exclusive,
+        exclusive: shared.flags.exclusive,
+        nowait: true,
+        ..durable_queue(&queue, &shared.queue_arguments)
+    };
+    declare.encode_frame(CHANNEL, out);
+    for (kind, key) in [(TOPIC, format!("user.{user}.#")), (FANOUT, String::new())] {
+        let exchange = name(shared, kind);
+        let bind = QueueBind {
+            queue: short(&queue),
+            exchange: short(&exchange),
+            routing_key: short(&key),
+            nowait: true,
+            arguments: Table::EMPTY,
+        };
+        bind.encode_frame(CHANNEL, out);
+    }
+    let tag = user.to_string();
+    let consume = BasicConsume {
+        queue: short(&queue),
+        consumer_tag: short(&tag),
+        no_local: false,
+        no_ack: false,
+        exclusive: false,
+        nowait: false,
+        arguments: Table::EMPTY,
+    };
+    consume.encode_frame(CHANNEL, out);
+}
+
+/// Declares the unrelated publisher's queues and the exchanges.
+pub(super) async fn declare_common(shared: &Shared) -> Result<()> {
+    let mut connection = shared.connect(0, 0).await?;
+    // RabbitMQ replicates these queues only if they have the type of the users' queues.
+    let kind = shared
+        .flags
+        .queue_arg
+        .iter()
+        .filter(|it| it.is_queue_type());
+    let arguments = QueueArgument::table(kind)
+        .with("x-max-length", FieldValue::Long(10))
+        .to_bytes();
+    for queue in unrelated_queues(shared) {
+        durable_queue(&queue, &arguments).encode_frame(CHANNEL, &mut connection.out);
+        reply(shared, &mut connection).await?;
+    }
+    for kind in [TOPIC, FANOUT] {
+        let exchange = name(shared, kind);
+        let declare = ExchangeDeclare {
+            exchange: short(&exchange),
+            kind: short(kind),
+            passive: false,
+            durable: true,
+            auto_delete: false,
+            internal: false,
+            nowait: false,
+            arguments: Table::EMPTY,
+        };
+        declare.encode_frame(CHANNEL, &mut connection.out);
+        reply(shared, &mut connection).await?;
+    }
+    connection.close().await
+}
+
+pub(super) enum Object {
+    Queue(String),
+    Exchange(String),
+}
+
+/// The objects that [`declare_common`] creates.
+pub(super) fn common_objects(shared: &Shared) -> Vec<Object> {
+    let exchanges = [TOPIC, FANOUT].map(|kind| Object::Exchange(name(shared, kind)));
+    let queues = unrelated_queues(shared).into_iter().map(Object::Queue);
+    queues.chain(exchanges).collect()
+}
+
+/// The queues that a gateway may have declared. After an interrupted arrival, that is only a part.
+pub(super) fn declared_queues(
+    shared: Arc<Shared>,
+    gateway: u32,
+) -> impl ExactSizeIterator<Item = Object> {
+    let declared = shared.ledger().online_peak(gateway) as usize + WINDOW;
+    let users = users_of(&shared, gateway).take(declared);
+    users.map(move |user| Object::Queue(name(&shared, user)))
+}
+
+/// Deletes the objects, and continues on another broker after a failure.
+pub(super) async fn delete(
+    shared: Arc<Shared>,
+    client: u32,
+    mut objects: impl Iterator<Item = Object>,
+) {
+    let mut batch = Vec::from_iter(objects.by_ref().take(WINDOW));
+    for failures in 0.. {
+        let attempt = async {
+            let mut connection = shared.connect(client, failures).await?;
+            while !batch.is_empty() {
+                for object in &batch {
+                    connection.put(CHANNEL, &deletion(object));
+                }
+                for _ in &batch {
+                    reply(&shared, &mut connection).await?;
+                }
+                shared.deleted.add(batch.len() as u64);
+                batch = objects.by_ref().take(WINDOW).collect();
+            }
+            connection.close().await
+        };
+        match attempt.await {
+            Ok(()) => return,
+            Err(error) => shared.back_off(error).await,
+        }
+    }
+}
+
+fn deletion(object: &Object) -> Method<'_> {
+    match object {
+        Object::Queue(name) => Method::QueueDelete(QueueDelete {
+            queue: short(name),
+            if_unused: false,
+            if_empty: false,
+            nowait: false,
+        }),
+        Object::Exchange(name) => Method::ExchangeDelete(ExchangeDelete {
+            exchange: short(name),
+            if_unused: false,
+            nowait: false,
+        }),
+    }
+}
+
+/// Waits for the reply to a declare or a delete.
+async fn reply(shared: &Shared, connection: &mut Connection) -> Result<()> {
+    loop {
+        let frame = connection.wait_frame().await?;
+        if frame.kind == FrameKind::Method
+            && !matches!(shared.method(frame.payload)?, Method::ChannelOpenOk(_))
+            && frame.channel == CHANNEL
+        {
+            return Ok(());
+        }
+    }
+}
