@@ -85,11 +85,14 @@ cargo xtask TASK
       --baseline FILE   of `workloads`, an earlier `warren` to compare with
       --chart FILE      of `workloads`, where to write an SVG chart
       --other URI       of `workloads`, a running broker to compare with
-      --nodes N,N..     of `scale-out`, the cluster sizes
+      --nodes N,N..     of `scale-out`, the cluster sizes; of `users`, one size (default 3)
       --quota PERCENT   of `scale-out`, each node's share of one core (default 12)
       --cgroup DIR      of `scale-out`, the cgroup in which it creates one per node
       --queues N,N..    of `capacity`, the numbers of queues
       --rest SECONDS    of `capacity`, the wait before memory is measured (default 100)
+      --users N,N..     of `users`, the numbers of users; flags after `--` go to `warren perf users`
+      --load-bin FILE   of `users`, the `warren` that generates the load (default: the measured one)
+      --memory-max MIB  of `users`, the memory of one node at which the run is aborted
   released [NAME]       builds a released version, or all of them, for the upgrade tests
   help                  this text
 ";

@@ -3,21 +3,25 @@
 //!
 //! A checked load runs on the two other nodes while one node is restarted, and while it is killed.
 
+use std::ops::Range;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 
 use super::admin::{self, Admin, wait};
 use super::brokers::{self, Broker};
 use super::checked_load::CheckedLoad;
+use super::contents::{self, Objects};
 use super::definitions::largest;
 use super::restart::{NODE, Restarted};
 use super::table::{Figures, field, markdown, side_by_side};
-use super::users;
 use crate::arguments::Arguments;
 
+const PREFIX: &str = "user";
+const EXCHANGE: &str = "users";
 const COMMAND_LIMIT: Duration = Duration::from_secs(3600);
 /// A definitions file may have at most 256 MiB.
 const QUEUES_PER_FILE: u64 = 300_000;
@@ -81,7 +85,7 @@ fn import(
     for first in (0..queues).step_by(QUEUES_PER_FILE as usize) {
         let part = first..queues.min(first + QUEUES_PER_FILE);
         let created = 2 * (part.end - first) + u64::from(first == 0);
-        users::write(&path, part)?;
+        write_definitions(&path, part)?;
         let words = ["definitions", "import", &path.to_string_lossy()];
         let (seconds, output) = admin.timed_within(&words, COMMAND_LIMIT)?;
         ensure!(
@@ -104,6 +108,20 @@ fn import(
         grown / queues as f64,
     );
     Ok(())
+}
+
+/// Writes a queue and a binding for each user.
+fn write_definitions(path: &Path, users: Range<u64>) -> Result<()> {
+    let names = || users.clone().map(|at| format!("{PREFIX}-{at}"));
+    let queues = names().map(|name| contents::queue(&name, &json!({})));
+    let bindings = names().map(|name| contents::binding(EXCHANGE, &name, &name));
+    let exchanges = std::iter::once(contents::exchange(EXCHANGE));
+    let sections: Vec<(&str, Objects<'_>)> = vec![
+        ("exchanges", Box::new(exchanges)),
+        ("queues", Box::new(queues)),
+        ("bindings", Box::new(bindings)),
+    ];
+    contents::write(path, sections)
 }
 
 fn restart_and_kill(
@@ -161,7 +179,7 @@ fn start_load(binary: &Path, admin: &Admin, cluster: &Broker) -> Result<CheckedL
     )?;
     let mut uris = Vec::from_iter(cluster.uri.split(','));
     uris.remove(NODE - 1);
-    let flags = format!("{LOAD} --prefix {} --queues {BUSY_QUEUES}", users::PREFIX);
+    let flags = format!("{LOAD} --prefix {PREFIX} --queues {BUSY_QUEUES}");
     let mut load = CheckedLoad::start(binary, &flags, &uris.join(","), &[])?;
     wait("the load's connections", || {
         load.must_run()?;

@@ -32,6 +32,7 @@ mod shovel;
 mod table;
 mod tls;
 mod users;
+mod users_load;
 mod versus;
 mod workloads;
 
@@ -134,7 +135,7 @@ const MEASUREMENTS: &[Measurement] = &[
     ),
     (
         "users",
-        "three numbers of users, each with a connection and a queue: for docs/operate/capacity.md",
+        "100,000 and 1,000,000 connected users: arrival, idling, a broadcast, failover, restart",
         users::run,
     ),
     (
