@@ -1,6 +1,6 @@
 //! Checks a running cluster against the production checklist, for `warren doctor`.
 //!
-//! Each node reports [`facts`] about its own host, and the called node judges them.
+//! Each node reports `facts` about its own host, and the called node judges them.
 //!
 //! Invariant: a node that reports nothing causes an error, so a gate never passes for lack of data.
 

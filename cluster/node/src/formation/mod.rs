@@ -1,8 +1,8 @@
 //! Forms a cluster from nodes with identical settings: a shared secret, the peers' addresses and an
 //! expected size (decision 0072).
 //!
-//! A node that is not a member queries its peers ([`discovery`]) until it can join or bootstrap
-//! ([`decision`]). A member's signed response names the cluster's CA, so the node then joins as it
+//! A node that is not a member queries its peers (`discovery`) until it can join or bootstrap
+//! (`decision`). A member's signed response names the cluster's CA, so the node then joins as it
 //! would with a token.
 
 mod decision;
