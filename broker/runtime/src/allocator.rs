@@ -6,6 +6,9 @@
 //!
 //! A separate thread returns the pages, because the kernel makes it wait for every core that the
 //! process runs on. That takes milliseconds if a hypervisor has descheduled one of them.
+//!
+//! The wrapper also estimates the bytes in use, because the C library can report them only by
+//! walking its free lists while it blocks allocations.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::OnceLock;
@@ -23,9 +26,13 @@ const SPARE_BYTES: usize = 16 * 1024 * 1024;
 const WAITING_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The thread lets pieces gather for this long, so that it is not woken for each.
 const GATHERING: Duration = Duration::from_millis(10);
+/// One in this many small allocations is counted, so that threads rarely write to the counter.
+const SAMPLE: usize = 64;
 
 #[derive(Debug)]
 pub struct Allocator {
+    /// The sum of the [`weight`] of all allocations.
+    used: AtomicUsize,
     /// Bytes of large pieces that were freed since as many were taken.
     spare: AtomicUsize,
     /// Of a node alone: a command is over soon.
@@ -98,6 +105,7 @@ impl Allocator {
     #[expect(clippy::new_without_default, reason = "only a static is built from it")]
     pub const fn new() -> Self {
         Self {
+            used: AtomicUsize::new(0),
             spare: AtomicUsize::new(0),
             releaser: OnceLock::new(),
         }
@@ -118,6 +126,28 @@ impl Allocator {
         let releaser = Releaser::new(started.thread().clone());
         self.releaser.get_or_init(|| releaser);
         Ok(())
+    }
+
+    /// An estimate of the heap memory in use.
+    pub fn used_bytes(&self) -> u64 {
+        self.used.load(Ordering::Relaxed) as u64
+    }
+
+    #[inline]
+    fn count(&self, piece: *mut u8, bytes: usize) -> *mut u8 {
+        let weight = weight(piece as usize, bytes);
+        if weight > 0 && !piece.is_null() {
+            self.used.fetch_add(weight, Ordering::Relaxed);
+        }
+        piece
+    }
+
+    #[inline]
+    fn uncount(&self, piece: *mut u8, bytes: usize) {
+        let weight = weight(piece as usize, bytes);
+        if weight > 0 {
+            self.used.fetch_sub(weight, Ordering::Relaxed);
+        }
     }
 
     #[cold]
@@ -154,6 +184,20 @@ impl Allocator {
             self.spare.store(spare + bytes, Ordering::Relaxed);
         }
         is_surplus
+    }
+}
+
+/// The bytes that an allocation stands for, or 0 if it is not counted. The address selects the
+/// sample, so freeing subtracts exactly what allocating has added, and the estimate cannot drift.
+#[inline]
+fn weight(address: usize, bytes: usize) -> usize {
+    if bytes >= LARGE_BYTES {
+        bytes
+    } else if (address as u32 >> 4).wrapping_mul(0x9e37_79b9) > u32::MAX / SAMPLE as u32 {
+        0
+    } else {
+        // glibc adds a header of 8 bytes, and rounds up.
+        (bytes + 8).next_multiple_of(16).max(32) * SAMPLE
     }
 }
 
@@ -195,18 +239,19 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         self.taken(0, layout.size());
         // SAFETY: as the caller promises.
-        unsafe { System.alloc(layout) }
+        self.count(unsafe { System.alloc(layout) }, layout.size())
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         self.taken(0, layout.size());
         // SAFETY: as the caller promises.
-        unsafe { System.alloc_zeroed(layout) }
+        self.count(unsafe { System.alloc_zeroed(layout) }, layout.size())
     }
 
     #[inline]
     unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
+        self.uncount(piece, layout.size());
         if self.is_surplus(layout.size()) {
             return self.release(Surplus(piece, layout));
         }
@@ -218,7 +263,11 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn realloc(&self, piece: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         self.taken(layout.size(), new_size);
         // SAFETY: as the caller promises.
-        unsafe { System.realloc(piece, layout, new_size) }
+        let moved = unsafe { System.realloc(piece, layout, new_size) };
+        if !moved.is_null() {
+            self.uncount(piece, layout.size());
+        }
+        self.count(moved, new_size)
     }
 }
 
@@ -243,6 +292,31 @@ mod tests {
         allocator.taken(LARGE_BYTES - 1, LARGE_BYTES);
         assert!(!allocator.is_surplus(LARGE_BYTES));
         assert!(!allocator.is_surplus(LARGE_BYTES - 1));
+    }
+
+    #[test]
+    fn sampled_weights_estimate_the_heap_within_five_percent() {
+        for chunk in (32..1024).step_by(16) {
+            let addresses = (0..50_000).map(|it| 0x7f00_0010 + it * chunk);
+            let estimate: usize = addresses.map(|it| weight(it, chunk - 8)).sum();
+            assert!(estimate.abs_diff(50_000 * chunk) < 2500 * chunk, "{chunk}");
+        }
+    }
+
+    #[test]
+    fn used_bytes_return_to_zero_after_everything_is_freed() {
+        let allocator = Allocator::new();
+        let layout = |bytes| Layout::array::<u8>(bytes).expect("is small");
+        // SAFETY: no size is 0, and each piece is passed on with its current layout.
+        unsafe {
+            let grown = |it| allocator.realloc(allocator.alloc(layout(it)), layout(it), it * 20);
+            let pieces = Vec::from_iter((1..1000).map(|it| (grown(it), layout(it * 20))));
+            assert!(allocator.used_bytes() > 3 << 20);
+            for (piece, layout) in pieces {
+                allocator.dealloc(piece, layout);
+            }
+        }
+        assert_eq!(allocator.used_bytes(), 0);
     }
 
     fn piece(bytes: usize) -> Surplus {

@@ -34,7 +34,7 @@ use warren_cluster_core::ids::Time;
 
 use self::descriptors::DescriptorBudget;
 use self::listeners::Listeners;
-use self::trim_schedule::TrimSchedule;
+use self::trim_schedule::{Heap, TrimSchedule};
 use warren_config::Config;
 use warren_http::MetricsServer;
 use warren_links::Supervisor;
@@ -338,7 +338,7 @@ async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
         broker.check_alarms();
         self_check.look(&broker);
         let (began, resident) = (Instant::now(), broker.resident());
-        if !trims.is_due(began, resident) && !broker.alarms().memory {
+        if !trims.is_due(began, Heap::measure(resident), broker.alarms().memory) {
             continue;
         }
         let trim = move || alarms::give_back(resident);
@@ -346,7 +346,7 @@ async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
         let _ = tokio::task::spawn_blocking(trim).await;
         let ended = Instant::now();
         broker.check_alarms();
-        trims.checked(began, ended, broker.resident());
+        trims.checked(began, ended, Heap::measure(broker.resident()));
     }
 }
 

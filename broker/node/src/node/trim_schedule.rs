@@ -1,54 +1,76 @@
 //! Decides when the node next checks for free heap memory to return to the system.
 //!
-//! Each check blocks allocations, for up to half a second with millions of queues.
+//! Each check blocks allocations, for up to half a second with millions of queues. A large heap is
+//! therefore checked only if much of it has become unused, or during a memory alarm.
 
 use std::time::{Duration, Instant};
 
 const PAUSE_MIN: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A pause is this many times as long as the check before it, within the limits.
 const PAUSE_FACTOR: u32 = 2000;
-/// The longest pause while resident memory changes, and while it is steady.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-const STEADY_PAUSE_MAX: Duration = Duration::from_secs(1800);
-/// Resident memory is steady while it changes by less than this fraction.
-const STEADY_PARTS: u64 = 16;
+/// The same during a memory alarm, without limits. Consumers need time to drain the queues.
+const ALARM_PAUSE_FACTOR: u32 = 10;
+/// A heap that uses fewer bytes is quick to check, because it has few gaps between allocations.
+const SMALL_HEAP_BYTES: u64 = 128 << 20;
+/// A larger heap is checked if this fraction of the resident memory has become unused.
+const UNUSED_PARTS: u64 = 4;
+
+/// The memory of the process, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Heap {
+    resident: u64,
+    used: u64,
+}
+
+impl Heap {
+    pub(super) fn measure(resident: u64) -> Self {
+        #[cfg(target_env = "gnu")]
+        let used = crate::ALLOCATOR.used_bytes();
+        #[cfg(not(target_env = "gnu"))]
+        let used = resident;
+        Self { resident, used }
+    }
+
+    fn unused(self) -> u64 {
+        self.resident.saturating_sub(self.used)
+    }
+}
 
 pub(super) struct TrimSchedule {
-    /// When the last check ended, and the resident memory then.
+    /// When the last check ended, and how long it took.
     checked_at: Instant,
-    resident: u64,
-    pause: Duration,
+    took: Duration,
+    /// The least unused memory since then. Another check could not return this part.
+    unused_min: u64,
 }
 
 impl TrimSchedule {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             checked_at: now,
-            resident: 0,
-            pause: PAUSE_MIN,
+            took: Duration::ZERO,
+            unused_min: 0,
         }
     }
 
-    pub(super) fn is_due(&self, now: Instant, resident: u64) -> bool {
-        now >= self.checked_at + self.pause.min(self.pause_max(resident))
+    pub(super) fn is_due(&mut self, now: Instant, heap: Heap, has_alarm: bool) -> bool {
+        self.unused_min = self.unused_min.min(heap.unused());
+        if has_alarm {
+            return now >= self.checked_at + self.took * ALARM_PAUSE_FACTOR;
+        }
+        let pause = (self.took * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+        let is_wasteful = heap.unused() - self.unused_min > heap.resident / UNUSED_PARTS;
+        now >= self.checked_at + pause && (heap.used < SMALL_HEAP_BYTES || is_wasteful)
     }
 
-    /// Records a check that ran from `began` until `now` and left `resident` bytes.
-    pub(super) fn checked(&mut self, began: Instant, now: Instant, resident: u64) {
-        let pause = (now - began) * PAUSE_FACTOR;
+    /// Records a check that ran from `began` until `now` and left `heap`.
+    pub(super) fn checked(&mut self, began: Instant, now: Instant, heap: Heap) {
         *self = Self {
             checked_at: now,
-            resident,
-            pause: pause.clamp(PAUSE_MIN, self.pause_max(resident)),
+            took: now - began,
+            unused_min: heap.unused(),
         };
-    }
-
-    fn pause_max(&self, resident: u64) -> Duration {
-        if resident.abs_diff(self.resident) < self.resident / STEADY_PARTS {
-            STEADY_PAUSE_MAX
-        } else {
-            PAUSE_MAX
-        }
     }
 }
 
@@ -57,18 +79,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_checks_are_rare_only_while_resident_memory_is_steady() {
+    fn large_heap_is_checked_only_after_much_was_freed_or_during_an_alarm() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let before = |seconds| at(seconds) - Duration::from_millis(400);
+        let heap = |resident: u64, used: u64| Heap {
+            resident: resident << 20,
+            used: used << 20,
+        };
         let mut schedule = TrimSchedule::new(start);
-        assert!(!schedule.is_due(at(4), 3000) && schedule.is_due(at(5), 3000));
-        schedule.checked(before(5), at(5), 3000);
-        assert!(!schedule.is_due(at(64), 3000) && schedule.is_due(at(65), 3000));
-        schedule.checked(before(65), at(65), 3010);
-        assert!(!schedule.is_due(at(864), 3020) && schedule.is_due(at(865), 3020));
-        assert!(schedule.is_due(at(125), 4000), "growth ends the long pause");
-        schedule.checked(at(900), at(900), 3010);
-        assert!(schedule.is_due(at(905), 3010), "quick checks stay frequent");
+        schedule.checked(at(0), at(1), heap(1500, 1000));
+        for (seconds, heap, has_alarm, is_due) in [
+            (9000, heap(1500, 1000), false, false),
+            (9000, heap(3000, 2400), false, false),
+            (60, heap(3000, 1000), false, false),
+            (61, heap(3000, 1000), false, true),
+            (10, heap(1500, 1000), true, false),
+            (11, heap(1500, 1000), true, true),
+            (61, heap(60, 50), false, true),
+        ] {
+            assert_eq!(schedule.is_due(at(seconds), heap, has_alarm), is_due);
+        }
     }
 }
