@@ -6,7 +6,9 @@ use warren_cluster_core::rows::{RowKey, Version};
 
 use super::build::Step;
 use super::{Binding, Dangling, Destination, Indexes, Queue, Vhost};
-use crate::definitions::{ExchangeKey, PolicyKey, QueueRow, RowError, Store, Tombstone, kind};
+use crate::definitions::{
+    ExchangeKey, PolicyKey, QueueKind, QueueRow, RowError, Store, Tombstone, kind,
+};
 
 /// A row includes its shard, so this covers 64 sets of arguments in the default 64 shards.
 const SHARED_ROWS_MAX: usize = 4096;
@@ -30,6 +32,9 @@ impl Indexes {
     }
 
     pub(super) fn add_queue(&mut self, queue: &Arc<Queue>) {
+        if queue.row.kind == QueueKind::Stream {
+            self.streams.insert(queue.id());
+        }
         self.queues
             .insert((queue.id(), Arc::clone(queue)), |a, b| a.0.cmp(&b.0));
         let replaced = self.queues_by_shard.insert(Arc::clone(queue), |a, b| {
@@ -48,6 +53,9 @@ impl Indexes {
     }
 
     pub(super) fn remove_queue(&mut self, queue: &Queue) {
+        if queue.row.kind == QueueKind::Stream {
+            self.streams.remove(&queue.id());
+        }
         let id = queue.id();
         self.queues.remove(|it| it.0.cmp(&id));
         let shard = queue.row.shard;

@@ -127,6 +127,7 @@ struct Indexes {
     /// Recently decoded rows of queues, by their bytes. Most queues have one of a few rows.
     queue_rows: OrdMap<Box<[u8]>, Arc<QueueRow>>,
     owned: OrdSet<(SessionId, QueueId)>,
+    streams: OrdSet<QueueId>,
     tombstones: OrdMap<QueueId, Tombstone>,
     dangling: OrdMap<RowKey, Dangling>,
     unreadable: unreadable::UnreadableRows,
@@ -265,6 +266,7 @@ impl Topology {
                 queues_by_node: PackedSet::default(),
                 queue_rows: OrdMap::new(),
                 owned: OrdSet::new(),
+                streams: OrdSet::new(),
                 tombstones: OrdMap::new(),
                 dangling: OrdMap::new(),
                 unreadable: Default::default(),

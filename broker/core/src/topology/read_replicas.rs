@@ -14,20 +14,18 @@ fn requested(policy: &Policy) -> Option<ReadReplicas> {
 }
 
 impl Topology {
-    /// A shard gets the most that any of its streams requests. This visits every queue of the
-    /// vhosts that have such a policy.
+    /// A shard gets the most that any of its streams requests.
     #[must_use]
     pub fn read_replicas(&self) -> BTreeMap<ShardId, ReadReplicas> {
         let mut shards = BTreeMap::<_, ReadReplicas>::new();
-        let vhosts = self.vhosts();
-        for vhost in vhosts.filter(|it| it.policies.iter().any(|it| requested(it).is_some())) {
-            for stream in vhost.queues().filter(|it| it.row.kind == QueueKind::Stream) {
-                let policy = vhost.queue_policy(&stream.name, QueueKind::Stream);
-                if let Some(wanted) = policy.and_then(|it| requested(it)) {
-                    let shard = shards.entry(stream.row.shard).or_default();
-                    shard.count = shard.count.max(wanted.count);
-                    shard.per_zone |= wanted.per_zone;
-                }
+        for stream in self.indexes.streams.iter().filter_map(|id| self.queue(*id)) {
+            let vhost = self.vhost(&stream.vhost);
+            let vhost = vhost.filter(|it| it.policies.iter().any(|it| requested(it).is_some()));
+            let policy = vhost.and_then(|it| it.queue_policy(&stream.name, QueueKind::Stream));
+            if let Some(wanted) = policy.and_then(|it| requested(it)) {
+                let shard = shards.entry(stream.row.shard).or_default();
+                shard.count = shard.count.max(wanted.count);
+                shard.per_zone |= wanted.per_zone;
             }
         }
         shards
