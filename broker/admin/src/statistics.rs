@@ -225,7 +225,7 @@ fn connections(
             .topology
             .vhost(&it.vhost)
             .and_then(|vhost| vhost.queue(name));
-        let mut consumers = it.channels.iter().flat_map(|channel| &channel.consumers);
+        let mut consumers = it.channels.iter().flat_map(|it| it.consumers.iter());
         queue.is_some_and(|queue| consumers.any(|it| it.queue == queue.id().0))
     };
     let found = view.connections().filter(|(node, it)| {

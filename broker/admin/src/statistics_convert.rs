@@ -174,7 +174,7 @@ fn channel(view: &View, connection: &Connection, it: &Channel) -> proto::ClientC
     let consumers = view
         .consumers_of(connection, it)
         .map(|it| proto::ClientConsumer {
-            tag: it.consumer.tag.clone().into(),
+            tag: it.consumer.tag.clone(),
             queue: Bytes::copy_from_slice(&it.queue.name),
             ack_required: !it.consumer.auto_ack,
             exclusive: it.consumer.exclusive,

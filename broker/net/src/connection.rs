@@ -382,6 +382,9 @@ impl Connection {
     fn report(&mut self) {
         self.is_changed = false;
         let mut report = SessionReport::of(&mut self.session);
+        if report.tally.is_partial {
+            self.mark_changed();
+        }
         if report.info.state == State::Closed {
             report.info.state = State::Closing;
         }

@@ -10,6 +10,7 @@ use std::ops::{AddAssign, Index, IndexMut};
 use warren_protocol::ShortString;
 
 use super::consumer::Consumers;
+use super::consumer::holders::HolderTable;
 use super::producer::{Producer, Publish};
 use super::{Endpoint, short};
 use crate::discards::{Discard, Discards};
@@ -194,6 +195,34 @@ pub struct SessionCounters {
     pub discards: Discards,
     /// A queue with a message that the client keeps requeueing without a limit.
     pub looping: Option<QueueId>,
+    /// Each consumer appears at most once.
+    pub consumers: Vec<ConsumerChange>,
+    /// More consumers have changed, so the driver has to take the counters again.
+    pub is_partial: bool,
+}
+
+/// A consumer that has started, changed or ended.
+#[derive(Debug)]
+pub struct ConsumerChange {
+    pub channel: u16,
+    /// Of its [`crate::ids::Holder`].
+    pub number: u32,
+    /// `None` if it has ended.
+    pub current: Option<ConsumerInfo>,
+}
+
+/// A consumer.
+#[derive(Debug, Default)]
+pub struct ConsumerInfo {
+    pub tag: Vec<u8>,
+    pub queue: QueueId,
+    pub auto_ack: bool,
+    pub exclusive: bool,
+    pub priority: i32,
+    /// Its own `x-consumer-timeout`.
+    pub timeout: Option<u32>,
+    pub prefetch_count: u32,
+    pub messages_unacknowledged: u32,
 }
 
 impl Producer {
@@ -247,7 +276,7 @@ impl Producer {
 }
 
 impl Consumers {
-    /// Counts messages of a queue that were sent to the client.
+    /// Counts gets and direct replies. Consumers count their deliveries in their holders.
     pub(crate) fn count_deliveries(
         &mut self,
         queue: QueueId,
@@ -275,9 +304,9 @@ impl Endpoint {
         channels: impl IntoIterator<Item = (&'a mut Producer, &'a mut Consumers)>,
     ) -> SessionCounters {
         let mut counters = *self.counters.take().unwrap_or_default();
-        let mut acks = self.holders.take_acks();
+        self.holders.report(&mut counters);
         for (producer, consumers) in channels {
-            let own = take_channel(producer, consumers, &mut acks);
+            let own = take_channel(producer, consumers, &mut self.holders);
             counters
                 .channels
                 .extend(own.map(|own| (consumers.channel, own)));
@@ -287,7 +316,7 @@ impl Endpoint {
 
     /// Keeps the counters of a closed channel, after its holders were removed.
     pub(crate) fn keep_counters(&mut self, (producer, consumers): (&mut Producer, &mut Consumers)) {
-        let own = take_channel(producer, consumers, self.holders.acks_of_removed());
+        let own = take_channel(producer, consumers, &mut self.holders);
         let counters = self.counters();
         counters.channels_closed += 1;
         if let Some(own) = own {
@@ -299,15 +328,18 @@ impl Endpoint {
     }
 }
 
-/// Merges the counters of both halves of a channel with the acknowledgements of its holders.
+/// Merges the counters of both halves of a channel with the counters of its holders.
 fn take_channel(
     producer: &mut Producer,
     consumers: &mut Consumers,
-    acks: &mut BTreeMap<(u16, QueueId), u64>,
+    holders: &mut HolderTable,
 ) -> Option<Box<ChannelCounters>> {
-    let own = (consumers.channel, QueueId(0))..=(consumers.channel, QueueId(u64::MAX));
-    for ((_, queue), acks) in acks.extract_if(own, |_, _| true) {
-        consumers.count_deliveries(queue, Count::Ack, acks, 0);
+    let mut traffic = holders.take_traffic(consumers.channel);
+    if !traffic.is_empty() {
+        // These counters are not searched again, so they need no tree.
+        let recent = &mut consumers.counters.get_or_insert_default().recent;
+        traffic.append(recent);
+        *recent = traffic;
     }
     let mut counters = producer.counters.take();
     if let Some(queues) = consumers.counters.take() {

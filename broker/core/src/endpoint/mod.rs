@@ -168,7 +168,7 @@ impl Endpoint {
         for shard in shards {
             work.ask(shard, Input::SessionGone { session: self.id });
         }
-        self.holders.extract(|_| true);
+        self.holders.clear();
         self.routing = None;
     }
 

@@ -150,7 +150,10 @@ fn start(
 
 /// Spans that wait for their outcome, by confirm number or message ID. The tracer limits them.
 #[derive(Debug, Default)]
-pub(crate) struct OpenSpans(BTreeMap<u64, Box<dyn Span>>);
+pub(crate) struct OpenSpans(Option<Box<SpanMap>>);
+
+/// Boxed, because each consumer has the field and few have spans.
+type SpanMap = BTreeMap<u64, Box<dyn Span>>;
 
 /// A span ends only once, so it stays with the original when its holder is copied for an event.
 impl Clone for OpenSpans {
@@ -162,20 +165,23 @@ impl Clone for OpenSpans {
 impl OpenSpans {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.as_ref().is_none_or(|it| it.is_empty())
     }
 
     pub(crate) fn insert(&mut self, number: u64, span: Box<dyn Span>) {
-        self.0.insert(number, span);
+        self.0.get_or_insert_default().insert(number, span);
     }
 
     pub(crate) fn push(&mut self, span: Box<dyn Span>) {
-        self.insert(self.0.len() as u64, span);
+        self.insert(self.0.as_ref().map_or(0, |it| it.len() as u64), span);
     }
 
     #[cold]
     pub(crate) fn end(&mut self, numbers: Range<u64>, outcome: Outcome) {
-        for (_, span) in self.0.extract_if(numbers, |_, _| true) {
+        let Some(spans) = &mut self.0 else {
+            return;
+        };
+        for (_, span) in spans.extract_if(numbers, |_, _| true) {
             span.end(outcome);
         }
     }

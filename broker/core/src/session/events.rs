@@ -383,8 +383,7 @@ impl Session {
         else {
             return;
         };
-        let channel = self.channels.open_mut(number_of_channel);
-        let consumes = channel.is_some_and(|it| it.consumers.active.contains(&number));
+        let consumes = self.conn.endpoint.holders.is_active(number);
         if self.conn.cancel_notify || !consumes {
             self.queue_gone(number, cx);
             return;

@@ -1,4 +1,4 @@
-//! Describes a connection, its channels and its consumers, for the log and for statistics.
+//! Describes a connection and its channels, for the log and for statistics.
 
 use std::sync::Arc;
 
@@ -8,7 +8,6 @@ use super::channel::{Channel, Mode};
 use super::{Phase, Session};
 use crate::endpoint::Peer;
 use crate::endpoint::counters::SessionCounters;
-use crate::ids::QueueId;
 
 /// How far a connection is, in RabbitMQ's words.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,6 +41,7 @@ pub struct SessionInfo {
     pub channel_max: u16,
     /// Seconds; 0 is off.
     pub heartbeat: u64,
+    /// In the order of their numbers.
     pub channels: Vec<ChannelInfo>,
 }
 
@@ -79,23 +79,6 @@ pub struct ChannelInfo {
     pub messages_unconfirmed: u64,
     pub messages_uncommitted: u64,
     pub acks_uncommitted: usize,
-    pub consumers: Vec<ConsumerInfo>,
-}
-
-/// A consumer.
-#[derive(Clone, Debug)]
-pub struct ConsumerInfo {
-    /// Of its [`crate::ids::Holder`].
-    pub number: u32,
-    pub tag: Vec<u8>,
-    pub queue: QueueId,
-    pub auto_ack: bool,
-    pub exclusive: bool,
-    pub priority: i32,
-    /// Its own `x-consumer-timeout`.
-    pub timeout: Option<u32>,
-    pub prefetch_count: u32,
-    pub messages_unacknowledged: u32,
 }
 
 impl Session {
@@ -117,7 +100,7 @@ impl Session {
             frame_max: conn.frame_max,
             channel_max: conn.channel_max,
             heartbeat: self.heartbeat.seconds(),
-            channels: self.channels.iter().map(|c| self.channel(c)).collect(),
+            channels: self.channels.iter().map(Self::channel).collect(),
         }
     }
 
@@ -151,7 +134,7 @@ impl Session {
         }
     }
 
-    fn channel(&self, channel: &Channel) -> ChannelInfo {
+    fn channel(channel: &Channel) -> ChannelInfo {
         let (unconfirmed, messages_uncommitted, acks_uncommitted) = match &channel.mode {
             Mode::Plain => (0, 0, 0),
             Mode::Confirm(confirms) => (confirms.unconfirmed(), 0, 0),
@@ -168,29 +151,6 @@ impl Session {
             messages_unconfirmed: unconfirmed,
             messages_uncommitted,
             acks_uncommitted,
-            consumers: self.consumers(channel),
         }
-    }
-
-    fn consumers(&self, channel: &Channel) -> Vec<ConsumerInfo> {
-        let holders = &self.conn.endpoint.holders;
-        let holdings = channel
-            .consumers
-            .active
-            .iter()
-            .filter_map(|n| holders.get(*n));
-        holdings
-            .map(|holding| ConsumerInfo {
-                number: holding.number,
-                tag: holding.tag.as_bytes().to_vec(),
-                queue: holding.queue,
-                auto_ack: holding.auto_ack,
-                exclusive: holding.exclusive,
-                priority: holding.priority,
-                timeout: holding.timeout,
-                prefetch_count: holding.prefetch,
-                messages_unacknowledged: holding.outstanding,
-            })
-            .collect()
     }
 }

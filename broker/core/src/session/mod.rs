@@ -54,7 +54,7 @@ use crate::operations::limits;
 
 pub use self::channel::limit::ChannelLimit;
 pub use self::connection::outbox::{BY_REFERENCE_BYTES, Outbox};
-pub use self::info::{ChannelInfo, ConsumerInfo, SessionInfo, State};
+pub use self::info::{ChannelInfo, SessionInfo, State};
 pub use self::options::SessionOptions;
 pub use self::publish::memory_budget::MemoryBudget;
 

@@ -258,7 +258,7 @@ impl CheckpointState {
         chunk: &mut Vec<u8>,
         out: &mut dyn CheckpointWriter,
     ) {
-        let Some(slot) = slots.at_mut(self.slot) else {
+        let Some(slot) = slots.at_mut_unmarked(self.slot) else {
             // Perhaps dropped with only some of its blocks written.
             self.next_slot();
             return;

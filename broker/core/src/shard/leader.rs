@@ -77,6 +77,8 @@ pub(super) struct Leader {
     pub(super) listings: Vec<Listing>,
     pub(super) backup: Serving,
     pub(super) heads: HeadTimestamps,
+    /// See [`Shard::begin_census`].
+    pub(super) has_census: std::cell::Cell<bool>,
     pub(super) attempts: BTreeMap<QueueId, Attempts>,
     pub(super) let_in: Admitted,
     pub(super) reserved: Reserved,

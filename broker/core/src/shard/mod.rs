@@ -270,7 +270,7 @@ impl Machine for Shard {
     }
 
     fn resume(&mut self, key: u64, context: &mut Context<'_, Effect>) {
-        if let Some(slot) = self.slots.get(QueueId(key)) {
+        if let Some(slot) = self.slots.get_mut(QueueId(key)) {
             self.leader.heads.resume(&slot.queue, context.bodies);
         }
         self.leader.forwarding.is_due = true;

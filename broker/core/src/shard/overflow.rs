@@ -282,6 +282,7 @@ impl Shard {
         } else {
             self.tally.discards[Discard::QueueFull] += 1;
             self.leader.attempts.entry(queue).or_default().refused += 1;
+            self.slots.mark(queue);
         }
         match publish.when_full {
             WhenFull::Discard => Admission::Discard,

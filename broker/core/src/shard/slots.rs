@@ -5,7 +5,10 @@
 //! An empty queue costs one slot and one index entry, and no allocation of its own. Slots are
 //! allocated in fixed-size chunks, so growth copies nothing and leaves few slots empty. A shard
 //! without queues keeps one chunk.
+//!
+//! Mutable access marks a slot as changed, so that statistics can skip idle queues.
 
+use std::cell::Cell;
 // tidy: allow hash-map: looked up by id only, never walked; the hash has no seed.
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -46,11 +49,18 @@ impl Slot {
 // A million queues have to fit.
 const _: () = assert!(size_of::<Option<Slot>>() <= 176);
 
-const PIECE: usize = 64;
+const PIECE: usize = u64::BITS as usize;
+
+#[derive(Debug)]
+struct Piece {
+    slots: Box<[Option<Slot>; PIECE]>,
+    /// One bit per slot. The statistics collector clears it, and has only shared access.
+    changed: Cell<u64>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Slots {
-    pieces: Vec<Box<[Option<Slot>; PIECE]>>,
+    pieces: Vec<Piece>,
     /// Slots that have been in use: those behind are free, and not listed.
     end: u32,
     free: Vec<u32>,
@@ -98,7 +108,7 @@ impl Slots {
 
     pub(super) fn at(&self, slot: u32) -> Option<&Slot> {
         let slot = slot as usize;
-        self.pieces.get(slot / PIECE)?[slot % PIECE].as_ref()
+        self.pieces.get(slot / PIECE)?.slots[slot % PIECE].as_ref()
     }
 
     pub(super) fn at_mut(&mut self, slot: u32) -> Option<&mut Slot> {
@@ -116,14 +126,55 @@ impl Slots {
 
     fn place(&mut self, slot: u32) -> Option<&mut Option<Slot>> {
         let slot = slot as usize;
-        Some(&mut self.pieces.get_mut(slot / PIECE)?[slot % PIECE])
+        let piece = self.pieces.get_mut(slot / PIECE)?;
+        *piece.changed.get_mut() |= 1 << (slot % PIECE);
+        Some(&mut piece.slots[slot % PIECE])
+    }
+
+    /// Like [`Self::at_mut`], for a change that statistics do not show.
+    pub(super) fn at_mut_unmarked(&mut self, slot: u32) -> Option<&mut Slot> {
+        let slot = slot as usize;
+        self.pieces.get_mut(slot / PIECE)?.slots[slot % PIECE].as_mut()
+    }
+
+    /// Marks a queue whose statistics have changed outside its slot.
+    pub(super) fn mark(&mut self, id: QueueId) {
+        self.get_mut(id);
+    }
+
+    pub(super) fn mark_all(&self) {
+        self.pieces.iter().for_each(|it| it.changed.set(u64::MAX));
+    }
+
+    pub(super) fn unmark(&self, slot: u32) {
+        let slot = slot as usize;
+        if let Some(piece) = self.pieces.get(slot / PIECE) {
+            piece.changed.update(|bits| bits & !(1 << (slot % PIECE)));
+        }
+    }
+
+    /// The marked slots, starting at `from`, in ascending order. Some may be free.
+    pub(super) fn marked(&self, from: u32) -> impl Iterator<Item = u32> {
+        let pieces = self.pieces.iter().enumerate().skip(from as usize / PIECE);
+        let marked = pieces.flat_map(|(at, piece)| {
+            let mut bits = piece.changed.get();
+            std::iter::from_fn(move || {
+                let lowest = bits.trailing_zeros();
+                bits &= bits.checked_sub(1)?;
+                Some((at * PIECE) as u32 + lowest)
+            })
+        });
+        marked.filter(move |slot| (from..self.end).contains(slot))
     }
 
     /// A slot that was never in use.
     fn begin(&mut self) -> u32 {
         let slot = self.end;
         if slot as usize == self.pieces.len() * PIECE {
-            self.pieces.push(Box::new([const { None }; PIECE]));
+            self.pieces.push(Piece {
+                slots: Box::new([const { None }; PIECE]),
+                changed: Cell::new(0),
+            });
         }
         self.end += 1;
         slot
@@ -174,12 +225,16 @@ impl Slots {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Slot> {
-        let all = self.pieces.iter().flat_map(|piece| piece.iter());
+        let all = self.pieces.iter().flat_map(|piece| piece.slots.iter());
         all.flatten()
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Slot> {
-        let all = self.pieces.iter_mut().flat_map(|piece| piece.iter_mut());
+        self.mark_all();
+        let all = self
+            .pieces
+            .iter_mut()
+            .flat_map(|piece| piece.slots.iter_mut());
         all.flatten()
     }
 

@@ -48,6 +48,9 @@ pub struct QueueLevels {
     pub blocks: u64,
 }
 
+/// A slot's number and its queue. `None` if the slot is free, or its queue is closed or unused.
+pub type SlotChange = (u32, Option<QueueLevels>);
+
 /// Uses of a queue that did not change it, since its leader was elected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Attempts {
@@ -187,15 +190,45 @@ impl Shard {
     /// message or have a consumer. Gives where to go on.
     pub fn census(&self, from: u32, slots: u32, into: &mut Vec<QueueLevels>) -> Option<u32> {
         let end = from.saturating_add(slots).min(self.slots.end());
-        let used = |slot: &&Slot| {
-            slot.queue.next > 1
-                || slot.delivery.is_some()
-                || self.leader.attempts.contains_key(&slot.queue.id)
-        };
-        let found = (from..end).filter_map(|at| self.slots.at(at));
-        let open = found.filter(used).filter(|it| !it.queue.closed);
-        into.extend(open.map(|slot| levels(self.options.shard, slot, &self.leader)));
+        into.extend((from..end).filter_map(|at| self.levels_of(self.slots.at(at)?)));
         (end < self.slots.end()).then_some(end)
+    }
+
+    fn levels_of(&self, slot: &Slot) -> Option<QueueLevels> {
+        let is_used = slot.queue.next > 1
+            || slot.delivery.is_some()
+            || self.leader.attempts.contains_key(&slot.queue.id);
+        (is_used && !slot.queue.closed).then(|| levels(self.options.shard, slot, &self.leader))
+    }
+
+    /// Begins a series of calls of [`Self::take_changes`]. Returns the number of slots whose
+    /// earlier results the caller may keep, which is 0 after a change of leadership.
+    pub fn begin_census(&self) -> u32 {
+        if !self.leader.leads {
+            return 0;
+        }
+        if self.leader.has_census.replace(true) {
+            return self.slots.end();
+        }
+        self.slots.mark_all();
+        0
+    }
+
+    /// Adds up to `max` slots, starting at `from`, that may have changed since they were last
+    /// taken. Returns the slot at which to continue. A shard supports only one such reader.
+    pub fn take_changes(&self, from: u32, max: usize, into: &mut Vec<SlotChange>) -> Option<u32> {
+        if !self.leader.has_census.get() {
+            return None;
+        }
+        let mut marked = self.slots.marked(from);
+        for at in marked.by_ref().take(max) {
+            let slot = self.slots.at(at);
+            if slot.is_none_or(|it| !self.leader.heads.needs_read(&it.queue)) {
+                self.slots.unmark(at);
+            }
+            into.push((at, slot.and_then(|it| self.levels_of(it))));
+        }
+        marked.next()
     }
 
     /// How many queues it has, if this replica leads and knows who holds what.

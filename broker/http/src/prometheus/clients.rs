@@ -43,7 +43,7 @@ const CONNECTION_LEVELS: [Level<Connection>; 2] = [
 ];
 #[rustfmt::skip]
 const CHANNEL_LEVELS: [Level<Channel>; 7] = [
-    ("channel_consumers", "Consumers of the channel.", |it| it.consumers.len() as u64),
+    ("channel_consumers", "Consumers of the channel.", |it| it.consumers.count() as u64),
     ("channel_messages_unacked", "Unacknowledged deliveries.", |it| it.unacked),
     ("channel_messages_unconfirmed", "Publishes not yet confirmed.", |it| it.unconfirmed),
     ("channel_messages_uncommitted",
@@ -75,7 +75,7 @@ impl Scrape {
                 for channel in &connection.channels {
                     add(&mut sums.of_channels, &CHANNEL_LEVELS, channel);
                     sums.channels += 1;
-                    sums.consumers += channel.consumers.len();
+                    sums.consumers += channel.consumers.count();
                     sums.publishers += usize::from(channel.traffic()[Count::Publish] > 0);
                 }
             }

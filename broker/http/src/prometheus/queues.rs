@@ -1,16 +1,16 @@
 //! RabbitMQ's queue metrics: the queues that this node leads, and deliveries to this node's
 //! clients.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZero;
+use std::collections::BTreeSet;
 
 use warren_broker_core::definitions::{OwnQueue, QueueKind};
 use warren_broker_core::endpoint::counters::{Count, Traffic};
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::Queue;
+use warren_runtime::broker::statistics::gauges::Gauge;
 
+use super::Scrape;
 use super::text::{Text, counter, gauge};
-use super::{Level, Scrape, add};
 
 /// Metrics of deliveries: their names for queues and for channels, their help and their count.
 pub(super) const DELIVERIES: [([&str; 2], &str, Count); 7] = [
@@ -94,38 +94,25 @@ impl Scrape {
             let queues = &self.snapshot.queues;
             let own = self.topology.vhosts().flat_map(|it| it.own_queues());
             let own = own.filter(|it| queues.led.contains(&it.row.shard.0));
-            let own: BTreeMap<_, _> = own.map(|it| (it.id(), it)).collect();
-            sums.internal_queues = own.len() as u64;
-            for (id, levels) in queues.levels.iter() {
-                if let Some(queue) = own.get(&id) {
-                    if matches!(queue.exchange(), None | Some((OwnQueue::Delays, _))) {
-                        sums.delayed += levels.messages();
-                    }
-                    continue;
+            for queue in own {
+                sums.internal_queues += 1;
+                if matches!(queue.exchange(), None | Some((OwnQueue::Delays, _))) {
+                    sums.delayed += queues.levels.get(queue.id()).map_or(0, |it| it.messages());
                 }
-                let timestamps = sums
-                    .oldest
-                    .into_iter()
-                    .chain(NonZero::new(levels.head_timestamp));
-                sums.oldest = timestamps.min();
-                sums.offset_lag = sums.offset_lag.max(levels.offset_lag);
-                add(&mut sums.lengths, &LENGTHS, &levels);
-                add(&mut sums.consumers, &CONSUMERS, &levels);
-                add(&mut sums.others, &OTHERS, &levels);
             }
             sums
         })
     }
 
-    fn levels(&self, text: &mut Text<'_>, gauges: &[Level<QueueLevels>], sums: &[u64]) {
-        for ((name, help, read), sum) in gauges.iter().zip(sums) {
+    fn levels(&self, text: &mut Text<'_>, gauges: &[Level]) {
+        for (name, help, value) in gauges {
             text.begin(gauge(name, help));
             if self.is_aggregated() {
-                text.sample(&[], *sum);
+                text.sample(&[], self.snapshot.queue_totals.sum(*value));
                 continue;
             }
             for (queue, levels) in self.led() {
-                text.sample(&labels(queue), read(&levels));
+                text.sample(&labels(queue), value.of(&levels));
             }
         }
     }
@@ -139,63 +126,60 @@ impl Scrape {
     }
 }
 
-/// The levels of all queues that this node leads.
+/// The broker's internal queues that this node leads. The other metrics omit them.
 #[derive(Default)]
 pub(super) struct Sums {
-    lengths: [u64; LENGTHS.len()],
-    consumers: [u64; CONSUMERS.len()],
-    others: [u64; OTHERS.len()],
-    /// The smallest head message timestamp.
-    oldest: Option<NonZero<u64>>,
-    /// These queues are in none of the sums above.
     pub(super) internal_queues: u64,
     /// Delayed and held messages that are not due yet.
     pub(super) delayed: u64,
-    /// The largest lag of a named stream consumer.
-    pub(super) offset_lag: u64,
 }
 
+/// A metric's name, help text and value.
+type Level = (&'static str, &'static str, Gauge);
+
 #[rustfmt::skip]
-const LENGTHS: [Level<QueueLevels>; 3] = [
-    ("queue_messages_ready", "Messages ready for delivery.", |it| it.ready),
-    ("queue_messages_unacked", "Messages delivered but not acknowledged.", |it| it.unacked),
+const LENGTHS: [Level; 3] = [
+    ("queue_messages_ready", "Messages ready for delivery.", Gauge::Ready),
+    ("queue_messages_unacked", "Messages delivered but not acknowledged.", Gauge::Unacked),
     ("queue_messages",
-        "Sum of ready, unacknowledged and pending dead-lettered messages.", QueueLevels::total),
+        "Sum of ready, unacknowledged and pending dead-lettered messages.", Gauge::Messages),
 ];
-const CONSUMERS: [Level<QueueLevels>; 1] = [("queue_consumers", "Consumers of the queue.", |it| {
-    it.consumers.into()
-})];
+const CONSUMERS: [Level; 1] = [(
+    "queue_consumers",
+    "Consumers of the queue.",
+    Gauge::Consumers,
+)];
 const CAPACITY: &str = "1 while a consumer can accept another message.";
 #[rustfmt::skip]
-const OTHERS: [Level<QueueLevels>; 12] = [
-    ("queue_consumer_capacity", CAPACITY, |it| it.has_capacity.into()),
-    ("queue_consumer_utilisation", CAPACITY, |it| it.has_capacity.into()),
-    ("queue_messages_bytes", "Bytes of queued messages.", |it| it.bytes),
-    ("queue_messages_ready_bytes", "Bytes of ready messages.", |it| it.bytes - it.unacked_bytes()),
+const OTHERS: [Level; 12] = [
+    ("queue_consumer_capacity", CAPACITY, Gauge::Capacity),
+    ("queue_consumer_utilisation", CAPACITY, Gauge::Capacity),
+    ("queue_messages_bytes", "Bytes of queued messages.", Gauge::Bytes),
+    ("queue_messages_ready_bytes", "Bytes of ready messages.", Gauge::ReadyBytes),
     ("queue_messages_unacked_bytes",
-        "Bytes of unacknowledged messages.", QueueLevels::unacked_bytes),
-    ("queue_messages_persistent", "Messages on disk.", |it| it.on_disk(it.messages())),
-    ("queue_messages_persistent_bytes", "Bytes of messages on disk.", |it| it.on_disk(it.bytes)),
-    ("queue_messages_ram", "Messages stored only in memory.", |it| it.in_memory(it.messages())),
+        "Bytes of unacknowledged messages.", Gauge::UnackedBytes),
+    ("queue_messages_persistent", "Messages on disk.", Gauge::OnDisk),
+    ("queue_messages_persistent_bytes", "Bytes of messages on disk.", Gauge::BytesOnDisk),
+    ("queue_messages_ram", "Messages stored only in memory.", Gauge::InMemory),
     ("queue_messages_ready_ram",
-        "Ready messages stored only in memory.", |it| it.in_memory(it.ready)),
+        "Ready messages stored only in memory.", Gauge::ReadyInMemory),
     ("queue_messages_unacked_ram",
-        "Unacknowledged messages stored only in memory.", |it| it.in_memory(it.unacked)),
+        "Unacknowledged messages stored only in memory.", Gauge::UnackedInMemory),
     ("queue_messages_ram_bytes",
-        "Bytes of messages stored only in memory.", |it| it.in_memory(it.bytes)),
-    ("queue_process_memory_bytes", "Memory used by the queue's messages.", QueueLevels::memory),
+        "Bytes of messages stored only in memory.", Gauge::BytesInMemory),
+    ("queue_process_memory_bytes", "Memory used by the queue's messages.", Gauge::Memory),
 ];
 
 pub(super) fn lengths(scrape: &Scrape, text: &mut Text<'_>) {
-    scrape.levels(text, &LENGTHS, &scrape.queue_sums().lengths);
+    scrape.levels(text, &LENGTHS);
 }
 
 pub(super) fn consumers(scrape: &Scrape, text: &mut Text<'_>) {
-    scrape.levels(text, &CONSUMERS, &scrape.queue_sums().consumers);
+    scrape.levels(text, &CONSUMERS);
 }
 
 pub(super) fn others(scrape: &Scrape, text: &mut Text<'_>) {
-    scrape.levels(text, &OTHERS, &scrape.queue_sums().others);
+    scrape.levels(text, &OTHERS);
     text.begin(gauge(
         "queue_head_message_timestamp",
         "The timestamp property of the oldest message.",
@@ -204,7 +188,7 @@ pub(super) fn others(scrape: &Scrape, text: &mut Text<'_>) {
         for (queue, levels) in scrape.led().filter(|(_, it)| it.head_timestamp > 0) {
             text.sample(&labels(queue), levels.head_timestamp);
         }
-    } else if let Some(oldest) = scrape.queue_sums().oldest {
+    } else if let Some(oldest) = scrape.snapshot.queue_totals.oldest {
         text.sample(&[], oldest);
     }
 }

@@ -27,7 +27,7 @@ fn streams(scrape: &Scrape, text: &mut Text<'_>) {
         "Messages that the slowest named consumer of a stream has not processed.",
     ));
     if scrape.is_aggregated() {
-        return text.sample(&[], scrape.queue_sums().offset_lag);
+        return text.sample(&[], scrape.snapshot.queue_totals.offset_lag);
     }
     for (queue, levels) in scrape
         .led()

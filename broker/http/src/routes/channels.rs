@@ -1,7 +1,6 @@
 //! Routes for channels and consumers. A channel is visible if its connection is, and a consumer if
 //! its vhost is.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -24,7 +23,7 @@ use crate::route::Needs::Management;
 use crate::route::Schema::{Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::statistics::history::{self, Series};
-use warren_runtime::broker::statistics::report::{Channel, Connection};
+use warren_runtime::broker::statistics::report::{Channel, Connection, Consumer};
 use warren_runtime::broker::statistics::{ConsumerView, Subject, View, ViewScope};
 
 const CHANNEL: Schema = Object(
@@ -151,13 +150,14 @@ async fn consumers(call: Call) -> Answer {
                 continue;
             }
             for (at, channel) in connection.channels.iter().enumerate() {
-                let consumers = channel.consumers.iter().enumerate();
-                rows.extend(consumers.filter_map(|(of_channel, consumer)| {
+                let consumers = channel.consumers.iter();
+                rows.extend(consumers.filter_map(|consumer| {
                     Some(ListedConsumer {
                         queue: Arc::clone(view.topology.queue(QueueId(consumer.queue))?),
                         view: Arc::clone(&view),
                         connection: Arc::clone(connection),
-                        at: (at, of_channel),
+                        channel: at,
+                        consumer,
                     })
                 }));
             }
@@ -201,7 +201,7 @@ impl ChannelRow {
             "state" => state,
             "confirm" => channel.confirm,
             "transactional" => channel.transactional,
-            "consumer_count" => channel.consumers.len(),
+            "consumer_count" => channel.consumers.count(),
             "prefetch_count" => channel.prefetch,
             "global_prefetch_count" => channel.global_prefetch,
             "messages_unacknowledged" => channel.unacked,
@@ -263,7 +263,7 @@ impl Row for ChannelRow {
         let channel = self.channel();
         Some(match field {
             "user" => self.connection.user.as_str().into(),
-            "consumer_count" => (channel.consumers.len() as u64).into(),
+            "consumer_count" => (channel.consumers.count() as u64).into(),
             "messages_unacknowledged" => channel.unacked.into(),
             "messages_unconfirmed" => channel.unconfirmed.into(),
             _ => {
@@ -275,8 +275,8 @@ impl Row for ChannelRow {
 }
 
 #[derive(Serialize)]
-pub(super) struct ConsumerRow<'a> {
-    consumer_tag: Cow<'a, str>,
+pub(super) struct ConsumerRow {
+    consumer_tag: String,
     queue: Value,
     channel_details: Value,
     ack_required: bool,
@@ -290,14 +290,14 @@ pub(super) struct ConsumerRow<'a> {
     arguments: serde_json::Map<String, Value>,
 }
 
-impl<'a> ConsumerRow<'a> {
-    pub(super) fn of(view: &View, of: &ConsumerView<'a>) -> Self {
+impl ConsumerRow {
+    pub(super) fn of(view: &View, of: &ConsumerView<'_>) -> Self {
         let ConsumerView {
             connection,
             channel,
             consumer,
             queue,
-        } = *of;
+        } = of;
         let active = view.is_active(of);
         let is_full = consumer.prefetch != 0 && consumer.unacked >= consumer.prefetch;
         let [(peer_host, peer_port), _] = connection.ends();
@@ -306,7 +306,7 @@ impl<'a> ConsumerRow<'a> {
         let arguments = priority.into_iter().chain(timeout);
         let of_queue = || view.topology.options(queue).consumer_timeout;
         Self {
-            consumer_tag: String::from_utf8_lossy(&consumer.tag),
+            consumer_tag: String::from_utf8_lossy(&consumer.tag).into_owned(),
             queue: json!({ "name": String::from_utf8_lossy(&queue.name), "vhost": *queue.vhost }),
             channel_details: json!({
                 "name": connection.channel_name(channel),
@@ -342,18 +342,19 @@ impl<'a> ConsumerRow<'a> {
 struct ListedConsumer {
     view: Arc<View>,
     connection: Arc<Connection>,
-    /// Its channel's place in the connection, and its own in the channel.
-    at: (usize, usize),
+    /// Its channel's index in the connection.
+    channel: usize,
+    consumer: Consumer,
     queue: Arc<Queue>,
 }
 
 impl Serialize for ListedConsumer {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let channel = &self.connection.channels[self.at.0];
+        let channel = &self.connection.channels[self.channel];
         let consumer = ConsumerView {
             connection: &self.connection,
             channel,
-            consumer: &channel.consumers[self.at.1],
+            consumer: self.consumer.clone(),
             queue: &self.queue,
         };
         ConsumerRow::of(&self.view, &consumer).serialize(serializer)

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
+use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::Queue;
 use warren_cluster_core::placement;
 
@@ -101,9 +102,9 @@ async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
         return ok();
     }
     let topology = broker.topology();
-    let queues = topology
-        .queues()
-        .filter(|it| critical.contains(&it.row.shard))
+    let queues = critical
+        .iter()
+        .flat_map(|shard| topology.queues_of_shard(*shard, QueueId(0)))
         .filter(|it| caller.may_see(&topology, &it.vhost));
     let queues = named_queues(queues);
     let shards: Vec<u32> = critical.iter().map(|shard| shard.0).collect();

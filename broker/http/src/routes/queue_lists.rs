@@ -380,10 +380,7 @@ impl QueueRow {
 
     fn write_details<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
         let view = &self.figures().view;
-        let consumers = view
-            .consumers()
-            .filter(|it| it.queue.id() == self.queue.id());
-        let consumers: Vec<ConsumerView<'_>> = consumers.collect();
+        let consumers = view.consumers(&self.queue);
         let tag = |it: &ConsumerView<'_>| String::from_utf8_lossy(&it.consumer.tag).into_owned();
         let exclusive = consumers.iter().find(|it| it.consumer.exclusive);
         let is_single = self.queue.row.is_single_active();

@@ -146,7 +146,7 @@ fn check_clients<'a>(view: &'a View, groups: &mut Groups<'a>) {
                 "connection(s) publish without confirms",
             );
         }
-        let consumers = || channels.iter().flat_map(|it| &it.consumers);
+        let consumers = || channels.iter().flat_map(|it| it.consumers.iter());
         let is_kept = |id| {
             view.topology
                 .queue(QueueId(id))

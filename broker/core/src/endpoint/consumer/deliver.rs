@@ -14,7 +14,6 @@ use super::Consumers;
 use crate::dispatch::settle::single;
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
-use crate::endpoint::counters::Count;
 use crate::endpoint::spans::{Outcome, TracingSink};
 use crate::message::{self, MessageParts};
 use crate::shard::effect::Delivered;
@@ -129,7 +128,7 @@ impl Consumers {
                 let ack = single(queue, holder, delivered.id, Verdict::Ack);
                 endpoint.settles.add(holding.shard, ack, cx.work);
             }
-            redelivered += u64::from(delivered.redelivered);
+            redelivered += u32::from(delivered.redelivered);
             holding.window = holding.window.saturating_sub(1);
             holding.written_bytes += delivered.message.len() as u64;
             let counted = (holding.counts && delivered.delivery_count > 0)
@@ -137,11 +136,11 @@ impl Consumers {
             let delivered = counted.unwrap_or(delivered);
             sink.write(tag, holding.tag.as_bytes(), &delivered);
         }
-        let count = match holding.auto_ack {
-            true => Count::DeliverNoAck,
-            false => Count::Deliver,
-        };
-        self.count_deliveries(queue, count, self.next_tag - first_tag, redelivered);
+        let delivered = (self.next_tag - first_tag) as u32;
+        holding.deliveries.add(delivered, redelivered, 0);
+        if self.shared_prefetch != 0 && !holding.auto_ack {
+            endpoint.holders.shared(self.channel).outstanding += delivered;
+        }
         if let Some(traced) = traced {
             let out = traced.len() - messages.as_slice().len();
             endpoint.trace_deliveries(self.channel, queue, &traced[..out], cx);
@@ -153,21 +152,33 @@ impl Consumers {
     /// How many more messages the shared prefetch limit allows. Gets do not count. A message that
     /// is acknowledged in a transaction counts until the commit.
     #[inline]
-    pub(crate) fn capacity(&self, endpoint: &Endpoint) -> u32 {
+    pub(crate) fn capacity(&self, endpoint: &mut Endpoint) -> u32 {
         if self.shared_prefetch == 0 {
             return u32::MAX;
         }
-        let holders = endpoint.holders.iter();
-        let own = holders.filter(|it| it.channel == self.channel);
-        let consumers = own.filter(|it| !it.tag.as_bytes().is_empty());
-        let out: u32 = consumers.map(|it| it.outstanding).sum();
+        let out = endpoint.holders.shared(self.channel).outstanding;
         u32::from(self.shared_prefetch).saturating_sub(out)
     }
 
-    /// Grants credit for all consumers, after the shared limit or its use has changed.
-    pub(crate) fn grant_credit(&self, endpoint: &mut Endpoint, cx: &mut StepContext<'_, '_>) {
-        for &number in &self.active {
-            endpoint.give_credit(number, self.shared_prefetch, cx);
+    /// Grants credit to all consumers if the shared limit has changed, and otherwise to the
+    /// consumers that have settled messages. It must be called after each change of the limit.
+    pub(crate) fn grant_credit(&mut self, endpoint: &mut Endpoint, cx: &mut StepContext<'_, '_>) {
+        let (limit, holders) = (self.shared_prefetch, &mut endpoint.holders);
+        let numbers = if std::mem::replace(&mut self.granted_for, limit) != limit {
+            match limit {
+                0 => holders.end_shared(self.channel),
+                _ => holders.shared(self.channel).settled.clear(),
+            }
+            holders.of_channel(self.channel)
+        } else if limit != 0 {
+            Vec::from_iter(std::mem::take(&mut holders.shared(self.channel).settled))
+        } else {
+            return;
+        };
+        for number in numbers {
+            if endpoint.holders.is_active(number) {
+                endpoint.give_credit(number, limit, cx);
+            }
         }
     }
 }

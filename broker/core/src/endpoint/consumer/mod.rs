@@ -12,6 +12,7 @@ use warren_cluster_core::ids::ShardId;
 use warren_protocol::ShortString;
 
 use self::holders::HolderState;
+use self::holders::report::Deliveries;
 use self::unacked::UnackedTable;
 use super::Endpoint;
 use super::context::StepContext;
@@ -39,8 +40,10 @@ pub(crate) struct Subscription {
 /// The consuming half of a channel. Its consumers and gets share one sequence of delivery tags.
 pub(crate) struct Consumers {
     pub(super) channel: u16,
-    /// The holder numbers of the consumers that are not cancelled.
-    pub(crate) active: Vec<u32>,
+    /// The number of consumers that are not cancelled.
+    pub(crate) active: u32,
+    /// The value of `shared_prefetch` when credit was last granted to all consumers.
+    granted_for: u16,
     /// The prefetch limit for all consumers together. 0 is no limit.
     pub(crate) shared_prefetch: u16,
     pub(crate) unacked: UnackedTable,
@@ -54,7 +57,8 @@ impl Consumers {
     pub(crate) fn new(channel: u16, shared_prefetch: u16) -> Self {
         Self {
             channel,
-            active: Vec::new(),
+            active: 0,
+            granted_for: shared_prefetch,
             shared_prefetch,
             unacked: UnackedTable::default(),
             getters: Vec::new(),
@@ -98,7 +102,7 @@ impl Consumers {
             token,
         };
         endpoint.holders.insert(state);
-        self.active.push(number);
+        self.active += 1;
         endpoint.ask(queue.shard, Input::Attach(attach), cx.work);
         (number, token)
     }
@@ -110,6 +114,8 @@ impl Consumers {
             auto_ack: settings.auto_ack,
             acks_on_write: settings.auto_ack && self.shared_prefetch != 0 && !queue.counts,
             exclusive: settings.exclusive,
+            is_active: !settings.tag.as_bytes().is_empty(),
+            is_changed: false,
             detached: false,
             prefetch: settings.prefetch,
             priority: settings.priority,
@@ -120,11 +126,20 @@ impl Consumers {
             outstanding: 0,
             window: 0,
             written_bytes: 0,
-            acked: 0,
+            deliveries: Deliveries::default(),
+            reported: None,
             timeout: settings.timeout,
             spans: OpenSpans::default(),
             stream: None,
         }
+    }
+
+    /// Starts a consumer's cancellation, which frees its tag. Returns whether it was active.
+    pub(crate) fn deactivate(&mut self, number: u32, endpoint: &mut Endpoint) -> bool {
+        let holding = endpoint.holders.get_mut(number);
+        let was_active = holding.is_some_and(|it| std::mem::take(&mut it.is_active));
+        self.active -= u32::from(was_active);
+        was_active
     }
 
     /// Removes a holder that its shard has already dropped.
@@ -139,10 +154,13 @@ impl Consumers {
 
     /// Removes the holders of a closing channel. The shards requeue their messages.
     pub(crate) fn release(&mut self, endpoint: &mut Endpoint, work: &mut Work) {
-        for holding in endpoint.holders.extract(|it| it.channel == self.channel) {
-            endpoint.gone(holding.shard, holding.queue, holding.number, work);
+        endpoint.holders.end_shared(self.channel);
+        for number in endpoint.holders.of_channel(self.channel) {
+            if let Some(holding) = endpoint.holders.remove(number) {
+                endpoint.gone(holding.shard, holding.queue, number, work);
+            }
         }
-        self.active = Vec::new();
+        self.active = 0;
         self.getters = Vec::new();
         self.unacked = UnackedTable::default();
     }

@@ -48,11 +48,11 @@ impl Endpoint {
         };
         let holder = self.holder(entry.holder);
         // The holder is missing if its queue was deleted.
-        let Some(holding) = self.holders.get_mut(entry.holder) else {
+        let Some(holding) = self.holders.settle(entry.holder) else {
             return;
         };
-        holding.outstanding = holding.outstanding.saturating_sub(1);
-        holding.acked += u64::from(matches!(verdict, Verdict::Ack));
+        let acked = u32::from(matches!(verdict, Verdict::Ack));
+        holding.deliveries.add(0, 0, acked);
         if !holding.spans.is_empty() {
             let id = entry.message.0;
             holding.spans.end(id..id + 1, verdict.into());

@@ -117,7 +117,7 @@ impl Consumers {
             }),
         }));
         endpoint.holders.insert(state);
-        self.active.push(number);
+        self.active += 1;
         endpoint.flush_streams(cx.work);
         let request = StreamRequest::Seek { start, name };
         endpoint.ask_stream((queue.shard, queue.id), (number, seek), request, cx.work);

@@ -8,7 +8,7 @@ pub(super) mod heartbeat;
 mod lifecycle_events;
 pub(super) mod outbox;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::vec::IntoIter;
 
@@ -86,7 +86,7 @@ pub(crate) struct ConnectionState {
     /// What the connection had of its own and is on its way out: one for each answer to come.
     pub(crate) leaving: Vec<Token>,
     /// Consumers that end as soon as their shard has said that no more comes.
-    pub(crate) ending: Vec<(Token, u32)>,
+    pub(crate) ending: BTreeMap<Token, u32>,
     /// A channel.close-ok was not written yet when something was last read.
     pub(crate) says_close_ok: bool,
     /// A reply consumer came or went since the driver last asked.
@@ -116,7 +116,7 @@ impl ConnectionState {
             catching_up: Vec::new(),
             orphans: Vec::new(),
             leaving: Vec::new(),
-            ending: Vec::new(),
+            ending: BTreeMap::new(),
             says_close_ok: false,
             replies_changed: false,
             is_counted: false,

@@ -76,7 +76,7 @@ impl Channel {
         conn: &mut ConnectionState,
         cx: &mut StepContext<'_, '_>,
     ) {
-        if self.consumers.capacity(&conn.endpoint) > 0 {
+        if self.consumers.capacity(&mut conn.endpoint) > 0 {
             for pending in self.over_prefetch.drain(..).rev() {
                 conn.deliveries.push_front(pending);
             }

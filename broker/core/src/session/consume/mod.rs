@@ -92,13 +92,7 @@ impl Channel {
 
     /// The number of the consumer with this tag.
     pub(crate) fn consumer(&self, tag: ShortStr<'_>, conn: &ConnectionState) -> Option<u32> {
-        let has_tag = |number: &&u32| {
-            conn.endpoint
-                .holders
-                .get(**number)
-                .is_some_and(|holding| holding.tag.as_bytes() == tag.as_bytes())
-        };
-        self.consumers.active.iter().find(has_tag).copied()
+        conn.endpoint.holders.find(self.number, tag.as_bytes())
     }
 
     /// The consumer is attached. `false` when nobody waits for that.
@@ -185,7 +179,7 @@ impl Channel {
             }
             return;
         };
-        self.consumers.active.retain(|consumer| *consumer != number);
+        self.consumers.deactivate(number, &mut conn.endpoint);
         self.requeue_over_prefetch(number, conn, cx);
         let Some(token) = conn.endpoint.detach(number, self.number, cx.work) else {
             return;
@@ -257,11 +251,10 @@ impl Channel {
         conn: &mut ConnectionState,
         cx: &mut StepContext<'_, '_>,
     ) {
-        if !self.consumers.active.contains(&number) {
+        if !self.consumers.deactivate(number, &mut conn.endpoint) {
             // The client cancels it, and is answered.
             return;
         }
-        self.consumers.active.retain(|consumer| *consumer != number);
         if let Some(tag) = self.end(number, conn, cx) {
             conn.write_cancel(self.number, tag.as_bytes());
         }
@@ -275,13 +268,13 @@ impl Channel {
         conn: &mut ConnectionState,
         cx: &mut StepContext<'_, '_>,
     ) -> bool {
+        let was_active = self.consumers.deactivate(number, &mut conn.endpoint);
         let Some(holding) = self.consumers.remove_holder(number, &mut conn.endpoint) else {
             return false;
         };
         self.over_prefetch
             .retain(|p| !matches!(p, Outgoing::Messages { number: of, .. } if *of == number));
-        if self.consumers.active.contains(&number) {
-            self.consumers.active.retain(|consumer| *consumer != number);
+        if was_active {
             conn.announce_consumer("consumer.deleted", &holding, cx);
             conn.write_cancel(self.number, holding.tag.as_bytes());
         }
@@ -320,7 +313,7 @@ impl Channel {
 
     fn check_room_for_consumer(&self, conn: &ConnectionState) -> Result<(), Fault> {
         let limit = conn.options.consumer_max_per_channel;
-        if limit != 0 && self.consumers.active.len() >= limit as usize {
+        if limit != 0 && self.consumers.active >= limit {
             let text = format!("reached maximum ({limit}) of consumers per channel");
             return Err(Fault::new(ReplyCode::NotAllowed, text));
         }

@@ -39,17 +39,15 @@ impl Session {
             return;
         }
         if let Some(token) = conn.endpoint.detach(number, 0, cx.work) {
-            conn.ending.push((token, number));
+            conn.ending.insert(token, number);
         }
     }
 
     /// No more comes to a consumer that is to end. False when the token is not of such a one.
     pub(crate) fn has_ended(&mut self, token: Token) -> bool {
-        let ending = &mut self.conn.ending;
-        let Some(at) = ending.iter().position(|(asked, _)| *asked == token) else {
+        let Some(number) = self.conn.ending.remove(&token) else {
             return false;
         };
-        let (_, number) = ending.swap_remove(at);
         self.conn.deliveries.push_back(Outgoing::Ended { number });
         true
     }

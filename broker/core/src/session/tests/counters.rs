@@ -2,11 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use warren_protocol::methods::{BasicAck, BasicGet, BasicReject, ChannelClose, ConfirmSelect};
-use warren_protocol::{FieldTable, Properties};
+use warren_protocol::methods::{
+    BasicAck, BasicCancel, BasicConsume, BasicGet, BasicQos, BasicReject, ChannelClose,
+    ConfirmSelect,
+};
+use warren_protocol::{FieldTable, Properties, Table};
 
-use super::delivery_order::consume;
+use super::delivery_order::{consume, delivered};
 use super::world::{World, publish_flagged, publish_frames, short};
+use crate::endpoint::consumer::holders::report::HOLDERS_PER_REPORT;
 use crate::endpoint::counters::{ChannelCounters, Count, Traffic};
 
 fn of(counts: &[(Count, u64)]) -> Traffic {
@@ -135,4 +139,88 @@ fn no_count_is_lost_among_many_exchanges() {
         .into_values()
         .map(|it| it[Count::Publish]);
     assert_eq!(published.collect::<Vec<_>>(), [3; 20]);
+}
+
+fn subscribe(world: &mut World, client: usize, queue: &str, tag: &str) {
+    let consume = BasicConsume {
+        queue: short(queue),
+        consumer_tag: short(tag),
+        no_local: false,
+        no_ack: false,
+        exclusive: false,
+        nowait: true,
+        arguments: Table::EMPTY,
+    };
+    world.send(client, 1, consume);
+}
+
+fn ack(world: &mut World, client: usize, delivery_tag: u64) {
+    let multiple = false;
+    world.send(
+        client,
+        1,
+        BasicAck {
+            delivery_tag,
+            multiple,
+        },
+    );
+}
+
+/// The number and the unacknowledged messages of each changed consumer.
+fn changed_consumers(world: &mut World, client: usize) -> Vec<(u32, Option<u32>)> {
+    let changes = world.session(client).take_counters().consumers.into_iter();
+    Vec::from_iter(changes.map(|it| (it.number, it.current.map(|it| it.messages_unacknowledged))))
+}
+
+#[test]
+fn many_consumers_are_reported_in_parts_and_then_only_if_they_change() {
+    let mut world = World::new();
+    let client = world.connect();
+    for tag in 0..HOLDERS_PER_REPORT {
+        subscribe(&mut world, client, "q1", &tag.to_string());
+    }
+    subscribe(&mut world, client, "q2", "busy");
+    let busy = HOLDERS_PER_REPORT as u32 + 1;
+    for expected in [(HOLDERS_PER_REPORT, true), (1, false), (0, false)] {
+        let report = world.session(client).take_counters();
+        assert_eq!((report.consumers.len(), report.is_partial), expected);
+    }
+    world.publish(client, 1, "q2", "one");
+    assert_eq!(changed_consumers(&mut world, client), [(busy, Some(1))]);
+
+    for tag in (0..HOLDERS_PER_REPORT).map(|it| it.to_string()) {
+        let (consumer_tag, nowait) = (short(&tag), true);
+        world.send(
+            client,
+            1,
+            BasicCancel {
+                consumer_tag,
+                nowait,
+            },
+        );
+    }
+    ack(&mut world, client, 1);
+    subscribe(&mut world, client, "q1", "7");
+    let mut expected = Vec::from_iter((1..busy).map(|it| (it, None)));
+    expected.extend([(busy, Some(0)), (busy + 1, Some(0))]);
+    assert_eq!(changed_consumers(&mut world, client), expected);
+}
+
+#[test]
+fn shared_prefetch_counts_messages_that_were_delivered_while_it_was_off() {
+    let mut world = World::new();
+    let client = world.connect();
+    subscribe(&mut world, client, "q1", "a");
+    for prefetch_count in [1, 0, 2] {
+        let qos = BasicQos {
+            prefetch_size: 0,
+            prefetch_count,
+            global: true,
+        };
+        world.send(client, 1, qos);
+        world.publish(client, 1, "q1", "m");
+    }
+    assert_eq!(delivered(&mut world, &[client]).len(), 2);
+    ack(&mut world, client, 1);
+    assert_eq!(delivered(&mut world, &[client]).len(), 1);
 }

@@ -4,7 +4,7 @@
 //! collected. Invariants: a message is read once, disk reads are rate-limited, and publishes and
 //! deliveries do no work for this.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster_core::ids::Instant;
 use warren_cluster_core::machine::{Bodies, Context};
@@ -27,6 +27,8 @@ const MESSAGE_BYTES_MAX: u32 = 17 << 20;
 pub(in crate::shard) struct HeadTimestamps {
     /// At most one entry per queue.
     known: BTreeMap<QueueId, Head>,
+    /// Queues whose oldest message was not read because the budget was used up.
+    deferred: BTreeSet<QueueId>,
     /// The bytes that may still be read, and when that budget is renewed.
     budget: u32,
     renewal: Option<Instant>,
@@ -46,11 +48,13 @@ impl HeadTimestamps {
 
     pub(in crate::shard) fn forget(&mut self, queue: QueueId) {
         self.known.remove(&queue);
+        self.deferred.remove(&queue);
     }
 
-    fn is_stale(&self, queue: &Queue) -> bool {
+    pub(super) fn needs_read(&self, queue: &Queue) -> bool {
         let oldest = queue.messages.first_from(0).map(|(id, _)| Some(id));
-        oldest != self.known.get(&queue.id).map(|it| it.message)
+        let is_stale = oldest != self.known.get(&queue.id).map(|it| it.message);
+        is_stale && !queue.closed && !self.deferred.contains(&queue.id)
     }
 
     /// Takes the timestamp if a disk read for this queue was in flight.
@@ -65,6 +69,7 @@ impl HeadTimestamps {
     }
 
     fn read(&mut self, queue: &Queue, bodies: &mut dyn Bodies) {
+        self.deferred.remove(&queue.id);
         let previous = self.known.remove(&queue.id).unwrap_or_default();
         let Some((id, message)) = queue.messages.first_from(0) else {
             return;
@@ -78,6 +83,7 @@ impl HeadTimestamps {
         };
         if bytes.is_none() && len <= MESSAGE_BYTES_MAX {
             if self.budget == 0 {
+                self.deferred.insert(queue.id);
                 return;
             }
             self.budget = self.budget.saturating_sub(len.max(READ_BYTES_MIN));
@@ -93,14 +99,17 @@ impl HeadTimestamps {
 }
 
 impl Shard {
-    /// The queues in `slots` slots, starting at `from`, whose oldest message has changed since the
-    /// last [`crate::shard::input::Input::ReadHeads`].
+    /// The queues that need [`crate::shard::input::Input::ReadHeads`] before
+    /// [`Self::take_changes`] is called with the same arguments. The first call of a census also
+    /// retries some deferred reads.
     #[must_use]
-    pub fn stale_heads(&self, from: u32, slots: u32) -> Vec<QueueId> {
-        let end = from.saturating_add(slots).min(self.slots.end());
-        let queues = (from..end).filter_map(|at| Some(&self.slots.at(at)?.queue));
-        let stale = queues.filter(|it| !it.closed && self.leader.heads.is_stale(it));
-        stale.map(|it| it.id).collect()
+    pub fn stale_heads(&self, from: u32, max: usize) -> Vec<QueueId> {
+        let heads = &self.leader.heads;
+        let marked = self.slots.marked(from).take(max);
+        let queues = marked.filter_map(|at| Some(&self.slots.at(at)?.queue));
+        let stale = queues.filter(|it| heads.needs_read(it)).map(|it| it.id);
+        let retries = heads.deferred.iter().take(if from == 0 { max } else { 0 });
+        retries.copied().chain(stale).collect()
     }
 
     pub(in crate::shard) fn read_heads(
@@ -113,9 +122,11 @@ impl Shard {
             heads.budget = READ_BYTES_PER_SECOND;
             heads.renewal = Some(now.plus_millis(1000));
         }
-        let slots = queues.iter().filter_map(|id| self.slots.get(*id));
-        for slot in slots.filter(|slot| !slot.queue.closed) {
-            heads.read(&slot.queue, context.bodies);
+        for id in queues {
+            match self.slots.get_mut(*id).filter(|slot| !slot.queue.closed) {
+                Some(slot) => heads.read(&slot.queue, context.bodies),
+                None => heads.forget(*id),
+            }
         }
     }
 }

@@ -18,6 +18,39 @@ fn census(rig: &Rig) -> Vec<QueueLevels> {
     all
 }
 
+/// The changed slots, with the number of ready messages.
+fn changes(rig: &Rig) -> Vec<(u32, Option<u64>)> {
+    rig.shard.begin_census();
+    let (mut all, mut next) = (Vec::new(), Some(0));
+    while let Some(from) = next {
+        next = rig.shard.take_changes(from, 7, &mut all);
+    }
+    Vec::from_iter(all.iter().map(|(at, it)| (*at, it.map(|it| it.ready))))
+}
+
+#[test]
+fn census_visits_only_changed_queues_until_leadership_changes() {
+    let mut rig = Rig::new(true);
+    for number in 0..200 {
+        rig.create(queue_of(number), &QueueOptions::default());
+    }
+    assert_eq!(changes(&rig).len(), 200);
+    rig.publish(&[queue_of(130)], None, b"a");
+    rig.input(Input::Drop { queue: queue_of(3) });
+    rig.commit();
+    rig.input(Input::ReadHeads(rig.shard.stale_heads(0, 10)));
+    assert_eq!(changes(&rig), [(3, None), (130, Some(1))]);
+
+    rig.begin_checkpoint();
+    rig.step_checkpoint(1 << 20).expect("is whole");
+    assert_eq!((rig.shard.begin_census(), changes(&rig)), (200, vec![]));
+
+    rig.follow();
+    assert_eq!((rig.shard.begin_census(), changes(&rig)), (0, vec![]));
+    rig.lead(&[]);
+    assert_eq!((rig.shard.begin_census(), changes(&rig).len()), (0, 200));
+}
+
 #[test]
 fn levels_follow_what_comes_and_dies_and_outlast_a_restart() {
     let mut rig = Rig::new(true);
@@ -74,11 +107,11 @@ fn head_timestamps_are_read_within_a_budget_and_follow_the_oldest_message() {
         (1000, 8, 7, 40),
         (1000, 0, 7, 40),
         (4000, 40, 9, 32),
-        (4000, 32, 0, 40),
+        (4000, 40, 0, 40),
     ] {
         rig.pass(millis);
         rig.commit();
-        let heads = rig.shard.stale_heads(0, u32::MAX);
+        let heads = rig.shard.stale_heads(0, usize::MAX);
         assert_eq!(heads.len(), stale);
         rig.store.cold = true;
         rig.input(Input::ReadHeads(heads));
@@ -87,5 +120,6 @@ fn head_timestamps_are_read_within_a_budget_and_follow_the_oldest_message() {
             .into_iter()
             .filter(|it| it.head_timestamp == timestamp);
         assert_eq!(found.count(), known);
+        changes(&rig);
     }
 }

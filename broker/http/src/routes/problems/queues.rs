@@ -1,9 +1,11 @@
 //! Problems of single queues.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use warren_broker_core::definitions::{Overflow, QueueKind};
+use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::{Queue, Vhost};
 use warren_runtime::broker::statistics::View;
 use warren_runtime::broker::statistics::history::{Figure, Past, Range, Series};
@@ -36,9 +38,17 @@ pub(super) fn find(
     problems: &mut Vec<Problem>,
 ) -> usize {
     let mut found = Vec::new();
-    for vhost in vhosts {
-        let queues = vhost.queues().filter(|it| !it.is_own());
-        found.extend(queues.filter_map(|it| Some((check(view, vhost, it, history)?, it))));
+    let vhosts = BTreeMap::from_iter(vhosts.iter().map(|it| (&**it.name(), it)));
+    let topology = &view.topology;
+    // Only a queue that has ready messages or no leader can have a problem.
+    let backlogs = view.column(|it| it.ready).into_keys();
+    let shards = topology.queue_counts().map(|(shard, _)| shard);
+    let unled = shards.filter(|it| view.leader(*it).is_none_or(|node| node.queues.is_none()));
+    let unled = unled.flat_map(|shard| topology.queues_of_shard(shard, QueueId(0)));
+    for queue in backlogs.filter_map(|id| topology.queue(id)).chain(unled) {
+        if let Some(vhost) = vhosts.get(&*queue.vhost).filter(|_| !queue.is_own()) {
+            found.extend(check(view, vhost, queue, history).map(|it| (it, queue)));
+        }
     }
     found.sort_unstable_by_key(|((kind, messages), queue)| (*kind, Reverse(*messages), queue.id()));
     let mut omitted = 0;

@@ -1,7 +1,7 @@
 //! Collects a statistics snapshot of this node on a background thread.
 //!
 //! Invariants:
-//! - The lane is read in slices of microseconds and can run between them.
+//! - Only changed queues are read, in slices of microseconds. The lane can run between them.
 //! - All further processing holds no lock that the message path needs.
 //! - Sessions are queried a few at a time, and only if they were active since their last report.
 
@@ -12,16 +12,19 @@ use std::time::{Duration, Instant};
 
 use warren_broker_core::discards::Discard;
 use warren_broker_core::endpoint::counters::Count;
+use warren_broker_core::ids::QueueId;
 use warren_broker_core::node::LaneInput;
 use warren_broker_core::shard::input::Input;
-use warren_broker_core::shard::stats::{QueueLevels, ShardCounters};
+use warren_broker_core::shard::stats::{QueueLevels, ShardCounters, SlotChange};
 use warren_broker_core::topology::Topology;
 use warren_cluster::Status;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::members::all_shards;
 
 use super::cache::Counted;
+use super::gauges::QueueTotals;
 use super::history::{Figure, Frame, History, PERIOD_MILLIS, Series};
+use super::led_queues::{LedQueues, Owner};
 use super::ledger::{Ledger, Totals};
 use super::process;
 use super::report::{Connections, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals};
@@ -30,14 +33,14 @@ use super::table::Table;
 use crate::broker::{Broker, events};
 
 /// Queues that are looked at between two turns of the lane.
-const SLOTS_AT_ONCE: u32 = 512;
+const SLOTS_AT_ONCE: usize = 512;
 /// For the lane to get to work that has come meanwhile.
 const PAUSE: Duration = Duration::from_micros(200);
 const HEADS_AT_ONCE: usize = 64;
 const SESSIONS_AT_ONCE: usize = 32;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
-/// Periods between two searches for queues that are gone.
-const FORGET_EVERY: u64 = 12;
+/// Reports per session and snapshot. Its remaining consumers are reported in the next snapshot.
+const REPORTS_MAX: usize = 128;
 
 /// This node at one moment.
 #[derive(Debug, Default)]
@@ -52,6 +55,7 @@ pub struct Snapshot {
     pub queues_led: u64,
     /// Dead letters of these queues that have not reached their targets.
     pub pending_letters: u64,
+    pub queue_totals: QueueTotals,
     /// For each other node, the entries that it lacks of the shards that this one leads.
     pub lags: BTreeMap<NodeId, u64>,
     /// Of the three parts, in the order above.
@@ -62,6 +66,7 @@ pub struct Snapshot {
 #[derive(Default)]
 pub(super) struct Collector {
     ledger: Ledger,
+    led: LedQueues,
     loop_hints: LoopHints,
     /// Each shard's tally as it was seen last, and all that they have ever counted.
     tallies: BTreeMap<ShardId, ShardCounters>,
@@ -71,7 +76,6 @@ pub(super) struct Collector {
     /// The last period's, of the three parts.
     frames: [Arc<Frame>; 3],
     histories: Arc<[History; 3]>,
-    periods: u64,
 }
 
 /// What stands behind locks of the message path.
@@ -79,29 +83,33 @@ pub(super) struct RawStatistics {
     status: Status,
     sockets: usize,
     led: Vec<u32>,
-    /// In the pieces that they came in.
-    levels: Vec<Vec<QueueLevels>>,
     queues: u64,
     replicas: Vec<Replica>,
     lags: BTreeMap<NodeId, u64>,
 }
 
 impl Collector {
-    /// Takes the reports that wait.
-    pub(super) fn drain(&mut self, broker: &Broker) {
+    /// Takes the reports that wait. Returns whether a session has more to report.
+    pub(super) fn drain(&mut self, broker: &Broker) -> bool {
         let topology = Arc::clone(&broker.topology());
         let now = events::now_millis() / 1000;
         self.ledger.now = now;
+        let mut is_partial = false;
         for report in broker.statistics.inbox.take() {
+            is_partial |= report.tally.is_partial;
             if let Some(queue) = report.tally.looping.and_then(|id| topology.queue(id)) {
                 self.loop_hints.report(queue, &report.info.user, now);
             }
             self.ledger.enter(report, &topology);
         }
+        is_partial
     }
 
     pub(super) fn reset(&mut self) {
         self.ledger.reset();
+        if let Some((_, _, queues)) = &mut self.before {
+            Arc::make_mut(queues).traffic = Table::default();
+        }
         self.frames = Default::default();
         self.histories = Arc::default();
     }
@@ -109,10 +117,16 @@ impl Collector {
     /// Asks sessions and the lane.
     pub(super) fn ask(&mut self, broker: &Broker) -> RawStatistics {
         for some in broker.sessions().changed().chunks(SESSIONS_AT_ONCE) {
-            let ask = || some.iter().for_each(|mailbox| mailbox.ask_for_report());
-            let inbox = &broker.statistics.inbox;
-            inbox.collect(some.len(), ask, ANSWER_TIMEOUT);
-            self.drain(broker);
+            let mut some = some.to_vec();
+            for _ in 0..REPORTS_MAX {
+                let ask = || some.iter().for_each(|mailbox| mailbox.ask_for_report());
+                let inbox = &broker.statistics.inbox;
+                inbox.collect(some.len(), ask, ANSWER_TIMEOUT);
+                if !self.drain(broker) {
+                    break;
+                }
+                some.retain(|mailbox| mailbox.is_changed());
+            }
         }
         self.drain(broker);
         self.census(broker)
@@ -127,16 +141,15 @@ impl Collector {
     ) -> Snapshot {
         let topology = Arc::clone(&broker.topology());
         self.ledger.forget_names(&topology);
-        if ends_period && self.periods.is_multiple_of(FORGET_EVERY) {
+        if ends_period {
             self.ledger.forget_queues(&topology);
         }
+        self.led.resolve(|id| owner(&topology, id));
         let mut summary = self.summary(broker, &topology, &census);
-        let pending_letters = census.levels.iter().flatten().map(|it| it.dead).sum();
-        let levels = census.levels.into_iter().flatten();
         let mut queues = Queues {
             led: census.led,
-            levels: Table::of(levels.map(|it| (it.id, self.with_change_time(it)))),
-            traffic: self.ledger.queue_table(),
+            levels: self.led.levels.clone(),
+            traffic: self.ledger.queues.clone(),
             changes: Arc::default(),
         };
         if ends_period {
@@ -161,32 +174,10 @@ impl Collector {
             totals,
             shards: self.shards,
             queues_led: census.queues,
-            pending_letters,
+            queue_totals: self.led.sums.totals(),
+            pending_letters: self.led.sums.node.dead,
             lags: census.lags,
             histories: Arc::clone(&self.histories),
-        }
-    }
-
-    /// Keeps the time of the previous period for a queue that has not been used since.
-    fn with_change_time(&self, levels: QueueLevels) -> QueueLevels {
-        let usage = |it: &QueueLevels| {
-            (
-                it.published,
-                it.ready,
-                it.unacked,
-                it.consumers,
-                it.attempts,
-            )
-        };
-        let before = self
-            .before
-            .as_ref()
-            .and_then(|it| it.2.levels.get(levels.id));
-        let unchanged = before.filter(|before| usage(before) == usage(&levels));
-        let changed_at = unchanged.map_or(self.ledger.now, |it| it.changed_at);
-        QueueLevels {
-            changed_at,
-            ..levels
         }
     }
 
@@ -196,23 +187,28 @@ impl Collector {
             status: lane.status(),
             sockets: broker.sessions().count(),
             led: Vec::new(),
-            levels: Vec::new(),
             queues: 0,
             replicas: Vec::new(),
             lags: BTreeMap::new(),
         };
         // Its pages are there before the lane is held.
-        let mut piece = vec![QueueLevels::default(); SLOTS_AT_ONCE as usize];
+        let mut piece = vec![(0, None); SLOTS_AT_ONCE];
         for shard in all_shards(lane.shards()).chain([ShardId::queues_of(me)]) {
             if !shard.is_unlogged() {
                 census.add_replica(broker, shard);
             }
-            let Some((tally, led)) = lane.look(|lane| {
+            let Some((tally, led, valid_slots)) = lane.look(|lane| {
                 let machine = lane.machine(shard)?;
-                Some((*machine.tally(), machine.queues_led()))
+                Some((
+                    *machine.tally(),
+                    machine.queues_led(),
+                    machine.begin_census(),
+                ))
             }) else {
+                self.led.truncate(shard, 0);
                 continue;
             };
+            self.led.truncate(shard, valid_slots);
             let before = self.tallies.insert(shard, tally).unwrap_or_default();
             self.shards.add_growth(&before, &tally);
             let Some(queues) = led else {
@@ -220,20 +216,31 @@ impl Collector {
             };
             census.led.push(shard.0);
             census.queues += queues as u64;
-            let mut next = Some(0).filter(|_| queues > 0);
-            while let Some(from) = next {
-                if lane.waiting() > 0 {
-                    std::thread::sleep(PAUSE);
-                }
-                read_heads(broker, shard, from);
-                piece.clear();
-                next = lane.look(|it| it.machine(shard)?.census(from, SLOTS_AT_ONCE, &mut piece));
-                census.levels.push(piece.clone());
-                // A thread that has woken on this core would wait for the next tick.
-                std::thread::yield_now();
+            if queues > 0 {
+                self.read_changes(broker, shard, &mut piece);
             }
         }
         census
+    }
+
+    /// Applies each slice before it reads the next, so a change of all queues needs no buffer.
+    fn read_changes(&mut self, broker: &Broker, shard: ShardId, piece: &mut Vec<SlotChange>) {
+        let (lane, mut next) = (broker.lane(), Some(0));
+        while let Some(from) = next {
+            if lane.waiting() > 0 {
+                std::thread::sleep(PAUSE);
+            }
+            read_heads(broker, shard, from);
+            piece.clear();
+            next = lane.look(|it| it.machine(shard)?.take_changes(from, SLOTS_AT_ONCE, piece));
+            // A thread that has woken on this core would wait for the next tick.
+            std::thread::yield_now();
+            let (topology, now) = (Arc::clone(&broker.topology()), self.ledger.now);
+            for change in &*piece {
+                self.led
+                    .apply(shard, change, now, |id| owner(&topology, id));
+            }
+        }
     }
 
     fn summary(&self, broker: &Broker, topology: &Topology, census: &RawStatistics) -> Summary {
@@ -241,19 +248,16 @@ impl Collector {
         let known = ledger.vhosts.iter();
         let mut vhosts: BTreeMap<&str, VhostTotals> =
             known.map(|(name, it)| (&**name, it.clone())).collect();
-        let mut messages = 0;
-        for levels in census.levels.iter().flatten().filter(|it| it.total() > 0) {
-            messages += levels.total();
-            if let Some(queue) = topology.queue(levels.id).filter(|it| !it.is_own()) {
-                let totals = vhosts.entry(&queue.vhost).or_default();
-                totals.ready += levels.ready;
-                totals.unacked += levels.unacked;
-                totals.dead += levels.dead;
-            }
+        let sums = &self.led.sums;
+        let messages = sums.node.ready + sums.node.unacked + sums.node.dead;
+        for (name, it) in &sums.vhosts {
+            let totals = vhosts.entry(name).or_default();
+            (totals.ready, totals.unacked, totals.dead) = (it.ready, it.unacked, it.dead);
         }
+        vhosts.retain(|name, _| topology.vhost(name).is_some());
         for connection in ledger.connections.values() {
             let totals = vhosts.entry(&connection.vhost).or_default();
-            let consumers = connection.channels.iter().map(|it| it.consumers.len());
+            let consumers = connection.channels.iter().map(|it| it.consumers.count());
             totals.connections += 1;
             totals.channels += connection.channels.len() as u64;
             totals.consumers += consumers.sum::<usize>() as u64;
@@ -285,28 +289,27 @@ impl Collector {
 
     /// Makes frames of what has changed since the last period ended.
     fn end_period(&mut self, me: NodeId, summary: &Summary, queues: &Queues) {
-        let mut millis = PERIOD_MILLIS;
+        let (mut millis, mut before) = (PERIOD_MILLIS, Arc::default());
         if let Some((at, summary_before, queues_before)) = self.before.take() {
             millis = at.elapsed().as_millis() as u64;
             self.compare_totals(me, &summary_before, summary);
-            self.compare_queues(&queues_before, queues);
+            before = queues_before;
         }
         // All nodes end their periods at the same times, give or take a moment.
         let end = (events::now_millis() + PERIOD_MILLIS / 4) / PERIOD_MILLIS * PERIOD_MILLIS;
         let changes = &mut self.ledger.changes;
-        let pending = [
-            &mut changes.summary,
-            &mut changes.queues,
-            &mut changes.connections,
+        let frames = [
+            changes.summary.frame(end, millis),
+            queue_frame(&before, queues, end, millis),
+            changes.connections.frame(end, millis),
         ];
-        self.frames = pending.map(|it| Arc::new(it.frame(end, millis)));
+        self.frames = frames.map(Arc::new);
         for (history, frame) in Arc::make_mut(&mut self.histories)
             .iter_mut()
             .zip(&self.frames)
         {
             history.push(Arc::clone(frame));
         }
-        self.periods += 1;
     }
 
     fn compare_totals(&mut self, me: NodeId, before: &Summary, now: &Summary) {
@@ -322,28 +325,41 @@ impl Collector {
             }
         }
     }
+}
 
-    /// What a queue had when its lead came here is no change.
-    fn compare_queues(&mut self, before: &Queues, now: &Queues) {
-        let pending = &mut self.ledger.changes.queues;
-        for levels in now.levels.unlike(&before.levels) {
-            let was_led = before.led.contains(&levels.shard.0);
-            let from = before.levels.get(levels.id);
-            let Some(from) = from.or_else(|| was_led.then(QueueLevels::default)) else {
-                continue;
-            };
-            let key = Series::Queue(levels.id).key();
-            pending.moved(key, Figure::READY, from.ready, levels.ready);
-            pending.moved(key, Figure::UNACKED, from.unacked, levels.unacked);
-            let published = Figure::of(Count::Publish);
-            // A new leader counts refusals from 0.
-            let refused = levels
-                .attempts
-                .refused
-                .saturating_sub(from.attempts.refused);
-            pending.moved(key, published, from.published, levels.published + refused);
-        }
+fn owner(topology: &Topology, id: QueueId) -> Owner {
+    match topology.queue(id) {
+        Some(queue) if queue.is_own() => Owner::Broker,
+        Some(queue) => Owner::Vhost(Arc::clone(&queue.vhost)),
+        None => Owner::Unknown,
     }
+}
+
+/// The messages that a queue had when this node became its leader are not a change.
+fn queue_frame(before: &Queues, now: &Queues, end: u64, millis: u64) -> Frame {
+    let change =
+        |key, figure, from: u64, to: u64| (key, figure, to.wrapping_sub(from).cast_signed());
+    let levels = now.levels.changes_since(&before.levels);
+    let levels = levels.filter_map(|(id, from, to)| {
+        let from = from.or_else(|| before.led.contains(&to.shard.0).then(QueueLevels::default))?;
+        let key = Series::Queue(id).key();
+        // A new leader counts refusals from 0.
+        let published = to.published + to.attempts.refused.saturating_sub(from.attempts.refused);
+        Some([
+            change(key, Figure::READY, from.ready, to.ready),
+            change(key, Figure::UNACKED, from.unacked, to.unacked),
+            change(key, Figure::of(Count::Publish), from.published, published),
+        ])
+    });
+    let traffic = now.traffic.changes_since(&before.traffic);
+    let traffic = traffic.flat_map(|(id, from, to)| {
+        let key = Series::Queue(id).key();
+        let counts = Figure::of_traffic()
+            .zip(from.unwrap_or_default().0)
+            .zip(to.0);
+        counts.map(move |((figure, from), to)| change(key, figure, from, to))
+    });
+    Frame::new(end, millis, levels.flatten().chain(traffic))
 }
 
 /// Lets the leader read the oldest messages that have changed. If the lane is busy or the disk has

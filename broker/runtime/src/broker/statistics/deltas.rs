@@ -34,6 +34,9 @@ struct Numbers {
     known: u64,
     #[prost(fixed64, tag = "2")]
     newest: u64,
+    /// The sender can read packed consumers. Nodes before 0.4.0 skip this field.
+    #[prost(bool, tag = "3")]
+    reads_packed: bool,
 }
 
 /// The editions that other nodes were given last, and when.
@@ -57,14 +60,18 @@ impl<T> Clone for ReportVersion<T> {
 
 impl<T: Part> ReportVersion<T> {
     pub(super) fn question(&self) -> Bytes {
-        let (known, newest) = (self.number, 0);
-        Numbers { known, newest }.encode_to_vec().into()
+        let numbers = Numbers {
+            known: self.number,
+            newest: 0,
+            reads_packed: true,
+        };
+        numbers.encode_to_vec().into()
     }
 
     /// The one that the answer to its question makes of it.
     pub(super) fn next(&self, mut answer: Bytes) -> Result<Self, String> {
         let numbers = Numbers::decode_length_delimited(&mut answer);
-        let Numbers { known, newest } = numbers.map_err(|error| error.to_string())?;
+        let Numbers { known, newest, .. } = numbers.map_err(|error| error.to_string())?;
         let part = match known {
             0 => T::decode_beyond(&T::default(), answer),
             _ if known != self.number => {
@@ -83,9 +90,9 @@ impl<T: Part> ReportVersion<T> {
 impl<T: Part> SentVersions<T> {
     /// Long work where the part is large. `None` where the question cannot be read.
     pub(super) fn answer(&self, part: &Arc<T>, question: Bytes) -> Option<Bytes> {
-        let wanted = Numbers::decode(question).ok()?.known;
+        let question = Numbers::decode(question).ok()?;
         let mut given = lock(&self.0);
-        let known = given.iter().find(|(_, it)| it.number == wanted);
+        let known = given.iter().find(|(_, it)| it.number == question.known);
         let known = known.map(|(_, it)| it.clone()).unwrap_or_default();
         let same = given.iter().position(|(_, it)| Arc::ptr_eq(&it.part, part));
         let same = same.and_then(|at| given.remove(at));
@@ -101,10 +108,14 @@ impl<T: Part> SentVersions<T> {
         let numbers = Numbers {
             known: known.number,
             newest,
+            reads_packed: true,
         };
         push(&mut out, &numbers);
         if known.number != newest {
-            part.encode_beyond(&known.part, &mut out);
+            match question.reads_packed {
+                true => part.encode_beyond(&known.part, &mut out),
+                false => part.encode_unpacked(&known.part, &mut out),
+            }
         }
         Some(out.into())
     }

@@ -87,6 +87,11 @@ impl Figure {
     pub const fn of(count: Count) -> Self {
         Self(count as u32)
     }
+
+    /// The figure of each count, in the order of [`Traffic`].
+    pub(super) fn of_traffic() -> impl Iterator<Item = Self> {
+        (0..Traffic::COUNTS as u32).map(Self)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -113,6 +118,22 @@ pub struct Frame {
 }
 
 impl Frame {
+    pub(super) fn new(
+        end: u64,
+        millis: u64,
+        all: impl Iterator<Item = (Key, Figure, i64)>,
+    ) -> Self {
+        let changes = all.map(|(Key(key), Figure(figure), by)| Change { key, figure, by });
+        let mut changes: Vec<Change> = changes.filter(|it| it.by != 0).collect();
+        changes.sort_unstable_by_key(|it| it.key);
+        changes.shrink_to_fit();
+        Self {
+            end,
+            millis,
+            changes,
+        }
+    }
+
     fn of(&self, key: Key) -> &[Change] {
         let first = self.changes.partition_point(|it| it.key < key.0);
         let rest = &self.changes[first..];
@@ -149,27 +170,16 @@ impl Pending {
     }
 
     pub(super) fn add_traffic(&mut self, key: Key, traffic: &Traffic) {
-        for (figure, by) in (0..).zip(traffic.0) {
-            self.add(key, Figure(figure), by.cast_signed());
+        for (figure, by) in Figure::of_traffic().zip(traffic.0) {
+            self.add(key, figure, by.cast_signed());
         }
     }
 
     /// Ends the period.
     pub(super) fn frame(&mut self, end: u64, millis: u64) -> Frame {
         let changed = std::mem::take(&mut self.0).into_iter();
-        let changes = changed.map(|((key, figure), by)| Change {
-            key: key.0,
-            figure: figure.0,
-            by,
-        });
-        let mut changes: Vec<Change> = changes.filter(|it| it.by != 0).collect();
-        changes.sort_unstable_by_key(|it| it.key);
-        changes.shrink_to_fit();
-        Frame {
-            end,
-            millis,
-            changes,
-        }
+        let changes = changed.map(|((key, figure), by)| (key, figure, by));
+        Frame::new(end, millis, changes)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Totals never decrease. They keep the counts of closed connections and deleted queues.
-//! - Entries exist only for objects that existed within the last minute.
+//! - After each period, there are at most twice as many entries of queues as there are queues.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::discards::Discards;
 use warren_broker_core::endpoint::counters::{
-    ChannelCounters, Count, SessionCounters, Sizes, Traffic,
+    ChannelCounters, ConsumerChange, Count, SessionCounters, Sizes, Traffic,
 };
 use warren_broker_core::ids::{QueueId, SessionId};
 use warren_broker_core::session::{ChannelInfo, SessionInfo, State};
@@ -26,6 +26,8 @@ use super::table::Table;
 
 /// Exchanges and queues of which a channel keeps counts of their own.
 const TARGETS_MAX: usize = 32;
+/// Entries that are checked for a deleted queue per period.
+const SWEEP_MIN: usize = 256;
 
 /// What a session's task hands in: when it is asked, and at its end.
 #[derive(Debug)]
@@ -62,20 +64,20 @@ pub struct Totals {
     pub discards: Discards,
 }
 
-/// Changes of the period that is under way, for each part of a node's report.
+/// Changes of the period that is under way. The changes of queues are computed from their tables.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     pub(super) summary: Pending,
-    pub(super) queues: Pending,
     pub(super) connections: Pending,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) connections: ById<SessionId, Arc<Connection>>,
-    queues: ById<QueueId, Traffic>,
-    /// The same for snapshots, until it changes.
-    queue_table: Option<Table<Traffic>>,
+    /// The messages that the node's clients got from each queue.
+    pub(super) queues: Table<Traffic>,
+    /// The page at which the search for deleted queues continues.
+    sweep_page: usize,
     pub(super) exchanges: BTreeMap<(Arc<str>, ShortString), Traffic>,
     /// Their traffic and bytes.
     pub(super) vhosts: BTreeMap<Arc<str>, VhostTotals>,
@@ -116,13 +118,13 @@ impl Ledger {
         if let Some(connection) = &mut open {
             connection.socket = socket.unwrap_or_default();
             update(connection, &info);
+            update_consumers(connection, tally.consumers);
             let opened = connection.channels.iter_mut().filter(|it| it.used_at == 0);
             opened.for_each(|channel| channel.used_at = self.now);
         }
         self.enter_tally(&info.vhost, tally.closed, None, topology);
         for (number, tally) in tally.channels {
-            let channels = open.iter_mut().flat_map(|it| &mut it.channels);
-            let channel = { channels }.find(|it| it.number == u32::from(number));
+            let channel = open.as_mut().and_then(|it| find_channel(it, number));
             let channel = channel.map(|channel| (id, channel));
             self.enter_tally(&info.vhost, *tally, channel, topology);
         }
@@ -188,10 +190,9 @@ impl Ledger {
             if queue.is_none() {
                 continue;
             }
-            let key = Series::Queue(id).key();
-            self.changes.queues.add_traffic(key, &traffic);
-            *self.queues.entry(id).or_default() += &traffic;
-            self.queue_table = None;
+            let mut sum = self.queues.get(id).unwrap_or_default();
+            sum += &traffic;
+            self.queues.insert(id, &sum);
             if let Some((_, channel)) = &mut channel {
                 add_target(channel, None, id, &traffic);
             }
@@ -210,12 +211,6 @@ impl Ledger {
         }
     }
 
-    /// What the node's clients got from each queue.
-    pub(super) fn queue_table(&mut self) -> Table<Traffic> {
-        let table = || Table::of(self.queues.iter().map(|(id, it)| (*id, *it)));
-        self.queue_table.get_or_insert_with(table).clone()
-    }
-
     /// Forgets vhosts and exchanges that are gone.
     pub(super) fn forget_names(&mut self, topology: &Topology) {
         self.vhosts.retain(|name, _| topology.vhost(name).is_some());
@@ -225,19 +220,23 @@ impl Ledger {
         });
     }
 
-    /// Forgets queues that are gone, and gives spare memory back.
+    /// Forgets some deleted queues, and frees spare memory.
     pub(super) fn forget_queues(&mut self, topology: &Topology) {
-        if self.queues.keys().any(|id| topology.queue(*id).is_none()) {
-            self.queues.retain(|id, _| topology.queue(*id).is_some());
-            self.queues.shrink_to_fit();
-            self.queue_table = None;
-        }
+        let queues: usize = topology.queue_counts().map(|it| it.1 as usize).sum();
+        let is_mostly_deleted = self.queues.len() > 2 * queues;
+        let budget = if is_mostly_deleted {
+            usize::MAX
+        } else {
+            SWEEP_MIN
+        };
+        let exists = |id| topology.queue(id).is_some();
+        self.queues.sweep(&mut self.sweep_page, budget, exists);
         self.connections.shrink_to(2 * self.connections.len());
     }
 
     /// Counts of single objects begin at 0 again.
     pub(super) fn reset(&mut self) {
-        (self.queues, self.queue_table) = Default::default();
+        self.queues = Table::default();
         self.exchanges.clear();
         self.vhosts.clear();
         self.changes = Changes::default();
@@ -307,18 +306,36 @@ fn update(connection: &mut Connection, info: &SessionInfo) {
     connection.channels = channels.collect();
 }
 
+fn find_channel(connection: &mut Connection, number: u16) -> Option<&mut Channel> {
+    let channels = &mut connection.channels;
+    let at = channels.binary_search_by_key(&u32::from(number), |it| it.number);
+    channels.get_mut(at.ok()?)
+}
+
+fn update_consumers(connection: &mut Connection, mut changes: Vec<ConsumerChange>) {
+    changes.sort_by_key(|it| it.channel);
+    for changes in changes.chunk_by_mut(|a, b| a.channel == b.channel) {
+        let Some(channel) = find_channel(connection, changes[0].channel) else {
+            continue;
+        };
+        channel.consumers.update(changes.iter_mut().map(|change| {
+            let consumer = change.current.take().map(|it| Consumer {
+                number: change.number,
+                tag: it.tag.into(),
+                queue: it.queue.0,
+                auto_ack: it.auto_ack,
+                exclusive: it.exclusive,
+                priority: it.priority,
+                prefetch: it.prefetch_count,
+                unacked: it.messages_unacknowledged,
+                timeout: it.timeout,
+            });
+            (change.number, consumer)
+        }));
+    }
+}
+
 fn channel(info: &ChannelInfo, before: Option<Channel>) -> Channel {
-    let consumers = info.consumers.iter().map(|it| Consumer {
-        number: it.number,
-        tag: it.tag.clone(),
-        queue: it.queue.0,
-        auto_ack: it.auto_ack,
-        exclusive: it.exclusive,
-        priority: it.priority,
-        prefetch: it.prefetch_count,
-        unacked: it.messages_unacknowledged,
-        timeout: it.timeout,
-    });
     Channel {
         number: u32::from(info.number),
         incarnation: info.incarnation,
@@ -330,7 +347,6 @@ fn channel(info: &ChannelInfo, before: Option<Channel>) -> Channel {
         unconfirmed: info.messages_unconfirmed,
         messages_uncommitted: info.messages_uncommitted,
         acks_uncommitted: info.acks_uncommitted as u64,
-        consumers: consumers.collect(),
         ..before.unwrap_or_default()
     }
 }

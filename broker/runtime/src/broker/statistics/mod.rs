@@ -8,9 +8,12 @@
 
 mod cache;
 mod collector;
+mod consumer_list;
 mod deltas;
+pub mod gauges;
 pub mod history;
 mod inbox;
+mod led_queues;
 mod ledger;
 pub mod logins;
 mod peers;

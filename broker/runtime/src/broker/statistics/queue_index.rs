@@ -8,6 +8,7 @@
 //! - An index reflects exactly one state of its vhost.
 //! - An update visits only the changed queues, unless a list is still reading the previous index.
 //! - The index is updated even without requests, so the first page does not have to sort all names.
+//!   A very large vhost has an index only while its queues are being listed.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hint::black_box;
@@ -29,6 +30,9 @@ const FEW: usize = 16;
 /// rows; lagging keeps deleted queues and bindings in memory.
 const LAG_EACH: Duration = Duration::from_micros(500);
 const LAG_MAX: Duration = Duration::from_secs(60);
+/// With more queues, an index is updated only on request, and is dropped if it stays unused.
+const UNREQUESTED_QUEUES_MAX: usize = 128 * 1024;
+const UNUSED_MAX: Duration = Duration::from_secs(120);
 
 /// A queue, and what can be known of it without a visit.
 #[derive(Clone)]
@@ -58,6 +62,8 @@ type Kept = Arc<Mutex<Arc<QueueIndex>>>;
 #[derive(Default)]
 pub struct QueueIndexes {
     all: Mutex<BTreeMap<Arc<str>, Kept>>,
+    /// When the index of each vhost was last requested, if that was recently.
+    requested: Mutex<BTreeMap<Arc<str>, Instant>>,
     /// The turn of [`Self::catch_up`], which may outlast a period on a busy machine.
     catching_up: tokio::sync::Mutex<()>,
 }
@@ -186,6 +192,7 @@ impl QueueIndexes {
 
     /// Long work where the vhost is large.
     pub fn of(&self, vhost: &Arc<Vhost>) -> Arc<QueueIndex> {
+        lock(&self.requested).insert(Arc::clone(vhost.name()), Instant::now());
         let kept = self.kept(vhost);
         let mut index = lock(&kept);
         if !index.is_of(vhost) {
@@ -203,9 +210,16 @@ impl QueueIndexes {
         let deleted = all.extract_if(.., |name, _| topology.vhost(name).is_none());
         let _deleted: Vec<_> = deleted.collect();
         drop(all);
+        lock(&self.requested).retain(|_, at| at.elapsed() < UNUSED_MAX);
         for vhost in topology.vhosts() {
             let kept = self.kept(vhost);
             let mut index = lock(&kept);
+            if vhost.queues().len() > UNREQUESTED_QUEUES_MAX {
+                if !lock(&self.requested).contains_key(vhost.name()) {
+                    *index = Arc::default();
+                }
+                continue;
+            }
             let age = index.vhost.as_ref().map_or(LAG_MAX, |it| it.1.elapsed());
             if !index.is_of(vhost) && is_due(index.queues.len(), age, vhost.queues().len()) {
                 Arc::make_mut(&mut index).follow(vhost);

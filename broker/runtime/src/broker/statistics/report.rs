@@ -15,6 +15,7 @@ use warren_broker_core::shard::stats::QueueLevels;
 use warren_protocol::{FieldTable, Table};
 
 use super::cache::Counted;
+pub use super::consumer_list::{Consumer, ConsumerList};
 use super::history::Frame;
 use super::table;
 
@@ -30,6 +31,11 @@ pub(super) trait Part: Counted + Send + Sync + Default + 'static {
     /// What a node needs that has `known`; one that has nothing has the default.
     fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>);
 
+    /// The same for a node before 0.4.0, which cannot read a [`ConsumerList`].
+    fn encode_unpacked(&self, known: &Self, out: &mut Vec<u8>) {
+        self.encode_beyond(known, out);
+    }
+
     fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, Unreadable>;
 }
 
@@ -37,7 +43,7 @@ pub(super) trait Part: Counted + Send + Sync + Default + 'static {
 pub(super) enum Unreadable {
     #[error(transparent)]
     Message(#[from] DecodeError),
-    #[error("a statistics row is truncated or duplicated")]
+    #[error("a statistics row is truncated")]
     Table,
 }
 
@@ -315,6 +321,9 @@ struct Head {
     /// Sessions that are closed.
     #[prost(uint64, repeated, tag = "3")]
     gone: Vec<u64>,
+    /// Each channel has a delta in `consumers`, instead of a full list in `unpacked_consumers`.
+    #[prost(bool, tag = "4")]
+    is_packed: bool,
 }
 
 pub(super) fn push(out: &mut Vec<u8>, message: &impl Message) {
@@ -346,8 +355,8 @@ impl Part for Queues {
         let (levels, traffic) = (beyond.levels, beyond.traffic);
         Ok(Self {
             led: beyond.led,
-            levels: known.levels.with(levels).ok_or(Unreadable::Table)?,
-            traffic: known.traffic.with(traffic).ok_or(Unreadable::Table)?,
+            levels: known.levels.with(&levels).ok_or(Unreadable::Table)?,
+            traffic: known.traffic.with(&traffic).ok_or(Unreadable::Table)?,
             changes: Arc::new(beyond.changes),
         })
     }
@@ -366,10 +375,14 @@ impl Counted for Connections {
     }
 }
 
-impl Part for Connections {
-    const TOPIC: &'static str = "statistics/connections";
+impl Connections {
+    fn consumers_of(&self, session: SessionId, channel: &Channel) -> Option<&ConsumerList> {
+        let channels = &self.open.get(&session)?.channels;
+        let at = channels.binary_search_by_key(&channel.number, |it| it.number);
+        at.ok().map(|at| &channels[at].consumers)
+    }
 
-    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
+    fn encode(&self, known: &Self, is_packed: bool, out: &mut Vec<u8>) {
         let open = self.open.iter();
         // The ledger leaves one where it is until it changes.
         let is_known = |id, it| known.open.get(id).is_some_and(|was| Arc::ptr_eq(was, it));
@@ -378,13 +391,41 @@ impl Part for Connections {
         let head = Head {
             changes: Frame::clone(&self.changes),
             gone: gone.map(|id| id.0).collect(),
+            is_packed,
         };
         push(out, &head);
         // One is much like another, and megabytes that grow are copied.
         let bytes_each = self.open.values().next().map_or(0, |it| it.encoded_len());
         let new = self.open.len().saturating_sub(known.open.len());
         out.reserve(new * (bytes_each + bytes_each / 8).min(CONNECTION_BYTES_USUAL_MAX));
-        other.for_each(|(_, it)| push(out, &**it));
+        for (id, connection) in other {
+            if is_packed && !known.open.contains_key(id) {
+                push(out, &**connection);
+                continue;
+            }
+            let mut connection = Connection::clone(connection);
+            for channel in &mut connection.channels {
+                if !is_packed {
+                    let consumers = std::mem::take(&mut channel.consumers);
+                    channel.unpacked_consumers = consumers.iter().collect();
+                } else if let Some(before) = known.consumers_of(*id, channel) {
+                    channel.consumers = channel.consumers.beyond(before);
+                }
+            }
+            push(out, &connection);
+        }
+    }
+}
+
+impl Part for Connections {
+    const TOPIC: &'static str = "statistics/connections";
+
+    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
+        self.encode(known, true, out);
+    }
+
+    fn encode_unpacked(&self, known: &Self, out: &mut Vec<u8>) {
+        self.encode(known, false, out);
     }
 
     fn decode_beyond(known: &Self, mut bytes: Bytes) -> Result<Self, Unreadable> {
@@ -396,8 +437,22 @@ impl Part for Connections {
         // From a slice, so that it is copied: one connection is not to keep a whole answer.
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let connection = Connection::decode_length_delimited(&mut rest)?;
-            open.insert(connection.id(), Arc::new(connection));
+            let mut connection = Connection::decode_length_delimited(&mut rest)?;
+            let id = connection.id();
+            for channel in &mut connection.channels {
+                let delta = std::mem::take(&mut channel.consumers);
+                if head.is_packed {
+                    let before = known.consumers_of(id, channel);
+                    channel.consumers = before.cloned().unwrap_or_default();
+                    channel.consumers.apply(delta);
+                } else {
+                    let all = std::mem::take(&mut channel.unpacked_consumers).into_iter();
+                    channel
+                        .consumers
+                        .update(all.map(|it| (it.number, Some(it))));
+                }
+            }
+            open.insert(id, Arc::new(connection));
         }
         open.shrink_to(2 * open.len());
         let changes = Arc::new(head.changes);
@@ -438,6 +493,7 @@ pub struct Connection {
     pub tls: Option<Box<Tls>>,
     #[prost(message, required, tag = "13")]
     pub socket: SocketCounts,
+    /// In the order of their numbers.
     #[prost(message, repeated, tag = "14")]
     pub channels: Vec<Channel>,
     /// Nodes before 0.3.0 do not send this, and skip it.
@@ -536,8 +592,11 @@ pub struct Channel {
     pub acks_uncommitted: u64,
     #[prost(message, optional, boxed, tag = "11")]
     pub traffic: Option<Box<Counters>>,
+    /// Used only on the wire, to and from nodes before 0.4.0.
     #[prost(message, repeated, tag = "12")]
-    pub consumers: Vec<Consumer>,
+    pub(super) unpacked_consumers: Vec<Consumer>,
+    #[prost(message, required, tag = "15")]
+    pub consumers: ConsumerList,
     /// Its traffic by exchange or queue, of those that it has used last.
     #[prost(message, repeated, tag = "13")]
     pub targets: Vec<Target>,
@@ -565,130 +624,5 @@ pub struct Target {
     pub traffic: Counters,
 }
 
-#[derive(Clone, PartialEq, Message)]
-pub struct Consumer {
-    /// Of its holder.
-    #[prost(uint32, tag = "1")]
-    pub number: u32,
-    #[prost(bytes = "vec", tag = "2")]
-    pub tag: Vec<u8>,
-    #[prost(uint64, tag = "3")]
-    pub queue: u64,
-    #[prost(bool, tag = "4")]
-    pub auto_ack: bool,
-    #[prost(bool, tag = "5")]
-    pub exclusive: bool,
-    #[prost(sint32, tag = "6")]
-    pub priority: i32,
-    #[prost(uint32, tag = "7")]
-    pub prefetch: u32,
-    #[prost(uint32, tag = "8")]
-    pub unacked: u32,
-    /// Its own `x-consumer-timeout`.
-    #[prost(uint32, optional, tag = "9")]
-    pub timeout: Option<u32>,
-}
-
 #[cfg(test)]
-mod tests {
-    use warren_broker_core::endpoint::counters::Count;
-    use warren_broker_core::ids::{Holder, QueueId};
-
-    use super::*;
-
-    fn beyond<T: Part>(now: &T, known: &T) -> Bytes {
-        let mut out = Vec::new();
-        now.encode_beyond(known, &mut out);
-        out.into()
-    }
-
-    #[test]
-    fn of_queues_only_the_differences_are_sent() {
-        let queues = |ids: std::ops::Range<u64>, busy| {
-            let ready = |id| 1 + u64::from(id == busy);
-            let levels = ids.clone().map(|id| QueueLevels {
-                id: QueueId(id),
-                ready: ready(id),
-                ..QueueLevels::default()
-            });
-            let traffic = ids.map(|id| (QueueId(id), Traffic::of(Count::Ack, ready(id))));
-            Queues {
-                levels: table::Table::of(levels.map(|it| (it.id, it))),
-                traffic: table::Table::of(traffic),
-                ..Queues::default()
-            }
-        };
-        let (known, now) = (queues(0..1000, 5), queues(2..1001, 6));
-        let bytes = beyond(&now, &known);
-        assert!(bytes.len() < 80, "{} bytes", bytes.len());
-        assert_eq!(Queues::decode_beyond(&known, bytes), Ok(now));
-    }
-
-    #[test]
-    fn of_connections_only_the_differences_are_sent() {
-        let connection = |session, state: &str| {
-            let connection = Connection {
-                session,
-                state: state.to_owned(),
-                ..Connection::default()
-            };
-            (connection.id(), Arc::new(connection))
-        };
-        let known = Connections {
-            open: (0..1000).map(|id| connection(id, "running")).collect(),
-            changes: Arc::default(),
-        };
-        let mut now = known.clone();
-        now.open.remove(&SessionId(3));
-        now.open
-            .extend([connection(4, "blocked"), connection(1000, "running")]);
-        let bytes = beyond(&now, &known);
-        assert!(bytes.len() < 80, "{} bytes", bytes.len());
-        assert_eq!(Connections::decode_beyond(&known, bytes), Ok(now));
-    }
-
-    #[test]
-    fn queues_come_back_from_their_bytes_and_cut_ones_are_refused() {
-        let levels = QueueLevels {
-            id: QueueId(7),
-            ready: 3,
-            bytes: 30,
-            active: Some(Holder {
-                session: SessionId(9),
-                number: 2,
-            }),
-            ..QueueLevels::default()
-        };
-        let traffic = [(QueueId(7), Traffic::of(Count::Ack, 5))];
-        let queues = Queues {
-            led: vec![1],
-            levels: table::Table::of([(levels.id, levels)].into_iter()),
-            traffic: table::Table::of(traffic.into_iter()),
-            changes: Arc::default(),
-        };
-        let nothing = Queues::default();
-        let bytes = beyond(&queues, &nothing);
-        // Other versions read this.
-        let known = b"\x26\x0a\x00\x12\x01\x01\
-                      \x1a\x0e\x0d\x07\0\0\x03\x1e\0\0\0\0\0\x01\x09\x02\
-                      \x22\x0f\x0e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x05";
-        assert_eq!(bytes, &known[..]);
-        assert_eq!(Queues::decode_beyond(&nothing, bytes.clone()), Ok(queues));
-        assert!(Queues::decode_beyond(&nothing, bytes.slice(..bytes.len() - 1)).is_err());
-    }
-
-    #[test]
-    fn counts_of_a_later_version_are_passed_over() {
-        let counters = Counters::decode(&b"\x08\x02\xf8\x01\x09"[..]);
-        assert_eq!(counters, Ok(Counters(Traffic::of(Count::Publish, 2))));
-    }
-
-    #[test]
-    fn ends_of_both_kinds_of_address_are_found_in_the_name() {
-        let connection = Connection {
-            name: "[::1]:4000 -> 127.0.0.1:5672".to_owned(),
-            ..Connection::default()
-        };
-        assert_eq!(connection.ends(), [("::1", 4000), ("127.0.0.1", 5672)]);
-    }
-}
+mod tests;

@@ -1,25 +1,28 @@
-//! A packed table of per-queue metrics, with the same format in memory and on the wire (about 30
-//! bytes per queue).
+//! A packed hash table of per-queue metrics, whose rows have the same format in memory and on the
+//! wire (about 20 bytes per queue).
 //!
-//! A table from another node needs only a row index. A map of structs would be ten times as large,
-//! and its page faults would dominate the first request.
+//! Clones share their unchanged pages. A snapshot, and the delta between two snapshots, therefore
+//! read only the pages that have changed.
 //!
 //! A row is a length byte followed by the queue id and the metrics as varints. Trailing zeros are
 //! omitted, and unknown metrics are ignored. In a delta, a row without metrics removes the queue.
 
-use std::collections::BTreeMap;
 use std::hash::BuildHasher as _;
 use std::marker::PhantomData;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use foldhash::fast::FixedState;
-use hashbrown::hash_table::{Entry, HashTable};
+use foldhash::quality::FixedState;
 use prost::encoding::{decode_varint, encode_varint};
 use warren_broker_core::endpoint::counters::Traffic;
 use warren_broker_core::ids::{Holder, QueueId, SessionId};
 use warren_broker_core::shard::stats::{Attempts, QueueLevels};
 use warren_cluster_core::ids::ShardId;
+
+/// The table is rebuilt if the average number of rows per page leaves this range.
+const PAGE_ROWS: Range<usize> = 16..128;
+const PAGE_BUCKETS: usize = 32;
 
 const FIGURES: usize = 18;
 type Figures = [u64; FIGURES];
@@ -146,64 +149,120 @@ fn write_row(out: &mut Vec<u8>, id: u64, figures: &[u64]) {
     out[start] = (out.len() - start - 1) as u8;
 }
 
-fn hash(id: u64) -> u64 {
-    FixedState::default().hash_one(id)
+#[derive(Clone, Debug)]
+struct Page {
+    /// The offset of each bucket in `rows`, and the end of the last bucket.
+    starts: [u32; PAGE_BUCKETS + 1],
+    rows: Vec<u8>,
 }
 
-/// Clones share the rows.
+impl Default for Page {
+    fn default() -> Self {
+        Self {
+            starts: [0; PAGE_BUCKETS + 1],
+            rows: Vec::new(),
+        }
+    }
+}
+
+impl Page {
+    fn bucket(&self, bucket: usize) -> &[u8] {
+        &self.rows[self.starts[bucket] as usize..self.starts[bucket + 1] as usize]
+    }
+
+    /// The bytes of the queue's row, or the empty range at which to insert it.
+    fn find(&self, bucket: usize, id: u64) -> Range<usize> {
+        let mut at = self.starts[bucket] as usize;
+        for row in Row::all(self.bucket(bucket)) {
+            if row.id == id {
+                return at..at + row.whole.len();
+            }
+            at += row.whole.len();
+        }
+        at..at
+    }
+
+    fn replace(&mut self, bucket: usize, old: Range<usize>, row: &[u8]) {
+        let (before, end) = (self.rows.len(), old.start + row.len());
+        let after = before + row.len() - old.len();
+        if after > self.rows.capacity() {
+            self.rows.reserve_exact(row.len() + before / 4);
+        }
+        if after != before {
+            self.rows.resize(before.max(after), 0);
+            self.rows.copy_within(old.end..before, end);
+            self.rows.truncate(after);
+            let (added, removed) = (row.len() as u32, old.len() as u32);
+            for start in &mut self.starts[bucket + 1..] {
+                *start = *start + added - removed;
+            }
+        }
+        self.rows[old.start..end].copy_from_slice(row);
+    }
+}
+
+/// Queues whose figures are all 0 have no row.
 #[derive(Clone, Debug, Default)]
 pub struct Table<T> {
-    rows: Bytes,
-    /// Where each row begins.
-    places: Arc<HashTable<u32>>,
+    /// Their number is 0 or a power of two.
+    pages: Arc<Vec<Arc<Page>>>,
+    len: usize,
     kind: PhantomData<T>,
 }
 
 impl<T: TableValue + Clone + Default> Table<T> {
-    /// Queues whose figures are all 0 are left out. Of one that comes twice the last row counts.
-    pub(super) fn of(queues: impl Iterator<Item = (QueueId, T)>) -> Self {
-        let mut rows = Vec::new();
-        for (id, queue) in queues {
-            let figures = queue.figures();
-            if let Some(last) = figures.iter().rposition(|it| *it != 0) {
-                write_row(&mut rows, id.0, &figures[..=last]);
-            }
-        }
-        rows.shrink_to_fit();
-        let rows = Bytes::from(rows);
-        let once_each = || {
-            let last = BTreeMap::from_iter(Row::all(&rows).map(|it| (it.id, it.whole)));
-            Self::of_rows(last.into_values().flatten().copied().collect())
-        };
-        let table = Self::of_rows(rows.clone()).or_else(once_each);
-        table.unwrap_or_default()
+    /// The page and the bucket of a queue.
+    fn locate(&self, id: u64) -> (usize, usize) {
+        let hash = FixedState::default().hash_one(id) as usize;
+        let page = (hash / PAGE_BUCKETS) & self.pages.len().saturating_sub(1);
+        (page, hash % PAGE_BUCKETS)
     }
 
-    /// `None` where a row is cut short, two are of one queue, or they are 4 GiB.
-    fn of_rows(rows: Bytes) -> Option<Self> {
-        u32::try_from(rows.len()).ok()?;
-        let mut places = HashTable::with_capacity(Row::all(&rows).count());
-        let id_at = |at: &u32| Row::first(&rows[*at as usize..]).map_or(0, |it| it.id);
-        let mut at = 0;
-        for row in Row::all(&rows) {
-            let is_it = |at: &u32| id_at(at) == row.id;
-            match places.entry(hash(row.id), is_it, |at| hash(id_at(at))) {
-                Entry::Vacant(place) => place.insert(at as u32),
-                Entry::Occupied(_) => return None,
-            };
-            at += row.whole.len();
+    pub(super) fn insert(&mut self, id: QueueId, value: &T) {
+        let figures = value.figures();
+        let Some(last) = figures.iter().rposition(|it| *it != 0) else {
+            return self.remove(id);
+        };
+        let mut row = Vec::with_capacity(u8::MAX.into());
+        write_row(&mut row, id.0, &figures[..=last]);
+        self.fit(self.len + 1);
+        self.set_row(id.0, &row);
+    }
+
+    pub(super) fn remove(&mut self, id: QueueId) {
+        self.fit(self.len);
+        self.set_row(id.0, &[]);
+    }
+
+    /// An empty `row` removes the queue. The table must have a page.
+    fn set_row(&mut self, id: u64, row: &[u8]) {
+        let (page, bucket) = self.locate(id);
+        let old = self.pages[page].find(bucket, id);
+        if self.pages[page].rows[old.clone()] != *row {
+            self.len = self.len + usize::from(old.start == old.end) - usize::from(row.is_empty());
+            Arc::make_mut(&mut Arc::make_mut(&mut self.pages)[page]).replace(bucket, old, row);
         }
-        (at == rows.len()).then(|| Self {
-            rows,
-            places: Arc::new(places),
-            kind: PhantomData,
-        })
+    }
+
+    /// Rebuilds the table if it has too few or too many pages for this number of rows.
+    fn fit(&mut self, rows: usize) {
+        let pages = self.pages.len();
+        if rows < pages * PAGE_ROWS.end && (pages == 1 || rows >= pages * PAGE_ROWS.start) {
+            return;
+        }
+        let pages = (rows / PAGE_ROWS.end + 1).next_power_of_two();
+        let old = std::mem::take(self);
+        self.pages = Arc::new((0..pages).map(|_| Arc::default()).collect());
+        old.rows().for_each(|row| self.set_row(row.id, row.whole));
     }
 
     fn row(&self, id: u64) -> Option<Row<'_>> {
-        let places = self.places.iter_hash(hash(id));
-        let mut rows = places.filter_map(|at| Row::first(&self.rows[*at as usize..]));
-        rows.find(|it| it.id == id)
+        let (page, bucket) = self.locate(id);
+        Row::all(self.pages.get(page)?.bucket(bucket)).find(|it| it.id == id)
+    }
+
+    fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+        self.pages.iter().flat_map(|page| Row::all(&page.rows))
     }
 
     pub fn get(&self, id: QueueId) -> Option<T> {
@@ -211,58 +270,98 @@ impl<T: TableValue + Clone + Default> Table<T> {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.len
     }
 
     /// In no order.
     pub fn iter(&self) -> impl Iterator<Item = (QueueId, T)> {
-        Row::all(&self.rows).map(|row| (QueueId(row.id), row.read()))
+        self.rows().map(|row| (QueueId(row.id), row.read()))
     }
 
-    fn rows_unlike(&self, known: &Self) -> impl Iterator<Item = Row<'_>> {
-        let is_known = |row: &Row<'_>| known.row(row.id).is_some_and(|it| it.whole == row.whole);
-        Row::all(&self.rows).filter(move |row| !is_known(row))
-    }
-
-    /// Those that `known` lacks or has otherwise.
-    pub(super) fn unlike(&self, known: &Self) -> impl Iterator<Item = T> {
-        self.rows_unlike(known).map(Row::read)
-    }
-
-    /// The differences that make this one of `known`.
-    pub(super) fn beyond(&self, known: &Self) -> Bytes {
-        if known.rows.is_empty() {
-            return self.rows.clone();
+    /// Removes unwanted queues, starting at page `next`, which it advances. It stops at the end of
+    /// the page in which it has kept `budget` rows, or after a full cycle.
+    pub(super) fn sweep(
+        &mut self,
+        next: &mut usize,
+        mut budget: usize,
+        keep: impl Fn(QueueId) -> bool,
+    ) {
+        for _ in 0..self.pages.len() {
+            if budget == 0 {
+                break;
+            }
+            let page = Arc::clone(&self.pages[*next % self.pages.len()]);
+            *next = next.wrapping_add(1);
+            for row in Row::all(&page.rows) {
+                match keep(QueueId(row.id)) {
+                    true => budget = budget.saturating_sub(1),
+                    false => self.set_row(row.id, &[]),
+                }
+            }
         }
+        self.fit(self.len);
+    }
+
+    /// The rows that are missing or different in `known`, each with its row there.
+    fn rows_unlike<'a>(
+        &'a self,
+        known: &'a Self,
+    ) -> impl Iterator<Item = (Row<'a>, Option<Row<'a>>)> {
+        let pages = self.pages.iter().enumerate();
+        let pairs = pages.map(move |(at, page)| (page, known.pages.get(at)));
+        let pairs = pairs.filter(|(page, other)| other.is_none_or(|it| !Arc::ptr_eq(page, it)));
+        let buckets = pairs.flat_map(|(page, other)| {
+            let differs =
+                move |at: &usize| other.is_none_or(|it| it.bucket(*at) != page.bucket(*at));
+            (0..PAGE_BUCKETS)
+                .filter(differs)
+                .map(move |at| page.bucket(at))
+        });
+        let rows = buckets
+            .flat_map(Row::all)
+            .map(move |it| (it, known.row(it.id)));
+        rows.filter(|(row, other)| other.is_none_or(|it| it.whole != row.whole))
+    }
+
+    /// The queues that are new or have changed since `known`, with their old and new values.
+    pub(super) fn changes_since<'a>(
+        &'a self,
+        known: &'a Self,
+    ) -> impl Iterator<Item = (QueueId, Option<T>, T)> {
+        let rows = self.rows_unlike(known);
+        rows.map(|(row, old)| (QueueId(row.id), old.map(Row::read), row.read()))
+    }
+
+    /// The delta that turns `known` into this table.
+    pub(super) fn beyond(&self, known: &Self) -> Bytes {
         let mut out = Vec::new();
-        if self.rows != known.rows {
-            for row in self.rows_unlike(known) {
-                out.extend_from_slice(row.whole);
-            }
-            for gone in Row::all(&known.rows).filter(|it| self.row(it.id).is_none()) {
-                write_row(&mut out, gone.id, &[]);
-            }
+        for (row, _) in self.rows_unlike(known) {
+            out.extend_from_slice(row.whole);
+        }
+        for (gone, _) in known.rows_unlike(self).filter(|(_, now)| now.is_none()) {
+            write_row(&mut out, gone.id, &[]);
         }
         out.into()
     }
 
-    /// What these differences make of it. `None` where they cannot be read.
-    pub(super) fn with(&self, differences: Bytes) -> Option<Self> {
-        if differences.is_empty() {
-            return Some(self.clone());
+    /// This table with a delta applied. `None` if a row of the delta is truncated.
+    pub(super) fn with(&self, delta: &[u8]) -> Option<Self> {
+        let (mut table, mut bytes) = (self.clone(), 0);
+        let rows = Row::all(delta).count();
+        for row in Row::all(delta) {
+            table.fit(rows.max(table.len + 1));
+            table.set_row(
+                row.id,
+                if row.figures.is_empty() {
+                    &[]
+                } else {
+                    row.whole
+                },
+            );
+            bytes += row.whole.len();
         }
-        let other = Self::of_rows(differences)?;
-        if self.rows.is_empty() {
-            return Some(other);
-        }
-        let kept = Row::all(&self.rows).filter(|it| other.row(it.id).is_none());
-        let new = Row::all(&other.rows).filter(|it| !it.figures.is_empty());
-        let mut rows = Vec::with_capacity(self.rows.len() + other.rows.len());
-        for row in kept.chain(new) {
-            rows.extend_from_slice(row.whole);
-        }
-        rows.shrink_to_fit();
-        Self::of_rows(rows.into())
+        table.fit(table.len);
+        (bytes == delta.len()).then_some(table)
     }
 }
 
@@ -273,7 +372,18 @@ impl<T: TableValue + Clone + Default> PartialEq for Table<T> {
 }
 
 #[cfg(test)]
+impl<T: TableValue + Clone + Default> Table<T> {
+    pub(super) fn of(queues: impl Iterator<Item = (QueueId, T)>) -> Self {
+        let mut table = Self::default();
+        queues.for_each(|(id, it)| table.insert(id, &it));
+        table
+    }
+}
+
+#[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use warren_broker_core::endpoint::counters::Count;
 
     use super::*;
@@ -331,7 +441,7 @@ mod tests {
         };
         for (from, to) in (0..64).flat_map(|from| (0..64).map(move |to| (from, to))) {
             let (known, mut wanted) = (acks(&counts(from)), counts(to));
-            let made = known.with(acks(&wanted).beyond(&known)).expect("is read");
+            let made = known.with(&acks(&wanted).beyond(&known)).expect("is read");
             wanted.retain(|_, count| *count > 0);
             let mut all = Vec::from_iter(made.iter().map(|(id, it)| (id.0, it[Count::Ack])));
             all.sort_unstable();
@@ -347,14 +457,46 @@ mod tests {
     fn figures_of_a_later_version_are_passed_over_and_cut_rows_refused() {
         let (empty, mut rows) = (Table::<Traffic>::default(), Vec::new());
         write_row(&mut rows, 300, &[1; Traffic::COUNTS + 2]);
-        let rows = Bytes::from(rows);
-        let table = empty.with(rows.clone()).expect("is read");
+        let table = empty.with(&rows).expect("is read");
         assert_eq!(table.get(QueueId(300)), Some(Traffic([1; Traffic::COUNTS])));
         for end in 1..rows.len() {
-            assert_eq!(empty.with(rows.slice(..end)), None);
+            assert_eq!(empty.with(&rows[..end]), None);
         }
-        for no_id_or_twice in [&b"\x00"[..], b"\x01\x80", b"\x02\x07\x01\x02\x07\x02"] {
-            assert_eq!(empty.with(Bytes::from_static(no_id_or_twice)), None);
+        for no_id in [&b"\x00"[..], b"\x01\x80"] {
+            assert_eq!(empty.with(no_id), None);
         }
+    }
+
+    #[test]
+    fn snapshots_and_deltas_stay_exact_while_the_table_grows_and_shrinks() {
+        let (mut table, mut model) = (Table::default(), BTreeMap::new());
+        let mut follower = Table::<Traffic>::default();
+        for (round, live) in (1_u64..).zip([10_u64, 3000, 2900, 40, 0, 700]) {
+            let (snapshot, before) = (table.clone(), model.clone());
+            for id in (0..live).filter(|id| id % 7 != round) {
+                let count = (id + 1) << (round * id % 40);
+                table.insert(QueueId(id), &Traffic::of(Count::Ack, count));
+                model.insert(id, count);
+            }
+            table.sweep(&mut 5, usize::MAX, |id| id.0 < live);
+            model.retain(|id, _| *id < live);
+            follower = follower.with(&table.beyond(&snapshot)).expect("is read");
+            for (table, model) in [(&table, &model), (&follower, &model), (&snapshot, &before)] {
+                let rows = table.iter().map(|(id, it)| (id.0, it[Count::Ack]));
+                assert_eq!((table.len(), &rows.collect()), (model.len(), model));
+            }
+            assert!(table.pages.len() <= 1 + model.len() / PAGE_ROWS.start);
+        }
+    }
+
+    #[test]
+    fn one_change_copies_one_page() {
+        let before = acks(&(0..10_000).map(|id| (id, 1)).collect());
+        let mut table = before.clone();
+        table.insert(QueueId(5), &Traffic::of(Count::Ack, 1));
+        table.insert(QueueId(6), &Traffic::of(Count::Ack, 2));
+        let pages = table.pages.iter().zip(before.pages.iter());
+        assert_eq!(pages.filter(|(a, b)| !Arc::ptr_eq(a, b)).count(), 1);
+        assert_eq!(table.changes_since(&before).count(), 1);
     }
 }

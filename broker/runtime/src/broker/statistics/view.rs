@@ -65,11 +65,10 @@ pub struct NodeView {
 }
 
 /// A consumer with all that it belongs to.
-#[derive(Clone, Copy)]
 pub struct ConsumerView<'a> {
     pub connection: &'a Connection,
     pub channel: &'a Channel,
-    pub consumer: &'a Consumer,
+    pub consumer: Consumer,
     pub queue: &'a Queue,
 }
 
@@ -321,11 +320,20 @@ impl View {
     }
 
     /// Wants [`ViewScope::connections`].
-    pub fn consumers(&self) -> impl Iterator<Item = ConsumerView<'_>> {
-        self.connections().flat_map(move |(_, connection)| {
-            let channels = connection.channels.iter();
-            channels.flat_map(move |channel| self.consumers_of(connection, channel))
-        })
+    pub fn consumers<'a>(&'a self, queue: &'a Queue) -> Vec<ConsumerView<'a>> {
+        let (mut found, id) = (Vec::new(), queue.id().0);
+        for (_, connection) in self.connections().filter(|it| *it.1.vhost == *queue.vhost) {
+            for channel in &connection.channels {
+                let own = channel.consumers.iter().filter(|it| it.queue == id);
+                found.extend(own.map(|consumer| ConsumerView {
+                    connection,
+                    channel,
+                    consumer,
+                    queue,
+                }));
+            }
+        }
+        found
     }
 
     pub fn consumers_of<'a>(
@@ -337,8 +345,8 @@ impl View {
             Some(ConsumerView {
                 connection,
                 channel,
-                consumer,
                 queue: self.topology.queue(QueueId(consumer.queue))?,
+                consumer,
             })
         })
     }

@@ -1,0 +1,122 @@
+//! Reports the changes of a session's holders to statistics.
+//!
+//! Invariant: a report visits only holders that were used, and at most [`HOLDERS_PER_REPORT`].
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{HolderState, HolderTable};
+use crate::endpoint::counters::{ConsumerChange, ConsumerInfo, Count, SessionCounters, Traffic};
+use crate::ids::QueueId;
+
+/// Limits a report to about a millisecond of the connection's thread.
+pub(crate) const HOLDERS_PER_REPORT: usize = 2048;
+
+/// A holder's messages since its last report, which is seconds ago.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Deliveries {
+    delivered: u32,
+    redelivered: u32,
+    acked: u32,
+}
+
+impl Deliveries {
+    #[inline]
+    pub(crate) fn add(&mut self, delivered: u32, redelivered: u32, acked: u32) {
+        self.delivered = self.delivered.wrapping_add(delivered);
+        self.redelivered = self.redelivered.wrapping_add(redelivered);
+        self.acked = self.acked.wrapping_add(acked);
+    }
+}
+
+/// Changes that wait for the next report.
+#[derive(Debug, Default)]
+pub(super) struct Unreported {
+    /// The holders that were accessed mutably since statistics last visited them, oldest first.
+    pub(super) changed: VecDeque<u32>,
+    /// By channel, queue and `auto_ack`.
+    deliveries: BTreeMap<(u16, QueueId, bool), Deliveries>,
+    /// Between reports, this has at most one entry per consumer that statistics list.
+    consumers: Vec<ConsumerChange>,
+}
+
+impl Unreported {
+    pub(super) fn add_deliveries(&mut self, holding: &mut HolderState) {
+        let more = std::mem::take(&mut holding.deliveries);
+        if more != Deliveries::default() {
+            let key = (holding.channel, holding.queue, holding.auto_ack);
+            let sum = self.deliveries.entry(key).or_default();
+            sum.add(more.delivered, more.redelivered, more.acked);
+        }
+    }
+
+    pub(super) fn add_removed(&mut self, holding: &mut HolderState) {
+        holding.is_active = false;
+        self.add(holding);
+    }
+
+    fn add(&mut self, holding: &mut HolderState) {
+        self.add_deliveries(holding);
+        let current = holding.is_active.then_some(holding.outstanding);
+        if std::mem::replace(&mut holding.reported, current) == current {
+            return;
+        }
+        self.consumers.push(ConsumerChange {
+            channel: holding.channel,
+            number: holding.number,
+            current: holding.is_active.then(|| ConsumerInfo {
+                tag: holding.tag.as_bytes().to_vec(),
+                queue: holding.queue,
+                auto_ack: holding.auto_ack,
+                exclusive: holding.exclusive,
+                priority: holding.priority,
+                timeout: holding.timeout,
+                prefetch_count: holding.prefetch,
+                messages_unacknowledged: holding.outstanding,
+            }),
+        });
+    }
+}
+
+impl HolderTable {
+    /// Reports changed consumers, and keeps their counts for [`Self::take_traffic`].
+    pub(crate) fn report(&mut self, counters: &mut SessionCounters) {
+        let Some(mut unreported) = self.unreported.take() else {
+            return;
+        };
+        for _ in 0..unreported.changed.len().min(HOLDERS_PER_REPORT) {
+            let at = unreported
+                .changed
+                .pop_front()
+                .and_then(|it| self.position(it));
+            if let Some(holding) = at.and_then(|at| self.holders[at].as_mut()) {
+                holding.is_changed = false;
+                unreported.add(holding);
+            }
+        }
+        counters.consumers = std::mem::take(&mut unreported.consumers);
+        counters.is_partial = !unreported.changed.is_empty();
+        if unreported.changed.is_empty() {
+            unreported.changed = VecDeque::new();
+        }
+        self.unreported = Some(unreported);
+    }
+
+    /// Takes the counts of the channel's reported and removed holders.
+    pub(crate) fn take_traffic(&mut self, channel: u16) -> Vec<(QueueId, Traffic)> {
+        let own = (channel, QueueId(0), false)..=(channel, QueueId(u64::MAX), true);
+        let Some(unreported) = &mut self.unreported else {
+            return Vec::new();
+        };
+        let own = unreported.deliveries.extract_if(own, |_, _| true);
+        Vec::from_iter(own.map(|((_, queue, auto_ack), it)| {
+            let count = match auto_ack {
+                true => Count::DeliverNoAck,
+                false => Count::Deliver,
+            };
+            let mut traffic = Traffic::of(count, it.delivered.into());
+            traffic[Count::Redeliver] = it.redelivered.into();
+            traffic[Count::Ack] = it.acked.into();
+            (queue, traffic)
+        }))
+    }
+}
