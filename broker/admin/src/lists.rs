@@ -110,6 +110,12 @@ pub(super) fn bindings(_: &Broker, vhost: &Vhost) -> Vec<proto::Binding> {
         arguments: arguments_text(&it.arguments),
     });
     let mut listed: Vec<_> = implied.chain(declared).collect();
-    listed.sort_by(|a, b| (&a.source, &a.destination).cmp(&(&b.source, &b.destination)));
+    listed.sort_by(|a, b| {
+        (&a.source, &a.destination, &a.routing_key).cmp(&(
+            &b.source,
+            &b.destination,
+            &b.routing_key,
+        ))
+    });
     listed
 }

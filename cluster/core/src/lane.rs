@@ -66,7 +66,7 @@ use crate::machine::{Machine, Malformed};
 use crate::peer_message::Beat;
 pub use crate::replica::Head;
 use crate::replica::Replica;
-use crate::rows::{Change, Committed, Rows, Transaction, WaitFor};
+use crate::rows::{Committed, Rows, Transaction, WaitFor};
 pub use crate::status::{CatchUp, DiskStatus, ShardHealth, ShardStatus};
 use crate::timing::FOLLOWER_IDLE_MILLIS;
 pub use admission::DiskAlarm;
@@ -236,7 +236,7 @@ pub struct Lane<M: Machine, T> {
     vacating: BTreeMap<ShardId, ReplicaRemoval>,
     /// The definitions that watchers know of from a replica that was given up, until the next one
     /// has its state.
-    rows_before: Vec<Change>,
+    rows_before: Rows,
     course: Lifecycle,
     /// Whether the end is worth checkpoints: not after one has failed since it began.
     checkpoints_at_end: bool,

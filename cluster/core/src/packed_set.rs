@@ -3,55 +3,82 @@
 //! It is a B+ tree whose nodes are sized to their contents. The fixed-size nodes of `imbl` are
 //! about half empty, which more than doubles the size of an index. Clones share unchanged nodes.
 //!
-//! The caller passes the order to each call, so an entry can be a pointer and needs no copy of its
-//! key. All calls on one set must use the same order.
+//! In a large set, the cost of an operation is its cache misses. Branches therefore hold keys by
+//! value, so neither a search nor the copy of a branch follows a pointer to an entry.
 
 use std::cmp::Ordering;
+use std::fmt::Debug;
 use std::slice;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-/// A change to a shared tree clones up to this many entries per level.
-const NODE_MAX: usize = 32;
+/// Copying a shared branch updates the reference count of each child, so branches are narrow.
+const BRANCH_MAX: usize = 16;
 /// A node grows by this many entries at a time.
 const GROWTH: usize = 4;
 
-/// A set in the order that its caller defines.
+/// An entry of a [`PackedSet`].
+pub trait Entry: Clone + Debug {
+    /// Identifies and orders entries. It should be cheap to clone and to compare.
+    type Key: Ord + Clone + Debug;
+
+    /// The maximum number of entries per leaf. A change to a shared set clones one leaf.
+    const LEAF_MAX: usize = 32;
+
+    fn key(&self) -> Self::Key;
+
+    /// Override this if a part of the key is cheaper to read than the whole.
+    #[inline]
+    fn compare(&self, key: &Self::Key) -> Ordering {
+        self.key().cmp(key)
+    }
+}
+
+impl<A: Ord + Copy + Debug, B: Ord + Copy + Debug> Entry for (A, B) {
+    type Key = Self;
+    const LEAF_MAX: usize = 64;
+
+    fn key(&self) -> Self {
+        *self
+    }
+}
+
+/// A set in the order of its entries' keys.
 #[derive(Clone, Debug)]
-pub struct PackedSet<T> {
+pub struct PackedSet<T: Entry> {
     root: Option<Node<T>>,
     len: usize,
 }
 
 /// No node is empty, and all leaves have the same depth.
 #[derive(Clone, Debug)]
-enum Node<T> {
+enum Node<T: Entry> {
     Leaf(Arc<Vec<T>>),
     Branch(Arc<Vec<Child<T>>>),
 }
 
 #[derive(Clone, Debug)]
-struct Child<T> {
-    /// A clone of the node's first entry. It is kept current, so a removed entry is freed.
-    first: T,
+struct Child<T: Entry> {
+    /// The key of the node's first entry.
+    first: T::Key,
     node: Node<T>,
 }
 
 /// Yields entries in ascending order.
 #[derive(Clone, Debug)]
-pub struct Iter<'a, T> {
+pub struct Iter<'a, T: Entry> {
     branches: SmallVec<[slice::Iter<'a, Child<T>>; 6]>,
     leaf: slice::Iter<'a, T>,
 }
 
-impl<T> Default for PackedSet<T> {
+impl<T: Entry> Default for PackedSet<T> {
     fn default() -> Self {
         Self { root: None, len: 0 }
     }
 }
 
-impl<T: Clone> PackedSet<T> {
+impl<T: Entry> PackedSet<T> {
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
@@ -62,36 +89,60 @@ impl<T: Clone> PackedSet<T> {
         self.len == 0
     }
 
-    /// The entry for which `order` returns `Equal`, as in [`slice::binary_search_by`].
     #[inline]
-    pub fn get(&self, order: impl Fn(&T) -> Ordering) -> Option<&T> {
-        let mut node = self.root.as_ref()?;
+    pub fn get(&self, key: &T::Key) -> Option<&T> {
+        let entries = self.leaf_for(key)?;
+        entries.get(entries.binary_search_by(|it| it.compare(key)).ok()?)
+    }
+
+    /// The last entry whose key is at most `key`.
+    #[inline]
+    pub fn floor(&self, key: &T::Key) -> Option<&T> {
+        let entries = self.leaf_for(key)?;
+        entries.get(floor_index(entries, key)?)
+    }
+
+    /// Like [`Self::floor`]. The caller must not change the entry's key.
+    pub fn floor_mut(&mut self, key: &T::Key) -> Option<&mut T> {
+        let mut node = self.root.as_mut()?;
         loop {
             match node {
                 Node::Leaf(entries) => {
-                    return Some(&entries[entries.binary_search_by(order).ok()?]);
+                    let index = floor_index(entries, key)?;
+                    return Some(&mut Arc::make_mut(entries)[index]);
                 }
                 Node::Branch(children) => {
-                    node = &children[child_for(children, |it| order(it).is_le())].node;
+                    let index = child_for(children, key);
+                    node = &mut Arc::make_mut(children)[index].node;
                 }
             }
         }
     }
 
-    /// The last of the leading entries for which `is_before` holds.
-    pub fn last_before(&self, is_before: impl Fn(&T) -> bool) -> Option<&T> {
+    #[inline]
+    fn leaf_for(&self, key: &T::Key) -> Option<&[T]> {
         let mut node = self.root.as_ref()?;
         loop {
             match node {
-                Node::Leaf(entries) => return entries[..entries.partition_point(is_before)].last(),
-                Node::Branch(children) => node = &children[child_for(children, &is_before)].node,
+                Node::Leaf(entries) => return Some(entries),
+                Node::Branch(children) => node = &children[child_for(children, key)].node,
             }
         }
     }
 
-    /// Skips the leading entries for which `is_before` holds.
+    /// The entries whose keys are at least `key`.
     #[inline]
-    pub fn iter_from(&self, is_before: impl Fn(&T) -> bool) -> Iter<'_, T> {
+    pub fn iter_from(&self, key: &T::Key) -> Iter<'_, T> {
+        self.seek(Some(key))
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &T> {
+        let mut entries = self.seek(None);
+        (0..self.len).map(move |_| entries.next().expect("`len` counts the entries"))
+    }
+
+    #[inline]
+    fn seek(&self, key: Option<&T::Key>) -> Iter<'_, T> {
         let mut iter = Iter {
             branches: SmallVec::new(),
             leaf: [].iter(),
@@ -100,10 +151,11 @@ impl<T: Clone> PackedSet<T> {
         while let Some(node) = next.take() {
             match node {
                 Node::Leaf(entries) => {
-                    iter.leaf = entries[entries.partition_point(&is_before)..].iter();
+                    let skipped = |key| entries.partition_point(|it| it.compare(key).is_lt());
+                    iter.leaf = entries[key.map_or(0, skipped)..].iter();
                 }
                 Node::Branch(children) => {
-                    let index = child_for(children, &is_before);
+                    let index = key.map_or(0, |key| child_for(children, key));
                     iter.branches.push(children[index + 1..].iter());
                     next = Some(&children[index].node);
                 }
@@ -112,15 +164,10 @@ impl<T: Clone> PackedSet<T> {
         iter
     }
 
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &T> {
-        let mut entries = self.iter_from(|_| false);
-        (0..self.len).map(move |_| entries.next().expect("`len` counts the entries"))
-    }
-
-    /// Returns the equal entry that `entry` has replaced.
-    pub fn insert(&mut self, entry: T, compare: impl Fn(&T, &T) -> Ordering) -> Option<T> {
+    /// Returns the entry with the same key that `entry` has replaced.
+    pub fn insert(&mut self, entry: T) -> Option<T> {
         let root = self.root.get_or_insert_with(|| Node::Leaf(Arc::default()));
-        let replaced = root.insert(entry, &compare);
+        let replaced = root.insert(&entry.key(), entry);
         if let Some(right) = root.split_if_full() {
             let children = vec![Child::new(root.clone()), Child::new(right)];
             *root = Node::Branch(Arc::new(children));
@@ -129,9 +176,8 @@ impl<T: Clone> PackedSet<T> {
         replaced
     }
 
-    /// Removes the entry that [`Self::get`] finds.
-    pub fn remove(&mut self, order: impl Fn(&T) -> Ordering) -> Option<T> {
-        let removed = self.root.as_mut()?.remove(&order)?;
+    pub fn remove(&mut self, key: &T::Key) -> Option<T> {
+        let removed = self.root.as_mut()?.remove(key)?;
         self.len -= 1;
         while let Some(Node::Branch(children)) = &self.root
             && let [only] = children.as_slice()
@@ -145,14 +191,14 @@ impl<T: Clone> PackedSet<T> {
     }
 }
 
-impl<T: Clone> Child<T> {
+impl<T: Entry> Child<T> {
     fn new(node: Node<T>) -> Self {
-        let first = node.first().clone();
+        let first = node.first();
         Self { first, node }
     }
 }
 
-impl<T: Clone> Node<T> {
+impl<T: Entry> Node<T> {
     fn len(&self) -> usize {
         match self {
             Self::Leaf(entries) => entries.len(),
@@ -160,18 +206,31 @@ impl<T: Clone> Node<T> {
         }
     }
 
-    fn first(&self) -> &T {
+    fn len_max(&self) -> usize {
         match self {
-            Self::Leaf(entries) => &entries[0],
-            Self::Branch(children) => &children[0].first,
+            Self::Leaf(_) => T::LEAF_MAX,
+            Self::Branch(_) => BRANCH_MAX,
         }
     }
 
-    fn insert(&mut self, entry: T, compare: &impl Fn(&T, &T) -> Ordering) -> Option<T> {
+    fn first(&self) -> T::Key {
+        match self {
+            Self::Leaf(entries) => entries[0].key(),
+            Self::Branch(children) => children[0].first.clone(),
+        }
+    }
+
+    fn insert(&mut self, key: &T::Key, entry: T) -> Option<T> {
         match self {
             Self::Leaf(entries) => {
+                if Arc::strong_count(entries) > 1 {
+                    // An exact copy would have to be reallocated immediately.
+                    let mut copy = Vec::with_capacity((entries.len() + 1).next_multiple_of(GROWTH));
+                    copy.extend_from_slice(entries);
+                    *entries = Arc::new(copy);
+                }
                 let entries = Arc::make_mut(entries);
-                match entries.binary_search_by(|it| compare(it, &entry)) {
+                match entries.binary_search_by(|it| it.compare(key)) {
                     Ok(index) => return Some(std::mem::replace(&mut entries[index], entry)),
                     Err(index) => insert_at(entries, index, entry),
                 }
@@ -179,12 +238,12 @@ impl<T: Clone> Node<T> {
             }
             Self::Branch(children) => {
                 let children = Arc::make_mut(children);
-                let index = child_for(children, |it| compare(it, &entry).is_le());
+                let index = child_for(children, key);
                 let child = &mut children[index];
-                if compare(&entry, &child.first).is_le() {
-                    child.first = entry.clone();
+                if index == 0 && *key < child.first {
+                    child.first = key.clone();
                 }
-                let replaced = child.node.insert(entry, compare);
+                let replaced = child.node.insert(key, entry);
                 if let Some(right) = child.node.split_if_full() {
                     insert_at(children, index + 1, Child::new(right));
                 }
@@ -194,28 +253,32 @@ impl<T: Clone> Node<T> {
     }
 
     fn split_if_full(&mut self) -> Option<Self> {
-        (self.len() > NODE_MAX).then(|| match self {
+        (self.len() > self.len_max()).then(|| match self {
             Self::Leaf(entries) => Self::Leaf(split(entries)),
             Self::Branch(children) => Self::Branch(split(children)),
         })
     }
 
     /// Can leave this node empty. Its parent then removes it.
-    fn remove(&mut self, order: &impl Fn(&T) -> Ordering) -> Option<T> {
+    fn remove(&mut self, key: &T::Key) -> Option<T> {
         match self {
             Self::Leaf(entries) => {
-                let index = entries.binary_search_by(order).ok()?;
+                let index = entries.binary_search_by(|it| it.compare(key)).ok()?;
                 Some(remove_at(Arc::make_mut(entries), index))
             }
             Self::Branch(children) => {
                 let children = Arc::make_mut(children);
-                let index = child_for(children, |it| order(it).is_le());
+                let index = child_for(children, key);
                 let child = &mut children[index];
-                let removed = child.node.remove(order)?;
+                let removed = child.node.remove(key)?;
                 if child.node.len() == 0 {
                     remove_at(children, index);
-                } else {
-                    child.first = child.node.first().clone();
+                    return Some(removed);
+                }
+                if child.first == *key {
+                    child.first = child.node.first();
+                }
+                if child.node.len() < child.node.len_max() / 2 {
                     merge_if_small(children, index.saturating_sub(1));
                 }
                 Some(removed)
@@ -224,16 +287,23 @@ impl<T: Clone> Node<T> {
     }
 }
 
-/// The last child that starts before the target, or else the first child.
 #[inline]
-fn child_for<T>(children: &[Child<T>], is_before: impl Fn(&T) -> bool) -> usize {
-    children[1..].partition_point(|child| is_before(&child.first))
+fn floor_index<T: Entry>(entries: &[T], key: &T::Key) -> Option<usize> {
+    let end = entries.partition_point(|it| it.compare(key).is_le());
+    end.checked_sub(1)
+}
+
+/// The last child that starts at or before the key, or else the first child.
+#[inline]
+fn child_for<T: Entry>(children: &[Child<T>], key: &T::Key) -> usize {
+    children[1..].partition_point(|child| child.first <= *key)
 }
 
 /// Merges the children at `left` and after it, if the result would not be split again soon.
-fn merge_if_small<T: Clone>(children: &mut Vec<Child<T>>, left: usize) {
+fn merge_if_small<T: Entry>(children: &mut Vec<Child<T>>, left: usize) {
+    let limit = children[left].node.len_max() / 2;
     let pair = children.get(left..left + 2);
-    if pair.is_none_or(|pair| pair[0].node.len() + pair[1].node.len() > NODE_MAX / 2) {
+    if pair.is_none_or(|pair| pair[0].node.len() + pair[1].node.len() > limit) {
         return;
     }
     let right = remove_at(children, left + 1);
@@ -266,7 +336,7 @@ fn split<T: Clone>(items: &mut Arc<Vec<T>>) -> Arc<Vec<T>> {
     Arc::new(right)
 }
 
-impl<'a, T> Iter<'a, T> {
+impl<'a, T: Entry> Iter<'a, T> {
     fn next_leaf(&mut self) -> Option<&'a T> {
         loop {
             match self.branches.last_mut()?.next().map(|child| &child.node) {
@@ -281,7 +351,7 @@ impl<'a, T> Iter<'a, T> {
     }
 }
 
-impl<'a, T> Iterator for Iter<'a, T> {
+impl<'a, T: Entry> Iterator for Iter<'a, T> {
     type Item = &'a T;
 
     #[inline]
@@ -297,22 +367,30 @@ mod tests {
     use super::*;
 
     /// A key, and the step that inserted it.
-    type Entry = Arc<(u64, u64)>;
+    type Item = Arc<(u64, u64)>;
 
-    fn assert_same(set: &PackedSet<Entry>, model: &BTreeMap<u64, u64>, key: u64) {
+    impl Entry for Item {
+        type Key = u64;
+
+        fn key(&self) -> u64 {
+            self.0
+        }
+    }
+
+    fn assert_same(set: &PackedSet<Item>, model: &BTreeMap<u64, u64>, key: u64) {
         let pair = |(key, step): (&u64, &u64)| (*key, *step);
         assert!(set.iter().map(|it| **it).eq(model.iter().map(pair)));
-        let from = set.iter_from(|it| it.0 < key).map(|it| **it);
+        let from = set.iter_from(&key).map(|it| **it);
         assert!(from.eq(model.range(key..).map(pair)));
-        let before = set.last_before(|it| it.0 < key).map(|it| **it);
-        assert_eq!(before, model.range(..key).next_back().map(pair));
-        let found = set.get(|it| it.0.cmp(&key)).map(|it| it.1);
+        let before = set.floor(&key).map(|it| **it);
+        assert_eq!(before, model.range(..=key).next_back().map(pair));
+        let found = set.get(&key).map(|it| it.1);
         assert_eq!(found, model.get(&key).copied());
     }
 
     #[test]
     fn it_matches_a_btree_map_while_it_grows_and_shrinks_and_clones_do_not_change() {
-        let (mut set, mut model) = (PackedSet::<Entry>::default(), BTreeMap::new());
+        let (mut set, mut model) = (PackedSet::<Item>::default(), BTreeMap::new());
         let (mut clones, mut random) = (Vec::new(), 1_u64);
         for step in 0..60_000 {
             random = random
@@ -321,10 +399,10 @@ mod tests {
             let key = (random >> 33) % 4000;
             // Phases of mostly insertions alternate with phases of only removals.
             if step / 15_000 % 2 == 0 && random >> 61 > 0 {
-                let replaced = set.insert(Arc::new((key, step)), |a, b| a.0.cmp(&b.0));
+                let replaced = set.insert(Arc::new((key, step)));
                 assert_eq!(replaced.map(|it| it.1), model.insert(key, step));
             } else {
-                let removed = set.remove(|it| it.0.cmp(&key));
+                let removed = set.remove(&key);
                 assert_eq!(removed.map(|it| it.1), model.remove(&key));
             }
             if step % 500 == 0 {
@@ -338,15 +416,15 @@ mod tests {
 
     #[test]
     fn a_removed_or_replaced_entry_is_not_kept_alive() {
-        let mut set = PackedSet::<Entry>::default();
+        let mut set = PackedSet::<Item>::default();
         for step in 0..2 {
             for key in 0..3000 {
-                let replaced = set.insert(Arc::new((key, step)), |a, b| a.0.cmp(&b.0));
+                let replaced = set.insert(Arc::new((key, step)));
                 assert_eq!(replaced.map_or(0, |it| Arc::strong_count(&it) as u64), step);
             }
         }
         for key in 0..3000 {
-            let removed = set.remove(|it| it.0.cmp(&key)).expect("it was inserted");
+            let removed = set.remove(&key).expect("it was inserted");
             assert_eq!(Arc::strong_count(&removed), 1);
         }
         assert!(set.is_empty() && set.root.is_none());

@@ -8,7 +8,9 @@
 //! - A row's version is the version of its latest write.
 
 pub(crate) mod codec;
+pub(crate) mod diff;
 mod machine;
+mod page;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
@@ -147,6 +149,13 @@ pub struct Change {
     /// `None` when the row was deleted.
     pub value: Option<Bytes>,
     pub version: Version,
+}
+
+impl Change {
+    /// The bytes of the key and the value.
+    pub(crate) fn size(&self) -> usize {
+        self.row.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
 }
 
 /// A row's present value.

@@ -504,7 +504,7 @@ impl File<'_> {
                 && (self.internal || !touches_internal(vhost, binding))
         };
         let mut bindings: Vec<_> = vhost.bindings().filter(written).collect();
-        // The bindings come in long sorted runs, which only the stable sort merges.
+        // Bindings often come in long sorted runs, which only the stable sort merges.
         bindings.sort_by(|a, b| in_order(a, b));
         for binding in bindings {
             self.item(|file| {

@@ -57,6 +57,9 @@ pub(super) fn apply<D: Driver>(
         if let Some(before) = before {
             announce(driver, &before, &next, (store, changes), follow_ups);
         }
+        if is_first && restored.is_some() && store == Store::Replicated {
+            continue;
+        }
         let inputs = reconcile::reconcile(&next, store, changes).into_iter();
         follow_ups.extend(inputs.map(|(shard, input)| Input::Machine { shard, input }));
     }

@@ -13,13 +13,20 @@ use crate::names::Name;
 /// A binding. All fields except the store and the version are its identity.
 #[derive(Debug)]
 pub struct Binding {
+    pub(super) shared: Arc<SharedFields>,
+    pub version: Version,
+    pub destination: Name,
+    pub routing_key: Name,
+}
+
+/// The fields that consecutive bindings of an exchange mostly have in common.
+#[derive(Debug)]
+pub struct SharedFields {
     pub(super) vhost: Arc<str>,
     pub store: Store,
-    pub version: Version,
     pub source: Name,
-    pub destination: Name,
+    pub(super) source_hash: u64,
     pub destination_kind: DestinationKind,
-    pub routing_key: Name,
     /// In canonical order.
     pub arguments: BindingArguments,
 }
@@ -43,6 +50,14 @@ impl Deref for BindingArguments {
     }
 }
 
+impl Deref for Binding {
+    type Target = SharedFields;
+
+    fn deref(&self) -> &SharedFields {
+        &self.shared
+    }
+}
+
 impl Binding {
     #[must_use]
     pub fn row_key(&self) -> RowKey {
@@ -57,10 +72,5 @@ impl Binding {
             routing_key: &self.routing_key,
             arguments: self.arguments.0.as_ref().map_or(&[], |it| &it.1),
         }
-    }
-
-    /// Sorts bindings by their source, and then by their creation.
-    pub(super) fn source_order(&self) -> (&[u8], Store, Version) {
-        (&self.source, self.store, self.version)
     }
 }

@@ -13,13 +13,14 @@ use imbl::OrdSet;
 use warren_cluster_core::packed_set::PackedSet;
 use warren_cluster_core::rows::{Change, RowKey, Version};
 
-use super::effective_options;
+use super::binding_index::BindingIndex;
+use super::entries::{Hashed, RowId, Stored};
 use super::table::{Table, Target};
-use super::vhost::name_order;
 use super::{
     ApplyError, Binding, BindingArguments, Exchange, Grants, Indexes, Map, Permission, Queue, Seed,
-    TopicPermission, Topology, User, Vhost,
+    SharedFields, TopicPermission, Topology, User, Vhost,
 };
+use super::{apply_order, effective_options};
 use crate::definitions::links::Component;
 use crate::definitions::{
     BindingFields, BindingKey, ConnectionRow, DestinationKind, ExchangeKey, ExchangeRow,
@@ -46,7 +47,7 @@ impl Topology {
     pub fn apply(&mut self, store: Store, changes: &[Change]) -> Result<(), ApplyError> {
         self.serial += 1;
         let mut result = Ok(());
-        for change in changes {
+        apply_order::for_each(changes, |change| {
             let step = Step {
                 store,
                 serial: self.serial,
@@ -55,13 +56,15 @@ impl Topology {
             };
             let applied = self.apply_row(&step);
             let tracked = self.indexes.unreadable.track(store, change, applied);
-            result = result.and(tracked);
+            if result.is_ok() {
+                result = tracked;
+            }
             let version = match store {
                 Store::Replicated => &mut self.replicated,
                 Store::Local => &mut self.local,
             };
             *version = change.version.max(*version);
-        }
+        });
         result
     }
 
@@ -111,7 +114,7 @@ impl Topology {
                 let present = step.value(BindingKey::check_value)?.is_some();
                 let (vhost, fields) = BindingFields::decode(&step.change.row.key)?;
                 self.in_vhost(vhost, step, |vhost, indexes| {
-                    vhost.delete_binding(step, indexes);
+                    vhost.delete_binding(&fields, step, indexes);
                     if present {
                         let arguments = BindingArguments::new(key.arguments, fields.arguments);
                         vhost.put_binding(fields, arguments, step, indexes);
@@ -178,7 +181,7 @@ impl Topology {
             let is_on = row.is_some();
             self.in_vhost(key.vhost, step, |vhost, _| {
                 vhost.is_traced = is_on;
-                vhost.count_refusing(None, None);
+                vhost.track_refusing(None, None);
             });
             self.traces = self.vhosts.values().any(|vhost| vhost.is_traced);
         } else if key == ParameterKey::protection(key.vhost) {
@@ -398,13 +401,12 @@ impl Vhost {
             serial: step.serial,
             exchanges,
             queues: PackedSet::default(),
-            by_destination: PackedSet::default(),
-            by_source: PackedSet::default(),
+            bindings: BindingIndex::new(step.seed),
             unbound: OrdSet::new(),
             policies: Arc::default(),
             link_parameters: Default::default(),
             limits: None,
-            refusing: 0,
+            refusing: PackedSet::default(),
             may_refuse: false,
             is_traced: false,
             is_protected: false,
@@ -415,7 +417,7 @@ impl Vhost {
     fn put_policy(&mut self, key: PolicyKey<'_>, row: Option<PolicyRow>, step: &Step<'_>) {
         let policies = Arc::make_mut(&mut self.policies);
         policies.put(key.kind, key.name, row, step.change.version);
-        self.count_refusing(None, None);
+        self.track_refusing(None, None);
         let exchanges = self.exchanges.values();
         let changed = exchanges.filter_map(|exchange| {
             let by_policy = self.alternate_by_policy(&exchange.name);
@@ -501,7 +503,8 @@ impl Vhost {
             .cloned()
             .collect();
         for binding in incoming {
-            self.unlink(&binding, serial, indexes);
+            self.unlink(&binding, serial);
+            indexes.dangle_binding(&binding);
         }
         let outgoing: Vec<_> = self.bindings_of_source(name).cloned().collect();
         self.exchanges.remove(name);
@@ -537,13 +540,17 @@ impl Vhost {
         let moved = known
             .as_ref()
             .is_none_or(|known| known.destination() != queue.destination());
-        if let Some(known) = known.filter(|_| moved) {
-            self.remove_queue(&known, step.serial, indexes);
-        }
         let hash = self.seed.hash_one(name);
-        let compare = |a: &_, b: &(u64, Arc<Queue>)| name_order(a, b.0, &b.1.name);
-        let before = self.queues.insert((hash, Arc::clone(&queue)), compare);
-        self.count_refusing(before.as_ref().map(|it| &*it.1), Some(&queue));
+        let before = match known {
+            Some(known) if moved => {
+                self.remove_queue(&known, step.serial, indexes);
+                None
+            }
+            Some(known) => self.queues.remove(&(hash, known.row_id())),
+            None => None,
+        };
+        self.queues.insert(Hashed(hash, Arc::clone(&queue)));
+        self.track_refusing(before.as_ref().map(|it| &*it.1), Some(&queue));
         indexes.add_queue(&queue);
         if moved {
             let waiting: Vec<_> = self
@@ -569,24 +576,26 @@ impl Vhost {
             .cloned()
             .collect();
         for binding in incoming {
-            self.unlink(&binding, serial, indexes);
+            self.unlink(&binding, serial);
+            indexes.dangle_binding(&binding);
         }
         let hash = self.seed.hash_one(&*queue.name);
-        let gone = self.queues.remove(|it| name_order(it, hash, &queue.name));
-        self.count_refusing(gone.as_ref().map(|it| &*it.1), None);
+        let gone = self.queues.remove(&(hash, queue.row_id()));
+        self.track_refusing(gone.as_ref().map(|it| &*it.1), None);
         indexes.remove_queue(queue);
     }
 
     /// A queue has gone or come, or something else has changed that publishers go by.
-    fn count_refusing(&mut self, gone: Option<&Queue>, come: Option<&Queue>) {
-        let refuses = |queue: &Queue| {
-            let overflow = queue.row.arguments.get("x-overflow");
-            usize::from(effective_options::refuses(overflow))
-        };
-        self.refusing += come.map_or(0, refuses);
-        self.refusing -= gone.map_or(0, refuses);
+    fn track_refusing(&mut self, gone: Option<&Queue>, come: Option<&Queue>) {
+        let refuses = |it: &&Queue| effective_options::refuses(it.row.arguments.get("x-overflow"));
+        if let Some(queue) = gone.filter(refuses) {
+            self.refusing.remove(&(queue.row.shard, queue.id()));
+        }
+        if let Some(queue) = come.filter(refuses) {
+            self.refusing.insert((queue.row.shard, queue.id()));
+        }
         let by_policy = self.policies.concern_publishers;
-        self.may_refuse = self.refusing > 0 || by_policy || self.is_traced;
+        self.may_refuse = !self.refusing.is_empty() || by_policy || self.is_traced;
     }
 
     fn put_binding(
@@ -596,51 +605,55 @@ impl Vhost {
         step: &Step<'_>,
         indexes: &mut Indexes,
     ) {
-        let source = self.exchanges.get(key.source);
-        let destination = match key.destination_kind {
-            DestinationKind::Queue => self.queue(key.destination).map(|queue| &queue.name),
-            DestinationKind::Exchange => self.exchanges.get(key.destination).map(|it| &it.name),
-        };
+        let end = self.end(key.destination_kind, key.destination);
+        let (destination, target) = end.unzip();
         let destination = destination.map_or_else(|| Name::new(key.destination), Name::clone);
-        // Queues are mostly bound by their own name.
-        let routing_key = if *destination == *key.routing_key {
-            destination.clone()
-        } else {
-            Name::new(key.routing_key)
+        let id = RowId::new(step.store, step.change.version);
+        let previous = self.bindings.previous(key.source, id);
+        // Queues are mostly bound by their own name, or all with the same key.
+        let known_keys = [Some(&destination), previous.map(|it| &it.routing_key)];
+        let routing_key = known_keys
+            .into_iter()
+            .flatten()
+            .find(|it| it.as_bytes() == key.routing_key);
+        let is_similar = |it: &&Binding| {
+            (it.store, it.destination_kind, it.fields().arguments)
+                == (step.store, key.destination_kind, key.arguments)
         };
+        let shared = previous.filter(is_similar).map(|it| Arc::clone(&it.shared));
+        let shared = shared.unwrap_or_else(|| {
+            let source = self.exchanges.get(key.source);
+            Arc::new(SharedFields {
+                vhost: Arc::clone(&self.name),
+                store: step.store,
+                source: source.map_or_else(|| Name::new(key.source), |it| it.name.clone()),
+                source_hash: self.bindings.source_hash(key.source),
+                destination_kind: key.destination_kind,
+                arguments,
+            })
+        });
         let binding = Arc::new(Binding {
-            vhost: Arc::clone(&self.name),
-            store: step.store,
+            shared,
             version: step.change.version,
-            source: source.map_or_else(|| Name::new(key.source), |source| source.name.clone()),
+            routing_key: routing_key.map_or_else(|| Name::new(key.routing_key), Name::clone),
             destination,
-            destination_kind: key.destination_kind,
-            routing_key,
-            arguments,
         });
         self.unbound.remove(&binding.source);
-        self.by_destination
-            .insert(Arc::clone(&binding), |a, b| a.fields().order(&b.fields()));
-        self.by_source.insert(Arc::clone(&binding), |a, b| {
-            a.source_order().cmp(&b.source_order())
-        });
-        self.link(&binding, step.serial, indexes);
+        self.bindings.insert(&binding);
+        self.link_to(target, &binding, step.serial, indexes);
     }
 
-    fn delete_binding(&mut self, step: &Step<'_>, indexes: &mut Indexes) {
-        let Some(binding) = self.binding(&step.change.row).cloned() else {
+    fn delete_binding(&mut self, key: &BindingFields<'_>, step: &Step<'_>, indexes: &mut Indexes) {
+        let Some(binding) = self.bindings.get(key).cloned() else {
             return;
         };
         // The other store's row of the same identity stays, unless this one takes its place.
         if binding.store != step.store && step.change.value.is_none() {
             return;
         }
-        self.unlink(&binding, step.serial, indexes);
+        self.unlink(&binding, step.serial);
         indexes.settle(&step.change.row, binding.store);
-        self.by_source
-            .remove(|it| it.source_order().cmp(&binding.source_order()));
-        self.by_destination
-            .remove(|it| it.fields().order(&binding.fields()));
+        self.bindings.remove(&binding);
         let source = self.exchanges.get(&binding.source);
         let goes = source.is_some_and(|source| source.row.auto_delete);
         if goes && self.bindings_of_source(&binding.source).next().is_none() {
@@ -650,21 +663,35 @@ impl Vhost {
 
     /// Where the binding leads, if that exists.
     fn target(&self, binding: &Binding) -> Option<Target> {
-        match binding.destination_kind {
+        Some(self.end(binding.destination_kind, &binding.destination)?.1)
+    }
+
+    /// The shared name and the target of a queue or exchange.
+    fn end(&self, kind: DestinationKind, name: &[u8]) -> Option<(&Name, Target)> {
+        match kind {
             DestinationKind::Queue => {
-                let queue = self.queue(&binding.destination)?;
-                Some(Target::Queue(queue.destination()))
+                let queue = self.queue(name)?;
+                Some((&queue.name, Target::Queue(queue.destination())))
             }
             DestinationKind::Exchange => {
-                let exchange = self.exchanges.get(&binding.destination)?;
-                Some(Target::Exchange(exchange.name.clone()))
+                let name = &self.exchanges.get(name)?.name;
+                Some((name, Target::Exchange(name.clone())))
             }
         }
     }
 
     /// Puts the binding into its source's table, or among the dangling while an end is missing.
     fn link(&mut self, binding: &Arc<Binding>, serial: u64, indexes: &mut Indexes) {
-        let target = self.target(binding);
+        self.link_to(self.target(binding), binding, serial, indexes);
+    }
+
+    fn link_to(
+        &mut self,
+        target: Option<Target>,
+        binding: &Arc<Binding>,
+        serial: u64,
+        indexes: &mut Indexes,
+    ) {
         match (target, self.exchanges.get_mut(&binding.source)) {
             (Some(target), Some(source)) => {
                 let source = Arc::make_mut(source);
@@ -679,13 +706,12 @@ impl Vhost {
     }
 
     /// Takes the binding out of its source's table, while both ends are still there.
-    fn unlink(&mut self, binding: &Binding, serial: u64, indexes: &mut Indexes) {
+    fn unlink(&mut self, binding: &Binding, serial: u64) {
         let target = self.target(binding);
         if let (Some(target), Some(source)) = (target, self.exchanges.get_mut(&binding.source)) {
             let source = Arc::make_mut(source);
             source.generation = serial;
             source.table.remove(binding, target);
-            indexes.dangle_binding(binding);
         }
     }
 }

@@ -1,12 +1,13 @@
 //! The table of a direct exchange: its bindings, sorted by the hash of their routing key.
+//! A topic exchange uses the same table, with one word of each pattern as the key.
 
 use std::cmp::Ordering;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use warren_cluster_core::packed_set::PackedSet;
+use warren_cluster_core::packed_set::{self, PackedSet};
 
-use super::table::Target;
+use super::table::{Link, Target};
 use super::{Binding, Seed};
 
 #[derive(Clone)]
@@ -15,7 +16,7 @@ pub(super) struct DirectTable {
     entries: PackedSet<Entry>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 struct Entry {
     hash: u64,
     target: Target,
@@ -23,10 +24,26 @@ struct Entry {
 }
 
 impl Entry {
-    fn order(&self, hash: u64, target: &Target, binding: &Binding) -> Ordering {
-        let by_target = (self.hash, &self.target).cmp(&(hash, target));
-        let id = |it: &Binding| (it.store, it.version);
-        by_target.then_with(|| id(&self.binding).cmp(&id(binding)))
+    fn link(&self) -> Link {
+        Link::new(&self.binding, self.target.clone())
+    }
+}
+
+impl packed_set::Entry for Entry {
+    /// A key without a link sorts before all entries with its hash.
+    type Key = (u64, Option<Link>);
+
+    fn key(&self) -> Self::Key {
+        (self.hash, Some(self.link()))
+    }
+
+    #[inline]
+    fn compare(&self, (hash, link): &Self::Key) -> Ordering {
+        let by_link = || {
+            link.as_ref()
+                .map_or(Ordering::Greater, |it| self.link().cmp(it))
+        };
+        self.hash.cmp(hash).then_with(by_link)
     }
 }
 
@@ -36,29 +53,43 @@ impl DirectTable {
         Self { seed, entries }
     }
 
-    pub(super) fn insert(&mut self, binding: &Arc<Binding>, target: Target) {
-        let entry = Entry {
-            hash: self.seed.hash_one(&*binding.routing_key),
-            target,
-            binding: Arc::clone(binding),
-        };
-        let compare = |a: &Entry, b: &Entry| a.order(b.hash, &b.target, &b.binding);
-        self.entries.insert(entry, compare);
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
     }
 
-    pub(super) fn remove(&mut self, binding: &Binding, target: &Target) {
-        let hash = self.seed.hash_one(&*binding.routing_key);
-        self.entries.remove(|it| it.order(hash, target, binding));
+    pub(super) fn insert(&mut self, key: &[u8], binding: &Arc<Binding>, target: Target) {
+        self.entries.insert(Entry {
+            hash: self.seed.hash_one(key),
+            target,
+            binding: Arc::clone(binding),
+        });
+    }
+
+    /// Returns whether the table had the link.
+    pub(super) fn remove(&mut self, key: &[u8], link: &Link) -> bool {
+        let key = (self.seed.hash_one(key), Some(link.clone()));
+        self.entries.remove(&key).is_some()
+    }
+
+    /// The routing key and target of each binding whose key has the same hash as `key`.
+    #[inline]
+    pub(super) fn candidates<'a>(
+        &'a self,
+        key: &[u8],
+    ) -> impl Iterator<Item = (&'a [u8], &'a Target)> + use<'a> {
+        let hash = self.seed.hash_one(key);
+        let entries = self.entries.iter_from(&(hash, None));
+        entries
+            .take_while(move |it| it.hash == hash)
+            .map(|it| (&*it.binding.routing_key, &it.target))
     }
 
     /// Shows the target of each binding that has this key.
     #[inline]
     pub(super) fn for_each<'a>(&'a self, key: &[u8], mut show: impl FnMut(&'a Target)) {
-        let hash = self.seed.hash_one(key);
-        let entries = self.entries.iter_from(|it| it.hash < hash);
-        for entry in entries.take_while(|it| it.hash == hash) {
-            if *entry.binding.routing_key == *key {
-                show(&entry.target);
+        for (routing_key, target) in self.candidates(key) {
+            if routing_key == key {
+                show(target);
             }
         }
     }

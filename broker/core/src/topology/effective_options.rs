@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use warren_protocol::table::{FieldTable, FieldValue, Table};
 
 use super::policies::Policy;
-use super::{Queue, Topology, Vhost};
+use super::{Destination, Queue, Topology, Vhost};
 use crate::definitions::{
     DeadLetterTarget, Deduplication, DelayedRetry, OPTIONS_SINCE, Overflow, OwnQueue, PolicyKind,
     PolicyRow, QueueKind, QueueOptions, Retention,
@@ -177,6 +177,14 @@ impl Vhost {
     #[inline]
     pub fn may_refuse(&self) -> bool {
         self.may_refuse
+    }
+
+    /// Whether the queue can refuse, slow or hold a publish. This is much cheaper than
+    /// [`Self::intake`], because it does not read the queue.
+    #[must_use]
+    #[inline]
+    pub fn queue_may_refuse(&self, to: Destination) -> bool {
+        self.policies.concern_publishers || self.refusing.get(&(to.shard, to.queue)).is_some()
     }
 
     /// What becomes of a message with these headers that is published to the queue.

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use warren_cluster_core::rows::{RowKey, Version};
 
 use super::build::Step;
-use super::{Binding, Dangling, Destination, Indexes, Queue, Vhost};
+use super::entries::{ById, ByShard};
+use super::{Binding, Dangling, Indexes, Queue, Vhost};
 use crate::definitions::{
     ExchangeKey, PolicyKey, QueueKind, QueueRow, RowError, Store, Tombstone, kind,
 };
+use crate::ids::QueueId;
 
 /// A row includes its shard, so this covers 64 sets of arguments in the default 64 shards.
 const SHARED_ROWS_MAX: usize = 4096;
@@ -21,6 +23,14 @@ impl Indexes {
             return Ok(Arc::clone(row));
         }
         let row = Arc::new(QueueRow::decode(value)?);
+        // The row of an exclusive queue names its owner, so only that owner's queues can share it.
+        if let Some(owner) = &row.owner
+            && let Some((_, id)) = self.owned.floor(&(owner.session, QueueId(u64::MAX)))
+            && let Some(ById(_, previous)) = self.queues.get(id)
+            && previous.row == row
+        {
+            return Ok(Arc::clone(&previous.row));
+        }
         let is_unique = row.is_exclusive() || row.created.is_some();
         if !is_unique && value.len() <= SHARED_ROW_BYTES_MAX {
             if self.queue_rows.len() >= SHARED_ROWS_MAX {
@@ -35,17 +45,13 @@ impl Indexes {
         if queue.row.kind == QueueKind::Stream {
             self.streams.insert(queue.id());
         }
-        self.queues
-            .insert((queue.id(), Arc::clone(queue)), |a, b| a.0.cmp(&b.0));
-        let replaced = self.queues_by_shard.insert(Arc::clone(queue), |a, b| {
-            a.destination().cmp(&b.destination())
-        });
+        self.queues.insert(ById(queue.id(), Arc::clone(queue)));
+        let replaced = self.queues_by_shard.insert(ByShard(Arc::clone(queue)));
         if replaced.is_none() {
             *self.queue_counts.entry(queue.row.shard).or_insert(0) += 1;
         }
         if let Some(home) = queue.row.lives_with() {
-            self.queues_by_node
-                .insert((home.node, queue.id()), Ord::cmp);
+            self.queues_by_node.insert((home.node, queue.id()));
         }
         if let Some(owner) = &queue.row.owner {
             self.owned.insert((owner.session, queue.id()));
@@ -57,10 +63,9 @@ impl Indexes {
             self.streams.remove(&queue.id());
         }
         let id = queue.id();
-        self.queues.remove(|it| it.0.cmp(&id));
+        self.queues.remove(&id);
         let shard = queue.row.shard;
-        let order = |it: &Arc<Queue>| it.destination().cmp(&Destination { shard, queue: id });
-        if self.queues_by_shard.remove(order).is_some() {
+        if self.queues_by_shard.remove(&queue.destination()).is_some() {
             match self.queue_counts.get_mut(&shard) {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => {
@@ -69,7 +74,7 @@ impl Indexes {
             }
         }
         if let Some(home) = queue.row.lives_with() {
-            self.queues_by_node.remove(|it| it.cmp(&(home.node, id)));
+            self.queues_by_node.remove(&(home.node, id));
         }
         if let Some(owner) = &queue.row.owner {
             self.owned.remove(&(owner.session, queue.id()));

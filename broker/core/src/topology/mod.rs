@@ -32,12 +32,15 @@ use crate::definitions::{
 use crate::ids::{QueueId, SessionId};
 use crate::names::Name;
 
+mod apply_order;
 mod binding;
+mod binding_index;
 mod build;
 mod connection_counts;
 mod direct;
 mod disabled_patterns;
 mod effective_options;
+mod entries;
 pub mod hash_and_random;
 pub mod headers;
 mod indexes;
@@ -53,10 +56,12 @@ mod unreadable;
 mod vhost;
 mod web_sessions;
 
-pub use binding::{Binding, BindingArguments};
+pub use binding::{Binding, BindingArguments, SharedFields};
+use binding_index::BindingIndex;
 pub use connection_counts::Open;
 use connection_counts::Usage;
 pub use effective_options::{PublishRules, explain};
+use entries::{ById, ByShard, Hashed};
 pub use link_parameters::{LinkParameter, LinkParameters};
 pub use password_cache::PasswordCache;
 pub use policies::{Policies, Policy};
@@ -118,15 +123,14 @@ struct Dangling {
 /// What is found without a vhost's name.
 #[derive(Clone)]
 struct Indexes {
-    queues: PackedSet<(QueueId, Arc<Queue>)>,
-    /// Ordered by [`Queue::destination`].
-    queues_by_shard: PackedSet<Arc<Queue>>,
+    queues: PackedSet<ById>,
+    queues_by_shard: PackedSet<ByShard>,
     queue_counts: OrdMap<ShardId, u32>,
     /// Queues that end with an incarnation of the node.
     queues_by_node: PackedSet<(NodeId, QueueId)>,
     /// Recently decoded rows of queues, by their bytes. Most queues have one of a few rows.
     queue_rows: OrdMap<Box<[u8]>, Arc<QueueRow>>,
-    owned: OrdSet<(SessionId, QueueId)>,
+    owned: PackedSet<(SessionId, QueueId)>,
     streams: OrdSet<QueueId>,
     tombstones: OrdMap<QueueId, Tombstone>,
     dangling: OrdMap<RowKey, Dangling>,
@@ -148,11 +152,9 @@ pub struct Vhost {
     /// The topology's serial at the last change of anything in the vhost.
     serial: u64,
     exchanges: Map<Name, Arc<Exchange>>,
-    /// In the order of the hashes of their names, which are compared without following a pointer.
-    queues: PackedSet<(u64, Arc<Queue>)>,
-    /// In the order of their row keys.
-    by_destination: PackedSet<Arc<Binding>>,
-    by_source: PackedSet<Arc<Binding>>,
+    /// By the hashes of their names.
+    queues: PackedSet<Hashed<Queue>>,
+    bindings: BindingIndex,
     /// Auto-delete exchanges that have lost their last binding.
     unbound: OrdSet<Name>,
     policies: Arc<Policies>,
@@ -160,7 +162,7 @@ pub struct Vhost {
     /// With the version of their row.
     limits: Option<(Version, VhostLimits)>,
     /// Queues whose own arguments say that they refuse.
-    refusing: usize,
+    refusing: PackedSet<(ShardId, QueueId)>,
     /// See [`Vhost::may_refuse`].
     may_refuse: bool,
     /// Copies of its messages go to `amq.rabbitmq.trace`.
@@ -265,7 +267,7 @@ impl Topology {
                 queue_counts: OrdMap::new(),
                 queues_by_node: PackedSet::default(),
                 queue_rows: OrdMap::new(),
-                owned: OrdSet::new(),
+                owned: PackedSet::default(),
                 streams: OrdSet::new(),
                 tombstones: OrdMap::new(),
                 dangling: OrdMap::new(),
@@ -487,14 +489,12 @@ impl Topology {
     /// The queue of that id, while it exists.
     #[must_use]
     pub fn queue(&self, id: QueueId) -> Option<&Arc<Queue>> {
-        let found = self.indexes.queues.get(|it| it.0.cmp(&id));
-        found.map(|(_, queue)| queue)
+        self.indexes.queues.get(&id).map(|it| &it.1)
     }
 
     /// The queues of all vhosts whose ids are this one or greater, ascending.
     pub fn queues_from(&self, first: QueueId) -> impl Iterator<Item = &Arc<Queue>> {
-        let queues = self.indexes.queues.iter_from(|it| it.0 < first);
-        queues.map(|(_, queue)| queue)
+        self.indexes.queues.iter_from(&first).map(|it| &it.1)
     }
 
     /// The queues of a shard whose ids are `first` or greater, ascending.
@@ -504,13 +504,11 @@ impl Topology {
         first: QueueId,
     ) -> impl Iterator<Item = &Arc<Queue>> {
         let index = &self.indexes.queues_by_shard;
-        let queues = index.iter_from(|it| {
-            it.destination()
-                < Destination {
-                    shard,
-                    queue: first,
-                }
-        });
+        let start = Destination {
+            shard,
+            queue: first,
+        };
+        let queues = index.iter_from(&start).map(|it| &it.0);
         queues.take_while(move |it| it.row.shard == shard)
     }
 
@@ -522,30 +520,38 @@ impl Topology {
 
     /// The queues that end with some incarnation of the node, ascending by id.
     pub fn queues_living_with(&self, node: NodeId) -> impl Iterator<Item = &Arc<Queue>> {
-        let ids = self.indexes.queues_by_node.iter_from(|it| it.0 < node);
+        let ids = self.indexes.queues_by_node.iter_from(&(node, QueueId(0)));
         let ids = ids.take_while(move |it| it.0 == node);
         ids.filter_map(|it| self.queue(it.1))
     }
 
     /// Every queue of every vhost, in no order.
     pub fn queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
-        self.indexes.queues.iter().map(|(_, queue)| queue)
+        self.indexes.queues.iter().map(|it| &it.1)
     }
 
     /// The exclusive queues of a connection, in the order of their making.
     pub fn queues_owned_by(&self, session: SessionId) -> impl Iterator<Item = &Arc<Queue>> {
-        let ids = (session, QueueId(0))..=(session, QueueId(u64::MAX));
-        let owned = self.indexes.owned.range(ids);
+        self.queues_owned_from(session, QueueId(0))
+    }
+
+    /// The exclusive queues of a connection whose ids are `first` or greater, ascending.
+    pub fn queues_owned_from(
+        &self,
+        session: SessionId,
+        first: QueueId,
+    ) -> impl Iterator<Item = &Arc<Queue>> {
+        let owned = self.indexes.owned.iter_from(&(session, first));
+        let owned = owned.take_while(move |it| it.0 == session);
         owned.filter_map(|(_, id)| self.queue(*id))
     }
 
     /// Sessions of a node that have exclusive queues.
     pub fn owners(&self, node: NodeId) -> impl Iterator<Item = SessionId> {
         let (first, last) = SessionId::all_of(node);
-        let ids = (first, QueueId(0))..=(last, QueueId(u64::MAX));
-        let mut before = None;
-        let owners = self.indexes.owned.range(ids).map(|(session, _)| *session);
-        owners.filter(move |session| before.replace(*session) != Some(*session))
+        let next = |from| self.indexes.owned.iter_from(&from).next().map(|it| it.0);
+        let after = move |session: &SessionId| next((*session, QueueId(u64::MAX)));
+        std::iter::successors(next((first, QueueId(0))), after).take_while(move |it| *it <= last)
     }
 
     /// Queues that were deleted and whose shards have not yet said that they dropped them.

@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
-use imbl::OrdSet;
-use warren_cluster_core::rows::Version;
+use warren_cluster_core::packed_set::{Entry, PackedSet};
 
 use super::direct::DirectTable;
+use super::entries::{RowId, Stored};
 use super::hash_and_random::BindingSelector;
 use super::headers::HeadersTable;
 use super::topic::Trie;
 use super::{Binding, Destination, Seed};
-use crate::definitions::{ExchangeKind, ExchangeRow, Store};
+use crate::definitions::{ExchangeKind, ExchangeRow};
 use crate::names::Name;
 
 /// Up to so many links are a plain list; more are a tree.
@@ -30,12 +30,8 @@ pub(super) enum Target {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Link {
     pub(super) target: Target,
-    id: LinkId,
+    id: RowId,
 }
-
-/// A binding's store and version in one number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct LinkId(u64);
 
 /// A set of links in the order of their targets.
 #[derive(Clone)]
@@ -43,7 +39,7 @@ pub(super) enum Links {
     /// Most routing keys have one binding, which needs no allocation.
     One(Link),
     Few(Vec<Link>),
-    Many(OrdSet<Link>),
+    Many(Box<PackedSet<Link>>),
 }
 
 /// An exchange's bindings, arranged for its type.
@@ -57,9 +53,17 @@ pub(super) enum Table {
     One(BindingSelector),
 }
 
-impl LinkId {
-    pub(super) fn new(store: Store, Version(version): Version) -> Self {
-        Self(version << 1 | u64::from(store == Store::Local))
+impl Entry for Link {
+    type Key = Self;
+    // A broadcast reads all leaves, and a link to a queue is cheap to clone.
+    const LEAF_MAX: usize = 64;
+
+    fn key(&self) -> Self {
+        self.clone()
+    }
+
+    fn compare(&self, key: &Self) -> std::cmp::Ordering {
+        self.cmp(key)
     }
 }
 
@@ -67,7 +71,7 @@ impl Link {
     pub(super) fn new(binding: &Binding, target: Target) -> Self {
         Self {
             target,
-            id: LinkId::new(binding.store, binding.version),
+            id: binding.row_id(),
         }
     }
 }
@@ -75,7 +79,7 @@ impl Link {
 #[cfg(test)]
 impl Link {
     pub(super) fn of(target: Target, id: u64) -> Self {
-        let id = LinkId(id);
+        let id = RowId(id);
         Self { target, id }
     }
 }
@@ -110,8 +114,10 @@ impl Links {
                     links.reserve_exact(1);
                     links.insert(at, link);
                 } else {
-                    let mut many: OrdSet<Link> = links.drain(..).collect();
-                    many.insert(link);
+                    let mut many = Box::<PackedSet<Link>>::default();
+                    for link in links.drain(..).chain([link]) {
+                        many.insert(link);
+                    }
                     *self = Self::Many(many);
                 }
             }
@@ -171,9 +177,9 @@ impl Table {
     pub(super) fn insert(&mut self, binding: &Arc<Binding>, target: Target) {
         let link = Link::new(binding, target);
         match self {
-            Self::Direct(table) => table.insert(binding, link.target),
+            Self::Direct(table) => table.insert(&binding.routing_key, binding, link.target),
             Self::Fanout(links) => links.insert(link),
-            Self::Topic(trie) => trie.insert(&binding.routing_key, link),
+            Self::Topic(trie) => trie.insert(binding, link),
             Self::Headers(table) => table.insert(binding, link),
             Self::One(chooser) => chooser.insert(&binding.routing_key, link),
         }
@@ -182,7 +188,9 @@ impl Table {
     pub(super) fn remove(&mut self, binding: &Binding, target: Target) {
         let link = Link::new(binding, target);
         match self {
-            Self::Direct(table) => table.remove(binding, &link.target),
+            Self::Direct(table) => {
+                table.remove(&binding.routing_key, &link);
+            }
             Self::Fanout(links) => links.remove(&link),
             Self::Topic(trie) => trie.remove(&binding.routing_key, &link),
             Self::Headers(table) => table.remove(&link),

@@ -6,18 +6,25 @@
 //! - Matching advances the set of reachable nodes word by word, so the work is bounded by words
 //!   times nodes for any pattern.
 //!
+//! Patterns such as `user.123.#` would each need their own chain of nodes. A node with many
+//! children therefore stores the first few patterns per word as *tails*, which are entries of a
+//! table and are compared with the whole key.
+//!
 //! As in RabbitMQ the empty key has no words at all, and `a.` has two.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use super::direct::DirectTable;
 use super::table::{Link, Links, Target};
-use super::{Map, Seed};
+use super::{Binding, Map, Seed};
 use crate::names::Name;
 
 /// Up to so many children are a plain list; more are a hash map.
 const FEW_MAX: usize = 8;
+/// The maximum number of tails per word. Further patterns get nodes.
+const TAILS_MAX: usize = 4;
 /// So many nodes reachable at once are kept on the stack.
 const ACTIVE_INLINE: usize = 32;
 
@@ -44,7 +51,14 @@ struct Node {
 #[derive(Clone)]
 enum Children {
     Few(Vec<(Name, Arc<Node>)>),
-    Many(Map<Name, Arc<Node>>),
+    Many(Box<ManyChildren>),
+}
+
+#[derive(Clone)]
+struct ManyChildren {
+    nodes: Map<Name, Arc<Node>>,
+    /// By their next word. Only the last word of a tail can be `#`, so matching never backtracks.
+    tails: DirectTable,
 }
 
 /// A node that the words so far can reach.
@@ -74,6 +88,24 @@ fn pattern_words(pattern: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
+fn can_be_tail(pattern: &[u8]) -> bool {
+    let mut from_hash = words(pattern).skip_while(|word| *word != b"#");
+    from_hash.nth(1).is_none()
+}
+
+fn tail_matches(pattern: &[u8], key: &[u8]) -> bool {
+    let mut key = words(key);
+    for word in words(pattern) {
+        if word == b"#" {
+            return true;
+        }
+        if key.next().is_none_or(|it| word != b"*" && word != it) {
+            return false;
+        }
+    }
+    key.next().is_none()
+}
+
 impl Trie {
     pub(super) fn new(seed: Seed) -> Self {
         Self {
@@ -82,9 +114,19 @@ impl Trie {
         }
     }
 
-    pub(super) fn insert(&mut self, pattern: &[u8], link: Link) {
+    pub(super) fn insert(&mut self, binding: &Arc<Binding>, link: Link) {
+        let pattern = &*binding.routing_key;
+        let can_be_tail = can_be_tail(pattern);
         let mut node = &mut self.root;
         for word in pattern_words(pattern) {
+            if let Children::Many(many) = &mut node.words
+                && can_be_tail
+                && !matches!(word, b"*" | b"#")
+                && !many.nodes.contains_key(word)
+                && many.tails.candidates(word).count() < TAILS_MAX
+            {
+                return many.tails.insert(word, binding, link.target);
+            }
             node = Arc::make_mut(node.child_or_new(word, self.seed));
         }
         node.links.insert(link);
@@ -110,6 +152,13 @@ impl Trie {
             for Active { node, .. } in &now {
                 if let Some(child) = node.words.get(word) {
                     reach(child, &mut next);
+                }
+                if let Children::Many(many) = &node.words {
+                    for (pattern, target) in many.tails.candidates(word) {
+                        if tail_matches(pattern, key) {
+                            show(target);
+                        }
+                    }
                 }
                 if let Some(child) = &node.star {
                     reach(child, &mut next);
@@ -172,6 +221,11 @@ impl Node {
             b"*" => remove_behind(&mut self.star, rest, link),
             b"#" => remove_behind(&mut self.hash, rest, link),
             _ => {
+                if let Children::Many(many) = &mut self.words
+                    && many.tails.remove(word, link)
+                {
+                    return;
+                }
                 let Some(child) = self.words.get_mut(word) else {
                     return;
                 };
@@ -205,7 +259,7 @@ impl Children {
     fn is_empty(&self) -> bool {
         match self {
             Self::Few(children) => children.is_empty(),
-            Self::Many(children) => children.is_empty(),
+            Self::Many(many) => many.nodes.is_empty() && many.tails.is_empty(),
         }
     }
 
@@ -216,7 +270,7 @@ impl Children {
                 let found = children.iter().find(|(name, _)| **name == *word);
                 found.map(|(_, child)| child)
             }
-            Self::Many(children) => children.get(word),
+            Self::Many(many) => many.nodes.get(word),
         }
     }
 
@@ -226,7 +280,7 @@ impl Children {
                 let found = children.iter_mut().find(|(name, _)| **name == *word);
                 found.map(|(_, child)| child)
             }
-            Self::Many(children) => children.get_mut(word),
+            Self::Many(many) => many.nodes.get_mut(word),
         }
     }
 
@@ -235,9 +289,9 @@ impl Children {
             && children.len() >= FEW_MAX
             && !children.iter().any(|(name, _)| **name == *word)
         {
-            let mut many = Map::with_hasher(seed);
-            many.extend(children.drain(..));
-            *self = Self::Many(many);
+            let (mut nodes, tails) = (Map::with_hasher(seed), DirectTable::new(seed));
+            nodes.extend(children.drain(..));
+            *self = Self::Many(Box::new(ManyChildren { nodes, tails }));
         }
         match self {
             Self::Few(children) => {
@@ -249,7 +303,8 @@ impl Children {
                 });
                 &mut children[at].1
             }
-            Self::Many(children) => {
+            Self::Many(many) => {
+                let children = &mut many.nodes;
                 if children.get(word).is_none() {
                     children.insert(Name::new(word), Arc::default());
                 }
@@ -262,8 +317,8 @@ impl Children {
     fn remove(&mut self, word: &[u8]) {
         match self {
             Self::Few(children) => children.retain(|(name, _)| **name != *word),
-            Self::Many(children) => {
-                children.remove(word);
+            Self::Many(many) => {
+                many.nodes.remove(word);
             }
         }
     }

@@ -1,21 +1,13 @@
 //! Looks up the exchanges, queues and bindings of a vhost.
 
-use std::cmp::Ordering;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use warren_cluster_core::rows::{RowKey, Version};
 
-use super::{Binding, Exchange, LinkParameters, Policies, Queue, Vhost};
+use super::{Binding, Exchange, LinkParameters, Policies, Queue, Vhost, entries};
 use crate::definitions::{BindingFields, DestinationKind, Store, VhostLimits, VhostRow};
 use crate::exception::Exception;
-
-/// The order of a vhost's queues.
-#[inline]
-pub(super) fn name_order(entry: &(u64, Arc<Queue>), hash: u64, name: &[u8]) -> Ordering {
-    let by_hash = entry.0.cmp(&hash);
-    by_hash.then_with(|| entry.1.name.as_bytes().cmp(name))
-}
 
 impl Vhost {
     #[must_use]
@@ -50,8 +42,7 @@ impl Vhost {
     #[inline]
     pub fn queue(&self, name: &[u8]) -> Option<&Arc<Queue>> {
         let hash = self.seed.hash_one(name);
-        let found = self.queues.get(|it| name_order(it, hash, name));
-        found.map(|(_, queue)| queue)
+        entries::find(&self.queues, hash, |it| *it.name == *name)
     }
 
     /// The exchange, or 404 in RabbitMQ's words.
@@ -79,7 +70,7 @@ impl Vhost {
 
     /// In no order.
     pub fn queues(&self) -> impl ExactSizeIterator<Item = &Arc<Queue>> {
-        self.queues.iter().map(|(_, queue)| queue)
+        self.queues.iter().map(|it| &it.1)
     }
 
     /// Whether copies of its messages go to `amq.rabbitmq.trace`.
@@ -116,10 +107,10 @@ impl Vhost {
         &self.link_parameters
     }
 
-    /// Every binding that has a row, those to one destination side by side. The default exchange
+    /// Every binding that has a row, with the sources in no particular order. The default exchange
     /// has none: every queue is bound to it by its name.
     pub fn bindings(&self) -> impl Iterator<Item = &Arc<Binding>> {
-        self.by_destination.iter()
+        self.bindings.iter()
     }
 
     /// Auto-delete exchanges that have lost their last binding, and are to go.
@@ -135,8 +126,7 @@ impl Vhost {
 
     /// The bindings that lead from an exchange, whether or not it exists.
     pub fn bindings_of_source(&self, source: &[u8]) -> impl Iterator<Item = &Arc<Binding>> {
-        let bindings = self.by_source.iter_from(|it| *it.source < *source);
-        bindings.take_while(move |it| *it.source == *source)
+        self.bindings.of_source(source)
     }
 
     /// The bindings that lead to a queue or an exchange, whether or not it exists.
@@ -145,16 +135,7 @@ impl Vhost {
         kind: DestinationKind,
         name: &[u8],
     ) -> impl Iterator<Item = &Arc<Binding>> {
-        let first = BindingFields {
-            destination_kind: kind,
-            destination: name,
-            source: &[],
-            routing_key: &[],
-            arguments: &[],
-        };
-        self.by_destination
-            .iter_from(|it| it.fields().order(&first).is_lt())
-            .take_while(move |it| it.destination_kind == kind && *it.destination == *name)
+        self.bindings.of_destination(kind, name)
     }
 
     /// Whether a binding is what files and backups have: both ends stay when nodes go.
@@ -180,7 +161,7 @@ impl Vhost {
     #[must_use]
     pub fn binding(&self, key: &RowKey) -> Option<&Arc<Binding>> {
         let (vhost, fields) = BindingFields::decode(&key.key).ok()?;
-        let found = self.by_destination.get(|it| it.fields().order(&fields));
+        let found = self.bindings.get(&fields);
         found.filter(|_| vhost == &*self.name)
     }
 }

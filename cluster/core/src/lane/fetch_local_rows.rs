@@ -18,6 +18,9 @@ use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
 use crate::timing::STALENESS_MILLIS_MAX;
 
+/// The maximum number of waiting fetches. Further ones fail as if the node were unreachable.
+const WAITING_MAX: usize = 1 << 16;
+
 pub(super) struct RowFetches<T> {
     /// Of the question that this node asks next.
     stamp: u64,
@@ -111,7 +114,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     ) {
         let heard = self.shared.heard(node);
         let answers = heard.is_some_and(|at| now < at.plus_millis(STALENESS_MILLIS_MAX));
-        if !answers || self.course != Lifecycle::Running {
+        let is_full = self.catch_ups.waiting.len() >= WAITING_MAX;
+        if !answers || is_full || self.course != Lifecycle::Running {
             outputs.caught_up.push((ticket, false));
             return;
         }

@@ -19,7 +19,7 @@ use crate::log::Relocation;
 use crate::machine::Machine;
 use crate::members::DISK_REPORTS_SINCE;
 use crate::peer_message::{PeerMessage, Transfer, TransferKind};
-use crate::rows::{Change, Rows};
+use crate::rows::Rows;
 
 /// How long offers for a shard are ignored after its bodies did not fit on the disk.
 const DEFERRED_MILLIS: u64 = 3_000;
@@ -266,7 +266,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             Some(Installing::Rows(it)) => {
                 if let Some(at) = rows_at(it.source.shard) {
                     let mut before = std::mem::take(&mut self.rows_before);
-                    before.extend(self.rows[at].machine().all());
+                    before.merge(self.rows[at].machine());
                     let mut settled = Vec::new();
                     it.replace(&mut self.rows[at], log, now, &mut settled);
                     // What came of them in detail is known to those alone who applied them.
@@ -275,7 +275,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     let rows = self.rows[at].machine();
                     outputs
                         .changes
-                        .push((it.source.shard, changes(&before, rows)));
+                        .push((it.source.shard, rows.changes_since(&before)));
                     if it.source.shard == ShardId::DEFINITIONS {
                         outputs.restored = Some(rows.version());
                     }
@@ -350,23 +350,4 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         };
         on_install!(installing, it => it.deadline(&self.store.log))
     }
-}
-
-/// What watchers of rows must hear: rows that are new or other than before, and that are gone.
-fn changes(before: &[Change], now: &Rows) -> Vec<Change> {
-    let mut changes = Vec::new();
-    for old in before {
-        if now.row(&old.row).is_none() {
-            changes.push(Change {
-                row: old.row.clone(),
-                value: None,
-                version: now.version(),
-            });
-        }
-    }
-    // Versions alone tell nothing of what a replica had that was given up with its majority.
-    let known: std::collections::BTreeMap<_, _> = before.iter().map(|it| (&it.row, it)).collect();
-    let all = now.all().into_iter();
-    changes.extend(all.filter(|it| known.get(&it.row) != Some(&it)));
-    changes
 }

@@ -193,7 +193,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             repairs: Repairs::default(),
             open,
             vacating: BTreeMap::new(),
-            rows_before: Vec::new(),
+            rows_before: Rows::default(),
             course: Lifecycle::Running,
             checkpoints_at_end: true,
             has_resigned: false,

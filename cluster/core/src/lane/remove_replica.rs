@@ -95,7 +95,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let log = &mut self.store.log;
         let held = with_replica!(self, shard, it => take_out(it, busy, log)).flatten();
         if let Some(rows) = rows.filter(|_| held.is_some()) {
-            self.rows_before.extend(rows.all());
+            self.rows_before.merge(&rows);
         }
         if let (Some(held), Some(vacating)) = (held, self.vacating.get_mut(&shard)) {
             vacating.held = Some(held);

@@ -116,6 +116,9 @@ impl<T> RowSync<T> {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
+        if self.mirrors.values().any(RowReceiver::is_replacing) {
+            return Some(Instant(0));
+        }
         let first = self.held.iter().filter_map(VecDeque::front);
         first.map(|held| held.until).min()
     }
@@ -130,11 +133,17 @@ impl<T> RowSync<T> {
         self.known.get(&node).copied().unwrap_or_default()
     }
 
-    /// A node that may route without these definitions.
-    fn lacks_definitions(&self, version: Version, others: Others<'_>) -> Option<NodeId> {
+    /// Nodes that may route without these definitions.
+    fn lack_definitions(
+        &self,
+        version: Version,
+        others: Others<'_>,
+    ) -> impl Iterator<Item = NodeId> {
         let nodes = others.members.nodes().chain(others.lease.others());
-        let mut nodes = nodes.filter(|node| *node != others.me);
-        nodes.find(|node| self.known(*node) < version && others.lease.may_lack(*node, version))
+        let nodes = nodes.filter(move |node| *node != others.me);
+        nodes.filter(move |node| {
+            self.known(*node) < version && others.lease.may_lack(*node, version)
+        })
     }
 
     /// Nodes that may route without this node's unlogged rows up to `version`.
@@ -156,7 +165,7 @@ impl<T> RowSync<T> {
     fn is_everywhere(&self, at: usize, version: Version, others: Others<'_>) -> bool {
         if at == 0 {
             let knows_all = others.lease.knows_all(version, others.now);
-            knows_all && self.lacks_definitions(version, others).is_none()
+            knows_all && self.lack_definitions(version, others).next().is_none()
         } else {
             self.lack_unlogged(version, others).next().is_none()
         }
@@ -195,9 +204,11 @@ impl<T> RowSync<T> {
         if !others.lease.knows_all(version, others.now) {
             return Some(version);
         }
-        let node = self.lacks_definitions(version, others)?;
-        let is_silent = !self.peers.contains_key(&node) || others.lease.is_stale(node, others.now);
-        is_silent.then_some(version)
+        let is_silent =
+            |node| !self.peers.contains_key(&node) || others.lease.is_stale(node, others.now);
+        // Under load, a live node nearly always lacks the newest version too.
+        let mut lacking = self.lack_definitions(version, others);
+        lacking.any(is_silent).then_some(version)
     }
 
     fn has_unlogged(&mut self, node: NodeId) {
@@ -311,6 +322,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 .pump(shared.hurry, shared.incarnation, now.mono, &mut send);
         }
         for (node, mirror) in &mut shared.mirrors {
+            tell(mirror.advance(), outputs);
             if let Some(news) = mirror.news() {
                 mail.send(*node, ShardId::LOCAL_DEFINITIONS, &news);
             }

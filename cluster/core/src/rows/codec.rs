@@ -5,6 +5,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use super::page::StoredRow;
 use super::{Change, Precondition, Row, RowKey, Transaction, Version, Write};
 use crate::batch::Batch;
 use crate::machine::Malformed;
@@ -209,10 +210,12 @@ impl Transaction {
 }
 
 /// Appends a row of a checkpoint.
-pub(super) fn put_row(out: &mut impl BufMut, row: &RowKey, version: Version, value: &[u8]) {
-    put_row_key(out, row);
-    out.put_u64_le(version.0);
-    put_bytes(out, value);
+pub(super) fn put_row(out: &mut impl BufMut, row: &StoredRow<'_>) {
+    out.put_u8(row.kind());
+    put_count(out, row.key_len());
+    row.put_key(out);
+    out.put_u64_le(row.version.0);
+    put_bytes(out, row.value);
 }
 
 /// Reads what [`put_row`] wrote.

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use bytes::{BufMut, Bytes};
 
 use super::codec::{self, Reader, VERSION};
+use super::diff::Diff;
 use super::table::RowTable;
 use super::{Change, Committed, Precondition, Row, RowKey, Transaction, Version, Write};
 use crate::ids::{BodyLocation, Instant, NodeId, Term};
@@ -29,8 +30,10 @@ pub struct Rows {
     last: Version,
     /// What came of the transaction applied last, until it is taken.
     committed: Option<Committed>,
-    checkpoint: Option<Snapshot>,
+    checkpoint: Option<Box<Snapshot>>,
     restoring: Option<u64>,
+    /// The highest version of a row that was read from a checkpoint.
+    newest_restored: Version,
 }
 
 /// The rows as they were when a checkpoint began, and the last one that is written.
@@ -89,6 +92,23 @@ impl Rows {
     #[must_use]
     pub fn all(&self) -> Vec<Change> {
         self.rows.changes()
+    }
+
+    /// The changes that bring a watcher of `before` up to date.
+    pub(crate) fn changes_since(&self, before: &Self) -> Vec<Change> {
+        if before.is_empty() {
+            return self.all();
+        }
+        Diff::default().step((&before.rows, &self.rows), self.last, usize::MAX)
+    }
+
+    /// Adds the rows of `newer`, which replace rows with the same keys.
+    pub(crate) fn merge(&mut self, newer: &Self) {
+        if self.is_empty() {
+            self.rows = newer.snapshot();
+        } else {
+            newer.all().iter().for_each(|it| self.rows.apply(it));
+        }
     }
 
     /// What came of the transaction applied last; only once.
@@ -213,10 +233,10 @@ impl Machine for Rows {
         head.put_u64_le(self.last.0);
         head.put_u64_le(self.rows.len() as u64);
         out.chunk(&head);
-        self.checkpoint = Some(Snapshot {
+        self.checkpoint = Some(Box::new(Snapshot {
             rows: self.rows.clone(),
             written: None,
-        });
+        }));
     }
 
     fn checkpoint_step(&mut self, budget: usize, out: &mut dyn CheckpointWriter) -> bool {
@@ -248,10 +268,13 @@ impl Machine for Rows {
                 self.restoring = Some(reader.u64()?);
             }
             ROWS => {
+                let mut rows = Vec::new();
                 for _ in 0..reader.u32()? {
                     let (key, row) = codec::row(&mut reader)?;
-                    self.rows.set(&key, Some(&row.value), row.version);
+                    self.newest_restored = self.newest_restored.max(row.version);
+                    rows.push((key, row));
                 }
+                self.rows.extend(&rows);
             }
             _ => return Err(reader.malformed("unknown chunk")),
         }
@@ -259,9 +282,8 @@ impl Machine for Rows {
     }
 
     fn restored(&mut self) -> Result<(), Malformed> {
-        let newest = self.rows.after(None).map(|row| row.version).max();
         let whole = self.restoring == Some(self.rows.len() as u64);
-        if !whole || newest > Some(self.last) {
+        if !whole || self.newest_restored > self.last {
             return Err(Malformed {
                 what: "rows checkpoint",
                 at: 0,
@@ -286,7 +308,7 @@ impl Snapshot {
         let mut count: u32 = 0;
         let mut last = None;
         for row in self.rows.after(self.written.as_ref()) {
-            rows.extend_from_slice(row.encoded);
+            codec::put_row(&mut rows, &row);
             count += 1;
             last = Some(row);
             if rows.len() >= CHUNK_BYTES {

@@ -1,96 +1,18 @@
-//! Stores rows in key order, packed into immutable pages, so that a row needs no allocation of its
-//! own. A write replaces one page. Clones share all other pages.
-//!
-//! A page is a sequence of rows in the checkpoint format, little endian: kind u8, key (u32 length),
-//! version u64, value (u32 length).
-
-use std::cmp::Ordering;
-use std::sync::Arc;
+//! Stores rows in key order, packed into pages, so that a row needs no allocation of its own.
+//! Clones share each page until one of them writes to it.
 
 use bytes::Bytes;
 
-use super::{Change, RowKey, Version, codec};
-use crate::packed_set::PackedSet;
+use super::page::{FullKey, Page, StoredRow, full_key};
+use super::{Change, Row, RowKey, Version};
+use crate::packed_set::{Entry, PackedSet};
 
-/// A larger page is split, unless it has only one row. A write copies and scans one page.
-const PAGE_BYTES: usize = 2048;
-
-/// Has at least one row.
-type Page = Arc<[u8]>;
-
+/// No page is empty.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RowTable {
     pages: PackedSet<Page>,
     len: usize,
-}
-
-/// A row in a page.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StoredRow<'a> {
-    kind: u8,
-    key: &'a [u8],
-    pub(crate) version: Version,
-    pub(crate) value: &'a [u8],
-    pub(crate) encoded: &'a [u8],
-}
-
-impl<'a> StoredRow<'a> {
-    /// Reads the row at the start of `bytes`, or returns `None` at the end of a page.
-    fn first(bytes: &'a [u8]) -> Option<Self> {
-        let (&kind, rest) = bytes.split_first()?;
-        let (key, rest) = with_length(rest)?;
-        let (version, rest) = rest.split_first_chunk()?;
-        let (value, rest) = with_length(rest)?;
-        Some(Self {
-            kind,
-            key,
-            version: Version(u64::from_le_bytes(*version)),
-            value,
-            encoded: &bytes[..bytes.len() - rest.len()],
-        })
-    }
-
-    fn order(&self, row: &RowKey) -> Ordering {
-        (self.kind, self.key).cmp(&(row.kind, &row.key))
-    }
-
-    pub(crate) fn row_key(&self) -> RowKey {
-        RowKey {
-            kind: self.kind,
-            key: Bytes::copy_from_slice(self.key),
-        }
-    }
-
-    /// The write that stored this row, with bytes that `own` takes from the page.
-    pub(crate) fn change(&self, own: impl Fn(&[u8]) -> Bytes) -> Change {
-        Change {
-            row: RowKey {
-                kind: self.kind,
-                key: own(self.key),
-            },
-            value: Some(own(self.value)),
-            version: self.version,
-        }
-    }
-}
-
-fn with_length(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
-}
-
-fn rows_of(mut page: &[u8]) -> impl Iterator<Item = StoredRow<'_>> {
-    std::iter::from_fn(move || {
-        let row = StoredRow::first(page)?;
-        page = &page[row.encoded.len()..];
-        Some(row)
-    })
-}
-
-/// Pages are ordered by this.
-fn first_key(page: &[u8]) -> (u8, &[u8]) {
-    let (key, _) = with_length(&page[1..]).expect("a page has a row");
-    (page[0], key)
+    bytes: usize,
 }
 
 impl RowTable {
@@ -98,78 +20,99 @@ impl RowTable {
         self.len
     }
 
-    /// The page that has the row, if it exists.
-    fn page_of(&self, row: &RowKey) -> Option<&Page> {
-        let key = (row.kind, &*row.key);
-        self.pages.last_before(|page| first_key(page) <= key)
+    /// The total size of all keys and values before compression.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(crate) fn get(&self, row: &RowKey) -> Option<StoredRow<'_>> {
-        let found = rows_of(self.page_of(row)?).find(|it| it.order(row).is_ge());
-        found.filter(|it| it.order(row).is_eq())
+        let key = full_key(row);
+        self.pages.floor(&key)?.get(&key)
+    }
+
+    /// The rows whose keys are at least `first`.
+    pub(super) fn iter_from(&self, first: FullKey) -> impl Iterator<Item = StoredRow<'_>> {
+        let start = self.pages.floor(&first).map(Page::key).unwrap_or_default();
+        let rows = self.pages.iter_from(&start).flat_map(Page::rows);
+        rows.skip_while(move |it| it.full_key() < first)
     }
 
     /// The rows after `last`, or all rows.
     pub(crate) fn after(&self, last: Option<&RowKey>) -> impl Iterator<Item = StoredRow<'_>> {
-        let start = last.and_then(|row| self.page_of(row));
-        let start = start.map(|page| first_key(page));
-        let pages = self.pages.iter_from(|page| Some(first_key(page)) < start);
-        pages
-            .flat_map(|page| rows_of(page))
-            .skip_while(move |it| last.is_some_and(|last| it.order(last).is_le()))
+        let mut first = last.map(full_key).unwrap_or_default();
+        first.push(0);
+        self.iter_from(first)
     }
 
-    /// The changes refer to the pages, because millions of small copies would fragment the heap.
+    /// The changes of a page share a buffer, because millions of small copies would fragment the
+    /// heap.
     pub(crate) fn changes(&self) -> Vec<Change> {
-        let mut changes = Vec::with_capacity(self.len);
+        let (mut changes, mut unpacked) = (Vec::with_capacity(self.len), Vec::new());
         for page in self.pages.iter() {
-            let page = Bytes::from_owner(Arc::clone(page));
-            changes.extend(rows_of(&page).map(|row| row.change(|part| page.slice_ref(part))));
+            unpacked.clear();
+            for row in page.rows() {
+                row.put_key(&mut unpacked);
+                unpacked.extend_from_slice(row.value);
+            }
+            let mut buffer = Bytes::copy_from_slice(&unpacked);
+            changes.extend(page.rows().map(|row| Change {
+                row: RowKey {
+                    kind: row.kind(),
+                    key: buffer.split_to(row.key_len()),
+                },
+                value: Some(buffer.split_to(row.value.len())),
+                version: row.version,
+            }));
         }
         changes
     }
 
-    /// Writes a row, or deletes it if `value` is `None`.
-    pub(crate) fn set(&mut self, row: &RowKey, value: Option<&[u8]>, version: Version) {
-        let page = self.page_of(row).or_else(|| self.pages.iter().next());
-        let old = page.cloned().unwrap_or_default();
-        let earlier = rows_of(&old).take_while(|it| it.order(row).is_lt());
-        let start: usize = earlier.map(|it| it.encoded.len()).sum();
-        let replaced = StoredRow::first(&old[start..]).filter(|it| it.order(row).is_eq());
-        if value.is_none() && replaced.is_none() {
-            return;
-        }
-        self.len = self.len + usize::from(value.is_some()) - usize::from(replaced.is_some());
-        let mut new = Vec::with_capacity(2 * PAGE_BYTES);
-        new.extend_from_slice(&old[..start]);
-        if let Some(value) = value {
-            codec::put_row(&mut new, row, version, value);
-        }
-        new.extend_from_slice(&old[start + replaced.map_or(0, |it| it.encoded.len())..]);
-        // In all other cases the new page has the same first key, and so replaces the old one.
-        if start == 0 && !old.is_empty() {
-            let first = first_key(&old);
-            self.pages.remove(|page| first_key(page).cmp(&first));
-        }
-        if !new.is_empty() {
-            self.store(&new);
-        }
+    pub(crate) fn apply(&mut self, change: &Change) {
+        self.set(&change.row, change.value.as_deref(), change.version);
     }
 
-    fn store(&mut self, rows: &[u8]) {
-        if rows.len() > PAGE_BYTES {
-            let ends = rows_of(rows).scan(0, |end, row| {
-                *end += row.encoded.len();
-                Some(*end)
-            });
-            let inner = ends.filter(|end| *end < rows.len());
-            if let Some(middle) = inner.min_by_key(|end| end.abs_diff(rows.len() / 2)) {
-                self.store(&rows[..middle]);
-                return self.store(&rows[middle..]);
-            }
+    /// Writes a row, or deletes it if `value` is `None`.
+    pub(crate) fn set(&mut self, row: &RowKey, value: Option<&[u8]>, version: Version) {
+        let key = full_key(row);
+        let new = value.map(|value| StoredRow::new(row, version, value));
+        let old_size = match self.pages.floor_mut(&key).map(|page| page.set(&key, new)) {
+            Some(Ok(old_size)) => old_size,
+            _ => self.repack(&key, new),
+        };
+        self.len = self.len + usize::from(new.is_some()) - usize::from(old_size.is_some());
+        self.bytes = self.bytes + new.map_or(0, |it| it.size()) - old_size.unwrap_or(0);
+    }
+
+    /// Replaces the page for this key, and returns the size of the row that had the key.
+    fn repack(&mut self, key: &FullKey, new: Option<StoredRow<'_>>) -> Option<usize> {
+        let neighbours = [self.pages.floor(key), self.pages.iter_from(key).next()];
+        let starts = neighbours.map(|page| page.map(Page::key));
+        let of_same_kind = starts.into_iter().flatten().find(|it| it[0] == key[0]);
+        let page = of_same_kind.and_then(|start| self.pages.remove(&start));
+        let mut rows: Vec<_> = page.iter().flat_map(Page::rows).collect();
+        let found = rows.binary_search_by(|it| it.full_key().cmp(key));
+        let old_size = found.ok().map(|index| rows.remove(index).size());
+        if let (Some(new), Ok(index) | Err(index)) = (new, found) {
+            rows.insert(index, new);
         }
-        let compare = |a: &Page, b: &Page| first_key(a).cmp(&first_key(b));
-        self.pages.insert(rows.into(), compare);
+        Page::pack(&rows, &mut |page| drop(self.pages.insert(page)));
+        old_size
+    }
+
+    /// Writes many rows. Sorted rows that follow all others, as in a checkpoint, need no searches.
+    pub(super) fn extend(&mut self, rows: &[(RowKey, Row)]) {
+        let is_last = |(key, _): &(RowKey, Row)| self.iter_from(full_key(key)).next().is_none();
+        if !rows.first().is_some_and(is_last) || !rows.is_sorted_by(|a, b| a.0 < b.0) {
+            for (key, row) in rows {
+                self.set(key, Some(&row.value), row.version);
+            }
+            return;
+        }
+        let rows = rows.iter();
+        let rows = Vec::from_iter(rows.map(|(key, it)| StoredRow::new(key, it.version, &it.value)));
+        self.len += rows.len();
+        self.bytes += rows.iter().map(StoredRow::size).sum::<usize>();
+        Page::pack(&rows, &mut |page| drop(self.pages.insert(page)));
     }
 }
 
@@ -178,6 +121,20 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::rows::page::PAGE_BYTES;
+
+    #[test]
+    fn a_common_key_prefix_is_stored_once_per_page_in_any_order_of_writes() {
+        for stride in [1, 1999, 777] {
+            let mut table = RowTable::default();
+            for step in 0..2000 {
+                let key = format!("a.long.common.prefix.{:04}", step * stride % 2000).into();
+                table.set(&RowKey { kind: 1, key }, Some(b"v"), Version(step));
+            }
+            let pages = table.pages.iter().map(|it| it.bytes() + size_of::<Page>());
+            assert!(pages.sum::<usize>() < table.bytes() / 2, "{stride}");
+        }
+    }
 
     #[test]
     fn it_matches_a_btree_map_with_rows_of_any_size() {
@@ -211,8 +168,12 @@ mod tests {
                 assert!(table.changes().iter().eq(model.values()));
                 let after = table.after(Some(&row)).map(|it| it.row_key());
                 assert!(after.eq(model.keys().filter(|it| **it > row).cloned()));
-                let is_small = |page: &Page| page.len() <= PAGE_BYTES || rows_of(page).count() == 1;
+                let is_small = |page: &Page| page.bytes() <= PAGE_BYTES || page.rows().count() == 1;
                 assert!(table.pages.iter().all(is_small));
+                assert_eq!(
+                    table.bytes(),
+                    table.after(None).map(|it| it.size()).sum::<usize>()
+                );
             }
         }
     }

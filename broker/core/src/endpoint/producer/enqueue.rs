@@ -81,6 +81,10 @@ impl Producer {
         let mut others = SmallVec::<[Destination; FEW_QUEUES]>::new();
         let (mut alone, mut waiting_for, mut until) = (Vec::new(), Vec::new(), 0);
         for to in found {
+            if vhost.is_some_and(|vhost| !vhost.queue_may_refuse(*to)) {
+                others.push(*to);
+                continue;
+            }
             let queue = topology.queue(to.queue);
             let intake = vhost
                 .zip(queue)

@@ -105,7 +105,9 @@ impl VhostImport<'_> {
 
 fn in_order(vhost: &Vhost, goes: impl Fn(&Binding) -> bool) -> Vec<Arc<Binding>> {
     let bindings = vhost.bindings().filter(|binding| goes(binding));
-    bindings.cloned().collect()
+    let mut bindings: Vec<_> = bindings.cloned().collect();
+    bindings.sort_by_cached_key(|binding| binding.row_key());
+    bindings
 }
 
 fn queues(vhost: &Vhost, goes: impl Fn(&Queue) -> bool) -> Vec<Arc<Queue>> {

@@ -287,3 +287,29 @@ fn an_exchange_that_comes_again_with_other_arguments_routes_by_them() {
     assert_eq!(world.route("e", "a.b", &nothing), Ok(vec!["q".to_owned()]));
     assert_eq!(world.topology.dangling().count(), 0);
 }
+
+#[test]
+fn similar_bindings_and_exclusive_queues_share_their_memory() {
+    let mut world = World::new();
+    for name in ["a", "b"] {
+        let key = QueueKey {
+            vhost: "/",
+            name: name.as_bytes(),
+        };
+        world.change(
+            Store::Replicated,
+            key.encode(),
+            Some(queue_row(Some(5)).encode()),
+        );
+        world.bind(Store::Replicated, &bound("amq.fanout", name, "key"), true);
+    }
+    let queues = Vec::from_iter(world.topology.queues());
+    assert!(Arc::ptr_eq(&queues[0].row, &queues[1].row));
+    let bindings = Vec::from_iter(world.topology.vhost("/").expect("it exists").bindings());
+    assert!(Arc::ptr_eq(&bindings[0].shared, &bindings[1].shared));
+    assert_eq!(
+        bindings[0].routing_key.as_ptr(),
+        bindings[1].routing_key.as_ptr()
+    );
+    assert!(world.topology.owners(NodeId(0)).eq([SessionId(5)]));
+}

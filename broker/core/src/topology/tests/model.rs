@@ -243,11 +243,16 @@ proptest! {
     fn the_trie_matches_as_the_specification_says(
         steps in vec(("([ab*#]\\.){0,5}[ab*#]", 0..3_usize, any::<bool>()), 1..40),
         keys in vec("([abc]\\.){0,6}[abc]", 1..8),
+        wide_nodes in vec("([ab*]\\.){0,2}", 0..4),
     ) {
         let mut world = World::new();
         for queue in QUEUES {
             world.queue(Store::Replicated, queue, true);
         }
+        // A node with many children stores later patterns as tails.
+        let siblings = wide_nodes.iter().flat_map(|it| (0..9).map(move |n| format!("{it}{n}")));
+        let unbinds = steps.clone().into_iter().map(|(pattern, at, _)| (pattern, at, false));
+        let steps = siblings.map(|it| (it, 0, true)).chain(steps).chain(unbinds);
         let mut patterns = BTreeSet::new();
         for (pattern, at, present) in steps {
             let queue = QUEUES[at];

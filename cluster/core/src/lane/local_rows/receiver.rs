@@ -1,11 +1,9 @@
 //! Receives the unlogged rows of another node ([`super::sender`]).
 //!
 //! Invariants:
-//! - Watchers see the rows of one incarnation at a time, and either all of them or none. A new
-//!   snapshot replaces the old rows only once it is complete.
+//! - A snapshot replaces the old rows only once it is complete. Watchers get the differences over
+//!   several lane steps, and the snapshot's version is acknowledged only after the last of them.
 //! - The memory used per peer is bounded, and rows that the peer does not own are refused.
-
-use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 
@@ -14,12 +12,16 @@ use crate::ids::{Incarnation, NodeId, Seq};
 use crate::machine::Malformed;
 use crate::peer_message::{PeerMessage, RowChunk};
 use crate::replica::Receiver;
-use crate::rows::{Change, Row, RowKey, Version, codec};
+use crate::rows::diff::Diff;
+use crate::rows::table::RowTable;
+use crate::rows::{Change, Version, codec};
 
-/// Bytes of rows that a node may have here: some millions of queues.
+/// The maximum size of a peer's rows in bytes, which is enough for a few million queues.
 const BYTES_MAX: usize = 256 << 20;
-/// What a row costs beside its key and value.
-const ROW_BYTES: usize = 64;
+/// The bytes that a row takes in addition to its key and value.
+const ROW_BYTES: usize = 16;
+/// The maximum number of rows that one lane step compares with a snapshot.
+const STEP_ROWS_MAX: usize = 2048;
 
 /// What one node told.
 #[derive(Debug)]
@@ -28,13 +30,22 @@ pub(crate) struct RowReceiver {
     incarnation: Incarnation,
     feed_id: u64,
     receiver: Receiver,
-    rows: BTreeMap<RowKey, Row>,
+    /// The rows that watchers know.
+    rows: RowTable,
     /// All rows up to here are in `rows`.
     version: Version,
-    /// What takes the place of `rows` when it is whole.
-    next: Option<BTreeMap<RowKey, Row>>,
-    /// Of both.
-    bytes: usize,
+    /// A snapshot that is still arriving.
+    next: Option<RowTable>,
+    replacement: Option<Replacement>,
+    bytes_max: usize,
+}
+
+/// A complete snapshot that watchers know only in part.
+#[derive(Debug)]
+struct Replacement {
+    rows: RowTable,
+    version: Version,
+    diff: Diff,
 }
 
 impl RowReceiver {
@@ -44,16 +55,22 @@ impl RowReceiver {
             incarnation: Incarnation(0),
             feed_id: 0,
             receiver: Receiver::default(),
-            rows: BTreeMap::new(),
+            rows: RowTable::default(),
             version: Version(0),
             next: None,
-            bytes: 0,
+            replacement: None,
+            bytes_max: BYTES_MAX,
         }
     }
 
     /// Whether all of the node's rows have come once.
     pub(crate) fn is_whole(&self) -> bool {
-        self.version != Version(0)
+        self.version != Version(0) && !self.is_replacing()
+    }
+
+    /// Whether [`Self::advance`] has work to do.
+    pub(crate) fn is_replacing(&self) -> bool {
+        self.replacement.is_some()
     }
 
     /// The incarnation that the node has them in.
@@ -83,48 +100,47 @@ impl RowReceiver {
         if at > (self.incarnation, self.feed_id) {
             (self.incarnation, self.feed_id) = at;
             self.receiver = Receiver::default();
-            self.drop_next();
+            self.next = None;
         }
         if !self.receiver.take(piece.seq) {
             return Ok(());
         }
         if flags & BEGINS != 0 {
-            self.drop_next();
-            self.next = Some(BTreeMap::new());
+            self.next = Some(RowTable::default());
         }
         if let Some(next) = &mut self.next {
-            for change in rows {
-                self.bytes += put(next, change);
-            }
+            rows.iter().for_each(|change| next.apply(change));
         } else {
             for change in rows {
-                self.bytes -= self
-                    .rows
-                    .get(&change.row)
-                    .map_or(0, |it| size(&change.row, it));
-                self.rows.remove(&change.row);
-                if change.value.is_some() {
-                    self.bytes += put(&mut self.rows, change.clone());
+                self.rows.apply(&change);
+                if let Some(replacement) = &mut self.replacement {
+                    replacement.rows.apply(&change);
                 }
                 changes.push(change);
             }
         }
         if flags & WHOLE != 0 {
-            self.take_place(version, changes);
-            self.version = version;
+            match (self.next.take(), &mut self.replacement) {
+                (Some(next), _) => self.replace(next, version, changes),
+                (None, Some(replacement)) => replacement.version = version,
+                (None, None) => self.version = version,
+            }
         }
         Ok(())
     }
 
     /// The node's rows up to its incarnation `incarnation` are gone: nothing of it is taken any
-    /// more. True when there was something.
+    /// more.
     pub(crate) fn forget(&mut self, incarnation: Incarnation, changes: &mut Vec<Change>) {
         if self.incarnation > incarnation {
             return;
         }
-        self.drop_next();
-        self.next = Some(BTreeMap::new());
-        self.take_place(self.version, changes);
+        self.next = None;
+        let version = self
+            .replacement
+            .as_ref()
+            .map_or(self.version, |it| it.version);
+        self.replace(RowTable::default(), version, changes);
         (self.incarnation, self.feed_id) = (Incarnation(incarnation.0.saturating_add(1)), 0);
         self.receiver = Receiver::default();
     }
@@ -145,36 +161,40 @@ impl RowReceiver {
         })
     }
 
-    /// What is whole takes its place: deletions first, so that a name is free for what follows.
-    fn take_place(&mut self, version: Version, changes: &mut Vec<Change>) {
-        let Some(next) = self.next.take() else {
-            return;
-        };
-        let before = std::mem::replace(&mut self.rows, next);
-        for (key, row) in &before {
-            self.bytes -= size(key, row);
-            if !self.rows.contains_key(key) {
-                changes.push(Change {
-                    row: key.clone(),
-                    value: None,
-                    version,
-                });
-            }
-        }
-        for (key, row) in &self.rows {
-            if before.get(key) != Some(row) {
-                changes.push(Change {
-                    row: key.clone(),
-                    value: Some(row.value.clone()),
-                    version: row.version,
-                });
-            }
-        }
+    fn replace(&mut self, rows: RowTable, version: Version, changes: &mut Vec<Change>) {
+        self.replacement = Some(Replacement {
+            rows,
+            version,
+            diff: Diff::default(),
+        });
+        changes.extend(self.advance());
     }
 
-    fn drop_next(&mut self) {
-        let next = self.next.take().unwrap_or_default();
-        self.bytes -= next.iter().map(|(key, row)| size(key, row)).sum::<usize>();
+    /// Returns the next differences between the watchers' rows and the latest snapshot.
+    pub(crate) fn advance(&mut self) -> Vec<Change> {
+        let Some(Replacement {
+            rows,
+            version,
+            diff,
+        }) = &mut self.replacement
+        else {
+            return Vec::new();
+        };
+        let changes = diff.step((&self.rows, rows), *version, STEP_ROWS_MAX);
+        changes.iter().for_each(|change| self.rows.apply(change));
+        if matches!(diff, Diff::Done) {
+            self.version = *version;
+            self.replacement = None;
+            self.tell_again();
+        }
+        changes
+    }
+
+    /// The size of the table that the next chunk adds to.
+    fn bytes(&self) -> usize {
+        let replacement = self.replacement.as_ref().map(|it| &it.rows);
+        let rows = self.next.as_ref().or(replacement).unwrap_or(&self.rows);
+        rows.bytes() + rows.len() * ROW_BYTES
     }
 
     fn read(&self, bytes: &Bytes) -> Result<(u8, Version, Vec<Change>), Malformed> {
@@ -195,35 +215,13 @@ impl RowReceiver {
         if version.node() != Some(self.node) || changes.iter().find(foreign).is_some() {
             return Err(malformed("a row version belongs to another node"));
         }
-        let new = changes.iter().map(|it| {
-            let value = it.value.as_ref().map_or(0, Bytes::len);
-            it.row.key.len() + value + ROW_BYTES
-        });
-        if self.bytes + new.sum::<usize>() > BYTES_MAX {
+        let present = if flags & BEGINS == 0 { self.bytes() } else { 0 };
+        let written = changes.iter().filter(|it| it.value.is_some());
+        if present + written.map(|it| it.size() + ROW_BYTES).sum::<usize>() > self.bytes_max {
             return Err(malformed("the rows exceed the size limit per node"));
         }
         Ok((flags, version, changes))
     }
-}
-
-fn size(key: &RowKey, row: &Row) -> usize {
-    key.key.len() + row.value.len() + ROW_BYTES
-}
-
-/// Puts what a change has made of a row; gives its size.
-fn put(rows: &mut BTreeMap<RowKey, Row>, change: Change) -> usize {
-    let Change {
-        row,
-        value,
-        version,
-    } = change;
-    let Some(value) = value else {
-        return 0;
-    };
-    let kept = Row { value, version };
-    let bytes = size(&row, &kept);
-    let before = rows.insert(row.clone(), kept);
-    bytes - before.map_or(0, |it| size(&row, &it))
 }
 
 #[cfg(test)]
@@ -231,7 +229,7 @@ mod tests {
     use super::*;
     use crate::ids::Instant;
     use crate::lane::local_rows::sender::RowSender;
-    use crate::rows::{Rows, Transaction, Write};
+    use crate::rows::{RowKey, Rows, Transaction, Write};
 
     const NODE: NodeId = NodeId(3);
     const INCARNATION: Incarnation = Incarnation(1);
@@ -259,7 +257,7 @@ mod tests {
 
     fn pieces(feed: &mut RowSender) -> Vec<RowChunk> {
         let mut pieces = Vec::new();
-        feed.pump(Version(0), INCARNATION, Instant(0), |peer_message| {
+        feed.pump(Version(u64::MAX), INCARNATION, Instant(0), |peer_message| {
             if let PeerMessage::Rows(piece) = peer_message {
                 pieces.push(piece.clone());
             }
@@ -281,7 +279,7 @@ mod tests {
             assert_eq!(mirror.is_whole(), whole);
             mirror.take(piece, &mut changes).expect("once more");
         }
-        let floor = mirror.bytes;
+        let floor = mirror.bytes();
         // A later feed of fewer rows: what is not in it goes.
         let mut changes = Vec::new();
         for piece in self::pieces(&mut RowSender::new(2, &rows(5))) {
@@ -289,15 +287,69 @@ mod tests {
         }
         assert_eq!(changes.len(), 15);
         assert!(changes.iter().all(|change| change.value.is_none()));
-        assert!(mirror.bytes < floor);
+        assert!(mirror.bytes() < floor);
         // An earlier one means nothing any more.
         mirror.take(&pieces[0], &mut changes).expect("a late piece");
         assert_eq!(changes.len(), 15);
         mirror.forget(INCARNATION, &mut changes);
         assert_eq!(changes.len(), 20);
-        assert_eq!(mirror.bytes, 0, "nothing is kept");
+        assert_eq!(mirror.bytes(), 0, "nothing is kept");
         mirror.take(&pieces[0], &mut changes).expect("a late piece");
-        assert_eq!(mirror.bytes, 0);
+        assert_eq!(mirror.bytes(), 0);
+    }
+
+    #[test]
+    fn a_large_snapshot_and_a_fence_reach_watchers_in_bounded_steps() {
+        let row = |number: usize| RowKey {
+            kind: 1,
+            key: number.to_be_bytes().to_vec().into(),
+        };
+        let put = |number| Write::Put {
+            row: row(number),
+            value: Bytes::new(),
+        };
+        let write = |rows: &mut Rows, writes| {
+            let (preconditions, mut changes) = (Vec::new(), Vec::new());
+            rows.transact(
+                &Transaction {
+                    preconditions,
+                    writes,
+                },
+                &mut changes,
+            );
+            changes
+        };
+        let (mut rows, count) = (rows(0), 3 * STEP_ROWS_MAX);
+        write(&mut rows, (1..=count).map(put).collect());
+        let mut feed = RowSender::new(1, &rows);
+        // These arrive when the comparison has passed the first row but not the second.
+        let later = write(&mut rows, vec![put(0), Write::Delete { row: row(count) }]);
+        feed.changed(&later, &rows);
+        let (mut mirror, mut changes) = (RowReceiver::new(NODE), Vec::new());
+        for piece in pieces(&mut feed) {
+            mirror.take(&piece, &mut changes).expect("a valid chunk");
+        }
+        assert_eq!(changes.len(), STEP_ROWS_MAX + later.len());
+        assert_eq!(mirror.version(), Version(0));
+        assert!(mirror.news().is_some());
+        let mut watched = RowTable::default();
+        let mut finish = |mirror: &mut RowReceiver, mut changes: Vec<Change>| {
+            while mirror.is_replacing() {
+                changes.extend(mirror.advance());
+            }
+            changes.iter().for_each(|change| watched.apply(change));
+            watched.changes()
+        };
+        assert_eq!(finish(&mut mirror, changes), rows.all());
+        let Some(PeerMessage::RowsGot { version, .. }) = mirror.news() else {
+            panic!("the snapshot is not acknowledged");
+        };
+        assert_eq!(version, rows.version());
+
+        let mut changes = Vec::new();
+        mirror.forget(INCARNATION, &mut changes);
+        assert_eq!(changes.len(), STEP_ROWS_MAX);
+        assert_eq!(finish(&mut mirror, changes), []);
     }
 
     #[test]
@@ -343,10 +395,10 @@ mod tests {
     #[test]
     fn a_peer_cannot_make_a_node_keep_more_than_its_share() {
         let mut mirror = RowReceiver::new(NODE);
-        mirror.bytes = BYTES_MAX - 10_000;
+        mirror.bytes_max = 10_000;
         let piece = pieces(&mut RowSender::new(1, &rows(2))).remove(0);
         let taken = mirror.take(&piece, &mut Vec::new());
         assert!(taken.is_err_and(|it| it.cause.contains("exceed the size limit")));
-        assert_eq!(mirror.bytes, BYTES_MAX - 10_000);
+        assert_eq!(mirror.bytes(), 0);
     }
 }

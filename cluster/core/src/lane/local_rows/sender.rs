@@ -32,6 +32,8 @@ const FEW_BYTES: usize = 512;
 const PIECES_MAX: usize = 16;
 /// Changes that wait; with more of them all rows are sent anew.
 const CHANGES_MAX: usize = 1 << 16;
+/// The same limit for the keys and values of those changes, in bytes.
+const CHANGES_BYTES_MAX: usize = 16 << 20;
 
 /// What one peer is told.
 #[derive(Debug)]
@@ -42,6 +44,7 @@ pub(crate) struct RowSender {
     walk: Option<Walk>,
     /// What changed after the rows that are being walked, or since.
     changes: VecDeque<Change>,
+    changes_bytes: usize,
     /// What is in `changes`, or was sent, reaches up to here.
     version: Version,
     /// The peer has all up to here.
@@ -64,6 +67,7 @@ impl RowSender {
             sender: Sender::default(),
             walk: Some(Walk::new(rows)),
             changes: VecDeque::new(),
+            changes_bytes: 0,
             version: rows.version(),
             got: Version(0),
         }
@@ -77,8 +81,11 @@ impl RowSender {
     /// `rows` are as they are after these changes.
     pub(crate) fn changed(&mut self, changes: &[Change], rows: &Rows) {
         self.version = rows.version();
-        if self.changes.len() + changes.len() > CHANGES_MAX {
-            self.changes.clear();
+        self.changes_bytes += changes.iter().map(Change::size).sum::<usize>();
+        if self.changes.len() + changes.len() > CHANGES_MAX
+            || self.changes_bytes > CHANGES_BYTES_MAX
+        {
+            (self.changes, self.changes_bytes) = (VecDeque::new(), 0);
             self.walk = Some(Walk::new(rows));
         } else {
             self.changes.extend(changes.iter().cloned());
@@ -174,6 +181,7 @@ impl RowSender {
             && let Some(change) = self.changes.pop_front()
         {
             version = change.version;
+            self.changes_bytes -= change.size();
             codec::put_change(&mut rows, &change);
         }
         Some(piece(WHOLE, version, &rows))
@@ -200,7 +208,7 @@ impl Walk {
                 ended = false;
                 break;
             }
-            codec::put_change(&mut out, &row.change(Bytes::copy_from_slice));
+            codec::put_change(&mut out, &row.change());
             last = Some(row);
         }
         let flags = u8::from(!self.begun) * BEGINS + u8::from(ended) * WHOLE;
