@@ -5,6 +5,7 @@
 //! form a *round*, which is chosen so that their followers are spread evenly too.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::rows::Version;
@@ -42,12 +43,14 @@ impl QueueShards for u32 {
     }
 }
 
+/// The shards of one leader, with their followers.
+type LedShards = Vec<(ShardId, Vec<NodeId>)>;
+
 /// Chooses shards for one declare, or for all queues of an import.
 #[derive(Clone, Debug)]
 pub struct ShardChooser {
     count: u32,
-    /// For each leader, its shards with their followers.
-    leaders: Vec<Vec<(ShardId, Vec<NodeId>)>>,
+    leaders: Arc<[LedShards]>,
     /// The position of the declaring node in `leaders`.
     own: Option<usize>,
     turn: u64,
@@ -79,6 +82,16 @@ impl ShardChooser {
             turn,
             rows: definitions.0,
             round: None,
+        }
+    }
+
+    /// A chooser for a later declare, with the same available shards.
+    #[must_use]
+    pub fn reuse(&self, turn: u64, definitions: Version) -> Self {
+        Self {
+            turn,
+            rows: definitions.0,
+            ..self.clone()
         }
     }
 

@@ -1,12 +1,17 @@
 //! Deletes the rows of closed or ownerless queues, and the tombstones of dropped queues.
 //!
-//! Invariant: a cleanup is retried until the rows show that it is done, because a transaction may
-//! be refused or lost in a leader change.
+//! Invariants:
+//! - A cleanup is retried until the rows show that it is done, because a transaction may be refused
+//!   or lost in a leader change.
+//! - Each store has a limited number of cleanups in flight, and retries back off. A mass disconnect
+//!   therefore does not flood the log.
 
 use std::collections::VecDeque;
 
 use warren_cluster_core::ids::Instant;
+use warren_cluster_core::rows::Transaction;
 
+use crate::definitions::Store;
 use crate::dispatch::reconcile;
 use crate::dispatch::work::Work;
 use crate::ids::QueueId;
@@ -19,6 +24,12 @@ const AGAIN_MILLIS: u64 = 1_000;
 /// Whoever asked for a queue to be deleted has so long to delete its rows: while they are there, he
 /// can ask again how many messages there were. Their name is free for whoever wants it meanwhile.
 const ANSWERED_MILLIS: u64 = 10_000;
+/// The maximum number of cleanups in flight per store.
+pub(super) const IN_FLIGHT_MAX: usize = 512;
+/// While no cleanup completes, the time until a retry doubles up to this many times.
+const DOUBLINGS_MAX: u32 = 2;
+/// How often a full window is checked for completed cleanups.
+const POLL_MILLIS: u64 = 10;
 
 /// One thing to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,12 +43,23 @@ pub enum Cleanup {
 /// All of them, and when they are due.
 #[derive(Debug, Default)]
 pub struct Cleanups {
-    /// Due at once.
-    new: VecDeque<Cleanup>,
+    replicated: Window,
+    /// Separate, because local rows can be deleted while shard 0 has no leader.
+    local: Window,
     /// In the order of their times.
     later: VecDeque<(Instant, Cleanup)>,
     /// The same, of what somebody has asked for.
     asked: VecDeque<(Instant, Cleanup)>,
+}
+
+/// The due cleanups of one store.
+#[derive(Debug, Default)]
+struct Window {
+    waiting: VecDeque<Cleanup>,
+    /// With the times of their retries.
+    in_flight: Vec<(Instant, Cleanup)>,
+    doublings: u32,
+    checked: Instant,
 }
 
 /// Whose work it is first to delete the rows of a queue.
@@ -83,15 +105,54 @@ impl Cleanup {
             Self::Forget(queue) => topology.has_tombstone(queue),
         }
     }
+}
 
-    fn start(self, topology: &Topology, work: &mut Work) {
-        match self {
-            Self::Remove { queue, .. } => super::remove(topology, queue, work),
-            Self::Forget(queue) => {
-                let (shard, transaction) = reconcile::forget(queue);
-                work.transact(shard, transaction, None);
+impl Window {
+    fn deadline(&self) -> Option<Instant> {
+        if self.waiting.is_empty() {
+            self.in_flight.iter().map(|(at, _)| *at).min()
+        } else if self.in_flight.len() < IN_FLIGHT_MAX {
+            Some(Instant(0))
+        } else {
+            Some(self.checked.plus_millis(POLL_MILLIS))
+        }
+    }
+
+    /// Forgets completed cleanups, and queues overdue ones again.
+    fn check(&mut self, now: Instant, topology: &Topology) {
+        self.checked = now;
+        let before = self.in_flight.len();
+        self.in_flight.retain(|(_, it)| it.is_left(topology));
+        let left = self.in_flight.len();
+        let overdue = self.in_flight.extract_if(.., |(at, _)| *at <= now);
+        self.waiting.extend(overdue.map(|(_, it)| it));
+        if left < before {
+            self.doublings = 0;
+        } else if self.in_flight.len() < left {
+            self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+        }
+    }
+
+    /// Starts as many cleanups as fit, and returns them.
+    fn start(&mut self, store: Store, topology: &Topology, work: &mut Work) -> Vec<Cleanup> {
+        let count = self.waiting.len().min(IN_FLIGHT_MAX - self.in_flight.len());
+        let started = Vec::from_iter(self.waiting.drain(..count));
+        let retry_at = self.checked.plus_millis(AGAIN_MILLIS << self.doublings);
+        // These deletions have no preconditions, so they can share a transaction.
+        let mut tombstones = Transaction::default();
+        for &cleanup in &started {
+            self.in_flight.push((retry_at, cleanup));
+            match cleanup {
+                Cleanup::Remove { queue, .. } => super::remove(topology, queue, work),
+                Cleanup::Forget(queue) => {
+                    tombstones.writes.extend(reconcile::forget(queue).1.writes);
+                }
             }
         }
+        if !tombstones.writes.is_empty() {
+            work.transact(store.shard(), tombstones, None);
+        }
+        started
     }
 }
 
@@ -113,7 +174,21 @@ impl Cleanups {
             Cleanup::Remove {
                 by: RowDeleter::Us, ..
             }
-            | Cleanup::Forget(_) => self.new.push_back(cleanup),
+            | Cleanup::Forget(_) => self.enqueue(cleanup),
+        }
+    }
+
+    fn enqueue(&mut self, cleanup: Cleanup) {
+        let (Cleanup::Remove { queue, .. } | Cleanup::Forget(queue)) = cleanup;
+        let window = if queue.is_local() {
+            &mut self.local
+        } else {
+            &mut self.replicated
+        };
+        match cleanup {
+            Cleanup::Remove { .. } => window.waiting.push_back(cleanup),
+            // Otherwise, tombstones would accumulate until all queues are deleted.
+            Cleanup::Forget(_) => window.waiting.push_front(cleanup),
         }
     }
 
@@ -126,30 +201,35 @@ impl Cleanups {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let later = self.later.front().into_iter().chain(self.asked.front());
-        if self.new.is_empty() {
-            later.map(|(at, _)| *at).min()
-        } else {
-            Some(Instant(0))
-        }
+        let windows = self
+            .replicated
+            .deadline()
+            .into_iter()
+            .chain(self.local.deadline());
+        later.map(|(at, _)| *at).chain(windows).min()
     }
 
     /// Does what is due and not done yet; whether it did anything.
     pub fn work(&mut self, now: Instant, topology: &Topology, work: &mut Work) -> bool {
-        let mut any = false;
         let due = |it: &mut (Instant, Cleanup)| it.0 <= now;
-        for later in [&mut self.later, &mut self.asked] {
-            while let Some((_, cleanup)) = later.pop_front_if(due) {
-                if cleanup.is_left(topology) {
-                    self.new.push_back(cleanup);
-                }
+        while let Some((_, cleanup)) = self
+            .later
+            .pop_front_if(due)
+            .or_else(|| self.asked.pop_front_if(due))
+        {
+            if cleanup.is_left(topology) {
+                self.enqueue(cleanup);
             }
         }
-        while let Some(cleanup) = self.new.pop_front() {
-            any = true;
-            cleanup.start(topology, work);
-            self.put_off(cleanup, now);
+        self.replicated.check(now, topology);
+        self.local.check(now, topology);
+        let mut started = self.replicated.start(Store::Replicated, topology, work);
+        started.extend(self.local.start(Store::Local, topology, work));
+        // A shard can be ahead of this node's definitions, so a missing row may still arrive.
+        for cleanup in started.iter().filter(|it| !it.is_left(topology)) {
+            self.put_off(*cleanup, now);
         }
-        any
+        !started.is_empty()
     }
 }
 

@@ -3,7 +3,8 @@
 //!
 //! Each operation produces an ordered list of transactions. The first one writes the node's
 //! incarnation. After it, no object can be created for an earlier incarnation, so the other
-//! transactions may be delayed or repeated.
+//! transactions may be delayed or repeated. A list covers a limited number of queues, so the caller
+//! repeats the operation until the list is empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +18,10 @@ use crate::definitions::{
 };
 use crate::shard::input::Input;
 use crate::topology::{Exchange, Queue, Topology};
+
+/// The maximum number of queues that one list of transactions deletes. Every node applies a
+/// transaction in a single lane step.
+const SWEPT_QUEUES_MAX: usize = 1024;
 
 /// Whether no node serves the cluster, so far as one that starts has heard of the `others`:
 /// `incarnation` is the incarnation that a node says it is in. One whose incarnation the
@@ -174,6 +179,15 @@ pub fn fence(topology: &Topology, node: NodeId) -> Vec<Transaction> {
     )
 }
 
+/// Deletes more queues of a fenced node. Returns nothing if the node has a new incarnation.
+#[must_use]
+pub fn continue_fence(topology: &Topology, node: NodeId) -> Vec<Transaction> {
+    match topology.incarnation(node) {
+        Some((_, incarnation)) if incarnation.fenced => sweep(topology, node, incarnation, false),
+        _ => Vec::new(),
+    }
+}
+
 /// Nothing when the incarnation is known to be so, and nothing is left of what it ends.
 fn sweep(
     topology: &Topology,
@@ -205,7 +219,9 @@ fn sweep(
     let mut removal = Removal::new(topology);
     let mut is_done = is_known;
     let queues = topology.queues_living_with(node);
-    for queue in queues.filter(|queue| over(queue.row.lives_with())) {
+    // Replicated queues have lower ids than local ones, so they come first.
+    let queues = queues.filter(|queue| over(queue.row.lives_with()));
+    for queue in queues.take(SWEPT_QUEUES_MAX) {
         // What a node had of its own goes with what is known of it here.
         is_done &= queue.store == Store::Local;
         removal.queue(queue);

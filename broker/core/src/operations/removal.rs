@@ -6,7 +6,8 @@
 //! and must not make the rest fail. Only rows in the current topology are deleted. Bindings created
 //! concurrently are left dangling and are cleaned up later ([`super::orphans`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::Peekable;
 use std::sync::Arc;
 
 use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Version, Write};
@@ -17,6 +18,8 @@ use crate::ids::Token;
 use crate::names::Name;
 use crate::topology::{Binding, Exchange, Queue, Topology, Vhost};
 
+type Bindings<'a> = Box<dyn Iterator<Item = &'a Arc<Binding>> + 'a>;
+
 /// Writes gathered for both stores.
 pub(super) struct Removal<'a> {
     topology: &'a Topology,
@@ -26,6 +29,9 @@ pub(super) struct Removal<'a> {
     unbound: Vec<Transaction>,
     /// Rows that already go.
     gone: BTreeSet<RowKey>,
+    /// By vhost and auto-delete exchange, its bindings from the first one that is not in `gone`.
+    /// Searching from the start after each deleted binding would take quadratic time.
+    remaining: BTreeMap<(&'a str, &'a Name), Peekable<Bindings<'a>>>,
 }
 
 impl<'a> Removal<'a> {
@@ -36,6 +42,7 @@ impl<'a> Removal<'a> {
             local: Transaction::default(),
             unbound: Vec::new(),
             gone: BTreeSet::new(),
+            remaining: BTreeMap::new(),
         }
     }
 
@@ -122,10 +129,12 @@ impl<'a> Removal<'a> {
         if !exchange.row.auto_delete {
             return;
         }
-        let some_left = vhost
-            .bindings_of_source(source)
-            .any(|binding| !self.gone.contains(&binding.row_key()));
-        if !some_left {
+        let all = || -> Bindings<'a> { Box::new(vhost.bindings_of_source(&exchange.name)) };
+        let remaining = self.remaining.entry((&**vhost.name(), &exchange.name));
+        let remaining = remaining.or_insert_with(|| all().peekable());
+        let is_gone = |it: &&Arc<Binding>| self.gone.contains(&it.row_key());
+        while remaining.next_if(is_gone).is_some() {}
+        if remaining.peek().is_none() {
             self.unbound(vhost, exchange, lost);
         }
     }

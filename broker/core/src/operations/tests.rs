@@ -16,6 +16,8 @@ use crate::dispatch::work::Item;
 use crate::ids::MessageId;
 use crate::shard::input::Input;
 
+mod many_queues;
+
 struct World {
     topology: Topology,
     replicated: Rows,

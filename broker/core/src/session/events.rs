@@ -204,6 +204,9 @@ impl Session {
         }
         if let Some(at) = self.conn.leaving.iter().position(|it| *it == token) {
             self.conn.leaving.swap_remove(at);
+            if self.conn.leaving.is_empty() && response != Response::NotCommitted {
+                self.give_up_queues(cx);
+            }
             return;
         }
         if self.conn.orphans.iter().any(|(asked, _)| *asked == token) {

@@ -45,11 +45,14 @@ const DECIDED_WITHIN: Duration = Duration::from_secs(30);
 /// How long a change of patterns waits for other such changes.
 const PATTERNS_WAIT: Duration = Duration::from_secs(10);
 const FRESH_PERIOD: Duration = Duration::from_millis(20);
+/// How long declares reuse the list of available shards, which costs more than a declare to build.
+const CHOOSER_LIFETIME: Duration = Duration::from_millis(10);
 
 /// What the node waits for.
 #[derive(Default)]
 pub struct Operations {
     inner: Mutex<Inner>,
+    chooser: Mutex<Option<(Instant, ShardChooser)>>,
 }
 
 #[derive(Default)]
@@ -427,13 +430,15 @@ impl Broker {
 impl QueueShards for Broker {
     fn chooser(&self, turn: u64) -> ShardChooser {
         let (lane, version) = (self.lane(), self.topology().version(Store::Replicated));
-        ShardChooser::new(
-            lane.shards(),
-            lane.available_shards(),
-            lane.node(),
-            turn,
-            version,
-        )
+        if let Some((created, chooser)) = &*lock(&self.operations.chooser)
+            && created.elapsed() < CHOOSER_LIFETIME
+        {
+            return chooser.reuse(turn, version);
+        }
+        let available = lane.available_shards();
+        let chooser = ShardChooser::new(lane.shards(), available, lane.node(), turn, version);
+        *lock(&self.operations.chooser) = Some((Instant::now(), chooser.clone()));
+        chooser
     }
 
     fn next_turn(&self, _draw: u64) -> u64 {

@@ -148,6 +148,18 @@ async fn commit(broker: &Broker, transactions: Vec<Transaction>) -> bool {
     true
 }
 
+/// Commits a fence and deletes the node's remaining queues. Returns whether all are deleted.
+async fn fence(broker: &Broker, node: NodeId, mut transactions: Vec<Transaction>) -> bool {
+    while !transactions.is_empty() {
+        // A node that has returned deletes the remaining queues itself.
+        if !broker.lane().is_gone(node) || !commit(broker, transactions).await {
+            return false;
+        }
+        transactions = incarnations::continue_fence(&broker.topology(), node);
+    }
+    true
+}
+
 /// This node's incarnation was fenced while it was out of reach: takes a new one.
 pub async fn renew(broker: &Arc<Broker>) {
     if !broker.topology().is_over(broker.home()) {
@@ -177,9 +189,11 @@ pub async fn watch(broker: Arc<Broker>) {
         }
         let (now, after) = (broker.now(), broker.config().fence_after);
         let is_gone = |node| broker.lane().is_gone(node);
-        for (node, transactions) in gone.look(&topology, now, after, is_gone) {
-            // The one before may have taken a while, and this one be back.
-            if broker.lane().is_gone(node) && commit(&broker, transactions).await {
+        let fences = gone.look(&topology, now, after, is_gone);
+        // The snapshot would keep all deleted queues in memory.
+        drop(topology);
+        for (node, transactions) in fences {
+            if fence(&broker, node, transactions).await {
                 tracing::warn!(
                     %node,
                     "fenced an unreachable node and deleted its exclusive and transient queues"

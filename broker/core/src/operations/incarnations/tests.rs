@@ -331,3 +331,24 @@ fn a_reachable_fenced_node_does_not_count_as_restarted() {
     let restarted = has_stood_still(&world.topology, &[THERE], |_| Some(Incarnation(2)));
     assert_eq!(restarted, Some(false));
 }
+
+#[test]
+fn a_fence_deletes_many_queues_in_pages_and_spares_a_new_incarnation() {
+    let mut world = World::new();
+    world.exchange("auto-delete", true);
+    for name in (0..=2 * SWEPT_QUEUES_MAX).map(|it| it.to_string()) {
+        world.queue(&name, home(THERE, 1));
+        world.write(vec![binding("auto-delete", &name)]);
+    }
+    world.run(fence(&world.topology, THERE));
+    assert_eq!(world.topology.queues().count(), SWEPT_QUEUES_MAX + 1);
+    world.run(continue_fence(&world.topology, THERE));
+    assert_eq!(
+        world.names(),
+        format!("{} auto-delete", 2 * SWEPT_QUEUES_MAX)
+    );
+    world.run(begin(&world.topology, home(THERE, 2), false));
+    assert_eq!(world.names(), "");
+    assert_eq!(world.topology.dangling().count(), 0);
+    assert_eq!(continue_fence(&world.topology, THERE), []);
+}

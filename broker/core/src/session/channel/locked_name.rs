@@ -4,7 +4,8 @@
 //! many treat a refusal as fatal. The timer of this wait also checks the other bounded waits of a
 //! connection.
 //!
-//! Invariant: a declaration waits once, for a limited time, and only for an unreachable node.
+//! Invariant: a declaration waits once, for a limited time, and only if the owner's node is
+//! unreachable or its incarnation has ended.
 
 use warren_cluster_core::ids::Instant;
 
@@ -14,6 +15,7 @@ use crate::ids::QueueId;
 use crate::session::Session;
 use crate::session::connection::ConnectionState;
 use crate::session::publish::publish_fault;
+use crate::topology::Queue;
 
 /// How often it is looked whether the name is free.
 const AGAIN_MILLIS: u64 = 100;
@@ -21,6 +23,8 @@ const AGAIN_MILLIS: u64 = 100;
 const BACK_MILLIS: u64 = 5_000;
 /// Longer than the cluster waits for a node that is out of reach, unless it is told to.
 const WAIT_MILLIS: u64 = 30_000;
+/// The additional wait for a queue that is certain to be deleted, possibly after a million others.
+const DELETION_MILLIS: u64 = 120_000;
 
 /// A name that a channel waits for.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +35,11 @@ pub(crate) struct NameWait {
     back_since: Option<Instant>,
 }
 
+fn awaits_deletion(queue: &Queue, cx: &StepContext<'_, '_>) -> bool {
+    let home = queue.row.lives_with();
+    home.is_some_and(|home| cx.env.topology.is_over(home))
+}
+
 impl NameWait {
     /// Whether it is still another connection's, at a node that cannot be asked, or is only just
     /// back: perhaps as another process, whose connections are others.
@@ -39,6 +48,12 @@ impl NameWait {
         let Some(owner) = queue.and_then(|queue| queue.row.owner.as_deref()) else {
             return false;
         };
+        if queue.is_some_and(|queue| awaits_deletion(queue, cx)) {
+            return cx.now < self.until.plus_millis(DELETION_MILLIS);
+        }
+        if self.until <= cx.now {
+            return false;
+        }
         if !cx.env.replies.reaches(owner.node) {
             self.back_since = None;
             return true;
@@ -63,7 +78,7 @@ impl Channel {
         };
         let owner = queue.row.owner.as_deref();
         let is_lost = owner.is_some_and(|owner| !cx.env.replies.reaches(owner.node));
-        if self.has_waited_for == Some(queue.id()) || !is_lost {
+        if self.has_waited_for == Some(queue.id()) || !(is_lost || awaits_deletion(queue, cx)) {
             return false;
         }
         let locked = NameWait {
@@ -112,7 +127,7 @@ impl Session {
             let Some(Wait::Name(locked)) = channel.wait.as_deref_mut() else {
                 continue;
             };
-            if locked.until > cx.now && locked.holds(cx) {
+            if locked.holds(cx) {
                 flow.check_by(soon);
             } else {
                 channel.wait = None;

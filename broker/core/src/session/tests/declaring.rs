@@ -7,7 +7,7 @@ use warren_protocol::methods::{
 use warren_protocol::{Method, Properties, Table, frame};
 
 use super::consumers::consume;
-use super::world::{World, publish_frames, short};
+use super::world::{World, connection_close, publish_frames, short};
 use crate::definitions::Owner;
 use crate::ids::SessionId;
 
@@ -319,4 +319,38 @@ fn a_name_of_a_lost_node_is_waited_for() {
     }
     let said = world.said(client).concat();
     assert!(said.contains("405"), "{said}");
+}
+
+#[test]
+fn a_declare_waits_until_the_queue_of_a_fenced_node_is_deleted() {
+    let node = NodeId(5);
+    let owner = Owner {
+        session: SessionId::new(node, 1),
+        node,
+        incarnation: 1,
+    };
+    let mut world = World::new();
+    world.queue_of("its", 1, Some(owner));
+    world.incarnations(node, true);
+    let client = world.connect();
+    world.send(client, 1, declare("its", false));
+    world.wait_ms(40_000);
+    assert!(!world.said(client).concat().contains("405"));
+    world.queue("its", 1);
+    world.wait_ms(100);
+    assert!(world.said(client).concat().contains("queue.declare-ok"));
+}
+
+#[test]
+fn a_close_is_answered_after_all_pages_of_exclusive_queues_are_deleted() {
+    let mut world = World::new();
+    world.incarnations(NodeId(5), false);
+    let (client, before) = (world.connect(), world.topology.queues().count());
+    for number in 0..100 {
+        world.send(client, 1, declare(&format!("mine.{number}"), true));
+    }
+    assert_eq!(world.said(client).len(), 100);
+    world.send(client, 0, connection_close());
+    assert!(world.said(client).concat().contains("connection.close-ok"));
+    assert_eq!(world.topology.queues().count(), before);
 }
