@@ -12,7 +12,7 @@ use warren_cluster_core::batch::{Batch, HEADER_BYTES, Header, Kind};
 use warren_cluster_core::ids::{
     BodyLocation, Index, Now, OriginId, SegmentId, Seq, ShardId, Term, Time,
 };
-use warren_cluster_core::machine::{ApplyMeta, Bodies, Context, Machine};
+use warren_cluster_core::machine::{ApplyMeta, Bodies, Context, Machine, Pacing};
 
 use crate::{BATCH, PERSISTENT};
 
@@ -112,6 +112,7 @@ impl Queues {
             proposals: &mut self.proposals,
             urgent: false,
             busy_shards: 1,
+            pacing: Pacing::default(),
             allowance: None,
             checkpoint: None,
         };

@@ -165,6 +165,7 @@ impl ThreeNodes {
             let to = IDS.iter().position(|id| *id == mail.to);
             self.nodes[to.expect("a member")].0.push(Input::Received {
                 from: IDS[at],
+                class: mail.class,
                 envelope: Bytes::from(mail.parts.concat()),
                 at: self.now,
             });

@@ -81,6 +81,9 @@ pub struct Batch {
     /// It shares its entry with no other.
     alone: bool,
     uses_reserve: bool,
+    /// See [`Self::pace`]. It is 0 for an ordinary batch.
+    per_round: u16,
+    source: u64,
 }
 
 impl Batch {
@@ -94,6 +97,8 @@ impl Batch {
             commands: 0,
             alone: false,
             uses_reserve: false,
+            per_round: 0,
+            source: 0,
         }
     }
 
@@ -140,6 +145,25 @@ impl Batch {
     #[must_use]
     pub fn stays_alone(&self) -> bool {
         self.alone
+    }
+
+    /// Marks the batch as a chunk of a large job, such as a broadcast. A node proposes `per_round`
+    /// such batches to a shard and then waits for their outcomes, so other batches get in between.
+    pub fn pace(&mut self, per_round: u16) {
+        self.per_round = per_round;
+    }
+
+    pub(crate) fn per_round(&self) -> u16 {
+        self.per_round
+    }
+
+    /// Names the publisher. A batch never overtakes a paced batch of the same source.
+    pub fn set_source(&mut self, source: u64) {
+        self.source = source;
+    }
+
+    pub(crate) fn source(&self) -> u64 {
+        self.source
     }
 
     /// On a full disk the batch goes into the reserve, or is refused, instead of waiting.

@@ -4,7 +4,9 @@
 //! ([`crate::machine::Machine`]). `T` is an opaque ticket that identifies the caller waiting for a
 //! batch.
 
-use std::collections::VecDeque;
+mod queues;
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -14,8 +16,10 @@ use crate::ids::{Incarnation, Instant, NodeId, ReplicaId, ShardId, Term};
 use crate::log::Damaged;
 use crate::log::disk::{Completion, FileName};
 use crate::machine::Malformed;
-use crate::peer_message::Envelope;
+use crate::peer_message::{Envelope, TrafficClass};
 use crate::rows::{Change, Committed, Transaction, Version, WaitFor, Write};
+pub use queues::Inbox;
+pub(crate) use queues::StepBudget;
 
 /// Something that happens to a lane.
 #[derive(Debug)]
@@ -46,6 +50,7 @@ pub enum Input<I, T> {
     /// came.
     Received {
         from: NodeId,
+        class: TrafficClass,
         envelope: Bytes,
         at: Instant,
     },
@@ -70,6 +75,10 @@ pub enum Input<I, T> {
     /// More inputs follow from rows. The lane asks for them when it has time
     /// (`Outputs::reconcile`).
     Reconciling(Reconciling),
+    /// The response to `Outputs::check`.
+    Check(CheckPage<I>),
+    /// Rows have changed that can affect every queue, so earlier checks no longer count.
+    RecheckAll,
     /// Hands the lead of a shard over, if this node has it.
     TransferLeadership { shard: ShardId, to: ReplicaId },
     /// The majority of this shard is lost for ever: this node's replica decides alone from here
@@ -99,12 +108,12 @@ pub enum Input<I, T> {
     Stop,
 }
 
-/// Puts what follows from a step's outputs ahead of the inputs that were left over: when the lane
-/// takes what others say of rows, all that follows from those has been asked.
-pub fn put_first<I, T>(inputs: &mut VecDeque<Input<I, T>>, mut follow_ups: VecDeque<Input<I, T>>) {
-    while let Some(input) = follow_ups.pop_back() {
-        inputs.push_front(input);
-    }
+/// The inputs that a new leader would get for a range of positions. The last page is empty.
+#[derive(Debug)]
+pub struct CheckPage<I> {
+    pub shard: ShardId,
+    pub positions: Range<u64>,
+    pub inputs: Vec<I>,
 }
 
 /// How far a new leader has been told of the rows that concern its shard.
@@ -112,7 +121,7 @@ pub fn put_first<I, T>(inputs: &mut VecDeque<Input<I, T>>, mut follow_ups: VecDe
 pub struct Reconciling {
     pub shard: ShardId,
     pub term: Term,
-    /// Where to continue. The lane does not interpret it.
+    /// The position at which to continue.
     pub next: u64,
 }
 
@@ -166,6 +175,8 @@ pub struct Outputs<E, T> {
     pub roles: Vec<(ShardId, Option<Term>)>,
     /// Asks for the next inputs of a shard after an [`Input::Reconciling`].
     pub reconcile: Option<Reconciling>,
+    /// Asks for an [`Input::Check`] that starts at this position.
+    pub check: Option<(ShardId, u64)>,
     /// Envelopes for other nodes, in order for each and class. They may be lost.
     pub mail: Vec<Envelope>,
     /// What other nodes posted, in order for each.
@@ -190,6 +201,7 @@ impl<E, T> Default for Outputs<E, T> {
             taken_back: false,
             roles: Vec::new(),
             reconcile: None,
+            check: None,
             mail: Vec::new(),
             posts: Vec::new(),
             foreign: Vec::new(),
@@ -212,6 +224,7 @@ impl<E, T> Outputs<E, T> {
             && !self.taken_back
             && self.roles.is_empty()
             && self.reconcile.is_none()
+            && self.check.is_none()
             && self.mail.is_empty()
             && self.posts.is_empty()
             && self.foreign.is_empty()
@@ -230,6 +243,7 @@ impl<E, T> Outputs<E, T> {
         self.taken_back = false;
         self.roles.clear();
         self.reconcile = None;
+        self.check = None;
         self.mail.clear();
         self.posts.clear();
         self.foreign.clear();

@@ -40,6 +40,7 @@ mod large_entries;
 mod leases;
 mod local_rows;
 mod peers;
+mod reconcile;
 mod recovery;
 mod relay;
 mod remote_queues;
@@ -54,13 +55,15 @@ mod store;
 mod tests;
 mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::Outcome;
 pub use crate::ids::founding;
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId, Term};
-use crate::inbox::{Input, Outputs, Reconciling};
+use crate::inbox::{Inbox, Input, Outputs, StepBudget};
 use crate::latencies::Latencies;
+pub use crate::limits::Limits;
+pub use crate::log::WriteTimes;
 use crate::log::disk::{DiskError, Op};
 use crate::machine::{Machine, Malformed};
 use crate::peer_message::Beat;
@@ -81,6 +84,7 @@ use health::Lag;
 use install::Installing;
 use large_entries::LargeEntryQueue;
 use leases::Leases;
+use reconcile::Reconciler;
 use relay::Relays;
 use remote_queues::RemoteQueues;
 use remove_replica::ReplicaRemoval;
@@ -90,11 +94,6 @@ use run::Out;
 use stalled_batches::StalledBatches;
 use store::Store;
 use transfer::Sending;
-
-/// Inputs that one step takes.
-const STEP_INPUTS_MAX: usize = 1024;
-/// Bytes of batches that one step takes, more or less.
-const STEP_BYTES_MAX: usize = 4 << 20;
 
 /// No replica has peers: nothing to tick.
 const NEVER: Instant = Instant(u64::MAX);
@@ -135,6 +134,7 @@ pub struct Options {
     pub checkpoint_step_bytes: usize,
     /// Bytes a second that a replica which is being rebuilt takes in.
     pub transfer_bytes_per_second: u64,
+    pub limits: Limits,
 }
 
 /// Why a lane cannot go on: the process ends.
@@ -167,6 +167,8 @@ pub struct LaneMetrics {
     pub segments: u32,
     pub recent_bytes: u64,
     pub memory_bytes: u64,
+    /// Bytes of inputs and effects that other nodes have not acknowledged.
+    pub channel_bytes: u64,
 }
 
 /// A lane. `T` names who waits for a batch or a transaction.
@@ -246,8 +248,7 @@ pub struct Lane<M: Machine, T> {
     follows: bool,
     /// Rows are told once, all of them, before anything else.
     told_rows: bool,
-    /// New leaders that wait for more of their rows.
-    reconciling: BTreeMap<ShardId, Reconciling>,
+    reconciler: Reconciler,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -279,6 +280,7 @@ impl Options {
             last_checkpoint_bytes_min: 1 << 20,
             checkpoint_step_bytes: 64 << 10,
             transfer_bytes_per_second: 64 << 20,
+            limits: Limits::default(),
         }
     }
 }
@@ -293,7 +295,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub fn step(
         &mut self,
         now: Now,
-        inputs: &mut VecDeque<Input<M::Input, T>>,
+        inputs: &mut Inbox<M::Input, T>,
         outputs: &mut Outputs<M::Effect, T>,
         ops: &mut Vec<Op>,
     ) -> Result<bool, Error> {
@@ -317,9 +319,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.move_shards(now, outputs)?;
         self.release_waiting(now, outputs);
         self.tell_roles(outputs);
-        if inputs.is_empty() {
-            self.resume_reconciling(outputs);
-        }
+        self.resume_reconciling(outputs);
         self.send_transfers(now.mono);
         self.go_on_installing(now, outputs);
         self.go_on_vacating();
@@ -384,7 +384,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     #[must_use]
     pub fn figures(&self) -> LaneMetrics {
-        self.store.figures()
+        let replicas = self.queues.iter().chain(self.remote_queues.replicas());
+        self.store
+            .figures(replicas.map(|it| it.channel_bytes() as u64).sum())
     }
 
     /// Of a logged shard: the index of its checkpoint on disk, and the microseconds that the last
@@ -422,15 +424,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         Some(self.rows[rows_at(shard)?].machine())
     }
 
-    /// Asks for one page per step, and only when no input waits, so peers and clients come first.
-    fn resume_reconciling(&mut self, outputs: &mut Outputs<M::Effect, T>) {
-        while outputs.reconcile.is_none()
-            && let Some((shard, at)) = self.reconciling.pop_first()
-        {
-            outputs.reconcile = Some(at).filter(|it| self.led_term(shard) == Some(it.term));
-        }
-    }
-
     /// The term in which this node leads a shard of queues.
     fn led_term(&self, shard: ShardId) -> Option<Term> {
         self.queues[queue_at(shard, &self.options)?].leads()
@@ -449,24 +442,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     fn take_inputs(
         &mut self,
         now: Now,
-        inputs: &mut VecDeque<Input<M::Input, T>>,
+        inputs: &mut Inbox<M::Input, T>,
         outputs: &mut Outputs<M::Effect, T>,
     ) -> Result<(), Error> {
-        let mut bytes = 0;
-        for _ in 0..STEP_INPUTS_MAX {
-            if bytes >= STEP_BYTES_MAX {
-                return Ok(());
-            }
-            let Some(input) = inputs.pop_front() else {
-                return Ok(());
-            };
+        let mut budget = StepBudget::new(&self.store.limits, self.store.applying.begin_step());
+        while let Some(input) = inputs.pop(&mut budget) {
             match input {
                 Input::Propose {
                     shard,
                     batch,
                     ticket,
                 } => {
-                    bytes += batch.len();
                     if !self.propose(shard, batch, ticket, now) {
                         outputs.done.push((ticket, Outcome::Refused));
                     }
@@ -477,7 +463,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     transaction,
                     wait,
                 } => {
-                    bytes += transaction.encoded_len();
                     if !self.transact(shard, &transaction, wait, now) {
                         outputs.committed.extend(wait.ticket().map(|it| (it, None)));
                     }
@@ -485,8 +470,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::CatchUp { node, ticket } => self.catch_up(node, ticket, now.mono, outputs),
                 Input::Disk(completion) => self.completed(completion, now)?,
                 Input::Tick => {}
-                Input::Received { from, envelope, at } => {
-                    bytes += envelope.len();
+                Input::Received {
+                    from, envelope, at, ..
+                } => {
                     self.receive((from, at), &envelope, now, outputs);
                 }
                 Input::Connected { node } => self.connected(node, now.mono),
@@ -502,7 +488,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                         self.touched.insert(shard);
                     }
                 }
-                Input::Reconciling(at) => drop(self.reconciling.insert(at.shard, at)),
+                Input::Reconciling(at) => self.continue_reconciling(at),
+                Input::Check(page) => self.check_page(&page),
+                Input::RecheckAll => self.recheck_all(),
                 Input::Fence { node, incarnation } => self.fence(node, incarnation, outputs),
                 Input::Renew { incarnation } => self.renew(incarnation, now.mono),
                 Input::Post { to, bytes } => self.post(to, bytes),
@@ -692,18 +680,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 answer: &mut |_: &mut M, ticket, outcome| done.push((ticket, outcome)),
             };
             more = run::run(replica, store, now, &mut out)?;
-            let effects = &mut outputs.effects;
-            if replica.consensus().is_unlogged() {
-                replica.route_from_unlogged(emitted, effects, now.mono, &mut store.mail);
-                break;
-            }
-            let again = replica.route(emitted, effects, now.mono, &mut store.mail);
-            if !again && !replica.owes_a_claim() {
+            let mut turn = store.turn(replica.shard(), now, emitted);
+            let again = replica.route(&mut outputs.effects, &mut turn);
+            if replica.consensus().is_unlogged() || (!again && !replica.owes_a_claim()) {
                 break;
             }
             more |= again;
         }
-        replica.tell_got(&mut store.mail);
+        more |= replica.transmit(&store.limits, &mut store.mail, now.mono);
         store.note_bulk_work(replica.shard(), replica.machine().has_bulk_work());
         self.note_large(at, now.mono);
         if self.idle && !self.queues[at].is_idle(FOLLOWER_IDLE_MILLIS, now.mono) {

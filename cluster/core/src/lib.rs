@@ -11,6 +11,7 @@ pub mod ids;
 pub mod inbox;
 pub mod lane;
 pub mod latencies;
+mod limits;
 pub mod log;
 pub mod machine;
 pub mod members;

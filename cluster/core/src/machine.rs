@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::batch::Batch;
 use crate::ids::{BodyLocation, Index, NodeId, Now, Seq, Term, Time};
+use crate::limits::Limits;
 use crate::send_buffer::SendBuffer;
 
 /// Facts about the entry being applied, the same on every replica (but for `place`).
@@ -106,6 +107,25 @@ pub enum Admission {
     Defer,
 }
 
+/// The back-pressure on a leader.
+#[derive(Clone, Copy, Debug)]
+pub struct Pacing<'a> {
+    /// The number of queues that bulk work may visit in this call. It can be 0.
+    pub queues: usize,
+    /// Nodes that should get no deliveries now, because the channels to them are full. The machine
+    /// is flushed when a node leaves this list.
+    pub congested: &'a [NodeId],
+}
+
+impl Default for Pacing<'_> {
+    fn default() -> Self {
+        Self {
+            queues: Limits::default().step_queues,
+            congested: &[],
+        }
+    }
+}
+
 /// What a machine may use while it runs.
 pub struct Context<'a, E> {
     pub now: Now,
@@ -125,6 +145,7 @@ pub struct Context<'a, E> {
     /// A machine divides its work budget by it, so that a step stays short however many are busy.
     /// The lane reports a higher number to slow bulk work down.
     pub busy_shards: usize,
+    pub pacing: Pacing<'a>,
     /// `Some` while the disk takes no publishes.
     pub allowance: Option<Allowance>,
     /// Set while a checkpoint is being written: a part that is about to change and has not been
@@ -216,9 +237,12 @@ pub trait ShardClient<I, E>: Default + Send {
     /// The node that an effect is for; `None`: the leader's own.
     fn node_of(effect: &E) -> Option<NodeId>;
 
-    /// Appends an input, or an effect, as it travels between nodes.
+    /// Appends an input for a leader on another node.
     fn encode_input(input: &I, out: &mut SendBuffer);
-    fn encode_effect(effect: &E, out: &mut SendBuffer);
+
+    /// Appends one or more of the first `effects`, and returns their number. A single effect is
+    /// encoded so that nodes of all versions can read it.
+    fn encode_effects(effects: &[E], out: &mut SendBuffer) -> usize;
 
     /// Reads what [`ShardClient::encode_input`] wrote.
     ///
@@ -226,11 +250,11 @@ pub trait ShardClient<I, E>: Default + Send {
     /// Bytes that no node of this version sends.
     fn decode_input(bytes: &Bytes) -> Result<I, Malformed>;
 
-    /// Reads what [`ShardClient::encode_effect`] wrote.
+    /// Reads what [`ShardClient::encode_effects`] wrote.
     ///
     /// # Errors
     /// Bytes that no node of this version sends.
-    fn decode_effect(bytes: &Bytes) -> Result<E, Malformed>;
+    fn decode_effects(bytes: &Bytes) -> Result<Vec<E>, Malformed>;
 }
 
 /// A replicated state and its leader-only side.
@@ -286,6 +310,17 @@ pub trait Machine {
 
     /// Handles a leader-only input; on a follower it answers with an effect that says so.
     fn input(&mut self, input: Self::Input, context: &mut Context<'_, Self::Effect>);
+
+    /// For an input that follows from rows: its position in the order of reconciling, if a leader
+    /// with this state would have to act on it. Any replica can tell.
+    fn unreconciled(&self, _input: &Self::Input) -> Option<u64> {
+        None
+    }
+
+    /// A number that changes whenever an entry may have undone earlier reconciling.
+    fn reconfigurations(&self) -> u64 {
+        0
+    }
 
     /// Handles a [local read](ShardClient::is_local_read) on any replica. It may emit effects for
     /// this node's sessions, but it must not propose.
@@ -418,13 +453,15 @@ impl<I, E> ShardClient<I, E> for NoClient {
 
     fn encode_input(_input: &I, _out: &mut SendBuffer) {}
 
-    fn encode_effect(_effect: &E, _out: &mut SendBuffer) {}
+    fn encode_effects(effects: &[E], _out: &mut SendBuffer) -> usize {
+        effects.len()
+    }
 
     fn decode_input(_bytes: &Bytes) -> Result<I, Malformed> {
         Err(NOBODY)
     }
 
-    fn decode_effect(_bytes: &Bytes) -> Result<E, Malformed> {
+    fn decode_effects(_bytes: &Bytes) -> Result<Vec<E>, Malformed> {
         Err(NOBODY)
     }
 }

@@ -42,13 +42,16 @@ pub const LEAPS_SINCE: u32 = 2;
 /// The version from which on nodes can read disk reports, compressed checkpoints and aliases.
 pub const DISK_REPORTS_SINCE: u32 = 3;
 
+/// The first version whose nodes can read several effects from one message.
+pub const PACKED_EFFECTS_SINCE: u32 = 4;
+
 /// The first kind of row that is the cluster's own; all above are too.
 pub const KINDS_FIRST: u8 = 240;
 /// The version of the cluster that this build makes, and the newest that it can serve in.
 ///
 /// What a version adds to logs, rows and messages between nodes is written only once the cluster
 /// has it: then every member can read it.
-pub const CLUSTER_VERSION: u32 = 3;
+pub const CLUSTER_VERSION: u32 = 4;
 
 /// Kinds of rows. Numbers are never reused.
 pub(crate) mod kind {

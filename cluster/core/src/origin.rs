@@ -29,6 +29,8 @@ const MERGED_BYTES_MAX: usize = 64 << 10;
 /// The wait for an answer doubles so often at most: a disk that hangs is not helped by more, and
 /// what was lost without a word must not wait for hours.
 const DOUBLINGS_MAX: u32 = 2;
+/// The timeout after a gap was reported again, because the retransmission may be lost too.
+const SAME_GAP_MILLIS: u64 = 500;
 /// An entry from this size on keeps a disk busy for so long that it has to wait for its turn.
 const LARGE_BYTES: usize = 4 << 20;
 
@@ -116,6 +118,10 @@ pub struct Origin<T> {
     sent_at: Instant,
     /// How often what is on its way was sent again without an answer.
     resends: u32,
+    /// Reports of a gap since the last outcome.
+    gaps: u32,
+    /// The number of batches that were ever accepted.
+    accepted: u64,
     /// The one of ours that the shard had closed last.
     closed: OriginId,
     /// To be opened without a batch.
@@ -157,6 +163,8 @@ impl<T: Copy> Origin<T> {
             bytes: 0,
             sent_at: Instant(0),
             resends: 0,
+            gaps: 0,
+            accepted: 0,
             closed: OriginId(0),
             wanted: false,
             recovered: false,
@@ -175,6 +183,7 @@ impl<T: Copy> Origin<T> {
         if !self.options.merges && self.in_flight.len() + self.waiting.len() >= IN_FLIGHT_MAX {
             return false;
         }
+        self.accepted += 1;
         self.bytes += bytes;
         match self.state {
             State::Open(origin) if !self.options.merges => {
@@ -344,7 +353,7 @@ impl<T: Copy> Origin<T> {
         }
         self.bytes -= answered.entry.len();
         self.sent_at = now.mono;
-        self.resends = 0;
+        (self.resends, self.gaps) = (0, 0);
         Some(answered.tickets)
     }
 
@@ -355,7 +364,14 @@ impl<T: Copy> Origin<T> {
         if self.state != State::Open(origin) {
             return;
         }
-        self.lost();
+        // Each batch behind a lost one reports the gap. Resending the whole window for each report
+        // would multiply the traffic of a link that is already dropping messages.
+        if self.gaps == 0 {
+            self.lost();
+        }
+        self.gaps = self
+            .gaps
+            .saturating_add(u32::from(!self.in_flight.is_empty()));
         let first = self.in_flight.front_mut();
         if let Some((first, header)) = first.and_then(|it| {
             let header = Header::decode(&it.entry).ok()?;
@@ -469,7 +485,7 @@ impl<T: Copy> Origin<T> {
     /// The leader is lost, or misses a number, or there is a way to it anew: all that is in flight
     /// goes again, and what it had to wait for before does not count any more.
     pub fn lost(&mut self) {
-        self.resends = 0;
+        (self.resends, self.gaps) = (0, 0);
         self.send_again();
     }
 
@@ -484,7 +500,11 @@ impl<T: Copy> Origin<T> {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let waits = self.sent > 0 || self.state == State::Opening;
-        let after = self.options.resend_after_millis << self.resends.min(DOUBLINGS_MAX);
+        let first = match self.gaps {
+            0 | 1 => self.options.resend_after_millis,
+            _ => SAME_GAP_MILLIS,
+        };
+        let after = first << self.resends.min(DOUBLINGS_MAX);
         waits.then(|| self.sent_at.plus_millis(after))
     }
 
@@ -492,8 +512,27 @@ impl<T: Copy> Origin<T> {
     pub fn expire(&mut self, now: Instant) {
         if self.deadline().is_some_and(|deadline| deadline <= now) {
             self.resends += 1;
+            self.gaps = self.gaps.min(1);
             self.send_again();
         }
+    }
+
+    pub(crate) fn bytes_limit(&self) -> usize {
+        self.options.unpaid_bytes_limit
+    }
+
+    pub(crate) fn accepted(&self) -> u64 {
+        self.accepted
+    }
+
+    /// How many of the [accepted](Self::accepted) batches have an outcome.
+    pub(crate) fn answered(&self) -> u64 {
+        let in_flight: usize = self
+            .in_flight
+            .iter()
+            .map(|it| 1 + it.tickets.more.len())
+            .sum();
+        self.accepted - (in_flight + self.waiting.len()) as u64
     }
 
     /// Bytes that wait for their outcome.
@@ -516,252 +555,4 @@ pub(crate) fn opening(node: NodeId, incarnation: Incarnation, time: Time) -> Byt
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn origin() -> Origin<u32> {
-        Origin::new(Options {
-            node: NodeId(9),
-            incarnation: Incarnation(5),
-            unpaid_bytes_limit: 200,
-            resend_after_millis: 100,
-            merges: false,
-            large_take_turns: true,
-        })
-    }
-
-    fn at(millis: u64) -> Now {
-        Now {
-            mono: Instant(millis * 1000),
-            wall: Time(millis),
-        }
-    }
-
-    fn batch(text: &[u8]) -> Batch {
-        let mut batch = Batch::new(text.len());
-        batch.push(|out| out.extend_from_slice(text));
-        batch
-    }
-
-    fn answered(tickets: Option<Tickets<u32>>) -> Option<Vec<u32>> {
-        tickets.map(|tickets| tickets.into_iter().collect())
-    }
-
-    fn sent(origin: &mut Origin<u32>, now: Now) -> Vec<(Kind, u64, u64, u64)> {
-        let entries = std::iter::from_fn(|| origin.next_entry(now, now.wall, usize::MAX));
-        let header = |entry: Bytes| Header::decode(&entry).expect("sealed");
-        let short = |it: Header| (it.kind, it.origin.0, it.seq.0, it.acked_below.0);
-        entries.map(header).map(short).collect()
-    }
-
-    #[test]
-    fn the_first_batch_opens_and_the_rest_is_numbered() {
-        let mut origin = origin();
-        assert!(origin.push(batch(b"a"), 1, Time(0)));
-        assert!(origin.push(batch(b"b"), 2, Time(0)));
-        assert_eq!(sent(&mut origin, at(0)), [(Kind::Open, 9, 5, 0)]);
-        origin.opened(OriginId(6), Incarnation(4), Time(0));
-        assert!(sent(&mut origin, at(0)).is_empty(), "an earlier life's");
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        let both = [(Kind::Numbered, 7, 1, 1), (Kind::Numbered, 7, 2, 1)];
-        assert_eq!(sent(&mut origin, at(0)), both);
-        assert_eq!(
-            answered(origin.outcome(OriginId(7), Seq(1), at(1))),
-            Some(vec![1])
-        );
-        assert_eq!(answered(origin.outcome(OriginId(7), Seq(1), at(1))), None);
-        assert_eq!(
-            answered(origin.outcome(OriginId(7), Seq(2), at(1))),
-            Some(vec![2])
-        );
-        assert_eq!(origin.bytes(), 0);
-        assert!(origin.push(batch(b"c"), 3, Time(0)));
-        assert_eq!(sent(&mut origin, at(2)), [(Kind::Numbered, 7, 3, 3)]);
-    }
-
-    #[test]
-    fn what_has_no_answer_is_sent_again_ever_more_rarely() {
-        let mut origin = origin();
-        assert_eq!(origin.deadline(), None);
-        assert!(origin.push(batch(b"a"), 1, Time(0)));
-        let open = [(Kind::Open, 9, 5, 0)];
-        assert_eq!(sent(&mut origin, at(0)), open);
-        origin.expire(at(99).mono);
-        assert!(sent(&mut origin, at(99)).is_empty());
-        origin.expire(at(100).mono);
-        assert_eq!(sent(&mut origin, at(100)), open);
-        assert_eq!(origin.deadline(), Some(at(300).mono));
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        let batch = [(Kind::Numbered, 7, 1, 1)];
-        assert_eq!(sent(&mut origin, at(300)), batch);
-        origin.lost();
-        assert_eq!(sent(&mut origin, at(301)), batch);
-    }
-
-    #[test]
-    fn who_is_told_of_a_gap_says_what_it_knows() {
-        let mut origin = origin();
-        for ticket in 1..=3 {
-            assert!(origin.push(batch(b"a"), ticket, Time(0)));
-        }
-        sent(&mut origin, at(0));
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        assert_eq!(sent(&mut origin, at(0)).len(), 3);
-        assert!(origin.outcome(OriginId(7), Seq(1), at(1)).is_some());
-        origin.gap(OriginId(7));
-        let rest = [(Kind::Numbered, 7, 2, 2), (Kind::Numbered, 7, 3, 1)];
-        assert_eq!(sent(&mut origin, at(2)), rest);
-    }
-
-    #[test]
-    fn a_new_way_ends_long_waits() {
-        let mut origin = origin();
-        assert!(origin.push(batch(b"a"), 1, Time(0)));
-        let mut now = 0;
-        for wait in [100, 200, 400, 400, 400] {
-            assert_eq!(sent(&mut origin, at(now)).len(), 1);
-            assert_eq!(origin.deadline(), Some(at(now + wait).mono));
-            now += wait;
-            origin.expire(at(now).mono);
-        }
-        origin.lost();
-        assert_eq!(sent(&mut origin, at(now)).len(), 1);
-        assert_eq!(origin.deadline(), Some(at(now + 100).mono));
-    }
-
-    #[test]
-    fn a_large_entry_waits_for_its_turn_and_holds_back_what_follows() {
-        let mut origin = origin();
-        origin.options.unpaid_bytes_limit = usize::MAX;
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        let large = vec![0; LARGE_BYTES];
-        for (ticket, bytes) in [b"a", &large[..], &large[..], b"b"].into_iter().enumerate() {
-            assert!(origin.push(batch(bytes), ticket as u32, Time(0)));
-        }
-        assert_eq!(sent(&mut origin, at(0)).len(), 1);
-        for seq in [2, 3] {
-            assert_eq!(origin.large(), LargeEntryState::Waits { followed: true });
-            origin.let_large_go();
-            assert_eq!(origin.large(), LargeEntryState::Goes);
-            let more = 1 + usize::from(seq == 3);
-            assert_eq!(sent(&mut origin, at(0)).len(), more);
-            assert_eq!(origin.large(), LargeEntryState::Goes, "it is on its way");
-            if seq == 2 {
-                assert!(origin.outcome(OriginId(7), Seq(1), at(1)).is_some());
-            }
-            assert!(origin.outcome(OriginId(7), Seq(seq), at(1)).is_some());
-        }
-        assert_eq!(origin.large(), LargeEntryState::Nothing);
-    }
-
-    #[test]
-    fn a_window_holds_entries_back_but_never_the_first() {
-        let mut origin = origin();
-        assert!(origin.push(batch(b"a"), 1, Time(0)));
-        assert!(origin.push(batch(b"b"), 2, Time(0)));
-        sent(&mut origin, at(0));
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        assert!(origin.next_entry(at(0), Time(0), 1).is_some());
-        assert_eq!(origin.next_entry(at(0), Time(0), 1), None);
-        assert_eq!(
-            answered(origin.outcome(OriginId(7), Seq(1), at(1))),
-            Some(vec![1])
-        );
-        assert!(origin.next_entry(at(1), Time(0), 1).is_some());
-    }
-
-    #[test]
-    fn what_a_closed_origin_left_unpaid_is_never_sent_again() {
-        let mut origin = origin();
-        assert!(origin.push(batch(b"a"), 1, Time(0)));
-        sent(&mut origin, at(0));
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        sent(&mut origin, at(0));
-        assert!(origin.closed(OriginId(6)).is_empty(), "not ours");
-        assert_eq!(origin.closed(OriginId(7)), [1]);
-        assert_eq!(origin.bytes(), 0);
-        assert!(origin.push(batch(b"b"), 2, Time(0)));
-        assert_eq!(sent(&mut origin, at(1)), [(Kind::Open, 9, 5, 0)]);
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        assert!(sent(&mut origin, at(2)).is_empty(), "late news");
-        origin.opened(OriginId(8), Incarnation(5), Time(0));
-        assert_eq!(sent(&mut origin, at(2)), [(Kind::Numbered, 8, 1, 1)]);
-        origin.opened(OriginId(9), Incarnation(5), Time(0));
-        assert_eq!(answered(origin.outcome(OriginId(7), Seq(1), at(3))), None);
-        assert_eq!(
-            answered(origin.outcome(OriginId(8), Seq(1), at(3))),
-            Some(vec![2])
-        );
-    }
-
-    #[test]
-    fn small_batches_that_wait_share_an_entry_and_its_outcome() {
-        let mut origin = origin();
-        (origin.options.merges, origin.options.unpaid_bytes_limit) = (true, 1 << 20);
-        let push = |origin: &mut Origin<u32>, ticket, bytes| {
-            assert!(origin.push(batch(&vec![0; bytes]), ticket, Time(0)));
-        };
-        push(&mut origin, 1, 10);
-        push(&mut origin, 2, 10);
-        sent(&mut origin, at(0));
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        let entry = |seq| (Kind::Numbered, 7, seq, 1);
-        assert_eq!(sent(&mut origin, at(0)), [entry(1)]);
-        assert_eq!(origin.bytes(), 20 + HEADER_BYTES);
-        push(&mut origin, 3, 10);
-        assert_eq!(sent(&mut origin, at(0)), [entry(2)]);
-        // With two on their way the rest waits for company, and large ones come alone.
-        push(&mut origin, 4, 10);
-        push(&mut origin, 5, 10);
-        assert_eq!(sent(&mut origin, at(0)), []);
-        push(&mut origin, 6, 65_530);
-        push(&mut origin, 7, 10);
-        assert_eq!(sent(&mut origin, at(0)), [entry(3), entry(4)]);
-        assert_eq!(sent(&mut origin, at(0)), []);
-        // What is sent again is what was sent.
-        origin.lost();
-        let again = [entry(1), entry(2), entry(3), entry(4)];
-        assert_eq!(sent(&mut origin, at(0)), again);
-        for (seq, tickets) in [(1, vec![1, 2]), (2, vec![3]), (3, vec![4, 5])] {
-            let outcome = origin.outcome(OriginId(7), Seq(seq), at(1));
-            assert_eq!(answered(outcome), Some(tickets));
-        }
-        assert_eq!(sent(&mut origin, at(1)), [(Kind::Numbered, 7, 5, 4)]);
-        let outcome = origin.outcome(OriginId(7), Seq(4), at(1));
-        assert_eq!(answered(outcome), Some(vec![6]));
-        push(&mut origin, 8, 10);
-        assert_eq!(origin.abandon(), [7, 8]);
-        assert_eq!((origin.bytes(), origin.waiting_bytes), (0, 0));
-    }
-
-    /// Seed 73 of the simulator with streams: only two such entries were sent per round trip.
-    #[test]
-    fn batches_between_those_that_stay_alone_do_not_wait_to_be_merged() {
-        let mut origin = origin();
-        (origin.options.merges, origin.options.unpaid_bytes_limit) = (true, 1 << 20);
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        for ticket in 0..9 {
-            let mut batch = batch(b"a");
-            if ticket % 2 == 1 {
-                batch.stay_alone();
-            }
-            assert!(origin.push(batch, ticket, Time(0)));
-        }
-        assert_eq!(sent(&mut origin, at(0)).len(), 8);
-        assert_eq!(origin.waiting.len(), 1, "the last batch can still grow");
-    }
-
-    #[test]
-    fn too_much_unpaid_is_refused_but_one_batch_always_fits() {
-        let mut origin = origin();
-        assert!(origin.push(batch(&[0; 500]), 1, Time(0)));
-        assert!(!origin.push(batch(b"b"), 2, Time(0)));
-        sent(&mut origin, at(0));
-        origin.opened(OriginId(7), Incarnation(5), Time(0));
-        assert_eq!(
-            answered(origin.outcome(OriginId(7), Seq(1), at(0))),
-            Some(vec![1])
-        );
-        assert!(origin.push(batch(b"b"), 2, Time(0)));
-    }
-}
+mod tests;

@@ -172,10 +172,7 @@ impl PeerMessage {
         match self {
             Self::Raft(message) if !message.is_urgent() => TrafficClass::Data,
             Self::Propose { .. } | Self::Post { .. } => TrafficClass::Data,
-            Self::Client {
-                message: ClientMessage::Effect { .. },
-                ..
-            } => TrafficClass::Effects,
+            Self::Client { message, .. } if message.is_bulk() => TrafficClass::Effects,
             Self::Transfer(transfer) if transfer.is_bulk() => TrafficClass::Data,
             Self::Relayed(relayed) => relayed.class,
             _ => TrafficClass::Control,

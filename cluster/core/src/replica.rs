@@ -7,9 +7,11 @@
 //! - Each of this node's own batches is answered once.
 
 mod admission;
+mod checked;
 mod clients;
 pub mod head;
 mod node_lease;
+mod paced;
 mod peers;
 mod reads;
 mod recovery;
@@ -29,7 +31,7 @@ use crate::ids::{
 };
 use crate::ids::{ShardId, Term, Time};
 use crate::log::View;
-use crate::machine::{Admission, Allowance, CheckpointWriter, Context, Machine, Malformed};
+use crate::machine::{Admission, Allowance, CheckpointWriter, Context, Machine, Malformed, Pacing};
 use crate::origin::{LargeEntryState, Origin, Tickets};
 use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
@@ -37,7 +39,8 @@ use crate::rows::Version;
 use admission::AdmissionState;
 use clients::{LocalClient, RemoteClients};
 pub use head::Head;
-pub(crate) use reliable_channel::{Receiver, Sender};
+use paced::PacedBatches;
+pub(crate) use reliable_channel::{Receiver, Sender, Window};
 use reopen::Reopening;
 pub(crate) use state::{Applied, State};
 use time::EntryTime;
@@ -60,6 +63,10 @@ pub(crate) struct StepResources<'a, E> {
     pub(crate) known: Version,
     /// See [`Context::busy_shards`].
     pub(crate) busy_shards: usize,
+    /// See [`Pacing::queues`].
+    pub(crate) bulk_queues: usize,
+    /// The maximum number of effects in one message to another node.
+    pub(crate) effects_per_message: usize,
     /// See [`Context::allowance`].
     pub(crate) allowance: Option<Allowance>,
     /// Set while this shard's checkpoint is being written.
@@ -90,6 +97,7 @@ pub(crate) struct Replica<M: Machine, T> {
     consensus: Consensus,
     /// This node's own batch sequence into the shard.
     origin: Origin<T>,
+    paced: PacedBatches<T>,
     /// This node's sessions, for whoever leads.
     client: LocalClient<M>,
     /// Other nodes' sessions, while this replica leads.
@@ -153,6 +161,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             consensus,
             client: LocalClient::new(node_lease::first_claim(origin.incarnation())),
             origin,
+            paced: PacedBatches::new(),
             remote_clients: RemoteClients::default(),
             tickets: VecDeque::new(),
             appended: VecDeque::new(),
@@ -189,6 +198,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.state.machine_mut()
     }
 
+    pub(crate) fn state_mut(&mut self) -> &mut State<M> {
+        &mut self.state
+    }
+
     pub(crate) fn work(&self) -> u64 {
         self.state.work
     }
@@ -213,9 +226,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.state.head(consensus.replica(), hard, self.members())
     }
 
-    /// Takes a batch of this node; false when too much is unanswered.
+    /// Takes a batch without pacing it. Returns false if it is refused.
     #[must_use]
-    pub(crate) fn push(&mut self, batch: Batch, ticket: T, now: Now) -> bool {
+    fn push_now(&mut self, batch: Batch, ticket: T, now: Now) -> bool {
         let time = self.next_time(now);
         if !self.consensus.is_unlogged() {
             return self.origin.push(batch, ticket, time);
@@ -628,12 +641,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     pub(crate) fn is_busy(&self) -> bool {
         let leads = self.consensus.leads().is_some();
         let entries = leads && !self.appended.is_empty();
-        self.origin.bytes() > 0 || !self.proposals.is_empty() || entries
+        self.unanswered_bytes() > 0 || !self.proposals.is_empty() || entries
     }
 
     /// Bytes of this node's batches that wait for their outcome.
     pub(crate) fn unanswered_bytes(&self) -> usize {
-        self.origin.bytes()
+        self.origin.bytes() + self.paced.bytes()
     }
 
     /// Where this node's batch sequence stands with its large entries.
@@ -676,6 +689,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             proposals: &mut self.proposals,
             urgent: false,
             busy_shards: turn.busy_shards,
+            pacing: Pacing {
+                queues: turn.bulk_queues,
+                congested: &self.remote_clients.congested,
+            },
             allowance: turn.allowance,
             checkpoint,
         };

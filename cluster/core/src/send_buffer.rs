@@ -16,6 +16,14 @@ pub fn detached(piece: Bytes, whole: usize) -> Bytes {
     piece
 }
 
+/// The parts as one buffer. A single part is not copied.
+pub(crate) fn joined(parts: &[Bytes]) -> Bytes {
+    match parts {
+        [one] => one.clone(),
+        many => many.concat().into(),
+    }
+}
+
 /// What is being put together.
 #[derive(Debug, Default)]
 pub struct SendBuffer {
@@ -96,11 +104,7 @@ impl SendBuffer {
     /// All of it in one piece.
     #[must_use]
     pub fn into_bytes(mut self) -> Bytes {
-        let parts = self.take();
-        match <[Bytes; 1]>::try_from(parts) {
-            Ok([one]) => one,
-            Err(parts) => parts.concat().into(),
-        }
+        joined(&self.take())
     }
 }
 

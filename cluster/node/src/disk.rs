@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam::channel::{Receiver, Sender, TryRecvError, unbounded};
+use warren_cluster_core::lane::WriteTimes;
 use warren_cluster_core::latencies::Latencies;
 use warren_cluster_core::log::disk::{
     Completion, Data, DiskError, FileName, Op, Queue, RecoveryDisk,
@@ -133,6 +134,23 @@ pub(crate) struct Gauges {
     /// Of each write of the log with its sync.
     pub(crate) latencies: Mutex<Latencies>,
     pub(crate) written_bytes: AtomicU64,
+    /// When the log thread began its running operation, or 0, and how long its last one took.
+    log_since: AtomicU64,
+    log_micros: AtomicU64,
+}
+
+impl Gauges {
+    pub(crate) fn write_times(&self, now: warren_cluster_core::ids::Instant) -> WriteTimes {
+        let since = self.log_since.load(Ordering::Relaxed);
+        WriteTimes {
+            running_micros: if since == 0 {
+                0
+            } else {
+                now.0.saturating_sub(since)
+            },
+            last_micros: self.log_micros.load(Ordering::Relaxed),
+        }
+    }
 }
 
 /// The threads of a disk. They end when it is dropped, after what they have begun.
@@ -381,6 +399,16 @@ impl Drop for Disk {
 fn serve(ops: &Receiver<Op>, files: &Files, clock: &Clock, gauges: &Gauges, complete: &Complete) {
     loop {
         match ops.try_recv() {
+            Ok(op) if op.queue() == Queue::Log => {
+                let began = clock.mono();
+                gauges.log_since.store(began.0.max(1), Ordering::Relaxed);
+                let completion = files.perform(op, clock, gauges);
+                gauges
+                    .log_micros
+                    .store(clock.mono().micros_since(began), Ordering::Relaxed);
+                gauges.log_since.store(0, Ordering::Relaxed);
+                complete(completion);
+            }
             Ok(op) => complete(files.perform(op, clock, gauges)),
             Err(TryRecvError::Empty) => std::thread::park(),
             Err(TryRecvError::Disconnected) => return,

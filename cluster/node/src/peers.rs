@@ -29,8 +29,7 @@ use crate::cluster_mismatch::ClusterMismatch;
 use crate::link::{LinkEvents, Links, Refusal};
 use crate::thread::Shared;
 
-/// Bytes of messages that may wait for the lane before data is read no more; votes and beats are
-/// until there are twice as many.
+/// The connections of a traffic class are not read while this many of its bytes wait for the lane.
 const INTAKE_BYTES_LIMIT: usize = 16 << 20;
 
 /// A lane's way to other nodes.
@@ -51,8 +50,7 @@ pub(crate) struct Peers {
 /// What has come from other nodes and was not taken yet.
 #[derive(Default)]
 pub(crate) struct Intake {
-    /// Changed under the inbox' lock.
-    bytes: AtomicUsize,
+    bytes: [AtomicUsize; TrafficClass::ALL.len()],
     room: Notify,
 }
 
@@ -150,26 +148,20 @@ pub(crate) fn lock<V>(mutex: &Mutex<V>) -> MutexGuard<'_, V> {
 }
 
 impl Intake {
-    /// More has come; under the inbox' lock.
-    fn came(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    fn came(&self, class: TrafficClass, bytes: usize) {
+        self.bytes[class as usize].fetch_add(bytes, Ordering::SeqCst);
     }
 
-    /// The lane has taken all; under the inbox' lock.
-    pub(crate) fn taken(&self) {
-        if self.bytes.load(Ordering::Relaxed) > 0
-            && self.bytes.swap(0, Ordering::Relaxed) > INTAKE_BYTES_LIMIT
-        {
+    /// The lane has handled this many bytes.
+    pub(crate) fn taken(&self, class: TrafficClass, bytes: usize) {
+        let waiting = &self.bytes[class as usize];
+        if bytes > 0 && waiting.fetch_sub(bytes, Ordering::SeqCst) > INTAKE_BYTES_LIMIT {
             self.room.notify_waiters();
         }
     }
 
     fn has_room(&self, class: TrafficClass) -> bool {
-        let limit = match class {
-            TrafficClass::Control => 2 * INTAKE_BYTES_LIMIT,
-            TrafficClass::Data | TrafficClass::Effects => INTAKE_BYTES_LIMIT,
-        };
-        self.bytes.load(Ordering::Relaxed) <= limit
+        self.bytes[class as usize].load(Ordering::SeqCst) <= INTAKE_BYTES_LIMIT
     }
 
     async fn wait_for_room(&self, class: TrafficClass) {
@@ -206,18 +198,11 @@ where
         }
     }
 
-    fn put(&self, input: Input<M::Input, T>, bytes: usize) {
+    fn put(&self, input: Input<M::Input, T>) {
         if let Some(shared) = self.shared.upgrade() {
-            self.leave(&shared, input, bytes);
+            shared.inbox().push_back(input);
             shared.step_in_place();
         }
-    }
-
-    /// Leaves it for the lane's next step.
-    fn leave(&self, shared: &Shared<M, T>, input: Input<M::Input, T>, bytes: usize) {
-        let mut inbox = shared.inbox();
-        inbox.push_back(input);
-        self.intake.came(bytes);
     }
 
     fn reach(&self, node: NodeId, is_there: bool) {
@@ -248,8 +233,14 @@ where
             return;
         };
         let at = shared.clock.mono();
-        let input = Input::Received { from, envelope, at };
-        self.leave(&shared, input, length);
+        let input = Input::Received {
+            from,
+            class,
+            envelope,
+            at,
+        };
+        self.intake.came(class, length);
+        shared.inbox().push_back(input);
         // A lane that has peers ticks: no wake-up is worth the moment that it comes earlier.
         match class {
             _ if patient => {}
@@ -259,12 +250,12 @@ where
     }
 
     fn connected(&self, peer: NodeId, _incarnation: u64) {
-        self.put(Input::Connected { node: peer }, 0);
+        self.put(Input::Connected { node: peer });
         self.reach(peer, true);
     }
 
     fn lost(&self, peer: NodeId) {
-        self.put(Input::Disconnected { node: peer }, 0);
+        self.put(Input::Disconnected { node: peer });
         self.reach(peer, false);
     }
 

@@ -13,10 +13,11 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use warren_cluster_core::ids::{Incarnation, Instant, NodeId, ShardId};
-use warren_cluster_core::inbox::{Input, Outputs, put_first};
+use warren_cluster_core::inbox::{Inbox, Input, Outputs};
 use warren_cluster_core::lane::{GAINED_MILLIS, Lane, ShardStatus};
 use warren_cluster_core::log::disk::{Completion, Op};
 use warren_cluster_core::machine::Machine;
+use warren_cluster_core::peer_message::TrafficClass;
 
 use crate::clock::{Clock, Sleeps, wall_ahead};
 use crate::deferred_step::DeferredStep;
@@ -31,6 +32,9 @@ use crate::step_times::StepTimes;
 
 /// Turns that a thread which brings work gives the lane before the lane's own thread takes over.
 const TURNS_IN_PLACE: u32 = 4;
+/// If a longer step leaves work, the lane's own thread continues. The other threads are needed for
+/// sockets and the disk.
+const LONG_TURN_MICROS: u64 = 1_000;
 /// The time that a waiting thread gets to take the lock of the lane.
 const OBSERVER_PAUSE: Duration = Duration::from_micros(50);
 /// Free disk space is looked at this often, while there is anything to do.
@@ -54,6 +58,8 @@ pub(crate) struct Shared<M: Machine, T> {
     /// Threads that wait to look at the lane.
     observers: AtomicU64,
     quit: AtomicBool,
+    /// See [`LONG_TURN_MICROS`].
+    is_loaded: AtomicBool,
     /// Of [`Lane::definitions_valid_until`], after the sink has what the lane acts on; in
     /// microseconds.
     definitions_valid_until: AtomicU64,
@@ -74,7 +80,7 @@ pub(crate) struct Shared<M: Machine, T> {
 /// A lane and what its steps work with.
 struct Driver<M: Machine, T> {
     lane: Lane<M, T>,
-    inputs: VecDeque<Input<M::Input, T>>,
+    inputs: Inbox<M::Input, T>,
     outputs: Outputs<M::Effect, T>,
     ops: Vec<Op>,
     disk: Option<Disk>,
@@ -84,8 +90,6 @@ struct Driver<M: Machine, T> {
     turns: StepTimes,
     /// Every shard had a leader once.
     led: bool,
-    /// The last step left no input over.
-    took_all: bool,
 }
 
 /// What a caller may wait for.
@@ -119,7 +123,7 @@ where
             shards: local.identity.shards,
             driver: Mutex::new(Driver {
                 lane,
-                inputs: VecDeque::new(),
+                inputs: Inbox::default(),
                 outputs: Outputs::default(),
                 ops: Vec::new(),
                 disk: None,
@@ -128,7 +132,6 @@ where
                 sleeps: Sleeps::default(),
                 turns: StepTimes::default(),
                 led: false,
-                took_all: true,
             }),
             deferred: DeferredStep::default(),
             files,
@@ -136,6 +139,7 @@ where
             sleeps_until: AtomicU64::new(0),
             observers: AtomicU64::new(0),
             quit: AtomicBool::new(false),
+            is_loaded: AtomicBool::new(false),
             definitions_valid_until: AtomicU64::new(0),
             wall_ahead: AtomicI64::new(0),
             overdue_at: AtomicU64::new(u64::MAX),
@@ -184,7 +188,7 @@ where
 
     /// Steps the lane in this thread if nobody else does.
     pub(crate) fn step_in_place(&self) {
-        loop {
+        while !self.is_loaded.load(Ordering::SeqCst) {
             let mut driver = match self.driver.try_lock() {
                 Ok(driver) => driver,
                 Err(TryLockError::WouldBlock) => return,
@@ -194,7 +198,7 @@ where
             let more = loop {
                 let more = self.turn(&mut driver);
                 turns += 1;
-                if !more || turns == TURNS_IN_PLACE {
+                if !more || turns == TURNS_IN_PLACE || self.is_loaded.load(Ordering::SeqCst) {
                     break more;
                 }
             };
@@ -366,27 +370,7 @@ where
         if driver.sleeps.slept(now.mono, || self.clock.awake()) {
             driver.lane.slept();
         }
-        if driver.inputs.is_empty() {
-            if driver.inputs.capacity() > INPUTS_KEPT {
-                driver.inputs = VecDeque::new();
-            }
-            let mut inbox = self.inbox();
-            std::mem::swap(&mut driver.inputs, &mut *inbox);
-            self.peers.intake.taken();
-        } else if driver.took_all {
-            // Only follow-ups wait. A long chain of them must not keep clients out.
-            driver.inputs.append(&mut self.inbox());
-            self.peers.intake.taken();
-        }
-        if let Some(space) = &driver.space {
-            if let Some(bytes) = space.take() {
-                driver.inputs.push_back(Input::FreeDisk { bytes });
-            }
-            if now.mono >= driver.free_disk_at {
-                driver.free_disk_at = now.mono.plus_millis(FREE_DISK_EVERY_MILLIS);
-                space.ask();
-            }
-        }
+        self.collect_inputs(driver, now.mono);
         let Driver {
             lane,
             inputs,
@@ -394,11 +378,16 @@ where
             ops,
             ..
         } = driver;
+        let before = TrafficClass::ALL.map(|class| inputs.peer_bytes(class));
         let more = match lane.step(now, inputs, outputs, ops) {
             Ok(more) => more,
             Err(error) => self.stop_for(&error),
         };
-        driver.took_all = driver.inputs.is_empty();
+        for (class, before) in TrafficClass::ALL.into_iter().zip(before) {
+            self.peers
+                .intake
+                .taken(class, before - inputs.peer_bytes(class));
+        }
         if let Some(disk) = &driver.disk {
             disk.submit(&mut driver.ops);
         }
@@ -407,7 +396,7 @@ where
             let hosted = self.peers.take(self.node, &mut driver.outputs);
             let mut follow_ups = VecDeque::from(hosted);
             self.sink.outputs(&mut driver.outputs, &mut follow_ups);
-            put_first(&mut driver.inputs, follow_ups);
+            driver.inputs.put_first(follow_ups);
             // It may say that this node acts on what the sink has just taken.
             self.peers.post(&mut mail);
             driver.outputs.mail = mail;
@@ -423,8 +412,32 @@ where
         self.clock_off.store(off, Ordering::Relaxed);
         self.note(driver);
         driver.outputs.clear();
-        driver.turns.add(now.mono, self.clock.mono());
-        more || !driver.inputs.is_empty()
+        let ended = self.clock.mono();
+        driver.turns.add(now.mono, ended);
+        let more = more || !driver.inputs.is_empty();
+        let is_loaded = ended.micros_since(now.mono) > LONG_TURN_MICROS
+            && (more || driver.lane.deadline().is_some_and(|it| it <= ended));
+        self.is_loaded.store(is_loaded, Ordering::SeqCst);
+        more || is_loaded
+    }
+
+    fn collect_inputs(&self, driver: &mut Driver<M, T>, now: Instant) {
+        let mut inbox = self.inbox();
+        driver.inputs.extend(inbox.drain(..));
+        inbox.shrink_to(INPUTS_KEPT);
+        drop(inbox);
+        if let Some(disk) = &driver.disk {
+            driver.lane.set_write_times(disk.gauges.write_times(now));
+        }
+        if let Some(space) = &driver.space {
+            if let Some(bytes) = space.take() {
+                driver.inputs.push_back(Input::FreeDisk { bytes });
+            }
+            if now >= driver.free_disk_at {
+                driver.free_disk_at = now.plus_millis(FREE_DISK_EVERY_MILLIS);
+                space.ask();
+            }
+        }
     }
 
     fn stop_for(&self, error: &warren_cluster_core::lane::Error) -> ! {

@@ -20,7 +20,7 @@ use warren_cluster_core::batch::{Batch, HEADER_BYTES, Header, Kind};
 use warren_cluster_core::ids::{
     BodyLocation, Index, NodeId, Now, OriginId, SegmentId, Seq, ShardId, Term, Time,
 };
-use warren_cluster_core::machine::{ApplyMeta, Bodies, CheckpointWriter, Context, Machine};
+use warren_cluster_core::machine::{ApplyMeta, Bodies, CheckpointWriter, Context, Machine, Pacing};
 use warren_cluster_core::rows::{Change, RowKey, Version};
 use warren_fuzz::bytes_up_to;
 use warren_protocol::{FieldTable, FieldValue, ShortStr};
@@ -238,6 +238,7 @@ impl Rig {
             proposals: &mut self.proposals,
             urgent: false,
             busy_shards: 1,
+            pacing: Pacing::default(),
             allowance: None,
             checkpoint: None,
         };

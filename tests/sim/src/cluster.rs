@@ -366,8 +366,17 @@ impl Cluster {
                 continue;
             };
             match event {
-                Event::Received { from, envelope } => {
-                    node.push(Input::Received { from, envelope, at });
+                Event::Received {
+                    from,
+                    class,
+                    envelope,
+                } => {
+                    node.push(Input::Received {
+                        from,
+                        class,
+                        envelope,
+                        at,
+                    });
                 }
                 Event::Connected(other) => {
                     self.trace.note("connected", to.0, other.0);

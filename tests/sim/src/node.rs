@@ -83,7 +83,7 @@ pub enum Phase {
 pub struct Node {
     options: Options,
     lane: Lane<Shard, Ticket>,
-    inputs: VecDeque<LaneInput>,
+    inputs: warren_broker_core::node::LaneInbox,
     outputs: LaneOutputs,
     topology: Topology,
     /// Boxed: a turn takes one out, and a move would count for the session's work.

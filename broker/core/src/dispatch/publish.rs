@@ -53,6 +53,15 @@ pub struct Unconfirmed {
     pub is_alone: bool,
 }
 
+/// Why a command has a batch of its own.
+#[derive(Clone, Copy, Debug)]
+pub struct Alone {
+    /// Its queue can refuse it, so it needs its own outcome.
+    pub may_be_refused: bool,
+    /// Above 0 for a part of a broadcast. See [`Batch::pace`].
+    pub per_round: u16,
+}
+
 #[derive(Debug)]
 struct OpenBatch {
     shard: ShardId,
@@ -196,10 +205,10 @@ impl Publisher {
         number
     }
 
-    /// The same for a command that needs an outcome of its own.
+    /// Gives a command a batch of its own.
     pub fn push_alone(
         &mut self,
-        shard: ShardId,
+        (shard, alone): (ShardId, Alone),
         run: Option<ConfirmRun>,
         work: &mut Work,
         write: impl FnOnce(&mut BytesMut),
@@ -211,10 +220,13 @@ impl Publisher {
         let at = self.begin_batch(shard, 0);
         let number = self.write(at, run, write);
         let mut open = self.open.swap_remove(at);
-        open.batch.stay_alone();
+        open.batch.pace(alone.per_round);
+        if alone.may_be_refused {
+            open.batch.stay_alone();
+        }
         self.flights[(number - self.first_number) as usize]
             .unconfirmed
-            .is_alone = true;
+            .is_alone = alone.may_be_refused;
         hand_over(open, work);
         number
     }

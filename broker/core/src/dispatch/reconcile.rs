@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::inbox::CheckPage;
 use warren_cluster_core::rows::{Change, Transaction, Version};
 
 use crate::definitions::{QueueRow, Store, Tombstone, kind};
@@ -95,6 +96,24 @@ pub fn lead(topology: &Topology, shard: ShardId, first: QueueId) -> (Vec<Input>,
         inputs.extend(gone.map(|it| Input::Drop { queue: it.queue }));
     }
     (inputs, next)
+}
+
+/// The queues from `first` on that a replica compares with its state in one step.
+#[must_use]
+pub fn check_page(topology: &Topology, shard: ShardId, first: u64) -> CheckPage<Input> {
+    let (mut positions, mut inputs) = (first..first, Vec::new());
+    for queue in topology
+        .queues_of_shard(shard, QueueId(first))
+        .take(PAGE_QUEUES)
+    {
+        positions.end = queue.id().0 + 1;
+        inputs.push(create(topology, queue));
+    }
+    CheckPage {
+        shard,
+        positions,
+        inputs,
+    }
 }
 
 /// The shard has dropped the queue: its tombstone is not needed any more.

@@ -20,6 +20,8 @@ pub struct EndpointOptions {
     pub tracer: Option<Arc<dyn Tracer>>,
     /// Publishing pauses when this many bytes wait for their outcome.
     pub in_flight_bytes_max: usize,
+    /// A message for more queues of one shard is enqueued in chunks of this many queues.
+    pub broadcast_chunk_queues: usize,
     /// How much a shard may send to a consumer before the endpoint grants more credit.
     pub window: Window,
     /// The bytes in flight of all publishers of the node.
@@ -36,6 +38,7 @@ impl Default for EndpointOptions {
             interceptors: None,
             tracer: None,
             in_flight_bytes_max: 4 * 1024 * 1024,
+            broadcast_chunk_queues: 512,
             window: Window {
                 messages: 2048,
                 bytes: 256 * 1024,

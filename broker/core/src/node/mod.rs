@@ -16,7 +16,7 @@ mod outputs;
 use std::sync::Arc;
 
 use warren_cluster_core::ids::{NodeId, ShardId, Term};
-use warren_cluster_core::inbox::{Damage, Input, Outputs};
+use warren_cluster_core::inbox::{Damage, Inbox, Input, Outputs};
 use warren_cluster_core::rows::{Change, Version};
 
 use crate::definitions::NodeIncarnation;
@@ -33,6 +33,8 @@ pub use outputs::take;
 
 /// An input of the lane of a broker's node.
 pub type LaneInput = Input<input::Input, Ticket>;
+/// The inputs that wait for that lane.
+pub type LaneInbox = Inbox<input::Input, Ticket>;
 /// What a step of that lane hands out.
 pub type LaneOutputs = Outputs<Effect, Ticket>;
 
@@ -144,13 +146,16 @@ pub fn hand_over(session: SessionId, item: Item) -> Destination {
     Destination::Lane(match item {
         Item::Propose {
             shard,
-            batch,
+            mut batch,
             number,
-        } => Input::Propose {
-            shard,
-            batch,
-            ticket: Ticket { session, number },
-        },
+        } => {
+            batch.set_source(session.0);
+            Input::Propose {
+                shard,
+                batch,
+                ticket: Ticket { session, number },
+            }
+        }
         Item::Ask { shard, input } => Input::Machine { shard, input },
         Item::Transact {
             shard,

@@ -8,6 +8,7 @@ use warren_cluster_core::inbox::{Input, Reconciling};
 
 use super::dead_letters::LetterBatches;
 use super::{Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice, changes};
+use crate::definitions::kind;
 use crate::dispatch::reconcile;
 use crate::dispatch::work::DirectReply;
 use crate::endpoint::event::Event;
@@ -18,14 +19,20 @@ use crate::topology::Topology;
 
 /// Takes what concerns the broker out of a step's outputs. The lane is to have `follow_ups` ahead
 /// of all inputs that it has not taken yet.
-pub fn take(
-    driver: &mut impl Driver,
+pub fn take<D: Driver>(
+    driver: &mut D,
     outputs: &mut LaneOutputs,
     follow_ups: &mut VecDeque<LaneInput>,
 ) {
     if !outputs.changes.is_empty() {
         let restored = outputs.restored.take();
         changes::apply(driver, &outputs.changes, restored, follow_ups);
+        let mut changes = outputs.changes.iter().flat_map(|(_, changes)| changes);
+        if changes.any(|it| {
+            matches!(it.row.kind, kind::POLICY | kind::VHOST) || D::cluster_version(it).is_some()
+        }) {
+            follow_ups.push_back(Input::RecheckAll);
+        }
         outputs.changes.clear();
     }
     if mem::take(&mut outputs.taken_back) {
@@ -41,6 +48,10 @@ pub fn take(
     }
     if let Some(at) = outputs.reconcile.take() {
         reconcile_page(&driver.topology(), at, follow_ups);
+    }
+    if let Some((shard, first)) = outputs.check.take() {
+        let page = reconcile::check_page(&driver.topology(), shard, first);
+        follow_ups.push_back(Input::Check(page));
     }
 }
 

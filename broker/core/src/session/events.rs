@@ -85,7 +85,8 @@ impl Session {
             Effect::Deliver {
                 number, messages, ..
             } => {
-                if self.conn.endpoint.holders.get(number).is_some() {
+                if let Some(shard) = self.conn.endpoint.holders.get(number).map(|it| it.shard) {
+                    self.conn.count_unwritten(shard, &messages, cx);
                     let messages = messages.into_iter();
                     let pending = Outgoing::Messages { number, messages };
                     self.conn.deliveries.push_back(pending);
@@ -243,6 +244,9 @@ impl Session {
             self.conn.unblock();
         }
         self.publishes_awaited(cx);
+        if self.conn.buffered.held_bytes > 0 && !self.conn.endpoint.publisher.is_at_limit() {
+            self.resume_channels(cx);
+        }
     }
 
     /// Looks after the channels that wait for publishes.

@@ -365,6 +365,7 @@ impl Session {
 
     /// Nothing may be left open when a call ends.
     fn end_step(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.conn.resume_if_written(cx);
         self.conn.endpoint.end_step(cx);
         self.conn.notify_blocked();
         if !self.conn.catching_up.is_empty() {

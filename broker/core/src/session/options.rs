@@ -42,6 +42,10 @@ pub struct SessionOptions {
     pub transaction_bytes_max: usize,
     /// Deliveries are encoded while less than this is unsent.
     pub outbox_bytes: usize,
+    /// A session pauses its consumers if this many bytes arrive while deliveries wait to be written.
+    pub unwritten_bytes_max: usize,
+    /// It does not while at most this many batches of deliveries wait, because credit bounds each.
+    pub unwritten_deliveries_min: usize,
     /// Warren's own version.
     pub version: Arc<str>,
     pub cluster_name: Arc<str>,
@@ -73,6 +77,8 @@ impl Default for SessionOptions {
             memory_budget: Arc::new(MemoryBudget::new(256 * 1024 * 1024)),
             transaction_bytes_max: 256 * 1024 * 1024,
             outbox_bytes: 256 * 1024,
+            unwritten_bytes_max: 2 * 1024 * 1024,
+            unwritten_deliveries_min: 32,
             version: Arc::from(env!("CARGO_PKG_VERSION")),
             cluster_name: Arc::from("warren"),
             server_properties: OnceLock::new(),

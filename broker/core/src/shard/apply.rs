@@ -24,6 +24,9 @@ use super::command::{self, Bounds, Command, Create, Purge, Queues};
 use super::effect::{DeathReason, Effect};
 use super::reader::Reader;
 
+/// A message for more queues of one shard is delivered as bulk work.
+const BROADCAST_QUEUES: usize = 16;
+
 /// A message on its way into queues.
 #[derive(Clone, Copy)]
 struct Message<'a> {
@@ -144,6 +147,7 @@ impl Shard {
         let (bytes, time, is_letter) = (message.bytes, message.time, message.is_letter);
         let len = bytes.len() as u32;
         let is_upgraded = self.configured.cluster >= LOSSLESS_SINCE;
+        let is_broadcast = queues.iter().len() > BROADCAST_QUEUES;
         for id in queues.iter() {
             let found = self.slots.find(id);
             let found = found.and_then(|at| Some((at, self.slots.at_mut(at)?)));
@@ -183,7 +187,8 @@ impl Shard {
                 epoch,
                 context.bodies,
             );
-            self.leader.enqueued((at, slot), id, (expiry, band));
+            self.leader
+                .enqueued((at, slot), id, (expiry, band), is_broadcast);
         }
     }
 

@@ -6,26 +6,49 @@
 //!   queues and sets their options.
 //! - A claimed message stays with the claiming holder and is not delivered to another one.
 //! - An unclaimed message that precedes a claimed one was delivered before, and is requeued.
+//! - Holders are restored and removed over several steps, because a node can have a million.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::machine::Context;
 
-use crate::ids::SessionId;
-
+use crate::ids::{Holder, QueueId, SessionId};
 use crate::shard::delivery::Delivery;
 
 use super::Shard;
 use super::effect::Effect;
 use super::input::{Claim, ClaimedHolder};
+use super::leader::Leader;
+use super::slots::Slot;
 
 /// Whom a new leader waits for, and what it has heard.
 #[derive(Debug, Default)]
 pub(super) struct Barrier {
     nodes: BTreeSet<NodeId>,
     claims: Vec<Claim>,
+    /// Once all claims have arrived: the holders that are still to be restored, sorted by queue.
+    restoring: VecDeque<ClaimedHolder>,
+}
+
+impl Barrier {
+    pub(super) fn is_restoring(&self) -> bool {
+        self.nodes.is_empty()
+    }
+}
+
+impl Leader {
+    /// Schedules the deliveries of a queue whose holders were restored.
+    fn serve_restored(&mut self, at: u32, slot: &mut Slot) {
+        let is_too_long = self.check_length(slot);
+        let is_idle = slot.queue.messages.len() == 0 && slot.queue.options.is_none();
+        match &mut slot.delivery {
+            Some(delivery) if is_too_long => self.activate(at, delivery),
+            Some(delivery) if !is_idle => self.defer(at, delivery),
+            _ => self.tidy(slot),
+        }
+    }
 }
 
 impl Shard {
@@ -47,6 +70,7 @@ impl Shard {
     pub(super) fn take_claim(&mut self, claim: Claim, context: &mut Context<'_, Effect>) {
         // What an earlier process of the node asked is asked no more.
         self.leader.forget_inputs_of(claim.node);
+        self.restore_claims(usize::MAX, context);
         let Some(barrier) = &mut self.leader.barrier else {
             self.take_late_claim(&claim, context);
             return;
@@ -61,6 +85,7 @@ impl Shard {
     /// The node is ruled out: it is waited for no more, and what its sessions held goes back.
     pub(super) fn declare_down(&mut self, node: NodeId, context: &mut Context<'_, Effect>) {
         self.leader.forget_inputs_of(node);
+        self.restore_claims(usize::MAX, context);
         if let Some(barrier) = &mut self.leader.barrier {
             barrier.nodes.remove(&node);
             barrier.claims.retain(|claim| claim.node != node);
@@ -68,23 +93,59 @@ impl Shard {
             self.pass_barrier(context);
             return;
         }
-        self.forget_sessions_of(node, context);
+        self.remove_holders_of(node, context.pacing.queues, context);
     }
 
-    fn forget_sessions_of(&mut self, node: NodeId, context: &mut Context<'_, Effect>) {
+    /// Removes up to `limit` holders of a node's sessions. Later steps remove the others.
+    pub(super) fn remove_holders_of(
+        &mut self,
+        node: NodeId,
+        limit: usize,
+        context: &mut Context<'_, Effect>,
+    ) {
+        if self.leader.backlog.departing.insert(node) {
+            self.leader.backlog.forget_node(node);
+        }
         let (first, last) = SessionId::all_of(node);
-        for session in crate::shard::delivery::sessions_between(&self.leader.sessions, first, last)
-        {
-            self.session_gone(session, false, context);
+        let range = (first, QueueId(0), 0)..=(last, QueueId(u64::MAX), u32::MAX);
+        let holders = self.leader.sessions.extract_if(range, |_| true);
+        let holders: Vec<_> = holders.take(limit).collect();
+        if holders.len() < limit {
+            self.leader.backlog.departing.remove(&node);
+        }
+        for (session, queue, number) in holders {
+            self.holder_gone(queue, Holder { session, number }, false, context);
         }
     }
 
-    /// When all have spoken: what they hold is out, and the leader acts from here on.
+    /// Begins to restore the claims, if no node is awaited any more.
     fn pass_barrier(&mut self, context: &mut Context<'_, Effect>) {
-        let passed = |barrier: &mut Barrier| barrier.nodes.is_empty();
-        let Some(barrier) = self.leader.barrier.take_if(passed) else {
+        let Some(barrier) = self.leader.barrier.as_mut().filter(|it| it.is_restoring()) else {
             return;
         };
+        let mut holders: Vec<_> = barrier.claims.drain(..).flat_map(|it| it.holders).collect();
+        holders.sort_by_cached_key(|it| it.queue);
+        barrier.restoring = holders.into();
+        self.restore_claims(context.pacing.queues, context);
+    }
+
+    /// Restores the claims on up to `limit` queues, and returns true if more remain. The leader
+    /// starts to act after the last queue.
+    pub(super) fn restore_claims(
+        &mut self,
+        limit: usize,
+        context: &mut Context<'_, Effect>,
+    ) -> bool {
+        let Some(mut barrier) = self.leader.barrier.take_if(|it| it.is_restoring()) else {
+            return false;
+        };
+        for _ in 0..limit.min(barrier.restoring.len()) {
+            self.restore_first_queue(&mut barrier.restoring, context);
+        }
+        if !barrier.restoring.is_empty() {
+            self.leader.barrier = Some(barrier);
+            return true;
+        }
         self.leader.leads = true;
         #[cfg(warren_breaks)]
         for queue in self.slots.ids() {
@@ -94,32 +155,35 @@ impl Shard {
                 context.proposals.push(drop);
             }
         }
-        let mut claimed = BTreeSet::new();
-        for holding in barrier.claims.iter().flat_map(|claim| &claim.holders) {
-            if let Some(at) = self.restore_holder(holding, context)
+        for input in std::mem::take(&mut self.leader.waiting) {
+            self.take_input(input, context);
+        }
+        false
+    }
+
+    fn restore_first_queue(
+        &mut self,
+        holders: &mut VecDeque<ClaimedHolder>,
+        context: &mut Context<'_, Effect>,
+    ) {
+        let queue = holders.front().map(|it| it.queue);
+        while let Some(holding) = holders.pop_front_if(|it| Some(it.queue) == queue) {
+            if let Some(at) = self.restore_holder(&holding, context)
                 && let Some(slot) = self.slots.at_mut(at)
                 && let Some(delivery) = &mut slot.delivery
             {
                 delivery.claim(holding.holder, &holding.held);
-                claimed.insert(at);
+                if holders.front().map(|it| it.queue) != queue {
+                    delivery.settle_claims(&slot.queue, &mut self.leader.sessions);
+                    self.leader.serve_restored(at, slot);
+                }
             }
-        }
-        for at in claimed {
-            if let Some(slot) = self.slots.at_mut(at)
-                && let Some(delivery) = &mut slot.delivery
-            {
-                delivery.settle_claims(&slot.queue, &mut self.leader.sessions);
-                self.leader.activate(at, delivery);
-            }
-        }
-        for input in std::mem::take(&mut self.leader.waiting) {
-            self.take_input(input, context);
         }
     }
 
     /// A node that was ruled out, or is a new process: what is out again stays where it is.
     fn take_late_claim(&mut self, claim: &Claim, context: &mut Context<'_, Effect>) {
-        self.forget_sessions_of(claim.node, context);
+        self.remove_holders_of(claim.node, usize::MAX, context);
         for holding in &claim.holders {
             if let Some(at) = self.restore_holder(holding, context)
                 && let Some(slot) = self.slots.at_mut(at)
@@ -127,7 +191,7 @@ impl Shard {
             {
                 delivery.claim_late(holding.holder, &holding.held);
                 delivery.vacate(holding.holder, slot.queue.id, &mut self.leader.sessions);
-                self.leader.activate(at, delivery);
+                self.leader.serve_restored(at, slot);
             }
         }
     }

@@ -10,7 +10,7 @@
 
 mod cancelled_consumers;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{NodeId, Seq};
@@ -20,6 +20,7 @@ use warren_cluster_core::send_buffer::SendBuffer;
 use crate::ids::{Holder, QueueId, SessionId, Token};
 use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
 use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict, Window};
+use crate::shard::small_map::SmallMap;
 use crate::shard::wire;
 
 use super::client::cancelled_consumers::CancelledConsumers;
@@ -31,6 +32,7 @@ pub struct QueueClient {
     holders: BTreeMap<(SessionId, QueueId, u32), LocalHolder>,
     in_flight: VecDeque<(Seq, Settle)>,
     cancelled_consumers: CancelledConsumers,
+    paused: BTreeSet<SessionId>,
     /// In the order in which they were asked.
     questions: BTreeMap<u64, Input>,
     /// Where the question of a session with this token is.
@@ -47,16 +49,16 @@ struct LocalHolder {
     /// Its terms while it is a consumer, as its session gave them; with the window that is left.
     consumer: Option<Attach>,
     /// Runs of ids, first to last.
-    held: BTreeMap<u64, u64>,
+    held: SmallMap<u64, u64>,
     /// It consumes from a stream, so its session has a position that the leader does not know.
     reads_stream: bool,
 }
 
 impl LocalHolder {
     fn hold(&mut self, id: u64) {
-        match self.held.last_entry() {
-            Some(mut last) if *last.get() + 1 == id => *last.get_mut() = id,
-            _ => drop(self.held.insert(id, id)),
+        match self.held.last_value_mut() {
+            Some(last) if *last + 1 == id => *last = id,
+            _ => self.held.insert(id, id),
         }
     }
 
@@ -65,15 +67,8 @@ impl LocalHolder {
         if first > last {
             return;
         }
-        let touched: Vec<(u64, u64)> = self
-            .held
-            .range(..=last)
-            .rev()
-            .take_while(|(_, end)| **end >= first)
-            .map(|(start, end)| (*start, *end))
-            .collect();
-        for (start, end) in touched {
-            self.held.remove(&start);
+        while let Some((start, end)) = self.held.floor(last).filter(|run| run.1 >= first) {
+            self.held.remove(start);
             if start < first {
                 self.held.insert(start, first - 1);
             }
@@ -138,6 +133,13 @@ impl QueueClient {
         }
     }
 
+    fn set_paused(&mut self, session: SessionId, is_paused: bool) {
+        match is_paused {
+            true => self.paused.insert(session),
+            false => self.paused.remove(&session),
+        };
+    }
+
     fn cancelling(&mut self, seq: Seq, queue: QueueId, holder: Holder) {
         let holding = self.holders.get(&key(queue, holder));
         if let Some(consumer) = holding.and_then(|holding| holding.consumer.as_ref()) {
@@ -170,6 +172,7 @@ impl QueueClient {
     }
 
     fn session_gone(&mut self, seq: Seq, session: SessionId) {
+        self.paused.remove(&session);
         let from = (session, QueueId(0), 0);
         let to = (session, QueueId(u64::MAX), u32::MAX);
         let gone: Vec<_> = self.holders.range(from..=to).map(|(key, _)| *key).collect();
@@ -209,7 +212,7 @@ impl QueueClient {
         let Some(consumer) = &mut holding.consumer else {
             return false;
         };
-        let bytes: u64 = messages.iter().map(|it| it.message.len() as u64).sum();
+        let bytes = Delivered::bytes(messages) as u64;
         let window = &mut consumer.window;
         window.messages = window.messages.saturating_sub(messages.len() as u32);
         window.bytes = window.bytes.saturating_sub(bytes);
@@ -390,6 +393,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             Input::Stream(it) => self.ask(it.asker.session, it.asker.token, &input),
             Input::Gone { queue, holder } => self.holder_gone(seq, *queue, *holder),
             Input::SessionGone { session } => self.session_gone(seq, *session),
+            Input::Pause { session, is_paused } => self.set_paused(*session, *is_paused),
             Input::Credit {
                 queue,
                 holder,
@@ -474,23 +478,22 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
 
     fn claim(&mut self, node: NodeId, may_fail_over: bool) -> Option<Input> {
         self.may_fail_over = may_fail_over;
-        let mut holders = BTreeMap::new();
-        for (&(session, queue, number), holding) in &self.holders {
-            let claimed = ClaimedHolder {
-                queue,
-                holder: Holder { session, number },
-                consumer: holding
-                    .consumer
-                    .as_ref()
-                    .map(|it| outward(it, may_fail_over)),
-                held: holding
-                    .held
-                    .iter()
-                    .map(|(first, last)| (*first, *last))
-                    .collect(),
-            };
-            holders.insert((session, queue, number), claimed);
-        }
+        let holders = self
+            .holders
+            .iter()
+            .map(|(&(session, queue, number), holding)| {
+                let claimed = ClaimedHolder {
+                    queue,
+                    holder: Holder { session, number },
+                    consumer: holding
+                        .consumer
+                        .as_ref()
+                        .map(|it| outward(it, may_fail_over)),
+                    held: holding.held.iter().collect(),
+                };
+                ((session, queue, number), claimed)
+            });
+        let mut holders: BTreeMap<_, _> = holders.collect();
         let none = |queue, holder| ClaimedHolder {
             queue,
             holder,
@@ -526,7 +529,12 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
 
     fn take_unsettled(&mut self) -> Vec<Input> {
         let in_flight = std::mem::take(&mut self.in_flight).into_iter();
-        let mut all: Vec<_> = in_flight.map(|(_, settle)| Input::Settle(settle)).collect();
+        let pause = |&session| Input::Pause {
+            session,
+            is_paused: true,
+        };
+        let mut all: Vec<_> = self.paused.iter().map(pause).collect();
+        all.extend(in_flight.map(|(_, settle)| Input::Settle(settle)));
         all.extend(self.cancelled_consumers.take());
         self.asked.clear();
         all.extend(std::mem::take(&mut self.questions).into_values());
@@ -617,6 +625,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Credit { .. }
             | Input::Settle(_)
             | Input::SessionGone { .. }
+            | Input::Pause { .. }
             | Input::Stream(_)
             | Input::Claim(_) => None,
         }
@@ -630,16 +639,16 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         wire::encode_input(input, out);
     }
 
-    fn encode_effect(effect: &Effect, out: &mut SendBuffer) {
-        wire::encode_effect(effect, out);
+    fn encode_effects(effects: &[Effect], out: &mut SendBuffer) -> usize {
+        wire::encode_effects(effects, out)
     }
 
     fn decode_input(bytes: &Bytes) -> Result<Input, Malformed> {
         wire::decode_input(bytes)
     }
 
-    fn decode_effect(bytes: &Bytes) -> Result<Effect, Malformed> {
-        wire::decode_effect(bytes)
+    fn decode_effects(bytes: &Bytes) -> Result<Vec<Effect>, Malformed> {
+        wire::decode_effects(bytes)
     }
 }
 

@@ -288,7 +288,7 @@ pub(crate) fn encode_bounds(out: &mut impl BufMut, below: &BTreeMap<u8, u64>) {
 pub struct Queues<'a>(&'a [u8]);
 
 impl<'a> Queues<'a> {
-    pub fn iter(&self) -> impl Iterator<Item = QueueId> + use<'a> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = QueueId> + use<'a> {
         let words = self.0.as_chunks::<8>().0.iter();
         words.map(|word| QueueId(u64::from_le_bytes(*word)))
     }

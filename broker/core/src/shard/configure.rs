@@ -69,16 +69,15 @@ impl Shard {
             parked.push(Input::Configure { queue, config });
             return;
         }
-        let Some(slot) = self.slots.get(queue).filter(|slot| !slot.queue.closed) else {
+        if self.slots.get(queue).is_none_or(|slot| slot.queue.closed) {
             return;
-        };
+        }
+        let is_other = !self.is_configured(queue, &config);
         let state = &mut self.leader.reconfiguring;
         state.newest = state
             .newest
             .max(self.configured.definitions)
             .max(config.version);
-        let options = slot.queue.options.as_ref();
-        let is_other = options.map_or(&[][..], |options| options.bytes()) != config.options;
         // What one that is changing has now says nothing: it may be about to lose these options.
         if !is_other && !state.changing.contains_key(&queue) {
             return;
@@ -92,6 +91,14 @@ impl Shard {
             // They may be right all the same: any row makes a version.
             context.effects.push(Effect::Outdated { version });
         }
+    }
+
+    /// Whether the queue exists and has the options of this configuration.
+    pub(super) fn is_configured(&self, queue: QueueId, config: &QueueConfig) -> bool {
+        self.slots.get(queue).is_some_and(|slot| {
+            let options = slot.queue.options.as_ref();
+            options.map_or(&[][..], |options| options.bytes()) == config.options
+        })
     }
 
     /// Whether there were any.
@@ -130,6 +137,7 @@ impl Shard {
         if !broken!("old_policy_counts") {
             self.configured.definitions = version;
         }
+        self.reconfigurations += 1;
         let options = self.slots.options(options);
         for id in queues.iter() {
             let found = self.slots.find(id);

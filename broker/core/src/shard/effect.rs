@@ -25,6 +25,13 @@ pub struct Delivered {
     pub message: Bytes,
 }
 
+impl Delivered {
+    /// The total size of these messages.
+    pub(crate) fn bytes(messages: &[Self]) -> usize {
+        messages.iter().map(|it| it.message.len()).sum()
+    }
+}
+
 /// A message that died in its queue; somebody is to say where it goes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeadMessage {
@@ -217,6 +224,23 @@ pub enum Effect {
 impl Effect {
     /// The timeout of an [`Effect::Overdue`] that a forced recovery has caused.
     pub(crate) const REVOKED: u64 = u64::MAX;
+
+    /// The messages of an [`Effect::Deliver`]. Other effects have none.
+    pub(super) fn deliveries(&self) -> &[Delivered] {
+        match self {
+            Self::Deliver { messages, .. } => messages,
+            _ => &[],
+        }
+    }
+
+    /// Whether both effects deliver the same contents, as those of a broadcast do.
+    pub(super) fn repeats(&self, other: &Self) -> bool {
+        let (ours, theirs) = (self.deliveries(), other.deliveries());
+        let is_same = |(a, b): (&Delivered, &Delivered)| {
+            std::ptr::eq(&a.message[..], &b.message[..]) || a.message == b.message
+        };
+        !ours.is_empty() && ours.len() == theirs.len() && ours.iter().zip(theirs).all(is_same)
+    }
 
     /// The session that it goes to, if it goes to one.
     #[must_use]

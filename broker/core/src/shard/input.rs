@@ -14,6 +14,8 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
 /// The cluster version from which [`Input::List`] can request the contents of messages.
 pub const BROWSING_SINCE: u32 = 3;
+/// The cluster version from which a session can send [`Input::Pause`].
+pub const PAUSES_SINCE: u32 = 4;
 
 /// What a queue is asked to be, as far as its shard must know.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -222,6 +224,11 @@ pub enum Input {
     SessionGone {
         session: SessionId,
     },
+    /// Stops or resumes the deliveries to all consumers of a session. No answer.
+    Pause {
+        session: SessionId,
+        is_paused: bool,
+    },
     /// Where a dead message goes: nowhere without a queue. `head` as in the command.
     Post {
         queue: QueueId,
@@ -301,6 +308,7 @@ impl Input {
             Self::SettleBarrier { .. }
             | Self::Backup { .. }
             | Self::SessionGone { .. }
+            | Self::Pause { .. }
             | Self::Post { .. }
             | Self::PutOff { .. }
             | Self::LookUp { .. }
@@ -338,7 +346,9 @@ impl Input {
             | Self::CountDemand { asker, .. }
             | Self::Backup { asker, .. }
             | Self::Recall { asker, .. } => Some(*asker),
-            Self::SettleBarrier { session, .. } | Self::SessionGone { session } => Some(*session),
+            Self::SettleBarrier { session, .. }
+            | Self::SessionGone { session }
+            | Self::Pause { session, .. } => Some(*session),
         }
     }
 

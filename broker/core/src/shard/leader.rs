@@ -7,6 +7,7 @@
 //! - A queue with something to deliver or propose is listed in `active` exactly once.
 
 mod counts;
+mod serve;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::delivery::{Counter, Delivery, RESERVE_AHEAD, ServeContext, Sessions};
 
 use super::Shard;
+use super::backlog::Backlog;
 use super::backup::Serving;
 use super::browse::Listing;
 use super::claims::Barrier;
@@ -51,6 +53,7 @@ pub(super) struct Leader {
     pub(super) barrier: Option<Barrier>,
     pub(super) sessions: Sessions,
     active: Vec<u32>,
+    pub(super) backlog: Backlog,
     barriers: Vec<(SessionId, Token)>,
     /// Queues whose create is proposed, and what waits for it.
     pub(super) creating: BTreeMap<QueueId, Vec<Input>>,
@@ -107,6 +110,13 @@ impl Leader {
         }
     }
 
+    /// Has the queue served as bulk work, which may take several steps.
+    pub(super) fn defer(&mut self, slot: u32, delivery: &mut Delivery) {
+        if !std::mem::replace(&mut delivery.is_deferred, true) {
+            self.backlog.defer(slot);
+        }
+    }
+
     /// Queues are to be served in the next turn.
     pub(super) fn has_active(&self) -> bool {
         !self.active.is_empty()
@@ -120,6 +130,7 @@ impl Leader {
         (at, slot): (u32, &mut Slot),
         id: u64,
         (expiry, band): (Option<Time>, u8),
+        mut may_defer: bool,
     ) {
         if let Some(expiry) = expiry {
             self.expiring(slot, id, expiry);
@@ -129,7 +140,8 @@ impl Leader {
                 delivery.add_bytes(&slot.queue, id);
             }
             if self.is_here() {
-                self.check_length(slot);
+                // `drop-head` must not drop a message that a consumer would take now.
+                may_defer &= !self.check_length(slot);
             }
         }
         if let Some(delivery) = &mut slot.delivery {
@@ -137,7 +149,10 @@ impl Leader {
                 delivery.outranks(id, &slot.queue, band);
             }
             if delivery.wants() {
-                self.activate(at, delivery);
+                match may_defer {
+                    true => self.defer(at, delivery),
+                    false => self.activate(at, delivery),
+                }
             }
         }
     }
@@ -305,84 +320,6 @@ impl Shard {
         self.handle(input, context);
     }
 
-    /// The end of a step: serves the queues that something happened to, and proposes.
-    pub(super) fn hand_out(&mut self, context: &mut Context<'_, Effect>) {
-        self.leader.reconfiguring.asked_again = None;
-        if !self.leader.leads || context.leads.is_none() {
-            self.leader.wake = None;
-            if self.leader.barrier.is_some() {
-                self.unpark(context);
-            }
-            return;
-        }
-        self.unpark(context);
-        self.serve_active(context);
-        self.propose_options(context);
-        self.propose_rejected(context);
-        self.leader.reserved.expire(context.now.mono);
-        self.do_what_is_due(context);
-        // What was behind the expired may go out now.
-        self.serve_active(context);
-        if !self.leader.resigned {
-            self.forward(context);
-            self.send_copies(context);
-            self.list_messages(context);
-            self.serve_backup(context);
-        }
-        self.leader.wake = self.next_wake(context.now);
-        for (session, token) in std::mem::take(&mut self.leader.barriers) {
-            let write = |out: &mut _| command::encode_barrier(out, session, token);
-            context.proposals.push(write);
-            context.urgent = true;
-        }
-    }
-
-    fn unpark(&mut self, context: &mut Context<'_, Effect>) {
-        for input in std::mem::take(&mut self.leader.unparked) {
-            self.take_input(input, context);
-        }
-    }
-
-    fn serve_active(&mut self, context: &mut Context<'_, Effect>) {
-        for at in std::mem::take(&mut self.leader.active) {
-            self.serve(at, context);
-        }
-    }
-
-    fn serve(&mut self, at: u32, context: &mut Context<'_, Effect>) {
-        let Some(slot) = self.slots.at_mut(at) else {
-            return;
-        };
-        let serve_context = serve_context(self.options.logged, slot, context.now);
-        let Some(delivery) = &mut slot.delivery else {
-            return;
-        };
-        if !std::mem::take(&mut delivery.active) {
-            return;
-        }
-        if !self.leader.resigned {
-            delivery.serve(
-                &mut slot.queue,
-                serve_context,
-                &mut self.leader.sessions,
-                context,
-            );
-        }
-        delivery.propose(&slot.queue, context);
-        delivery.count_deaths(&slot.queue, &mut self.tally);
-        self.leader.begin_rounds(&slot.queue, delivery, context.now);
-        if let Some(until) = delivery.next_retry() {
-            self.leader.retries.by(slot.queue.id, until);
-        }
-        if delivery.is_closing() && slot.queue.has_unrouted() {
-            self.leader.forwarding.hurry(slot.queue.id);
-        }
-        if let Some(time) = delivery.take_due() {
-            self.leader.due.by(slot.queue.id, time);
-        }
-        self.leader.tidy(slot);
-    }
-
     fn handle(&mut self, input: Input, context: &mut Context<'_, Effect>) {
         match input {
             Input::Create { queue, config } => self.ask_create(queue, config, context),
@@ -442,7 +379,10 @@ impl Shard {
             } => self.leader.backup.push(query, asker, token),
             Input::ReadHeads(queues) => self.read_heads(&queues, context),
             Input::Recall { .. } => self.recall(input, context),
-            Input::SessionGone { session } => self.session_gone(session, true, context),
+            Input::SessionGone { session } => self.session_gone(session, context),
+            Input::Pause { session, is_paused } => {
+                self.leader.backlog.set_paused(session, is_paused);
+            }
             Input::Post { .. }
             | Input::PutOff { .. }
             | Input::LookUp { .. }
@@ -667,15 +607,11 @@ impl Shard {
         }
     }
 
-    pub(super) fn session_gone(
-        &mut self,
-        session: SessionId,
-        failed: bool,
-        context: &mut Context<'_, Effect>,
-    ) {
+    fn session_gone(&mut self, session: SessionId, context: &mut Context<'_, Effect>) {
         for (queue, holder) in crate::shard::delivery::holders_of(&self.leader.sessions, session) {
-            self.holder_gone(queue, holder, failed, context);
+            self.holder_gone(queue, holder, true, context);
         }
+        self.leader.backlog.set_paused(session, false);
         for parked in self.leader.creating.values_mut() {
             parked.retain(|input| !input.is_of(session));
         }

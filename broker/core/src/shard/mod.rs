@@ -11,7 +11,7 @@
 //! - Interface: `command` (logged), `input` (to the leader) and `effect` (from the leader). `wire`
 //!   encodes inputs and effects for other nodes.
 //! - Replicated state: `apply`, `queue/`, `slots`, `deleted_queues` and `checkpoint`.
-//! - Leader-only state: `leader`, `delivery/` and `timers`.
+//! - Leader-only state: `leader`, `delivery/`, `backlog` and `timers`.
 //! - Failover: `client` builds each node's claim, and `claims` collects them on the new leader.
 //! - Tests: `tests/`, the reference `model`, and their harness `rig`.
 //!
@@ -38,6 +38,7 @@
 //! - Streams: `stream/`
 
 mod apply;
+mod backlog;
 pub mod backup;
 mod browse;
 mod checkpoint;
@@ -60,6 +61,7 @@ pub(crate) mod reader;
 #[cfg(test)]
 pub(crate) mod rig;
 mod slots;
+mod small_map;
 pub mod stats;
 pub mod stream;
 #[cfg(test)]
@@ -120,6 +122,8 @@ pub struct Shard {
     batches: u32,
     saving: CheckpointState,
     configured: configure::Configured,
+    /// The number of configure commands that this replica has applied.
+    reconfigurations: u64,
     tally: ShardCounters,
     /// Only while reads of streams are waiting.
     reads: Option<Box<stream::reads::Reads>>,
@@ -136,6 +140,7 @@ impl Shard {
             letters: Outbox::default(),
             backup: backup::BackupState::default(),
             batches: 0,
+            reconfigurations: 0,
             leader: Leader::default(),
             saving: CheckpointState::default(),
             configured: configure::Configured::default(),
@@ -219,6 +224,12 @@ impl Machine for Shard {
 
     fn has_bulk_work(&self) -> bool {
         self.leader.forwarding.is_busy
+            || self.leader.backlog.is_busy()
+            || self
+                .leader
+                .barrier
+                .as_ref()
+                .is_some_and(|it| it.is_restoring())
     }
 
     fn makes_room(payload: &[u8]) -> bool {
@@ -231,6 +242,20 @@ impl Machine for Shard {
 
     fn input(&mut self, input: Input, context: &mut Context<'_, Effect>) {
         self.take_input(input, context);
+    }
+
+    #[inline]
+    fn unreconciled(&self, input: &Input) -> Option<u64> {
+        match input {
+            Input::Create { queue, config } | Input::Configure { queue, config } => {
+                (!self.is_configured(*queue, config)).then_some(queue.0)
+            }
+            _ => None,
+        }
+    }
+
+    fn reconfigurations(&self) -> u64 {
+        self.reconfigurations
     }
 
     fn read(&mut self, input: Input, context: &mut Context<'_, Effect>) {

@@ -8,7 +8,7 @@ use warren_cluster_core::ids::{
     BodyLocation, Index, Instant, NodeId, Now, OriginId, SegmentId, Seq, ShardId, Term, Time,
 };
 use warren_cluster_core::machine::{
-    Admission, Allowance, ApplyMeta, Bodies, CheckpointWriter, Context, Machine,
+    Admission, Allowance, ApplyMeta, Bodies, CheckpointWriter, Context, Machine, Pacing,
 };
 use warren_cluster_core::rows::Version;
 
@@ -58,6 +58,7 @@ pub(crate) struct Rig {
     pub(crate) now: Now,
     proposals: Batch,
     pub(crate) busy_shards: usize,
+    pub(crate) pacing: Pacing<'static>,
     pub(crate) allowance: Option<Allowance>,
 }
 
@@ -121,6 +122,7 @@ impl Rig {
             },
             proposals: Batch::default(),
             busy_shards: 1,
+            pacing: Pacing::default(),
             allowance: None,
         };
         rig.with(|shard, context| shard.lead(&[], Term(0), context));
@@ -140,6 +142,7 @@ impl Rig {
             proposals: &mut self.proposals,
             urgent: false,
             busy_shards: self.busy_shards,
+            pacing: self.pacing,
             allowance: self.allowance,
             checkpoint,
         };
@@ -283,6 +286,10 @@ impl Rig {
         self.with(|shard, context| shard.lead(nodes, Term(0), context));
     }
 
+    pub(crate) fn node_down(&mut self, node: NodeId) {
+        self.with(|shard, context| shard.node_down(node, context));
+    }
+
     pub(crate) fn resign(&mut self) {
         self.with(|shard, context| shard.resign(context));
     }
@@ -355,6 +362,7 @@ impl Rig {
                 proposals: &mut self.proposals,
                 urgent: false,
                 busy_shards: 1,
+                pacing: Pacing::default(),
                 allowance: None,
                 checkpoint: None,
             };

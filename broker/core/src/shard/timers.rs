@@ -74,13 +74,13 @@ impl Leader {
         }
     }
 
-    /// A queue that may be too long is looked at in this turn.
-    pub(super) fn check_length(&mut self, slot: &Slot) {
+    /// Schedules `drop-head` for this step and returns true, if the queue may be too long.
+    pub(super) fn check_length(&mut self, slot: &Slot) -> bool {
         let queue = &slot.queue;
         let options = queue.options.as_ref();
         let limits = options.filter(|options| options.overflow == Overflow::DropHead);
         let Some(limits) = limits.and_then(|options| Limits::of(options)) else {
-            return;
+            return false;
         };
         let may_exceed = match &slot.delivery {
             Some(delivery) => delivery.may_exceed(queue, limits),
@@ -89,6 +89,7 @@ impl Leader {
         if may_exceed && queue.messages.len() > 0 {
             self.due.by(queue.id, Time(0));
         }
+        may_exceed
     }
 
     /// The queue is gone.
@@ -140,7 +141,10 @@ impl Shard {
         }
         let mut room = ROOM;
         let mut ended = BTreeMap::<QueueId, Vec<Counter>>::new();
-        while let Some((queue, counter)) = self.leader.rounds.take_due(now.mono) {
+        // The rounds of all queues end together.
+        while ended.len() < ROOM as usize
+            && let Some((queue, counter)) = self.leader.rounds.take_due(now.mono)
+        {
             ended.entry(queue).or_default().push(counter);
         }
         for (queue, counters) in ended {

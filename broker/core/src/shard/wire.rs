@@ -5,6 +5,7 @@
 //! and an option with a u8. Queue configuration is never sent, because each leader reads its own
 //! rows.
 
+mod effects;
 mod messages;
 #[cfg(test)]
 mod tests;
@@ -12,26 +13,15 @@ mod tests;
 use bytes::{BufMut, Bytes};
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::machine::Malformed;
-use warren_cluster_core::send_buffer::{SendBuffer, detached};
+use warren_cluster_core::send_buffer::SendBuffer;
 
 use crate::definitions::DestinationKind;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
-use super::effect::{Delivered, Effect, Refusal, Reply};
+pub use self::effects::{decode_effects, encode_effects};
 use super::input::{Attach, Claim, ClaimedHolder, Input, Recipient, Settle, Verdict, Window};
 use super::reader::Reader;
 use super::stream::wire as stream;
-
-const DELIVER: u8 = 1;
-const GOT: u8 = 2;
-const ATTACHED: u8 = 3;
-const REFUSED: u8 = 4;
-const DETACHED: u8 = 5;
-const CANCELLED: u8 = 6;
-const SETTLED: u8 = 7;
-const REPLY: u8 = 8;
-/// Only where queues have options: every node knows it then.
-const OVERDUE: u8 = 9;
 
 /// Kinds of holders in a claim.
 const NO_CONSUMER: u8 = 0;
@@ -63,6 +53,8 @@ const BROWSE: u8 = 18;
 /// Since cluster version 3.
 const COUNT_DEMAND: u8 = 19;
 const BACKUP: u8 = 20;
+/// Since cluster version 4.
+const PAUSE: u8 = 21;
 /// An input, and a kind of reply. Since cluster version 3.
 const STREAM: u8 = 27;
 
@@ -103,6 +95,11 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
         Input::SettleBarrier { session, token } => {
             out.put_u8(SETTLE_BARRIER);
             put_asker(*session, *token, out);
+        }
+        Input::Pause { session, is_paused } => {
+            out.put_u8(PAUSE);
+            out.put_u64_le(session.0);
+            out.put_u8(u8::from(*is_paused));
         }
         Input::SessionGone { session } => {
             out.put_u8(SESSION_GONE);
@@ -342,6 +339,10 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
         SESSION_GONE => Input::SessionGone {
             session: SessionId(reader.u64()?),
         },
+        PAUSE => Input::Pause {
+            session: SessionId(reader.u64()?),
+            is_paused: flag(reader)?,
+        },
         CLAIM => Input::Claim(claim(reader)?),
         STREAM => Input::Stream(Box::new(stream::read_input(reader)?)),
         _ => return Err(reader.malformed("unknown kind")),
@@ -501,297 +502,4 @@ fn claim(reader: &mut Reader<'_>) -> Result<Claim, Malformed> {
         });
     }
     Ok(Claim { node, holders })
-}
-
-/// Appends an effect for sessions of another node; bodies by reference.
-///
-/// # Panics
-/// For what concerns no session.
-pub fn encode_effect(effect: &Effect, out: &mut SendBuffer) {
-    let head = out.open();
-    match effect {
-        Effect::Deliver {
-            session,
-            number,
-            queue,
-            messages,
-        } => {
-            put_for_holder(DELIVER, *queue, holder_of(*session, *number), head);
-            put_count(messages.len(), head);
-            put_all_delivered(messages, out);
-        }
-        Effect::Got {
-            session,
-            token,
-            message,
-            ready,
-        } => {
-            head.put_u8(GOT);
-            put_asker(*session, *token, head);
-            head.put_u64_le(*ready);
-            head.put_u8(u8::from(message.is_some()));
-            if let Some(message) = message {
-                put_delivered(message, out);
-            }
-        }
-        Effect::Attached { session, token } => put_answer(ATTACHED, *session, *token, head),
-        Effect::Detached { session, token } => put_answer(DETACHED, *session, *token, head),
-        Effect::Settled { session, token } => put_answer(SETTLED, *session, *token, head),
-        Effect::Refused {
-            session,
-            token,
-            refusal,
-        } => {
-            put_answer(REFUSED, *session, *token, head);
-            head.put_u8(u8::from(*refusal == Refusal::ExclusiveUse));
-        }
-        Effect::Cancelled {
-            session,
-            number,
-            queue,
-        } => put_for_holder(CANCELLED, *queue, holder_of(*session, *number), head),
-        Effect::Overdue {
-            session,
-            number,
-            queue,
-            timeout,
-        } => {
-            put_for_holder(OVERDUE, *queue, holder_of(*session, *number), head);
-            head.put_u64_le(*timeout);
-        }
-        Effect::Reply {
-            asker,
-            token,
-            reply,
-        } => {
-            put_answer(REPLY, *asker, *token, head);
-            put_reply(reply, out);
-        }
-        Effect::Closed { .. }
-        | Effect::Dropped { .. }
-        | Effect::Outdated { .. }
-        | Effect::Died(_)
-        | Effect::CatchUp { .. }
-        | Effect::Letters { .. }
-        | Effect::Copies { .. } => unreachable!("handled by the leader's own node"),
-    }
-}
-
-/// What concerns a holder of messages of the queue.
-fn put_for_holder(kind: u8, queue: QueueId, holder: Holder, out: &mut impl BufMut) {
-    out.put_u8(kind);
-    put_holder(queue, holder, out);
-}
-
-fn put_answer(kind: u8, session: SessionId, token: Token, out: &mut impl BufMut) {
-    out.put_u8(kind);
-    put_asker(session, token, out);
-}
-
-fn holder_of(session: SessionId, number: u32) -> Holder {
-    Holder { session, number }
-}
-
-/// Bytes before a delivered message's own.
-const DELIVERED_HEAD_BYTES: usize = 17;
-
-fn put_all_delivered(messages: &[Delivered], out: &mut SendBuffer) {
-    let lengths = messages.iter().map(|it| it.message.len());
-    out.reserve(lengths, DELIVERED_HEAD_BYTES);
-    messages
-        .iter()
-        .for_each(|message| put_delivered(message, out));
-}
-
-fn put_delivered(message: &Delivered, out: &mut SendBuffer) {
-    let head = out.open();
-    head.put_u64_le(message.id.0);
-    head.put_u8(u8::from(message.redelivered));
-    head.put_u32_le(message.delivery_count);
-    put_count(message.message.len(), head);
-    out.attach(&message.message);
-}
-
-fn put_reply(reply: &Reply, buffer: &mut SendBuffer) {
-    let out = buffer.open();
-    match reply {
-        Reply::NoQueue => out.put_u8(0),
-        Reply::Counts {
-            ready,
-            unacked,
-            consumers,
-        } => {
-            out.put_u8(1);
-            out.put_u64_le(*ready);
-            out.put_u64_le(*unacked);
-            out.put_u32_le(*consumers);
-        }
-        Reply::Purged { messages } => {
-            out.put_u8(2);
-            out.put_u64_le(*messages);
-        }
-        Reply::Closed { messages } => {
-            out.put_u8(3);
-            out.put_u64_le(*messages);
-        }
-        Reply::Pending { messages, bytes } => {
-            out.put_u8(8);
-            out.put_u64_le(*messages);
-            out.put_u64_le(*bytes);
-        }
-        Reply::InUse => out.put_u8(4),
-        Reply::NotEmpty => out.put_u8(5),
-        Reply::Recalled => out.put_u8(6),
-        Reply::Backup(_) => out.put_u8(10),
-        Reply::Messages(page) => {
-            out.put_u8(if messages::has_contents(page) { 9 } else { 7 });
-            messages::put_page(page, out);
-        }
-        Reply::Stream(reply) => {
-            out.put_u8(STREAM);
-            stream::put_reply(reply, buffer);
-        }
-    }
-    messages::put_contents(reply, buffer);
-}
-
-/// Reads an effect for sessions of this node. Bodies are slices where they are a good part of the
-/// bytes.
-///
-/// # Errors
-/// Bytes that no node of this version sends.
-pub fn decode_effect(bytes: &Bytes) -> Result<Effect, Malformed> {
-    let mut reader = Reader::new("effect from another node", bytes);
-    let effect = read_effect(&mut reader, bytes)?;
-    if reader.is_empty() {
-        Ok(effect)
-    } else {
-        Err(reader.malformed("unexpected trailing bytes"))
-    }
-}
-
-fn read_effect(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Effect, Malformed> {
-    let kind = reader.u8()?;
-    Ok(match kind {
-        DELIVER | CANCELLED => {
-            let (queue, holder) = holder(reader)?;
-            let Holder { session, number } = holder;
-            if kind == CANCELLED {
-                return Ok(Effect::Cancelled {
-                    session,
-                    number,
-                    queue,
-                });
-            }
-            let mut messages = Vec::new();
-            for _ in 0..reader.u32()? {
-                messages.push(delivered(reader, whole)?);
-            }
-            Effect::Deliver {
-                session,
-                number,
-                queue,
-                messages,
-            }
-        }
-        OVERDUE => {
-            let (queue, holder) = holder(reader)?;
-            Effect::Overdue {
-                session: holder.session,
-                number: holder.number,
-                queue,
-                timeout: reader.u64()?,
-            }
-        }
-        GOT..=REPLY => {
-            let (session, token) = asker(reader)?;
-            answer(kind, session, token, reader, whole)?
-        }
-        _ => return Err(reader.malformed("unknown kind")),
-    })
-}
-
-fn answer(
-    kind: u8,
-    session: SessionId,
-    token: Token,
-    reader: &mut Reader<'_>,
-    whole: &Bytes,
-) -> Result<Effect, Malformed> {
-    Ok(match kind {
-        GOT => {
-            let ready = reader.u64()?;
-            let has_one = flag(reader)?;
-            let message = has_one.then(|| delivered(reader, whole)).transpose()?;
-            Effect::Got {
-                session,
-                token,
-                message,
-                ready,
-            }
-        }
-        ATTACHED => Effect::Attached { session, token },
-        REFUSED => {
-            let refusal = match reader.u8()? {
-                0 => Refusal::NoQueue,
-                1 => Refusal::ExclusiveUse,
-                _ => return Err(reader.malformed("unknown refusal")),
-            };
-            Effect::Refused {
-                session,
-                token,
-                refusal,
-            }
-        }
-        DETACHED => Effect::Detached { session, token },
-        SETTLED => Effect::Settled { session, token },
-        _ => Effect::Reply {
-            asker: session,
-            token,
-            reply: reply(reader, whole)?,
-        },
-    })
-}
-
-fn delivered(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Delivered, Malformed> {
-    let id = MessageId(reader.u64()?);
-    let redelivered = flag(reader)?;
-    let delivery_count = reader.u32()?;
-    let len = reader.u32()? as usize;
-    let message = reader.take(len)?;
-    Ok(Delivered {
-        id,
-        redelivered,
-        delivery_count,
-        message: detached(whole.slice_ref(message), whole.len()),
-    })
-}
-
-fn reply(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Reply, Malformed> {
-    Ok(match reader.u8()? {
-        0 => Reply::NoQueue,
-        1 => Reply::Counts {
-            ready: reader.u64()?,
-            unacked: reader.u64()?,
-            consumers: reader.u32()?,
-        },
-        2 => Reply::Purged {
-            messages: reader.u64()?,
-        },
-        3 => Reply::Closed {
-            messages: reader.u64()?,
-        },
-        4 => Reply::InUse,
-        5 => Reply::NotEmpty,
-        6 => Reply::Recalled,
-        7 => Reply::Messages(Box::new(messages::page(reader)?)),
-        8 => Reply::Pending {
-            messages: reader.u64()?,
-            bytes: reader.u64()?,
-        },
-        9 => Reply::Messages(Box::new(messages::page_with_contents(reader, whole)?)),
-        10 => Reply::Backup(Box::new(super::backup::wire::response(reader, whole)?)),
-        STREAM => Reply::Stream(Box::new(stream::read_reply(reader, whole)?)),
-        _ => return Err(reader.malformed("unknown reply")),
-    })
 }

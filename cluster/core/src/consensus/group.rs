@@ -28,7 +28,7 @@ use crate::ids::{Index, Instant, ReplicaId, Term};
 use crate::timing::{ELECTION_TICKS, IDLE_BEAT_MILLIS, LEADER_LEASE_MILLIS, TICK_MILLIS};
 
 /// Bytes of entries that one ready gives out to apply, more or less.
-const APPLY_BYTES_MAX: u64 = 4 << 20;
+const APPLY_BYTES_MAX: u64 = 16 << 10;
 /// Bytes of entries in one message to a peer, and such messages on their way at once.
 const MESSAGE_BYTES_MAX: u64 = 512 << 10;
 const MESSAGES_MAX: usize = 64;

@@ -12,6 +12,8 @@
 //!   accepts it after `ALONE_MILLIS`.
 //! - A clock counts as wrong only if at least two peers disagree with it, because one peer cannot
 //!   tell which clock is right.
+//! - Delayed messages make a peer's clock seem behind. That counts only after a round trip has shown
+//!   that the delay is too short to explain it.
 //! - After a possible pause, the node does not act on anything that peers sent before it.
 
 use std::collections::BTreeMap;
@@ -36,6 +38,8 @@ const ALONE_MILLIS: u64 = 60_000;
 pub const GAINED_MILLIS: i64 = 100;
 /// What others say may wait on its way, so that less says nothing.
 const STOOD_STILL_MICROS: i64 = 500_000;
+/// The longest delay of a message that is considered possible, if no round trip was measured.
+const DELAY_MILLIS_MAX: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct WallClock {
@@ -66,6 +70,11 @@ struct Ahead {
     since: Instant,
     now: Gap,
     before: Option<Gap>,
+    /// When this node sent the newest request that the peer has answered. The peer read its clocks
+    /// for all later messages after that.
+    asked: Option<Instant>,
+    /// The peer's clock is behind by more than delays can explain.
+    is_proven_behind: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +97,10 @@ impl Gap {
 impl Ahead {
     fn gap(&self) -> Gap {
         self.before.map_or(self.now, |before| before.max(self.now))
+    }
+
+    fn is_uncertain(&self) -> bool {
+        is_behind(self.millis()) && !self.is_proven_behind
     }
 
     fn millis(&self) -> i64 {
@@ -118,6 +131,8 @@ impl WallClock {
             since: shown.mono,
             now: gap,
             before: None,
+            asked: None,
+            is_proven_behind: false,
         };
         let ahead = self.others.entry(node).or_insert(first);
         if was_set(ahead.showed, showed) {
@@ -135,7 +150,27 @@ impl WallClock {
             (ahead.since, ahead.now) = (shown.mono, gap);
         }
         ahead.now = ahead.now.max(gap);
+        let delay = ahead
+            .asked
+            .map_or(u64::MAX, |it| came.micros_since(it) / 1000);
+        ahead.is_proven_behind |= is_behind(
+            gap.wall
+                .saturating_add_unsigned(delay.min(DELAY_MILLIS_MAX)),
+        );
+        ahead.is_proven_behind &= is_behind(ahead.millis());
         self.behind = self.median();
+    }
+
+    /// Whether a round trip is needed to judge the node's clock.
+    pub(super) fn is_uncertain(&self, node: NodeId) -> bool {
+        self.others.get(&node).is_some_and(Ahead::is_uncertain)
+    }
+
+    /// The node has answered a request that was sent at `asked`.
+    pub(super) fn answered(&mut self, node: NodeId, asked: Instant) {
+        if let Some(ahead) = self.others.get_mut(&node) {
+            ahead.asked = Some(asked);
+        }
     }
 
     pub(super) fn forget(&mut self, node: NodeId) {
@@ -145,10 +180,11 @@ impl WallClock {
 
     /// See `behind`.
     fn median(&self) -> Option<i64> {
-        if self.others.len() < OTHERS_MIN {
+        let certain = self.others.values().filter(|it| !it.is_uncertain());
+        let mut all: Vec<i64> = certain.map(Ahead::millis).collect();
+        if all.len() < OTHERS_MIN {
             return None;
         }
-        let mut all: Vec<i64> = self.others.values().map(Ahead::millis).collect();
         all.push(0);
         all.sort_unstable();
         // Of an even number the one in the middle that is nearer to this clock.
@@ -165,7 +201,8 @@ impl WallClock {
     /// Whether another node's clock is as wrong, as far as is known here.
     pub(super) fn is_off(&self, node: NodeId) -> bool {
         let median = self.behind;
-        let ahead = self.others.get(&node).map(Ahead::millis);
+        let ahead = self.others.get(&node).filter(|it| !it.is_uncertain());
+        let ahead = ahead.map(Ahead::millis);
         let apart = median
             .zip(ahead)
             .map(|(median, ahead)| ahead.abs_diff(median));
@@ -235,6 +272,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 }
 
+fn is_behind(ahead_millis: i64) -> bool {
+    ahead_millis < -OFF_MILLIS_MAX.cast_signed()
+}
+
 /// Whether a clock on the wall was set between two looks at it.
 fn was_set(before: Now, now: Now) -> bool {
     now.mono < before.mono
@@ -268,6 +309,7 @@ mod tests {
         skews: [i64; 3],
         /// Milliseconds that the others' monotonic clocks counted, and this node's did not.
         others_gained: u64,
+        delay_millis: i64,
     }
 
     impl Rig {
@@ -282,6 +324,7 @@ mod tests {
                 now,
                 skews,
                 others_gained: 0,
+                delay_millis: 3,
             };
             rig.pass(10_000);
             rig
@@ -305,11 +348,13 @@ mod tests {
                 ahead = self.clock.read(shown, false).wall.0 as i64 - self.true_time();
                 if passed % 10 == 1 {
                     for (node, skew) in [(2, self.skews[1]), (3, self.skews[2])] {
-                        let late = 3;
+                        let late = self.delay_millis;
                         let wall = Time((self.true_time() + skew - late) as u64);
                         let gained = self.others_gained * 1000;
                         let mono = Instant(self.now.mono.0 - late as u64 * 1000 + gained);
                         let came = self.now.mono;
+                        self.clock
+                            .answered(NodeId(node), Instant(came.0 - 2000 * late as u64));
                         self.clock.heard(NodeId(node), Now { mono, wall }, came);
                     }
                 }
@@ -384,6 +429,16 @@ mod tests {
             rig.clock.heard(NodeId(node), late, rig.now.mono);
         }
         assert_eq!(rig.clock.off(), None);
+    }
+
+    #[test]
+    fn lasting_delay_of_all_messages_does_not_make_a_clock_wrong() {
+        let mut rig = Rig::new([0, 0, 0]);
+        rig.delay_millis = 3_000;
+        for _ in 0..30 {
+            assert_eq!(rig.pass(1_000), 0);
+            assert_eq!(rig.clock.off(), None);
+        }
     }
 
     #[test]

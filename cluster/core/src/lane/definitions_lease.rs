@@ -137,7 +137,9 @@ impl DefinitionsLease {
 
     /// Another node asks, and acts on these definitions.
     pub(super) fn ask(&mut self, from: NodeId, stamp: u64, known: Version) {
-        self.asks.insert(from, stamp);
+        // A periodic request must not make an urgent one wait for the next heartbeat.
+        let asked = self.asks.entry(from).or_default();
+        *asked = stamp | (*asked & HURRIES);
         let granted = self.granted.entry(from).or_default();
         granted.1 = known;
     }

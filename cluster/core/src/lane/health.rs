@@ -50,6 +50,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.clock.off()
     }
 
+    /// A driver calls this before each step, so that a busy lane is not mistaken for a slow disk.
+    pub fn set_write_times(&mut self, times: super::WriteTimes) {
+        self.store.log.set_write_times(times);
+    }
+
     /// Whether this node is to lead anything: not while its clock is off, or its disk hangs.
     pub(super) fn fitness(&self, now: Instant) -> Fitness {
         if self.clock.off().is_some() {

@@ -74,7 +74,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let all = self.queues.iter().chain(self.remote_queues.replicas());
         let all: Vec<&Replica<M, T>> = all.filter(|it| it.has_holders()).collect();
         for node in &self.nodes {
-            if all.iter().any(|it| it.deals_with(*node)) {
+            if all.iter().any(|it| it.deals_with(*node)) || self.clock.is_uncertain(*node) {
                 let stamp = now.0 | RENEWS;
                 let ask = PeerMessage::Ask { stamp, known };
                 let mail = &mut self.store.mail;
@@ -85,6 +85,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// A node has answered such a word.
     pub(super) fn was_heard(&mut self, by: NodeId, sent: Instant, now: Instant) {
+        self.clock.answered(by, sent);
         let mail = &mut self.store.mail;
         for replica in self
             .queues

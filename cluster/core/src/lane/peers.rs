@@ -11,6 +11,7 @@ use crate::consensus::{Fitness, MemberChange};
 use crate::ids::{Incarnation, Instant, NodeId, Now, ReplicaId, ShardId, Term};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
+use crate::members::PACKED_EFFECTS_SINCE;
 use crate::peer_message::{self, Beat, ClientMessage, PeerMessage};
 use crate::replica::Replica;
 use crate::timing::{
@@ -245,13 +246,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 tick.touched.insert(replica.shard());
             }
             replica.call_back(is_gone, now.mono, &mut self.store.mail);
-            if replica.resend(None, &mut self.store.mail, now.mono) {
+            if replica.expire_channels(now.mono) {
                 tick.touched.insert(replica.shard());
             }
             replica.tell_again(nodes, &mut self.store.mail, now.mono);
         }
         self.quiet = tick.quiet;
         self.review_reads();
+        self.request_check(outputs);
+        self.store.packs_effects = self.cluster_version() >= PACKED_EFFECTS_SINCE;
         self.next_tick = Some(if any {
             next_moment(now, TICK_MILLIS, TICK_MILLIS_MIN)
         } else {
@@ -348,12 +351,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let mail = &mut self.store.mail;
         for replica in &mut self.queues {
             replica.connected(node, mail);
-            replica.resend(Some(node), mail, now);
             self.touched.insert(replica.shard());
         }
         self.rows[0].connected(node, mail);
         self.touched.insert(ShardId::DEFINITIONS);
-        self.host_connected(node, now);
+        self.host_connected(node);
         self.rows_connected(node, now);
     }
 

@@ -32,7 +32,7 @@ use crate::ids::{
 use crate::log::checkpoint_file::Header;
 use crate::log::disk::RecoveryDisk;
 use crate::log::{self, CheckpointError, Item, Log, Recovery, Relocation, View};
-use crate::machine::{Context, LiveRef, Machine, Malformed};
+use crate::machine::{Context, LiveRef, Machine, Malformed, Pacing};
 use crate::origin::{self, Origin};
 use crate::peer_message::Beat;
 use crate::replica::{Head, Replica, State};
@@ -157,7 +157,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         touched.extend(rows.iter().map(Replica::shard));
         Ok(Self {
             rows,
-            store: Store::new(log),
+            store: Store::new(log, options.limits),
             touched,
             deadlines: BTreeMap::new(),
             next_tick: None,
@@ -199,7 +199,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             has_resigned: false,
             follows: true,
             told_rows: false,
-            reconciling: BTreeMap::new(),
+            reconciler: super::Reconciler::default(),
             options,
         })
     }
@@ -404,6 +404,7 @@ impl<M: Machine> Shard<M> {
                 proposals: &mut Batch::default(),
                 urgent: false,
                 busy_shards: 1,
+                pacing: Pacing::default(),
                 allowance: None,
                 checkpoint: None,
             };

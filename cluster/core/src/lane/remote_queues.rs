@@ -159,8 +159,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             answer: &mut |_: &mut M, ticket, outcome| done.push((ticket, outcome)),
         };
         let more = run::run(replica, &mut self.store, now, &mut out)?;
-        replica.tell_got(&mut self.store.mail);
-        Ok(more)
+        Ok(replica.transmit(&self.store.limits, &mut self.store.mail, now.mono) || more)
     }
 
     pub(super) fn host_deadline(&self, node: NodeId) -> Option<Instant> {
@@ -253,18 +252,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.reset_host(node, outputs);
         }
         for replica in self.remote_queues.all.values_mut() {
-            if replica.resend(None, &mut self.store.mail, now.mono) {
+            if replica.expire_channels(now.mono) {
                 self.touched.insert(replica.shard());
             }
         }
         !self.remote_queues.all.is_empty()
     }
 
-    pub(super) fn host_connected(&mut self, node: NodeId, now: Instant) {
+    pub(super) fn host_connected(&mut self, node: NodeId) {
         if let Some(replica) = self.remote_queues.all.get_mut(&node) {
             let mail = &mut self.store.mail;
             replica.connected(node, mail);
-            replica.resend(Some(node), mail, now);
             self.touched.insert(replica.shard());
         }
     }

@@ -454,8 +454,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             version,
             nodes: Vec::new(),
         };
+        let known = self.known();
         let mail = &mut self.store.mail;
         mail.send(from, ShardId::LOCAL_DEFINITIONS, &answer);
+        // The round trip bounds the delay of this clock reading.
+        mail.send(from, ShardId::LOCAL_DEFINITIONS, &known);
     }
 
     pub(super) fn rows_connected(&mut self, node: NodeId, now: Instant) {

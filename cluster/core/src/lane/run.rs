@@ -13,6 +13,30 @@ use crate::timing::FOLLOWER_IDLE_MILLIS;
 
 /// Rounds of propose, apply and flush that a shard gets in one step.
 const ROUNDS_MAX: u32 = 8;
+/// While committed entries wait to be applied, only one step in this many takes ordinary inputs.
+const BACKLOG_STEPS: u32 = 16;
+
+/// Spreads a backlog of committed entries over several steps, so that heartbeats get in between.
+#[derive(Debug, Default)]
+pub(super) struct ApplyBudget {
+    /// Bytes of entries that this step has applied.
+    bytes: usize,
+    has_backlog: bool,
+    /// Consecutive steps that left a backlog.
+    backlog_steps: u32,
+}
+
+impl ApplyBudget {
+    /// Returns whether the step may take ordinary inputs. Otherwise a slow node could append
+    /// entries faster than it applies them, and would keep them all in memory.
+    pub(super) fn begin_step(&mut self) -> bool {
+        let last = std::mem::take(self);
+        if last.has_backlog {
+            self.backlog_steps = (last.backlog_steps + 1) % BACKLOG_STEPS;
+        }
+        self.backlog_steps == 0
+    }
+}
 
 /// Where what comes out of a shard goes.
 pub(super) struct Out<'a, M: Machine, T> {
@@ -30,34 +54,43 @@ pub(super) fn run<M: Machine, T: Copy>(
     out: &mut Out<'_, M, T>,
 ) -> Result<bool, Malformed> {
     let before = replica.leads();
-    let mut more = true;
+    if replica.is_round_due() {
+        for ticket in replica.release_round(now) {
+            (out.answer)(replica.machine_mut(), ticket, Outcome::Refused);
+        }
+    }
+    let (mut more, mut has_backlog) = (true, false);
     for round in 0..ROUNDS_MAX {
         replica.pump(now, store.known, &mut store.mail);
-        drain(replica, store, now, out)?;
+        has_backlog = drain(replica, store, now, out)?;
         let mut turn = store.turn(replica.shard(), now, out.effects);
+        if round > 0 {
+            turn.bulk_queues = 0;
+        }
         replica.follow_if_lost(&mut turn);
         replica.flush(round == 0, &mut turn);
         replica.ask_for_lease(now.mono);
         more = replica.pump(now, store.known, &mut store.mail);
-        if !more {
+        if !more || has_backlog {
             break;
         }
     }
-    drain(replica, store, now, out)?;
+    has_backlog = has_backlog || drain(replica, store, now, out)?;
+    store.applying.has_backlog |= has_backlog;
     replica.end_step();
     if replica.leads() != before {
         out.roles.push((replica.shard(), replica.leads()));
     }
-    Ok(more)
+    Ok(more || has_backlog || replica.is_round_due())
 }
 
-/// Does what consensus wants done, until it wants nothing.
+/// Appends, sends and applies for Raft. Returns true if the step's budget left work undone.
 fn drain<M: Machine, T: Copy>(
     replica: &mut Replica<M, T>,
     store: &mut Store,
     now: Now,
     out: &mut Out<'_, M, T>,
-) -> Result<(), Malformed> {
+) -> Result<bool, Malformed> {
     // Nobody counts on what is said of it.
     let idle = replica.is_idle(FOLLOWER_IDLE_MILLIS, now.mono) && !replica.votes_on_definitions();
     while let Some(mut ready) = replica.ready() {
@@ -79,6 +112,7 @@ fn drain<M: Machine, T: Copy>(
             }
         }
         for entry in &ready.committed {
+            store.applying.bytes += entry.data.len();
             let place = replica.next_place();
             if let Some(micros) = replica.next_waited(now.mono) {
                 replica.commit_micros = micros;
@@ -99,8 +133,12 @@ fn drain<M: Machine, T: Copy>(
                 store.promise(replica.shard(), hard);
             }
         }
+        let is_spent = store.applying.bytes >= store.limits.step_apply_bytes;
+        if is_spent && !ready.committed.is_empty() && replica.consensus().has_work() {
+            return Ok(true);
+        }
     }
-    Ok(())
+    Ok(false)
 }
 
 fn append<M: Machine, T: Copy>(

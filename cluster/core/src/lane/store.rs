@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::LaneMetrics;
+use super::run::ApplyBudget;
+use super::{LaneMetrics, Limits};
 use crate::consensus::{DurableState, Entry};
 use crate::ids::{BodyLocation, Instant, NodeId, Now, ShardId};
 use crate::latencies::Latencies;
@@ -16,9 +17,15 @@ use crate::rows::Version;
 /// Divides the budget of bulk work while the next segment file is late. If bulk work filled the
 /// current segment, all clients would wait for that file.
 const LATE_FILE_SLOWDOWN: usize = 64;
+/// A shard's share of the bulk work is at least one in this many, so that it stays efficient.
+const BULK_SHARES_MAX: usize = 8;
 
 pub(super) struct Store {
     pub(super) log: Log,
+    pub(super) limits: Limits,
+    pub(super) applying: ApplyBudget,
+    /// Whether all nodes can read several effects from one message.
+    pub(super) packs_effects: bool,
     /// What goes to other nodes at the end of the step.
     pub(super) mail: Mail,
     /// The definitions that were told of before this step: what follows from them has been asked.
@@ -42,9 +49,12 @@ struct Awaited {
 }
 
 impl Store {
-    pub(super) fn new(log: Log) -> Self {
+    pub(super) fn new(log: Log, limits: Limits) -> Self {
         Self {
             log,
+            limits,
+            applying: ApplyBudget::default(),
+            packs_effects: false,
             mail: Mail::default(),
             known: Version(0),
             busy: BTreeSet::new(),
@@ -79,6 +89,15 @@ impl Store {
             mail: &mut self.mail,
             known: self.known,
             busy_shards,
+            bulk_queues: self
+                .limits
+                .step_queues
+                .div_ceil(busy_shards.min(BULK_SHARES_MAX)),
+            effects_per_message: if self.packs_effects {
+                self.limits.channel_window_items
+            } else {
+                1
+            },
             allowance,
             checkpoint: writer.map(|writer| writer as &mut dyn CheckpointWriter),
         }
@@ -150,7 +169,7 @@ impl Store {
         self.log.submit(now, ops);
     }
 
-    pub(super) fn figures(&self) -> LaneMetrics {
+    pub(super) fn figures(&self, channel_bytes: u64) -> LaneMetrics {
         let status = self.log.status();
         LaneMetrics {
             log_bytes: status.log_bytes,
@@ -159,6 +178,7 @@ impl Store {
             segments: status.segments,
             recent_bytes: status.recent_bytes + status.read_cache_bytes,
             memory_bytes: status.memory_bytes,
+            channel_bytes,
         }
     }
 }

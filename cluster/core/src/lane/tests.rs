@@ -12,22 +12,21 @@ mod remote_queues;
 mod reordering;
 mod stalled;
 
-use std::collections::VecDeque;
-
 use super::*;
 use crate::ids::{Incarnation, Time};
+use crate::inbox::{CheckPage, Reconciling};
 use crate::log::disk::{Completion, Data};
 use crate::log::sim::SimDisk;
 use double::{Ask, Double, Told, put};
 
-type Ins = VecDeque<Input<Ask, u32>>;
+type Ins = Inbox<Ask, u32>;
 type Outs = Outputs<Told, u32>;
 
 /// Steps a lane once, and gives its disk what it is to do. Whether the lane has more to do.
 fn step<T: Copy, const RECONCILES: bool>(
     lane: &mut Lane<Double<RECONCILES>, T>,
     now: Now,
-    inputs: &mut VecDeque<Input<Ask, T>>,
+    inputs: &mut Inbox<Ask, T>,
     outputs: &mut Outputs<Told, T>,
     disk: &mut SimDisk,
 ) -> bool {
@@ -38,7 +37,7 @@ fn step<T: Copy, const RECONCILES: bool>(
 fn try_step<T: Copy, const RECONCILES: bool>(
     lane: &mut Lane<Double<RECONCILES>, T>,
     now: Now,
-    inputs: &mut VecDeque<Input<Ask, T>>,
+    inputs: &mut Inbox<Ask, T>,
     outputs: &mut Outputs<Told, T>,
     disk: &mut SimDisk,
 ) -> Result<bool, Error> {
@@ -74,7 +73,7 @@ impl Bench {
         let mut bench = Self {
             lane: Lane::recover(options, &mut SimDisk::new(1), |_| Double::default())
                 .expect("a fresh lane"),
-            inputs: Ins::new(),
+            inputs: Ins::default(),
             outputs: Outs::default(),
             waiting: Vec::new(),
             answers: true,
@@ -177,6 +176,68 @@ fn reconciling_resumes_one_shard_per_step_and_only_in_the_same_term() {
     for expected in [Some(second), Some(third), None] {
         bench.run();
         assert_eq!(bench.outputs.reconcile.take(), expected);
+    }
+}
+
+#[test]
+fn reconciling_skips_only_the_positions_that_a_check_has_found_to_match() {
+    let (mut bench, shard) = (Bench::new(), ShardId(1));
+    let term = bench.lane.led_term(shard).expect("it leads");
+    bench.propose(shard, 1, &[10, 20, 40]);
+    bench.run();
+    let check = |positions, values: &[u64]| {
+        let inputs = values.iter().copied().map(Ask::Put).collect();
+        Input::Check(CheckPage {
+            shard,
+            positions,
+            inputs,
+        })
+    };
+    let changed_row = Input::Machine {
+        shard,
+        input: Ask::Put(15),
+    };
+    for (input, expected) in [
+        (check(0..11, &[10]), 11),
+        (check(11..41, &[20, 30, 40]), 30),
+        (changed_row, 15),
+        (Input::RecheckAll, 0),
+        (check(15..21, &[20]), 0),
+    ] {
+        let start = Input::Reconciling(Reconciling {
+            shard,
+            term,
+            next: 0,
+        });
+        bench.inputs.extend([input, start]);
+        bench.run();
+        assert_eq!(
+            bench.outputs.reconcile.take().map(|it| it.next),
+            Some(expected)
+        );
+    }
+}
+
+#[test]
+fn only_other_sources_overtake_the_chunks_of_a_broadcast() {
+    for shard in [ShardId(1), ShardId::queues_of(NodeId(1))] {
+        let mut bench = Bench::new();
+        for (value, source, per_round) in [(1, 7, 1), (2, 7, 1), (3, 7, 0), (4, 8, 0)] {
+            let mut batch = put(&[value], 10);
+            batch.set_source(source);
+            batch.pace(per_round);
+            bench.inputs.push_back(Input::Propose {
+                shard,
+                batch,
+                ticket: 0,
+            });
+        }
+        bench.run();
+        assert_eq!(
+            bench.lane.machine(shard).expect("hosted").values(),
+            [4, 1, 2, 3]
+        );
+        assert_eq!(bench.outputs.done, [(0, Outcome::Stored); 4]);
     }
 }
 

@@ -66,6 +66,7 @@ pub use disk_budget::ReserveUse;
 pub use position::Position;
 pub use record::HardState;
 pub use recovery::{CheckpointError, Item, Recovery};
+pub use sync_times::WriteTimes;
 pub use transfer::DurableCheckpoint;
 
 /// Log bytes after which it is worth a look whether a checkpoint is due.
@@ -417,13 +418,6 @@ impl Log {
     #[must_use]
     pub fn pending_bytes(&self) -> u64 {
         self.main.pending_bytes()
-    }
-
-    /// How long the oldest write waits to be on disk, in microseconds; 0 when none does.
-    #[must_use]
-    pub fn sync_age(&self, now: Instant) -> u64 {
-        let since = self.main.waits_since();
-        since.map_or(0, |since| now.micros_since(since))
     }
 
     /// When [`Log::submit`] should be called though nothing happens.

@@ -220,11 +220,13 @@ impl Log {
         for op in &ops[first..] {
             self.jobs.insert(op.token(), (Job::Read, op.file()));
         }
-        self.resume(&resumes);
+        self.resume(resumes);
     }
 
-    pub(super) fn resume(&mut self, resumes: &[(ShardId, u64)]) {
-        for &(shard, key) in resumes {
+    pub(super) fn resume(&mut self, mut resumes: Vec<(ShardId, u64)>) {
+        resumes.sort_unstable();
+        resumes.dedup();
+        for (shard, key) in resumes {
             if (shard, key) == COPIER {
                 self.copies.resume();
             } else {
@@ -308,7 +310,7 @@ impl Log {
         let mut resumes = Vec::new();
         let log = (self.options.log, end);
         extents.complete(token, bytes, log, note, &mut resumes);
-        self.resume(&resumes);
+        self.resume(resumes);
     }
 
     /// What was to be read went while it was on its way: so did all who referred to it.
@@ -316,7 +318,7 @@ impl Log {
         let mut resumes = Vec::new();
         self.store.extents.give_up(token, &mut resumes);
         self.copies.give_up_read(segment);
-        self.resume(&resumes);
+        self.resume(resumes);
     }
 
     fn done(&mut self, job: &Job, file: FileName) {
@@ -404,7 +406,7 @@ impl Log {
                     _ => {
                         let mut resumes = Vec::new();
                         self.store.extents.failed(token, &mut resumes);
-                        self.resume(&resumes);
+                        self.resume(resumes);
                     }
                 }
                 return Ok(());

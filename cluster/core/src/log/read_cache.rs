@@ -459,9 +459,8 @@ impl Extents {
 impl Want {
     /// Whoever waits for it hears so.
     fn tell(self, resumes: &mut Vec<(ShardId, u64)>) {
-        let waiter = (self.shard, self.key);
-        if !self.ahead && !resumes.contains(&waiter) {
-            resumes.push(waiter);
+        if !self.ahead {
+            resumes.push((self.shard, self.key));
         }
     }
 }
@@ -475,8 +474,9 @@ impl Reading {
     }
 
     fn join(&mut self, want: Want) {
-        if !self.wants.contains(&want) {
-            self.wants.push(want);
+        // Thousands of queues can wait for the body of a broadcast.
+        if let Err(at) = self.wants.binary_search(&want) {
+            self.wants.insert(at, want);
         }
     }
 

@@ -42,14 +42,14 @@ impl Log {
     /// No other node has it. Whoever waits hears so when he asks again. True when that is news.
     pub fn give_up_body(&mut self, body: Damaged) -> bool {
         let is_new = self.store.extents.damage.lost(body);
-        self.resume(&[(body.shard, body.key)]);
+        self.resume(vec![(body.shard, body.key)]);
         is_new
     }
 
     /// It is of no interest any more.
     pub fn forget_damaged(&mut self, body: Damaged) {
         self.store.extents.damage.forget_body(&body);
-        self.resume(&[(body.shard, body.key)]);
+        self.resume(vec![(body.shard, body.key)]);
     }
 
     /// There is a node that may have what no other one had.

@@ -63,10 +63,6 @@ impl Runs {
         });
     }
 
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
     /// One run per shard and queue, in their order.
     pub(super) fn merged(&self) -> Vec<Run> {
         let mut list = self.list.clone();
@@ -87,7 +83,8 @@ impl Run {
 }
 
 fn merge(list: &mut Vec<Run>) {
-    list.sort_unstable();
+    // The list consists of a few sorted sequences, which the stable sort only merges.
+    list.sort();
     list.dedup_by(|next, kept| {
         let same = next.shard == kept.shard && next.key == kept.key;
         if same {

@@ -77,7 +77,8 @@ pub(super) struct Segment {
     sparse_since: Option<Instant>,
     /// That has been so for long enough.
     settled: bool,
-    runs: Runs,
+    /// By shard number, because sorting one list for a million queues would stall the lane.
+    runs: Vec<Runs>,
     shards: Vec<Pin>,
     starts: RecordIndex,
 }
@@ -103,7 +104,7 @@ impl Segment {
             measured: None,
             sparse_since: None,
             settled: false,
-            runs: Runs::default(),
+            runs: Vec::new(),
             shards: Vec::new(),
             starts: RecordIndex::default(),
         }
@@ -112,7 +113,11 @@ impl Segment {
     fn retain(&mut self, shard: ShardId, key: u64, id: u64, len: u32) {
         self.live_bytes += u64::from(len);
         self.live_count += 1;
-        self.runs.note(shard, key, id);
+        let at = shard.0 as usize;
+        if at >= self.runs.len() {
+            self.runs.resize_with(at + 1, Runs::default);
+        }
+        self.runs[at].note(shard, key, id);
     }
 
     /// True when that was the last reference.
@@ -122,7 +127,7 @@ impl Segment {
         self.live_count = self.live_count.saturating_sub(1);
         if self.live_count == 0 {
             self.live_bytes = 0;
-            self.runs.clear();
+            self.runs = Vec::new();
         }
         self.live_count == 0
     }
@@ -518,7 +523,7 @@ impl Segments {
         let existing = self.table.get(at).filter(|s| s.state != State::Gone);
         let segment = existing.or_else(|| self.ghosts.get(&number));
         segment
-            .map(|segment| segment.runs.merged())
+            .map(|segment| segment.runs.iter().flat_map(Runs::merged).collect())
             .unwrap_or_default()
     }
 

@@ -11,8 +11,28 @@ const VALID_MILLIS: u64 = 60_000;
 /// A write that has taken this long counts before it completes, because it may never complete.
 const HUNG_MICROS: u64 = 2_000_000;
 
+/// The times of the log's writes as the disk thread measures them. Unlike the lane's own
+/// measurements, they exclude the time for which a busy lane leaves a completion waiting.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteTimes {
+    /// The age of the running operation, or 0.
+    pub running_micros: u64,
+    pub last_micros: u64,
+}
+
+impl Default for WriteTimes {
+    /// Without a measurement, only the lane's own times count.
+    fn default() -> Self {
+        Self {
+            running_micros: u64::MAX,
+            last_micros: u64::MAX,
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct SyncTimes {
+    measured: WriteTimes,
     micros: [u64; SAMPLES],
     next: usize,
     updated: Instant,
@@ -24,18 +44,37 @@ impl SyncTimes {
     /// Takes the write in flight. If there is none, the previous one has just completed.
     pub(super) fn observe(&mut self, write: Option<(Instant, u64)>, now: Instant) {
         if let (Some((since, bytes)), None) = (std::mem::replace(&mut self.write, write), write) {
-            self.micros[self.next] = now.micros_since(since) / (1 + bytes / WRITE_BYTES);
+            let micros = now.micros_since(since).min(self.measured.last_micros);
+            self.micros[self.next] = micros / (1 + bytes / WRITE_BYTES);
             (self.next, self.updated) = ((self.next + 1) % SAMPLES, now);
         }
     }
 }
 
 impl Log {
+    pub fn set_write_times(&mut self, times: WriteTimes) {
+        self.sync_times.measured = times;
+    }
+
+    /// Microseconds for which the log has been waiting for a write or for its next file.
+    #[must_use]
+    pub fn sync_age(&self, now: Instant) -> u64 {
+        let age = self
+            .main
+            .waits_since()
+            .map_or(0, |since| now.micros_since(since));
+        match self.main.write_in_flight() {
+            Some(_) => age.min(self.sync_times.measured.running_micros),
+            None => age,
+        }
+    }
+
     /// The median time of recent writes with their syncs, in microseconds; 0 if there were none.
     #[must_use]
     pub fn typical_sync_micros(&self, now: Instant) -> u64 {
         let times = &self.sync_times;
         let running = times.write.map_or(0, |(since, _)| now.micros_since(since));
+        let running = running.min(times.measured.running_micros);
         if running > HUNG_MICROS {
             return running;
         }

@@ -33,10 +33,21 @@ pub enum ClientMessage {
 }
 
 impl ClientMessage {
-    /// Whether it may carry message bodies.
+    /// The bytes of one channel's inputs that may be in flight on the control connection. A larger
+    /// input, such as a claim, fills this window, so later inputs cannot overtake it.
+    pub(crate) const CONTROL_BYTES_MAX: usize = 32 << 10;
+
+    /// Whether it is too large for the control connection. Small inputs stay there, so that an
+    /// acknowledgement does not wait behind message bodies.
     #[must_use]
     pub fn is_bulk(&self) -> bool {
-        !matches!(self, Self::Got { .. })
+        match self {
+            Self::Input { bytes, .. } => {
+                bytes.iter().map(Bytes::len).sum::<usize>() >= Self::CONTROL_BYTES_MAX
+            }
+            Self::Effect { .. } => true,
+            Self::Got { .. } => false,
+        }
     }
 
     pub(super) fn encode(&self, term: Term, incarnation: Incarnation, out: &mut SendBuffer) {

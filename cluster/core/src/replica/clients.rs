@@ -8,7 +8,7 @@
 //! - A node's inputs reach the machine in order, and only after this node has the definitions that
 //!   the sender had.
 
-mod resend;
+mod transmit;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,15 +22,21 @@ use crate::ids::{Incarnation, Instant, NodeId, Seq, Term};
 use crate::machine::{Machine, Malformed, ShardClient};
 use crate::peer_message::{ClientMessage, Mail, PeerMessage};
 use crate::rows::Version;
-use crate::send_buffer::SendBuffer;
+use crate::send_buffer::{SendBuffer, joined};
 use crate::timing::DECLARE_DOWN_MILLIS;
 
 /// A node that is to make its claim is asked again after this.
 const CALL_BACK_MILLIS: u64 = 500;
 /// Nodes that may not know who leads are told so again after this.
 const ASK_AGAIN_MILLIS: u64 = 1_000;
-/// Inputs that wait for somebody to lead.
+/// While a shard has no leader, requests beyond this many waiting inputs get no response.
 const WAITING_MAX: usize = 1 << 20;
+/// One node's inputs that may wait at a leader that cannot handle them yet. Further inputs are not
+/// acknowledged, so the node keeps them.
+const STALLED_MAX: usize = 1 << 14;
+
+/// Most encoded inputs fit into this size.
+const INPUT_BYTES: usize = 64;
 
 /// This node's side.
 pub(super) struct LocalClient<M: Machine> {
@@ -78,6 +84,8 @@ struct Work {
 #[derive(Default)]
 pub(super) struct RemoteClients {
     nodes: BTreeMap<NodeId, RemoteClient>,
+    /// The nodes whose channels for effects are full.
+    pub(super) congested: Vec<NodeId>,
     /// This node's own inputs.
     here: Work,
     /// For each entry of the leader's own that is on its way: what was proposed with it.
@@ -164,10 +172,12 @@ impl RemoteClients {
 impl<M: Machine, T: Copy> Replica<M, T> {
     /// Takes an input of this node: of a session, for whoever leads; else for this node's leader.
     pub(crate) fn ask(&mut self, input: M::Input, turn: &mut StepResources<'_, M::Effect>) {
+        self.state.recheck_from(&input);
         if self.consensus.is_unlogged() {
             self.input(input, turn);
         } else if M::Client::is_of_session(&input) {
-            if self.client.waiting.len() < WAITING_MAX {
+            // The other inputs release messages or consumers, which bounds their number.
+            if self.client.waiting.len() < WAITING_MAX || M::Client::refuse(&input).is_none() {
                 self.client.waiting.push_back(input);
             }
         } else if M::Client::is_local_read(&input) {
@@ -236,7 +246,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         known: Version,
         turn: &mut StepResources<'_, M::Effect>,
     ) {
-        let Some((term, leader)) = self.client.claimed else {
+        let Some((_, leader)) = self.client.claimed else {
             return;
         };
         let seq = Seq(self.client.last.0 + 1);
@@ -251,17 +261,13 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         }
         let mut parts = SendBuffer::default();
+        parts.open().reserve(INPUT_BYTES);
         parts.open().extend_from_slice(&known.0.to_le_bytes());
         M::Client::encode_input(&input, &mut parts);
-        let bytes = parts.take();
-        let numbered = self.client.sender.push(bytes.clone(), turn.now.mono);
-        debug_assert_eq!(numbered, seq, "numbered alike here and there");
-        self.deal(
-            leader,
-            term,
-            self.client.incarnation,
-            ClientMessage::Input { seq, bytes },
-            turn.mail,
+        let numbered = self.client.sender.push(parts.take(), 1);
+        debug_assert_eq!(
+            numbered, seq,
+            "the channel and the client number inputs alike"
         );
     }
 
@@ -320,8 +326,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 if !late && (!known_leader || !self.client.receiver.take(seq)) {
                     return Ok(());
                 }
-                let effect = M::Client::decode_effect(&joined(&bytes))?;
-                self.hear(effect, effects);
+                for effect in M::Client::decode_effects(&joined(&bytes))? {
+                    self.hear(effect, effects);
+                }
                 Ok(())
             }
             ClientMessage::Got {
@@ -340,7 +347,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                     if again && got == Seq(0) && self.client.sender.first() > Seq(1) {
                         self.client.claim_anew();
                     } else if again {
-                        self.resend_inputs(turn.mail, now);
+                        self.client.sender.gap_reported(now);
                     }
                 } else if self.leads == Some(term)
                     && let Some(remote) = self.remote_clients.nodes.get_mut(&from)
@@ -348,7 +355,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 {
                     remote.sender.acked(got, now);
                     if again {
-                        self.resend_effects(from, turn.mail, now);
+                        remote.sender.gap_reported(now);
                     }
                 }
                 Ok(())
@@ -402,7 +409,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let Some(remote) = self.remote_clients.nodes.get_mut(&from) else {
             return false;
         };
-        if remote.receiver.take(seq) {
+        if remote.stalled.len() < STALLED_MAX && remote.receiver.take(seq) {
             let mut bytes = joined(bytes);
             let version = if bytes.len() < 8 {
                 Version(0)
@@ -430,6 +437,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 return Ok(());
             };
             remote.work.handled = seq;
+            if remote.stalled.len() + 1 == STALLED_MAX {
+                remote.receiver.miss();
+            }
             if seq == Seq(1) {
                 // The node's claim, perhaps a new one: what the machine emitted before it heard
                 // this is about what the node does not have any more.
@@ -472,22 +482,27 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.client.waiting.extend(inputs);
     }
 
-    /// Sends what the machine wants done to where it is wanted: to sessions here (`effects`), or
-    /// to other nodes. True when something is to be sent to the leader because of it.
+    /// Passes the machine's effects to sessions here (`effects`), or queues them for other nodes.
+    /// Returns true if inputs for the leader follow from that.
     pub(crate) fn route(
         &mut self,
-        emitted: &mut Vec<M::Effect>,
         effects: &mut Vec<M::Effect>,
-        now: Instant,
-        mail: &mut Mail,
+        turn: &mut StepResources<'_, M::Effect>,
     ) -> bool {
         let here = self.origin.node();
-        for effect in emitted.drain(..) {
+        let mut remote = BTreeMap::<NodeId, Vec<M::Effect>>::new();
+        for effect in turn.effects.drain(..) {
             match M::Client::node_of(&effect) {
-                None => effects.push(effect),
-                Some(node) if node == here || node == NodeId(0) => self.hear(effect, effects),
-                Some(node) => self.send_effect(node, &effect, now, mail),
+                Some(node) if node != here && node != NodeId(0) => {
+                    remote.entry(node).or_default().push(effect);
+                }
+                // An unlogged shard cannot fail over, so its own node tracks nothing for a claim.
+                Some(_) if !self.consensus.is_unlogged() => self.hear(effect, effects),
+                _ => effects.push(effect),
             }
+        }
+        for (node, effects) in remote {
+            self.queue_effects(node, &effects, turn);
         }
         if self.client.waiting.is_empty() {
             return false;
@@ -511,106 +526,22 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         leader.is_some() && self.client.claimed != leader
     }
 
-    /// As [`Self::route`], where sessions here deal with the leader without one.
-    pub(crate) fn route_from_unlogged(
-        &mut self,
-        emitted: &mut Vec<M::Effect>,
-        effects: &mut Vec<M::Effect>,
-        now: Instant,
-        mail: &mut Mail,
-    ) {
-        let here = self.origin.node();
-        for effect in emitted.drain(..) {
-            match M::Client::node_of(&effect) {
-                Some(node) if node != here && node != NodeId(0) => {
-                    self.send_effect(node, &effect, now, mail);
-                }
-                _ => effects.push(effect),
-            }
-        }
-    }
-
     /// The node that has the shard is gone, with all that the shard had. Gives those whose batches
     /// wait; what sessions are to hear of it goes to `effects`.
     pub(crate) fn abandon(&mut self, effects: &mut Vec<M::Effect>) -> Vec<T> {
         effects.extend(self.client.sessions.abandon());
         let waiting = std::mem::take(&mut self.client.waiting);
         effects.extend(waiting.iter().filter_map(M::Client::refuse));
-        self.origin.abandon()
-    }
-
-    fn send_effect(&mut self, to: NodeId, effect: &M::Effect, now: Instant, mail: &mut Mail) {
-        let (Some(term), Some(remote)) = (self.leads, self.remote_clients.nodes.get_mut(&to))
-        else {
-            return;
-        };
-        if remote.work.handled == Seq(0) {
-            // It makes its claim anew, and the machine has not heard that yet.
-            return;
-        }
-        let mut parts = SendBuffer::default();
-        M::Client::encode_effect(effect, &mut parts);
-        let bytes = parts.take();
-        let seq = remote.sender.push(bytes.clone(), now);
-        let incarnation = remote.incarnation;
-        self.deal(
-            to,
-            term,
-            incarnation,
-            ClientMessage::Effect { seq, bytes },
-            mail,
-        );
-    }
-
-    /// Tells what has come, where the other end does not know it.
-    pub(crate) fn tell_got(&mut self, mail: &mut Mail) {
-        let shard = self.shard();
-        let mut tell = |to, (term, incarnation), got, acked_below, again| {
-            let message = PeerMessage::Client {
-                term,
-                incarnation,
-                message: ClientMessage::Got {
-                    got,
-                    acked_below,
-                    again,
-                },
-            };
-            mail.send(to, shard, &message);
-        };
-        if let Some((term, leader)) = self.client.claimed
-            && leader != self.origin.node()
-            && let Some((got, again)) = self.client.receiver.news()
-        {
-            tell(leader, (term, self.client.incarnation), got, Seq(0), again);
-        }
-        if let Some(term) = self.leads {
-            for (node, remote) in &mut self.remote_clients.nodes {
-                let acked_below = remote.work.acked_below;
-                let news = remote.receiver.news();
-                if let Some((got, again)) = news {
-                    tell(*node, (term, remote.incarnation), got, acked_below, again);
-                } else if acked_below != remote.work.told {
-                    tell(
-                        *node,
-                        (term, remote.incarnation),
-                        remote.receiver.told(),
-                        acked_below,
-                        false,
-                    );
-                }
-                remote.work.told = acked_below;
-            }
-            self.client
-                .sessions
-                .logged(self.remote_clients.here.acked_below);
-        }
+        let mut tickets = self.origin.abandon();
+        tickets.extend(self.paced.abandon());
+        tickets
     }
 
     /// A leader says that it leads: what it was sent before it did so was lost on it. One that has
     /// the claim did lead by then.
-    pub(super) fn acts_now(&mut self, leader: (Term, NodeId), mail: &mut Mail, now: Instant) {
+    pub(super) fn acts_now(&mut self, leader: (Term, NodeId)) {
         if self.client.claimed == Some(leader) && self.client.sender.first() == Seq(1) {
-            self.resend_inputs(mail, now);
+            self.client.sender.rewind();
         }
     }
 
@@ -703,13 +634,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         nodes.sort_unstable();
         nodes.dedup();
         nodes
-    }
-}
-
-fn joined(bytes: &[Bytes]) -> Bytes {
-    match bytes {
-        [one] => one.clone(),
-        many => many.concat().into(),
     }
 }
 

@@ -223,6 +223,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             mail.send(node, self.shard(), &word);
         }
         self.answer_again(node, mail);
+        self.rewind_channels(node);
     }
 
     /// Tells a node again what came of its batches. Ways are there one by one: it may have sent
@@ -318,7 +319,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             | PeerMessage::Relayed(_) => {}
             PeerMessage::Leader { node, term } => {
                 self.told = self.told.max(Some((term, node)));
-                self.acts_now((term, node), mail, now.mono);
+                self.acts_now((term, node));
             }
         }
     }

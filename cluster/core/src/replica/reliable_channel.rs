@@ -2,24 +2,65 @@
 //!
 //! Invariants:
 //! - Sequence numbers ascend from 1 without gaps.
-//! - Unacknowledged items are kept for retransmission.
+//! - Items are kept until they are acknowledged, and at most one [`Window`] of them is in flight.
+//! - A timeout resends one item, with exponential backoff, because the receiver may only be slow.
+//! - Repeated reports of the same gap cause one retransmission.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use crate::broken;
 use crate::ids::{Instant, Seq};
 
-/// What had no answer is sent again after this.
-const AGAIN_MILLIS: u64 = 1_000;
+/// The first retransmission timeout, and how often it doubles.
+const TIMEOUT_MILLIS: u64 = 1_000;
+const DOUBLINGS_MAX: u32 = 2;
+/// Each item that was in flight behind a lost one reports the gap, for about this long.
+const SAME_GAP_MILLIS: u64 = 300;
+/// The capacity that an empty sender keeps.
+const ITEMS_KEPT: usize = 64;
+
+/// An amount of data. As a limit, it can be exceeded by one item.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Window {
+    pub(crate) bytes: usize,
+    /// The inputs or effects in these bytes, which determine the receiver's work.
+    pub(crate) count: usize,
+}
+
+impl Window {
+    fn fills(self, limit: Self) -> bool {
+        let is_full = self.bytes >= limit.bytes || self.count >= limit.count;
+        is_full && !broken!("unbounded_retransmission")
+    }
+
+    fn add(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.count += other.count;
+    }
+
+    fn subtract(&mut self, other: Self) {
+        self.bytes -= other.bytes;
+        self.count -= other.count;
+    }
+}
 
 /// The sending end.
 #[derive(Debug, Default)]
 pub(crate) struct Sender {
-    /// The last number that was given.
+    /// The number of the newest item.
     last: Seq,
-    unacked: VecDeque<Vec<Bytes>>,
+    unacked: VecDeque<(Vec<Bytes>, Window)>,
+    unacked_size: Window,
+    /// The length and size of the prefix of `unacked` that is in flight.
+    sent: usize,
+    sent_size: Window,
+    /// When the retransmission timer started.
     sent_at: Instant,
+    /// Timeouts since the last acknowledgement.
+    timeouts: u32,
+    ignores_gaps_until: Instant,
 }
 
 /// The receiving end.
@@ -34,50 +75,86 @@ pub(crate) struct Receiver {
 }
 
 impl Sender {
-    /// Takes the next thing and gives its number.
-    pub(crate) fn push(&mut self, bytes: Vec<Bytes>, now: Instant) -> Seq {
-        if self.unacked.is_empty() {
-            self.sent_at = now;
-        }
+    /// Queues an item that contains `count` inputs or effects, and returns its number.
+    pub(crate) fn push(&mut self, parts: Vec<Bytes>, count: usize) -> Seq {
+        let bytes = parts.iter().map(Bytes::len).sum();
+        let size = Window { bytes, count };
+        self.unacked_size.add(size);
+        self.unacked.push_back((parts, size));
         self.last.0 += 1;
-        self.unacked.push_back(bytes);
         self.last
     }
 
-    /// The other end has all up to this one.
-    pub(crate) fn acked(&mut self, upto: Seq, now: Instant) {
-        let first = self.first().0;
-        let count = upto.0.saturating_add(1).saturating_sub(first);
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
-        if count > 0 {
-            self.unacked.drain(..count.min(self.unacked.len()));
+    /// The next item to transmit, if the window has space for it.
+    pub(crate) fn transmit(&mut self, window: Window, now: Instant) -> Option<(Seq, Vec<Bytes>)> {
+        let (parts, size) = self.unacked.get(self.sent)?;
+        if self.sent == 0 {
             self.sent_at = now;
+        } else if self.timeouts > 0 || self.sent_size.fills(window) {
+            return None;
+        }
+        let seq = Seq(self.first().0 + self.sent as u64);
+        self.sent += 1;
+        self.sent_size.add(*size);
+        Some((seq, parts.clone()))
+    }
+
+    /// The receiver has all items up to `upto`.
+    pub(crate) fn acked(&mut self, upto: Seq, now: Instant) {
+        while self.first() <= upto
+            && let Some((_, size)) = self.unacked.pop_front()
+        {
+            self.unacked_size.subtract(size);
+            if self.sent > 0 {
+                self.sent -= 1;
+                self.sent_size.subtract(size);
+            }
+            (self.sent_at, self.timeouts, self.ignores_gaps_until) = (now, 0, Instant(0));
+        }
+        if self.unacked.is_empty() {
+            self.unacked.shrink_to(ITEMS_KEPT);
         }
     }
 
-    /// All that the other end may not have.
-    pub(crate) fn again(&mut self, now: Instant) -> Vec<(Seq, Vec<Bytes>)> {
-        self.sent_at = now;
-        let first = self.first().0;
-        (first..)
-            .map(Seq)
-            .zip(self.unacked.iter().cloned())
-            .collect()
+    /// Treats all items in flight as lost, for example after a reconnection.
+    pub(crate) fn rewind(&mut self) {
+        (self.sent, self.sent_size, self.timeouts) = (0, Window::default(), 0);
     }
 
-    /// The first number that the other end may not have.
+    /// The receiver has dropped items, because an earlier one was missing.
+    pub(crate) fn gap_reported(&mut self, now: Instant) {
+        if self.ignores_gaps_until <= now || broken!("unbounded_retransmission") {
+            self.ignores_gaps_until = now.plus_millis(SAME_GAP_MILLIS);
+            self.rewind();
+        }
+    }
+
+    /// Runs the retransmission timer. Returns true if there is an item to transmit again.
+    pub(crate) fn expire(&mut self, now: Instant) -> bool {
+        let timeouts = self.timeouts;
+        let is_due = self.sent > 0 && self.sent_at.plus_millis(TIMEOUT_MILLIS << timeouts) <= now;
+        if is_due {
+            self.rewind();
+            if !broken!("unbounded_retransmission") {
+                self.timeouts = (timeouts + 1).min(DOUBLINGS_MAX);
+            }
+        }
+        is_due
+    }
+
+    /// The first number that is not acknowledged.
     pub(crate) fn first(&self) -> Seq {
         Seq(self.last.0 + 1 - self.unacked.len() as u64)
     }
 
-    /// How many things the other end may not have.
-    pub(crate) fn unacked(&self) -> usize {
-        self.unacked.len()
+    /// The size of all unacknowledged items.
+    pub(crate) fn bytes(&self) -> usize {
+        self.unacked_size.bytes
     }
 
-    /// Whether something waits too long for its answer.
-    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
-        !self.unacked.is_empty() && self.sent_at.plus_millis(AGAIN_MILLIS) <= now
+    /// Whether a new item would have to wait. The source should then pause.
+    pub(crate) fn is_full(&self, window: Window) -> bool {
+        self.unacked_size.fills(window)
     }
 }
 
@@ -127,26 +204,64 @@ impl Receiver {
 mod tests {
     use super::*;
 
-    fn thing(text: &'static str) -> Vec<Bytes> {
-        vec![Bytes::from_static(text.as_bytes())]
+    const WINDOW: Window = Window {
+        bytes: 100,
+        count: 3,
+    };
+
+    fn sender_with(lengths: &[usize]) -> Sender {
+        let mut sender = Sender::default();
+        for &length in lengths {
+            sender.push(vec![vec![0; length].into()], 1);
+        }
+        sender
+    }
+
+    fn transmitted(sender: &mut Sender, millis: u64) -> Vec<u64> {
+        let now = Instant(0).plus_millis(millis);
+        sender.expire(now);
+        let items = std::iter::from_fn(|| sender.transmit(WINDOW, now));
+        items.map(|(seq, _)| seq.0).collect()
     }
 
     #[test]
-    fn what_is_not_acknowledged_can_be_sent_again() {
-        let mut sender = Sender::default();
-        let now = Instant(0);
-        for (number, text) in ["a", "b", "c"].into_iter().enumerate() {
-            assert_eq!(sender.push(thing(text), now), Seq(number as u64 + 1));
+    fn window_limits_the_count_and_the_bytes_in_flight() {
+        let mut sender = sender_with(&[1, 1, 1, 500, 1]);
+        assert_eq!(transmitted(&mut sender, 0), [1, 2, 3]);
+        sender.acked(Seq(3), Instant(0));
+        assert_eq!(transmitted(&mut sender, 0), [4]);
+        assert!(sender.is_full(WINDOW));
+        sender.acked(Seq(4), Instant(0));
+        assert_eq!(transmitted(&mut sender, 0), [5]);
+        assert!(!sender.is_full(WINDOW));
+        sender.acked(Seq(u64::MAX), Instant(0));
+        assert_eq!((sender.bytes(), sender.first()), (0, Seq(6)));
+    }
+
+    #[test]
+    fn timeouts_resend_one_item_with_backoff_until_it_is_acknowledged() {
+        let mut sender = sender_with(&[1; 9]);
+        transmitted(&mut sender, 0);
+        for second in 1..=11 {
+            let is_due = [1, 3, 7, 11].contains(&second);
+            let expected = Vec::from_iter(is_due.then_some(1));
+            assert_eq!(transmitted(&mut sender, second * 1000), expected);
         }
-        assert!(!sender.is_overdue(now));
-        assert!(sender.is_overdue(now.plus_millis(AGAIN_MILLIS)));
-        sender.acked(Seq(1), now);
-        let again = [(Seq(2), thing("b")), (Seq(3), thing("c"))];
-        assert_eq!(sender.again(now), again);
-        sender.acked(Seq(1), now);
-        sender.acked(Seq(u64::MAX), now);
-        assert!(sender.again(now).is_empty());
-        assert_eq!(sender.push(thing("d"), now), Seq(4));
+        sender.acked(Seq(2), Instant(0).plus_millis(11_000));
+        assert_eq!(transmitted(&mut sender, 11_000), [3, 4, 5]);
+    }
+
+    #[test]
+    fn repeated_reports_of_one_gap_resend_the_window_once() {
+        let mut sender = sender_with(&[1; 9]);
+        transmitted(&mut sender, 0);
+        for expected in [vec![1, 2, 3], Vec::new()] {
+            sender.gap_reported(Instant(0));
+            assert_eq!(transmitted(&mut sender, 0), expected);
+        }
+        sender.acked(Seq(1), Instant(0));
+        sender.gap_reported(Instant(0));
+        assert_eq!(transmitted(&mut sender, 0), [2, 3, 4]);
     }
 
     #[test]

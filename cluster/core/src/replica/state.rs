@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 
+use super::checked::Checked;
 use super::head::Head;
 use crate::batch::{HEADER_BYTES, Header, Kind, Outcome};
 use crate::consensus::{DurableState, Entry, EntryKind, Members};
@@ -28,6 +29,7 @@ pub(crate) struct State<M> {
     time: Time,
     /// A measure of load for placement. It is not replicated.
     pub(super) work: u64,
+    pub(super) checked: Checked,
 }
 
 /// What an entry was, for those who wait for it.
@@ -66,6 +68,7 @@ impl<M: Machine> State<M> {
             before: Term(0),
             time: Time(0),
             work: 0,
+            checked: Checked::default(),
         }
     }
 
@@ -276,6 +279,7 @@ mod tests {
             proposals: &mut Batch::default(),
             urgent: false,
             busy_shards: 1,
+            pacing: crate::machine::Pacing::default(),
             allowance: None,
             checkpoint: None,
         };

@@ -200,7 +200,7 @@ async fn welcome(
         start: lineage.map(|it| it.current()).unwrap_or_default(),
     };
     let reading = serve(shared.clone(), peer.clone(), class, welcome, stream, from);
-    *reader = Some(shared.runtime.spawn(reading));
+    *reader = Some(shared.runtime_of(class).spawn(reading));
     peer.came_back();
     None
 }
@@ -215,6 +215,7 @@ async fn serve(
     from: SocketAddr,
 ) {
     let reading = async {
+        super::control_thread::adopt(stream.get_mut().0).map_err(Fault::Io)?;
         stream
             .write_all(&welcome.encode())
             .await

@@ -161,7 +161,10 @@ async fn link(
     // Ends the writers wherever this future is dropped: `run` tells of the loss.
     let mut writers = JoinSet::new();
     for (class, connection) in TrafficClass::ALL.into_iter().zip(connections) {
-        writers.spawn(hold(peer.clone(), class, connection.stream));
+        writers.spawn_on(
+            hold(peer.clone(), class, connection.stream),
+            shared.runtime_of(class),
+        );
     }
     let mut fault = None;
     while let Some(ended) = writers.join_next().await {
@@ -378,8 +381,12 @@ async fn compare_starts(shared: &Shared, peer: &Peer, welcome: Welcome) {
 async fn hold(
     peer: Arc<Peer>,
     class: TrafficClass,
-    stream: TlsStream<TcpStream>,
+    mut stream: TlsStream<TcpStream>,
 ) -> Result<(), Fault> {
+    super::control_thread::adopt(stream.get_mut().0).map_err(|error| Fault::Ended {
+        class,
+        cause: error.to_string(),
+    })?;
     let (mut reader, writer) = tokio::io::split(stream);
     let written = peer.outlet(class).serve(Box::new(writer));
     let ended = tokio::select! {

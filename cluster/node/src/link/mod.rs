@@ -12,10 +12,12 @@
 //! - If one connection of a link fails, the whole link is closed and dialed again.
 //! - A peer's protocol error affects only that connection.
 //!
-//! Runs on the runtime that it was started on; [`Links::send_all`] may be called from any thread.
+//! Control connections have their own thread, and the rest runs on the runtime that started the
+//! links. [`Links::send_all`] may be called from any thread.
 
 mod accept;
 mod backoff;
+mod control_thread;
 mod dial;
 mod frame;
 mod outlet;
@@ -167,6 +169,8 @@ struct Shared {
     options: LinkOptions,
     events: Arc<dyn LinkEvents>,
     runtime: Handle,
+    /// `None` if the thread could not be started.
+    control: Option<(Handle, tokio::sync::oneshot::Sender<()>)>,
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
     changes: Mutex<Changes>,
 }
@@ -187,12 +191,16 @@ impl Links {
         credentials: Arc<Credentials>,
         events: Arc<dyn LinkEvents>,
     ) -> Self {
+        let control = control_thread::start().inspect_err(|error| {
+            tracing::error!(%error, "link: no thread for heartbeats, so load can delay them");
+        });
         Self {
             shared: Arc::new(Shared {
                 credentials,
                 options,
                 events,
                 runtime: Handle::current(),
+                control: control.ok(),
                 peers: ArcSwap::default(),
                 changes: Mutex::default(),
             }),
@@ -254,18 +262,22 @@ impl Links {
         let mut outlets: SmallVec<[_; 16]> = SmallVec::new();
         for (to, class, parts) in messages {
             let outlet = peers.get(&to).map(|peer| peer.outlet(class));
-            outlets.extend(outlet.filter(|outlet| outlet.queue.push(parts)));
+            outlets.extend(
+                outlet
+                    .filter(|it| it.queue.push(parts))
+                    .map(|it| (it, class)),
+            );
         }
-        let is_asleep = self.is_asleep();
-        for outlet in &outlets {
-            outlet.wake(is_asleep);
+        let is_asleep = TrafficClass::ALL.map(|class| self.is_asleep(class));
+        for (outlet, class) in &outlets {
+            outlet.wake(is_asleep[*class as usize]);
         }
         outlets.len()
     }
 
-    /// Whether all threads of the runtime sleep.
-    fn is_asleep(&self) -> bool {
-        let metrics = self.shared.runtime.metrics();
+    /// Whether all threads that serve the class are asleep.
+    fn is_asleep(&self, class: TrafficClass) -> bool {
+        let metrics = self.shared.runtime_of(class).metrics();
         // Odd: it has gone to sleep once more than it has woken.
         (0..metrics.num_workers()).all(|worker| metrics.worker_park_unpark_count(worker) % 2 == 1)
     }
@@ -332,6 +344,13 @@ impl fmt::Debug for Links {
 }
 
 impl Shared {
+    fn runtime_of(&self, class: TrafficClass) -> &Handle {
+        match &self.control {
+            Some((control, _)) if class == TrafficClass::Control => control,
+            _ => &self.runtime,
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Changes> {
         self.changes.lock().expect("nothing panics under this lock")
     }

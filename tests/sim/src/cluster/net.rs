@@ -41,7 +41,11 @@ pub(crate) trait Nodes {
 /// What a node hears.
 #[derive(Debug)]
 pub(crate) enum Event {
-    Received { from: NodeId, envelope: Bytes },
+    Received {
+        from: NodeId,
+        class: TrafficClass,
+        envelope: Bytes,
+    },
     Connected(NodeId),
     Lost(NodeId),
 }
@@ -277,9 +281,16 @@ impl Net {
                 turn_way(way, (from, to), silent, nodes, now, rng, &mut events);
             }
             let due = |letter: &mut (u64, Bytes)| arrives && letter.0 <= now;
-            for queue in &mut way.queues {
+            for (class, queue) in TrafficClass::ALL.into_iter().zip(&mut way.queues) {
                 while let Some((_, envelope)) = queue.pop_front_if(due) {
-                    events.push((to, Event::Received { from, envelope }));
+                    events.push((
+                        to,
+                        Event::Received {
+                            from,
+                            class,
+                            envelope,
+                        },
+                    ));
                 }
             }
         }

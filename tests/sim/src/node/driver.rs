@@ -12,7 +12,7 @@ use warren_broker_core::operations::NodeIncarnation;
 use warren_broker_core::shard::effect::Effect;
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::ShardId;
-use warren_cluster_core::inbox::{Input, put_first};
+use warren_cluster_core::inbox::Input;
 use warren_cluster_core::members::cluster_version;
 use warren_cluster_core::rows::{Change, Committed};
 
@@ -102,7 +102,7 @@ impl Node {
         self.note_answered(&outputs);
         let mut follow_ups = VecDeque::from(self.take_members(&outputs.changes));
         node::take(self, &mut outputs, &mut follow_ups);
-        put_first(&mut self.inputs, follow_ups);
+        self.inputs.put_first(follow_ups);
         if std::mem::take(&mut outputs.stopped) {
             self.phase = Phase::Stopped;
         }

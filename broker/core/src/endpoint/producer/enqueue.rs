@@ -1,12 +1,16 @@
 //! Writes a routed message into the batches of its queues.
 
+use std::slice::Chunks;
+
 use smallvec::SmallVec;
 use warren_cluster_core::broken;
+use warren_cluster_core::ids::ShardId;
 use warren_protocol::{FieldValue, Properties};
 
 use super::{Producer, routing};
 use crate::definitions::{HOLDING_QUEUE, LOSSLESS_SINCE};
 use crate::dispatch::dead_letters;
+use crate::dispatch::publish::Alone;
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
@@ -17,6 +21,12 @@ use crate::topology::{Destination, PublishRules};
 
 /// Most messages have no more queues.
 const FEW_QUEUES: usize = 4;
+/// Each chunk of a broadcast stores the body, so a chunk takes a queue per this many bytes of a
+/// large body, up to a limit.
+const BODY_BYTES_PER_QUEUE: usize = 16;
+const CHUNK_QUEUES_MAX: usize = 16_384;
+/// A broadcast needs an entry for each queue that can refuse it. This many count as one chunk.
+const ENTRIES_PER_CHUNK: u16 = 16;
 
 /// The queues of a message.
 #[derive(Clone, Copy)]
@@ -137,7 +147,9 @@ impl Producer {
         // Checked when it came, and not rewritten since.
         let ttl = message::ttl(Properties::from_raw(parts.properties));
         let apart = alone.len() + usize::from(held.is_some());
-        let batches = routing::shards(found) + apart as u32;
+        let wide = endpoint.options.broadcast_chunk_queues;
+        let chunk = wide.max(CHUNK_QUEUES_MAX.min(parts.body.len() / BODY_BYTES_PER_QUEUE));
+        let batches = routing::batches(found, chunk) + apart as u32;
         let run = seq.map(|first| ConfirmRun {
             channel: self.channel,
             incarnation: self.incarnation,
@@ -146,13 +158,22 @@ impl Producer {
             spread: batches > 1,
         });
         routing::each_shard(found, queues, |shard, queues| {
+            if queues.len() > wide {
+                return self.enqueue_chunks(
+                    parts,
+                    (shard, queues.chunks(chunk)),
+                    run,
+                    endpoint,
+                    cx,
+                );
+            }
             let number = endpoint.publisher.push(shard, run, cx.work, |out| {
                 encode_enqueue(out, queues, ttl, parts);
             });
             self.batches_end = self.batches_end.max(number + 1);
         });
         for to in alone {
-            self.enqueue_alone(parts, to, run, endpoint, cx);
+            self.enqueue_alone(parts, (to, alone.len() > wide), run, endpoint, cx);
         }
         if endpoint.is_sample(parts.body.len()) {
             let all = found.iter().chain(alone).copied();
@@ -170,11 +191,35 @@ impl Producer {
         batches
     }
 
+    /// Writes a broadcast as batches that take turns with the publishes of other sessions.
+    #[inline(never)]
+    fn enqueue_chunks(
+        &mut self,
+        parts: &MessageParts<'_>,
+        (shard, chunks): (ShardId, Chunks<'_, QueueId>),
+        run: Option<ConfirmRun>,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let ttl = message::ttl(Properties::from_raw(parts.properties));
+        let alone = Alone {
+            may_be_refused: false,
+            per_round: 1,
+        };
+        for queues in chunks {
+            let write = |out: &mut _| encode_enqueue(out, queues, ttl, parts);
+            self.batches_end = endpoint
+                .publisher
+                .push_alone((shard, alone), run, cx.work, write)
+                + 1;
+        }
+    }
+
     /// Gives a message its own batch, for a queue that may refuse it.
     fn enqueue_alone(
         &mut self,
         parts: &MessageParts<'_>,
-        to: &Destination,
+        (to, is_broadcast): (&Destination, bool),
         run: Option<ConfirmRun>,
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
@@ -188,7 +233,14 @@ impl Producer {
         let ttl = message::ttl(Properties::from_raw(parts.properties));
         let write = |out: &mut _| encode_enqueue(out, &[to.queue], ttl, parts);
         let write = |out: &mut _| encode_when_full(out, when_full, write);
-        let end = endpoint.publisher.push_alone(to.shard, run, cx.work, write) + 1;
+        let alone = Alone {
+            may_be_refused: true,
+            per_round: if is_broadcast { ENTRIES_PER_CHUNK } else { 0 },
+        };
+        let end = endpoint
+            .publisher
+            .push_alone((to.shard, alone), run, cx.work, write)
+            + 1;
         self.batches_end = self.batches_end.max(end);
         if is_legacy {
             endpoint.legacy_batches_end = end;

@@ -132,14 +132,14 @@ impl Routing {
     }
 }
 
-/// How many shards the queues are in.
+/// The number of batches for these queues, if a batch takes `chunk` queues of one shard.
 #[inline]
-pub(crate) fn shards(found: &[Destination]) -> u32 {
-    match found {
-        [] => 0,
-        [_] => 1,
-        many => many.chunk_by(|a, b| a.shard == b.shard).count() as u32,
+pub(crate) fn batches(found: &[Destination], chunk: usize) -> u32 {
+    if found.len() <= 1 {
+        return found.len() as u32;
     }
+    let shards = found.chunk_by(|a, b| a.shard == b.shard);
+    shards.map(|it| it.len().div_ceil(chunk) as u32).sum()
 }
 
 /// Calls `each` with every shard and its queues, which are put together in `queues`.

@@ -333,7 +333,9 @@ impl Session {
             } else if cx.is_stale() && self.reads_definitions(&frame) {
                 self.conn.endpoint.block_request(cx);
             }
-            let keep = self.conn.endpoint.is_blocked();
+            // A few held bytes can become megabytes of batches if they are a broadcast.
+            let keep =
+                self.conn.endpoint.is_blocked() || self.conn.endpoint.publisher.is_at_limit();
             if let Some(channel) = self.channels.open_mut(number)
                 && (keep || channel.wait.is_some())
             {

@@ -7,6 +7,7 @@ pub(super) mod handshake;
 pub(super) mod heartbeat;
 mod lifecycle_events;
 pub(super) mod outbox;
+mod pause;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -73,6 +74,7 @@ pub(crate) struct ConnectionState {
     pub(crate) buffered: Buffered,
     pub(crate) outbox: Outbox,
     pub(crate) deliveries: VecDeque<Outgoing>,
+    pause: Option<Box<pause::DeliveryPause>>,
     /// Bytes of [`Outgoing::Reply`]: the only ones that no window bounds.
     pub(crate) reply_bytes: usize,
     /// Channels with confirms to tell.
@@ -110,6 +112,7 @@ impl ConnectionState {
             buffered: Buffered::default(),
             outbox: Outbox::default(),
             deliveries: VecDeque::new(),
+            pause: None,
             reply_bytes: 0,
             unconfirmed: Vec::new(),
             awaiting: Vec::new(),

@@ -8,7 +8,7 @@ use warren_cluster_core::ids::{
     BodyLocation, Incarnation, Index, Instant, NodeId, Now, OriginId, SegmentId, Seq, ShardId,
     Term, Time,
 };
-use warren_cluster_core::machine::{Admission, ApplyMeta, Bodies, Context, Machine};
+use warren_cluster_core::machine::{Admission, ApplyMeta, Bodies, Context, Machine, Pacing};
 use warren_cluster_core::rows::{Committed, Rows, Transaction, Version};
 
 use crate::dispatch::work::Ticket;
@@ -71,6 +71,7 @@ impl Replica {
             checkpoint: None,
             urgent: false,
             busy_shards: 1,
+            pacing: Pacing::default(),
             allowance: None,
         };
         act(&mut self.shard, &mut context, &meta);

@@ -1,6 +1,7 @@
 //! Tests that drive sessions against real shards and compare the replies.
 
 mod bad_input;
+mod broadcasts;
 mod channels;
 mod consumers;
 mod counters;

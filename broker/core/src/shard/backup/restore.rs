@@ -62,6 +62,7 @@ impl Shard {
         queue.set_delivery_count(id..=id, restore.delivery_count);
         // A consumer may have processed the message after the backup was made.
         queue.mark_handed_out(id, band);
-        self.leader.enqueued((at, slot), id, (state.expiry, band));
+        self.leader
+            .enqueued((at, slot), id, (state.expiry, band), false);
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{Holder, QueueId, SessionId};
+use crate::ids::{Holder, QueueId};
 use crate::shard::input::Attach;
 use crate::shard::queue::Queue;
 
@@ -149,19 +149,6 @@ fn add(claimed: &mut BTreeMap<u64, (u64, u32)>, (first, last): (u64, u64), slot:
         }
     }
     claimed.insert(first, (last, slot));
-}
-
-/// The sessions that have holders, from `first` to `last`.
-pub(crate) fn sessions_between(
-    sessions: &Sessions,
-    first: SessionId,
-    last: SessionId,
-) -> Vec<SessionId> {
-    let from = (first, QueueId(0), 0);
-    let to = (last, QueueId(u64::MAX), u32::MAX);
-    let mut found: Vec<_> = sessions.range(from..=to).map(|it| it.0).collect();
-    found.dedup();
-    found
 }
 
 #[cfg(test)]

@@ -1,15 +1,16 @@
 //! Tracks a queue's consumers and other holders, their credit, and the round-robin delivery order.
 //!
 //! Invariants:
-//! - A consumer that can accept a message is in the ring of its priority.
+//! - A consumer that can accept a message is in the ring of its priority, unless it is parked.
 //! - A holder's `held` is the number of checked-out messages that refer to its slot.
 //! - A holder that is not consuming, holding messages or waiting has no slot.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use crate::ids::Holder;
 use crate::shard::effect::Delivered;
 use crate::shard::input::Attach;
+use crate::shard::small_map::SmallMap;
 
 use super::consumer_timeout::OwnTimeout;
 
@@ -29,6 +30,8 @@ pub(crate) struct Consumer {
     /// Below 1: the last message was larger than what was left.
     window_bytes: i64,
     in_ring: bool,
+    /// It waits in the shard's backlog.
+    is_parked: bool,
     /// Its number in the order of their coming.
     arrival: u64,
     /// What this flush hands to it.
@@ -53,7 +56,7 @@ pub(crate) struct HolderState {
 pub(crate) struct Holders {
     parties: Vec<Option<HolderState>>,
     free: Vec<u32>,
-    slots: BTreeMap<Holder, u32>,
+    slots: SmallMap<Holder, u32>,
     consumers: u32,
     /// Consumers that may be given a message, by priority, the highest first.
     rings: Vec<Ring>,
@@ -142,12 +145,12 @@ impl Holders {
     }
 
     fn all_consumers(&self) -> impl Iterator<Item = (Holder, &Consumer)> {
-        let parties = self.slots.values().filter_map(|slot| self.party(*slot));
+        let parties = self.slots.iter().filter_map(|(_, slot)| self.party(slot));
         parties.filter_map(|party| Some((party.holder, party.consumer.as_ref()?)))
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Holder, bool)> {
-        let parties = self.slots.values().filter_map(|slot| self.party(*slot));
+        let parties = self.slots.iter().filter_map(|(_, slot)| self.party(slot));
         parties.map(|party| (party.holder, party.consumer.is_some()))
     }
 
@@ -167,7 +170,7 @@ impl Holders {
     }
 
     pub(crate) fn find(&self, holder: Holder) -> Option<u32> {
-        self.slots.get(&holder).copied()
+        self.slots.get(holder)
     }
 
     pub(crate) fn party(&self, slot: u32) -> Option<&HolderState> {
@@ -194,6 +197,9 @@ impl Holders {
             self.parties[slot as usize] = party;
             slot
         } else {
+            // Most queues have one holder, and a vector would start with space for four.
+            self.parties
+                .reserve_exact(usize::from(self.parties.is_empty()));
             self.parties.push(party);
             (self.parties.len() - 1) as u32
         };
@@ -219,6 +225,7 @@ impl Holders {
             window_messages: u64::from(attach.window.messages),
             window_bytes: i64::try_from(attach.window.bytes).unwrap_or(i64::MAX),
             in_ring: false,
+            is_parked: false,
             arrival,
             batch: Vec::new(),
         });
@@ -252,8 +259,8 @@ impl Holders {
     /// has messages stays; else in a quorum queue those of higher priorities come first.
     pub(crate) fn choose(&self, active: Option<Holder>, by_priority: bool) -> Choice {
         let consumers = self.slots.iter().filter_map(|(holder, slot)| {
-            let party = self.party(*slot)?;
-            Some((*holder, party.held, party.consumer.as_ref()?))
+            let party = self.party(slot)?;
+            Some((holder, party.held, party.consumer.as_ref()?))
         });
         let rank = |(_, _, consumer): &(Holder, u32, &Consumer)| {
             let priority = if by_priority { consumer.priority } else { 0 };
@@ -327,7 +334,7 @@ impl Holders {
         let holder = party.holder;
         self.timed -= u32::from(party.own_time.is_some());
         self.parties[slot as usize] = None;
-        self.slots.remove(&holder);
+        self.slots.remove(holder);
         self.free.push(slot);
         Some(holder)
     }
@@ -409,6 +416,24 @@ impl Holders {
         first
     }
 
+    /// Removes the consumer whose turn it is from the rotation, until [`Self::unpark`].
+    pub(crate) fn park_first(&mut self) {
+        let first = self
+            .rings
+            .iter_mut()
+            .find_map(|ring| ring.slots.pop_front());
+        if let Some(consumer) = first.and_then(|slot| self.party_mut(slot)?.consumer.as_mut()) {
+            (consumer.in_ring, consumer.is_parked) = (false, true);
+        }
+    }
+
+    pub(crate) fn unpark(&mut self, slot: u32) {
+        if let Some(consumer) = self.party_mut(slot).and_then(|it| it.consumer.as_mut()) {
+            consumer.is_parked = false;
+            self.queue_up(slot);
+        }
+    }
+
     /// Puts a consumer with credit at the end of its ring, if it is not in it.
     fn queue_up(&mut self, slot: u32) {
         if self.single && (self.paused || self.active != Some(slot)) {
@@ -420,7 +445,7 @@ impl Holders {
         let Some(consumer) = &mut party.consumer else {
             return;
         };
-        if consumer.in_ring || !consumer.has_credit(party.held) {
+        if consumer.in_ring || consumer.is_parked || !consumer.has_credit(party.held) {
             return;
         }
         consumer.in_ring = true;
@@ -430,6 +455,7 @@ impl Holders {
             .binary_search_by(|ring| priority.cmp(&ring.priority));
         let at = found.unwrap_or_else(|at| {
             let slots = VecDeque::new();
+            self.rings.reserve_exact(1);
             self.rings.insert(at, Ring { priority, slots });
             at
         });

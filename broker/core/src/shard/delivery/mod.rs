@@ -33,6 +33,7 @@ mod single_active_consumer;
 #[cfg(test)]
 mod tests;
 
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use warren_cluster_core::broken;
@@ -40,6 +41,7 @@ use warren_cluster_core::ids::{Instant, Now, Time};
 use warren_cluster_core::machine::{Bodies, Context};
 
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
+use crate::shard::backlog::{Backlog, Traffic};
 use crate::shard::command;
 use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
 use crate::shard::input::Attach;
@@ -48,7 +50,6 @@ use crate::shard::queue::blocks::Blocks;
 use crate::shard::queue::dead::DeathReason;
 use crate::shard::timers::deadlines::Deadlines;
 
-pub(crate) use claims::sessions_between;
 pub(crate) use consumer_timeout::Counter;
 use consumer_timeout::TimeoutRounds;
 pub(crate) use max_length::{Length, Limits};
@@ -78,6 +79,13 @@ pub(crate) struct ServeContext {
     pub(crate) suspect: u64,
     /// Messages expire by the clock that entries are stamped with.
     pub(crate) now: Now,
+}
+
+/// Where a queue's consumers wait if their node is congested or their session is paused.
+pub(crate) struct Parking<'a> {
+    pub(crate) backlog: &'a mut Backlog,
+    /// The queue's slot, and why it is being served.
+    pub(crate) queue: (u32, Traffic),
 }
 
 /// Expired messages that one turn lets go of while it looks for one to hand out.
@@ -134,6 +142,8 @@ pub(crate) struct Delivery {
     suspended: bool,
     /// Stands in the shard's list of queues to serve at the end of the step.
     pub(crate) active: bool,
+    /// The queue is in the shard's backlog.
+    pub(crate) is_deferred: bool,
     reserve_ahead: u64,
     /// The reservation that is on its way.
     reserving: u64,
@@ -310,6 +320,12 @@ impl Delivery {
         }
     }
 
+    pub(crate) fn unpark(&mut self, holder: Holder) {
+        if let Some(slot) = self.holders.find(holder) {
+            self.holders.unpark(slot);
+        }
+    }
+
     /// A `basic.get`: answered by [`Delivery::serve`].
     pub(crate) fn get(
         &mut self,
@@ -341,6 +357,7 @@ impl Delivery {
         queue: &mut Queue,
         serve: ServeContext,
         sessions: &mut Sessions,
+        mut parking: Parking<'_>,
         context: &mut Context<'_, Effect>,
     ) {
         if self.closing {
@@ -354,7 +371,7 @@ impl Delivery {
         self.room = EXPIRED_AT_ONCE;
         let waits = self.suspended
             || self.serve_gets(queue, serve, sessions, context)
-            || self.serve_consumers(queue, serve, context);
+            || self.serve_consumers(queue, serve, &mut parking, context);
         if !waits {
             self.end_of_fresh(queue);
         }
@@ -406,11 +423,22 @@ impl Delivery {
         &mut self,
         queue: &mut Queue,
         serve: ServeContext,
+        parking: &mut Parking<'_>,
         context: &mut Context<'_, Effect>,
     ) -> bool {
-        let mut touched = Vec::new();
+        let congested = context.pacing.congested;
+        let may_park = parking.backlog.may_park(congested);
+        let mut touched = SmallVec::<[u32; 4]>::new();
         let mut waits = false;
         while let Some((slot, auto_ack)) = self.holders.turn() {
+            if may_park
+                && self.ready(queue) > 0
+                && let Some(party) = self.holders.party(slot)
+                && parking.backlog.park(parking.queue, party.holder, congested)
+            {
+                self.holders.park_first();
+                continue;
+            }
             let holder = (!auto_ack).then_some(slot);
             let (delivered, returned) = match self.next(queue, serve, context) {
                 Next::Message {

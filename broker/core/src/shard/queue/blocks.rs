@@ -212,6 +212,8 @@ impl<T: Record> Blocks<T> {
     fn begin_block(&mut self, number: u64, epoch: u32) {
         if self.tail.live == 0 {
             self.tail.items.clear();
+            // A broadcast puts one record into each of a million queues that have seen little use.
+            self.tail.items.reserve_exact(usize::from(number == 0));
             self.tail.head = 0;
             self.tail.number = number;
             self.tail.epoch = epoch;

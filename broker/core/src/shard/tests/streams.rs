@@ -84,10 +84,10 @@ fn send(rig: &mut Rig, request: StreamRequest) {
 fn answer(rig: &mut Rig) -> Option<StreamAnswer> {
     let effect = rig.effects.pop()?;
     let mut out = SendBuffer::default();
-    wire::encode_effect(&effect, &mut out);
+    wire::encode_effects(std::slice::from_ref(&effect), &mut out);
     assert_eq!(
-        wire::decode_effect(&out.take().concat().into()),
-        Ok(effect.clone())
+        wire::decode_effects(&out.take().concat().into()),
+        Ok(vec![effect.clone()])
     );
     match effect {
         Effect::Reply {

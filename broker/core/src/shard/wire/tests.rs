@@ -5,6 +5,7 @@ use warren_cluster_core::ids::Time;
 use super::*;
 use crate::shard::backup::{IdRange, MessageState, Query, Response, Run, SavedMessage};
 use crate::shard::effect::{DeathReason, MessagePage, WaitingMessage};
+use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
 
 const HOLDER: Holder = Holder {
     session: SessionId(3 << 48 | 7),
@@ -135,6 +136,10 @@ fn more_inputs() -> Vec<Input> {
             token,
         },
         Input::SessionGone { session: asker },
+        Input::Pause {
+            session: asker,
+            is_paused: true,
+        },
         Input::Claim(Claim {
             node: NodeId(3),
             holders: vec![
@@ -327,10 +332,10 @@ fn inputs_read_back_and_nothing_that_is_cut_short_does() {
 #[test]
 fn effects_read_back_and_nothing_that_is_cut_short_does() {
     for effect in effects().into_iter().chain(backup_responses()) {
-        let bytes = bytes(|out| encode_effect(&effect, out));
-        assert_eq!(decode_effect(&bytes), Ok(effect));
+        let bytes = bytes(|out| assert_eq!(encode_effects(std::slice::from_ref(&effect), out), 1));
+        assert_eq!(decode_effects(&bytes), Ok(vec![effect]));
         for cut in 0..bytes.len() {
-            assert!(decode_effect(&bytes.slice(..cut)).is_err());
+            assert!(decode_effects(&bytes.slice(..cut)).is_err());
         }
     }
 }
@@ -339,6 +344,30 @@ fn effects_read_back_and_nothing_that_is_cut_short_does() {
 fn what_no_node_sends_is_refused() {
     for bytes in [&[0][..], &[13], &[255, 1], &[4, 0]] {
         assert!(decode_input(&Bytes::copy_from_slice(bytes)).is_err());
-        assert!(decode_effect(&Bytes::copy_from_slice(bytes)).is_err());
+        assert!(decode_effects(&Bytes::copy_from_slice(bytes)).is_err());
     }
+}
+
+#[test]
+fn consumers_of_a_broadcast_share_one_body_on_the_link_and_in_memory() {
+    let deliver = |number: u32, byte| Effect::Deliver {
+        session: SessionId(7),
+        number,
+        queue: QueueId(number.into()),
+        messages: vec![Delivered {
+            id: MessageId(number.into()),
+            redelivered: number == 3,
+            delivery_count: number,
+            message: vec![byte; 100_000].into(),
+        }],
+    };
+    let effects: Vec<_> = (0..101)
+        .map(|it| deliver(it, u8::from(it == 100)))
+        .collect();
+    let packed = bytes(|out| assert_eq!(encode_effects(&effects, out), 100));
+    assert!(packed.len() < 105_000, "{}", packed.len());
+    let decoded = decode_effects(&packed).unwrap();
+    assert_eq!(decoded, effects[..100]);
+    let body = |at: usize| decoded[at].deliveries()[0].message.as_ptr();
+    assert_eq!(body(0), body(99));
 }

@@ -15,9 +15,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::ids::{Incarnation, Instant, Seq};
 use crate::peer_message::{PeerMessage, RowChunk};
-use crate::replica::Sender;
+use crate::replica::{Sender, Window};
 use crate::rows::table::RowTable;
 use crate::rows::{Change, RowKey, Rows, Version, codec};
+use crate::send_buffer::joined;
 
 /// The piece begins with the first of all rows.
 pub(super) const BEGINS: u8 = 1;
@@ -28,8 +29,11 @@ pub(super) const WHOLE: u8 = 2;
 const PIECE_BYTES: usize = 32 << 10;
 /// Room that a piece begins with.
 const FEW_BYTES: usize = 512;
-/// Pieces on their way.
-const PIECES_MAX: usize = 16;
+/// Chunks in flight.
+const WINDOW: Window = Window {
+    bytes: usize::MAX,
+    count: 16,
+};
 /// Changes that wait; with more of them all rows are sent anew.
 const CHANGES_MAX: usize = 1 << 16;
 /// The same limit for the keys and values of those changes, in bytes.
@@ -99,15 +103,15 @@ impl RowSender {
         hurry: Version,
         incarnation: Incarnation,
         now: Instant,
-        mut send: impl FnMut(&PeerMessage),
+        send: impl FnMut(&PeerMessage),
     ) {
         while self.is_wanted(hurry)
-            && self.sender.unacked() < PIECES_MAX
+            && !self.sender.is_full(WINDOW)
             && let Some(bytes) = self.next_piece()
         {
-            let seq = self.sender.push(vec![bytes.clone()], now);
-            send(&self.peer_message(incarnation, seq, bytes));
+            self.sender.push(vec![bytes], 1);
         }
+        self.transmit(incarnation, now, send);
     }
 
     fn is_wanted(&self, hurry: Version) -> bool {
@@ -122,8 +126,8 @@ impl RowSender {
         now: Instant,
         send: impl FnMut(&PeerMessage),
     ) {
-        if self.sender.is_overdue(now) {
-            self.again(incarnation, now, send);
+        if self.sender.expire(now) {
+            self.transmit(incarnation, now, send);
         }
     }
 
@@ -141,20 +145,30 @@ impl RowSender {
         self.sender.acked(got, now);
         self.got = self.got.max(version.min(self.version));
         if again {
-            self.again(incarnation, now, send);
+            self.sender.gap_reported(now);
+            self.transmit(incarnation, now, send);
         }
     }
 
-    /// Sends again what had no answer.
+    /// Resends the chunks in flight.
     pub(crate) fn again(
+        &mut self,
+        incarnation: Incarnation,
+        now: Instant,
+        send: impl FnMut(&PeerMessage),
+    ) {
+        self.sender.rewind();
+        self.transmit(incarnation, now, send);
+    }
+
+    fn transmit(
         &mut self,
         incarnation: Incarnation,
         now: Instant,
         mut send: impl FnMut(&PeerMessage),
     ) {
-        for (seq, bytes) in self.sender.again(now) {
-            let bytes = bytes.concat().into();
-            send(&self.peer_message(incarnation, seq, bytes));
+        while let Some((seq, parts)) = self.sender.transmit(WINDOW, now) {
+            send(&self.peer_message(incarnation, seq, joined(&parts)));
         }
     }
 

@@ -3,14 +3,14 @@
 
 mod disks;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::double::{Ask, Double, put};
 use crate::batch::Outcome;
 use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId, Term, Time};
-use crate::inbox::{Input, Outputs};
+use crate::inbox::{Inbox, Input, Outputs};
 use crate::lane::{Lane, Options};
 use crate::log::sim::SimDisk;
 use crate::peer_message::TrafficClass;
@@ -35,7 +35,7 @@ struct Node {
     id: NodeId,
     disk: SimDisk,
     lane: Option<Lane<Double, Ticket>>,
-    inputs: VecDeque<Input<Ask, Ticket>>,
+    inputs: Inbox<Ask, Ticket>,
     /// The wall clock is off by so many milliseconds.
     skew: u64,
     /// Its disk answers nothing.
@@ -70,6 +70,7 @@ struct Packet {
     from: NodeId,
     to: NodeId,
     incarnation: u32,
+    class: TrafficClass,
     bytes: Bytes,
 }
 
@@ -130,7 +131,7 @@ impl Cluster {
             id: *id,
             disk: SimDisk::new(seed ^ (id.0 << 20)),
             lane: None,
-            inputs: VecDeque::new(),
+            inputs: Inbox::default(),
             skew: 0,
             hangs: false,
             slow_micros: 0,
@@ -275,6 +276,7 @@ impl Cluster {
                 from,
                 to,
                 incarnation,
+                class,
                 bytes: bytes.clone(),
             });
         }
@@ -401,6 +403,7 @@ impl Cluster {
             if !cut && node.lane.is_some() && node.incarnation == letter.incarnation {
                 node.inputs.push_back(Input::Received {
                     from: letter.from,
+                    class: letter.class,
                     envelope: letter.bytes,
                     at: now,
                 });

@@ -1,13 +1,13 @@
 //! Tests that acknowledged batches survive random power failures, once and in order.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::double::{Ask, Double, Told, put};
 use crate::batch::Outcome;
 use crate::ids::{Incarnation, NodeId, Now, ShardId, Time};
-use crate::inbox::{Input, Outputs};
+use crate::inbox::{Inbox, Input, Outputs};
 use crate::lane::{Lane, Options};
 use crate::log::sim::SimDisk;
 use crate::rows::{Committed, RowKey, Transaction, Version, WaitFor, Write};
@@ -46,7 +46,7 @@ struct World {
     random: u64,
     disk: SimDisk,
     lane: Lane<Double, Ticket>,
-    inputs: VecDeque<Input<Ask, Ticket>>,
+    inputs: Inbox<Ask, Ticket>,
     now: Now,
     next_value: u64,
     expected: Expected,
@@ -79,7 +79,7 @@ impl World {
             random: seed,
             disk,
             lane,
-            inputs: VecDeque::new(),
+            inputs: Inbox::default(),
             now: Now {
                 wall: Time(1_000_000),
                 ..Now::default()

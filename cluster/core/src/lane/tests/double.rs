@@ -104,6 +104,13 @@ impl<const RECONCILES: bool> Machine for Double<RECONCILES> {
     type Client = crate::machine::NoClient;
     const RECONCILES: bool = RECONCILES;
 
+    fn unreconciled(&self, input: &Ask) -> Option<u64> {
+        match *input {
+            Ask::Put(value) if !self.values().contains(&value) => Some(value),
+            _ => None,
+        }
+    }
+
     fn blank(&self) -> Self {
         Self::default()
     }

@@ -1,11 +1,9 @@
 //! Tests rebuilding a replica from another node, including crashes during the transfer.
 
-use std::collections::VecDeque;
-
 use super::double::{Ask, Double, KEY, Told, put};
 use crate::consensus::MemberChange;
 use crate::ids::{BodyLocation, Incarnation, Index, NodeId, Now, ReplicaId, ShardId, Time};
-use crate::inbox::{Damage, Input, Outputs};
+use crate::inbox::{Damage, Inbox, Input, Outputs};
 use crate::lane::{Lane, Options, ShardStatus, queue_at};
 use crate::log::disk::{FileName, Op};
 use crate::log::sim::SimDisk;
@@ -21,7 +19,7 @@ struct Node {
     answers: bool,
     incarnation: u64,
     lane: Option<Lane<Double, u32>>,
-    inputs: VecDeque<Input<Ask, u32>>,
+    inputs: Inbox<Ask, u32>,
 }
 
 /// The founder of a cluster, and one that joins it.
@@ -59,7 +57,7 @@ impl Pair {
             answers: true,
             incarnation: 0,
             lane: None,
-            inputs: VecDeque::new(),
+            inputs: Inbox::default(),
         };
         let mut pair = Self {
             nodes: [node(1), node(2)],
@@ -147,6 +145,7 @@ impl Pair {
         self.damaged.append(&mut outputs.damaged);
         for envelope in outputs.mail {
             more = true;
+            let class = envelope.class;
             let envelope = envelope.parts.concat().into();
             let said = peer_message::open(&envelope).expect("a node reads what another one says");
             let has = |wanted: fn(&TransferKind) -> bool| {
@@ -171,6 +170,7 @@ impl Pair {
             }
             let input = Input::Received {
                 from,
+                class,
                 envelope,
                 at: self.now.mono,
             };
@@ -548,7 +548,7 @@ fn a_joiner_that_was_installed_and_then_gets_the_log_knows_the_members() {
 /// The founder runs on what its disk holds, and where the body of its message `id` lies.
 fn begin_anew(pair: &mut Pair, id: u64) -> (FileName, u64) {
     let node = &mut pair.nodes[0];
-    (node.lane, node.inputs) = (None, VecDeque::new());
+    (node.lane, node.inputs) = (None, Inbox::default());
     node.disk.crash();
     pair.link(Input::Disconnected { node: NodeId(1) }, 1);
     pair.start(0);

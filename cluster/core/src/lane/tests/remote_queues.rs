@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::double::{Ask, Double, Told, put};
 use crate::batch::Outcome;
 use crate::ids::{Incarnation, NodeId, Now, ReplicaId, ShardId, Time};
-use crate::inbox::{Input, Outputs};
+use crate::inbox::{Inbox, Input, Outputs};
 use crate::lane::{Lane, Options};
 use crate::log::sim::SimDisk;
 use crate::peer_message::{self, PeerMessage, TrafficClass};
@@ -21,7 +21,7 @@ pub(super) struct Node {
     disk: SimDisk,
     incarnation: u64,
     pub(super) lane: Option<Lane<Double, u32>>,
-    pub(super) inputs: VecDeque<Input<Ask, u32>>,
+    pub(super) inputs: Inbox<Ask, u32>,
     outputs: Outputs<Told, u32>,
     rows: BTreeMap<RowKey, Bytes>,
     pub(super) definitions: BTreeMap<RowKey, Bytes>,
@@ -93,7 +93,7 @@ impl Net {
             disk: SimDisk::new(id),
             incarnation: 0,
             lane: None,
-            inputs: VecDeque::new(),
+            inputs: Inbox::default(),
             outputs: Outputs::default(),
             rows: BTreeMap::new(),
             definitions: BTreeMap::new(),
@@ -286,7 +286,12 @@ impl Net {
                 continue;
             }
             let at = now.mono;
-            let received = Input::Received { from, envelope, at };
+            let received = Input::Received {
+                from,
+                class,
+                envelope,
+                at,
+            };
             if self.held_up == Some(to) && class != TrafficClass::Control {
                 self.waiting.push_back(received);
             } else {
@@ -299,7 +304,7 @@ impl Net {
     /// What waited arrives, and nothing waits any more.
     pub(super) fn let_pass(&mut self) {
         if let Some(to) = self.held_up.take() {
-            self.nodes[to].inputs.append(&mut self.waiting);
+            self.nodes[to].inputs.extend(self.waiting.drain(..));
         }
         self.run();
     }

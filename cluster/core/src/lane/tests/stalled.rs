@@ -1,7 +1,5 @@
 //! Tests how long batches from other nodes wait for a new leader.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 
 use super::double::{Double, put};
@@ -39,7 +37,7 @@ impl Leader {
             lane: lane.expect("the disk is empty"),
             disk,
             now: Now::default(),
-            inputs: VecDeque::from([Input::Connected { node: SENDER }]),
+            inputs: Ins::from_iter([Input::Connected { node: SENDER }]),
             outputs: Outs::default(),
         };
         leader.pass(100);

@@ -58,6 +58,13 @@ fn a_hanging_disk_shows_in_the_age_of_the_sync() {
     assert!(!model.complete());
     let later = Instant(model.now.0 + 700_000);
     assert_eq!(model.log.sync_age(later), 700_000);
+    // The disk thread has finished, and only the lane is late.
+    model.log.set_write_times(super::WriteTimes {
+        running_micros: 0,
+        last_micros: 900,
+    });
+    assert_eq!(model.log.sync_age(later), 0);
+    assert_eq!(model.log.typical_sync_micros(later.plus_millis(5_000)), 0);
 }
 
 #[test]

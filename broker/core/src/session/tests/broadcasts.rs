@@ -1,0 +1,82 @@
+//! Tests the chunks of a broadcast, and the limits on a session's memory in both directions.
+
+use warren_protocol::methods::{BasicGet, ConfirmSelect};
+use warren_protocol::{FieldTable, Properties};
+
+use super::delivery_order::{consume, delivered};
+use super::world::{World, publish_frames, short};
+use crate::definitions::ExchangeKind;
+use crate::dispatch::work::Item;
+use crate::endpoint::event::Event;
+use crate::shard::effect::Effect;
+use crate::shard::input::{Input, PAUSES_SINCE};
+
+#[test]
+fn held_broadcasts_respect_the_limit_in_flight_and_are_confirmed_after_all_chunks() {
+    let mut world = World::new();
+    world.endpoint_options().broadcast_chunk_queues = 1;
+    world.endpoint_options().in_flight_bytes_max = 1;
+    world.exchange("all", ExchangeKind::Fanout, false);
+    world.bind("all", "q1", "");
+    world.bind("all", "q3", "");
+    let client = world.connect();
+    world.send(client, 1, ConfirmSelect { nowait: true });
+    // The publishes are held until the get has its response.
+    world.hold = true;
+    world.send(
+        client,
+        1,
+        BasicGet {
+            queue: short("q2"),
+            no_ack: true,
+        },
+    );
+    for body in [b"a", b"b"] {
+        world.bytes(
+            client,
+            &publish_frames(1, "all", "", Properties::EMPTY, body),
+        );
+    }
+    let (session, request) = world.waiting.pop_front().unwrap();
+    let Item::Ask {
+        input: Input::Get { token, .. },
+        ..
+    } = request
+    else {
+        panic!("expected the get, found {request:?}");
+    };
+    world.event(
+        client,
+        Event::Shard(Effect::Got {
+            session,
+            token,
+            message: None,
+            ready: 0,
+        }),
+    );
+    assert_eq!(world.waiting.len(), 2, "the chunks of the first broadcast");
+    assert!(!world.said(client).concat().contains("basic.ack"));
+    world.release();
+    assert!(world.said(client).concat().contains("basic.ack"));
+    consume(&mut world, client, "q3", &FieldTable::new());
+    assert_eq!(delivered(&mut world, &[client]), ["0:a", "0:b"]);
+}
+
+#[test]
+fn session_pauses_its_consumers_until_it_has_written_their_messages() {
+    let mut world = World::new();
+    world.topology.set_cluster_version(PAUSES_SINCE);
+    (
+        world.options.unwritten_bytes_max,
+        world.options.unwritten_deliveries_min,
+    ) = (0, 0);
+    let client = world.connect();
+    consume(&mut world, client, "q1", &FieldTable::new());
+    world.hold = true;
+    for body in ["a", "b", "c"] {
+        world.publish(client, 1, "q1", body);
+    }
+    world.release();
+    assert!(world.asked.concat().contains("is_paused: true"));
+    assert_eq!(delivered(&mut world, &[client]), ["0:a", "0:b", "0:c"]);
+}

@@ -1,0 +1,134 @@
+//! The deliveries that a leader has postponed: those of broadcasts, and those for a congested node
+//! or a paused session. Their messages stay in their queues, so the order in each queue holds.
+//!
+//! Invariants:
+//! - A *parked* consumer gets no messages, and is in one of these lists until it is released.
+//! - A queue is deferred at most once, so the lists are bounded by the queues and consumers.
+//! - The lists take turns. An ordinary delivery therefore does not wait for a whole broadcast.
+//! - An entry may outlive its queue or consumer, and then does no harm.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use warren_cluster_core::ids::NodeId;
+
+use crate::ids::{Holder, SessionId};
+
+/// Why a queue is being served.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Traffic {
+    Ordinary,
+    /// It is one of many queues that have become ready together.
+    Bulk,
+}
+
+/// A queue to serve, by its slot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Turn {
+    pub(crate) slot: u32,
+    pub(crate) traffic: Traffic,
+    /// The parked consumer to release. Without one, the queue itself was deferred.
+    pub(crate) consumer: Option<Holder>,
+}
+
+/// A list of parked consumers by their node, or the list of deferred queues.
+type List = Option<(NodeId, Traffic)>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    /// No list is empty.
+    lists: BTreeMap<List, VecDeque<Turn>>,
+    last_served: List,
+    /// The paused sessions, with their parked consumers.
+    paused: BTreeMap<SessionId, Vec<Turn>>,
+    /// Nodes that are declared down, until all their holders are removed.
+    pub(super) departing: BTreeSet<NodeId>,
+}
+
+impl Backlog {
+    pub(super) fn defer(&mut self, slot: u32) {
+        let turn = Turn {
+            slot,
+            traffic: Traffic::Bulk,
+            consumer: None,
+        };
+        self.lists.entry(None).or_default().push_back(turn);
+    }
+
+    /// Whether [`Self::park`] could park any consumer.
+    #[inline]
+    pub(crate) fn may_park(&self, congested: &[NodeId]) -> bool {
+        !(congested.is_empty() && self.paused.is_empty() && self.departing.is_empty())
+    }
+
+    /// Parks the consumer of the queue in `slot` and returns true, if it must not be served now.
+    pub(crate) fn park(
+        &mut self,
+        (slot, traffic): (u32, Traffic),
+        holder: Holder,
+        congested: &[NodeId],
+    ) -> bool {
+        let (node, consumer) = (holder.session.node(), Some(holder));
+        let turn = Turn {
+            slot,
+            traffic,
+            consumer,
+        };
+        if let Some(parked) = self.paused.get_mut(&holder.session) {
+            parked.push(turn);
+        } else if congested.contains(&node) {
+            self.lists
+                .entry(Some((node, traffic)))
+                .or_default()
+                .push_back(turn);
+        } else {
+            // Such a consumer is about to be removed, so it needs no release.
+            return self.departing.contains(&node);
+        }
+        true
+    }
+
+    pub(super) fn set_paused(&mut self, session: SessionId, is_paused: bool) {
+        if is_paused {
+            self.paused.entry(session).or_default();
+        } else if let Some(parked) = self.paused.remove(&session).filter(|it| !it.is_empty()) {
+            let list = Some((session.node(), Traffic::Bulk));
+            self.lists.entry(list).or_default().extend(parked);
+        }
+    }
+
+    /// The node's consumers are about to be removed.
+    pub(super) fn forget_node(&mut self, node: NodeId) {
+        self.paused.retain(|session, _| session.node() != node);
+        self.lists
+            .retain(|list, _| list.is_none_or(|it| it.0 != node));
+    }
+
+    /// Whether anything is postponed that does not wait for a paused session.
+    #[inline]
+    pub(super) fn is_busy(&self) -> bool {
+        !self.lists.is_empty() || !self.departing.is_empty()
+    }
+
+    /// Whether there is work that can be done now.
+    pub(super) fn is_ready(&self, congested: &[NodeId]) -> bool {
+        !self.departing.is_empty() || self.ready_lists(congested).next().is_some()
+    }
+
+    fn ready_lists(&self, congested: &[NodeId]) -> impl Iterator<Item = List> {
+        let lists = self.lists.keys().copied();
+        lists.filter(move |list| list.is_none_or(|it| !congested.contains(&it.0)))
+    }
+
+    pub(super) fn next(&mut self, congested: &[NodeId]) -> Option<Turn> {
+        let list = self
+            .ready_lists(congested)
+            .min_by_key(|list| *list <= self.last_served)?;
+        self.last_served = list;
+        let turns = self.lists.get_mut(&list)?;
+        let turn = turns.pop_front();
+        if turns.is_empty() {
+            self.lists.remove(&list);
+        }
+        turn
+    }
+}

@@ -1,0 +1,148 @@
+//! The end of a leader's step, in which it delivers messages and proposes commands.
+
+use warren_cluster_core::machine::Context;
+
+use super::serve_context;
+use crate::shard::backlog::Traffic;
+use crate::shard::delivery::Parking;
+use crate::shard::effect::{Delivered, Effect};
+use crate::shard::{Shard, command};
+
+/// In the budget of bulk work, this many messages or bytes count like one more queue.
+const MESSAGES_PER_QUEUE: usize = 4;
+const BYTES_PER_QUEUE: usize = 2 << 10;
+
+impl Shard {
+    /// The end of a step: serves the queues that something happened to, and proposes.
+    pub(in crate::shard) fn hand_out(&mut self, context: &mut Context<'_, Effect>) {
+        self.leader.reconfiguring.asked_again = None;
+        let is_restoring =
+            !self.leader.leads && self.restore_claims(context.pacing.queues, context);
+        if !self.leader.leads || context.leads.is_none() {
+            self.leader.wake = is_restoring.then_some(context.now.mono);
+            if self.leader.barrier.is_some() {
+                self.unpark(context);
+            }
+            return;
+        }
+        self.unpark(context);
+        if self.leader.backlog.is_busy() {
+            self.serve_backlog(context);
+        }
+        self.serve_active(context);
+        self.propose_options(context);
+        self.propose_rejected(context);
+        self.leader.reserved.expire(context.now.mono);
+        self.do_what_is_due(context);
+        // What was behind the expired may go out now.
+        self.serve_active(context);
+        if !self.leader.resigned {
+            self.forward(context);
+            self.send_copies(context);
+            self.list_messages(context);
+            self.serve_backup(context);
+        }
+        let backlog = &self.leader.backlog;
+        self.leader.wake = match backlog.is_busy() && backlog.is_ready(context.pacing.congested) {
+            true => Some(context.now.mono),
+            false => self.next_wake(context.now),
+        };
+        for (session, token) in std::mem::take(&mut self.leader.barriers) {
+            let write = |out: &mut _| command::encode_barrier(out, session, token);
+            context.proposals.push(write);
+            context.urgent = true;
+        }
+    }
+
+    fn unpark(&mut self, context: &mut Context<'_, Effect>) {
+        for input in std::mem::take(&mut self.leader.unparked) {
+            self.take_input(input, context);
+        }
+    }
+
+    fn serve_active(&mut self, context: &mut Context<'_, Effect>) {
+        for at in std::mem::take(&mut self.leader.active) {
+            let delivery = self.slots.at_mut(at).and_then(|it| it.delivery.as_mut());
+            if delivery.is_some_and(|it| std::mem::take(&mut it.active)) {
+                self.serve(at, Traffic::Ordinary, context);
+            }
+        }
+    }
+
+    fn serve(&mut self, at: u32, traffic: Traffic, context: &mut Context<'_, Effect>) {
+        let Some(slot) = self.slots.at_mut(at) else {
+            return;
+        };
+        let serve_context = serve_context(self.options.logged, slot, context.now);
+        let Some(delivery) = &mut slot.delivery else {
+            return;
+        };
+        if !self.leader.resigned {
+            let parking = Parking {
+                backlog: &mut self.leader.backlog,
+                queue: (at, traffic),
+            };
+            delivery.serve(
+                &mut slot.queue,
+                serve_context,
+                &mut self.leader.sessions,
+                parking,
+                context,
+            );
+        }
+        delivery.propose(&slot.queue, context);
+        delivery.count_deaths(&slot.queue, &mut self.tally);
+        self.leader.begin_rounds(&slot.queue, delivery, context.now);
+        if let Some(until) = delivery.next_retry() {
+            self.leader.retries.by(slot.queue.id, until);
+        }
+        if delivery.is_closing() && slot.queue.has_unrouted() {
+            self.leader.forwarding.hurry(slot.queue.id);
+        }
+        if let Some(time) = delivery.take_due() {
+            self.leader.due.by(slot.queue.id, time);
+        }
+        self.leader.tidy(slot);
+    }
+
+    /// Does this step's share of the postponed work.
+    fn serve_backlog(&mut self, context: &mut Context<'_, Effect>) {
+        let mut budget = context.pacing.queues;
+        if let Some(&node) = self.leader.backlog.departing.first() {
+            self.remove_holders_of(node, budget, context);
+        }
+        // Most deliveries of a broadcast share their bodies with the previous one of their list.
+        let mut previous = [None; 2];
+        while budget > 0
+            && let Some(turn) = self.leader.backlog.next(context.pacing.congested)
+        {
+            budget -= 1;
+            let Some(delivery) = self
+                .slots
+                .at_mut(turn.slot)
+                .and_then(|it| it.delivery.as_mut())
+            else {
+                continue;
+            };
+            match turn.consumer {
+                Some(holder) => delivery.unpark(holder),
+                None => delivery.is_deferred = false,
+            }
+            let before = context.effects.len();
+            self.serve(turn.slot, turn.traffic, context);
+            let effects = &*context.effects;
+            for (at, effect) in effects.iter().enumerate().skip(before) {
+                let is_shared = previous
+                    .iter()
+                    .flatten()
+                    .any(|it: &usize| effect.repeats(&effects[*it]));
+                if !is_shared {
+                    previous = [Some(at), previous[0]];
+                    budget = budget
+                        .saturating_sub(Delivered::bytes(effect.deliveries()) / BYTES_PER_QUEUE);
+                }
+                budget = budget.saturating_sub(effect.deliveries().len() / MESSAGES_PER_QUEUE);
+            }
+        }
+    }
+}

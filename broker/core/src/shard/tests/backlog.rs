@@ -1,0 +1,176 @@
+//! Tests that broadcasts and failovers take bounded steps, and that back-pressure loses nothing.
+
+use warren_cluster_core::ids::NodeId;
+
+use super::*;
+use crate::definitions::QueueOptions;
+use crate::shard::effect::Effect;
+use crate::shard::input::{Claim, ClaimedHolder};
+
+const USERS: u8 = 40;
+const STEP_QUEUES: usize = 8;
+const NODE: NodeId = NodeId(2);
+const OTHER_NODE: NodeId = NodeId(3);
+
+fn consumer(node: NodeId, user: u8) -> Attach {
+    Attach {
+        holder: Holder {
+            session: SessionId::new(node, 1),
+            number: user.into(),
+        },
+        queue: queue_of(user),
+        auto_ack: false,
+        exclusive: false,
+        priority: 0,
+        prefetch: 0,
+        timeout: None,
+        window: Window {
+            messages: 100,
+            bytes: 1 << 20,
+        },
+        token: Token(1),
+    }
+}
+
+/// The queues of the users and one more, each with a consumer on [`NODE`].
+fn users(options: &QueueOptions) -> Rig {
+    let mut rig = Rig::new(true);
+    for user in 0..=USERS {
+        rig.create(queue_of(user), options);
+        rig.input(Input::Attach(consumer(NODE, user)));
+    }
+    rig.commit();
+    rig.pacing.queues = STEP_QUEUES;
+    rig
+}
+
+fn enqueue(rig: &mut Rig, users: impl IntoIterator<Item = u8>) {
+    let queues: Vec<_> = users.into_iter().map(queue_of).collect();
+    rig.publish(&queues, None, b"news");
+    while rig.apply_next() {}
+}
+
+/// The node, user and message id of each delivery of one step.
+fn step(rig: &mut Rig) -> Vec<(NodeId, u8, u64)> {
+    rig.flush();
+    let mut all = Vec::new();
+    for effect in rig.effects.drain(..) {
+        if let Effect::Deliver {
+            session,
+            number,
+            messages,
+            ..
+        } = effect
+        {
+            all.extend(
+                messages
+                    .iter()
+                    .map(|it| (session.node(), number as u8, it.id.0)),
+            );
+        }
+    }
+    all
+}
+
+/// Runs steps for as long as the shard asks for them.
+fn finish(rig: &mut Rig) -> Vec<(NodeId, u8, u64)> {
+    let mut all = step(rig);
+    for _ in 0..USERS {
+        if !rig.pass(0) {
+            return all;
+        }
+        all.extend(step(rig));
+    }
+    panic!("the shard asks for steps without end");
+}
+
+fn first_message_of_all(node: NodeId) -> Vec<(NodeId, u8, u64)> {
+    (0..USERS).map(|user| (node, user, 1)).collect()
+}
+
+#[test]
+fn other_messages_overtake_a_broadcast_but_not_within_a_queue() {
+    let mut rig = users(&QueueOptions::default());
+    enqueue(&mut rig, 0..USERS);
+    enqueue(&mut rig, [USERS - 1, USERS]);
+    let first = step(&mut rig);
+    let others = [(NODE, USERS - 1, 1), (NODE, USERS - 1, 2), (NODE, USERS, 1)];
+    assert_eq!(first[STEP_QUEUES..], others);
+    assert_eq!(first.len() + finish(&mut rig).len(), usize::from(USERS) + 2);
+}
+
+#[test]
+fn congested_node_gets_its_deliveries_later_and_ordinary_ones_take_turns() {
+    let mut rig = users(&QueueOptions::default());
+    rig.pacing.congested = &[NODE];
+    enqueue(&mut rig, 0..USERS);
+    assert_eq!(finish(&mut rig), []);
+    enqueue(&mut rig, [USERS]);
+    assert_eq!(finish(&mut rig), []);
+    rig.pacing.congested = &[];
+    let all = finish(&mut rig);
+    assert_eq!(all[0], (NODE, USERS, 1));
+    assert_eq!(all[1..], first_message_of_all(NODE));
+}
+
+#[test]
+fn paused_session_does_not_hold_up_other_consumers_and_gets_the_rest_on_resuming() {
+    let mut rig = users(&QueueOptions::default());
+    let pause = |is_paused| Input::Pause {
+        session: SessionId::new(NODE, 1),
+        is_paused,
+    };
+    rig.input(pause(true));
+    rig.input(Input::Attach(consumer(OTHER_NODE, 0)));
+    enqueue(&mut rig, 0..USERS);
+    assert_eq!(finish(&mut rig), [(OTHER_NODE, 0, 1)]);
+    rig.input(pause(false));
+    assert_eq!(finish(&mut rig), first_message_of_all(NODE)[1..]);
+}
+
+#[test]
+fn drop_head_does_not_drop_a_broadcast_that_a_consumer_would_take() {
+    let mut rig = users(&QueueOptions {
+        max_length: Some(1),
+        ..QueueOptions::default()
+    });
+    enqueue(&mut rig, 0..USERS);
+    enqueue(&mut rig, 0..USERS);
+    assert_eq!(finish(&mut rig).len(), 2 * usize::from(USERS));
+}
+
+#[test]
+fn holders_of_a_failed_node_are_removed_in_steps_and_get_nothing_meanwhile() {
+    let mut rig = users(&QueueOptions::default());
+    enqueue(&mut rig, 0..USERS);
+    finish(&mut rig);
+    for user in 0..USERS {
+        rig.input(Input::Attach(consumer(OTHER_NODE, user)));
+    }
+    rig.node_down(NODE);
+    enqueue(&mut rig, [USERS]);
+    let mut all = step(&mut rig);
+    assert_eq!(all.len(), 2 * STEP_QUEUES);
+    all.extend(finish(&mut rig));
+    assert_eq!(all, first_message_of_all(OTHER_NODE));
+}
+
+#[test]
+fn new_leader_restores_claims_in_steps_and_delivers_only_unclaimed_messages() {
+    let mut rig = users(&QueueOptions::default());
+    rig.follow();
+    enqueue(&mut rig, 0..USERS);
+    rig.lead(&[NODE]);
+    let holders = (0..USERS).map(|user| ClaimedHolder {
+        queue: queue_of(user),
+        holder: consumer(NODE, user).holder,
+        consumer: Some(consumer(NODE, user)),
+        held: Vec::from_iter((user > 1).then_some((1, 1))),
+    });
+    rig.input(Input::Claim(Claim {
+        node: NODE,
+        holders: holders.collect(),
+    }));
+    assert_eq!(step(&mut rig), []);
+    assert_eq!(finish(&mut rig), first_message_of_all(NODE)[..2]);
+}

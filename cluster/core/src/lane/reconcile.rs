@@ -1,0 +1,66 @@
+//! Schedules the comparison of queue shards with the rows, one page at a time.
+//!
+//! A new leader must reconcile its shard before it acts. Every replica therefore checks its state
+//! in the background, and a new leader visits only the positions that were not found to match.
+
+use std::collections::BTreeMap;
+
+use super::{Lane, queue_at};
+use crate::ids::ShardId;
+use crate::inbox::{CheckPage, Outputs, Reconciling};
+use crate::machine::Machine;
+
+#[derive(Debug, Default)]
+pub(super) struct Reconciler {
+    /// New leaders that wait for more of their rows.
+    leaders: BTreeMap<ShardId, Reconciling>,
+    /// The shard that was checked last.
+    checked: usize,
+}
+
+impl<M: Machine, T: Copy> Lane<M, T> {
+    pub(super) fn continue_reconciling(&mut self, mut at: Reconciling) {
+        if let Some(index) = queue_at(at.shard, &self.options) {
+            at.next = at.next.max(self.queues[index].state_mut().checked_below());
+            self.reconciler.leaders.insert(at.shard, at);
+        }
+    }
+
+    /// Requests one page per step for the new leaders.
+    pub(super) fn resume_reconciling(&mut self, outputs: &mut Outputs<M::Effect, T>) {
+        while outputs.reconcile.is_none()
+            && let Some((shard, at)) = self.reconciler.leaders.pop_first()
+        {
+            outputs.reconcile = Some(at).filter(|it| self.led_term(shard) == Some(it.term));
+        }
+    }
+
+    /// Requests one page per tick for the background check.
+    pub(super) fn request_check(&mut self, outputs: &mut Outputs<M::Effect, T>) {
+        if !M::RECONCILES || self.options.shards == 0 {
+            return;
+        }
+        let at = self.reconciler.checked % self.options.shards as usize + 1;
+        self.reconciler.checked = at;
+        let replica = &mut self.queues[at];
+        if replica.is_here() {
+            let next = replica.state_mut().next_check(self.store.known);
+            outputs.check = next.map(|next| (replica.shard(), next));
+        }
+    }
+
+    pub(super) fn check_page(&mut self, page: &CheckPage<M::Input>) {
+        if let Some(at) = queue_at(page.shard, &self.options) {
+            let state = self.queues[at].state_mut();
+            if state.checked_below() == page.positions.start {
+                state.check(&page.inputs, page.positions.end, self.store.known);
+            }
+        }
+    }
+
+    pub(super) fn recheck_all(&mut self) {
+        for replica in &mut self.queues {
+            replica.state_mut().recheck_all();
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! The limits that keep a lane's steps short and its channels to other nodes small.
+
+/// Each limit must be at least 1. Tests lower them to reach overload with little data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limits {
+    /// Bytes of effects in flight from a shard's leader to one node.
+    pub channel_window_bytes: usize,
+    /// The number of inputs, or of effects, in flight between a shard's leader and one node.
+    pub channel_window_items: usize,
+    /// The number of inputs of each priority that one step takes.
+    pub step_inputs: usize,
+    /// Their size, counted in bytes of batches.
+    pub step_input_bytes: usize,
+    /// Bytes of committed entries after which a step applies only a little more per shard.
+    pub step_apply_bytes: usize,
+    /// Queues that the bulk work of all shards visits in one step.
+    pub step_queues: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            channel_window_bytes: 2 << 20,
+            channel_window_items: 512,
+            step_inputs: 1024,
+            step_input_bytes: 4 << 20,
+            step_apply_bytes: 256 << 10,
+            step_queues: 1024,
+        }
+    }
+}

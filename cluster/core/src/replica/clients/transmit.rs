@@ -1,0 +1,189 @@
+//! Transmits inputs and effects within their windows, acknowledges them, and retransmits them.
+
+use std::collections::BTreeSet;
+
+use super::{ASK_AGAIN_MILLIS, Replica, StepResources};
+use crate::ids::{Instant, NodeId, Seq};
+use crate::limits::Limits;
+use crate::machine::{Machine, ShardClient};
+use crate::peer_message::{ClientMessage, Mail, PeerMessage};
+use crate::replica::Window;
+use crate::send_buffer::SendBuffer;
+
+impl<M: Machine, T: Copy> Replica<M, T> {
+    pub(super) fn queue_effects(
+        &mut self,
+        to: NodeId,
+        mut effects: &[M::Effect],
+        turn: &StepResources<'_, M::Effect>,
+    ) {
+        let remote = self.remote_clients.nodes.get_mut(&to);
+        // Effects from before the machine has the node's newest claim concern an earlier claim.
+        let Some(remote) = remote.filter(|it| it.work.handled > Seq(0)) else {
+            return;
+        };
+        while !effects.is_empty() {
+            let mut parts = SendBuffer::default();
+            let offered = &effects[..effects.len().min(turn.effects_per_message)];
+            let count = M::Client::encode_effects(offered, &mut parts);
+            remote.sender.push(parts.take(), count);
+            effects = &effects[count..];
+        }
+    }
+
+    /// Ends the shard's part of a step. Returns true if the shard needs another step.
+    pub(crate) fn transmit(&mut self, limits: &Limits, mail: &mut Mail, now: Instant) -> bool {
+        let window = Window {
+            bytes: limits.channel_window_bytes,
+            count: limits.channel_window_items,
+        };
+        let more =
+            self.transmit_inputs(window, mail, now) | self.transmit_effects(window, mail, now);
+        self.acknowledge(mail);
+        more
+    }
+
+    /// Returns true if a new claim is needed instead.
+    fn transmit_inputs(&mut self, mut window: Window, mail: &mut Mail, now: Instant) -> bool {
+        let Some((term, leader)) = self.client.claimed else {
+            return false;
+        };
+        window.bytes = window.bytes.min(ClientMessage::CONTROL_BYTES_MAX);
+        while let Some((seq, bytes)) = self.client.sender.transmit(window, now) {
+            // The leader may have received this claim and declared the node down since. It must
+            // not mistake the retransmission for a new claim.
+            if seq == Seq(1) && !self.client.lease.holds(now) {
+                self.client.claim_anew();
+                return true;
+            }
+            let message = ClientMessage::Input { seq, bytes };
+            self.deal(leader, term, self.client.incarnation, message, mail);
+        }
+        false
+    }
+
+    /// Returns true if a node is no longer congested, so that the machine can deliver again.
+    fn transmit_effects(&mut self, window: Window, mail: &mut Mail, now: Instant) -> bool {
+        let (shard, Some(term)) = (self.shard(), self.leads) else {
+            return false;
+        };
+        let clients = &mut self.remote_clients;
+        let before = std::mem::take(&mut clients.congested);
+        for (node, remote) in &mut clients.nodes {
+            while let Some((seq, bytes)) = remote.sender.transmit(window, now) {
+                let message = PeerMessage::Client {
+                    term,
+                    incarnation: remote.incarnation,
+                    message: ClientMessage::Effect { seq, bytes },
+                };
+                mail.send(*node, shard, &message);
+            }
+            if remote.sender.is_full(window) {
+                clients.congested.push(*node);
+            }
+        }
+        let is_relieved = before.iter().any(|node| !clients.congested.contains(node));
+        self.touched |= is_relieved;
+        is_relieved
+    }
+
+    /// Acknowledges new inputs and effects, and reports which inputs are logged.
+    fn acknowledge(&mut self, mail: &mut Mail) {
+        let shard = self.shard();
+        let mut tell = |to, (term, incarnation), got, acked_below, again| {
+            let message = PeerMessage::Client {
+                term,
+                incarnation,
+                message: ClientMessage::Got {
+                    got,
+                    acked_below,
+                    again,
+                },
+            };
+            mail.send(to, shard, &message);
+        };
+        if let Some((term, leader)) = self.client.claimed
+            && leader != self.origin.node()
+            && let Some((got, again)) = self.client.receiver.news()
+        {
+            tell(leader, (term, self.client.incarnation), got, Seq(0), again);
+        }
+        if let Some(term) = self.leads {
+            for (node, remote) in &mut self.remote_clients.nodes {
+                let acked_below = remote.work.acked_below;
+                let news = remote.receiver.news();
+                if let Some((got, again)) = news {
+                    tell(*node, (term, remote.incarnation), got, acked_below, again);
+                } else if acked_below != remote.work.told {
+                    tell(
+                        *node,
+                        (term, remote.incarnation),
+                        remote.receiver.told(),
+                        acked_below,
+                        false,
+                    );
+                }
+                remote.work.told = acked_below;
+            }
+            self.client
+                .sessions
+                .logged(self.remote_clients.here.acked_below);
+        }
+    }
+
+    /// Bytes of inputs and effects that other nodes have not acknowledged.
+    pub(crate) fn channel_bytes(&self) -> usize {
+        let effects = self
+            .remote_clients
+            .nodes
+            .values()
+            .map(|it| it.sender.bytes());
+        self.client.sender.bytes() + effects.sum::<usize>()
+    }
+
+    /// Whether no time that passes matters to it: it is not here, and no session of this node has
+    /// to do with it.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        !self.is_here() && self.leads.is_none() && self.client.claimed.is_none()
+    }
+
+    /// Runs the retransmission timers. Returns true if the shard needs a step.
+    pub(crate) fn expire_channels(&mut self, now: Instant) -> bool {
+        let mut is_due = self.client.sender.expire(now);
+        for remote in self.remote_clients.nodes.values_mut() {
+            is_due |= remote.sender.expire(now);
+        }
+        is_due
+    }
+
+    /// After a reconnection, items and acknowledgements for the node may have been lost (rule 15).
+    pub(in crate::replica) fn rewind_channels(&mut self, node: NodeId) {
+        if self.deals_with(node) {
+            self.client.receiver.tell_again();
+            self.client.sender.rewind();
+        }
+        if let Some(remote) = self.remote_clients.nodes.get_mut(&node) {
+            remote.receiver.tell_again();
+            remote.sender.rewind();
+        }
+    }
+
+    /// Says again who leads, to those who may not know: nodes that this leader has not heard, and
+    /// all that there is a way to and that have no replica. No peer tells them, they can ask
+    /// nobody, and what they were told may have been lost.
+    pub(crate) fn tell_again(&mut self, nodes: &BTreeSet<NodeId>, mail: &mut Mail, now: Instant) {
+        let Some(term) = self.leads.filter(|_| self.remote_clients.ask_at <= now) else {
+            return;
+        };
+        self.remote_clients.ask_at = now.plus_millis(ASK_AGAIN_MILLIS);
+        let node = self.origin.node();
+        let members = self.consensus.members();
+        // Of unlogged queues all nodes are told with each beat.
+        let logged = !self.consensus.is_unlogged();
+        let strangers = nodes.iter().copied();
+        let strangers = strangers.filter(|to| logged && members.on(*to).is_none());
+        for to in self.silent().chain(strangers).collect::<BTreeSet<_>>() {
+            mail.send_with_idle_beat(to, self.shard(), &PeerMessage::Leader { node, term });
+        }
+    }
+}
