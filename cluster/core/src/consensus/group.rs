@@ -9,6 +9,7 @@
 
 mod history;
 mod lag;
+mod probes;
 mod recovery;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -90,6 +91,7 @@ pub(super) struct Group {
     /// The last beat was one of a leader that needs no lease.
     idle: bool,
     history: lag::History,
+    probes: probes::Probes,
 }
 
 impl Group {
@@ -144,6 +146,7 @@ impl Group {
             lease: Instant(0),
             idle: false,
             history: lag::History::default(),
+            probes: probes::Probes::default(),
         };
         group.members_changed();
         Ok(group)
@@ -500,6 +503,7 @@ impl Group {
     }
 
     pub(super) fn unreachable(&mut self, peer: ReplicaId) {
+        self.probes.forget(peer);
         self.node.report_unreachable(peer.0);
     }
 
@@ -565,7 +569,10 @@ impl Group {
         let mut ready = self.node.ready();
         let number = ready.number();
         let mut messages = std::mem::take(&mut self.free);
-        let now = ready.take_messages();
+        let mut now = ready.take_messages();
+        let peers = self.node.raft.prs();
+        let is_probed = |peer| peers.get(peer).map(|it| it.state) == Some(ProgressState::Probe);
+        self.probes.filter(&mut now, is_probed, self.now);
         messages.extend(now.iter().map(|message| self.stamped(message)));
         let mut held = ready.take_persisted_messages();
         let free = held.extract_if(.., |message| !needs_disk(message));
