@@ -119,6 +119,33 @@ impl Net {
         self.nft(node, "delete table inet faults\n")
     }
 
+    /// Limits the bandwidth from the node to its peers. Its clients are not affected.
+    pub(crate) fn limit_bandwidth(&self, node: usize, bytes_per_second: u64) -> Result<()> {
+        // The short queue delays heartbeats by at most a tenth of a second.
+        let queue_bytes = bytes_per_second / 10;
+        for command in [
+            // With segmentation offload, one packet could be larger than the whole queue.
+            "ip link set eth0 gso_max_segs 2",
+            "tc qdisc add dev eth0 root handle 1: htb",
+            &format!("tc class add dev eth0 parent 1: classid 1:1 htb rate {bytes_per_second}bps"),
+            &format!("tc qdisc add dev eth0 parent 1:1 bfifo limit {queue_bytes}"),
+            "tc filter add dev eth0 parent 1: protocol ip u32 match ip dst 10.0.0.0/28 flowid 1:1",
+        ] {
+            self.inside(node, &Vec::from_iter(command.split(' ')))?;
+        }
+        Ok(())
+    }
+
+    /// The bytes that the node has sent to its peers since [`Self::limit_bandwidth`].
+    pub(crate) fn bytes_sent_to_peers(&self, node: usize) -> Result<u64> {
+        let [program, space] = self.wrapper(node);
+        let command = "tc -statistics -json qdisc show dev eth0 parent 1:1".split(' ');
+        let output = Command::new(program).arg(space).args(command).output()?;
+        let queues: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+        let bytes = queues[0]["bytes"].as_u64();
+        bytes.with_context(|| format!("tc reported no byte count: {queues}"))
+    }
+
     fn nft(&self, node: usize, script: &str) -> Result<()> {
         let [program, space] = self.wrapper(node);
         let mut child = Command::new(program)
