@@ -68,6 +68,7 @@ cargo xtask TASK
       --seeds N         that many seeds (default 20)
       --seed S          this one seed
       --cluster         several nodes instead of one
+      --overload        bursts of broadcasts in a cluster with slow nodes and links
       --break NAME      without that safety, or each in turn (all); passes only if it notices
       --fast, --release with that build profile instead of `ci`
       -- ARGS           passed to the simulator as they stand

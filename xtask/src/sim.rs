@@ -1,9 +1,9 @@
 //! `cargo xtask sim`: builds and runs the simulator. `--break NAME` disables one safety mechanism
 //! and expects the simulator to detect that.
 //!
-//! The simulator's side of the contract: it takes `--seeds N`, `--seed S`, `--cluster` and
-//! `--break NAME`, exits 0 when every invariant held and 1 when one was violated, and prints the
-//! seed.
+//! The simulator's side of the contract: it takes `--seeds N`, `--seed S`, `--cluster`,
+//! `--overload` and `--break NAME`, exits 0 when every invariant held and 1 when one was violated,
+//! and prints the seed.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -18,45 +18,54 @@ use crate::workspace::Workspace;
 
 const PACKAGE: &str = "warren-sim";
 
+/// The kind of run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Mode {
+    Node,
+    Cluster,
+    Overload,
+}
+
 /// What can be broken on purpose, as `broken!` in the sources has it (tidy compares the two), and
-/// whether it takes a cluster to notice.
-pub(crate) const BREAKS: &[(&str, bool)] = &[
-    ("reconcile_absence", true),
-    ("refused_forgotten", true),
-    ("no_dedup", true),
-    ("fuzzy_checkpoint", false),
-    ("rebuild_same_id", true),
-    ("vote_not_synced", false),
-    ("no_fsync", false),
-    ("commit_without_sync", false),
-    ("no_barrier", true),
-    ("claims_without_promise", true),
-    ("stale_definitions", true),
-    ("wrong_clock", true),
-    ("names_not_asked_for", true),
-    ("waiting_spins", true),
-    ("answers_not_repeated", true),
-    ("taken_back_is_handed_on", true),
-    ("letter_again", true),
-    ("buried_early", true),
-    ("old_claim_counts", true),
-    ("all_active", false),
-    ("value_forgotten", false),
-    ("blameless_counts", false),
-    ("overdue_is_kept", false),
-    ("use_forgotten", false),
-    ("consumers_are_no_use", false),
-    ("old_policy_counts", true),
-    ("held_goes_on", false),
-    ("letters_are_dropped", false),
-    ("copies_not_awaited", false),
-    ("unplaced_is_dropped", false),
-    ("turned_away_stays", false),
-    ("refusal_ignored", false),
-    ("discard_not_counted", false),
-    ("letters_exceed_limit", false),
-    ("new_leader_admits_all", true),
-    ("backup_forgets_removed", true),
+/// the kind of run that detects it.
+pub(crate) const BREAKS: &[(&str, Mode)] = &[
+    ("reconcile_absence", Mode::Cluster),
+    ("refused_forgotten", Mode::Cluster),
+    ("no_dedup", Mode::Cluster),
+    ("fuzzy_checkpoint", Mode::Node),
+    ("rebuild_same_id", Mode::Cluster),
+    ("vote_not_synced", Mode::Node),
+    ("no_fsync", Mode::Node),
+    ("commit_without_sync", Mode::Node),
+    ("no_barrier", Mode::Cluster),
+    ("claims_without_promise", Mode::Cluster),
+    ("stale_definitions", Mode::Cluster),
+    ("wrong_clock", Mode::Cluster),
+    ("names_not_asked_for", Mode::Cluster),
+    ("waiting_spins", Mode::Cluster),
+    ("answers_not_repeated", Mode::Cluster),
+    ("taken_back_is_handed_on", Mode::Cluster),
+    ("letter_again", Mode::Cluster),
+    ("buried_early", Mode::Cluster),
+    ("old_claim_counts", Mode::Cluster),
+    ("all_active", Mode::Node),
+    ("value_forgotten", Mode::Node),
+    ("blameless_counts", Mode::Node),
+    ("overdue_is_kept", Mode::Node),
+    ("use_forgotten", Mode::Node),
+    ("consumers_are_no_use", Mode::Node),
+    ("old_policy_counts", Mode::Cluster),
+    ("held_goes_on", Mode::Node),
+    ("letters_are_dropped", Mode::Node),
+    ("copies_not_awaited", Mode::Node),
+    ("unplaced_is_dropped", Mode::Node),
+    ("turned_away_stays", Mode::Node),
+    ("refusal_ignored", Mode::Node),
+    ("discard_not_counted", Mode::Node),
+    ("letters_exceed_limit", Mode::Node),
+    ("new_leader_admits_all", Mode::Cluster),
+    ("backup_forgets_removed", Mode::Cluster),
+    ("unbounded_retransmission", Mode::Overload),
 ];
 /// Tells this program that it stands in for the compiler.
 const COMPILER_VARIABLE: &str = "WARREN_BREAKS";
@@ -73,6 +82,7 @@ pub(crate) struct Options {
     seeds: Option<u64>,
     seed: Option<u64>,
     cluster: bool,
+    overload: bool,
     broken: Option<String>,
     profile: &'static str,
     passed_on: Vec<String>,
@@ -88,6 +98,7 @@ impl Options {
             seeds: arguments.value("--seeds")?,
             seed: arguments.value("--seed")?,
             cluster: arguments.flag("--cluster"),
+            overload: arguments.flag("--overload"),
             broken: arguments.value("--break")?,
             profile: arguments.profile(PROFILE)?,
             passed_on: arguments.passed_on(),
@@ -109,8 +120,8 @@ impl Options {
         Ok(options)
     }
 
-    /// What the simulator itself is told. `cluster`: also when that was not asked for.
-    fn passed(&self, cluster: bool) -> Vec<String> {
+    /// The simulator's arguments. `mode` applies even if the command line did not ask for it.
+    fn passed(&self, mode: Mode) -> Vec<String> {
         let mut args = match (self.seed, self.seeds) {
             (Some(seed), _) => vec!["--seed".to_owned(), seed.to_string()],
             (None, Some(seeds)) => vec!["--seeds".to_owned(), seeds.to_string()],
@@ -123,7 +134,9 @@ impl Options {
                 vec!["--seeds".to_owned(), seeds.to_string()]
             }
         };
-        if self.cluster || cluster {
+        if self.overload || mode == Mode::Overload {
+            args.push("--overload".to_owned());
+        } else if self.cluster || mode == Mode::Cluster {
             args.push("--cluster".to_owned());
         }
         args.extend(self.passed_on.iter().cloned());
@@ -146,7 +159,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         None => {
             build(profile).run()?;
             let binary = workspace.binary(profile, PACKAGE);
-            Call::new(binary).args(options.passed(false)).run()?;
+            Call::new(binary).args(options.passed(Mode::Node)).run()?;
         }
         Some(name) => {
             let binary = build_breakable(&workspace, profile)?;
@@ -174,8 +187,8 @@ fn build_breakable(workspace: &Workspace, profile: &str) -> Result<PathBuf> {
 /// Runs it without the safety of that name, or without each in turn, and expects violations.
 fn run_broken(binary: &Path, name: &str, options: &Options) -> Result<()> {
     let mut unnoticed = Vec::new();
-    for (broken, cluster) in BREAKS.iter().filter(|(it, _)| name == ALL || name == *it) {
-        let args = options.passed(*cluster);
+    for (broken, mode) in BREAKS.iter().filter(|(it, _)| name == ALL || name == *it) {
+        let args = options.passed(*mode);
         let call = Call::new(binary)
             .args(args)
             .args(["--first", "--break", broken]);
@@ -240,8 +253,9 @@ mod tests {
 
     #[test]
     fn arguments_reach_the_simulator() {
-        let passed = |line: &str| parse(line).unwrap().passed(false).join(" ");
+        let passed = |line: &str| parse(line).unwrap().passed(Mode::Node).join(" ");
         assert_eq!(passed(""), "--seeds 20");
+        assert_eq!(passed("--overload"), "--seeds 20 --overload");
         assert_eq!(passed("--break no_dedup"), "--seeds 500");
         assert_eq!(
             passed("--seed 7 --cluster -- --trace"),

@@ -24,6 +24,7 @@ mod auto_delete;
 mod churn;
 mod consumer_timeout;
 mod exclusive_queue;
+pub(crate) mod handshake;
 mod history;
 mod publish;
 mod queue_spec;

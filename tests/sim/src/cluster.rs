@@ -29,6 +29,7 @@ use crate::world::{Figures, Report};
 
 mod backlog;
 mod backup;
+mod bandwidth;
 mod clients;
 mod faults;
 mod heal;
@@ -37,6 +38,7 @@ mod late_claim;
 mod links;
 mod net;
 mod operator;
+mod overload;
 mod placement_driver;
 mod policy;
 mod run_options;
@@ -49,6 +51,7 @@ use host::{Host, wall};
 use late_claim::LateClaim;
 use net::{Event, Net, Nodes};
 use operator::Operator;
+pub use overload::run_overload;
 use run_options::RunOptions;
 use streams::Streams;
 
@@ -186,6 +189,10 @@ impl Cluster {
         if seed.is_multiple_of(backlog::ONE_SEED_IN) {
             run_options.lane.segment_bytes = backlog::SEGMENT_BYTES;
         }
+        Self::with_options(seed, run_options, rng, trace)
+    }
+
+    fn with_options(seed: u64, run_options: RunOptions, mut rng: Rng, trace: Trace) -> Self {
         trace.say(|| format!("{run_options:?}"));
         let mut cluster = Self {
             checker: Checker::of_seed(seed),
@@ -410,18 +417,10 @@ impl Cluster {
                 return;
             }
         }
-        if node.idle_turns > IDLE_TURNS_MAX {
-            let text = format!("node {id} turns for nothing: {}", node.state());
-            self.checker.violate("rests", text);
-        }
         node.show_shards(&mut self.checker);
         self.checker.heard_of_damage(&node.take_damaged(), false);
         let mail = node.take_mail();
         let (incarnation, sent) = (node.phase(), mail.len());
-        for (from, malformed) in node.take_foreign() {
-            let text = format!("node {id} cannot read what node {from} sent: {malformed}");
-            self.checker.violate("wire", text);
-        }
         if mail.iter().any(net::is_flood) {
             let text = format!("node {id} floods another one: {}", node.state());
             return self.checker.violate("rests", text);
@@ -434,10 +433,27 @@ impl Cluster {
         if let Some(heard) = node.take_cleared() {
             self.see_cleared(at, &heard);
         }
-        self.check_answered(at);
+        self.check_step(at);
         if incarnation == Phase::Stopped {
             self.stopped(at);
         }
+    }
+
+    /// Checks the invariants that hold after every step of a lane.
+    fn check_step(&mut self, at: usize) {
+        let Some(node) = &mut self.hosts[at].node else {
+            return;
+        };
+        let id = node.id();
+        if node.idle_turns > IDLE_TURNS_MAX {
+            let text = format!("node {id} turns for nothing: {}", node.state());
+            self.checker.violate("rests", text);
+        }
+        for (from, malformed) in node.take_foreign() {
+            let text = format!("node {id} cannot read what node {from} sent: {malformed}");
+            self.checker.violate("wire", text);
+        }
+        self.check_answered(at);
     }
 
     /// Transient exchanges went as this node began: that is right where none of those that it had
@@ -481,9 +497,10 @@ impl Cluster {
             return;
         };
         node.do_chores(mono);
-        if due {
+        if due && self.now >= host.sweep_at {
+            host.sweep_at = self.now + self.run_options.sweep_micros;
             node.sweep(reports.is_some());
-            node.end_gone(reports.is_some(), mono);
+            node.end_gone(reports.is_some(), self.run_options.fence_after_millis, mono);
         }
         if self.now >= host.measured_at {
             host.measured_at = self.now + MEASURE_MICROS;

@@ -14,11 +14,12 @@ const CLUSTER_STEPS: u64 = 8_000;
 const PRINTED_MAX: usize = 10;
 
 const USAGE: &str = "\
-warren-sim [--cluster] [--streams] [--seed S | --seeds N] [--start S] [--steps K] [--first]
-           [--trace] [--break NAME]
+warren-sim [--cluster | --streams | --overload] [--seed S | --seeds N] [--start S] [--steps K]
+           [--first] [--trace] [--break NAME]
 
   --cluster   whole clusters instead of one node
   --streams   whole clusters whose clients also use streams
+  --overload  bursts of broadcasts in clusters with slow nodes and links; ignores --steps
   --seed S    run this seed
   --seeds N   run N seeds (20), from --start on (1)
   --steps K   steps of a run before it heals (20000; of a cluster 8000)
@@ -33,6 +34,7 @@ struct Arguments {
     count: u64,
     cluster: bool,
     streams: bool,
+    overload: bool,
     steps: u64,
     first_only: bool,
     trace: bool,
@@ -45,6 +47,7 @@ impl Arguments {
             count: 20,
             cluster: false,
             streams: false,
+            overload: false,
             steps: 0,
             first_only: false,
             trace: false,
@@ -74,6 +77,7 @@ impl Arguments {
                 "--steps" => arguments.steps = number()?,
                 "--cluster" => arguments.cluster = true,
                 "--streams" => (arguments.cluster, arguments.streams) = (true, true),
+                "--overload" => arguments.overload = true,
                 "--first" => arguments.first_only = true,
                 "--trace" => arguments.trace = true,
                 _ => return Err(format!("{word}: unknown")),
@@ -96,6 +100,9 @@ impl Arguments {
         let streams = if self.streams { " --streams" } else { "" };
         let broken = broken::taken_out().map(|name| format!(" --break {name}"));
         let broken = broken.unwrap_or_default();
+        if self.overload {
+            return format!("cargo xtask sim{broken} --overload --seed {seed} -- --trace");
+        }
         format!(
             "cargo xtask sim{broken}{cluster} --seed {seed} --{streams} --steps {steps} --trace"
         )
@@ -134,7 +141,9 @@ fn main() -> ExitCode {
 
 /// A run, or the text of its panic: a broken invariant inside the node stops it.
 fn run_one(seed: u64, arguments: Arguments, trace: Trace) -> Result<Report, String> {
-    let run = if arguments.streams {
+    let run: fn(u64, u64, Trace) -> Report = if arguments.overload {
+        |seed, _, trace| cluster::run_overload(seed, trace)
+    } else if arguments.streams {
         cluster::run_with_streams
     } else if arguments.cluster {
         cluster::run

@@ -6,6 +6,7 @@ mod driver;
 mod peers;
 mod policy;
 mod startup;
+mod workload;
 
 use core::net::{IpAddr, Ipv4Addr};
 use std::cell::Cell;
@@ -290,6 +291,17 @@ impl Node {
         disk: &mut SimDisk,
         trace: &mut Trace,
     ) -> Result<(), lane::Error> {
+        self.step_lane(now, disk, trace)?;
+        self.take_outputs();
+        Ok(())
+    }
+
+    fn step_lane(
+        &mut self,
+        now: Now,
+        disk: &mut SimDisk,
+        trace: &Trace,
+    ) -> Result<(), lane::Error> {
         self.beginning.pass(now.mono);
         let mut ops = Vec::new();
         let (inputs, outputs) = (&mut self.inputs, &mut self.outputs);
@@ -303,7 +315,6 @@ impl Node {
             trace.detail(|| describe(&op));
             disk.submit(op);
         }
-        self.take_outputs();
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 //! A test is named after the bug that its seed found. The simulator changes, so the seed may no
 //! longer reach the same situation.
 
-use warren_sim::cluster::{run, run_with_streams};
+use warren_sim::cluster::{run, run_overload, run_with_streams};
 use warren_sim::trace::Trace;
 
 const STEPS: u64 = 8_000;
@@ -30,6 +30,20 @@ fn streams_keep_their_invariants() {
         assert_eq!(report.violations, [], "seed {seed}");
         assert!(report.figures.streamed > 0, "seed {seed}");
     }
+}
+
+#[test]
+fn overload_run_recovers_and_is_reproducible() {
+    let [first, second] = [2, 2].map(|seed| run_overload(seed, Trace::new(false)));
+    assert_eq!(first.violations, []);
+    assert!(first.figures.delivered > 0);
+    assert_eq!(first, second);
+}
+
+/// A leader repeated its Raft probe after every heartbeat, faster than the link could carry it.
+#[test]
+fn probes_do_not_fill_a_slow_link() {
+    assert_eq!(run_overload(35, Trace::new(false)).violations, []);
 }
 
 #[test]

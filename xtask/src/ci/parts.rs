@@ -41,6 +41,12 @@ const MODES: &[Mode] = &[
         gate_seeds: 5,
         seeds_per_part: 250,
     },
+    Mode {
+        name: "overload",
+        flag: Some("--overload"),
+        gate_seeds: 10,
+        seeds_per_part: 1_000,
+    },
 ];
 const LONG_SEEDS: u64 = 1_000;
 

@@ -5,7 +5,8 @@ use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;
 use warren_cluster_core::members::NodeState;
 
-use super::net::{CLASSES, NetworkConditions};
+use super::bandwidth::CLASSES;
+use super::net::NetworkConditions;
 use super::operator::Task;
 use super::{Cluster, Host};
 use crate::node::{Node, Phase};
@@ -437,7 +438,7 @@ impl Cluster {
         }
     }
 
-    fn crash(&mut self, at: usize) {
+    pub(super) fn crash(&mut self, at: usize) {
         if self.hosts[at].node.is_some() {
             self.trace.note("power goes", self.hosts[at].id.0, 0);
             self.figures.crashes += 1;

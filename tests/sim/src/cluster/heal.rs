@@ -195,7 +195,7 @@ impl Cluster {
         }
     }
 
-    fn nodes(&self) -> impl Iterator<Item = &Node> {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.hosts.iter().filter_map(|host| host.node.as_ref())
     }
 

@@ -28,6 +28,7 @@ pub(super) struct Host {
     pub(super) drift_ppm: u64,
     pub(super) driver: Driver,
     pub(super) drive_at: u64,
+    pub(super) sweep_at: u64,
     /// Faults that last, until when.
     pub(super) paused_until: u64,
     /// When it stood still last, from then until then, and for how long before. Nobody has looked
@@ -74,6 +75,7 @@ impl Host {
             drift_ppm: 0,
             driver: placement_driver(),
             drive_at: 0,
+            sweep_at: 0,
             paused_until: 0,
             still: (0, 0),
             still_before: 0,

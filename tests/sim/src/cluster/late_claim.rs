@@ -4,7 +4,8 @@
 use warren_cluster_core::ids::{NodeId, ShardId};
 
 use super::Cluster;
-use super::net::{CLASSES, Cue};
+use super::bandwidth::CLASSES;
+use super::net::Cue;
 
 const MILLI_MICROS: u64 = 1_000;
 /// How late the answer is: the claim is sent again before it comes, and not made anew.

@@ -46,7 +46,7 @@ impl Cluster {
     }
 
     /// Whether there is a way between any two nodes, both ways.
-    fn is_connected(&self) -> bool {
+    pub(super) fn is_connected(&self) -> bool {
         let running = Running(&self.hosts);
         let mut hosts = self.hosts.iter().filter(|host| !host.gone);
         hosts.all(|host| self.net.reaches_all(host.id, &running))

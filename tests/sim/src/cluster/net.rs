@@ -13,6 +13,7 @@ use bytes::Bytes;
 use warren_cluster_core::ids::{NodeId, Seq, ShardId};
 use warren_cluster_core::peer_message::{self, ClientMessage, Envelope, PeerMessage, TrafficClass};
 
+use super::bandwidth::{CLASSES, SendQueues};
 use crate::rng::Rng;
 
 /// Bytes without an acknowledgement for so long: the link is given up.
@@ -23,8 +24,6 @@ const RESET_MICROS: u64 = 30_000;
 /// one is there for a while before the other.
 const REDIAL_MICROS: u64 = 400_000;
 const RETRY_MICROS: u64 = 2_000_000;
-/// Connections of a way: one for each class of messages.
-pub(crate) const CLASSES: usize = 3;
 /// How long the shortest way takes.
 const DELAY_MICROS: u64 = 100;
 /// What takes longer may come too late for whoever waits for it.
@@ -92,6 +91,9 @@ pub(crate) struct Net {
     pub(crate) weather: NetworkConditions,
     /// When a message last found no room.
     pub(crate) lost_at: u64,
+    /// The bandwidth of each link. If it is limited, messages move only through
+    /// [`Self::transmit`] and [`Self::read`].
+    pub(crate) bytes_per_second: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -103,6 +105,7 @@ struct DirectedLink {
     /// Every message takes so much longer, by class.
     slow_micros: [u64; CLASSES],
     cue: Option<Cue>,
+    unsent: SendQueues,
     queues: [VecDeque<(u64, Bytes)>; CLASSES],
     /// When its node notices that it is broken.
     notice_at: Option<u64>,
@@ -112,6 +115,12 @@ struct DirectedLink {
 }
 
 impl DirectedLink {
+    fn unread_bytes(&self) -> [usize; CLASSES] {
+        self.queues
+            .each_ref()
+            .map(|queue| queue.iter().map(|it| it.1.len()).sum())
+    }
+
     fn hurry(&mut self) {
         self.slow_micros = [0; CLASSES];
         self.cue = None;
@@ -124,6 +133,7 @@ impl DirectedLink {
     /// It is closed: of what is on its way the receiver has the first few.
     fn close(&mut self, arrives: bool, now: u64, rng: &mut Rng) {
         self.up = None;
+        self.unsent = SendQueues::default();
         self.notice_at = None;
         self.dial_at = now + rng.below(REDIAL_MICROS);
         for queue in &mut self.queues {
@@ -258,9 +268,53 @@ impl Net {
             self.lost_at = now;
             return;
         }
+        if self.bytes_per_second.is_some() {
+            return way.unsent.push(class, envelope);
+        }
         let delay = rng.below(DELAY_MICROS * 4) + rng.below(weather.delay_micros + 1);
         let at = now + DELAY_MICROS + delay + way.slow_micros[class];
         way.queues[class].push_back((at, envelope));
+    }
+
+    /// Lets a node write to its links for `micros`.
+    pub(crate) fn transmit(&mut self, from: NodeId, now: u64, micros: u64) {
+        let Some(rate) = self.bytes_per_second else {
+            return;
+        };
+        for (_, link) in self
+            .ways
+            .iter_mut()
+            .filter(|(ends, link)| ends.0 == from && !link.blocked)
+        {
+            for (class, envelope) in link.unsent.transmit(micros, rate, link.unread_bytes()) {
+                link.queues[class].push_back((now, envelope));
+            }
+            if link.up.is_some() && link.unsent.has_timed_out() {
+                link.reset_for = Some(REDIAL_MICROS);
+            }
+        }
+    }
+
+    /// Takes the oldest message of a class that has arrived for a node.
+    pub(crate) fn read(&mut self, to: NodeId, class: TrafficClass) -> Option<(NodeId, Bytes)> {
+        let links = self.ways.iter_mut().filter(|(ends, _)| ends.1 == to);
+        let queues = links.filter_map(|(ends, link)| {
+            let queue = &mut link.queues[class as usize];
+            Some((queue.front()?.0, ends.0, queue))
+        });
+        let (_, from, queue) = queues.min_by_key(|it| it.0)?;
+        Some((from, queue.pop_front()?.1))
+    }
+
+    /// The bytes in each link's send queues and sockets, by traffic class.
+    pub(crate) fn buffered(&self) -> impl Iterator<Item = ((NodeId, NodeId), [usize; CLASSES])> {
+        self.ways.iter().map(|(ends, link)| {
+            let unread = link.unread_bytes();
+            (
+                *ends,
+                std::array::from_fn(|class| link.unsent.bytes[class] + unread[class]),
+            )
+        })
     }
 
     /// What happened by now, in the order of the nodes that hear of it.
@@ -279,6 +333,9 @@ impl Net {
                 // Acknowledgements come the other way.
                 let silent = way.blocked || blocked.contains(&(to, from));
                 turn_way(way, (from, to), silent, nodes, now, rng, &mut events);
+            }
+            if self.bytes_per_second.is_some() {
+                continue;
             }
             let due = |letter: &mut (u64, Bytes)| arrives && letter.0 <= now;
             for (class, queue) in TrafficClass::ALL.into_iter().zip(&mut way.queues) {

@@ -78,6 +78,10 @@ pub(super) struct RunOptions {
     pub(super) skew_millis: u64,
     pub(super) drift_ppm: u64,
     pub(super) faults: Faults,
+    /// The time after which an unreachable node is fenced.
+    pub(super) fence_after_millis: u64,
+    /// The minimum time between two searches for orphaned rows and nodes to fence.
+    pub(super) sweep_micros: u64,
 }
 
 impl Faults {
@@ -129,7 +133,7 @@ impl RunOptions {
         } else {
             rng.between(2, 6) as u32
         };
-        Self {
+        let mut options = Self {
             nodes: any(rng, &[3, 3, 3, 3, 4, 5, 5, 6, 7]),
             lane: lane::Options {
                 shards: rng.between(1, 3) as u32,
@@ -151,6 +155,31 @@ impl RunOptions {
             skew_millis: any(rng, &[0, 100, 400]),
             drift_ppm: any(rng, &[0, 100, 10_000]),
             faults: Faults::draw(rng),
+            // Much shorter than the default, so that fenced nodes often return.
+            fence_after_millis: 300,
+            sweep_micros: 0,
+        };
+        if rng.permille(300) {
+            options.shrink_limits(rng);
         }
+        options
+    }
+
+    /// Makes windows, steps and chunks so small that ordinary traffic fills them.
+    fn shrink_limits(&mut self, rng: &mut Rng) {
+        self.lane.limits = lane::Limits {
+            channel_window_bytes: any(rng, &[1, 1 << 10, 64 << 10]),
+            channel_window_items: any(rng, &[1, 4, 32]),
+            // A lane has one step per round, and must still keep up with heartbeats.
+            step_inputs: any(rng, &[16, 64]),
+            step_input_bytes: any(rng, &[64 << 10, 1 << 20]),
+            step_apply_bytes: any(rng, &[1, 4 << 10]),
+            step_queues: any(rng, &[1, 2, 8]),
+        };
+        let session = Arc::get_mut(&mut self.session).expect("the options are not shared yet");
+        session.unwritten_bytes_max = any(rng, &[1, 4 << 10]);
+        session.unwritten_deliveries_min = any(rng, &[1, 4]);
+        let endpoint = Arc::get_mut(&mut session.endpoint).expect("the options are not shared yet");
+        endpoint.broadcast_chunk_queues = any(rng, &[1, 2, 4]);
     }
 }

@@ -19,10 +19,6 @@ use warren_cluster_core::rows::{Change, Transaction, Version, WaitFor};
 use super::{Node, Phase};
 use crate::checker::Checker;
 
-/// How long a node is gone before what lived with it goes: shorter than in earnest, so that it
-/// happens to nodes that come back.
-const FENCE_AFTER_MILLIS: u64 = 300;
-
 /// What a shard is on one node at one entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Fingerprint {
@@ -116,15 +112,13 @@ impl Node {
     }
 
     /// Ends the incarnations of nodes that are gone for long, where this one leads the definitions.
-    pub(crate) fn end_gone(&mut self, leads_definitions: bool, now: Instant) {
+    pub(crate) fn end_gone(&mut self, leads_definitions: bool, after_millis: u64, now: Instant) {
         if !leads_definitions {
             self.gone.forget();
             return;
         }
         let is_gone = |node| self.lane.is_lost(node, now);
-        let over = self
-            .gone
-            .look(&self.topology, now, FENCE_AFTER_MILLIS, is_gone);
+        let over = self.gone.look(&self.topology, now, after_millis, is_gone);
         for transaction in over.into_iter().flat_map(|(_, transactions)| transactions) {
             self.transact(transaction);
         }

@@ -4,19 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BytesMut};
 use warren_protocol::methods::{
-    BasicAck, BasicConsume, BasicPublish, BasicQos, ChannelOpen, ConfirmSelect, ConnectionOpen,
-    ConnectionStartOk, ConnectionTuneOk, QueueDeclare, QueueDelete,
+    BasicAck, BasicConsume, BasicPublish, BasicQos, ConfirmSelect, QueueDeclare, QueueDelete,
 };
 use warren_protocol::{
-    ContentHeader, FieldTable, FrameKind, LongStr, Method, Properties, ShortStr, Table, content,
-    frame, preamble,
+    ContentHeader, FieldTable, FrameKind, Method, Properties, ShortStr, Table, content, frame,
+    preamble,
 };
 
 use super::ledger::{LIMITED, Ledger, UNLIMITED};
+use crate::client::handshake::{self, CHANNEL, FRAME_MAX};
 use crate::rng::Rng;
 
-const CHANNEL: u16 = 1;
-const FRAME_MAX: u32 = 131_072;
 const UNCONFIRMED_MAX: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -142,26 +140,7 @@ impl Client {
     }
 
     fn handle_method(&mut self, method: &Method<'_>, ledger: &mut Ledger) {
-        let out = &mut self.to_broker;
         match method {
-            Method::ConnectionStart(_) => ConnectionStartOk {
-                client_properties: Table::EMPTY,
-                mechanism: ShortStr::truncated("PLAIN"),
-                response: LongStr(b"\0guest\0guest"),
-                locale: ShortStr::truncated("en_US"),
-            }
-            .encode_frame(0, out),
-            Method::ConnectionTune(_) => {
-                let tune = ConnectionTuneOk {
-                    channel_max: 1,
-                    frame_max: FRAME_MAX,
-                    heartbeat: 0,
-                };
-                tune.encode_frame(0, out);
-                let virtual_host = ShortStr::truncated("/");
-                ConnectionOpen { virtual_host }.encode_frame(0, out);
-            }
-            Method::ConnectionOpenOk(_) => ChannelOpen.encode_frame(CHANNEL, out),
             Method::ChannelOpenOk(_) => self.prepare(ledger),
             Method::ConfirmSelectOk(_) | Method::BasicConsumeOk(_) => {
                 self.is_ready = true;
@@ -185,7 +164,7 @@ impl Client {
                     );
                 }
             }
-            _ => {}
+            method => handshake::respond(method, &mut self.to_broker),
         }
     }
 
