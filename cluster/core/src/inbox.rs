@@ -6,8 +6,6 @@
 
 mod queues;
 
-use std::ops::Range;
-
 use bytes::Bytes;
 
 use crate::batch::{Batch, Outcome};
@@ -15,7 +13,7 @@ use crate::consensus::MemberChange;
 use crate::ids::{Incarnation, Instant, NodeId, ReplicaId, ShardId, Term};
 use crate::log::Damaged;
 use crate::log::disk::{Completion, FileName};
-use crate::machine::Malformed;
+use crate::machine::{CheckPage, Malformed};
 use crate::peer_message::{Envelope, TrafficClass};
 use crate::rows::{Change, Committed, Transaction, Version, WaitFor, Write};
 pub use queues::Inbox;
@@ -106,14 +104,6 @@ pub enum Input<I, T> {
     Erase { file: FileName },
     /// Refuse what comes from here on, write checkpoints, sync, then report `Outputs::stopped`.
     Stop,
-}
-
-/// The inputs that a new leader would get for a range of positions. The last page is empty.
-#[derive(Debug)]
-pub struct CheckPage<I> {
-    pub shard: ShardId,
-    pub positions: Range<u64>,
-    pub inputs: Vec<I>,
 }
 
 /// How far a new leader has been told of the rows that concern its shard.

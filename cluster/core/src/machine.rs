@@ -8,7 +8,7 @@
 use bytes::Bytes;
 
 use crate::batch::Batch;
-use crate::ids::{BodyLocation, Index, NodeId, Now, Seq, Term, Time};
+use crate::ids::{BodyLocation, Index, NodeId, Now, Seq, ShardId, Term, Time};
 use crate::limits::Limits;
 use crate::send_buffer::SendBuffer;
 
@@ -159,6 +159,14 @@ pub struct ReadReplicas {
     pub count: u16,
     /// There must also be at least as many as there are zones.
     pub per_zone: bool,
+}
+
+/// The inputs that a new leader would get for a range of positions. The last page is empty.
+#[derive(Debug)]
+pub struct CheckPage<I> {
+    pub shard: ShardId,
+    pub positions: std::ops::Range<u64>,
+    pub inputs: Vec<I>,
 }
 
 /// A checkpoint chunk or command that cannot be read.

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use warren_cluster_core::ids::ShardId;
-use warren_cluster_core::inbox::CheckPage;
+use warren_cluster_core::machine::CheckPage;
 use warren_cluster_core::rows::{Change, Transaction, Version};
 
 use crate::definitions::{QueueRow, Store, Tombstone, kind};

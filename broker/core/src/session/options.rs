@@ -42,7 +42,7 @@ pub struct SessionOptions {
     pub transaction_bytes_max: usize,
     /// Deliveries are encoded while less than this is unsent.
     pub outbox_bytes: usize,
-    /// A session pauses its consumers if this many bytes arrive while deliveries wait to be written.
+    /// A session pauses its consumers if this many bytes arrive while deliveries are waiting.
     pub unwritten_bytes_max: usize,
     /// It does not while at most this many batches of deliveries wait, because credit bounds each.
     pub unwritten_deliveries_min: usize,

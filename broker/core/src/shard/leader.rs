@@ -350,13 +350,7 @@ impl Shard {
                 bytes,
             } => self.with_delivery(queue, |delivery| delivery.credit(holder, messages, bytes)),
             Input::Settle(settle) => self.take_settle(&settle, context),
-            Input::SettleBarrier { session, token } => {
-                if self.options.logged {
-                    self.leader.barriers.push((session, token));
-                } else {
-                    context.effects.push(Effect::Settled { session, token });
-                }
-            }
+            Input::SettleBarrier { session, token } => self.await_settles(session, token, context),
             Input::Get {
                 queue,
                 holder,
@@ -391,6 +385,19 @@ impl Shard {
             }
             Input::Claim(claim) => self.take_claim(claim, context),
             Input::Stream(input) => self.ask_stream(*input, false, context),
+        }
+    }
+
+    fn await_settles(
+        &mut self,
+        session: SessionId,
+        token: Token,
+        context: &mut Context<'_, Effect>,
+    ) {
+        if self.options.logged {
+            self.leader.barriers.push((session, token));
+        } else {
+            context.effects.push(Effect::Settled { session, token });
         }
     }
 

@@ -12,8 +12,8 @@
 //!   accepts it after `ALONE_MILLIS`.
 //! - A clock counts as wrong only if at least two peers disagree with it, because one peer cannot
 //!   tell which clock is right.
-//! - Delayed messages make a peer's clock seem behind. That counts only after a round trip has shown
-//!   that the delay is too short to explain it.
+//! - Delayed messages make a peer's clock seem behind. That counts only after a round trip has
+//!   shown that the delay is too short to explain it.
 //! - After a possible pause, the node does not act on anything that peers sent before it.
 
 use std::collections::BTreeMap;

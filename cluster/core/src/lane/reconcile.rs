@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::{Lane, queue_at};
 use crate::ids::ShardId;
-use crate::inbox::{CheckPage, Outputs, Reconciling};
-use crate::machine::Machine;
+use crate::inbox::{Outputs, Reconciling};
+use crate::machine::{CheckPage, Machine};
 
 #[derive(Debug, Default)]
 pub(super) struct Reconciler {

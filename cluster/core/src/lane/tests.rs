@@ -14,9 +14,10 @@ mod stalled;
 
 use super::*;
 use crate::ids::{Incarnation, Time};
-use crate::inbox::{CheckPage, Reconciling};
+use crate::inbox::Reconciling;
 use crate::log::disk::{Completion, Data};
 use crate::log::sim::SimDisk;
+use crate::machine::CheckPage;
 use double::{Ask, Double, Told, put};
 
 type Ins = Inbox<Ask, u32>;

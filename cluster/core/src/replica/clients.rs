@@ -38,6 +38,13 @@ const STALLED_MAX: usize = 1 << 14;
 /// Most encoded inputs fit into this size.
 const INPUT_BYTES: usize = 64;
 
+/// Asks a node that was declared down for a new claim.
+const CLAIM_AGAIN: ClientMessage = ClientMessage::Got {
+    got: Seq(0),
+    acked_below: Seq(0),
+    again: true,
+};
+
 /// This node's side.
 pub(super) struct LocalClient<M: Machine> {
     pub(super) sessions: M::Client,
@@ -308,11 +315,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 }
                 if !self.take_input(from, incarnation, seq, &bytes, now) {
                     // It was ruled out, and has to make its claim again.
-                    let message = ClientMessage::Got {
-                        got: Seq(0),
-                        acked_below: Seq(0),
-                        again: true,
-                    };
+                    let message = CLAIM_AGAIN;
                     self.deal(from, term, incarnation, message, turn.mail);
                 }
                 self.handle_inputs(from, known, turn)
@@ -597,11 +600,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             };
             if asked.plus_millis(CALL_BACK_MILLIS) <= now {
                 *asked = now;
-                let message = ClientMessage::Got {
-                    got: Seq(0),
-                    acked_below: Seq(0),
-                    again: true,
-                };
+                let message = CLAIM_AGAIN;
                 let peer_message = PeerMessage::Client {
                     term,
                     incarnation: *incarnation,
