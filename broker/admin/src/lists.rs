@@ -102,7 +102,9 @@ pub(super) fn bindings(_: &Broker, vhost: &Vhost) -> Vec<proto::Binding> {
         arguments: "{}".to_owned(),
         ..proto::Binding::default()
     });
-    let declared = vhost.bindings().map(|it| proto::Binding {
+    let mut declared: Vec<_> = vhost.bindings().collect();
+    declared.sort_by_cached_key(|it| it.row_key());
+    let declared = declared.into_iter().map(|it| proto::Binding {
         source: Bytes::copy_from_slice(&it.source),
         destination: Bytes::copy_from_slice(&it.destination),
         to_exchange: it.destination_kind == DestinationKind::Exchange,
@@ -110,12 +112,6 @@ pub(super) fn bindings(_: &Broker, vhost: &Vhost) -> Vec<proto::Binding> {
         arguments: arguments_text(&it.arguments),
     });
     let mut listed: Vec<_> = implied.chain(declared).collect();
-    listed.sort_by(|a, b| {
-        (&a.source, &a.destination, &a.routing_key).cmp(&(
-            &b.source,
-            &b.destination,
-            &b.routing_key,
-        ))
-    });
+    listed.sort_by(|a, b| (&a.source, &a.destination).cmp(&(&b.source, &b.destination)));
     listed
 }

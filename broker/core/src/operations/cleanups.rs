@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A cleanup is retried until the rows show that it is done, because a transaction may be refused
 //!   or lost in a leader change.
-//! - Each store has a limited number of cleanups in flight, and retries back off. A mass disconnect
-//!   therefore does not flood the log.
+//! - Each store has a limited number of cleanups in flight, and retries back off. Retries after a
+//!   mass disconnect therefore do not flood the log.
 
 use std::collections::VecDeque;
 

@@ -42,8 +42,6 @@ pub use request::{Actor, Answer, Operation, Response};
 
 /// Races that an operation may lose before it gives up.
 const TRIES_MAX: u32 = 16;
-/// The maximum number of replicated queues that a closing session deletes at a time.
-const SESSION_DELETIONS_MAX: usize = 32;
 
 /// What a step is shown.
 #[derive(Clone, Copy)]
@@ -195,8 +193,7 @@ impl Control {
         let earlier = work.items.len();
         let mut step = self.step(scene, work);
         let next = match &self.operation {
-            Operation::DeclareQueue(declare) => step.declare_queue(declare, true),
-            Operation::DeclareQueueNoWait(declare) => step.declare_queue(declare, false),
+            Operation::DeclareQueue(declare) => step.declare_queue(declare),
             Operation::DeleteQueue {
                 name,
                 if_unused,
@@ -398,9 +395,6 @@ fn withdraw_unreadable(work: &mut Work, first: usize) -> Result<(), Exception> {
 /// returns: when those that all nodes share are gone.
 ///
 /// A transaction a queue: one that is being deleted already must not keep the others.
-///
-/// Replicated queues are deleted a page at a time. The session calls this again after the last
-/// response, and [`cleanups`] takes over if the session ends before that.
 pub fn end_session(
     topology: &Topology,
     session: SessionId,
@@ -409,11 +403,7 @@ pub fn end_session(
 ) -> usize {
     let mut answers = 0;
     let mut removal = removal::Removal::new(topology);
-    let replicated = topology
-        .queues_owned_by(session)
-        .take(SESSION_DELETIONS_MAX);
-    let replicated = replicated.filter(|queue| queue.store == Store::Replicated);
-    for queue in replicated.chain(topology.queues_owned_from(session, QueueId::local(0))) {
+    for queue in topology.queues_owned_by(session) {
         removal.queue(queue);
         let shared = queue.store == Store::Replicated || removal.takes_exchanges();
         answers += usize::from(shared);

@@ -48,16 +48,9 @@ pub fn ownerless(
 #[must_use]
 pub fn of_session(topology: &Topology, session: SessionId) -> Vec<Cleanup> {
     let queues = topology.queues_owned_by(session);
-    let left = queues.enumerate().map(|(index, queue)| {
-        let is_submitted = index < super::SESSION_DELETIONS_MAX || queue.store == Store::Local;
-        Cleanup::Remove {
-            queue: queue.id(),
-            by: if is_submitted {
-                RowDeleter::Owner
-            } else {
-                RowDeleter::Us
-            },
-        }
+    let left = queues.map(|queue| Cleanup::Remove {
+        queue: queue.id(),
+        by: RowDeleter::Owner,
     });
     left.collect()
 }

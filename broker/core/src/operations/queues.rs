@@ -24,11 +24,7 @@ use crate::topology::object_limits::NewObjects;
 use crate::topology::{Queue, Vhost};
 
 impl Step<'_, '_> {
-    pub(super) fn declare_queue(
-        &mut self,
-        declare: &DeclareQueue,
-        wants_counts: bool,
-    ) -> Result<Next, Exception> {
+    pub(super) fn declare_queue(&mut self, declare: &DeclareQueue) -> Result<Next, Exception> {
         let name = strip_line_breaks(&declare.name);
         if declare.passive {
             return self.declare_queue_passive(&name);
@@ -57,7 +53,8 @@ impl Step<'_, '_> {
                 ..
             } = self.actor;
             equivalence::check_queue(name, default, &queue.row, &wanted, *session)?;
-            return Ok(self.redeclare(&queue, wanted.name, wants_counts));
+            // Even with `no-wait`, because only the leader knows if a delete has closed the queue.
+            return Ok(self.count(&queue));
         }
         let version = self.scene.topology.cluster_version();
         let kind = arguments::check_queue(&self.actor.vhost, default, &wanted, version)?;
@@ -90,25 +87,6 @@ impl Step<'_, '_> {
         // Whoever else uses a name of the server's asks this node for it.
         let is_found_by_name = is_nameless && store == Store::Local;
         self.create_queue(wanted.name, store, is_found_by_name, &row)
-    }
-
-    fn redeclare(&mut self, queue: &Queue, name: Vec<u8>, wants_counts: bool) -> Next {
-        if wants_counts || self.can_end_by_itself(queue) {
-            return self.count(queue);
-        }
-        Next::Done(Answer::QueueDeclared {
-            name,
-            ready: 0,
-            consumers: 0,
-        })
-    }
-
-    /// Only the leader of such a queue knows whether it still exists, and can renew its expiry.
-    fn can_end_by_itself(&self, queue: &Queue) -> bool {
-        let is_transient = queue.row.home.is_some();
-        queue.row.auto_delete
-            || is_transient
-            || self.scene.topology.options(queue).expires.is_some()
     }
 
     fn declare_queue_passive(&mut self, name: &[u8]) -> Result<Next, Exception> {

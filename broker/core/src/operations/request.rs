@@ -27,8 +27,6 @@ pub struct Actor {
 #[derive(Clone, Debug)]
 pub enum Operation {
     DeclareQueue(DeclareQueue),
-    /// A declare whose answer need not have the counts of an existing queue.
-    DeclareQueueNoWait(DeclareQueue),
     DeleteQueue {
         name: Vec<u8>,
         if_unused: bool,
@@ -68,9 +66,7 @@ impl Operation {
     /// Its end, for the audit log; `None` where it only reads.
     pub(super) fn ended(&self, vhost: &Arc<str>, result: Result<u64, Exception>) -> Option<Ended> {
         let (action, name, source) = match self {
-            Self::DeclareQueue(it) | Self::DeclareQueueNoWait(it) if !it.passive => {
-                (("queue", "create"), &it.name, None)
-            }
+            Self::DeclareQueue(it) if !it.passive => (("queue", "create"), &it.name, None),
             Self::DeleteQueue { name, .. } => (("queue", "delete"), name, None),
             Self::PurgeQueue { name } => (("queue", "purge"), name, None),
             Self::DiscardMessages { name, .. } => (("queue", "discard"), name, None),
@@ -79,7 +75,6 @@ impl Operation {
             Self::Bind(it) => (("binding", "create"), &it.destination, Some(&it.source)),
             Self::Unbind(it) => (("binding", "delete"), &it.destination, Some(&it.source)),
             Self::DeclareQueue(_)
-            | Self::DeclareQueueNoWait(_)
             | Self::DeclareExchange(_)
             | Self::ListMessages { .. }
             | Self::AskStream { .. } => {

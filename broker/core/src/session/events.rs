@@ -72,7 +72,8 @@ impl Session {
         let over_prefetch = self
             .channels
             .iter_mut()
-            .flat_map(|it| &mut it.over_prefetch);
+            .filter_map(|it| it.over_prefetch.as_deref_mut())
+            .flat_map(|it| &mut it.deliveries);
         for pending in self.conn.deliveries.iter_mut().chain(over_prefetch) {
             if let Outgoing::Messages { messages, .. } = pending {
                 mark(messages.as_mut_slice());
@@ -205,6 +206,8 @@ impl Session {
         }
         if let Some(at) = self.conn.leaving.iter().position(|it| *it == token) {
             self.conn.leaving.swap_remove(at);
+            self.renew_drain_deadline(cx);
+            // Retries failed deletions, unless shard 0 is still unavailable.
             if self.conn.leaving.is_empty() && response != Response::NotCommitted {
                 self.give_up_queues(cx);
             }
@@ -225,6 +228,7 @@ impl Session {
 
     /// A batch of publishes has its outcome.
     fn done(&mut self, number: u64, outcome: Outcome, cx: &mut StepContext<'_, '_>) {
+        self.renew_drain_deadline(cx);
         let refused = match outcome {
             Outcome::Stored => false,
             Outcome::Refused => true,
@@ -327,10 +331,16 @@ impl Session {
                             break;
                         }
                         Written::PrefetchReached => {
-                            channel
-                                .over_prefetch
-                                .push(Outgoing::Messages { number, messages });
+                            let waiting = channel.over_prefetch.get_or_insert_default();
+                            waiting
+                                .deliveries
+                                .push_back(Outgoing::Messages { number, messages });
                         }
+                    }
+                }
+                Outgoing::Resume { channel } => {
+                    if let Some(open) = self.channels.open_mut(channel) {
+                        open.write_over_prefetch(&mut self.conn, cx);
                     }
                 }
                 Outgoing::CancelOk { channel, number } => {

@@ -156,7 +156,11 @@ fn rows<'a>(
     let queues = queues.into_iter().filter(|it| !it.is_own());
     let implied = queues.cloned().map(BindingRow::Implied);
     let mut rows: Vec<_> = implied.chain(bindings.map(declared)).collect();
-    rows.sort_by(|a, b| a.parts().cmp(&b.parts()));
+    let key = |row: &BindingRow| match row {
+        BindingRow::Declared(_, binding) => Some(binding.row_key()),
+        BindingRow::Implied(_) | BindingRow::OfMissingQueue(..) => None,
+    };
+    rows.sort_by(|a, b| a.parts().cmp(&b.parts()).then_with(|| key(a).cmp(&key(b))));
     rows
 }
 

@@ -102,11 +102,14 @@ async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
         return ok();
     }
     let topology = broker.topology();
-    let queues = critical
-        .iter()
-        .flat_map(|shard| topology.queues_of_shard(*shard, QueueId(0)))
-        .filter(|it| caller.may_see(&topology, &it.vhost));
-    let queues = named_queues(queues);
+    let mut queues = Vec::new();
+    for shard in &critical {
+        let of_shard = topology.queues_of_shard(*shard, QueueId(0));
+        let visible = of_shard.filter(|it| caller.may_see(&topology, &it.vhost));
+        queues.extend(visible.take(QUEUES_MAX));
+    }
+    queues.sort_by_key(|it| it.id());
+    let queues = named_queues(queues.into_iter());
     let shards: Vec<u32> = critical.iter().map(|shard| shard.0).collect();
     failed(json!({
         "reason": CRITICAL,

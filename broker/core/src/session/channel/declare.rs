@@ -203,12 +203,7 @@ impl Channel {
     fn translate(&self, method: &Method<'_>) -> Result<(Operation, bool), Fault> {
         Ok(match method {
             Method::QueueDeclare(declare) => {
-                let variant = if declare.nowait {
-                    Operation::DeclareQueueNoWait
-                } else {
-                    Operation::DeclareQueue
-                };
-                let operation = variant(DeclareQueue {
+                let operation = Operation::DeclareQueue(DeclareQueue {
                     name: declare.queue.as_bytes().to_vec(),
                     passive: declare.passive,
                     durable: declare.durable,

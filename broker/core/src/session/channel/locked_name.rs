@@ -1,8 +1,9 @@
 //! Delays the declaration of an exclusive queue whose previous owner is on an unreachable node.
 //!
 //! The queue stays locked until that node is fenced. Reconnecting clients declare it earlier, and
-//! many treat a refusal as fatal. The timer of this wait also checks the other bounded waits of a
-//! connection.
+//! many treat a refusal as fatal. After the fence, a declaration of any exclusive or transient
+//! queue of that node waits for its deletion. The timer of this wait also checks the other bounded
+//! waits of a connection.
 //!
 //! Invariant: a declaration waits once, for a limited time, and only if the owner's node is
 //! unreachable or its incarnation has ended.
@@ -45,12 +46,12 @@ impl NameWait {
     /// back: perhaps as another process, whose connections are others.
     fn holds(&mut self, cx: &StepContext<'_, '_>) -> bool {
         let queue = cx.env.topology.queue(self.queue);
-        let Some(owner) = queue.and_then(|queue| queue.row.owner.as_deref()) else {
-            return false;
-        };
         if queue.is_some_and(|queue| awaits_deletion(queue, cx)) {
             return cx.now < self.until.plus_millis(DELETION_MILLIS);
         }
+        let Some(owner) = queue.and_then(|queue| queue.row.owner.as_deref()) else {
+            return false;
+        };
         if self.until <= cx.now {
             return false;
         }
@@ -73,7 +74,7 @@ impl Channel {
     ) -> bool {
         let vhost = cx.env.topology.vhost(conn.endpoint.vhost_name());
         let queue = vhost.and_then(|vhost| vhost.queue(name));
-        let Some(queue) = queue.filter(|queue| queue.row.is_exclusive()) else {
+        let Some(queue) = queue else {
             return false;
         };
         let owner = queue.row.owner.as_deref();

@@ -10,6 +10,8 @@ mod locked_name;
 pub(super) mod remote_lookup;
 pub(super) mod table;
 
+use std::collections::VecDeque;
+
 use bytes::BytesMut;
 use warren_cluster_core::ids::{Instant, NodeId};
 use warren_protocol::frame::Frame;
@@ -59,7 +61,7 @@ pub(crate) struct Channel {
     /// For consumers to come; 0 is no limit.
     pub(crate) prefetch: u16,
     /// Deliveries that wait for the shared prefetch limit.
-    pub(crate) over_prefetch: Vec<Outgoing>,
+    pub(crate) over_prefetch: Option<Box<OverPrefetch>>,
     pub(crate) reply: Option<Box<ReplyConsumer>>,
     /// The queue declared last.
     pub(crate) last_queue: ShortString,
@@ -123,6 +125,14 @@ pub(crate) enum Handled {
     Closed,
 }
 
+/// The deliveries that wait for a channel's shared prefetch limit, oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct OverPrefetch {
+    pub(crate) deliveries: VecDeque<Outgoing>,
+    /// Whether an [`Outgoing::Resume`] is queued for the channel.
+    pub(crate) is_resuming: bool,
+}
+
 impl Channel {
     pub(crate) fn new(number: u16, incarnation: u32, options: &SessionOptions) -> Self {
         Self {
@@ -137,7 +147,7 @@ impl Channel {
             closes_by: None,
             has_waited_for: None,
             prefetch: options.default_prefetch,
-            over_prefetch: Vec::new(),
+            over_prefetch: None,
             reply: None,
             last_queue: ShortString::default(),
         }
@@ -339,7 +349,7 @@ impl Channel {
         }
         conn.count_unfinished();
         self.mode = Mode::Plain;
-        self.over_prefetch = Vec::new();
+        self.over_prefetch = None;
         conn.replies_changed |= self.reply.take().is_some();
         if let Some(wait) = self.wait.take()
             && let Wait::Operation { token, control, .. } = *wait

@@ -191,6 +191,13 @@ impl Session {
         }
     }
 
+    /// Restarts the timeout of a client's close, so that it expires only if progress stops.
+    pub(crate) fn renew_drain_deadline(&mut self, cx: &StepContext<'_, '_>) {
+        if let Phase::Draining { deadline } = &mut self.phase {
+            *deadline = cx.now.plus_millis(self.conn.options.close_timeout_ms);
+        }
+    }
+
     /// Answers the client's connection.close when nothing of it is under way any more.
     pub(crate) fn drained(&mut self, cx: &mut StepContext<'_, '_>) {
         if !matches!(self.phase, Phase::Draining { .. }) {

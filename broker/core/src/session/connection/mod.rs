@@ -38,6 +38,8 @@ pub(crate) struct Login {
 /// Output that must keep its order among the deliveries.
 #[derive(Debug)]
 pub(crate) enum Outgoing {
+    /// Stands for the channel's deliveries that waited for its shared prefetch limit.
+    Resume { channel: u16 },
     Messages {
         number: u32,
         messages: IntoIter<Delivered>,

@@ -76,12 +76,46 @@ impl Channel {
         conn: &mut ConnectionState,
         cx: &mut StepContext<'_, '_>,
     ) {
-        if self.consumers.capacity(&mut conn.endpoint) > 0 {
-            for pending in self.over_prefetch.drain(..).rev() {
-                conn.deliveries.push_front(pending);
-            }
+        if let Some(waiting) = &mut self.over_prefetch
+            && !waiting.is_resuming
+            && self.consumers.capacity(&mut conn.endpoint) > 0
+        {
+            waiting.is_resuming = true;
+            let channel = self.number;
+            conn.deliveries.push_front(Outgoing::Resume { channel });
         }
         self.consumers.grant_credit(&mut conn.endpoint, cx);
+    }
+
+    /// Writes as many waiting deliveries as the prefetch limit and the outbox allow. The others
+    /// stay in place, so the cost of an acknowledgement does not depend on their number.
+    pub(crate) fn write_over_prefetch(
+        &mut self,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let Some(mut waiting) = self.over_prefetch.take() else {
+            return;
+        };
+        while let Some(Outgoing::Messages { number, messages }) = waiting.deliveries.front_mut() {
+            match self.write_messages(*number, messages, conn, cx) {
+                Written::All => {
+                    waiting.deliveries.pop_front();
+                }
+                Written::SinkFull => {
+                    let channel = self.number;
+                    conn.deliveries.push_front(Outgoing::Resume { channel });
+                    break;
+                }
+                Written::PrefetchReached => {
+                    waiting.is_resuming = false;
+                    break;
+                }
+            }
+        }
+        if !waiting.deliveries.is_empty() {
+            self.over_prefetch = Some(waiting);
+        }
     }
 
     /// Requeues a cancelled consumer's messages that waited for the shared prefetch limit.
@@ -97,7 +131,10 @@ impl Channel {
         };
         let (queue, shard) = (holding.queue, holding.shard);
         let verdict = Verdict::Requeue { failed: false };
-        self.over_prefetch.retain_mut(|pending| {
+        let Some(waiting) = &mut self.over_prefetch else {
+            return;
+        };
+        waiting.deliveries.retain_mut(|pending| {
             let Outgoing::Messages {
                 number: of,
                 messages,

@@ -272,8 +272,11 @@ impl Channel {
         let Some(holding) = self.consumers.remove_holder(number, &mut conn.endpoint) else {
             return false;
         };
-        self.over_prefetch
-            .retain(|p| !matches!(p, Outgoing::Messages { number: of, .. } if *of == number));
+        if let Some(waiting) = &mut self.over_prefetch {
+            waiting
+                .deliveries
+                .retain(|p| !matches!(p, Outgoing::Messages { number: of, .. } if *of == number));
+        }
         if was_active {
             conn.announce_consumer("consumer.deleted", &holding, cx);
             conn.write_cancel(self.number, holding.tag.as_bytes());

@@ -557,3 +557,23 @@ fn who_holds_a_message_for_too_long_hears_of_it() {
         assert_eq!(too_late(&mut world, consumer), [expected]);
     }
 }
+
+#[test]
+fn an_ack_under_a_shared_limit_leaves_the_backlog_in_place_and_in_order() {
+    let mut world = World::new();
+    let client = world.connect();
+    world.send(client, 1, consume("q1", "t", false));
+    world.send(client, 1, qos(1, true));
+    for number in 0..10 {
+        world.publish(client, 1, "q1", &number.to_string());
+    }
+    assert_eq!(deliveries(&world.said(client)), 1);
+    for tag in 1..10 {
+        let mut bytes = bytes::BytesMut::new();
+        ack(tag, false).encode_frame(1, &mut bytes);
+        world.bytes_to_one_who_does_not_read(client, &bytes);
+        assert!(world.session(client).conn.deliveries.len() <= 1);
+        let next = delivered("t", tag + 1, false, "q1", &tag.to_string());
+        assert_eq!(world.said(client), [next]);
+    }
+}

@@ -1,6 +1,6 @@
 //! Declarations: replies, the last declared queue, and queues that end with their connection.
 
-use warren_cluster_core::ids::NodeId;
+use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_protocol::methods::{
     BasicGet, ChannelOpen, ExchangeDeclare, QueueBind, QueueDeclare, QueueDelete, QueuePurge,
 };
@@ -8,8 +8,10 @@ use warren_protocol::{Method, Properties, Table, frame};
 
 use super::consumers::consume;
 use super::world::{World, connection_close, publish_frames, short};
-use crate::definitions::Owner;
+use crate::definitions::{NodeIncarnation, Owner};
+use crate::dispatch::work::Item;
 use crate::ids::SessionId;
+use crate::shard::input::Input;
 
 fn declare(name: &str, exclusive: bool) -> QueueDeclare<'_> {
     QueueDeclare {
@@ -342,7 +344,7 @@ fn a_declare_waits_until_the_queue_of_a_fenced_node_is_deleted() {
 }
 
 #[test]
-fn a_close_is_answered_after_all_pages_of_exclusive_queues_are_deleted() {
+fn a_close_is_answered_after_all_exclusive_queues_are_deleted() {
     let mut world = World::new();
     world.incarnations(NodeId(5), false);
     let (client, before) = (world.connect(), world.topology.queues().count());
@@ -353,4 +355,61 @@ fn a_close_is_answered_after_all_pages_of_exclusive_queues_are_deleted() {
     world.send(client, 0, connection_close());
     assert!(world.said(client).concat().contains("connection.close-ok"));
     assert_eq!(world.topology.queues().count(), before);
+}
+
+#[test]
+fn a_no_wait_redeclare_replaces_a_queue_of_which_only_the_row_remains() {
+    let mut world = World::new();
+    let client = world.connect();
+    let queue = world.queue("closed", 1);
+    world.ask(ShardId(1), Input::Drop { queue });
+    let redeclare = QueueDeclare {
+        nowait: true,
+        ..declare("closed", false)
+    };
+    world.send(client, 1, redeclare);
+    world.publish(client, 1, "closed", "kept");
+    world.send(client, 1, consume("closed", "t", true));
+    let said = world.said(client).concat();
+    assert!(said.ends_with("= kept"), "{said}");
+}
+
+#[test]
+fn a_declare_waits_until_the_transient_queue_of_a_fenced_node_is_deleted() {
+    let (mut world, node, incarnation) = (World::new(), NodeId(5), 1);
+    let id = world.queue("its", 1);
+    let queue = world.topology.queue(id).expect("the queue exists");
+    let (key, mut row) = (queue.row_key(), (*queue.row).clone());
+    row.durable = false;
+    row.home = Some(Box::new(NodeIncarnation { node, incarnation }));
+    world.put(key, row.encode());
+    world.incarnations(node, true);
+    let client = world.connect();
+    world.send(client, 1, declare("its", false));
+    world.wait_ms(40_000);
+    assert!(!world.said(client).concat().contains("channel.close"));
+    world.queue("its", 1);
+    world.wait_ms(100);
+    assert!(world.said(client).concat().contains("queue.declare-ok"));
+}
+
+#[test]
+fn a_close_does_not_time_out_while_batches_and_deletions_complete() {
+    let mut world = World::new();
+    world.incarnations(NodeId(5), false);
+    let client = world.connect();
+    for name in ["a", "b", "c"] {
+        world.send(client, 1, declare(name, true));
+    }
+    world.hold = true;
+    world.publish(client, 1, "q1", "x");
+    world.publish(client, 1, "q2", "x");
+    world.send(client, 0, connection_close());
+    while let Some((id, item)) = world.waiting.pop_front() {
+        if matches!(item, Item::Propose { .. } | Item::Transact { .. }) {
+            world.wait_ms(world.options.close_timeout_ms * 3 / 5);
+        }
+        world.item(id, item);
+    }
+    assert!(world.said(client).concat().contains("connection.close-ok"));
 }

@@ -532,7 +532,7 @@ impl World {
         }
     }
 
-    fn item(&mut self, id: SessionId, item: Item) {
+    pub(super) fn item(&mut self, id: SessionId, item: Item) {
         match &item {
             Item::Ask { input, .. } => self.asked.push(format!("{input:?}")),
             Item::CatchUp { node, token } => {
