@@ -640,6 +640,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(at) = queue_at(shard, &self.options) else {
             return Ok(false);
         };
+        if self.queues[at].has_paced() {
+            self.block_paced(at, now.mono);
+        }
         self.queues[at].budget = self.budget(at);
         let more = self.move_queues(at, now, outputs);
         if let Some(budget) = self.queues[at].budget.take() {

@@ -192,6 +192,11 @@ pub trait ShardClient<I, E>: Default + Send {
         false
     }
 
+    /// The [source](Batch::set_source) whose later batches must not overtake this input.
+    fn source_of(_input: &I) -> Option<u64> {
+        None
+    }
+
     /// The input is on its way to the leader, as its number `seq` of the term. Gives the form in
     /// which it goes.
     fn send(&mut self, seq: Seq, input: I) -> I;

@@ -30,6 +30,7 @@ use crate::ids::{
     BodyLocation, Incarnation, Index, Instant, NodeId, Now, OriginId, ReplicaId, Seq,
 };
 use crate::ids::{ShardId, Term, Time};
+use crate::limits::Limits;
 use crate::log::View;
 use crate::machine::{Admission, Allowance, CheckpointWriter, Context, Machine, Malformed, Pacing};
 use crate::origin::{LargeEntryState, Origin, Tickets};
@@ -67,6 +68,7 @@ pub(crate) struct StepResources<'a, E> {
     pub(crate) bulk_queues: usize,
     /// The maximum number of effects in one message to another node.
     pub(crate) effects_per_message: usize,
+    pub(crate) limits: &'a Limits,
     /// See [`Context::allowance`].
     pub(crate) allowance: Option<Allowance>,
     /// Set while this shard's checkpoint is being written.

@@ -21,6 +21,15 @@ pub(crate) enum Traffic {
     Bulk,
 }
 
+/// Why a consumer is parked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Parked {
+    /// The consumer is ready, and only the channel to its node is full.
+    Delayed,
+    /// Its session is paused, or its node is down.
+    Unavailable,
+}
+
 /// A queue to serve, by its slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Turn {
@@ -60,13 +69,13 @@ impl Backlog {
         !(congested.is_empty() && self.paused.is_empty() && self.departing.is_empty())
     }
 
-    /// Parks the consumer of the queue in `slot` and returns true, if it must not be served now.
+    /// Parks the consumer of the queue in `slot`, if it must not be served now.
     pub(crate) fn park(
         &mut self,
         (slot, traffic): (u32, Traffic),
         holder: Holder,
         congested: &[NodeId],
-    ) -> bool {
+    ) -> Option<Parked> {
         let (node, consumer) = (holder.session.node(), Some(holder));
         let turn = Turn {
             slot,
@@ -75,16 +84,19 @@ impl Backlog {
         };
         if let Some(parked) = self.paused.get_mut(&holder.session) {
             parked.push(turn);
+            Some(Parked::Unavailable)
         } else if congested.contains(&node) {
             self.lists
                 .entry(Some((node, traffic)))
                 .or_default()
                 .push_back(turn);
+            Some(Parked::Delayed)
         } else {
             // Such a consumer is about to be removed, so it needs no release.
-            return self.departing.contains(&node);
+            self.departing
+                .contains(&node)
+                .then_some(Parked::Unavailable)
         }
-        true
     }
 
     pub(super) fn set_paused(&mut self, session: SessionId, is_paused: bool) {

@@ -340,6 +340,10 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             )
     }
 
+    fn source_of(input: &Input) -> Option<u64> {
+        input.session().map(|it| it.0)
+    }
+
     fn send(&mut self, seq: Seq, input: Input) -> Input {
         match &input {
             Input::Create { .. }

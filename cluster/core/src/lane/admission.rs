@@ -30,6 +30,8 @@ const PENDING_BYTES_MAX: u64 = 256 << 20;
 pub(super) struct Waiting<T> {
     batches: BTreeMap<ShardId, VecDeque<(Batch, T, Instant)>>,
     bytes: usize,
+    /// The blocked shards that hold chunks of broadcasts, and since when.
+    paced: BTreeMap<ShardId, Instant>,
 }
 
 /// The input of a node's disk alarm.
@@ -48,6 +50,7 @@ impl<T> Default for Waiting<T> {
         Self {
             batches: BTreeMap::new(),
             bytes: 0,
+            paced: BTreeMap::new(),
         }
     }
 }
@@ -62,9 +65,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     #[must_use]
     pub fn disk_alarm(&self, now: Instant) -> DiskAlarm {
         let is_full = self.store.log.room_for_publishes().is_none();
-        let mut oldest = self.waiting.batches.values().filter_map(VecDeque::front);
-        let blocks_publishers = oldest
-            .any(|(.., since)| since.plus_millis(BLOCK_AFTER_MILLIS) <= now)
+        let oldest = self.waiting.batches.values().filter_map(VecDeque::front);
+        let mut oldest = oldest.map(|it| &it.2).chain(self.waiting.paced.values());
+        let blocks_publishers = oldest.any(|since| since.plus_millis(BLOCK_AFTER_MILLIS) <= now)
             || self.waiting.bytes > self.options.unpaid_bytes_limit / BLOCK_AT_ONE_IN
             || (1..self.queues.len()).all(|at| self.is_blocked(at));
         DiskAlarm {
@@ -133,12 +136,27 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         is_admitted && self.queues[at].push(batch, ticket, now)
     }
 
+    /// Lets the rest of a broadcast wait like other publishes if its shard has become blocked.
+    pub(super) fn block_paced(&mut self, at: usize, now: Instant) {
+        let shard = self.queues[at].shard();
+        let is_blocked =
+            !shard.is_unlogged() && self.course == Lifecycle::Running && self.is_blocked(at);
+        self.queues[at].block_paced(is_blocked);
+        if is_blocked {
+            self.waiting.paced.entry(shard).or_insert(now);
+        }
+    }
+
     /// Sends waiting publishes to the shards that are no longer blocked. A lane that stops tries
     /// the reserve for all of them.
     pub(super) fn release_waiting(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
-        if self.waiting.batches.is_empty() {
+        if self.waiting.batches.is_empty() && self.waiting.paced.is_empty() {
             return;
         }
+        let paced = std::mem::take(&mut self.waiting.paced).into_iter();
+        let (blocked, free) = paced.partition(|(shard, _)| self.is_blocked(shard.0 as usize));
+        self.waiting.paced = blocked;
+        self.touched.extend(free.into_keys());
         let mut all = std::mem::take(&mut self.waiting.batches);
         all.retain(|shard, batches| {
             let at = shard.0 as usize;

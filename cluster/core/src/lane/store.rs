@@ -88,6 +88,7 @@ impl Store {
             effects,
             mail: &mut self.mail,
             known: self.known,
+            limits: &self.limits,
             busy_shards,
             bulk_queues: self
                 .limits

@@ -243,6 +243,28 @@ fn only_other_sources_overtake_the_chunks_of_a_broadcast() {
 }
 
 #[test]
+fn rest_of_a_broadcast_waits_while_the_disk_is_full() {
+    let (mut bench, shard) = (Bench::new(), ShardId(1));
+    bench.answers = false;
+    for value in [1, 2, 3] {
+        let mut batch = put(&[value], 10);
+        batch.pace(1);
+        bench.inputs.push_back(Input::Propose {
+            shard,
+            batch,
+            ticket: 0,
+        });
+    }
+    bench.run();
+    bench.answers = true;
+    for (bytes, stored) in [(0, 1), (1 << 40, 3)] {
+        bench.inputs.push_back(Input::FreeDisk { bytes });
+        bench.run();
+        assert_eq!(bench.outputs.done, vec![(0, Outcome::Stored); stored]);
+    }
+}
+
+#[test]
 fn a_logged_batch_is_answered_when_it_is_on_disk() {
     let mut bench = Bench::new();
     bench.propose(ShardId(1), 1, &[1]);

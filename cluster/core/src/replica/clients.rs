@@ -59,6 +59,8 @@ pub(super) struct LocalClient<M: Machine> {
     waiting: VecDeque<M::Input>,
     /// The last number of an input, when the leader is here.
     last: Seq,
+    /// How often the leader has announced itself without having the claim.
+    announcements: u8,
     sender: Sender,
     receiver: Receiver,
 }
@@ -115,6 +117,7 @@ impl<M: Machine> LocalClient<M> {
             epoch: 0,
             waiting: VecDeque::new(),
             last: Seq(0),
+            announcements: 0,
             sender: Sender::default(),
             receiver: Receiver::default(),
         }
@@ -185,6 +188,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         } else if M::Client::is_of_session(&input) {
             // The other inputs release messages or consumers, which bounds their number.
             if self.client.waiting.len() < WAITING_MAX || M::Client::refuse(&input).is_none() {
+                self.order_batches_after(&input, turn.limits);
                 self.client.waiting.push_back(input);
             }
         } else if M::Client::is_local_read(&input) {
@@ -206,6 +210,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         if self.client.claimed != Some(leader) {
             self.client.claimed = Some(leader);
             self.client.last = Seq(0);
+            self.client.announcements = 0;
+            self.paced.forget_inputs();
             self.client.sender = Sender::default();
             self.client.receiver = Receiver::default();
             self.client.lease = NodeLease::begin(turn.now.mono);
@@ -343,6 +349,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                     && incarnation == self.client.incarnation
                 {
                     self.client.sender.acked(got, now);
+                    self.paced.inputs_acked(got);
                     self.client.sessions.logged(acked_below);
                     if got > Seq(0) && self.client.lease.confirm(now) {
                         self.client.receiver.miss();
@@ -544,7 +551,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// the claim did lead by then.
     pub(super) fn acts_now(&mut self, leader: (Term, NodeId)) {
         if self.client.claimed == Some(leader) && self.client.sender.first() == Seq(1) {
-            self.client.sender.rewind();
+            // The first announcement can come from another node, before the leader is ready. Later
+            // ones only mean that a large claim is still in flight.
+            if self.client.announcements < 2 {
+                self.client.announcements += 1;
+                self.client.sender.rewind();
+            }
         }
     }
 

@@ -1,4 +1,5 @@
 //! Holds back the chunks of broadcasts ([`Batch::pace`]), so that other publishes overtake them.
+//! Also holds a session's batches while its earlier inputs wait for the channel to the leader.
 //!
 //! Invariants:
 //! - The batches of one source keep their order.
@@ -9,11 +10,17 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::Replica;
 use crate::batch::Batch;
-use crate::ids::Now;
+use crate::ids::{Now, Seq};
 use crate::machine::Machine;
 
 pub(super) struct PacedBatches<T> {
-    by_source: BTreeMap<u64, VecDeque<(Batch, T)>>,
+    /// Each batch with the number of the input that the leader must have first, or 0.
+    by_source: BTreeMap<u64, VecDeque<(Batch, T, Seq)>>,
+    /// The newest delayed input of each source, and the newest input that the leader has.
+    delayed_inputs: BTreeMap<u64, Seq>,
+    acked: Seq,
+    /// The shard accepts no publishes, because disks are full.
+    is_blocked: bool,
     /// The keys of `by_source`, in the order of their turns.
     turns: VecDeque<u64>,
     bytes: usize,
@@ -28,6 +35,9 @@ impl<T> PacedBatches<T> {
             turns: VecDeque::new(),
             bytes: 0,
             round_end: 0,
+            delayed_inputs: BTreeMap::new(),
+            acked: Seq(0),
+            is_blocked: false,
         }
     }
 
@@ -35,8 +45,29 @@ impl<T> PacedBatches<T> {
         self.bytes
     }
 
+    pub(super) fn input_delayed(&mut self, source: u64, seq: Seq) {
+        self.delayed_inputs.insert(source, seq);
+    }
+
+    pub(super) fn inputs_acked(&mut self, upto: Seq) {
+        self.acked = self.acked.max(upto);
+        self.delayed_inputs.retain(|_, seq| *seq > upto);
+    }
+
+    /// A new claim numbers the inputs from the start.
+    pub(super) fn forget_inputs(&mut self) {
+        self.acked = Seq(0);
+        self.delayed_inputs.clear();
+        self.by_source
+            .values_mut()
+            .flatten()
+            .for_each(|it| it.2 = Seq(0));
+    }
+
     fn must_hold(&self, batch: &Batch) -> bool {
-        batch.per_round() > 0 || self.by_source.contains_key(&batch.source())
+        batch.per_round() > 0
+            || self.by_source.contains_key(&batch.source())
+            || self.delayed_inputs.contains_key(&batch.source())
     }
 
     fn push(&mut self, batch: Batch, ticket: T) {
@@ -45,34 +76,43 @@ impl<T> PacedBatches<T> {
             self.turns.push_back(batch.source());
         }
         self.bytes += batch.len();
-        waiting.push_back((batch, ticket));
+        let input = self.delayed_inputs.get(&batch.source()).copied();
+        waiting.push_back((batch, ticket, input.unwrap_or_default()));
     }
 
-    /// The next source's chunks, with the ordinary batches that waited behind them.
-    fn next_round(&mut self) -> Vec<(Batch, T)> {
-        let mut round = Vec::new();
-        let source = self.turns.pop_front();
-        let Some((source, mut waiting)) = source.and_then(|it| self.by_source.remove_entry(&it))
-        else {
-            return round;
-        };
-        let fits =
-            |batch: &Batch, taken| batch.per_round() == 0 || taken < usize::from(batch.per_round());
-        while let Some(next) = waiting.pop_front_if(|(batch, _)| fits(batch, round.len())) {
-            self.bytes -= next.0.len();
-            round.push(next);
+    /// Whether a batch can be released. `chunks` counts the chunks of this round so far.
+    fn is_due(&self, (batch, _, input): &(Batch, T, Seq), chunks: u16) -> bool {
+        *input <= self.acked && (batch.per_round() == 0 || chunks < batch.per_round())
+    }
+
+    /// Removes the batches that are due. A source that had chunks among them goes to the back.
+    fn next_round(&mut self, mut chunks: u16) -> Vec<(Batch, T)> {
+        let (mut round, mut served) = (Vec::new(), Vec::new());
+        for source in std::mem::take(&mut self.turns) {
+            let mut waiting = self.by_source.remove(&source).unwrap_or_default();
+            let chunks_before = chunks;
+            while let Some((batch, ticket, _)) = waiting.pop_front_if(|it| self.is_due(it, chunks))
+            {
+                self.bytes -= batch.len();
+                chunks += u16::from(batch.per_round() > 0);
+                round.push((batch, ticket));
+            }
+            if !waiting.is_empty() {
+                self.by_source.insert(source, waiting);
+                match chunks == chunks_before {
+                    true => self.turns.push_back(source),
+                    false => served.push(source),
+                }
+            }
         }
-        if !waiting.is_empty() {
-            self.by_source.insert(source, waiting);
-            self.turns.push_back(source);
-        }
+        self.turns.extend(served);
         round
     }
 
     /// Removes all batches, and returns their tickets.
     pub(super) fn abandon(&mut self) -> impl Iterator<Item = T> {
         let all = std::mem::replace(self, Self::new()).by_source.into_values();
-        all.flatten().map(|(_, ticket)| ticket)
+        all.flatten().map(|(_, ticket, _)| ticket)
     }
 }
 
@@ -90,19 +130,44 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         fits
     }
 
+    pub(crate) fn has_paced(&self) -> bool {
+        !self.paced.turns.is_empty()
+    }
+
+    pub(crate) fn block_paced(&mut self, is_blocked: bool) {
+        self.paced.is_blocked = is_blocked;
+    }
+
+    /// A round in flight counts as full.
+    fn chunks_in_flight(&self) -> u16 {
+        if self.origin.answered() < self.paced.round_end {
+            u16::MAX
+        } else {
+            0
+        }
+    }
+
+    #[inline]
     pub(crate) fn is_round_due(&self) -> bool {
-        !self.paced.turns.is_empty() && self.origin.answered() >= self.paced.round_end
+        if !self.has_paced() || self.paced.is_blocked {
+            return false;
+        }
+        let chunks = self.chunks_in_flight();
+        let mut first = self.paced.by_source.values().filter_map(VecDeque::front);
+        first.any(|it| self.paced.is_due(it, chunks))
     }
 
     /// Releases the next round of chunks, and returns the tickets of those that are refused.
     pub(crate) fn release_round(&mut self, now: Now) -> Vec<T> {
         let mut refused = Vec::new();
-        for (batch, ticket) in self.paced.next_round() {
+        for (batch, ticket) in self.paced.next_round(self.chunks_in_flight()) {
+            let is_chunk = batch.per_round() > 0;
             if !self.push_now(batch, ticket, now) {
                 refused.push(ticket);
+            } else if is_chunk {
+                self.paced.round_end = self.origin.accepted();
             }
         }
-        self.paced.round_end = self.origin.accepted();
         refused
     }
 }
@@ -119,6 +184,22 @@ mod tests {
     }
 
     #[test]
+    fn batch_waits_for_the_earlier_inputs_of_its_source_but_not_for_a_round() {
+        let mut paced = PacedBatches::new();
+        paced.input_delayed(1, Seq(5));
+        assert!(paced.must_hold(&batch(1, 0)) && !paced.must_hold(&batch(2, 0)));
+        paced.push(batch(1, 0), ());
+        paced.input_delayed(1, Seq(9));
+        paced.push(batch(1, 0), ());
+        for (acked, released) in [(4, 0), (5, 1), (8, 0)] {
+            paced.inputs_acked(Seq(acked));
+            assert_eq!(paced.next_round(u16::MAX).len(), released);
+        }
+        paced.forget_inputs();
+        assert_eq!(paced.next_round(u16::MAX).len(), 1);
+    }
+
+    #[test]
     fn sources_take_turns_and_keep_their_own_order() {
         let mut paced = PacedBatches::new();
         let batches = [(1, 1), (1, 1), (1, 0), (2, 2), (2, 2), (2, 2)];
@@ -127,8 +208,8 @@ mod tests {
             paced.push(batch(source, per_round), ticket);
         }
         assert!(!paced.must_hold(&batch(3, 0)));
-        for expected in [&[0][..], &[3, 4], &[1, 2], &[5]] {
-            let tickets: Vec<usize> = paced.next_round().iter().map(|it| it.1).collect();
+        for expected in [&[0, 3][..], &[1, 2, 4], &[5]] {
+            let tickets: Vec<usize> = paced.next_round(0).iter().map(|it| it.1).collect();
             assert_eq!(tickets, expected);
         }
         assert!(!paced.must_hold(&batch(1, 0)));

@@ -152,6 +152,12 @@ impl Sender {
         self.unacked_size.bytes
     }
 
+    /// Whether an item could be delayed if `more` is queued before it.
+    pub(crate) fn would_delay(&self, mut more: Window, window: Window) -> bool {
+        more.add(self.unacked_size);
+        self.timeouts > 0 || more.fills(window)
+    }
+
     /// Whether a new item would have to wait. The source should then pause.
     pub(crate) fn is_full(&self, window: Window) -> bool {
         self.unacked_size.fills(window)

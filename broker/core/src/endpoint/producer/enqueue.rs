@@ -21,10 +21,9 @@ use crate::topology::{Destination, PublishRules};
 
 /// Most messages have no more queues.
 const FEW_QUEUES: usize = 4;
-/// Each chunk of a broadcast stores the body, so a chunk takes a queue per this many bytes of a
-/// large body, up to a limit.
-const BODY_BYTES_PER_QUEUE: usize = 16;
-const CHUNK_QUEUES_MAX: usize = 16_384;
+/// Each chunk of a broadcast stores the body. Chunks grow with a large body, so that its copies
+/// take at most this many bytes per queue.
+const BODY_BYTES_PER_QUEUE: usize = 64;
 /// A broadcast needs an entry for each queue that can refuse it. This many count as one chunk.
 const ENTRIES_PER_CHUNK: u16 = 16;
 
@@ -148,7 +147,7 @@ impl Producer {
         let ttl = message::ttl(Properties::from_raw(parts.properties));
         let apart = alone.len() + usize::from(held.is_some());
         let wide = endpoint.options.broadcast_chunk_queues;
-        let chunk = wide.max(CHUNK_QUEUES_MAX.min(parts.body.len() / BODY_BYTES_PER_QUEUE));
+        let chunk = wide.max(parts.encoded_len() / BODY_BYTES_PER_QUEUE);
         let batches = routing::batches(found, chunk) + apart as u32;
         let run = seq.map(|first| ConfirmRun {
             channel: self.channel,

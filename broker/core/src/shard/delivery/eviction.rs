@@ -28,7 +28,7 @@ pub(super) struct Head<'a> {
 impl Delivery {
     /// A message came that expires. Whoever waits for one now may have it, however soon that is.
     pub(crate) fn expects(&mut self, id: u64) {
-        if self.wants() {
+        if self.wants() || self.holders.delayed > 0 {
             self.fresh.get_or_insert(id);
         }
     }

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 
 use crate::ids::Holder;
+use crate::shard::backlog::Parked;
 use crate::shard::effect::Delivered;
 use crate::shard::input::Attach;
 use crate::shard::small_map::SmallMap;
@@ -31,7 +32,7 @@ pub(crate) struct Consumer {
     window_bytes: i64,
     in_ring: bool,
     /// It waits in the shard's backlog.
-    is_parked: bool,
+    parked: Option<Parked>,
     /// Its number in the order of their coming.
     arrival: u64,
     /// What this flush hands to it.
@@ -71,6 +72,8 @@ pub(crate) struct Holders {
     arrivals: u64,
     /// Holders with a time of their own.
     timed: u32,
+    /// The number of consumers that are [`Parked::Delayed`].
+    pub(super) delayed: u32,
 }
 
 /// Who is to be the active consumer.
@@ -225,7 +228,7 @@ impl Holders {
             window_messages: u64::from(attach.window.messages),
             window_bytes: i64::try_from(attach.window.bytes).unwrap_or(i64::MAX),
             in_ring: false,
-            is_parked: false,
+            parked: None,
             arrival,
             batch: Vec::new(),
         });
@@ -245,6 +248,7 @@ impl Holders {
             return false;
         };
         self.consumers -= 1;
+        self.delayed -= u32::from(consumer.parked == Some(Parked::Delayed));
         self.active = self.active.filter(|active| *active != slot);
         for ring in &mut self.rings {
             if ring.priority == consumer.priority {
@@ -417,19 +421,20 @@ impl Holders {
     }
 
     /// Removes the consumer whose turn it is from the rotation, until [`Self::unpark`].
-    pub(crate) fn park_first(&mut self) {
+    pub(crate) fn park_first(&mut self, why: Parked) {
         let first = self
             .rings
             .iter_mut()
             .find_map(|ring| ring.slots.pop_front());
         if let Some(consumer) = first.and_then(|slot| self.party_mut(slot)?.consumer.as_mut()) {
-            (consumer.in_ring, consumer.is_parked) = (false, true);
+            (consumer.in_ring, consumer.parked) = (false, Some(why));
+            self.delayed += u32::from(why == Parked::Delayed);
         }
     }
 
     pub(crate) fn unpark(&mut self, slot: u32) {
         if let Some(consumer) = self.party_mut(slot).and_then(|it| it.consumer.as_mut()) {
-            consumer.is_parked = false;
+            self.delayed -= u32::from(consumer.parked.take() == Some(Parked::Delayed));
             self.queue_up(slot);
         }
     }
@@ -445,7 +450,7 @@ impl Holders {
         let Some(consumer) = &mut party.consumer else {
             return;
         };
-        if consumer.in_ring || consumer.is_parked || !consumer.has_credit(party.held) {
+        if consumer.in_ring || consumer.parked.is_some() || !consumer.has_credit(party.held) {
             return;
         }
         consumer.in_ring = true;

@@ -434,9 +434,9 @@ impl Delivery {
             if may_park
                 && self.ready(queue) > 0
                 && let Some(party) = self.holders.party(slot)
-                && parking.backlog.park(parking.queue, party.holder, congested)
+                && let Some(why) = parking.backlog.park(parking.queue, party.holder, congested)
             {
-                self.holders.park_first();
+                self.holders.park_first(why);
                 continue;
             }
             let holder = (!auto_ack).then_some(slot);
@@ -456,6 +456,8 @@ impl Delivery {
                 touched.push(slot);
             }
         }
+        // Congestion must not let a message expire that a consumer was ready for.
+        waits |= self.holders.delayed > 0 && touched.is_empty();
         for slot in touched {
             let Some(party) = self.holders.party_mut(slot) else {
                 continue;

@@ -174,3 +174,19 @@ fn new_leader_restores_claims_in_steps_and_delivers_only_unclaimed_messages() {
     assert_eq!(step(&mut rig), []);
     assert_eq!(finish(&mut rig), first_message_of_all(NODE)[..2]);
 }
+
+#[test]
+fn congestion_does_not_expire_messages_that_a_consumer_was_ready_for() {
+    let mut rig = users(&QueueOptions {
+        message_ttl: Some(0),
+        ..QueueOptions::default()
+    });
+    rig.pacing.congested = &[NODE];
+    for _ in 0..2 {
+        enqueue(&mut rig, [0]);
+        rig.pass(10);
+        assert_eq!(finish(&mut rig), []);
+    }
+    rig.pacing.congested = &[];
+    assert_eq!(finish(&mut rig), [(NODE, 0, 1), (NODE, 0, 2)]);
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ASK_AGAIN_MILLIS, Replica, StepResources};
+use super::{ASK_AGAIN_MILLIS, INPUT_BYTES, Replica, StepResources};
 use crate::ids::{Instant, NodeId, Seq};
 use crate::limits::Limits;
 use crate::machine::{Machine, ShardClient};
@@ -10,7 +10,41 @@ use crate::peer_message::{ClientMessage, Mail, PeerMessage};
 use crate::replica::Window;
 use crate::send_buffer::SendBuffer;
 
+fn effect_window(limits: &Limits) -> Window {
+    Window {
+        bytes: limits.channel_window_bytes,
+        count: limits.channel_window_items,
+    }
+}
+
+fn input_window(limits: &Limits) -> Window {
+    Window {
+        bytes: limits
+            .channel_window_bytes
+            .min(ClientMessage::CONTROL_BYTES_MAX),
+        ..effect_window(limits)
+    }
+}
+
 impl<M: Machine, T: Copy> Replica<M, T> {
+    /// If the window delays a session's input, its later batches wait too. A deduplicating queue
+    /// would drop a message that overtakes the acknowledgement of an earlier one with the same id.
+    pub(super) fn order_batches_after(&mut self, input: &M::Input, limits: &Limits) {
+        let client = &self.client;
+        let count = client.waiting.len();
+        let before = Window {
+            bytes: count * INPUT_BYTES,
+            count,
+        };
+        if client.claimed.is_some_and(|it| it.1 != self.origin.node())
+            && client.sender.would_delay(before, input_window(limits))
+            && let Some(source) = M::Client::source_of(input)
+        {
+            self.paced
+                .input_delayed(source, Seq(client.last.0 + count as u64 + 1));
+        }
+    }
+
     pub(super) fn queue_effects(
         &mut self,
         to: NodeId,
@@ -33,22 +67,18 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// Ends the shard's part of a step. Returns true if the shard needs another step.
     pub(crate) fn transmit(&mut self, limits: &Limits, mail: &mut Mail, now: Instant) -> bool {
-        let window = Window {
-            bytes: limits.channel_window_bytes,
-            count: limits.channel_window_items,
-        };
-        let more =
-            self.transmit_inputs(window, mail, now) | self.transmit_effects(window, mail, now);
+        let more = self.transmit_inputs(input_window(limits), mail, now)
+            | self.transmit_effects(effect_window(limits), mail, now);
         self.acknowledge(mail);
         more
     }
 
     /// Returns true if a new claim is needed instead.
-    fn transmit_inputs(&mut self, mut window: Window, mail: &mut Mail, now: Instant) -> bool {
+    fn transmit_inputs(&mut self, window: Window, mail: &mut Mail, now: Instant) -> bool {
         let Some((term, leader)) = self.client.claimed else {
             return false;
         };
-        window.bytes = window.bytes.min(ClientMessage::CONTROL_BYTES_MAX);
+
         while let Some((seq, bytes)) = self.client.sender.transmit(window, now) {
             // The leader may have received this claim and declared the node down since. It must
             // not mistake the retransmission for a new claim.
