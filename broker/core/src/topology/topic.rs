@@ -139,19 +139,19 @@ impl Trie {
 
     /// Shows the targets of all patterns that match; one that several lead to more than once.
     pub(super) fn for_each<'a>(&'a self, key: &[u8], mut show: impl FnMut(&'a Target)) {
-        let mut now = ActiveSet::new();
-        let mut next = ActiveSet::new();
-        reach(&self.root, &mut now);
+        // The sets are large, so only the references are swapped.
+        let (mut now, mut next) = (&mut ActiveSet::new(), &mut ActiveSet::new());
+        reach(&self.root, now);
         for word in words(key) {
-            for active in &now {
+            for active in &*now {
                 // A `#` that takes this word too stays where it is, before others reach it again.
                 if active.is_hash {
-                    reach_hash(active.node, &mut next);
+                    reach_hash(active.node, next);
                 }
             }
-            for Active { node, .. } in &now {
+            for Active { node, .. } in &*now {
                 if let Some(child) = node.words.get(word) {
-                    reach(child, &mut next);
+                    reach(child, next);
                 }
                 if let Children::Many(many) = &node.words {
                     for (pattern, target) in many.tails.candidates(word) {
@@ -161,7 +161,7 @@ impl Trie {
                     }
                 }
                 if let Some(child) = &node.star {
-                    reach(child, &mut next);
+                    reach(child, next);
                 }
             }
             std::mem::swap(&mut now, &mut next);

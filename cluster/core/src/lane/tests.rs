@@ -221,7 +221,7 @@ fn reconciling_skips_only_the_positions_that_a_check_has_found_to_match() {
 
 #[test]
 fn only_other_sources_overtake_the_chunks_of_a_broadcast() {
-    for shard in [ShardId(1), ShardId::queues_of(NodeId(1))] {
+    for shard in [ShardId(1), ShardId::queues_of(NodeId(5))] {
         let mut bench = Bench::new();
         for (value, source, per_round) in [(1, 7, 1), (2, 7, 1), (3, 7, 0), (4, 8, 0)] {
             let mut batch = put(&[value], 10);
@@ -245,6 +245,9 @@ fn only_other_sources_overtake_the_chunks_of_a_broadcast() {
 #[test]
 fn rest_of_a_broadcast_waits_while_the_disk_is_full() {
     let (mut bench, shard) = (Bench::new(), ShardId(1));
+    bench.propose(shard, 1, &[0]);
+    bench.run();
+    bench.outputs.done.clear();
     bench.answers = false;
     for value in [1, 2, 3] {
         let mut batch = put(&[value], 10);

@@ -511,7 +511,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 _ => effects.push(effect),
             }
         }
-        for (node, effects) in remote {
+        while let Some((node, effects)) = remote.pop_first() {
             self.queue_effects(node, &effects, turn);
         }
         if self.client.waiting.is_empty() {

@@ -721,6 +721,7 @@ fn posts_arrive_where_there_is_a_way() {
         bytes: Bytes::from_static(text.as_bytes()),
     };
     net.nodes[0].inputs.push_back(post("lost"));
+    net.run();
     net.link(0, 1);
     net.nodes[0].inputs.push_back(post("here"));
     net.run();

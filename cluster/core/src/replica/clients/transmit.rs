@@ -98,6 +98,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return false;
         };
         let clients = &mut self.remote_clients;
+        if clients.nodes.is_empty() && clients.congested.is_empty() {
+            return false;
+        }
         let before = std::mem::take(&mut clients.congested);
         for (node, remote) in &mut clients.nodes {
             while let Some((seq, bytes)) = remote.sender.transmit(window, now) {
