@@ -150,8 +150,7 @@ impl Declare {
     }
 
     pub(super) fn is_stream(&self) -> bool {
-        let mut arguments = self.queue_arg.iter();
-        arguments.any(|it| it.is_queue_type() && it.value.as_str() == Some("stream"))
+        self.queue_arg.iter().any(QueueArgument::is_stream)
     }
 
     /// The arguments in wire form.
@@ -197,6 +196,10 @@ impl QueueArgument {
     pub(super) fn table<'a>(arguments: impl IntoIterator<Item = &'a Self>) -> FieldTable {
         let pair = |argument: &Self| (argument.name.clone(), argument.value.clone());
         arguments.into_iter().map(pair).collect()
+    }
+
+    pub(super) fn is_stream(&self) -> bool {
+        self.is_queue_type() && self.value.as_str() == Some("stream")
     }
 
     pub(super) fn is_queue_type(&self) -> bool {

@@ -62,7 +62,9 @@ pub(super) fn write(
         ("Summary", serde_json::to_value(report)?),
         ("Settings", settings(plan)),
     ];
-    write_page(path, (report.load, report.ok), &tables, timeline, latencies)
+    let time_label = "seconds since the start, including the warm-up";
+    let outcome = (report.load, report.ok);
+    write_page(path, outcome, &tables, timeline, time_label, latencies)
 }
 
 /// Writes the plots, and then each of `tables` under its title.
@@ -71,12 +73,17 @@ pub(super) fn write_page(
     (load, ok): (&str, bool),
     tables: &[(&str, Value)],
     timeline: &Timeline,
+    time_label: &'static str,
     latencies: [&Histogram; 2],
 ) -> Result<()> {
     let outcome = if ok { "succeeded" } else { "failed" };
     let title = format!("warren perf {load}: {outcome}");
     let mut page = format!("{HEAD}<title>{title}</title>\n<h1>{title}</h1>\n");
-    page.extend(charts(timeline, latencies).iter().map(Chart::html));
+    page.extend(
+        charts(timeline, time_label, latencies)
+            .iter()
+            .map(Chart::html),
+    );
     page.extend(tables.iter().map(|(title, fields)| table(title, fields)));
     save(path, &(page + "</html>\n")).with_context(|| cannot_write(path))
 }
@@ -92,10 +99,14 @@ fn save(path: &Path, page: &str) -> io::Result<()> {
     file.write_all(page.as_bytes())
 }
 
-fn charts(timeline: &Timeline, [end_to_end, confirm]: [&Histogram; 2]) -> [Chart; 3] {
+fn charts(
+    timeline: &Timeline,
+    time_label: &'static str,
+    [end_to_end, confirm]: [&Histogram; 2],
+) -> [Chart; 3] {
     let over_time = |title, names: &[&'static str], points: fn(&Timeline, usize) -> _| Chart {
         title,
-        x_label: "seconds since the start, including the warm-up",
+        x_label: time_label,
         x_tick: number,
         series: (0..names.len())
             .map(|at| (names[at], points(timeline, at)))

@@ -25,6 +25,11 @@ impl Progress {
         now - self.last_ns >= INTERVAL_NS
     }
 
+    /// Starts the next interval, for a caller that formats its own line.
+    pub(super) const fn start_interval(&mut self, now: u64) {
+        self.last_ns = now;
+    }
+
     /// Describes the interval since the previous line.
     pub(super) fn line(&mut self, totals: &Totals, latency: &Histogram, now: u64) -> String {
         let passed = seconds(now - self.last_ns);

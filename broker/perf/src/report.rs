@@ -99,7 +99,7 @@ pub(super) fn print(report: &impl Serialize, json: bool) -> anyhow::Result<()> {
 }
 
 /// JSON with a field a line, without its punctuation.
-fn lines(pretty: &str) -> String {
+pub(super) fn lines(pretty: &str) -> String {
     let mut out = String::new();
     for line in pretty.lines() {
         let line = line

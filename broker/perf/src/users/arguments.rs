@@ -12,8 +12,10 @@ use crate::stamp::Stamp;
 
 /// Leaves room for a suffix within the 255 bytes of an AMQP name.
 const PREFIX_BYTES_MAX: usize = 200;
+const THREADS_HELP: &str = "Number of threads for the gateways [default: 1]";
 
 #[derive(clap::Args, Debug, Clone)]
+#[command(mut_arg("threads", |flag| flag.help(THREADS_HELP)))]
 pub(crate) struct Arguments {
     #[command(flatten)]
     pub(super) common: Common,
@@ -29,7 +31,7 @@ pub(crate) struct Arguments {
     #[arg(long)]
     pub(super) exclusive: bool,
     /// A queue argument. Numbers and booleans keep their type; `K=str:V` forces a string.
-    #[arg(long, value_name = "K=V")]
+    #[arg(long, value_name = "K=V", value_parser = queue_argument)]
     pub(super) queue_arg: Vec<QueueArgument>,
     /// Prefix for queue and exchange names [default: perf-PID].
     #[arg(long, value_name = "NAME", value_parser = prefix)]
@@ -66,7 +68,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "SECS", default_value = "3", value_parser = time)]
     pub(super) cooldown: Duration,
     /// Fail if a phase makes no progress for this long.
-    #[arg(long, value_name = "SECS", default_value = "120", value_parser = time)]
+    #[arg(long, value_name = "SECS", default_value = "120", value_parser = patience)]
     pub(super) patience: Duration,
     /// Treat a connection as lost if the broker's machine is silent for this long.
     #[arg(long, value_name = "SECS", value_parser = value_parser!(u16).range(1..=3600))]
@@ -113,4 +115,47 @@ fn prefix(text: &str) -> Result<String, String> {
         return Err(format!("the prefix exceeds {PREFIX_BYTES_MAX} bytes"));
     }
     Ok(text.to_owned())
+}
+
+fn patience(text: &str) -> Result<Duration, String> {
+    let patience = time(text)?;
+    if patience.is_zero() {
+        return Err("expected a number of seconds above 0".to_owned());
+    }
+    Ok(patience)
+}
+
+fn queue_argument(text: &str) -> Result<QueueArgument, String> {
+    let argument: QueueArgument = text.parse()?;
+    if argument.is_stream() {
+        return Err("the users load does not support streams. Use classic or quorum".to_owned());
+    }
+    Ok(argument)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command() -> clap::Command {
+        <Arguments as clap::Args>::augment_args(clap::Command::new("users"))
+    }
+
+    #[test]
+    fn zero_patience_and_streams_exit_with_code_2() {
+        let exit_code = |flag| {
+            let parsed = command().try_get_matches_from(["users", flag]);
+            parsed.map_or_else(|error| error.exit_code(), |_| 0)
+        };
+        assert_eq!(exit_code("--patience=0"), 2);
+        assert_eq!(exit_code("--patience=0.5"), 0);
+        assert_eq!(exit_code("--queue-arg=x-queue-type=stream"), 2);
+        assert_eq!(exit_code("--queue-arg=x-queue-type=quorum"), 0);
+    }
+
+    #[test]
+    fn help_states_the_default_of_one_thread() {
+        let help = command().render_long_help().to_string();
+        assert!(help.contains(THREADS_HELP), "{help}");
+    }
 }

@@ -10,6 +10,7 @@ use warren_protocol::content::ContentHeader;
 use warren_protocol::methods::BasicAck;
 use warren_protocol::{Frame, FrameKind, Method};
 
+use super::attempts::Attempts;
 use super::ledger::{DIRECT, Ledger};
 use super::shared::Shared;
 use super::topology::{self, Users, WINDOW};
@@ -18,15 +19,16 @@ use crate::stamp::Stamp;
 
 /// Runs until it is cancelled. `earlier` is the number of connections that it has already lost.
 pub(super) async fn run(shared: Arc<Shared>, number: u32, earlier: usize) {
-    for failures in earlier.. {
-        let Err(error) = serve(&shared, number, failures).await;
+    let mut attempts = Attempts::new(number, shared.flags.common.uri.len(), earlier);
+    loop {
+        let Err(error) = serve(&shared, number, &mut attempts).await;
         shared.ledger().disconnected(number);
-        shared.back_off(error).await;
+        shared.back_off(&mut attempts, error).await;
     }
 }
 
-async fn serve(shared: &Shared, number: u32, failures: usize) -> Result<Infallible> {
-    let mut connection = shared.connect(number, failures).await?;
+async fn serve(shared: &Shared, number: u32, attempts: &mut Attempts) -> Result<Infallible> {
+    let mut connection = shared.connect(attempts).await?;
     let users = topology::users_of(shared, number);
     let mut gateway = Gateway {
         shared,

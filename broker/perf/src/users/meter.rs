@@ -14,6 +14,9 @@ use crate::progress::Progress;
 use crate::report::{Latency, microseconds, rounded};
 use crate::timeline::Timeline;
 
+/// The name of the last phase, in which the users are disconnected on purpose.
+pub(super) const CLEANUP: &str = "cleanup";
+
 pub(super) struct Meter {
     shared: Arc<Shared>,
     start_ns: u64,
@@ -94,20 +97,20 @@ impl Meter {
         if !self.progress.is_due(now) {
             return;
         }
-        let (latency, unrelated_ns) = self.collect_latencies(now);
-        let mut line = self.progress.line(&self.totals(), &latency, now);
-        line += &match self.shared.deleted.get() {
-            0 => format!(", online {}", self.shared.flags.users - offline),
-            deleted => format!(", deleted {deleted}"),
+        let (latency_ns, unrelated_ns) = self.collect_latencies(now);
+        self.progress.start_interval(now);
+        let mut line = if self.phase.name == CLEANUP {
+            format!("deleted {}", self.shared.deleted.get())
+        } else {
+            let online = self.shared.flags.users - offline;
+            let unrelated_ns = unrelated_ns.max(self.unrelated_wait_ns().unwrap_or(0));
+            traffic_progress(online, &self.totals(), latency_ns, unrelated_ns)
         };
-        let unrelated_ns = unrelated_ns.max(self.unrelated_wait_ns().unwrap_or(0));
-        if unrelated_ns > 0 {
-            line += &format!(", unrelated confirm {:.0} us", microseconds(unrelated_ns));
-        }
         if let Some(bytes) = self.processes.iter().map(|it| it.rss_bytes).max() {
-            line += &format!(", largest process {} MiB", bytes >> 20);
+            line += &format!(", node {} MiB", bytes >> 20);
         }
-        eprintln!("{} {line}", self.phase.name);
+        let elapsed = seconds(now - self.start_ns);
+        eprintln!("{} {elapsed:.0} s: {line}", self.phase.name);
     }
 
     pub(super) fn end(&mut self, finished: bool) -> PhaseReport {
@@ -121,6 +124,7 @@ impl Meter {
         let totals = self.totals();
         let cpu_seconds = self.cpu_seconds() - phase.cpu_seconds_before;
         let summary = |it: &Histogram| Latency::of(it, &self.shared.flags.common.percentiles);
+        let has_users = phase.name != CLEANUP;
         let report = PhaseReport {
             name: phase.name,
             finished,
@@ -128,7 +132,7 @@ impl Meter {
             seconds: rounded(seconds(
                 phase.cooldown_start_ns.unwrap_or(now) - phase.start_ns,
             )),
-            offline_seconds: rounded(seconds(phase.longest_offline_ns)),
+            offline_seconds: has_users.then(|| rounded(seconds(phase.longest_offline_ns))),
             sent: totals.sent - phase.totals_before.sent,
             received: totals.received - phase.totals_before.received,
             reconnects: totals.reconnects - phase.totals_before.reconnects,
@@ -157,17 +161,17 @@ impl Meter {
         report
     }
 
-    /// Returns the end-to-end latencies and the slowest unrelated confirm since the previous call.
-    fn collect_latencies(&mut self, now: u64) -> (Histogram, u64) {
-        let latency = std::mem::take(&mut *self.shared.gauge.latency());
+    /// Returns the slowest delivery and the slowest unrelated confirm since the previous call.
+    fn collect_latencies(&mut self, now: u64) -> (u64, u64) {
+        let mut latency = std::mem::take(&mut *self.shared.gauge.latency());
         let mut confirm = std::mem::take(&mut *self.shared.gauge.confirm_latency());
         let mut unrelated = std::mem::take(&mut *locked(&self.shared.unrelated.latency));
-        let slowest_unrelated = unrelated.max();
+        let slowest = (latency.max(), unrelated.max());
         self.timeline.add(now, &self.totals(), [&latency, &confirm]);
-        self.phase.latency.take_from(&mut latency.clone());
+        self.phase.latency.take_from(&mut latency);
         self.phase.confirm_latency.take_from(&mut confirm);
         self.phase.unrelated_latency.take_from(&mut unrelated);
-        (latency, slowest_unrelated)
+        slowest
     }
 
     /// The age of the unrelated publisher's outstanding confirms.
@@ -192,5 +196,41 @@ impl Meter {
 
     fn totals(&self) -> Totals {
         Totals::of(std::iter::once(&self.shared.gauge))
+    }
+}
+
+/// Formats the totals of the run and the highest latencies since the previous progress line.
+fn traffic_progress(online: u32, totals: &Totals, latency_ns: u64, unrelated_ns: u64) -> String {
+    let mut line = format!("online {online}");
+    for (name, count) in [
+        ("sent", totals.sent),
+        ("received", totals.received),
+        ("nacked", totals.nacked),
+    ] {
+        if count > 0 {
+            line += &format!(", {name} {count}");
+        }
+    }
+    for (name, nanoseconds) in [("max", latency_ns), ("unrelated", unrelated_ns)] {
+        if nanoseconds > 0 {
+            line += &format!(", {name} {:.1} ms", microseconds(nanoseconds) / 1e3);
+        }
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_shows_totals_and_milliseconds_and_always_the_online_users() {
+        let mut totals = Totals::default();
+        assert_eq!(traffic_progress(0, &totals, 0, 0), "online 0");
+        (totals.sent, totals.received) = (9, 8);
+        assert_eq!(
+            traffic_progress(4, &totals, 1_500_000, 20_000_000),
+            "online 4, sent 9, received 8, max 1.5 ms, unrelated 20.0 ms"
+        );
     }
 }

@@ -5,6 +5,7 @@
 //! and the other publishers run on the main thread, so a flood of deliveries cannot delay them.
 
 mod arguments;
+mod attempts;
 mod gateway;
 mod ledger;
 mod meter;
@@ -40,7 +41,8 @@ pub(crate) fn run(flags: &Arguments) -> Result<i32> {
         tables.push(("Settings", flags.settings(&shared.prefix)));
         let (timeline, latencies) = meter.plots();
         let outcome = ("users", report.summary.ok);
-        html_report::write_page(path, outcome, &tables, timeline, latencies)?;
+        let time_label = "seconds since the start";
+        html_report::write_page(path, outcome, &tables, timeline, time_label, latencies)?;
     }
     Ok(i32::from(!report.summary.ok))
 }

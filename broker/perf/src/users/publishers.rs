@@ -11,6 +11,7 @@ use anyhow::{Result, anyhow, ensure};
 use warren_protocol::methods::{BasicPublish, ConfirmSelect};
 use warren_protocol::{FrameKind, Method, Properties, content};
 
+use super::attempts::Attempts;
 use super::ledger::{BROADCAST, DIRECT, DIRECT_MESSAGES_MAX};
 use super::shared::Shared;
 use super::topology::{self, FANOUT, TOPIC, short};
@@ -36,8 +37,8 @@ struct Publisher<'a> {
 }
 
 impl<'a> Publisher<'a> {
-    async fn open(shared: &'a Shared, client: u32, failures: usize, size: usize) -> Result<Self> {
-        let mut connection = shared.connect(client, failures).await?;
+    async fn open(shared: &'a Shared, attempts: &mut Attempts, size: usize) -> Result<Self> {
+        let mut connection = shared.connect(attempts).await?;
         connection.put(
             CHANNEL,
             &Method::ConfirmSelect(ConfirmSelect { nowait: false }),
@@ -125,9 +126,10 @@ fn record(shared: &Shared, stamp: Stamp, confirmed: bool) {
 pub(super) async fn direct(shared: Arc<Shared>, start_ns: u64) {
     let schedule = Schedule::new(start_ns, shared.flags.rate.into(), 0, 1);
     let mut sent = 0;
-    for failures in 0.. {
+    let mut attempts = shared.attempts(0);
+    loop {
         let attempt = async {
-            let mut publisher = Publisher::open(&shared, 0, failures, shared.flags.size).await?;
+            let mut publisher = Publisher::open(&shared, &mut attempts, shared.flags.size).await?;
             let result = follow_schedule(&mut publisher, schedule, &mut sent).await;
             for stamp in publisher.confirms.take_back() {
                 shared.ledger().settled(stamp, false);
@@ -135,7 +137,7 @@ pub(super) async fn direct(shared: Arc<Shared>, start_ns: u64) {
             result
         };
         let Err(error) = attempt.await;
-        shared.back_off(error).await;
+        shared.back_off(&mut attempts, error).await;
     }
 }
 
@@ -173,9 +175,10 @@ async fn follow_schedule(
 
 /// Publishes the broadcasts. It uses the second broker, because the other publishers use the first.
 pub(super) async fn broadcast(shared: Arc<Shared>) {
-    for failures in 0.. {
-        match Publisher::open(&shared, 1, failures, shared.flags.broadcast_size).await {
-            Err(error) => shared.back_off(error).await,
+    let mut attempts = shared.attempts(1);
+    loop {
+        match Publisher::open(&shared, &mut attempts, shared.flags.broadcast_size).await {
+            Err(error) => shared.back_off(&mut attempts, error).await,
             Ok(mut publisher) => {
                 match send_broadcasts(&mut publisher).await {
                     // All broadcasts are confirmed, so a failed close changes nothing.
@@ -217,14 +220,15 @@ async fn send_broadcasts(publisher: &mut Publisher<'_>) -> Result<()> {
 /// Repeatedly publishes one message to each of its own queues and times the confirms. The measured
 /// time includes retries after a nack or a lost connection.
 pub(super) async fn unrelated(shared: Arc<Shared>) {
-    for failures in 0.. {
-        let Err(error) = time_confirms(&shared, failures).await;
-        shared.back_off(error).await;
+    let mut attempts = shared.attempts(0);
+    loop {
+        let Err(error) = time_confirms(&shared, &mut attempts).await;
+        shared.back_off(&mut attempts, error).await;
     }
 }
 
-async fn time_confirms(shared: &Shared, failures: usize) -> Result<Infallible> {
-    let mut publisher = Publisher::open(shared, 0, failures, Stamp::BYTES).await?;
+async fn time_confirms(shared: &Shared, attempts: &mut Attempts) -> Result<Infallible> {
+    let mut publisher = Publisher::open(shared, attempts, Stamp::BYTES).await?;
     let queues = topology::unrelated_queues(shared);
     let since_ns = &shared.unrelated.waiting_since_ns;
     loop {

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::ledger::Findings;
 use super::shared::{Reasons, Shared};
 use crate::gauge::{Totals, locked};
-use crate::report::{Latency, print};
+use crate::report::{Latency, lines, print};
 
 const MIB: f64 = 1024.0 * 1024.0;
 /// The columns of the text report: the heading, the field of a phase, and its divisor.
@@ -53,8 +53,9 @@ pub(super) struct PhaseReport {
     pub(super) start_seconds: f64,
     /// Excludes the cooldown, which all other fields include.
     pub(super) seconds: f64,
-    /// The longest period in which not all users were online.
-    pub(super) offline_seconds: f64,
+    /// The longest period in which not all users were online. The cleanup has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) offline_seconds: Option<f64>,
     pub(super) sent: u64,
     pub(super) received: u64,
     pub(super) reconnects: u64,
@@ -103,7 +104,7 @@ impl Report {
         if json {
             return print(self, true);
         }
-        print(&self.summary, false)?;
+        print!("{}", summary_text(&self.summary)?);
         let headings = COLUMNS.map(|(heading, ..)| format!("{heading:>9}"));
         println!("\n{:<9} {}", "phase", headings.join("  "));
         for phase in &self.phases {
@@ -115,7 +116,8 @@ impl Report {
                     None => format!("{:>width$}", "-"),
                 }
             });
-            println!("{:<9} {}", phase.name, cells.join("  "));
+            let mark = if phase.finished { "" } else { "  unfinished" };
+            println!("{:<9} {}{mark}", phase.name, cells.join("  "));
         }
         Ok(())
     }
@@ -127,5 +129,25 @@ impl Report {
             tables.push((&phase.name, serde_json::to_value(phase)?));
         }
         Ok(tables)
+    }
+}
+
+/// Omits an empty list of errors, which the JSON report keeps.
+fn summary_text(summary: &impl Serialize) -> Result<String> {
+    let pretty = serde_json::to_string_pretty(summary)?;
+    Ok(lines(&pretty.replace(r#""errors": []"#, "")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_has_an_errors_line_only_if_there_are_errors() {
+        let text = |errors: &[&str]| {
+            summary_text(&serde_json::json!({"errors": errors, "users": 1})).expect("valid JSON")
+        };
+        assert_eq!(text(&[]), "users: 1\n");
+        assert_eq!(text(&["failed"]), "errors:\n  failed\nusers: 1\n");
     }
 }

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use super::meter::Meter;
+use super::meter::{CLEANUP, Meter};
 use super::report::{PhaseReport, Report};
 use super::shared::Shared;
 use super::{Arguments, gateway, publishers, topology};
@@ -57,8 +57,7 @@ fn phases(flags: &Arguments) -> Vec<(String, Phase)> {
 
 pub(super) async fn run(shared: &Arc<Shared>, meter: &mut Meter) -> Result<Report> {
     let flags = &shared.flags;
-    let declared = tokio::time::timeout(flags.patience, topology::declare_common(shared)).await;
-    declared.context("the first broker did not respond within --patience")??;
+    topology::declare_common(shared).await?;
     let mut unrelated_thread = Threads::start(1)?;
     let mut scenario = Scenario {
         shared,
@@ -85,7 +84,7 @@ pub(super) async fn run(shared: &Arc<Shared>, meter: &mut Meter) -> Result<Repor
     scenario.drop_gateways().await;
     if !flags.keep {
         *locked(&shared.failure) = None;
-        scenario.measure("cleanup", Phase::Cleanup).await;
+        scenario.measure(CLEANUP, Phase::Cleanup).await;
     }
     Ok(Report::new(
         shared,
@@ -221,6 +220,13 @@ impl Scenario<'_> {
     }
 
     async fn clean_up(&mut self) -> Result<()> {
+        self.delete_all().await.map_err(|error| {
+            let prefix = &self.shared.prefix;
+            anyhow!("{error:#}; queues or exchanges named {prefix}-* remain on the broker")
+        })
+    }
+
+    async fn delete_all(&mut self) -> Result<()> {
         let shared = self.shared;
         let mut total = 0;
         if !shared.flags.exclusive {
@@ -241,14 +247,9 @@ impl Scenario<'_> {
     }
 
     async fn await_deleted(&mut self, total: usize) -> Result<()> {
-        let Shared {
-            deleted, prefix, ..
-        } = &**self.shared;
+        let deleted = &self.shared.deleted;
         let left = self.count_down(|| total as u64 - deleted.get()).await?;
-        ensure!(
-            left == 0,
-            "queues or exchanges named {prefix}-* remain on the broker"
-        );
+        ensure!(left == 0, "no deletion succeeded within --patience");
         Ok(())
     }
 

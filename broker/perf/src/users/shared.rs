@@ -5,12 +5,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context as _, Error, Result};
+use anyhow::{Context as _, Error, Result, ensure};
 use serde::Serialize;
-use warren_protocol::Method;
 use warren_protocol::methods::ChannelOpen;
+use warren_protocol::{DecodeError, Method};
 
 use super::Arguments;
+use super::attempts::Attempts;
 use super::ledger::Ledger;
 use crate::arguments::{QueueArgument, default_prefix};
 use crate::client::{self, Connection, Options};
@@ -21,7 +22,6 @@ use crate::histogram::Histogram;
 
 const INPUT_BYTES: usize = 32 * 1024;
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(30);
-const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 const REASONS_MAX: usize = 20;
 /// A retry cannot fix these replies.
 const PERMANENT_ERRORS: [&str; 2] = ["ACCESS_REFUSED", "PRECONDITION_FAILED"];
@@ -103,10 +103,14 @@ impl Shared {
         locked(&self.failure).get_or_insert(error);
     }
 
-    /// Connects a client after `failures` lost connections. The caller receives `channel.open-ok`.
-    pub(super) async fn connect(&self, client: u32, failures: usize) -> Result<Connection> {
-        let uris = &self.flags.common.uri;
-        let uri = &uris[uri_index(client as usize, failures, uris.len())];
+    /// The history of a client that has not connected yet.
+    pub(super) fn attempts(&self, client: u32) -> Attempts {
+        Attempts::new(client, self.flags.common.uri.len(), 0)
+    }
+
+    /// Connects a client to its current URI. The caller receives `channel.open-ok`.
+    pub(super) async fn connect(&self, attempts: &mut Attempts) -> Result<Connection> {
+        let uri = &self.flags.common.uri[attempts.uri_index()];
         let options = Options {
             input_bytes: INPUT_BYTES,
             tcp_timeout: self
@@ -116,21 +120,30 @@ impl Shared {
             ..Options::SMALL
         };
         let opened = tokio::time::timeout(HANDSHAKE_LIMIT, Connection::open(uri, options)).await;
-        let mut connection =
-            opened.with_context(|| format!("cannot connect to {}", uri.address))??;
+        let opened = opened.with_context(|| format!("cannot connect to {}", uri.address))?;
+        ensure!(
+            !opened.as_ref().is_err_and(is_http_response),
+            "cannot connect to {}: the port answers HTTP. Use the AMQP port, usually 5672",
+            uri.address
+        );
+        let mut connection = opened?;
         connection.put(CHANNEL, &Method::ChannelOpen(ChannelOpen));
-        self.gauge.reconnects.add(u64::from(failures > 0));
+        self.gauge.reconnects.add(attempts.connected().into());
         Ok(connection)
     }
 
-    /// Records why a connection failed, and waits until the next attempt is due.
-    pub(super) async fn back_off(&self, error: Error) {
+    pub(super) fn record_error(&self, error: &Error) {
         let text = without_names(&format!("{error:#}"), &self.prefix);
         locked(&self.connection_errors).add("connection error", &text);
-        if PERMANENT_ERRORS.iter().any(|reply| text.contains(reply)) {
+    }
+
+    /// Records why a connection failed, and waits until the next attempt is due.
+    pub(super) async fn back_off(&self, attempts: &mut Attempts, error: Error) {
+        self.record_error(&error);
+        if is_permanent(&error) {
             self.fail(error);
         }
-        tokio::time::sleep(RECONNECT_DELAY).await;
+        tokio::time::sleep(attempts.failed()).await;
     }
 
     /// Parses a method. It records `connection.blocked`, and turns a close into an error.
@@ -145,14 +158,18 @@ impl Shared {
     }
 }
 
-/// Spreads the clients of a failed broker evenly over the others, and then tries each in turn.
-fn uri_index(client: usize, failures: usize, uris: usize) -> usize {
-    let spread = if failures == 0 {
-        0
-    } else {
-        client / uris % (uris - 1).max(1)
-    };
-    (client + spread + failures) % uris
+pub(super) fn is_permanent(error: &Error) -> bool {
+    let text = format!("{error:#}");
+    PERMANENT_ERRORS.iter().any(|reply| text.contains(reply))
+}
+
+/// Whether the frame parser failed on `HTTP/1.`, which it reads as a type, a channel and a size.
+fn is_http_response(error: &Error) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(DecodeError::FrameTooLarge { kind: b'H', payload_bytes, .. })
+            if payload_bytes.to_be_bytes() == *b"P/1."
+    )
 }
 
 /// Replaces the numbers in quoted queue names, so that equal errors are counted together.
@@ -170,17 +187,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_of_a_failed_broker_spread_evenly_and_try_every_broker() {
-        assert_eq!([1, 4, 7, 10].map(|client| uri_index(client, 0, 3)), [1; 4]);
-        assert_eq!(
-            [1, 4, 7, 10].map(|client| uri_index(client, 1, 3)),
-            [2, 0, 2, 0]
-        );
-        assert_eq!(
-            [1, 2, 3].map(|failures| uri_index(4, failures, 3)),
-            [0, 1, 2]
-        );
-        assert_eq!(uri_index(4, 1, 1), 0);
+    fn http_response_is_distinguished_from_other_oversized_frames() {
+        let is_http = |input: &[u8]| {
+            let parsed = warren_protocol::frame::parse(input, 4096).context("handshake failed");
+            is_http_response(&parsed.expect_err("the input is not AMQP"))
+        };
+        assert!(is_http(b"HTTP/1.1 400 Bad Request"));
+        assert!(!is_http(b"SSH-2.0-OpenSSH"));
     }
 
     #[test]

@@ -1,18 +1,20 @@
 //! Names, declares and deletes the exchanges and queues of the load.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::iter::StepBy;
 use std::ops::Range;
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use bytes::BytesMut;
 use warren_protocol::methods::{
     BasicConsume, ExchangeDeclare, ExchangeDelete, QueueBind, QueueDeclare, QueueDelete,
 };
 use warren_protocol::{FieldValue, FrameKind, Method, ShortStr, Table};
 
-use super::shared::Shared;
+use super::attempts::Attempts;
+use super::shared::{Shared, is_permanent};
 use crate::arguments::QueueArgument;
 use crate::client::Connection;
 use crate::context::CHANNEL;
@@ -90,9 +92,27 @@ pub(super) fn subscribe(shared: &Shared, user: u32, out: &mut BytesMut) {
     consume.encode_frame(CHANNEL, out);
 }
 
-/// Declares the unrelated publisher's queues and the exchanges.
+/// Declares the unrelated publisher's queues and the exchanges. It tries each URI once.
 pub(super) async fn declare_common(shared: &Shared) -> Result<()> {
-    let mut connection = shared.connect(0, 0).await?;
+    let uris = &shared.flags.common.uri;
+    let mut attempts = shared.attempts(0);
+    loop {
+        let index = attempts.uri_index();
+        let address = uris[index].address;
+        let declared = try_declare_common(shared, &mut attempts);
+        let result = tokio::time::timeout(shared.flags.patience, declared)
+            .await
+            .unwrap_or_else(|_| Err(anyhow!("{address} did not respond within --patience")));
+        match result {
+            Err(error) if index + 1 < uris.len() => shared.record_error(&error),
+            result => return result,
+        }
+        attempts.failed();
+    }
+}
+
+async fn try_declare_common(shared: &Shared, attempts: &mut Attempts) -> Result<()> {
+    let mut connection = shared.connect(attempts).await?;
     // RabbitMQ replicates these queues only if they have the type of the users' queues.
     let kind = shared
         .flags
@@ -146,16 +166,19 @@ pub(super) fn declared_queues(
     users.map(move |user| Object::Queue(name(&shared, user)))
 }
 
-/// Deletes the objects, and continues on another broker after a failure.
+/// Deletes the objects, and continues on another broker after a failure. A permanent error, such as
+/// a refused login, ends the cleanup only if every URI has returned such an error.
 pub(super) async fn delete(
     shared: Arc<Shared>,
     client: u32,
     mut objects: impl Iterator<Item = Object>,
 ) {
     let mut batch = Vec::from_iter(objects.by_ref().take(WINDOW));
-    for failures in 0.. {
+    let mut attempts = shared.attempts(client);
+    let mut refusing_uris = BTreeSet::new();
+    loop {
         let attempt = async {
-            let mut connection = shared.connect(client, failures).await?;
+            let mut connection = shared.connect(&mut attempts).await?;
             while !batch.is_empty() {
                 for object in &batch {
                     connection.put(CHANNEL, &deletion(object));
@@ -168,10 +191,18 @@ pub(super) async fn delete(
             }
             connection.close().await
         };
-        match attempt.await {
-            Ok(()) => return,
-            Err(error) => shared.back_off(error).await,
+        let Err(error) = attempt.await else {
+            return;
+        };
+        shared.record_error(&error);
+        if is_permanent(&error) {
+            refusing_uris.insert(attempts.uri_index());
         }
+        if refusing_uris.len() == shared.flags.common.uri.len() {
+            shared.fail(error);
+            return;
+        }
+        tokio::time::sleep(attempts.failed()).await;
     }
 }
 
