@@ -25,6 +25,7 @@ use warren_broker_core::session::{Session, State};
 use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::HEARTBEAT;
 
+use crate::bulk_turns::{self, BulkTurns};
 use crate::busy_poll::BusyPoll;
 use crate::lingering_close::LingeringClose;
 use crate::scratch;
@@ -76,6 +77,7 @@ pub struct Connection {
     timer: Option<Pin<Box<Sleep>>>,
     timer_at: Option<Instant>,
     busy_poll: BusyPoll,
+    bulk_turns: BulkTurns,
     end: Option<End>,
     lingering_close: Option<Box<LingeringClose>>,
     counts: SocketCounts,
@@ -128,6 +130,7 @@ impl Connection {
             timer: None,
             timer_at: None,
             busy_poll: BusyPoll::default(),
+            bulk_turns: BulkTurns::default(),
             end: None,
             lingering_close: None,
             counts: SocketCounts::default(),
@@ -435,6 +438,39 @@ impl Connection {
         progress
     }
 
+    /// Runs rounds until the connection is idle or has had its share.
+    fn turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.mailbox.begin_turn() {
+            self.report();
+        }
+        if self.end.is_some() {
+            return self.poll_over(cx);
+        }
+        self.turn_read = 0;
+        for _ in 0..ROUNDS {
+            let progress = self.round(cx);
+            if self.end.is_some() {
+                self.release();
+                return self.poll_over(cx);
+            }
+            if progress {
+                self.busy_poll.moved(self.broker.now());
+            } else if self.busy_poll.stays(self.broker.now()) {
+                return come_back(cx);
+            } else if self.mailbox.sleep(cx.waker()) {
+                return Poll::Pending;
+            }
+            let enough = match self.stream {
+                Some(Socket::Tls(_)) => TLS_TURN_READ_BYTES,
+                _ => TURN_READ_BYTES,
+            };
+            if self.turn_read >= enough {
+                break;
+            }
+        }
+        come_back(cx)
+    }
+
     /// Waits for the client to close its end, and for what the session has begun and must bring to
     /// its end.
     fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -458,35 +494,14 @@ impl Future for Connection {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        if this.mailbox.begin_turn() {
-            this.report();
+        let _permit = std::task::ready!(this.bulk_turns.poll_begin(cx));
+        if this.session.holders() < bulk_turns::CONSUMERS_MIN {
+            return this.turn(cx);
         }
-        if this.end.is_some() {
-            return this.poll_over(cx);
-        }
-        this.turn_read = 0;
-        for _ in 0..ROUNDS {
-            let progress = this.round(cx);
-            if this.end.is_some() {
-                this.release();
-                return this.poll_over(cx);
-            }
-            if progress {
-                this.busy_poll.moved(this.broker.now());
-            } else if this.busy_poll.stays(this.broker.now()) {
-                return come_back(cx);
-            } else if this.mailbox.sleep(cx.waker()) {
-                return Poll::Pending;
-            }
-            let enough = match this.stream {
-                Some(Socket::Tls(_)) => TLS_TURN_READ_BYTES,
-                _ => TURN_READ_BYTES,
-            };
-            if this.turn_read >= enough {
-                break;
-            }
-        }
-        come_back(cx)
+        let began = std::time::Instant::now();
+        let polled = this.turn(cx);
+        this.bulk_turns.end(began.elapsed());
+        polled
     }
 }
 

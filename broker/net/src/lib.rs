@@ -1,5 +1,6 @@
 //! Client networking: listeners, sockets and one task per AMQP connection.
 
+mod bulk_turns;
 mod busy_poll;
 pub mod connection;
 pub mod dial;

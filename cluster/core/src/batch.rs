@@ -7,6 +7,8 @@
 //! Layout, little endian: version u8, kind u8, zero u16, commands u32, origin u64, seq u64,
 //! acked_below u64, time u64.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 
 use crate::ids::{OriginId, Seq, Time};
@@ -26,6 +28,9 @@ pub enum Kind {
     Open = 3,
     /// A numbered batch that the leader refused; recorded so that its number has an outcome.
     Refused = 4,
+    /// The part of a numbered batch that the leader accepted. It is applied, and its outcome is
+    /// [`Outcome::Refused`]. Needs cluster version 4.
+    Partial = 5,
 }
 
 /// What came of a numbered batch.
@@ -33,7 +38,7 @@ pub enum Kind {
 pub enum Outcome {
     /// Applied as a whole: every destination that still exists has the message.
     Stored,
-    /// Not applied: the leader could not take it (limits, alarms).
+    /// The leader could not take it (limits, alarms), or took only a part ([`Kind::Partial`]).
     Refused,
 }
 
@@ -74,9 +79,11 @@ pub enum Error {
 pub const HEADER_BYTES: usize = 40;
 
 /// Commands on their way to a shard, with room in front for the header.
-#[derive(Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Batch {
     bytes: BytesMut,
+    /// The end of the last command, until [`Self::copy_shared`] appends it to `bytes`.
+    shared: Option<Arc<Vec<u8>>>,
     commands: u32,
     /// It shares its entry with no other.
     alone: bool,
@@ -94,6 +101,7 @@ impl Batch {
         bytes.resize(HEADER_BYTES, 0);
         Self {
             bytes,
+            shared: None,
             commands: 0,
             alone: false,
             uses_reserve: false,
@@ -117,6 +125,30 @@ impl Batch {
         }
         write(&mut self.bytes);
         self.commands += 1;
+    }
+
+    /// Ends the last command of a paced batch with bytes that other batches share, such as the body
+    /// of a large broadcast. The lane copies them only when it proposes the batch.
+    pub fn end_with(&mut self, shared: Arc<Vec<u8>>) {
+        debug_assert!(self.per_round > 0);
+        self.shared = Some(shared);
+    }
+
+    /// The bytes that [`Self::payload`] and [`Self::len`] still lack.
+    pub(crate) fn shared_len(&self) -> usize {
+        self.shared.as_ref().map_or(0, |it| it.len())
+    }
+
+    /// The size of the commands in the log.
+    pub(crate) fn full_len(&self) -> usize {
+        self.len() + self.shared_len()
+    }
+
+    /// Completes the last command. See [`Self::end_with`].
+    pub fn copy_shared(&mut self) {
+        if let Some(shared) = self.shared.take() {
+            self.bytes.extend_from_slice(&shared);
+        }
     }
 
     /// Appends the commands of another.
@@ -201,6 +233,7 @@ impl Batch {
     /// Writes the header (its `commands` is taken from the batch) and gives the entry's bytes.
     #[must_use]
     pub fn seal(mut self, header: Header) -> Bytes {
+        debug_assert!(self.shared.is_none());
         if self.bytes.is_empty() {
             self.bytes.resize(HEADER_BYTES, 0);
         }
@@ -256,6 +289,7 @@ impl Header {
             2 => Kind::Leader,
             3 => Kind::Open,
             4 => Kind::Refused,
+            5 => Kind::Partial,
             other => return Err(Error::Kind(other)),
         };
         let word = |at: usize| {

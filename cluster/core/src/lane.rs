@@ -27,6 +27,7 @@ macro_rules! with_replica {
 
 mod admission;
 mod background;
+mod body_copies;
 mod checkpoint_offers;
 mod clock;
 mod definitions_lease;
@@ -302,6 +303,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let alone = self.rows[0].consensus().is_alone();
         let now = self.clock.read(now, alone);
         self.doubt_if_stood_still(now.mono);
+        if self.overdue_at() <= now.mono {
+            self.store.log.process_resumed(now.mono);
+        }
         self.store.known = self.rows[0].machine().version();
         self.tell_rows(outputs);
         self.tick(now, outputs);
@@ -329,6 +333,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.take_events(now)?;
         self.review_disks_if_changed(now.mono);
         self.let_large_go(now.mono);
+        if !self.store.copies.is_idle() {
+            self.touched.extend(self.store.copies.wake(now.mono));
+        }
         self.keep_lease(now.mono);
         self.tell_peers(now, outputs);
         let beat = std::mem::take(&mut self.beats);
@@ -356,6 +363,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             catch_ups,
             self.repairs.deadline(),
             self.large.deadline(),
+            self.store.copies.deadline(),
         ];
         [shards, log, tick, beat]
             .into_iter()

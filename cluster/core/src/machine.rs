@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use crate::batch::Batch;
+use crate::batch::{Batch, Outcome};
 use crate::ids::{BodyLocation, Index, NodeId, Now, Seq, ShardId, Term, Time};
 use crate::limits::Limits;
 use crate::send_buffer::SendBuffer;
@@ -96,12 +96,12 @@ pub struct Allowance {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
     Accept,
-    /// The batch has no effect, and its outcome is [`crate::batch::Outcome::Refused`].
+    /// The batch has no effect, and its outcome is [`Outcome::Refused`].
     Refuse,
-    /// The batch has no effect, but its outcome is [`crate::batch::Outcome::Stored`].
+    /// The batch has no effect, but its outcome is [`Outcome::Stored`].
     Discard,
-    /// This one command is stored instead of the batch.
-    Replace(Bytes),
+    /// These commands are stored instead of the batch, which gets this outcome.
+    Replace(Box<Batch>, Outcome),
     /// The leader cannot decide yet. The batch and all later ones wait, and the machine is asked
     /// again in the shard's next step. An unlogged shard cannot wait, and accepts the batch.
     Defer,

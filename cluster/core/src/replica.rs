@@ -238,7 +238,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.propose_urgent(now);
         let batch = match self.admit(batch.commands(), batch.payload()) {
             Admission::Accept | Admission::Defer => batch,
-            Admission::Replace(command) => Batch::of(&command),
+            Admission::Replace(other, Outcome::Stored) => *other,
+            Admission::Replace(part, Outcome::Refused) => {
+                self.propose(sealed(*part, time));
+                return false;
+            }
             Admission::Discard => Batch::default(),
             Admission::Refuse => return false,
         };

@@ -7,6 +7,7 @@
 //! - A submitted batch is in flight until its outcome arrives. Outcomes may arrive in any order.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use warren_cluster_core::batch::Batch;
@@ -55,11 +56,13 @@ pub struct Unconfirmed {
 
 /// Why a command has a batch of its own.
 #[derive(Clone, Copy, Debug)]
-pub struct Alone {
+pub struct Alone<'a> {
     /// Its queue can refuse it, so it needs its own outcome.
     pub may_be_refused: bool,
     /// Above 0 for a part of a broadcast. See [`Batch::pace`].
     pub per_round: u16,
+    /// The rest of the command. See [`Batch::end_with`].
+    pub body: Option<&'a Arc<Vec<u8>>>,
 }
 
 #[derive(Debug)]
@@ -208,7 +211,7 @@ impl Publisher {
     /// Gives a command a batch of its own.
     pub fn push_alone(
         &mut self,
-        (shard, alone): (ShardId, Alone),
+        (shard, alone): (ShardId, Alone<'_>),
         run: Option<ConfirmRun>,
         work: &mut Work,
         write: impl FnOnce(&mut BytesMut),
@@ -224,9 +227,13 @@ impl Publisher {
         if alone.may_be_refused {
             open.batch.stay_alone();
         }
-        self.flights[(number - self.first_number) as usize]
-            .unconfirmed
-            .is_alone = alone.may_be_refused;
+        let flight = &mut self.flights[(number - self.first_number) as usize];
+        flight.unconfirmed.is_alone = alone.may_be_refused;
+        if let Some(body) = alone.body {
+            flight.bytes += body.len();
+            self.bytes_in_flight += body.len();
+            open.batch.end_with(Arc::clone(body));
+        }
         hand_over(open, work);
         number
     }

@@ -22,6 +22,8 @@ pub struct EndpointOptions {
     pub in_flight_bytes_max: usize,
     /// A message for more queues of one shard is enqueued in chunks of this many queues.
     pub broadcast_chunk_queues: usize,
+    /// If the copies of a body would be larger together, its batches share it while they wait.
+    pub copied_bytes_max: usize,
     /// How much a shard may send to a consumer before the endpoint grants more credit.
     pub window: Window,
     /// The bytes in flight of all publishers of the node.
@@ -39,6 +41,7 @@ impl Default for EndpointOptions {
             tracer: None,
             in_flight_bytes_max: 4 * 1024 * 1024,
             broadcast_chunk_queues: 512,
+            copied_bytes_max: 4 << 20,
             window: Window {
                 messages: 2048,
                 bytes: 256 * 1024,

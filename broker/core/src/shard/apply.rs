@@ -53,8 +53,7 @@ impl Shard {
         context: &mut Context<'_, Effect>,
     ) -> Result<(), Malformed> {
         let mut reader = Reader::new("entry of a queue shard", payload);
-        // The queue of the reservation of nothing that came just before.
-        let mut unseen_of = None;
+        let mut unseen_of = None; // The queue of an empty reservation that came just before.
         for _ in 0..meta.commands {
             let announced = unseen_of.take();
             match command::decode(&mut reader)? {
@@ -107,6 +106,7 @@ impl Shard {
                     let body = (place_of(meta, &reader, message), message.len());
                     self.turn_away(queue, body, (DeathReason::MaxLength, meta.time), context);
                 }
+                Command::TurnAwayNext(it) => self.turn_away_next(it, meta, &reader, context)?,
                 Command::Backup(command) => {
                     let place = place_of(meta, &reader, command.message());
                     self.apply_backup(command, (place, meta.time), context);
@@ -115,6 +115,25 @@ impl Shard {
             }
         }
         reader.finish("unexpected bytes after the last command")
+    }
+
+    #[cold]
+    fn turn_away_next(
+        &mut self,
+        queues: Queues<'_>,
+        meta: &ApplyMeta,
+        reader: &Reader<'_>,
+        context: &mut Context<'_, Effect>,
+    ) -> Result<(), Malformed> {
+        let mut reader = reader.clone();
+        let Command::Enqueue { message, .. } = command::decode(&mut reader)? else {
+            return Err(reader.malformed("a refusal is not followed by its message"));
+        };
+        let body = (place_of(meta, &reader, message), message.len());
+        for queue in queues.iter() {
+            self.turn_away(queue, body, (DeathReason::MaxLength, meta.time), context);
+        }
+        Ok(())
     }
 
     fn reach_barrier(&self, session: SessionId, token: Token, context: &mut Context<'_, Effect>) {

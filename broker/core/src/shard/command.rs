@@ -4,6 +4,7 @@
 //! LEB128 deltas. The entry header holds the format version. Decoding borrows from the entry and
 //! never allocates or panics. A [`Command`] has been fully validated.
 
+pub(crate) mod broadcast;
 pub(crate) mod id_runs;
 
 use std::collections::BTreeMap;
@@ -42,11 +43,14 @@ const HANDED_OUT: u8 = 16;
 const UPGRADE: u8 = 17;
 const ARRIVED_AT_QUEUE: u8 = 18;
 pub(super) const BACKUP: u8 = 19;
+const TURN_AWAY_NEXT: u8 = 20;
 
 const TTL: u8 = 1;
 const LETTER: u8 = 2;
 /// Two bits that hold a [`WhenFull`].
 const WHEN_FULL: u8 = 12;
+/// The leader checks the length limit of each queue.
+const CHECKED: u8 = 16;
 /// Replaces the number of queues of a [`Target`] with a limited queue, which is always one.
 const LIMITED: u32 = u32::MAX;
 const AUTO_DELETE: u8 = 1;
@@ -195,6 +199,8 @@ pub enum Command<'a> {
         /// Encoded as [`MessageParts`].
         message: &'a [u8],
     },
+    /// Like `TurnAway` for each queue, with the message of the enqueue that follows.
+    TurnAwayNext(Queues<'a>),
     /// This consumer alone is given messages of the queue.
     Activate {
         queue: QueueId,
@@ -574,6 +580,7 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
                 reader.take(len)?
             },
         },
+        TURN_AWAY_NEXT => broadcast::decode_turn_away_next(reader)?,
         HANDED_OUT => Command::HandedOut {
             queue: QueueId(reader.u64()?),
             below: Bounds::decode(reader)?,
@@ -624,7 +631,7 @@ fn decode_dead<'a>(tag: u8, reader: &mut Reader<'a>) -> Result<DeadCommand<'a>, 
 #[inline(always)]
 fn decode_enqueue<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {
     let flags = reader.u8()?;
-    if flags & !(TTL | LETTER | WHEN_FULL) != 0 {
+    if flags & !(TTL | LETTER | WHEN_FULL | CHECKED) != 0 {
         return Err(reader.malformed("unknown flags"));
     }
     let ttl = match flags & TTL {

@@ -6,17 +6,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use warren_cluster_core::batch::{Batch, Outcome};
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::{Index, Instant, ShardId, Time};
 use warren_cluster_core::machine::{Admission, Context};
 
-use super::command::WhenFull;
+use super::command::{WhenFull, broadcast};
 use super::timers::deadlines::Deadlines;
 use crate::definitions::{Overflow, QueueOptions};
 use crate::discards::Discard;
 use crate::ids::QueueId;
-use crate::message;
+use crate::message::{self, MessageParts};
 use crate::shard::delivery::{Delivery, Length, Limits};
 
 use super::Shard;
@@ -221,13 +222,15 @@ impl Shard {
             return Admission::Accept;
         }
         let mut reader = Reader::new("batch", payload);
+        if commands == 1 && broadcast::is_checked(payload) {
+            self.leader.let_in.forget(applied);
+            return self.admit_broadcast(&mut reader, at);
+        }
         let Some(first) = Arrival::read(&mut reader) else {
             return Admission::Accept;
         };
         let queue = first.queue;
-        let options = self.admission_options(queue);
-        let refusing = options.filter(|options| options.overflow != Overflow::DropHead);
-        let Some(limits) = refusing.and_then(Limits::of) else {
+        let Some(limits) = self.refusing_limits(queue) else {
             return Admission::Accept;
         };
         self.leader.let_in.forget(applied);
@@ -253,6 +256,78 @@ impl Shard {
         Some(options?)
     }
 
+    fn refusing_limits(&self, queue: QueueId) -> Option<Limits> {
+        let options = self.admission_options(queue)?;
+        Limits::of(options).filter(|_| options.overflow != Overflow::DropHead)
+    }
+
+    fn dead_letters_refused(&self, queue: QueueId) -> bool {
+        self.admission_options(queue).is_some_and(|it| {
+            it.overflow == Overflow::RejectPublishDeadLetter && it.dead_letters.is_some()
+        })
+    }
+
+    fn count_refusal(&mut self, queue: QueueId) {
+        self.tally.discards[Discard::QueueFull] += 1;
+        self.leader.attempts.entry(queue).or_default().refused += 1;
+        self.slots.mark(queue);
+    }
+
+    /// Removes the full queues from a publish for several queues. The others still get it.
+    fn admit_broadcast(&mut self, reader: &mut Reader<'_>, at: Index) -> Admission {
+        let Ok(Command::Enqueue {
+            queues,
+            ttl,
+            when_full,
+            message,
+            ..
+        }) = command::decode(reader)
+        else {
+            return Admission::Accept;
+        };
+        let Some(parts) = MessageParts::decode(message) else {
+            return Admission::Refuse;
+        };
+        let (mut accepting, mut full) = (Vec::new(), Vec::new());
+        for queue in queues.iter() {
+            let publish = Arrival {
+                queue,
+                letter: None,
+                when_full,
+                message,
+            };
+            let limits = self.refusing_limits(queue);
+            match limits.map_or(Some(true), |it| self.fits(publish, publish.length(), it)) {
+                Some(true) => accepting.push(queue),
+                Some(false) => full.push(queue),
+                None => return Admission::Defer,
+            }
+        }
+        for queue in &accepting {
+            self.leader.let_in.add(at, *queue, parts.body.len() as u64);
+        }
+        if full.is_empty() {
+            return Admission::Accept;
+        }
+        let (dead, dropped): (Vec<_>, Vec<_>) = full
+            .into_iter()
+            .partition(|it| self.dead_letters_refused(*it));
+        for queue in dropped {
+            self.count_refusal(queue);
+        }
+        let mut batch = Box::<Batch>::default();
+        if !dead.is_empty() {
+            batch.push(|out| broadcast::encode_turn_away_next(out, &dead));
+        }
+        if !(dead.is_empty() && accepting.is_empty()) {
+            batch.push(|out| command::encode_enqueue(out, &accepting, ttl, &parts));
+        }
+        match when_full {
+            WhenFull::Discard => Admission::Replace(batch, Outcome::Stored),
+            _ => Admission::Replace(batch, Outcome::Refused),
+        }
+    }
+
     fn admit_publish(&mut self, publish: Arrival<'_>, limits: Limits, at: Index) -> Admission {
         let queue = publish.queue;
         match self.fits(publish, publish.length(), limits) {
@@ -263,14 +338,12 @@ impl Shard {
             Some(false) => {}
             None => return Admission::Defer,
         }
-        if self.admission_options(queue).is_some_and(|it| {
-            it.overflow == Overflow::RejectPublishDeadLetter && it.dead_letters.is_some()
-        }) {
+        if self.dead_letters_refused(queue) {
             if publish.when_full == WhenFull::Discard {
                 // The publisher gets no nack, so the dead letter must survive a leader change.
-                let mut command = BytesMut::new();
-                command::encode_turn_away(&mut command, queue, publish.message);
-                return Admission::Replace(command.freeze());
+                let mut batch = Box::<Batch>::default();
+                batch.push(|out| command::encode_turn_away(out, queue, publish.message));
+                return Admission::Replace(batch, Outcome::Stored);
             }
             if self.leader.rejected.bytes >= TURNED_AWAY_BYTES {
                 return Admission::Defer;
@@ -280,9 +353,7 @@ impl Shard {
                 return Admission::Accept;
             }
         } else {
-            self.tally.discards[Discard::QueueFull] += 1;
-            self.leader.attempts.entry(queue).or_default().refused += 1;
-            self.slots.mark(queue);
+            self.count_refusal(queue);
         }
         match publish.when_full {
             WhenFull::Discard => Admission::Discard,

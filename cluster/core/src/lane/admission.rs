@@ -58,7 +58,8 @@ impl<T> Default for Waiting<T> {
 /// Whether an entry has publishes or dead letters, rather than commands of the leader.
 pub(super) fn has_messages(entry: &Entry) -> bool {
     entry.kind == EntryKind::Normal
-        && Header::decode(&entry.data).is_ok_and(|it| it.kind == Kind::Numbered)
+        && Header::decode(&entry.data)
+            .is_ok_and(|it| matches!(it.kind, Kind::Numbered | Kind::Partial))
 }
 
 impl<M: Machine, T: Copy> Lane<M, T> {
@@ -116,7 +117,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if self.waiting.bytes > self.options.unpaid_bytes_limit {
             return false;
         }
-        self.waiting.bytes += batch.len();
+        self.waiting.bytes += batch.full_len();
         let waiting = self.waiting.batches.entry(shard).or_default();
         waiting.push_back((batch, ticket, now.mono));
         true
@@ -131,7 +132,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             .is_some_and(|(_, node)| node != self.options.node);
         let is_admitted = shard.is_unlogged()
             || is_remote
-            || (self.keeps_up_with(&batch) && self.fits(at, batch.payload()));
+            || (self.keeps_up_with(&batch) && self.fits(at, batch.payload(), batch.full_len()));
         self.touched.insert(shard);
         is_admitted && self.queues[at].push(batch, ticket, now)
     }
@@ -166,7 +167,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 || (!self.is_blocked(at) && self.queues[at].unanswered_bytes() <= window))
                 && let Some((batch, ticket, _)) = batches.pop_front()
             {
-                self.waiting.bytes -= batch.len();
+                self.waiting.bytes -= batch.full_len();
                 if !self.push(at, batch, ticket, now) {
                     outputs.done.push((ticket, Outcome::Refused));
                 }
@@ -201,11 +202,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             && self.queues[shard.0 as usize].leads().is_some()
             && !payload.is_empty()
             && !M::makes_room(payload)
-            && !self.fits(shard.0 as usize, payload)
+            && !self.fits(shard.0 as usize, payload, payload.len())
     }
 
     fn admit_batch(&mut self, at: usize, payload: &[u8]) -> bool {
-        let fits = self.fits(at, payload);
+        let fits = self.fits(at, payload, payload.len());
         if fits {
             self.store.log.expect_entries(payload.len());
             self.charge_voters(at, payload.len() as u64);
@@ -264,21 +265,21 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Whether a batch fits on this disk and on those of a majority of the shard's voters.
-    fn fits(&self, at: usize, payload: &[u8]) -> bool {
+    fn fits(&self, at: usize, payload: &[u8], len: usize) -> bool {
         let (log, replica) = (&self.store.log, &self.queues[at]);
         let purpose = match M::makes_room(payload) {
             true => ReserveUse::DeadLetters,
             false => ReserveUse::LatePublishes,
         };
-        let own_segment = log.room_wanted(payload.len());
+        let own_segment = log.room_wanted(len);
         let has_a_segment = |voter: ReplicaId| {
             let disk = self.disks.peers.get(&voter.node());
             disk.is_none_or(|it| it.room.unwrap_or(it.dead_letters) >= own_segment)
         };
-        log.admits(purpose, payload.len())
+        log.admits(purpose, len)
             && (own_segment == 0 || replica.consensus().members().are_decided_by(has_a_segment))
             && (!self.store.blocked.contains(&replica.shard())
-                || self.room_with_voters(at, purpose) >= payload.len() as u64)
+                || self.room_with_voters(at, purpose) >= len as u64)
     }
 
     /// Whether a follower drops a leader's entries because its disk cannot take them. The leader

@@ -54,10 +54,8 @@ pub(super) fn run<M: Machine, T: Copy>(
     out: &mut Out<'_, M, T>,
 ) -> Result<bool, Malformed> {
     let before = replica.leads();
-    if replica.is_round_due() {
-        for ticket in replica.release_round(now) {
-            (out.answer)(replica.machine_mut(), ticket, Outcome::Refused);
-        }
+    if replica.has_paced() {
+        release_chunks(replica, store, now, out);
     }
     let (mut more, mut has_backlog) = (true, false);
     for round in 0..ROUNDS_MAX {
@@ -78,10 +76,33 @@ pub(super) fn run<M: Machine, T: Copy>(
     has_backlog = has_backlog || drain(replica, store, now, out)?;
     store.applying.has_backlog |= has_backlog;
     replica.end_step();
+    if !store.copies.is_idle() && !replica.has_round_in_flight() {
+        store.copies.end(replica.shard());
+    }
     if replica.leads() != before {
         out.roles.push((replica.shard(), replica.leads()));
     }
     Ok(more || has_backlog || replica.is_round_due())
+}
+
+/// Passes the next chunks of broadcasts to the shard's origin.
+fn release_chunks<M: Machine, T: Copy>(
+    replica: &mut Replica<M, T>,
+    store: &mut Store,
+    now: Now,
+    out: &mut Out<'_, M, T>,
+) {
+    replica.allow_copy(store.copies.has_capacity());
+    if replica.is_round_due() {
+        let (refused, copied) = replica.release_round(now);
+        store.copies.begin(replica.shard(), copied, now.mono);
+        for ticket in refused {
+            (out.answer)(replica.machine_mut(), ticket, Outcome::Refused);
+        }
+    }
+    if replica.waits_to_copy() {
+        store.copies.wait(replica.shard());
+    }
 }
 
 /// Appends, sends and applies for Raft. Returns true if the step's budget left work undone.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::body_copies::BodyCopies;
 use super::run::ApplyBudget;
 use super::{LaneMetrics, Limits};
 use crate::consensus::{DurableState, Entry};
@@ -24,6 +25,7 @@ pub(super) struct Store {
     pub(super) log: Log,
     pub(super) limits: Limits,
     pub(super) applying: ApplyBudget,
+    pub(super) copies: BodyCopies,
     /// Whether all nodes can read several effects from one message.
     pub(super) packs_effects: bool,
     /// What goes to other nodes at the end of the step.
@@ -54,6 +56,7 @@ impl Store {
             log,
             limits,
             applying: ApplyBudget::default(),
+            copies: BodyCopies::default(),
             packs_effects: false,
             mail: Mail::default(),
             known: Version(0),

@@ -36,6 +36,8 @@ pub(super) struct SyncTimes {
     micros: [u64; SAMPLES],
     next: usize,
     updated: Instant,
+    /// When the process last continued after a pause.
+    resumed: Instant,
     /// The start and size of the write in flight.
     write: Option<(Instant, u64)>,
 }
@@ -56,6 +58,11 @@ impl Log {
         self.sync_times.measured = times;
     }
 
+    /// The whole process was paused until now, so the disk is not to blame for the write in flight.
+    pub(crate) fn process_resumed(&mut self, now: Instant) {
+        self.sync_times.resumed = now;
+    }
+
     /// Microseconds for which the log has been waiting for a write or for its next file.
     #[must_use]
     pub fn sync_age(&self, now: Instant) -> u64 {
@@ -73,7 +80,9 @@ impl Log {
     #[must_use]
     pub fn typical_sync_micros(&self, now: Instant) -> u64 {
         let times = &self.sync_times;
-        let running = times.write.map_or(0, |(since, _)| now.micros_since(since));
+        let running = times
+            .write
+            .map_or(0, |(since, _)| now.micros_since(since.max(times.resumed)));
         let running = running.min(times.measured.running_micros);
         if running > HUNG_MICROS {
             return running;

@@ -132,7 +132,14 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let is_proposed = match admission {
             Admission::Accept => self.propose(entry),
             Admission::Refuse => self.propose(refusal(header, time)),
-            Admission::Replace(command) => self.propose(Batch::of(&command).seal(header)),
+            Admission::Replace(other, outcome) => {
+                let kind = if outcome.is_stored() {
+                    Kind::Numbered
+                } else {
+                    Kind::Partial
+                };
+                self.propose(other.seal(Header { kind, ..header }))
+            }
             Admission::Discard => self.propose(Batch::default().seal(header)),
             Admission::Defer => {
                 self.judged.deferred.push_front((header, entry));

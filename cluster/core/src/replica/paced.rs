@@ -21,6 +21,8 @@ pub(super) struct PacedBatches<T> {
     acked: Seq,
     /// The shard accepts no publishes, because disks are full.
     is_blocked: bool,
+    /// The lane has memory for more copies of shared bytes.
+    may_copy: bool,
     /// The keys of `by_source`, in the order of their turns.
     turns: VecDeque<u64>,
     bytes: usize,
@@ -38,6 +40,7 @@ impl<T> PacedBatches<T> {
             delayed_inputs: BTreeMap::new(),
             acked: Seq(0),
             is_blocked: false,
+            may_copy: false,
         }
     }
 
@@ -75,14 +78,16 @@ impl<T> PacedBatches<T> {
         if waiting.is_empty() {
             self.turns.push_back(batch.source());
         }
-        self.bytes += batch.len();
+        self.bytes += batch.full_len();
         let input = self.delayed_inputs.get(&batch.source()).copied();
         waiting.push_back((batch, ticket, input.unwrap_or_default()));
     }
 
     /// Whether a batch can be released. `chunks` counts the chunks of this round so far.
     fn is_due(&self, (batch, _, input): &(Batch, T, Seq), chunks: u16) -> bool {
-        *input <= self.acked && (batch.per_round() == 0 || chunks < batch.per_round())
+        *input <= self.acked
+            && (self.may_copy || batch.shared_len() == 0)
+            && (batch.per_round() == 0 || chunks < batch.per_round())
     }
 
     /// Removes the batches that are due. A source that had chunks among them goes to the back.
@@ -93,8 +98,9 @@ impl<T> PacedBatches<T> {
             let chunks_before = chunks;
             while let Some((batch, ticket, _)) = waiting.pop_front_if(|it| self.is_due(it, chunks))
             {
-                self.bytes -= batch.len();
+                self.bytes -= batch.full_len();
                 chunks += u16::from(batch.per_round() > 0);
+                self.may_copy &= batch.shared_len() == 0;
                 round.push((batch, ticket));
             }
             if !waiting.is_empty() {
@@ -138,9 +144,23 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.paced.is_blocked = is_blocked;
     }
 
+    /// Decides whether the next round may copy the shared bytes of one batch.
+    pub(crate) fn allow_copy(&mut self, may_copy: bool) {
+        self.paced.may_copy = may_copy;
+    }
+
+    pub(crate) fn waits_to_copy(&self) -> bool {
+        let mut first = self.paced.by_source.values().filter_map(VecDeque::front);
+        !self.paced.may_copy && first.any(|it| it.0.shared_len() > 0)
+    }
+
+    pub(crate) fn has_round_in_flight(&self) -> bool {
+        self.origin.answered() < self.paced.round_end
+    }
+
     /// A round in flight counts as full.
     fn chunks_in_flight(&self) -> u16 {
-        if self.origin.answered() < self.paced.round_end {
+        if self.has_round_in_flight() {
             u16::MAX
         } else {
             0
@@ -157,18 +177,20 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         first.any(|it| self.paced.is_due(it, chunks))
     }
 
-    /// Releases the next round of chunks, and returns the tickets of those that are refused.
-    pub(crate) fn release_round(&mut self, now: Now) -> Vec<T> {
-        let mut refused = Vec::new();
-        for (batch, ticket) in self.paced.next_round(self.chunks_in_flight()) {
+    /// Releases the next round of chunks. Returns the refused tickets and the copied bytes.
+    pub(crate) fn release_round(&mut self, now: Now) -> (Vec<T>, usize) {
+        let (mut refused, mut copied) = (Vec::new(), 0);
+        for (mut batch, ticket) in self.paced.next_round(self.chunks_in_flight()) {
             let is_chunk = batch.per_round() > 0;
+            copied += batch.shared_len();
+            batch.copy_shared();
             if !self.push_now(batch, ticket, now) {
                 refused.push(ticket);
             } else if is_chunk {
                 self.paced.round_end = self.origin.accepted();
             }
         }
-        refused
+        (refused, copied)
     }
 }
 

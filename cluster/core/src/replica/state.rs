@@ -172,7 +172,9 @@ impl<M: Machine> State<M> {
                     origin,
                 })
             }
-            Kind::Numbered | Kind::Refused => self.numbered(&header, &meta, &entry.data, context),
+            Kind::Numbered | Kind::Refused | Kind::Partial => {
+                self.numbered(&header, &meta, &entry.data, context)
+            }
         }
     }
 
@@ -200,8 +202,12 @@ impl<M: Machine> State<M> {
             Verdict::New => {
                 let payload = entry.slice(HEADER_BYTES..);
                 self.machine.apply(meta, &payload, context)?;
-                self.origins.record(origin, seq, Outcome::Stored);
-                Outcome::Stored
+                let outcome = match header.kind {
+                    Kind::Partial => Outcome::Refused,
+                    _ => Outcome::Stored,
+                };
+                self.origins.record(origin, seq, outcome);
+                outcome
             }
             Verdict::Seen(outcome) => outcome,
             Verdict::Gap { .. } => return Ok(Applied::Gap { node, origin }),

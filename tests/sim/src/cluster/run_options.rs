@@ -181,5 +181,6 @@ impl RunOptions {
         session.unwritten_deliveries_min = any(rng, &[1, 4]);
         let endpoint = Arc::get_mut(&mut session.endpoint).expect("the options are not shared yet");
         endpoint.broadcast_chunk_queues = any(rng, &[1, 2, 4]);
+        endpoint.copied_bytes_max = 1 << (3 * endpoint.broadcast_chunk_queues);
     }
 }

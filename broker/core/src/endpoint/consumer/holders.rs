@@ -104,6 +104,10 @@ pub(crate) struct HolderTable {
 }
 
 impl HolderTable {
+    pub(crate) fn len(&self) -> usize {
+        self.index.len()
+    }
+
     /// The number for a new holder, from 1.
     pub(crate) fn issue(&mut self) -> u32 {
         self.last_number += 1;

@@ -1,6 +1,6 @@
 //! Writes a routed message into the batches of its queues.
 
-use std::slice::Chunks;
+use std::sync::Arc;
 
 use smallvec::SmallVec;
 use warren_cluster_core::broken;
@@ -16,7 +16,8 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::ids::QueueId;
 use crate::message::{self, MessageParts};
-use crate::shard::command::{WhenFull, encode_enqueue, encode_when_full};
+use crate::shard::command::broadcast::{CHECKED_SINCE, encode_chunk};
+use crate::shard::command::{WhenFull, encode_enqueue};
 use crate::topology::{Destination, PublishRules};
 
 /// Most messages have no more queues.
@@ -24,7 +25,7 @@ const FEW_QUEUES: usize = 4;
 /// Each chunk of a broadcast stores the body. Chunks grow with a large body, so that its copies
 /// take at most this many bytes per queue.
 const BODY_BYTES_PER_QUEUE: usize = 64;
-/// A broadcast needs an entry for each queue that can refuse it. This many count as one chunk.
+/// Before [`CHECKED_SINCE`], each queue that can refuse needs an entry. This many form a chunk.
 const ENTRIES_PER_CHUNK: u16 = 16;
 
 /// The queues of a message.
@@ -32,10 +33,20 @@ const ENTRIES_PER_CHUNK: u16 = 16;
 struct Receivers<'a> {
     /// Those that share batches.
     shared: &'a [Destination],
-    /// Those that share none.
+    /// Those that can refuse the message, which therefore needs batches of its own.
     alone: &'a [Destination],
     /// Where it waits for others, with what properties.
     held: Option<(&'a [u8], Destination)>,
+}
+
+/// How a message is written into batches of its own.
+#[derive(Clone, Copy)]
+struct Chunking<'a> {
+    parts: &'a MessageParts<'a>,
+    run: Option<ConfirmRun>,
+    /// The number of queues per batch.
+    queues: usize,
+    alone: Alone<'a>,
 }
 
 impl Producer {
@@ -55,9 +66,12 @@ impl Producer {
             // A queue may take a value again whose message was acknowledged just before.
             endpoint.settles.flush(cx.work);
         }
-        if cx.vhost.is_some_and(|vhost| !vhost.may_refuse()) {
+        if let [only] = found
+            && cx.vhost.is_some_and(|vhost| !vhost.may_refuse())
+        {
+            // The usual case gets its own inlined copy, without the code for several queues.
             let receivers = Receivers {
-                shared: found,
+                shared: std::slice::from_ref(only),
                 alone: &[],
                 held: None,
             };
@@ -67,7 +81,7 @@ impl Producer {
         }
     }
 
-    /// The slow path, for a vhost with tracing or with queues that can refuse or delay a message.
+    /// The slow path: for several queues, tracing, or queues that can refuse or delay a message.
     #[inline(never)]
     fn enqueue_apart(
         &mut self,
@@ -78,6 +92,14 @@ impl Producer {
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
     ) -> u32 {
+        if cx.vhost.is_some_and(|vhost| !vhost.may_refuse()) {
+            let receivers = Receivers {
+                shared: found,
+                alone: &[],
+                held: None,
+            };
+            return self.enqueue_all(parts, receivers, queues, seq, endpoint, cx);
+        }
         let topology = cx.env.topology;
         let vhost = topology.vhost(endpoint.vhost_name());
         if vhost.is_some_and(|vhost| vhost.is_traced()) {
@@ -138,17 +160,20 @@ impl Producer {
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
     ) -> u32 {
-        let Receivers {
-            shared: found,
-            alone,
-            held,
-        } = receivers;
+        let (found, alone, held) = (receivers.shared, receivers.alone, receivers.held);
         // Checked when it came, and not rewritten since.
         let ttl = message::ttl(Properties::from_raw(parts.properties));
-        let apart = alone.len() + usize::from(held.is_some());
+
         let wide = endpoint.options.broadcast_chunk_queues;
         let chunk = wide.max(parts.encoded_len() / BODY_BYTES_PER_QUEUE);
-        let batches = routing::batches(found, chunk) + apart as u32;
+        let is_grouped = alone.len() > 1 && cx.env.topology.cluster_version() >= CHECKED_SINCE;
+        let group = if is_grouped { chunk } else { 1 };
+        let batches = routing::batches(found, chunk)
+            + routing::batches(alone, group)
+            + u32::from(held.is_some());
+        let is_large =
+            batches > 1 && parts.body.len() * batches as usize > endpoint.options.copied_bytes_max;
+        let body = is_large.then(|| Arc::new(parts.body.to_vec()));
         let run = seq.map(|first| ConfirmRun {
             channel: self.channel,
             incarnation: self.incarnation,
@@ -156,93 +181,99 @@ impl Producer {
             count: 1,
             spread: batches > 1,
         });
+        let chunking = |queues, may_be_refused, per_round| Chunking {
+            parts,
+            run,
+            queues,
+            alone: Alone {
+                may_be_refused,
+                per_round,
+                body: body.as_ref(),
+            },
+        };
         routing::each_shard(found, queues, |shard, queues| {
-            if queues.len() > wide {
-                return self.enqueue_chunks(
-                    parts,
-                    (shard, queues.chunks(chunk)),
-                    run,
-                    endpoint,
-                    cx,
-                );
+            if is_large || queues.len() > wide {
+                let chunking = chunking(chunk, false, 1);
+                return self.enqueue_chunks((shard, queues), chunking, endpoint, cx);
             }
             let number = endpoint.publisher.push(shard, run, cx.work, |out| {
                 encode_enqueue(out, queues, ttl, parts);
             });
             self.batches_end = self.batches_end.max(number + 1);
         });
-        for to in alone {
-            self.enqueue_alone(parts, (to, alone.len() > wide), run, endpoint, cx);
-        }
+        routing::each_shard(alone, queues, |shard, queues| {
+            let per_round = if is_grouped { 1 } else { ENTRIES_PER_CHUNK };
+            let is_paced = is_large || alone.len() > wide;
+            let chunking = chunking(group, true, if is_paced { per_round } else { 0 });
+            self.enqueue_chunks((shard, queues), chunking, endpoint, cx);
+        });
         if endpoint.is_sample(parts.body.len()) {
             let all = found.iter().chain(alone).copied();
             endpoint.sample(all.chain(held.map(|it| it.1)), cx);
         }
         if let Some((properties, to)) = held {
-            let parts = MessageParts {
-                properties,
-                ..*parts
-            };
-            let write = |out: &mut _| encode_enqueue(out, &[to.queue], None, &parts);
-            let number = endpoint.publisher.push(to.shard, run, cx.work, write);
-            self.batches_end = self.batches_end.max(number + 1);
+            self.enqueue_held((parts, properties), to, run, endpoint, cx);
         }
         batches
     }
 
-    /// Writes a broadcast as batches that take turns with the publishes of other sessions.
+    /// Writes a message into the queue where it waits for its time, with other properties.
+    fn enqueue_held(
+        &mut self,
+        (parts, properties): (&MessageParts<'_>, &[u8]),
+        to: Destination,
+        run: Option<ConfirmRun>,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let parts = MessageParts {
+            properties,
+            ..*parts
+        };
+        let write = |out: &mut _| encode_enqueue(out, &[to.queue], None, &parts);
+        let number = endpoint.publisher.push(to.shard, run, cx.work, write);
+        self.batches_end = self.batches_end.max(number + 1);
+    }
+
+    /// Writes batches that contain only this message.
     #[inline(never)]
     fn enqueue_chunks(
         &mut self,
-        parts: &MessageParts<'_>,
-        (shard, chunks): (ShardId, Chunks<'_, QueueId>),
-        run: Option<ConfirmRun>,
+        (shard, queues): (ShardId, &[QueueId]),
+        chunking: Chunking<'_>,
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
     ) {
-        let ttl = message::ttl(Properties::from_raw(parts.properties));
-        let alone = Alone {
-            may_be_refused: false,
-            per_round: 1,
-        };
-        for queues in chunks {
-            let write = |out: &mut _| encode_enqueue(out, queues, ttl, parts);
-            self.batches_end = endpoint
-                .publisher
-                .push_alone((shard, alone), run, cx.work, write)
-                + 1;
-        }
-    }
-
-    /// Gives a message its own batch, for a queue that may refuse it.
-    fn enqueue_alone(
-        &mut self,
-        parts: &MessageParts<'_>,
-        (to, is_broadcast): (&Destination, bool),
-        run: Option<ConfirmRun>,
-        endpoint: &mut Endpoint,
-        cx: &mut StepContext<'_, '_>,
-    ) {
+        let Chunking {
+            parts, run, alone, ..
+        } = chunking;
         let is_legacy = cx.env.topology.cluster_version() < LOSSLESS_SINCE;
         let when_full = if run.is_some() || is_legacy {
             WhenFull::Refuse
         } else {
             WhenFull::Discard
         };
+        let when_full = alone.may_be_refused.then_some(when_full);
         let ttl = message::ttl(Properties::from_raw(parts.properties));
-        let write = |out: &mut _| encode_enqueue(out, &[to.queue], ttl, parts);
-        let write = |out: &mut _| encode_when_full(out, when_full, write);
-        let alone = Alone {
-            may_be_refused: true,
-            per_round: if is_broadcast { ENTRIES_PER_CHUNK } else { 0 },
+        let message = match alone.body {
+            Some(body) => (
+                &MessageParts {
+                    body: &[],
+                    ..*parts
+                },
+                body.len(),
+            ),
+            None => (parts, 0),
         };
-        let end = endpoint
-            .publisher
-            .push_alone((to.shard, alone), run, cx.work, write)
-            + 1;
-        self.batches_end = self.batches_end.max(end);
-        if is_legacy {
-            endpoint.legacy_batches_end = end;
+        for queues in queues.chunks(chunking.queues) {
+            let write = |out: &mut _| encode_chunk(out, (queues, when_full), ttl, message);
+            self.batches_end = endpoint
+                .publisher
+                .push_alone((shard, alone), run, cx.work, write)
+                + 1;
+        }
+        if is_legacy && alone.may_be_refused {
+            endpoint.legacy_batches_end = self.batches_end;
         }
     }
 }

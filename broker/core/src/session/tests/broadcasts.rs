@@ -3,11 +3,14 @@
 use warren_protocol::methods::{BasicGet, ConfirmSelect};
 use warren_protocol::{FieldTable, Properties};
 
+use super::dead_letters::{dying_into, world};
 use super::delivery_order::{consume, delivered};
+use super::discards::{levels, limited};
 use super::world::{World, publish_frames, short};
 use crate::definitions::ExchangeKind;
 use crate::dispatch::work::Item;
 use crate::endpoint::event::Event;
+use crate::shard::command::broadcast::CHECKED_SINCE;
 use crate::shard::effect::Effect;
 use crate::shard::input::{Input, PAUSES_SINCE};
 
@@ -16,6 +19,7 @@ fn held_broadcasts_respect_the_limit_in_flight_and_are_confirmed_after_all_chunk
     let mut world = World::new();
     world.endpoint_options().broadcast_chunk_queues = 1;
     world.endpoint_options().in_flight_bytes_max = 1;
+    world.endpoint_options().copied_bytes_max = 1;
     world.exchange("all", ExchangeKind::Fanout, false);
     world.bind("all", "q1", "");
     world.bind("all", "q3", "");
@@ -79,4 +83,53 @@ fn session_pauses_its_consumers_until_it_has_written_their_messages() {
     world.release();
     assert!(world.asked.concat().contains("is_paused: true"));
     assert_eq!(delivered(&mut world, &[client]), ["0:a", "0:b", "0:c"]);
+}
+
+#[test]
+fn limited_queues_share_a_batch_and_only_full_ones_refuse() {
+    let dying = dying_into("q2")
+        .with("x-overflow", "reject-publish-dlx")
+        .with("x-max-length", 1);
+    let mut queues = Vec::new();
+    for number in 0..8 {
+        queues.extend(
+            [
+                ("full", limited(1)),
+                ("free", limited(9)),
+                ("dying", dying.clone()),
+            ]
+            .map(|(name, arguments)| (format!("{name}{number}"), arguments)),
+        );
+    }
+    let (mut world, client) = world(&Vec::from_iter(
+        queues.iter().map(|it| (&*it.0, it.1.clone())),
+    ));
+    world.topology.set_cluster_version(CHECKED_SINCE);
+    for (name, _) in &queues {
+        world.bind("amq.fanout", name, "");
+    }
+    world.send(client, 1, ConfirmSelect { nowait: true });
+    for response in ["basic.ack", "basic.nack"] {
+        world.hold = true;
+        world.bytes(
+            client,
+            &publish_frames(1, "amq.fanout", "", Properties::EMPTY, b"x"),
+        );
+        let batches = world
+            .waiting
+            .iter()
+            .filter(|it| matches!(it.1, Item::Propose { .. }));
+        assert!(batches.count() <= world.lane.shards().count());
+        world.release();
+        assert!(world.said(client).concat().contains(response));
+    }
+    world.wait_ms(1000);
+    for (name, _) in &queues {
+        assert_eq!(
+            levels(&world, name).ready,
+            1 + u64::from(name.starts_with("free")),
+            "{name}"
+        );
+    }
+    assert_eq!(levels(&world, "q2").ready, 8);
 }

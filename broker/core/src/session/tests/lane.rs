@@ -174,9 +174,10 @@ impl Lane {
         match input {
             LaneInput::Propose {
                 shard,
-                batch,
+                mut batch,
                 ticket,
             } => {
+                batch.copy_shared();
                 let outcome = if self.refuse {
                     Outcome::Refused
                 } else {
@@ -186,13 +187,14 @@ impl Lane {
                         Admission::Accept | Admission::Defer => {
                             replica.apply(now, batch, &mut outputs.effects);
                         }
-                        Admission::Replace(ref command) => {
-                            replica.apply(now, Batch::of(command), &mut outputs.effects);
+                        Admission::Replace(ref other, _) => {
+                            replica.apply(now, Batch::clone(other), &mut outputs.effects);
                         }
                         _ => replica.step(now, &mut outputs.effects, |_, _, _| {}),
                     }
                     match admission {
                         Admission::Refuse => Outcome::Refused,
+                        Admission::Replace(_, outcome) => outcome,
                         _ => Outcome::Stored,
                     }
                 };

@@ -10,6 +10,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::Instant;
 use warren_cluster_core::machine::Context;
 
+use super::window::SendWindow;
 use super::{CROWDED_BYTES, DAMAGED_MILLIS, Forwarding, next_batch};
 use crate::discards::Discard;
 use crate::ids::QueueId;
@@ -40,6 +41,8 @@ pub(super) struct TargetSender {
     /// Letters up to this number have arrived.
     arrived: u64,
     sent: Option<Sent>,
+    /// When its newest batch was sent.
+    served_at: Instant,
     /// The batch size for a nearly full queue, which takes a batch whole or not at all. A refusal
     /// halves the size and a success doubles it.
     reduced: Option<usize>,
@@ -59,7 +62,7 @@ pub(super) struct TargetSender {
 /// A batch without an outcome.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
-    batch: u32,
+    bytes: usize,
     upto: u64,
     letters: usize,
     /// `None` once that time has passed.
@@ -157,10 +160,10 @@ impl Forwarding {
         stored: bool,
         context: &mut Context<'_, Effect>,
     ) {
-        for (target, outlet) in &mut self.outlets {
-            let Some(sent) = outlet.sent.take_if(|it| it.batch == batch) else {
-                continue;
-            };
+        if let Some(target) = &self.in_flight.remove(&batch)
+            && let Some(outlet) = self.outlets.get_mut(target)
+            && let Some(sent) = outlet.sent.take()
+        {
             if stored {
                 (outlet.arrived, outlet.refusals) = (sent.upto, 0);
                 outlet.reduced = outlet
@@ -185,7 +188,7 @@ impl Forwarding {
 }
 
 impl Shard {
-    /// Sends a batch to every target that has letters and no batch in flight.
+    /// Sends a batch to each target that has letters and none in flight, within the window.
     pub(super) fn send_letters(&mut self, context: &mut Context<'_, Effect>) {
         let now = context.now.mono;
         let mut outlets = std::mem::take(&mut self.leader.forwarding.outlets);
@@ -201,17 +204,26 @@ impl Shard {
             .count()
             .max(1)
             * context.busy_shards;
+        let mut window = SendWindow::default();
         for (target, outlet) in &mut outlets {
             outlet.again.take_if(|at| *at <= now);
             if let Some(sent) = &mut outlet.sent {
                 sent.slow_at.take_if(|at| *at <= now);
-            } else if outlet.again.is_none() {
-                self.send_batch(
-                    *target,
-                    outlet,
-                    BATCH_BYTES_MIN.max(BATCH_BYTES / shares),
-                    context,
-                );
+                window.add(target.shard, sent.bytes, sent.slow_at.is_none());
+            }
+        }
+        let bytes = BATCH_BYTES_MIN.max(BATCH_BYTES / shares);
+        // Targets take turns, so that the retries for full queues cannot keep the window closed.
+        let mut ready = Vec::from_iter(outlets.iter_mut().filter(|(to, it)| {
+            it.sent.is_none() && it.again.is_none() && window.is_open(to.shard)
+        }));
+        ready.sort_by_key(|(_, it)| it.served_at);
+        for (target, outlet) in ready {
+            if window.is_open(target.shard) {
+                self.send_batch(*target, outlet, bytes, context);
+                if let Some(sent) = outlet.sent {
+                    window.add(target.shard, sent.bytes, false);
+                }
             }
         }
         self.leader.forwarding.outlets = outlets;
@@ -243,8 +255,13 @@ impl Shard {
             return;
         }
         self.batches = next_batch(self.batches);
+        self.leader.forwarding.in_flight.insert(self.batches, to);
+        outlet.served_at = context.now.mono;
         outlet.sent = Some(Sent {
-            batch: self.batches,
+            bytes: letters
+                .iter()
+                .map(|it| it.message.len() + it.head.len() + size_of_val(&*it.queues))
+                .sum(),
             upto,
             letters: letters.len(),
             slow_at: Some(context.now.mono.plus_millis(SLOW_MILLIS)),

@@ -19,6 +19,7 @@ pub(super) mod outbox;
 pub(super) mod pending;
 mod routing;
 mod unroutable;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -72,6 +73,9 @@ pub(super) struct Forwarding {
     /// When to route again although nothing has happened.
     route_again: Option<Instant>,
     outlets: BTreeMap<Target, TargetSender>,
+    /// The target of each batch in flight.
+    in_flight: BTreeMap<u32, Target>,
+
     /// Something may have changed since the last flush.
     pub(super) is_due: bool,
     /// The shard uses a share of the lane's budget.

@@ -147,7 +147,20 @@ impl Delivery {
             // They are counted, which is this turn's work.
             *room = room.saturating_sub(queue.messages.len());
         }
-        while !self.closing && limits.are_exceeded_by(self.length(queue, limits)) {
+        // Messages for a parked consumer count as delivered, also while they are read from disk.
+        let mut postponed = 0;
+        if (self.holders.parked > 0 || (self.suspended && self.has_postponed))
+            && let Some(head) = self.head(queue)
+        {
+            let ready = self.ready(queue);
+            postponed = self
+                .holders
+                .room(ready, head.message.len as usize)
+                .min(ready);
+        }
+        self.has_postponed = postponed > 0;
+        while !self.closing && limits.are_exceeded_by(self.length(queue, limits).without(postponed))
+        {
             if *room == 0 {
                 return true;
             }

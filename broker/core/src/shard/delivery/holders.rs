@@ -74,6 +74,8 @@ pub(crate) struct Holders {
     timed: u32,
     /// The number of consumers that are [`Parked::Delayed`].
     pub(super) delayed: u32,
+    /// The number of all parked consumers.
+    pub(super) parked: u32,
 }
 
 /// Who is to be the active consumer.
@@ -130,12 +132,21 @@ impl Holders {
     }
 
     /// How many messages of this length consumers would be given if they came now: all that there
-    /// is to know is whether it is `enough`.
+    /// is to know is whether it is `enough`. Parked consumers count too.
     pub(crate) fn room(&self, enough: u64, len: usize) -> u64 {
         let mut room = 0;
-        let mut slots = self.rings.iter().flat_map(|ring| &ring.slots);
+        let slots = self.rings.iter().flat_map(|ring| &ring.slots);
+        let is_parked =
+            |it: &&HolderState| it.consumer.as_ref().is_some_and(|it| it.parked.is_some());
+        let parked = self
+            .parties
+            .iter()
+            .flatten()
+            .filter(is_parked)
+            .take(self.parked as usize);
+        let mut parties = slots.filter_map(|slot| self.party(*slot)).chain(parked);
         while room < enough
-            && let Some(party) = slots.next().and_then(|slot| self.party(*slot))
+            && let Some(party) = parties.next()
         {
             let consumer = party.consumer.as_ref();
             room += consumer.map_or(0, |consumer| consumer.room(party.held, len));
@@ -249,6 +260,7 @@ impl Holders {
         };
         self.consumers -= 1;
         self.delayed -= u32::from(consumer.parked == Some(Parked::Delayed));
+        self.parked -= u32::from(consumer.parked.is_some());
         self.active = self.active.filter(|active| *active != slot);
         for ring in &mut self.rings {
             if ring.priority == consumer.priority {
@@ -429,12 +441,15 @@ impl Holders {
         if let Some(consumer) = first.and_then(|slot| self.party_mut(slot)?.consumer.as_mut()) {
             (consumer.in_ring, consumer.parked) = (false, Some(why));
             self.delayed += u32::from(why == Parked::Delayed);
+            self.parked += 1;
         }
     }
 
     pub(crate) fn unpark(&mut self, slot: u32) {
         if let Some(consumer) = self.party_mut(slot).and_then(|it| it.consumer.as_mut()) {
-            self.delayed -= u32::from(consumer.parked.take() == Some(Parked::Delayed));
+            let why = consumer.parked.take();
+            self.delayed -= u32::from(why == Some(Parked::Delayed));
+            self.parked -= u32::from(why.is_some());
             self.queue_up(slot);
         }
     }

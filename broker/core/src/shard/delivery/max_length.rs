@@ -24,6 +24,15 @@ pub(crate) struct Length {
 }
 
 impl Length {
+    /// The length without some messages of average size.
+    pub(super) fn without(self, messages: u64) -> Self {
+        let average = self.bytes.div_ceil(self.messages.max(1));
+        Self {
+            messages: self.messages.saturating_sub(messages),
+            bytes: self.bytes.saturating_sub(messages * average),
+        }
+    }
+
     pub(crate) fn and(self, other: Self) -> Self {
         Self {
             messages: self.messages + other.messages,

@@ -144,6 +144,8 @@ pub(crate) struct Delivery {
     pub(crate) active: bool,
     /// The queue is in the shard's backlog.
     pub(crate) is_deferred: bool,
+    /// `drop-head` has kept messages for a consumer, so the length needs another check.
+    pub(crate) has_postponed: bool,
     reserve_ahead: u64,
     /// The reservation that is on its way.
     reserving: u64,

@@ -102,6 +102,12 @@ impl Shard {
         if let Some(time) = delivery.take_due() {
             self.leader.due.by(slot.queue.id, time);
         }
+        if delivery.has_postponed
+            && !self.leader.check_length(slot)
+            && let Some(delivery) = &mut slot.delivery
+        {
+            delivery.has_postponed = false;
+        }
         self.leader.tidy(slot);
     }
 

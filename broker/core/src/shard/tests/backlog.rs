@@ -190,3 +190,24 @@ fn congestion_does_not_expire_messages_that_a_consumer_was_ready_for() {
     rig.pacing.congested = &[];
     assert_eq!(finish(&mut rig), [(NODE, 0, 1), (NODE, 0, 2)]);
 }
+
+#[test]
+fn drop_head_keeps_messages_for_parked_consumers_until_they_are_gone() {
+    for is_gone in [false, true] {
+        let mut rig = users(&QueueOptions {
+            max_length: Some(1),
+            ..QueueOptions::default()
+        });
+        rig.pacing.congested = &[NODE];
+        for _ in 0..3 {
+            enqueue(&mut rig, [0]);
+            assert_eq!(finish(&mut rig), []);
+        }
+        if is_gone {
+            rig.node_down(NODE);
+        }
+        rig.pacing.congested = &[];
+        assert_eq!(finish(&mut rig).len(), if is_gone { 0 } else { 3 });
+        assert_eq!(rig.shard.too_long(), None);
+    }
+}

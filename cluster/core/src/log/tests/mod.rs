@@ -58,6 +58,10 @@ fn a_hanging_disk_shows_in_the_age_of_the_sync() {
     assert!(!model.complete());
     let later = Instant(model.now.0 + 700_000);
     assert_eq!(model.log.sync_age(later), 700_000);
+    let resumed = later.plus_millis(4_000);
+    assert_eq!(model.log.typical_sync_micros(resumed), 4_700_000);
+    model.log.process_resumed(resumed);
+    assert_eq!(model.log.typical_sync_micros(resumed), 0);
     // The disk thread has finished, and only the lane is late.
     model.log.set_write_times(super::WriteTimes {
         running_micros: 0,

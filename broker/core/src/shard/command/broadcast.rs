@@ -1,0 +1,50 @@
+//! The encodings that only messages for many queues need.
+
+use bytes::{BufMut, BytesMut};
+use warren_cluster_core::machine::Malformed;
+
+use super::{
+    CHECKED, Command, ENQUEUE, Queues, TURN_AWAY_NEXT, WhenFull, encode_enqueue, encode_when_full,
+};
+use crate::ids::QueueId;
+use crate::message::MessageParts;
+use crate::shard::reader::Reader;
+
+/// From this cluster version on, queues that can refuse a publish share its command.
+pub(crate) const CHECKED_SINCE: u32 = 4;
+
+/// Appends an enqueue whose body continues with `omitted` further bytes. `when_full` is set if the
+/// queues can refuse the message.
+pub(crate) fn encode_chunk(
+    out: &mut BytesMut,
+    (queues, when_full): (&[QueueId], Option<WhenFull>),
+    ttl: Option<u64>,
+    (message, omitted): (&MessageParts<'_>, usize),
+) {
+    let flags = out.len() + 1;
+    let write = |out: &mut _| encode_enqueue(out, queues, ttl, message);
+    encode_when_full(out, when_full.unwrap_or(WhenFull::Refuse), write);
+    if when_full.is_some() && queues.len() > 1 {
+        out[flags] |= CHECKED;
+    }
+    if omitted > 0 {
+        let at = out.len() - message.encoded_len();
+        out[at - 4..at].copy_from_slice(&((message.encoded_len() + omitted) as u32).to_le_bytes());
+    }
+}
+
+/// Whether the commands begin with a publish for several queues that can refuse it.
+pub(crate) fn is_checked(commands: &[u8]) -> bool {
+    matches!(commands, [ENQUEUE, flags, ..] if flags & CHECKED != 0)
+}
+
+pub(crate) fn encode_turn_away_next(out: &mut BytesMut, queues: &[QueueId]) {
+    out.put_u8(TURN_AWAY_NEXT);
+    out.put_u32_le(queues.len() as u32);
+    queues.iter().for_each(|queue| out.put_u64_le(queue.0));
+}
+
+pub(super) fn decode_turn_away_next<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {
+    let bytes = (reader.u32()? as usize).saturating_mul(8);
+    Ok(Command::TurnAwayNext(Queues(reader.take(bytes)?)))
+}
