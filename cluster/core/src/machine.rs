@@ -309,6 +309,11 @@ pub trait Machine {
         false
     }
 
+    /// The number of consumers that the next leader would have to restore.
+    fn consumers(&self) -> u64 {
+        0
+    }
+
     /// Whether a batch, once stored, lets others go that take as much room: it may have some of
     /// what a full disk keeps for such.
     fn makes_room(_payload: &[u8]) -> bool {

@@ -23,6 +23,8 @@ pub struct ShardStatus {
 /// A shard's size, lag and disk problems.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardHealth {
+    /// The leader's consumers. Only the leader's own node knows the number.
+    pub consumers: u64,
     /// Members that are more than about a second behind; empty unless this node is the leader.
     pub lagging: Vec<ReplicaId>,
     /// Members whose disk is full or slow.

@@ -75,6 +75,7 @@ fn health_of(replica: &proto::Replica) -> ShardHealth {
         lagging: health.lagging.iter().copied().map(ReplicaId).collect(),
         impaired: health.impaired.iter().copied().map(ReplicaId).collect(),
         is_blocked: health.blocked,
+        consumers: 0,
         bytes: health.bytes,
         work: health.work,
         catch_up: health.catch_up.map(|it| CatchUp {

@@ -243,6 +243,7 @@ impl Shard {
         for slot in self.slots.iter_mut() {
             if let Some(delivery) = slot.delivery.take() {
                 delivery.restore_times(&mut slot.queue);
+                self.retired.push_back(delivery);
             }
         }
     }

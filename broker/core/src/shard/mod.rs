@@ -69,6 +69,7 @@ mod tests;
 mod timers;
 pub mod wire;
 
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -118,6 +119,8 @@ pub struct Shard {
     letters: Outbox,
     backup: backup::BackupState,
     leader: Leader,
+    /// The state of a past leadership. Freeing that of a million queues in one step takes seconds.
+    retired: VecDeque<Box<delivery::Delivery>>,
     /// Batches of dead letters that this process has sent: none has the number of another.
     batches: u32,
     saving: CheckpointState,
@@ -142,6 +145,7 @@ impl Shard {
             batches: 0,
             reconfigurations: 0,
             leader: Leader::default(),
+            retired: VecDeque::new(),
             saving: CheckpointState::default(),
             configured: configure::Configured::default(),
             tally: ShardCounters::default(),
@@ -225,11 +229,16 @@ impl Machine for Shard {
     fn has_bulk_work(&self) -> bool {
         self.leader.forwarding.is_busy
             || self.leader.backlog.is_busy()
+            || !self.retired.is_empty()
             || self
                 .leader
                 .barrier
                 .as_ref()
                 .is_some_and(|it| it.is_restoring())
+    }
+
+    fn consumers(&self) -> u64 {
+        self.leader.sessions.len() as u64
     }
 
     fn makes_room(payload: &[u8]) -> bool {
@@ -320,6 +329,9 @@ impl Machine for Shard {
         self.hand_out(context);
         if self.reads.is_some() || self.leader.streams.is_some() {
             self.flush_streams(context);
+        }
+        if !self.retired.is_empty() {
+            self.free_retired(context);
         }
     }
 

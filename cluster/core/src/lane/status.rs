@@ -43,6 +43,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 is_blocked: consensus.leads().is_some() && self.store.blocked.contains(&shard),
                 bytes: self.store.log.referenced_bytes(shard),
                 work: replica.work(),
+                consumers: replica.machine().consumers(),
                 catch_up: self.install_progress(shard),
             },
             matched,

@@ -25,6 +25,11 @@ const PROPOSE_AGAIN_MILLIS: u64 = 3_000;
 const LEADERSHIP_KEPT_MILLIS: u64 = 5_000;
 /// A leadership that was offered is not offered again before this.
 const TRANSFER_AGAIN_MILLIS: u64 = 10_000;
+/// The rate at which consumers move to other leaders. Their deliveries pause until a shard's claims
+/// are restored, which takes seconds if many large shards move together.
+const CONSUMERS_PER_MILLI: u64 = 25;
+/// Shards move together if their consumers are due within this time.
+const TRANSFER_BURST_MILLIS: u64 = 200;
 
 /// What a node says of itself.
 #[derive(Clone, Debug)]
@@ -102,6 +107,8 @@ pub struct Driver {
     transferred: BTreeMap<(ShardId, Term), Time>,
     /// Since when this node leads what it leads.
     led_since: BTreeMap<(ShardId, Term), Time>,
+    /// When the consumers of earlier transfers count as moved.
+    moved_at: Time,
     load: LoadBalancer,
 }
 
@@ -114,6 +121,7 @@ impl Driver {
             proposed: None,
             transferred: BTreeMap::new(),
             led_since: BTreeMap::new(),
+            moved_at: Time(0),
             load: LoadBalancer::default(),
         }
     }
@@ -165,15 +173,25 @@ impl Driver {
             let leadership = (*shard, leads.get(shard).copied().unwrap_or_default());
             let since = self.led_since.get(&leadership).copied().unwrap_or(now);
             let is_new = !rests && now.0 < since.0 + LEADERSHIP_KEPT_MILLIS;
-            let offered = is_new || self.transferred.contains_key(&leadership);
-            waits |= is_new;
-            if !offered {
-                self.transferred.insert(leadership, now);
-            }
-            !offered
+            let must_wait =
+                is_new || (!is_impaired && now.0 + TRANSFER_BURST_MILLIS < self.moved_at.0);
+            waits |= must_wait;
+            !must_wait && self.begin_transfer(leadership, view, now)
         });
         let is_busy = waits || !steps.is_empty() || !are_settled(view.directory, view.led.iter());
         Steps { steps, is_busy }
+    }
+
+    /// Returns false if the leadership was offered recently.
+    fn begin_transfer(&mut self, leadership: (ShardId, Term), view: &View<'_>, now: Time) -> bool {
+        if self.transferred.contains_key(&leadership) {
+            return false;
+        }
+        self.transferred.insert(leadership, now);
+        let status = view.led.iter().find(|it| it.shard == leadership.0);
+        let millis = status.map_or(0, |it| it.health.consumers / CONSUMERS_PER_MILLI);
+        self.moved_at = Time(self.moved_at.0.max(now.0) + millis);
+        true
     }
 
     fn note_down(&mut self, view: &View<'_>, now: Time) {

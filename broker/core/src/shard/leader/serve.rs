@@ -54,6 +54,17 @@ impl Shard {
         }
     }
 
+    /// Frees this step's share of the state of a past leadership.
+    #[cold]
+    pub(in crate::shard) fn free_retired(&mut self, context: &Context<'_, Effect>) {
+        let left = self.retired.len().saturating_sub(context.pacing.queues);
+        self.retired.truncate(left);
+        match left {
+            0 => self.retired.shrink_to_fit(),
+            _ => self.leader.wake = Some(context.now.mono),
+        }
+    }
+
     fn unpark(&mut self, context: &mut Context<'_, Effect>) {
         for input in std::mem::take(&mut self.leader.unparked) {
             self.take_input(input, context);
@@ -115,7 +126,8 @@ impl Shard {
     fn serve_backlog(&mut self, context: &mut Context<'_, Effect>) {
         let mut budget = context.pacing.queues;
         if let Some(&node) = self.leader.backlog.departing.first() {
-            self.remove_holders_of(node, budget, context);
+            // New leaders restore their claims at the same time, and all deliveries wait for that.
+            self.remove_holders_of(node, budget.div_ceil(4), context);
         }
         // Most deliveries of a broadcast share their bodies with the previous one of their list.
         let mut previous = [None; 2];

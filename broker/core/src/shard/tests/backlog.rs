@@ -150,7 +150,7 @@ fn holders_of_a_failed_node_are_removed_in_steps_and_get_nothing_meanwhile() {
     rig.node_down(NODE);
     enqueue(&mut rig, [USERS]);
     let mut all = step(&mut rig);
-    assert_eq!(all.len(), 2 * STEP_QUEUES);
+    assert_eq!(all.len(), STEP_QUEUES + STEP_QUEUES / 4);
     all.extend(finish(&mut rig));
     assert_eq!(all, first_message_of_all(OTHER_NODE));
 }
@@ -210,4 +210,17 @@ fn drop_head_keeps_messages_for_parked_consumers_until_they_are_gone() {
         assert_eq!(finish(&mut rig).len(), if is_gone { 0 } else { 3 });
         assert_eq!(rig.shard.too_long(), None);
     }
+}
+
+#[test]
+fn former_leader_frees_its_consumers_in_steps() {
+    let mut rig = users(&QueueOptions::default());
+    rig.follow();
+    step(&mut rig);
+    assert_eq!(
+        rig.shard.retired.len(),
+        usize::from(USERS) + 1 - STEP_QUEUES
+    );
+    finish(&mut rig);
+    assert!(rig.shard.retired.is_empty());
 }

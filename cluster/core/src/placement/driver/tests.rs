@@ -183,3 +183,14 @@ fn leadership_leaves_a_bad_disk_immediately_and_does_not_move_to_one() {
         assert_eq!(world.transfers(&led, None, now), expected, "{impaired:?}");
     }
 }
+
+#[test]
+fn transfer_of_many_consumers_delays_the_next_transfer() {
+    let mut world = World::new();
+    let mut led = world.want_second();
+    led.health.consumers = 60_000 * CONSUMERS_PER_MILLI;
+    let kept = LEADERSHIP_KEPT_MILLIS;
+    for (now, transfers) in [(0, 0), (kept, 1), (kept + 59_000, 0), (kept + 60_000, 1)] {
+        assert_eq!(world.transfers(&led, None, now), transfers, "at {now}");
+    }
+}
