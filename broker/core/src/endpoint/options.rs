@@ -22,7 +22,7 @@ pub struct EndpointOptions {
     pub in_flight_bytes_max: usize,
     /// A message for more queues of one shard is enqueued in chunks of this many queues.
     pub broadcast_chunk_queues: usize,
-    /// If the copies of a body would be larger together, its batches share it while they wait.
+    /// If a message's batches would copy more body bytes than this, they share the body instead.
     pub copied_bytes_max: usize,
     /// How much a shard may send to a consumer before the endpoint grants more credit.
     pub window: Window,

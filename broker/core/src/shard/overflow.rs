@@ -2,7 +2,8 @@
 //!
 //! Invariant: a publish or dead letter never takes a queue over its limit, also not under a new
 //! leader. The exceptions are [`WhenFull::Exceed`], a single dead letter for an empty queue,
-//! batches routed before the limit was set, and messages admitted for a consumer that then stops.
+//! batches routed before the limit was set, and messages admitted for a consumer that is parked or
+//! then stops.
 
 use std::collections::{BTreeMap, VecDeque};
 

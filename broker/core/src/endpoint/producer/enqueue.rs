@@ -33,7 +33,7 @@ const ENTRIES_PER_CHUNK: u16 = 16;
 struct Receivers<'a> {
     /// Those that share batches.
     shared: &'a [Destination],
-    /// Those that can refuse the message, which therefore needs batches of its own.
+    /// Queues that can refuse the message. Their batches contain no other message.
     alone: &'a [Destination],
     /// Where it waits for others, with what properties.
     held: Option<(&'a [u8], Destination)>,
@@ -217,7 +217,7 @@ impl Producer {
         batches
     }
 
-    /// Writes a message into the queue where it waits for its time, with other properties.
+    /// Writes a held message into the holding queue. `properties` name its real destinations.
     fn enqueue_held(
         &mut self,
         (parts, properties): (&MessageParts<'_>, &[u8]),

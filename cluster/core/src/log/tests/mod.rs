@@ -68,7 +68,7 @@ fn a_hanging_disk_shows_in_the_age_of_the_sync() {
         last_micros: 900,
     });
     assert_eq!(model.log.sync_age(later), 0);
-    assert_eq!(model.log.typical_sync_micros(later.plus_millis(5_000)), 0);
+    assert_eq!(model.log.typical_sync_micros(resumed.plus_millis(5_000)), 0);
 }
 
 #[test]
