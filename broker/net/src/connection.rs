@@ -25,7 +25,6 @@ use warren_broker_core::session::{Session, State};
 use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::HEARTBEAT;
 
-use crate::bulk_turns::{self, BulkTurns};
 use crate::busy_poll::BusyPoll;
 use crate::lingering_close::LingeringClose;
 use crate::scratch;
@@ -77,7 +76,6 @@ pub struct Connection {
     timer: Option<Pin<Box<Sleep>>>,
     timer_at: Option<Instant>,
     busy_poll: BusyPoll,
-    bulk_turns: BulkTurns,
     end: Option<End>,
     lingering_close: Option<Box<LingeringClose>>,
     counts: SocketCounts,
@@ -130,7 +128,6 @@ impl Connection {
             timer: None,
             timer_at: None,
             busy_poll: BusyPoll::default(),
-            bulk_turns: BulkTurns::default(),
             end: None,
             lingering_close: None,
             counts: SocketCounts::default(),
@@ -493,15 +490,7 @@ impl Future for Connection {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let this = &mut *self;
-        let _permit = std::task::ready!(this.bulk_turns.poll_begin(cx));
-        if this.session.holders() < bulk_turns::CONSUMERS_MIN {
-            return this.turn(cx);
-        }
-        let began = std::time::Instant::now();
-        let polled = this.turn(cx);
-        this.bulk_turns.end(began.elapsed());
-        polled
+        self.turn(cx)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Client networking: listeners, sockets and one task per AMQP connection.
 
-mod bulk_turns;
 mod busy_poll;
 pub mod connection;
 pub mod dial;

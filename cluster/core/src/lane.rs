@@ -27,8 +27,8 @@ macro_rules! with_replica {
 
 mod admission;
 mod background;
-mod body_copies;
 mod checkpoint_offers;
+mod chunk_window;
 mod clock;
 mod definitions_lease;
 mod dirty_shards;
@@ -333,8 +333,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.take_events(now)?;
         self.review_disks_if_changed(now.mono);
         self.let_large_go(now.mono);
-        if !self.store.copies.is_idle() {
-            self.touched.extend(self.store.copies.wake(now.mono));
+        if !self.store.chunks.is_idle() {
+            self.touched
+                .extend(self.store.chunks.grant(self.nodes.len(), now.mono));
         }
         self.keep_lease(now.mono);
         self.tell_peers(now, outputs);
@@ -363,7 +364,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             catch_ups,
             self.repairs.deadline(),
             self.large.deadline(),
-            self.store.copies.deadline(),
+            self.store.chunks.deadline(),
         ];
         [shards, log, tick, beat]
             .into_iter()

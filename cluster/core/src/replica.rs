@@ -41,6 +41,7 @@ use admission::AdmissionState;
 use clients::{LocalClient, RemoteClients};
 pub use head::Head;
 use paced::PacedBatches;
+pub(crate) use paced::RoundSize;
 pub(crate) use reliable_channel::{Receiver, Sender, Window};
 use reopen::Reopening;
 pub(crate) use state::{Applied, State};

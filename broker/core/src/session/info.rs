@@ -104,11 +104,6 @@ impl Session {
         }
     }
 
-    /// The number of consumers, including `basic.get` and cancelled ones that still hold messages.
-    pub fn holders(&self) -> usize {
-        self.conn.endpoint.holders.len()
-    }
-
     /// Takes everything that was counted since the last call.
     pub fn take_counters(&mut self) -> SessionCounters {
         let channels = self.channels.iter_mut().map(Channel::counted_halves);

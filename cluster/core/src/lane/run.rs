@@ -76,13 +76,16 @@ pub(super) fn run<M: Machine, T: Copy>(
     has_backlog = has_backlog || drain(replica, store, now, out)?;
     store.applying.has_backlog |= has_backlog;
     replica.end_step();
-    if !store.copies.is_idle() && !replica.has_round_in_flight() {
-        store.copies.end(replica.shard());
+    if (replica.has_paced() || !store.chunks.is_idle()) && !replica.has_round_in_flight() {
+        store.chunks.end(replica.shard());
+        if replica.has_paced_due(true) {
+            store.chunks.wait(replica.shard());
+        }
     }
     if replica.leads() != before {
         out.roles.push((replica.shard(), replica.leads()));
     }
-    Ok(more || has_backlog || replica.is_round_due())
+    Ok(more || has_backlog || replica.has_paced_due(false))
 }
 
 /// Passes the next chunks of broadcasts to the shard's origin.
@@ -92,16 +95,13 @@ fn release_chunks<M: Machine, T: Copy>(
     now: Now,
     out: &mut Out<'_, M, T>,
 ) {
-    replica.allow_copy(store.copies.has_capacity());
-    if replica.is_round_due() {
-        let (refused, copied) = replica.release_round(now);
-        store.copies.begin(replica.shard(), copied, now.mono);
+    let with_chunks = store.chunks.take_turn(replica.shard()) && !replica.has_round_in_flight();
+    if replica.has_paced_due(with_chunks) {
+        let (refused, size) = replica.release_round(with_chunks, now);
+        store.chunks.begin(replica.shard(), size, now.mono);
         for ticket in refused {
             (out.answer)(replica.machine_mut(), ticket, Outcome::Refused);
         }
-    }
-    if replica.waits_to_copy() {
-        store.copies.wait(replica.shard());
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::body_copies::BodyCopies;
+use super::chunk_window::ChunkWindow;
 use super::run::ApplyBudget;
 use super::{LaneMetrics, Limits};
 use crate::consensus::{DurableState, Entry};
@@ -25,7 +25,7 @@ pub(super) struct Store {
     pub(super) log: Log,
     pub(super) limits: Limits,
     pub(super) applying: ApplyBudget,
-    pub(super) copies: BodyCopies,
+    pub(super) chunks: ChunkWindow,
     /// Whether all nodes can read several effects from one message.
     pub(super) packs_effects: bool,
     /// What goes to other nodes at the end of the step.
@@ -56,7 +56,7 @@ impl Store {
             log,
             limits,
             applying: ApplyBudget::default(),
-            copies: BodyCopies::default(),
+            chunks: ChunkWindow::default(),
             packs_effects: false,
             mail: Mail::default(),
             known: Version(0),

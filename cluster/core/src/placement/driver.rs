@@ -27,7 +27,7 @@ const LEADERSHIP_KEPT_MILLIS: u64 = 5_000;
 const TRANSFER_AGAIN_MILLIS: u64 = 10_000;
 /// The rate at which consumers move to other leaders. Their deliveries pause until a shard's claims
 /// are restored, which takes seconds if many large shards move together.
-const CONSUMERS_PER_MILLI: u64 = 25;
+const CONSUMERS_PER_MILLI: u64 = 15;
 /// Shards move together if their consumers are due within this time.
 const TRANSFER_BURST_MILLIS: u64 = 200;
 
@@ -172,9 +172,10 @@ impl Driver {
             }
             let leadership = (*shard, leads.get(shard).copied().unwrap_or_default());
             let since = self.led_since.get(&leadership).copied().unwrap_or(now);
-            let is_new = !rests && now.0 < since.0 + LEADERSHIP_KEPT_MILLIS;
-            let must_wait =
-                is_new || (!is_impaired && now.0 + TRANSFER_BURST_MILLIS < self.moved_at.0);
+            let is_early = now.0 < since.0 + LEADERSHIP_KEPT_MILLIS
+                || is_too_busy(to.node(), *shard, view.led);
+            let must_wait = (is_early && !rests)
+                || (!is_impaired && now.0 + TRANSFER_BURST_MILLIS < self.moved_at.0);
             waits |= must_wait;
             !must_wait && self.begin_transfer(leadership, view, now)
         });
@@ -230,6 +231,19 @@ impl Driver {
         }
         plan
     }
+}
+
+/// Whether a node is still catching up as a voter, so that it would be slow to take over the many
+/// consumers of `shard`.
+fn is_too_busy(node: NodeId, shard: ShardId, led: &[ShardStatus]) -> bool {
+    let many = TRANSFER_BURST_MILLIS * CONSUMERS_PER_MILLI;
+    let lags = |status: &ShardStatus| {
+        let mut lagging = status.health.lagging.iter();
+        lagging.any(|it| it.node() == node && status.members.votes(*it))
+    };
+    led.iter()
+        .any(|it| it.shard == shard && it.health.consumers > many)
+        && led.iter().any(lags)
 }
 
 /// The voter that should lead a shard: the first in its row, unless a disk is full or slow. The row

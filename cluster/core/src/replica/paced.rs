@@ -13,6 +13,22 @@ use crate::batch::Batch;
 use crate::ids::{Now, Seq};
 use crate::machine::Machine;
 
+/// A count of chunks at which a round takes no more.
+const ROUND_IS_FULL: u16 = u16::MAX;
+
+/// The size of the chunks that a shard proposes together.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RoundSize {
+    /// Relative to [`Self::FULL_CHUNK`].
+    pub(crate) work: usize,
+    /// The bytes of a shared body that were copied for the round.
+    pub(crate) copied_bytes: usize,
+}
+
+impl RoundSize {
+    pub(crate) const FULL_CHUNK: usize = 1 << 16;
+}
+
 pub(super) struct PacedBatches<T> {
     /// Each batch with the number of the input that the leader must have first, or 0.
     by_source: BTreeMap<u64, VecDeque<(Batch, T, Seq)>>,
@@ -21,8 +37,6 @@ pub(super) struct PacedBatches<T> {
     acked: Seq,
     /// The shard accepts no publishes, because disks are full.
     is_blocked: bool,
-    /// The lane has memory for more copies of shared bytes.
-    may_copy: bool,
     /// The keys of `by_source`, in the order of their turns.
     turns: VecDeque<u64>,
     bytes: usize,
@@ -40,7 +54,6 @@ impl<T> PacedBatches<T> {
             delayed_inputs: BTreeMap::new(),
             acked: Seq(0),
             is_blocked: false,
-            may_copy: false,
         }
     }
 
@@ -85,9 +98,7 @@ impl<T> PacedBatches<T> {
 
     /// Whether a batch can be released. `chunks` counts the chunks of this round so far.
     fn is_due(&self, (batch, _, input): &(Batch, T, Seq), chunks: u16) -> bool {
-        *input <= self.acked
-            && (self.may_copy || batch.shared_len() == 0)
-            && (batch.per_round() == 0 || chunks < batch.per_round())
+        *input <= self.acked && (batch.per_round() == 0 || chunks < batch.per_round())
     }
 
     /// Removes the batches that are due. A source that had chunks among them goes to the back.
@@ -99,8 +110,10 @@ impl<T> PacedBatches<T> {
             while let Some((batch, ticket, _)) = waiting.pop_front_if(|it| self.is_due(it, chunks))
             {
                 self.bytes -= batch.full_len();
-                chunks += u16::from(batch.per_round() > 0);
-                self.may_copy &= batch.shared_len() == 0;
+                chunks = match batch.shared_len() {
+                    0 => chunks + u16::from(batch.per_round() > 0),
+                    _ => ROUND_IS_FULL,
+                };
                 round.push((batch, ticket));
             }
             if !waiting.is_empty() {
@@ -144,53 +157,37 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.paced.is_blocked = is_blocked;
     }
 
-    /// Decides whether the next round may copy the shared bytes of one batch.
-    pub(crate) fn allow_copy(&mut self, may_copy: bool) {
-        self.paced.may_copy = may_copy;
-    }
-
-    pub(crate) fn waits_to_copy(&self) -> bool {
-        let mut first = self.paced.by_source.values().filter_map(VecDeque::front);
-        !self.paced.may_copy && first.any(|it| it.0.shared_len() > 0)
-    }
-
     pub(crate) fn has_round_in_flight(&self) -> bool {
         self.origin.answered() < self.paced.round_end
     }
 
-    /// A round in flight counts as full.
-    fn chunks_in_flight(&self) -> u16 {
-        if self.has_round_in_flight() {
-            u16::MAX
-        } else {
-            0
-        }
-    }
-
+    /// Whether [`Self::release_round`] would release a batch.
     #[inline]
-    pub(crate) fn is_round_due(&self) -> bool {
+    pub(crate) fn has_paced_due(&self, with_chunks: bool) -> bool {
         if !self.has_paced() || self.paced.is_blocked {
             return false;
         }
-        let chunks = self.chunks_in_flight();
+        let chunks = if with_chunks { 0 } else { ROUND_IS_FULL };
         let mut first = self.paced.by_source.values().filter_map(VecDeque::front);
         first.any(|it| self.paced.is_due(it, chunks))
     }
 
-    /// Releases the next round of chunks. Returns the refused tickets and the copied bytes.
-    pub(crate) fn release_round(&mut self, now: Now) -> (Vec<T>, usize) {
-        let (mut refused, mut copied) = (Vec::new(), 0);
-        for (mut batch, ticket) in self.paced.next_round(self.chunks_in_flight()) {
-            let is_chunk = batch.per_round() > 0;
-            copied += batch.shared_len();
+    /// Releases the batches that are due. Returns the refused tickets and the size of the chunks.
+    pub(crate) fn release_round(&mut self, with_chunks: bool, now: Now) -> (Vec<T>, RoundSize) {
+        let (mut refused, mut size) = (Vec::new(), RoundSize::default());
+        let chunks = if with_chunks { 0 } else { ROUND_IS_FULL };
+        for (mut batch, ticket) in self.paced.next_round(chunks) {
+            let work = RoundSize::FULL_CHUNK.checked_div(batch.per_round().into());
+            size.copied_bytes += batch.shared_len();
             batch.copy_shared();
             if !self.push_now(batch, ticket, now) {
                 refused.push(ticket);
-            } else if is_chunk {
+            } else if let Some(work) = work {
+                size.work += work;
                 self.paced.round_end = self.origin.accepted();
             }
         }
-        (refused, copied)
+        (refused, size)
     }
 }
 
@@ -215,10 +212,10 @@ mod tests {
         paced.push(batch(1, 0), ());
         for (acked, released) in [(4, 0), (5, 1), (8, 0)] {
             paced.inputs_acked(Seq(acked));
-            assert_eq!(paced.next_round(u16::MAX).len(), released);
+            assert_eq!(paced.next_round(ROUND_IS_FULL).len(), released);
         }
         paced.forget_inputs();
-        assert_eq!(paced.next_round(u16::MAX).len(), 1);
+        assert_eq!(paced.next_round(ROUND_IS_FULL).len(), 1);
     }
 
     #[test]

@@ -104,10 +104,6 @@ pub(crate) struct HolderTable {
 }
 
 impl HolderTable {
-    pub(crate) fn len(&self) -> usize {
-        self.index.len()
-    }
-
     /// The number for a new holder, from 1.
     pub(crate) fn issue(&mut self) -> u32 {
         self.last_number += 1;

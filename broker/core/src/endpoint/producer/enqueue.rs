@@ -25,8 +25,8 @@ const FEW_QUEUES: usize = 4;
 /// Each chunk of a broadcast stores the body. Chunks grow with a large body, so that its copies
 /// take at most this many bytes per queue.
 const BODY_BYTES_PER_QUEUE: usize = 64;
-/// Before [`CHECKED_SINCE`], each queue that can refuse needs an entry. This many form a chunk.
-const ENTRIES_PER_CHUNK: u16 = 16;
+/// This many entries cost as much as a full chunk, however few queues they have.
+const ENTRIES_PER_CHUNK: usize = 16;
 
 /// The queues of a message.
 #[derive(Clone, Copy)]
@@ -202,7 +202,7 @@ impl Producer {
             self.batches_end = self.batches_end.max(number + 1);
         });
         routing::each_shard(alone, queues, |shard, queues| {
-            let per_round = if is_grouped { 1 } else { ENTRIES_PER_CHUNK };
+            let per_round = (wide / queues.len().min(group)).clamp(1, ENTRIES_PER_CHUNK) as u16;
             let is_paced = is_large || alone.len() > wide;
             let chunking = chunking(group, true, if is_paced { per_round } else { 0 });
             self.enqueue_chunks((shard, queues), chunking, endpoint, cx);

@@ -194,3 +194,24 @@ fn transfer_of_many_consumers_delays_the_next_transfer() {
         assert_eq!(world.transfers(&led, None, now), transfers, "at {now}");
     }
 }
+
+#[test]
+fn many_consumers_wait_until_their_next_leader_has_caught_up_in_other_shards() {
+    for (consumers, lags, waits) in [
+        (10_000, true, true),
+        (10_000, false, false),
+        (10, true, false),
+    ] {
+        let mut moving = World::new().want_second();
+        let mut other = ShardStatus {
+            shard: ShardId(2),
+            ..moving.clone()
+        };
+        moving.health.consumers = consumers;
+        other
+            .health
+            .lagging
+            .extend(lags.then_some(other.members.voters[0]));
+        assert_eq!(is_too_busy(SECOND, SHARD, &[moving, other]), waits);
+    }
+}

@@ -1,0 +1,115 @@
+//! Limits the chunks of broadcasts that a node has in flight, across all shards.
+//!
+//! A chunk's outcome waits behind the deliveries and acknowledgements of earlier chunks. A small
+//! window therefore slows a broadcast to the speed of the cluster, and keeps the waits of other
+//! publishers short. It also bounds the copies of a large body, of which each shard logs its own.
+//!
+//! Invariant: waiting shards get their turns in the order in which they asked.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::ids::{Instant, ShardId};
+use crate::replica::RoundSize;
+
+/// The full chunks that a single node has in flight. Each peer shares the work, and adds one.
+const CHUNKS_MIN: usize = 3;
+/// No round begins while this many copied bytes are in flight.
+const COPIED_BYTES_MAX: usize = 4 << 20;
+/// A round counts only for this long, so that an unavailable shard does not block the others.
+const COUNTED_MILLIS: u64 = 2_000;
+
+#[derive(Debug, Default)]
+pub(super) struct ChunkWindow {
+    /// Each shard's round of chunks, and the time until which it counts.
+    in_flight: BTreeMap<ShardId, (RoundSize, Instant)>,
+    waiting: VecDeque<ShardId>,
+    /// The shard that may begin a round in this step.
+    granted: Option<ShardId>,
+}
+
+impl ChunkWindow {
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.waiting.is_empty() && self.granted.is_none()
+    }
+
+    /// Returns whether the shard may begin a round now.
+    pub(super) fn take_turn(&mut self, shard: ShardId) -> bool {
+        self.granted.take_if(|it| *it == shard).is_some()
+    }
+
+    pub(super) fn begin(&mut self, shard: ShardId, size: RoundSize, now: Instant) {
+        if size.work > 0 {
+            self.in_flight
+                .insert(shard, (size, now.plus_millis(COUNTED_MILLIS)));
+        }
+    }
+
+    pub(super) fn end(&mut self, shard: ShardId) {
+        self.in_flight.remove(&shard);
+    }
+
+    pub(super) fn wait(&mut self, shard: ShardId) {
+        if !self.waiting.contains(&shard) {
+            self.waiting.push_back(shard);
+        }
+    }
+
+    /// Chooses the shard that may begin a round in the next step.
+    pub(super) fn grant(&mut self, peers: usize, now: Instant) -> Option<ShardId> {
+        self.in_flight.retain(|_, it| now < it.1);
+        let work: usize = self.in_flight.values().map(|it| it.0.work).sum();
+        let copied: usize = self.in_flight.values().map(|it| it.0.copied_bytes).sum();
+        let is_open =
+            work < (CHUNKS_MIN + peers) * RoundSize::FULL_CHUNK && copied < COPIED_BYTES_MAX;
+        self.granted = self.waiting.pop_front_if(|_| is_open);
+        self.granted
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.waiting.front()?;
+        self.in_flight.values().map(|it| it.1).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Begins rounds until the window is full, and returns their shards.
+    fn fill(window: &mut ChunkWindow, work: usize, now: Instant) -> Vec<u32> {
+        let mut begun = Vec::new();
+        while let Some(shard) = window.grant(0, now) {
+            assert!(window.take_turn(shard) && !window.take_turn(shard));
+            window.begin(
+                shard,
+                RoundSize {
+                    work,
+                    copied_bytes: 0,
+                },
+                now,
+            );
+            begun.push(shard.0);
+        }
+        begun
+    }
+
+    #[test]
+    fn shards_take_turns_and_a_round_without_an_outcome_stops_counting() {
+        let (mut window, full) = (ChunkWindow::default(), RoundSize::FULL_CHUNK);
+        (1..=5).for_each(|shard| window.wait(ShardId(shard)));
+        assert_eq!(fill(&mut window, full, Instant(0)), [1, 2, 3]);
+        window.end(ShardId(1));
+        window.wait(ShardId(1));
+        assert_eq!(fill(&mut window, full, Instant(0)), [4]);
+        let later = window.deadline().unwrap();
+        assert_eq!(fill(&mut window, full, later), [5, 1]);
+    }
+
+    #[test]
+    fn small_chunks_take_less_of_the_window() {
+        let mut window = ChunkWindow::default();
+        (1..=64).for_each(|shard| window.wait(ShardId(shard)));
+        let begun = fill(&mut window, RoundSize::FULL_CHUNK / 16, Instant(0));
+        assert_eq!(begun.len(), 16 * CHUNKS_MIN);
+    }
+}
