@@ -301,6 +301,21 @@ impl Consensus {
         }
     }
 
+    /// Limits the size of an append that has several entries, and with it the window of a follower.
+    pub fn limit_appends(&mut self, bytes: usize) {
+        if let Some(group) = self.group_mut() {
+            group.limit_appends(bytes);
+        }
+    }
+
+    /// Varies the order in which voters campaign, so that the leaderships of a failed node go to
+    /// different nodes. All voters of a shard should use the same key, or their votes can split.
+    pub fn shuffle_turns(&mut self, key: u32) {
+        if let Some(group) = self.group_mut() {
+            group.shuffle_turns(key);
+        }
+    }
+
     /// Changes [`Start::tells_commits`].
     pub fn tell_commits(&mut self, tells: bool) {
         if let Some(group) = self.group_mut() {

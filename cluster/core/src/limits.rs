@@ -7,6 +7,9 @@ pub struct Limits {
     pub channel_window_bytes: usize,
     /// The number of inputs, or of effects, in flight between a shard's leader and one node.
     pub channel_window_items: usize,
+    /// Bytes of definitions in one Raft append. They are far slower to apply than messages, so
+    /// their window is smaller.
+    pub definitions_append_bytes: usize,
     /// The number of inputs of each priority that one step takes.
     pub step_inputs: usize,
     /// Their size, counted in bytes of batches.
@@ -22,6 +25,7 @@ impl Default for Limits {
         Self {
             channel_window_bytes: 2 << 20,
             channel_window_items: 512,
+            definitions_append_bytes: 64 << 10,
             step_inputs: 1024,
             step_input_bytes: 4 << 20,
             step_apply_bytes: 256 << 10,

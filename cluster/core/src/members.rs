@@ -45,6 +45,9 @@ pub const DISK_REPORTS_SINCE: u32 = 3;
 /// The first version whose nodes can read several effects from one message.
 pub const PACKED_EFFECTS_SINCE: u32 = 4;
 
+/// The first version whose voters campaign in a different order for each shard.
+pub const SHUFFLED_TURNS_SINCE: u32 = 4;
+
 /// The first kind of row that is the cluster's own; all above are too.
 pub const KINDS_FIRST: u8 = 240;
 /// The version of the cluster that this build makes, and the newest that it can serve in.

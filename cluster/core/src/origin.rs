@@ -29,7 +29,8 @@ const MERGED_BYTES_MAX: usize = 64 << 10;
 /// The wait for an answer doubles so often at most: a disk that hangs is not helped by more, and
 /// what was lost without a word must not wait for hours.
 const DOUBLINGS_MAX: u32 = 2;
-/// The timeout after a gap was reported again, because the retransmission may be lost too.
+/// The timeout after a lost outcome, or a repeated report of a gap, whose retransmission may be
+/// lost too.
 const SAME_GAP_MILLIS: u64 = 500;
 /// An entry from this size on keeps a disk busy for so long that it has to wait for its turn.
 const LARGE_BYTES: usize = 4 << 20;
@@ -120,6 +121,9 @@ pub struct Origin<T> {
     resends: u32,
     /// Reports of a gap since the last outcome.
     gaps: u32,
+    /// The newest batch whose outcome was ignored since the last retransmission, because an earlier
+    /// outcome was missing. The leader repeats it only if the batch is sent again.
+    ignored: Seq,
     /// The number of batches that were ever accepted.
     accepted: u64,
     /// The one of ours that the shard had closed last.
@@ -164,6 +168,7 @@ impl<T: Copy> Origin<T> {
             sent_at: Instant(0),
             resends: 0,
             gaps: 0,
+            ignored: Seq(0),
             accepted: 0,
             closed: OriginId(0),
             wanted: false,
@@ -309,6 +314,7 @@ impl<T: Copy> Origin<T> {
 
     fn none_is_sent(&mut self) {
         (self.sent, self.sent_bytes, self.large_sent) = (0, 0, 0);
+        self.ignored = Seq(0);
     }
 
     /// The shard opened an origin of this node's incarnation `incarnation`. News of an earlier
@@ -340,7 +346,11 @@ impl<T: Copy> Origin<T> {
 
     /// The outcome of `seq` of `origin` is known: whose batches those were, unless that was told.
     pub fn outcome(&mut self, origin: OriginId, seq: Seq, now: Now) -> Option<Tickets<T>> {
-        if self.state != State::Open(origin) || seq != self.first {
+        if self.state != State::Open(origin) {
+            return None;
+        }
+        if seq != self.first {
+            self.ignored = self.ignored.max(seq);
             return None;
         }
         let answered = self.in_flight.pop_front()?;
@@ -501,7 +511,7 @@ impl<T: Copy> Origin<T> {
     pub fn deadline(&self) -> Option<Instant> {
         let waits = self.sent > 0 || self.state == State::Opening;
         let first = match self.gaps {
-            0 | 1 => self.options.resend_after_millis,
+            0 | 1 if self.ignored < self.first => self.options.resend_after_millis,
             _ => SAME_GAP_MILLIS,
         };
         let after = first << self.resends.min(DOUBLINGS_MAX);

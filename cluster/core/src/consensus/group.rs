@@ -9,8 +9,8 @@
 
 mod history;
 mod lag;
-mod probes;
 mod recovery;
+mod retransmissions;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,6 +20,7 @@ use raft::{Config, ProgressState, RawNode, SnapshotStatus, StateRole};
 use smallvec::SmallVec;
 
 use self::recovery::Recovering;
+use self::retransmissions::Retransmissions;
 use super::entry_cache::EntryCache;
 use super::{
     DurableState, Entry, EntryKind, Error, Fitness, MISSED_TICKS, Members, Message, Ready,
@@ -69,6 +70,8 @@ pub(super) struct Group {
     /// The lead is being given away: nothing is done as its holder any more.
     lease_given_up: Option<u64>,
     fitness: Fitness,
+    /// Rotates the order in which voters campaign.
+    turn_offset: u64,
     /// Where the log that is led here ended at the last ticks, the latest first.
     ends: [u64; PROMPT_TICKS + 2],
     /// The newest entry that another voter had on its disk soon, and before this one.
@@ -91,7 +94,7 @@ pub(super) struct Group {
     /// The last beat was one of a leader that needs no lease.
     idle: bool,
     history: lag::History,
-    probes: probes::Probes,
+    retransmissions: Retransmissions,
 }
 
 impl Group {
@@ -135,6 +138,7 @@ impl Group {
             recovering: None,
             lease_given_up: None,
             fitness: Fitness::Fit,
+            turn_offset: 0,
             ends: [0; PROMPT_TICKS + 2],
             outpaced: 0,
             stuck: (0, 0),
@@ -146,7 +150,7 @@ impl Group {
             lease: Instant(0),
             idle: false,
             history: lag::History::default(),
-            probes: probes::Probes::default(),
+            retransmissions: Retransmissions::default(),
         };
         group.members_changed();
         Ok(group)
@@ -247,6 +251,14 @@ impl Group {
 
     pub(super) fn set_fitness(&mut self, fitness: Fitness) {
         self.fitness = fitness;
+    }
+
+    pub(super) fn limit_appends(&mut self, bytes: usize) {
+        self.node.raft.max_msg_size = bytes as u64;
+    }
+
+    pub(super) fn shuffle_turns(&mut self, key: u32) {
+        self.turn_offset = splitmix(key.into()) >> 32;
     }
 
     fn is_unfit(&self) -> bool {
@@ -426,6 +438,7 @@ impl Group {
         let voters = self.members().voters.iter();
         self.voters = voters.map(|voter| voter.0).collect();
         self.voters.sort_unstable();
+        self.retransmissions = Retransmissions::default();
         self.draw_timeout();
         self.lease = self.lease();
     }
@@ -454,7 +467,7 @@ impl Group {
         }
         let others = || self.voters.iter().filter(|voter| **voter != raft.leader_id);
         let at = others().position(|voter| *voter == raft.id)?;
-        Some((at as u64 + raft.term) % others().count() as u64)
+        Some((at as u64 + raft.term + self.turn_offset) % others().count() as u64)
     }
 
     /// Not while it is about to take its lead anew: that needs ticks.
@@ -503,7 +516,7 @@ impl Group {
     }
 
     pub(super) fn unreachable(&mut self, peer: ReplicaId) {
-        self.probes.forget(peer);
+        self.retransmissions.forget(peer);
         self.node.report_unreachable(peer.0);
     }
 
@@ -561,6 +574,7 @@ impl Group {
             if self.free.is_empty() {
                 return None;
             }
+            Message::drop_superseded(&mut self.free);
             return Some(Ready {
                 messages: std::mem::take(&mut self.free),
                 ..Ready::default()
@@ -570,13 +584,12 @@ impl Group {
         let number = ready.number();
         let mut messages = std::mem::take(&mut self.free);
         let mut now = ready.take_messages();
-        let peers = self.node.raft.prs();
-        let is_probed = |peer| peers.get(peer).map(|it| it.state) == Some(ProgressState::Probe);
-        self.probes.filter(&mut now, is_probed, self.now);
+        now.retain_mut(|message| self.retransmissions.admit(message, self.now));
         messages.extend(now.iter().map(|message| self.stamped(message)));
         let mut held = ready.take_persisted_messages();
         let free = held.extract_if(.., |message| !needs_disk(message));
         messages.extend(free.map(|message| self.stamped(&message)));
+        Message::drop_superseded(&mut messages);
         let holds = !held.is_empty() || !ready.snapshot().is_empty();
         if !held.is_empty() {
             let held = held.iter().map(|message| self.stamped(message));

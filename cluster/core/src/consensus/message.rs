@@ -107,6 +107,39 @@ impl Message {
         self.kind == MessageType::MsgHeartbeatResponse as u8
     }
 
+    /// Drops the commit notices and acknowledgements that a later message makes redundant. raft-rs
+    /// sends a notice for each acknowledgement, and acknowledges each notice, so a node with a
+    /// backlog would send dozens of them together.
+    pub(super) fn drop_superseded(messages: &mut Vec<Self>) {
+        if messages.len() < 2 {
+            return;
+        }
+        let mut kept = 0;
+        for at in 0..messages.len() {
+            if !messages[at].is_superseded(&messages[at + 1..]) {
+                if kept < at {
+                    messages.swap(kept, at);
+                }
+                kept += 1;
+            }
+        }
+        messages.truncate(kept);
+    }
+
+    fn is_superseded(&self, later: &[Self]) -> bool {
+        let kinds = [
+            MessageType::MsgAppend as u8,
+            MessageType::MsgAppendResponse as u8,
+        ];
+        if self.has_entries() || self.reject || !kinds.contains(&self.kind) {
+            return false;
+        }
+        let next = later
+            .iter()
+            .find(|it| (it.to, it.kind) == (self.to, self.kind));
+        next.is_some_and(|it| it.term == self.term && !it.reject && it.index >= self.index)
+    }
+
     /// The snapshot that it announces.
     #[must_use]
     pub fn snapshot(&self) -> Option<&SnapshotOf> {
@@ -380,6 +413,41 @@ mod tests {
                 entry(9, EntryKind::Normal, b"commands"),
                 entry(10, EntryKind::MembersChange, b""),
             ],
+        }
+    }
+
+    #[test]
+    fn only_redundant_notices_and_acknowledgements_are_dropped() {
+        for kind in [MessageType::MsgAppend, MessageType::MsgAppendResponse] {
+            let empty = |to, index| Message {
+                to: ReplicaId(to),
+                kind: kind as u8,
+                reject: false,
+                index: Index(index),
+                entries: Vec::new(),
+                ..message()
+            };
+            let needed = [
+                empty(3, 1),
+                Message {
+                    entries: message().entries,
+                    ..empty(2, 5)
+                },
+                empty(2, 8),
+                empty(2, 7),
+                Message {
+                    reject: true,
+                    ..empty(2, 8)
+                },
+                empty(2, 9),
+                Message {
+                    term: Term(9),
+                    ..empty(2, 9)
+                },
+            ];
+            let mut messages = [&[empty(2, 4), empty(2, 5)][..], &needed].concat();
+            Message::drop_superseded(&mut messages);
+            assert_eq!(messages, needed);
         }
     }
 

@@ -272,6 +272,24 @@ fn who_follows(unfit: ReplicaId, lacks: Option<ReplicaId>) -> ReplicaId {
 }
 
 #[test]
+fn shards_of_a_failed_leader_elect_different_successors() {
+    let successor = |key| {
+        let mut three = Three::elected(true);
+        three.replicas.remove(&three.leader);
+        three
+            .replicas
+            .values_mut()
+            .for_each(|it| it.shuffle_turns(key));
+        three.ticks(ELECTION_TICKS as usize + 2);
+        let mut leaders = three.replicas.iter().filter(|it| it.1.leads().is_some());
+        *leaders.next().expect("the first campaign succeeds").0
+    };
+    let first = successor(0);
+    let same = (1..=64).filter(|key| successor(*key) == first).count();
+    assert!((22..=42).contains(&same), "{same}");
+}
+
+#[test]
 fn an_unfit_voter_lets_others_be_elected() {
     let gone = Three::elected(true).leader;
     let others = || {

@@ -11,7 +11,7 @@ use crate::consensus::{Fitness, MemberChange};
 use crate::ids::{Incarnation, Instant, NodeId, Now, ReplicaId, ShardId, Term};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
-use crate::members::PACKED_EFFECTS_SINCE;
+use crate::members::{PACKED_EFFECTS_SINCE, SHUFFLED_TURNS_SINCE};
 use crate::peer_message::{self, Beat, ClientMessage, PeerMessage};
 use crate::replica::Replica;
 use crate::timing::{
@@ -190,6 +190,19 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         })
     }
 
+    /// Runs at every tick, because replicas are replaced and the cluster's version rises.
+    fn configure_replicas(&mut self) {
+        let version = self.cluster_version();
+        self.store.packs_effects = version >= PACKED_EFFECTS_SINCE;
+        let append_bytes = self.options.limits.definitions_append_bytes;
+        self.rows[0].consensus_mut().limit_appends(append_bytes);
+        if version >= SHUFFLED_TURNS_SINCE {
+            for (shard, replica) in (0..).zip(&mut self.queues) {
+                replica.consensus_mut().shuffle_turns(shard);
+            }
+        }
+    }
+
     /// Ticks the replicas that have peers, and rules out nodes that are gone for long.
     pub(super) fn tick(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         let born = *self.born.get_or_insert(now.mono);
@@ -210,6 +223,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let unless = |unfit: bool| if unfit { Fitness::Unfit } else { fitness };
         // Of the definitions it lacks nothing that another voter has to have.
         let for_queues = unless(self.lag.lasts(self.store.known, now.mono));
+        self.configure_replicas();
         let mut tick = Tick {
             ticks: (1 + late).min(IDLE_BEAT_MILLIS / TICK_MILLIS),
             fitness,
@@ -254,7 +268,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.quiet = tick.quiet;
         self.review_reads();
         self.request_check(outputs);
-        self.store.packs_effects = self.cluster_version() >= PACKED_EFFECTS_SINCE;
         self.next_tick = Some(if any {
             next_moment(now, TICK_MILLIS, TICK_MILLIS_MIN)
         } else {

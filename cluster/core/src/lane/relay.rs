@@ -15,7 +15,7 @@ use super::{Lane, Lifecycle};
 use crate::ids::{Instant, NodeId, Now, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
-use crate::peer_message::{PeerMessage, RelayRoute, Relayed};
+use crate::peer_message::{PeerMessage, RelayRoute, Relayed, TrafficClass};
 use crate::timing::{IDLE_UNANSWERED_MILLIS, PROVEN_MILLIS, SILENT_MILLIS, UNANSWERED_MILLIS};
 
 /// Between the first two questions; doubled as long as nothing comes of them.
@@ -55,6 +55,21 @@ impl PeerPath {
             wanted_until: Instant(0),
             tries: 0,
             next_try: Instant(0),
+        }
+    }
+
+    /// Keeps the current relay while it works, because each change causes a retransmission. Bulk
+    /// data can still arrive through an earlier relay seconds later.
+    fn heard_through(&mut self, via: NodeId, class: TrafficClass, now: Instant) {
+        let kept_millis = match class {
+            TrafficClass::Control => UNANSWERED_MILLIS,
+            TrafficClass::Data | TrafficClass::Effects => PROVEN_MILLIS,
+        };
+        if self
+            .around
+            .is_none_or(|(current, at)| current == via || at.plus_millis(kept_millis) <= now)
+        {
+            self.around = Some((via, now));
         }
     }
 
@@ -206,7 +221,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(way) = self.relays.ways.get_mut(&from) else {
             return;
         };
-        way.around = Some((via, now.mono));
+        way.around.take_if(|it| !self.nodes.contains(&it.0));
+        way.heard_through(via, relayed.class, now.mono);
         (way.tries, way.next_try) = (0, Instant(0));
         if relayed.is_wanted {
             way.wanted_until = now.mono.plus_millis(PROVEN_MILLIS);
@@ -239,5 +255,25 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub fn is_lost(&self, node: NodeId, now: Instant) -> bool {
         let way = self.relays.ways.get(&node);
         self.is_gone(node, now) && way.is_none_or(|way| way.proven(now).is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relay_changes_only_after_the_current_one_has_fallen_silent() {
+        let mut path = PeerPath::new(Instant(0));
+        for (via, class, millis, expected) in [
+            (2, TrafficClass::Control, 0, 2),
+            (3, TrafficClass::Control, 1, 2),
+            (3, TrafficClass::Data, UNANSWERED_MILLIS, 2),
+            (3, TrafficClass::Control, UNANSWERED_MILLIS, 3),
+        ] {
+            let now = Instant(0).plus_millis(millis);
+            path.heard_through(NodeId(via), class, now);
+            assert_eq!(path.proven(now), Some(NodeId(expected)));
+        }
     }
 }

@@ -259,3 +259,18 @@ fn repeated_reports_of_a_gap_resend_once_and_shorten_the_timeout() {
     }
     assert_eq!(origin.deadline(), Some(at(SAME_GAP_MILLIS).mono));
 }
+
+#[test]
+fn batch_whose_outcome_came_too_early_is_soon_sent_again() {
+    let mut origin = origin();
+    origin.options.resend_after_millis = 10_000;
+    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    assert!(origin.push(batch(b"a"), 1, Time(0)) && origin.push(batch(b"b"), 2, Time(0)));
+    assert_eq!(sent(&mut origin, at(0)).len(), 2);
+    assert!(origin.outcome(OriginId(7), Seq(2), at(0)).is_none());
+    assert!(origin.outcome(OriginId(7), Seq(1), at(0)).is_some());
+    let now = at(SAME_GAP_MILLIS);
+    origin.expire(now.mono);
+    assert_eq!(sent(&mut origin, now), [(Kind::Numbered, 7, 2, 1)]);
+    assert_eq!(origin.deadline(), Some(now.mono.plus_millis(20_000)));
+}

@@ -67,7 +67,7 @@ pub struct RelayRoute {
     pub is_wanted: bool,
     /// Word has come this way: all goes so. Until then it is questions and answers alone. These go
     /// both ways for as long as it lasts, so that it is noticed when there is a straight one again;
-    /// so does what replicas say to each other.
+    /// so do Raft messages other than appends.
     pub is_proven: bool,
 }
 
@@ -111,9 +111,9 @@ impl Mail {
             PeerMessage::Known { .. } => (true, false),
             _ => (false, false),
         };
-        // The way around may break before anybody knows, and the straight one be there again: a
-        // leader whose beats all went around would lose its lead. Replicas take a message twice.
-        let both = asks || matches!(peer_message, PeerMessage::Raft(_));
+        // Heartbeats and votes take both paths, because the relay can fail unnoticed while the link
+        // recovers. Appends take one: a leader that is only slow must not double its output.
+        let both = asks || matches!(peer_message, PeerMessage::Raft(it) if it.is_urgent());
         if straight || !(relay_route.is_proven || asks) {
             return false;
         }

@@ -29,11 +29,19 @@ impl AdmissionState {
     /// Whether the batch is the next one of its sequence. All others have no effect, or the one
     /// that they have had: they are for [`Origins`] alone.
     pub(super) fn is_next(&self, header: &Header, origins: &Origins) -> bool {
-        let mut known = self.next.iter();
-        let known = known.find(|(origin, _)| *origin == header.origin);
-        let known = known.map_or(Seq(0), |(_, next)| *next);
         let applied = origins.next(header.origin).unwrap_or(header.seq);
-        header.seq == known.max(applied)
+        header.seq == self.next_of(header.origin).max(applied)
+    }
+
+    /// Whether this leader has appended the batch and has yet to apply it.
+    fn is_pending(&self, header: &Header, origins: &Origins) -> bool {
+        let applied = origins.next(header.origin);
+        applied.is_some_and(|it| (it..self.next_of(header.origin)).contains(&header.seq))
+    }
+
+    fn next_of(&self, origin: OriginId) -> Seq {
+        let known = self.next.iter().find(|it| it.0 == origin);
+        known.map_or(Seq(0), |it| it.1)
     }
 
     /// The batch is in the log, or its refusal.
@@ -121,12 +129,14 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     fn judge(&mut self, header: Header, entry: Bytes, time: Time) -> Option<bool> {
         // Earlier batches are unknown until the first entry of the term is applied.
         if self.leads.is_some() && !self.judged.is_next(&header, self.state.origins()) {
-            return Some(self.propose(entry));
+            // Appending every retransmission would make a slow shard slower still.
+            let is_pending = self.judged.is_pending(&header, self.state.origins());
+            return Some(!is_pending && self.propose(entry));
         }
         let admission = match header.kind {
-            Kind::Refused => Admission::Accept,
             // The machine must count the previous leader's entries against its limits.
             _ if self.leads != self.consensus.leads() => Admission::Defer,
+            Kind::Refused => Admission::Accept,
             _ => self.admit(header.commands, &entry[HEADER_BYTES..]),
         };
         let is_proposed = match admission {
@@ -199,6 +209,29 @@ mod tests {
         assert!(judge(7, &origins));
         judged.lead(Some(Term(2)));
         assert!(judged.is_next(&batch(7), &origins), "it may be gone");
+    }
+
+    #[test]
+    fn a_batch_is_pending_from_its_proposal_until_it_is_applied() {
+        let (mut origins, mut judged) = (Origins::default(), AdmissionState::default());
+        let origin = origins.open(NodeId(1), Incarnation(1), Index(4));
+        let batches = [1, 2, 3].map(|seq| Header {
+            kind: Kind::Numbered,
+            commands: 1,
+            origin,
+            seq: Seq(seq),
+            acked_below: Seq(1),
+            time: Time(0),
+        });
+        judged.proposed(&batches[0], &origins);
+        judged.proposed(&batches[1], &origins);
+        origins.record(origin, Seq(1), Outcome::Stored);
+        assert_eq!(
+            batches.map(|it| judged.is_pending(&it, &origins)),
+            [false, true, false]
+        );
+        judged.lead(Some(Term(2)));
+        assert!(!judged.is_pending(&batches[1], &origins));
     }
 
     #[test]

@@ -175,6 +175,7 @@ impl RunOptions {
             step_input_bytes: any(rng, &[64 << 10, 1 << 20]),
             step_apply_bytes: any(rng, &[1, 4 << 10]),
             step_queues: any(rng, &[1, 2, 8]),
+            definitions_append_bytes: 1 << 10,
         };
         let session = Arc::get_mut(&mut self.session).expect("the options are not shared yet");
         session.unwritten_bytes_max = any(rng, &[1, 4 << 10]);

@@ -14,8 +14,8 @@ const ITEM_BYTES: usize = 128;
 const USER_BYTES: usize = 512;
 /// A shard's heartbeats and leases for a node during the longest pause.
 const HEARTBEAT_BYTES: usize = 4 << 10;
-/// The responses to a full window of Raft appends, which has its real size in these runs.
-const APPEND_RESPONSE_BYTES: usize = 64 * ITEM_BYTES;
+/// The Raft appends in flight to one follower.
+const APPENDS: usize = 64;
 /// The bodies that a leader delivers in one step, for each queue of the step's budget.
 const STEP_BYTES_PER_QUEUE: usize = 2 << 10;
 /// The original and the retransmissions that can be in transit together.
@@ -49,10 +49,12 @@ impl Overload {
         // A claim lists all consumers of a node.
         let claims = users * ITEM_BYTES / peers;
         let entries = shards * bodies + users * USER_BYTES;
+        // The receiver can also be the relay for the definitions of all other followers.
+        let relayed = (peers - 1) * APPENDS * limits.definitions_append_bytes;
         Bounds {
             link: [
-                shards * (COPIES * inputs + HEARTBEAT_BYTES + APPEND_RESPONSE_BYTES) + claims,
-                COPIES * entries,
+                shards * (COPIES * inputs + HEARTBEAT_BYTES + APPENDS * ITEM_BYTES) + claims,
+                COPIES * entries + relayed,
                 // A timeout resends only one item, and a gap at most one window.
                 2 * shards * effects,
             ],

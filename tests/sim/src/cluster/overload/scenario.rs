@@ -113,6 +113,7 @@ pub(super) fn run_options(rng: &mut Rng) -> RunOptions {
                     &[4 << 10, lane.limits.channel_window_bytes / SCALE],
                 ),
                 channel_window_items: lane.limits.channel_window_items / SCALE * any(rng, &[1, 2]),
+                definitions_append_bytes: lane.limits.definitions_append_bytes / SCALE,
                 step_inputs: lane.limits.step_inputs / SCALE,
                 step_input_bytes: lane.limits.step_input_bytes / SCALE,
                 step_apply_bytes: lane.limits.step_apply_bytes / SCALE,
