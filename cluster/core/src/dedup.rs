@@ -81,6 +81,14 @@ impl Origins {
         self.open.retain(|_, open| open.node != node);
     }
 
+    /// The outcome of a batch, if it is applied and still remembered.
+    #[must_use]
+    pub fn outcome(&self, origin: OriginId, seq: Seq) -> Option<Outcome> {
+        let open = self.open.get(&origin)?;
+        let at = usize::try_from(seq.0.checked_sub(open.acked_below.0)?).ok()?;
+        open.outcomes.get(at).copied()
+    }
+
     /// The outcomes from this number on that the origin has, while it is open.
     pub fn outcomes(&self, origin: OriginId, from: Seq) -> impl Iterator<Item = Outcome> + '_ {
         let open = self.open.get(&origin);

@@ -334,8 +334,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.review_disks_if_changed(now.mono);
         self.let_large_go(now.mono);
         if !self.store.chunks.is_idle() {
-            self.touched
-                .extend(self.store.chunks.grant(self.nodes.len(), now.mono));
+            self.grant_chunks(now.mono);
         }
         self.keep_lease(now.mono);
         self.tell_peers(now, outputs);

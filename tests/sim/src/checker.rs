@@ -174,8 +174,8 @@ pub struct Checker {
     policies: BTreeMap<u32, Vec<(Policy, Time)>>,
     /// The queue that is to hold messages does so, wherever they are published.
     pub is_holding: bool,
-    /// How many consumers each queue has lost.
-    losses: BTreeMap<u32, u64>,
+    /// For each consumer that a queue has lost, the time by which its leader must know that.
+    losses: BTreeMap<u32, Vec<Time>>,
     /// Others may have what the client holds that is at it.
     pub overdue: bool,
     /// The node whose client is at it; 0 where there is but one.
@@ -309,7 +309,7 @@ impl Checker {
                 published: self.now,
                 published_as: self.published,
                 expiry: ttl.map(|millis| Time(self.now.0 + millis)),
-                losses_before: self.losses.get(&key.queue).copied().unwrap_or(0),
+                losses_before: self.known_losses(key.queue),
                 ..Fate::default()
             },
         );

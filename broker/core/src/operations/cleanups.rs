@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A cleanup is retried until the rows show that it is done, because a transaction may be refused
 //!   or lost in a leader change.
-//! - Each store has a limited number of cleanups in flight, and retries back off. Retries after a
-//!   mass disconnect therefore do not flood the log.
+//! - Each store has a limited number of cleanups in flight, and a timeout repeats only the newest
+//!   one, with backoff. Retries after a mass disconnect therefore do not flood a slow log.
 
 use std::collections::VecDeque;
 
@@ -58,6 +58,8 @@ struct Window {
     waiting: VecDeque<Cleanup>,
     /// With the times of their retries.
     in_flight: Vec<(Instant, Cleanup)>,
+    /// This many of the oldest are probably lost, because a later one has completed.
+    overtaken: usize,
     doublings: u32,
     checked: Instant,
 }
@@ -118,18 +120,32 @@ impl Window {
         }
     }
 
-    /// Forgets completed cleanups, and queues overdue ones again.
+    /// Forgets completed cleanups, and queues lost ones again.
     fn check(&mut self, now: Instant, topology: &Topology) {
         self.checked = now;
-        let before = self.in_flight.len();
-        self.in_flight.retain(|(_, it)| it.is_left(topology));
-        let left = self.in_flight.len();
-        let overdue = self.in_flight.extract_if(.., |(at, _)| *at <= now);
-        self.waiting.extend(overdue.map(|(_, it)| it));
-        if left < before {
+        let (mut seen, mut left, overtaken) = (0, 0, self.overtaken);
+        self.in_flight.retain(|(_, it)| {
+            let is_left = it.is_left(topology);
+            (seen, left) = (seen + 1, left + usize::from(is_left));
+            if !is_left || seen <= overtaken {
+                self.overtaken = left;
+            }
+            is_left
+        });
+        let lost = self
+            .in_flight
+            .extract_if(..self.overtaken, |it| it.0 <= now);
+        self.waiting.extend(lost.map(|it| it.1));
+        self.overtaken -= left - self.in_flight.len();
+        let newest = self.in_flight.pop_if(|it| it.0 <= now);
+        self.waiting.extend(newest.map(|it| it.1));
+        if left < seen {
             self.doublings = 0;
         } else if self.in_flight.len() < left {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+        }
+        for (at, _) in self.in_flight.iter_mut().filter(|it| it.0 <= now) {
+            *at = now.plus_millis(AGAIN_MILLIS << self.doublings);
         }
     }
 

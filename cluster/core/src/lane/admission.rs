@@ -137,6 +137,18 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         is_admitted && self.queues[at].push(batch, ticket, now)
     }
 
+    /// Wakes the next shard whose chunks fit into the node's window.
+    pub(super) fn grant_chunks(&mut self, now: Instant) {
+        let is_reachable = |shard: ShardId| {
+            let leader = shard
+                .host()
+                .or_else(|| Some(self.queues.get(shard.0 as usize)?.leader()?.1));
+            leader.is_some_and(|it| it == self.options.node || self.nodes.contains(&it))
+        };
+        let granted = self.store.chunks.grant(self.nodes.len(), is_reachable, now);
+        self.touched.extend(granted);
+    }
+
     /// Lets the rest of a broadcast wait like other publishes if its shard has become blocked.
     pub(super) fn block_paced(&mut self, at: usize, now: Instant) {
         let shard = self.queues[at].shard();

@@ -54,10 +54,17 @@ impl ChunkWindow {
         }
     }
 
-    /// Chooses the shard that may begin a round in the next step.
-    pub(super) fn grant(&mut self, peers: usize, now: Instant) -> Option<ShardId> {
+    /// Chooses the shard that may begin a round in the next step. A round causes no work while its
+    /// leader is unreachable.
+    pub(super) fn grant(
+        &mut self,
+        peers: usize,
+        is_reachable: impl Fn(ShardId) -> bool,
+        now: Instant,
+    ) -> Option<ShardId> {
         self.in_flight.retain(|_, it| now < it.1);
-        let work: usize = self.in_flight.values().map(|it| it.0.work).sum();
+        let active = self.in_flight.iter().filter(|it| is_reachable(*it.0));
+        let work: usize = active.map(|(_, it)| it.0.work).sum();
         let copied: usize = self.in_flight.values().map(|it| it.0.copied_bytes).sum();
         let is_open =
             work < (CHUNKS_MIN + peers) * RoundSize::FULL_CHUNK && copied < COPIED_BYTES_MAX;
@@ -75,10 +82,13 @@ impl ChunkWindow {
 mod tests {
     use super::*;
 
+    /// The first shard without a reachable leader.
+    const UNREACHABLE: u32 = 100;
+
     /// Begins rounds until the window is full, and returns their shards.
     fn fill(window: &mut ChunkWindow, work: usize, now: Instant) -> Vec<u32> {
         let mut begun = Vec::new();
-        while let Some(shard) = window.grant(0, now) {
+        while let Some(shard) = window.grant(0, |it| it.0 < UNREACHABLE, now) {
             assert!(window.take_turn(shard) && !window.take_turn(shard));
             window.begin(
                 shard,
@@ -103,6 +113,14 @@ mod tests {
         assert_eq!(fill(&mut window, full, Instant(0)), [4]);
         let later = window.deadline().unwrap();
         assert_eq!(fill(&mut window, full, later), [5, 1]);
+    }
+
+    #[test]
+    fn unreachable_shards_do_not_delay_the_others() {
+        let mut window = ChunkWindow::default();
+        let shards = Vec::from_iter((UNREACHABLE..UNREACHABLE + 20).chain([1]));
+        shards.iter().for_each(|shard| window.wait(ShardId(*shard)));
+        assert_eq!(fill(&mut window, RoundSize::FULL_CHUNK, Instant(0)), shards);
     }
 
     #[test]

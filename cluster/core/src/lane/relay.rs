@@ -21,6 +21,9 @@ use crate::timing::{IDLE_UNANSWERED_MILLIS, PROVEN_MILLIS, SILENT_MILLIS, UNANSW
 /// Between the first two questions; doubled as long as nothing comes of them.
 const ASK_MILLIS: u64 = 150;
 const DOUBLINGS_MAX: u32 = 4;
+/// If the leader was silent on every path and is then heard directly, it is slow. For this long,
+/// missing responses then do not suggest a broken link.
+const SLOW_MILLIS: u64 = 5_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Relays {
@@ -29,6 +32,9 @@ pub(super) struct Relays {
     leader: Option<(NodeId, Instant)>,
     /// For how many milliseconds its answers may be missing.
     patience: u64,
+    /// When it last responded on any path, and until when it counts as slow.
+    responded: Instant,
+    slow_until: Instant,
     /// When all were looked at last.
     looked: Instant,
 }
@@ -84,6 +90,10 @@ impl Relays {
     /// The node has said something itself.
     pub(super) fn heard(&mut self, node: NodeId, now: Instant) {
         if let Some(way) = self.ways.get_mut(&node) {
+            let was_silent = way.heard.max(self.responded).plus_millis(self.patience) <= now;
+            if was_silent && self.leader.is_some_and(|it| it.0 == node) {
+                self.slow_until = now.plus_millis(SLOW_MILLIS);
+            }
             way.heard = now;
         }
     }
@@ -94,6 +104,7 @@ impl Relays {
             && *leader == by
         {
             *at = now;
+            self.responded = now;
         }
     }
 
@@ -102,7 +113,9 @@ impl Relays {
         let unanswered = self
             .leader
             .is_some_and(|(leader, at)| leader == node && at.plus_millis(self.patience) <= now);
-        unanswered || way.heard.plus_millis(SILENT_MILLIS) <= now
+        // A relay only adds to the load of a leader that is late on every path.
+        let is_slow = now < self.slow_until || self.responded.plus_millis(SILENT_MILLIS) <= now;
+        (unanswered && !is_slow) || way.heard.plus_millis(SILENT_MILLIS) <= now
     }
 }
 
@@ -126,6 +139,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let known = relays.leader.map(|(leader, _)| leader);
         if paused || known != leader {
             relays.leader = leader.map(|leader| (leader, now));
+            relays.responded = now;
+        }
+        if known != leader {
+            relays.slow_until = Instant(0);
         }
         relays.ways.retain(|node, _| nodes.contains(node));
         for &node in &nodes {
@@ -196,6 +213,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             from: self.options.node,
             via,
             is_wanted,
+            is_heard: way.wanted_until <= now && self.nodes.contains(&node),
             is_proven: proven.is_some(),
         })
     }
@@ -242,6 +260,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     self.hear_of_rows((from, at), peer_message, now, outputs);
                 }
                 (ShardId::DEFINITIONS, peer_message) => {
+                    if matches!(peer_message, PeerMessage::DefinitionsLease { .. }) {
+                        self.relays.responded = now.mono;
+                    }
                     self.deliver(from, shard, peer_message, now, outputs);
                 }
                 _ => {}
@@ -261,6 +282,23 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn leader_that_is_only_slow_gets_no_relay_unless_it_is_silent() {
+        let (leader, at) = (NodeId(1), |millis| Instant(0).plus_millis(millis));
+        let mut relays = Relays {
+            leader: Some((leader, at(0))),
+            patience: UNANSWERED_MILLIS,
+            ..Relays::default()
+        };
+        assert!(relays.misses(leader, &PeerPath::new(at(0)), at(500)));
+        relays.ways.insert(leader, PeerPath::new(at(0)));
+        relays.heard(leader, at(600));
+        relays.answered(leader, at(600));
+        let path = PeerPath::new(at(600));
+        assert!(!relays.misses(leader, &path, at(1_200)));
+        assert!(relays.misses(leader, &path, at(600 + SILENT_MILLIS)));
+    }
 
     #[test]
     fn relay_changes_only_after_the_current_one_has_fallen_silent() {

@@ -65,6 +65,8 @@ pub struct RelayRoute {
     pub via: NodeId,
     /// Whether answers are wanted the same way.
     pub is_wanted: bool,
+    /// The link is up, and the receiver has not asked for a relay, so appends can take the link.
+    pub is_heard: bool,
     /// Word has come this way: all goes so. Until then it is questions and answers alone. These go
     /// both ways for as long as it lasts, so that it is noticed when there is a straight one again;
     /// so do Raft messages other than appends.
@@ -109,6 +111,7 @@ impl Mail {
             }
             PeerMessage::Relayed(_) | PeerMessage::Post { .. } => (false, true),
             PeerMessage::Known { .. } => (true, false),
+            PeerMessage::Raft(it) => (false, relay_route.is_heard && !it.is_urgent()),
             _ => (false, false),
         };
         // Heartbeats and votes take both paths, because the relay can fail unnoticed while the link

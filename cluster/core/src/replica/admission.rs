@@ -230,6 +230,10 @@ mod tests {
             batches.map(|it| judged.is_pending(&it, &origins)),
             [false, true, false]
         );
+        assert_eq!(
+            [0, 1, 2].map(|seq| origins.outcome(origin, Seq(seq))),
+            [None, Some(Outcome::Stored), None]
+        );
         judged.lead(Some(Term(2)));
         assert!(!judged.is_pending(&batches[1], &origins));
     }
@@ -263,6 +267,7 @@ mod tests {
             time: Time(0),
         };
         let entry = Batch::default().seal(header);
+        replica.leads = replica.consensus.leads();
         assert!(replica.propose_judged(entry, Time(0)));
         assert!(!replica.judged.is_next(&header, replica.state.origins()));
     }

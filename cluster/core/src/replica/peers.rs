@@ -352,6 +352,29 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 
+    /// Repeats the outcome of a batch that is already applied. Through the log, it would arrive
+    /// after the outcomes of later batches, which the sender would have to ignore.
+    fn answer_duplicate(&self, from: NodeId, header: &Header, mail: &mut Mail) -> bool {
+        // Rows are answered where they are applied.
+        if self.shard().is_rows() || broken!("no_dedup") {
+            return false;
+        }
+        let Header { origin, seq, .. } = *header;
+        let Some(outcome) = self.state.origins().outcome(origin, seq) else {
+            return false;
+        };
+        mail.send(
+            from,
+            self.shard(),
+            &PeerMessage::Outcome {
+                origin,
+                seq,
+                outcome,
+            },
+        );
+        true
+    }
+
     /// An entry of another node's batch sequence.
     fn propose_of(
         &mut self,
@@ -384,6 +407,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             _ => return,
         }
         if header.kind == Kind::Numbered && self.reopens(from, origin, header.acked_below, now) {
+            return;
+        }
+        if header.kind == Kind::Numbered && self.answer_duplicate(from, &header, mail) {
             return;
         }
         let time = self.next_time(now);

@@ -1,5 +1,8 @@
 //! Checks that the reason recorded in a dead letter really applied in its source queue.
 
+use warren_cluster_core::ids::Time;
+use warren_cluster_core::timing::DECLARE_DOWN_MILLIS;
+
 use super::{CLOCK_MILLIS, Checker, Fate, MessageKey, all_of};
 use crate::client::{QueueSpec, has_letters_by_argument};
 use crate::policies::Policy;
@@ -33,7 +36,22 @@ impl Checker {
     /// A connection was lost that had a consumer of the queue: each message may have failed once
     /// more.
     pub fn consumer_failed(&mut self, queue: u32) {
-        *self.losses.entry(queue).or_default() += 1;
+        // A leader on another node keeps delivering to the consumer until the news arrives.
+        let delay = if self.node == 0 {
+            0
+        } else {
+            DECLARE_DOWN_MILLIS
+        };
+        self.losses
+            .entry(queue)
+            .or_default()
+            .push(Time(self.now.0 + delay));
+    }
+
+    /// The lost consumers that can no longer get a message.
+    pub(super) fn known_losses(&self, queue: u32) -> u64 {
+        let losses = self.losses.get(&queue).into_iter().flatten();
+        losses.filter(|known_at| **known_at <= self.now).count() as u64
     }
 
     /// A client gives a message back that it cannot handle.
@@ -45,7 +63,7 @@ impl Checker {
 
     /// How many deliveries of the message have failed at most.
     fn failures(&self, key: MessageKey, fate: &Fate) -> u64 {
-        let losses = self.losses.get(&key.queue).copied().unwrap_or(0);
+        let losses = self.losses.get(&key.queue).map_or(0, Vec::len) as u64;
         fate.failures + losses - fate.losses_before
     }
 

@@ -44,7 +44,10 @@ fn cleanups_back_off_without_a_leader_and_finish_within_their_window() {
             attempts.push((second, work.items.drain(..).count()));
         }
     }
-    assert_eq!(attempts, [1, 2, 4, 8, 12].map(|it| (it, IN_FLIGHT_MAX)));
+    assert_eq!(
+        attempts,
+        [(1, IN_FLIGHT_MAX), (2, 1), (4, 1), (8, 1), (12, 1)]
+    );
     while let Some(now) = cleanups.deadline() {
         cleanups.work(now, &world.topology, &mut work);
         assert!(work.items.len() <= IN_FLIGHT_MAX);

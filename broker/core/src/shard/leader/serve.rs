@@ -11,6 +11,9 @@ use crate::shard::{Shard, command};
 /// In the budget of bulk work, this many messages or bytes count like one more queue.
 const MESSAGES_PER_QUEUE: usize = 4;
 const BYTES_PER_QUEUE: usize = 2 << 10;
+/// Divides the budget for removing a failed node's consumers. New leaders restore their claims at
+/// the same time, and all their deliveries wait for that.
+const REMOVAL_SLOWDOWN: usize = 32;
 
 impl Shard {
     /// The end of a step: serves the queues that something happened to, and proposes.
@@ -126,8 +129,7 @@ impl Shard {
     fn serve_backlog(&mut self, context: &mut Context<'_, Effect>) {
         let mut budget = context.pacing.queues;
         if let Some(&node) = self.leader.backlog.departing.first() {
-            // New leaders restore their claims at the same time, and all deliveries wait for that.
-            self.remove_holders_of(node, budget.div_ceil(4), context);
+            self.remove_holders_of(node, budget.div_ceil(REMOVAL_SLOWDOWN), context);
         }
         // Most deliveries of a broadcast share their bodies with the previous one of their list.
         let mut previous = [None; 2];

@@ -150,7 +150,7 @@ fn holders_of_a_failed_node_are_removed_in_steps_and_get_nothing_meanwhile() {
     rig.node_down(NODE);
     enqueue(&mut rig, [USERS]);
     let mut all = step(&mut rig);
-    assert_eq!(all.len(), STEP_QUEUES + STEP_QUEUES / 4);
+    assert_eq!(all.len(), STEP_QUEUES + 1);
     all.extend(finish(&mut rig));
     assert_eq!(all, first_message_of_all(OTHER_NODE));
 }

@@ -4,7 +4,7 @@
 //! late responses. Heartbeats overtake entries, so a slow follower would get copies faster than it
 //! can read them. Dropping a copy is safe, because Raft tolerates the loss of any message.
 //!
-//! Invariant: an entry is sent a second time without delay. Only further copies wait.
+//! Invariant: the first retransmission of a window starts without delay. Only further ones wait.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use raft::prelude::Message;
 
 use crate::ids::{Instant, ReplicaId};
 
-/// The time before the third copy, and how often it doubles.
+/// The time between retransmissions, and how often it doubles without progress.
 const TIMEOUT_MILLIS: u64 = 500;
 const DOUBLINGS_MAX: u32 = 3;
 /// A smaller retransmission costs little more than the heartbeat that caused it.
@@ -73,8 +73,8 @@ impl Sent {
         }
         self.doublings = match self.repeated.contains(&message.index) {
             true if now < self.again_at => return false,
-            true => DOUBLINGS_MAX.min(self.doublings + 1),
-            false => 0,
+            true if message.index == self.repeated.start => DOUBLINGS_MAX.min(self.doublings + 1),
+            _ => 0,
         };
         if message.index == self.previous.start {
             // The previous probe may still be in transit. If it is lost, the response to this
@@ -118,7 +118,7 @@ mod tests {
             assert_eq!([sent(20, 0), sent(30, 0)], [expected; 2]);
         }
         assert_eq!(sent(40, 0), 10, "new entries");
-        assert_eq!([500, 1_499, 1_500].map(|at| sent(21, at)), [10, 0, 1]);
+        assert_eq!([500, 1_499, 1_500].map(|at| sent(20, at)), [10, 0, 1]);
         assert_eq!(sent(5, 1_500), 10, "the follower's log is shorter");
     }
 }
