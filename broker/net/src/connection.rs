@@ -435,39 +435,6 @@ impl Connection {
         progress
     }
 
-    /// Runs rounds until the connection is idle or has had its share.
-    fn turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.mailbox.begin_turn() {
-            self.report();
-        }
-        if self.end.is_some() {
-            return self.poll_over(cx);
-        }
-        self.turn_read = 0;
-        for _ in 0..ROUNDS {
-            let progress = self.round(cx);
-            if self.end.is_some() {
-                self.release();
-                return self.poll_over(cx);
-            }
-            if progress {
-                self.busy_poll.moved(self.broker.now());
-            } else if self.busy_poll.stays(self.broker.now()) {
-                return come_back(cx);
-            } else if self.mailbox.sleep(cx.waker()) {
-                return Poll::Pending;
-            }
-            let enough = match self.stream {
-                Some(Socket::Tls(_)) => TLS_TURN_READ_BYTES,
-                _ => TURN_READ_BYTES,
-            };
-            if self.turn_read >= enough {
-                break;
-            }
-        }
-        come_back(cx)
-    }
-
     /// Waits for the client to close its end, and for what the session has begun and must bring to
     /// its end.
     fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -489,8 +456,38 @@ impl Connection {
 impl Future for Connection {
     type Output = ();
 
+    /// Runs rounds until the connection is idle or has had its share.
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        self.turn(cx)
+        let this = &mut *self;
+        if this.mailbox.begin_turn() {
+            this.report();
+        }
+        if this.end.is_some() {
+            return this.poll_over(cx);
+        }
+        this.turn_read = 0;
+        for _ in 0..ROUNDS {
+            let progress = this.round(cx);
+            if this.end.is_some() {
+                this.release();
+                return this.poll_over(cx);
+            }
+            if progress {
+                this.busy_poll.moved(this.broker.now());
+            } else if this.busy_poll.stays(this.broker.now()) {
+                return come_back(cx);
+            } else if this.mailbox.sleep(cx.waker()) {
+                return Poll::Pending;
+            }
+            let enough = match this.stream {
+                Some(Socket::Tls(_)) => TLS_TURN_READ_BYTES,
+                _ => TURN_READ_BYTES,
+            };
+            if this.turn_read >= enough {
+                break;
+            }
+        }
+        come_back(cx)
     }
 }
 

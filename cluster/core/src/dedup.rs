@@ -84,9 +84,7 @@ impl Origins {
     /// The outcome of a batch, if it is applied and still remembered.
     #[must_use]
     pub fn outcome(&self, origin: OriginId, seq: Seq) -> Option<Outcome> {
-        let open = self.open.get(&origin)?;
-        let at = usize::try_from(seq.0.checked_sub(open.acked_below.0)?).ok()?;
-        open.outcomes.get(at).copied()
+        self.open.get(&origin)?.outcome(seq)
     }
 
     /// The outcomes from this number on that the origin has, while it is open.
@@ -133,11 +131,7 @@ impl Origins {
         if seq == expected || broken!("no_dedup") {
             return Verdict::New;
         }
-        let Some(at) = seq.0.checked_sub(open.acked_below.0) else {
-            return Verdict::Paid;
-        };
-        let at = usize::try_from(at).expect("fewer outcomes than IN_FLIGHT_MAX");
-        Verdict::Seen(open.outcomes[at])
+        open.outcome(seq).map_or(Verdict::Paid, Verdict::Seen)
     }
 
     /// Remembers what came of a batch that was [`Verdict::New`].
@@ -198,6 +192,11 @@ impl Origins {
 impl Open {
     fn next(&self) -> Seq {
         Seq(self.acked_below.0 + self.outcomes.len() as u64)
+    }
+
+    fn outcome(&self, seq: Seq) -> Option<Outcome> {
+        let at = usize::try_from(seq.0.checked_sub(self.acked_below.0)?).ok()?;
+        self.outcomes.get(at).copied()
     }
 
     fn forget(&mut self, acked_below: Seq) {

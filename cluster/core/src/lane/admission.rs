@@ -142,7 +142,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let is_reachable = |shard: ShardId| {
             let leader = shard
                 .host()
-                .or_else(|| Some(self.queues.get(shard.0 as usize)?.leader()?.1));
+                .or_else(|| Some(self.queues[queue_at(shard, &self.options)?].leader()?.1));
             leader.is_some_and(|it| it == self.options.node || self.nodes.contains(&it))
         };
         let granted = self.store.chunks.grant(self.nodes.len(), is_reachable, now);

@@ -67,9 +67,8 @@ pub struct RelayRoute {
     pub is_wanted: bool,
     /// The link is up, and the receiver has not asked for a relay, so appends can take the link.
     pub is_heard: bool,
-    /// Word has come this way: all goes so. Until then it is questions and answers alone. These go
-    /// both ways for as long as it lasts, so that it is noticed when there is a straight one again;
-    /// so do Raft messages other than appends.
+    /// A message has arrived through this relay. Until then, only probes and their responses use
+    /// it. These always take the direct link too, so that its recovery is noticed.
     pub is_proven: bool,
 }
 
