@@ -113,14 +113,20 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.repairs.asking.len() < ASKING_MAX && self.store.log.has_damaged()
     }
 
+    /// Whether a message still refers to this copy. That can change while a request is under way.
+    fn needs(&self, body: Damaged) -> bool {
+        let mut live = Vec::new();
+        if let Some(machine) = self.machine(body.shard) {
+            machine.live(body.key, body.id..=body.id, &mut live);
+        }
+        live.first().is_some_and(|live| live.place == body.place)
+    }
+
     fn begin_to_ask(&mut self, body: Damaged, now: Instant) {
         let Some(at) = queue_at(body.shard, &self.options) else {
             return;
         };
-        let mut live = Vec::new();
-        let machine = self.queues[at].machine();
-        machine.live(body.key, body.id..=body.id, &mut live);
-        if live.first().is_none_or(|live| live.place != body.place) {
+        if !self.needs(body) {
             self.store.log.forget_damaged(body);
             return;
         }
@@ -176,7 +182,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Nobody has it. A leader says so; to another replica it may only seem to be wanted.
     fn give_up_body(&mut self, body: Damaged, now: Instant) -> Option<Damage> {
-        if self.led_term(body.shard).is_none() {
+        if self.led_term(body.shard).is_none() || !self.needs(body) {
             self.store.log.forget_damaged(body);
             return None;
         }
@@ -232,11 +238,19 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// A follower that has restarted or installed a checkpoint also lacks the bodies that entries
     /// ahead of it remove, and a stream's reader may want one. The leader has applied those
-    /// entries, so a missing body was corrupt only if the leader still needs it.
+    /// entries once its own term has begun, so a missing body was corrupt only if such a leader
+    /// still needs it.
     fn was_corrupt(&self, body: Damaged, helper: NodeId) -> bool {
-        let leader = self.leader_of(body.shard);
-        body.place.segment != SegmentId::NOWHERE
-            || leader.is_some_and(|it| it == helper || it == self.options.node)
+        if body.place.segment != SegmentId::NOWHERE {
+            return true;
+        }
+        let Some(replica) = queue_at(body.shard, &self.options).map(|at| &self.queues[at]) else {
+            return false;
+        };
+        let (_, applied_term) = replica.applied();
+        let is_witness =
+            |(term, node)| term == applied_term && [helper, self.options.node].contains(&node);
+        self.needs(body) && replica.leader().is_some_and(is_witness)
     }
 
     fn leader_of(&self, shard: ShardId) -> Option<NodeId> {

@@ -641,6 +641,30 @@ fn a_missing_body_that_only_another_follower_has_is_not_reported() {
     assert_eq!(pair.damaged, []);
 }
 
+/// Seed 39 of the simulator with streams: a follower asked for a block, caught up and was elected.
+#[test]
+fn a_body_that_is_removed_during_its_repair_is_not_reported_as_lost() {
+    let mut pair = Pair::new();
+    pair.join();
+    pair.pass(2_000);
+    let (file, offset) = begin_anew(&mut pair, 2);
+    assert!(pair.nodes[0].disk.rot(file, offset + 7, 1));
+    pair.withheld = true;
+    for input in [Ask::Read(2), Ask::Drop(2)] {
+        pair.link(
+            Input::Machine {
+                shard: SHARD,
+                input,
+            },
+            0,
+        );
+        pair.pass(400);
+    }
+    assert_eq!(pair.values(0), [1, 3]);
+    pair.pass(2_000);
+    assert_eq!(pair.damaged, []);
+}
+
 #[test]
 fn a_node_that_does_not_know_the_question_keeps_nobody_waiting() {
     let mut pair = Pair::new();
