@@ -82,6 +82,7 @@ def cluster(tmp_path: Path) -> Iterator[Monitored]:
         "WARREN_JOIN": ",".join(peers),
         "WARREN_BOOTSTRAP_EXPECT": "3",
         "WARREN_BACKUP_FOLDER": str(tmp_path / "backups"),
+        "WARREN_BACKUP_MESSAGES": "true",
     }
     optional_metrics = {
         "WARREN_LISTENERS_SSL_DEFAULT": f"127.0.0.1:{free_port()}",
