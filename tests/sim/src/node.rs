@@ -105,6 +105,8 @@ pub struct Node {
     /// Turns of the lane, one after another, to which nobody brought anything, of which nothing
     /// came, and after which it wanted one more.
     pub(crate) idle_turns: u32,
+    /// The sum of the applied indexes at the last such turn.
+    applied_when_idle: u64,
     /// For other nodes, and what they say that cannot be read.
     mail: Vec<Envelope>,
     foreign: Vec<(NodeId, Malformed)>,
@@ -188,6 +190,7 @@ impl Node {
             alarm: None,
             wants_step: true,
             idle_turns: 0,
+            applied_when_idle: 0,
             mail: Vec::new(),
             foreign: Vec::new(),
             damaged: Vec::new(),
@@ -296,6 +299,12 @@ impl Node {
         Ok(())
     }
 
+    /// A follower applies a backlog in many steps, and none of them has an output.
+    fn has_applied_more(&mut self) -> bool {
+        let applied = self.shards().iter().map(|it| it.applied.0.0).sum();
+        std::mem::replace(&mut self.applied_when_idle, applied) != applied
+    }
+
     fn step_lane(
         &mut self,
         now: Now,
@@ -309,7 +318,7 @@ impl Node {
 
         self.wants_step = self.lane.step(now, inputs, outputs, &mut ops)?;
         let comes = !ops.is_empty() || !outputs.is_empty() || self.lane.works_without_output();
-        let idle = !brought && !comes && self.wants_step;
+        let idle = !brought && !comes && self.wants_step && !self.has_applied_more();
         self.idle_turns = if idle { self.idle_turns + 1 } else { 0 };
         for op in ops {
             trace.detail(|| describe(&op));

@@ -139,10 +139,11 @@ impl Cluster {
         // Nobody is told of a message that found no room: the timer is for that.
         let again_at = self.net.lost_at + 1_000 * self.run_options.lane.resend_after_millis;
         // A queue that slows its publishers is in the way for as long as they get on. So is a
-        // backlog of publishes after a disk alarm.
+        // backlog of publishes after a disk alarm, or of broadcasts with a commit for each queue.
+        let has_tiny_chunks = self.run_options.session.endpoint.broadcast_chunk_queues == 1;
         let (slows, confirmed) = (self.checker.may_slow(CHANGING), self.checker.confirmed);
         self.calm_since
-            .take_if(|it| (slows || self.has_small_disks) && it.1 < confirmed);
+            .take_if(|it| (slows || self.has_small_disks || has_tiny_chunks) && it.1 < confirmed);
         let (since, _) = *self.calm_since.get_or_insert((self.now, confirmed));
         if self.now < since.max(again_at) + ANSWERED_MICROS_MAX {
             return;

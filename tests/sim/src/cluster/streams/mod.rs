@@ -17,8 +17,9 @@ pub(super) use backup::SavedStreams;
 use client::{Client, Role};
 use ledger::{LIMITED, Ledger, UNLIMITED};
 
-/// The time for the final reads, and for the deletion.
-const FINISH_MICROS_MAX: u64 = 120_000_000;
+/// The time for the final reads, and for the deletion. Some seeds combine a slow disk, pages of one
+/// message and a cache that is smaller than a block, so that each message takes several reads.
+const FINISH_MICROS_MAX: u64 = 600_000_000;
 
 /// The stream clients of a run.
 pub(super) struct Streams {
