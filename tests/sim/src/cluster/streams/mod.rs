@@ -17,8 +17,8 @@ pub(super) use backup::SavedStreams;
 use client::{Client, Role};
 use ledger::{LIMITED, Ledger, UNLIMITED};
 
-/// The time for the final reads, and for the deletion. Some seeds combine a slow disk, pages of one
-/// message and a cache that is smaller than a block, so that each message takes several reads.
+/// The time for the final reads, and for the deletion. Some seeds combine pages of one message with
+/// a cache that is smaller than a block, so that each message takes several reads.
 const FINISH_MICROS_MAX: u64 = 600_000_000;
 
 /// The stream clients of a run.
