@@ -150,6 +150,7 @@ impl Queues for Service {
         let discard = Operation::DiscardMessages {
             name: name.to_vec(),
             messages: ids.into_iter().map(MessageId).collect(),
+            were_moved: false,
         };
         let messages = self.delete(&vhost, discard).await?.unwrap_or(0);
         tracing::info!(queue, vhost, messages, %who, "messages discarded");

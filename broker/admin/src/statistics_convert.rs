@@ -94,7 +94,16 @@ pub(super) fn queue(view: &View, vhost: &Vhost, queue: &Queue) -> proto::QueueSt
         consumers: it.consumers,
     });
     let name = |node: &NodeView| node.name.clone();
+    let discards = view.discards(queue.id());
+    let discards = discards
+        .by_reason()
+        .map(|(reason, messages)| proto::DiscardCount {
+            reason: reason.name().to_owned(),
+            messages,
+        });
     proto::QueueStatus {
+        discards: discards.collect(),
+        discards_complete: view.has_all_discards(),
         vhost: vhost.name().to_string(),
         queue: Some(proto::Queue {
             counts,
@@ -184,6 +193,8 @@ fn channel(view: &View, connection: &Connection, it: &Channel) -> proto::ClientC
             priority: it.consumer.priority,
             prefetch: it.consumer.prefetch,
             unacked: it.consumer.unacked,
+            progress: view.progress(&it).name().to_owned(),
+            unsettled_seconds: it.unsettled_seconds(),
         });
     proto::ClientChannel {
         number: it.number,

@@ -5,7 +5,7 @@
 use std::ops::{AddAssign, Index, IndexMut};
 
 /// Why a message was neither delivered nor dead-lettered.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Discard {
     /// A publish without `mandatory` matched no queue.
     Unroutable,

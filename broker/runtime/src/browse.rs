@@ -141,19 +141,22 @@ impl Browser {
 
     /// Returns how many of the messages were still waiting in the queue.
     pub async fn discard(&self, messages: Vec<MessageId>) -> Result<u64, Exception> {
+        self.remove(messages, false).await
+    }
+
+    async fn remove(&self, messages: Vec<MessageId>, were_moved: bool) -> Result<u64, Exception> {
         if messages.is_empty() {
             return Ok(0);
         }
-        let name = self.queue.name.to_vec();
-        Ok(
-            match self
-                .run(Operation::DiscardMessages { name, messages })
-                .await?
-            {
-                Answer::QueuePurged { messages } => messages,
-                _ => 0,
-            },
-        )
+        let discard = Operation::DiscardMessages {
+            name: self.queue.name.to_vec(),
+            messages,
+            were_moved,
+        };
+        Ok(match self.run(discard).await? {
+            Answer::QueuePurged { messages } => messages,
+            _ => 0,
+        })
     }
 
     /// The publish checks this too, but its error would hide the confirms of earlier messages.
@@ -245,7 +248,7 @@ impl Browser {
                 }
             }
             moved += confirmed.len() as u64;
-            removed += self.discard(confirmed).await?;
+            removed += self.remove(confirmed, true).await?;
         }
         if removed < moved {
             let count = moved - removed;

@@ -23,6 +23,7 @@ pub struct Channels {
     pub default_consumer_prefetch: u16,
     pub default_global_prefetch: u16,
     pub delivery_limit_counts_nack: bool,
+    pub stuck_consumer_seconds: u64,
     /// The default of the queue leader locator is `client-local` instead of `balanced`.
     pub queues_are_client_local: bool,
     /// An interceptor is enabled if it is `Some`. The value says whether it overwrites.
@@ -93,6 +94,19 @@ pub(super) const SECTION: Section = Section {
                  same value on all nodes.",
             )
             .sets(|c, v| put(integer(v, 0, (1 << 63) - 1), &mut c.consumer_timeout)),
+        key("warren.stuck_consumer_seconds")
+            .default("60s")
+            .unit(Unit::Seconds)
+            .about(
+                "A consumer is reported as stuck if it has unacknowledged messages and settles \
+                 none for this long. The value of the consumer's node applies.",
+            )
+            .sets(|c, v| {
+                put(
+                    integer(v, 1, 31_536_000),
+                    &mut c.channels.stuck_consumer_seconds,
+                )
+            }),
         key("default_consumer_prefetch")
             .default("0")
             .about("The prefetch count per consumer if `basic.qos` is not used. 0 means no limit.")

@@ -224,6 +224,8 @@ pub struct ConsumerInfo {
     pub timeout: Option<u32>,
     pub prefetch_count: u32,
     pub messages_unacknowledged: u32,
+    /// The consumer had unacknowledged messages at its last report, and has settled none since.
+    pub is_stalled: bool,
 }
 
 impl Producer {

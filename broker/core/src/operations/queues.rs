@@ -19,7 +19,7 @@ use crate::names::strip_line_breaks;
 use crate::operations::{Actor, Answer, Operation};
 use crate::server_names;
 use crate::shard::effect::Reply;
-use crate::shard::input::{BROWSING_SINCE, Input};
+use crate::shard::input::{BROWSING_SINCE, Input, MOVES_SINCE};
 use crate::shard::stream::StreamAnswer;
 use crate::topology::object_limits::NewObjects;
 use crate::topology::{Queue, Vhost};
@@ -336,9 +336,14 @@ impl Step<'_, '_> {
                 requester,
                 token,
             },
-            Operation::DiscardMessages { messages, .. } => Input::Discard {
+            Operation::DiscardMessages {
+                messages,
+                were_moved,
+                ..
+            } => Input::Discard {
                 queue,
                 messages: messages.clone(),
+                were_moved: *were_moved && self.context.topology.cluster_version() >= MOVES_SINCE,
                 requester,
                 token,
             },

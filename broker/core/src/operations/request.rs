@@ -47,6 +47,8 @@ pub enum Operation {
     DiscardMessages {
         name: Vec<u8>,
         messages: Vec<MessageId>,
+        /// Another queue has confirmed copies of the messages, so they do not count as discarded.
+        were_moved: bool,
     },
     /// Describes a stream, finds a position in it, or changes a stored offset.
     StreamRequest {

@@ -703,7 +703,11 @@ fn listing_and_discarding_messages_need_the_cluster_version() {
     let page = world.run(0, list.clone()).expect("there is a page");
     assert_eq!(page, Answer::Messages(Box::default()));
     let (name, messages) = (b"q".to_vec(), vec![MessageId(7)]);
-    let discard = Operation::DiscardMessages { name, messages };
+    let discard = Operation::DiscardMessages {
+        name,
+        messages,
+        were_moved: false,
+    };
     let discarded = world.run(0, discard.clone());
     assert_eq!(discarded, Ok(Answer::QueuePurged { messages: 1 }));
     world.topology.set_cluster_version(OPTIONS_SINCE - 1);

@@ -169,7 +169,8 @@ impl Shard {
             let found = self.slots.find(id);
             let found = found.and_then(|at| Some((at, self.slots.at_mut(at)?)));
             let Some((at, slot)) = found.filter(|(_, slot)| !slot.queue.closed) else {
-                self.counters.discards[Discard::QueueDeleted] += u64::from(self.leader.is_here());
+                let discards = &mut self.counters.totals.discards;
+                discards[Discard::QueueDeleted] += u64::from(self.leader.is_here());
                 continue;
             };
             let next = slot.queue.next;
@@ -186,7 +187,8 @@ impl Shard {
                     .queue
                     .is_duplicate(bytes, is_dead_letter, time, is_upgraded)
                 {
-                    self.counters.discards[Discard::Duplicate] += u64::from(self.leader.is_here());
+                    let count = u64::from(self.leader.is_here());
+                    self.counters.count_discards(id, Discard::Duplicate, count);
                     continue;
                 }
             }
@@ -224,7 +226,7 @@ impl Shard {
             let slot = self.slots.insert(queue);
             if self.leader.is_here() {
                 self.leader.schedule(slot, now);
-                self.counters.queues_created += 1;
+                self.counters.totals.queues_created += 1;
             }
         }
         self.leader.pending.end_create(create.queue);

@@ -90,15 +90,22 @@ impl Shard {
                 body_bytes,
                 found: Vec::new(),
             }),
-            Input::Discard { messages, .. } => {
+            Input::Discard {
+                messages,
+                were_moved,
+                ..
+            } => {
                 let requester = (requester, token);
-                self.counters.discards[Discard::Purged] += delivery.discard(
+                let count = delivery.discard(
                     &mut slot.queue,
                     &messages,
                     serve_context,
                     requester,
                     context,
                 );
+                if !were_moved {
+                    self.counters.count_discards(queue, Discard::Purged, count);
+                }
             }
             _ => {}
         }

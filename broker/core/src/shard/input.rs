@@ -16,6 +16,8 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 pub const BROWSING_SINCE: u32 = 3;
 /// The cluster version from which a session can send [`Input::Pause`].
 pub const PAUSES_SINCE: u32 = 4;
+/// The cluster version from which [`Input::Discard`] can say that its messages were moved.
+pub const MOVES_SINCE: u32 = 4;
 
 /// The part of a queue's definition that its shard needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -186,6 +188,8 @@ pub enum Input {
     Discard {
         queue: QueueId,
         messages: Vec<MessageId>,
+        /// Another queue has confirmed copies of the messages, so they do not count as discarded.
+        were_moved: bool,
         requester: SessionId,
         token: Token,
     },

@@ -90,7 +90,7 @@ use input::Input;
 use leader::Leader;
 use leader::retired::RetiredDeliveries;
 use slots::Slots;
-use stats::ShardCounters;
+use stats::Counters;
 
 /// The fixed settings of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -126,7 +126,7 @@ pub struct Shard {
     saving: CheckpointState,
     /// The number of configure commands that this replica has applied.
     reconfigurations: u64,
-    counters: ShardCounters,
+    counters: Counters,
     batch_numbers: BatchNumbers,
     /// The reads of streams that wait for an answer, if there are any.
     reads: Option<Box<stream::reads::Reads>>,
@@ -148,7 +148,7 @@ impl Shard {
             backup: backup::BackupState::default(),
             saving: CheckpointState::default(),
             reconfigurations: 0,
-            counters: ShardCounters::default(),
+            counters: Counters::default(),
             batch_numbers: BatchNumbers::default(),
             reads: None,
             retired: RetiredDeliveries::default(),
@@ -211,7 +211,7 @@ impl Machine for Shard {
     fn blank(&self) -> Self {
         Self {
             batch_numbers: self.batch_numbers,
-            counters: self.counters,
+            counters: self.counters.clone(),
             ..Self::new(self.options)
         }
     }

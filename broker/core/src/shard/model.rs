@@ -413,6 +413,7 @@ impl Model {
         Input::Discard {
             queue,
             messages: ids.into_iter().map(MessageId).collect(),
+            were_moved: false,
             requester: SessionId(9),
             token: Token(u64::from(number)),
         }

@@ -292,7 +292,7 @@ impl Shard {
     }
 
     fn count_refusal(&mut self, queue: QueueId) {
-        self.counters.discards[Discard::QueueFull] += 1;
+        self.counters.count_discards(queue, Discard::QueueFull, 1);
         self.leader.statistics.attempts(queue).refused += 1;
         self.slots.mark(queue);
     }

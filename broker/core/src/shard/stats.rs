@@ -2,7 +2,7 @@
 
 mod head_timestamp;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use warren_cluster_core::broken;
@@ -172,10 +172,34 @@ impl ShardCounters {
             *sum += growth(*before, *now);
         }
     }
+}
+
+/// The messages that queues have discarded, by queue and reason.
+pub type DiscardsByQueue = BTreeMap<(QueueId, Discard), u64>;
+
+/// A shard's totals, and the discards of single queues that statistics have not taken yet.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Counters {
+    pub(super) totals: ShardCounters,
+    /// The statistics collector empties it every few seconds, and has only shared access. A queue
+    /// therefore costs no memory here unless it is discarding messages.
+    unreported: RefCell<DiscardsByQueue>,
+}
+
+impl Counters {
+    /// Counts discarded messages for the shard and for their queue.
+    #[inline(never)]
+    pub(super) fn count_discards(&mut self, queue: QueueId, reason: Discard, messages: u64) {
+        if messages > 0 {
+            self.totals.discards[reason] += messages;
+            let unreported = self.unreported.get_mut();
+            *unreported.entry((queue, reason)).or_default() += messages;
+        }
+    }
 
     pub(super) fn count_deaths(&mut self, queue: &Queue, reason: DeathReason, messages: u64) {
         if let Some(strategy) = Strategy::of(queue) {
-            let of_kind = &mut self.deaths[usize::from(queue.is_quorum())];
+            let of_kind = &mut self.totals.deaths[usize::from(queue.is_quorum())];
             of_kind[strategy as usize][reason as usize] += messages;
             if strategy == Strategy::Disabled && !broken!("discard_not_counted") {
                 let reason = match reason {
@@ -184,7 +208,7 @@ impl ShardCounters {
                     DeathReason::MaxLength => Discard::MaxLength,
                     DeathReason::DeliveryLimit => Discard::DeliveryLimit,
                 };
-                self.discards[reason] += messages;
+                self.count_discards(queue.id, reason, messages);
             }
         }
     }
@@ -192,11 +216,13 @@ impl ShardCounters {
     /// Counts the messages that are deleted with their queue. Routed dead letters are still sent.
     pub(super) fn count_deletion(&mut self, queue: &Queue) {
         let unrouted = queue.dead().map_or(0, |dead| dead.unrouted);
-        self.discards[Discard::QueueDeleted] += queue.messages.len() + unrouted + queue.retained();
+        let messages = queue.messages.len() + unrouted + queue.retained();
+        self.totals.discards[Discard::QueueDeleted] += messages;
     }
 
     pub(super) fn count_arrival(&mut self, queue: &Queue) {
-        self.deaths_confirmed += u64::from(Strategy::of(queue) == Some(Strategy::AtLeastOnce));
+        let is_confirmed = Strategy::of(queue) == Some(Strategy::AtLeastOnce);
+        self.totals.deaths_confirmed += u64::from(is_confirmed);
     }
 }
 
@@ -277,7 +303,13 @@ impl Shard {
 
     #[must_use]
     pub fn counters(&self) -> &ShardCounters {
-        &self.counters
+        &self.counters.totals
+    }
+
+    /// Takes the discards of single queues since the last call.
+    #[must_use]
+    pub fn take_discards(&self) -> DiscardsByQueue {
+        self.counters.unreported.take()
     }
 }
 

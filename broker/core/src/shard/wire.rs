@@ -56,6 +56,8 @@ const COUNT_DEMAND: u8 = 19;
 const BACKUP: u8 = 20;
 /// The tag of `Input::Pause`. It needs cluster version 4.
 const PAUSE: u8 = 21;
+/// The tag of an `Input::Discard` whose messages were moved. It needs cluster version 4.
+const DISCARD_MOVED: u8 = 26;
 /// The tag of `Input::Stream` and of its reply. It needs cluster version 3.
 const STREAM: u8 = 27;
 
@@ -313,7 +315,7 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
     let kind = reader.u8()?;
     Ok(match kind {
         CLOSE | PURGE | COUNT | COUNT_PENDING | COUNT_DEMAND => question(kind, reader)?,
-        LIST | BROWSE | DISCARD => messages::question(kind, reader)?,
+        LIST | BROWSE | DISCARD | DISCARD_MOVED => messages::question(kind, reader)?,
         BACKUP => messages::backup_query(reader)?,
         DETACH | GONE | CREDIT | GET => of_holder(kind, reader)?,
         ATTACH | ATTACH_TIMED => Input::Attach(attach(kind == ATTACH_TIMED, reader)?),

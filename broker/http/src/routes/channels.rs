@@ -19,12 +19,13 @@ use crate::figures::{
     DELIVERIES, Figures, GarbageCollection, MessageStats, OPTIONS, PUBLISHES, entries,
 };
 use crate::list::{Key, Row, list};
+use crate::names;
 use crate::route::Needs::Management;
-use crate::route::Schema::{Boolean, Integer, List, Map, Object, Optional, Text};
+use crate::route::Schema::{Boolean, Choice, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::statistics::history::{self, Series};
 use warren_runtime::broker::statistics::report::{Channel, Connection, Consumer};
-use warren_runtime::broker::statistics::{ConsumerView, Subject, View, ViewScope};
+use warren_runtime::broker::statistics::{ConsumerView, Progress, Subject, View, ViewScope};
 
 const CHANNEL: Schema = Object(
     "Channel",
@@ -62,6 +63,10 @@ pub(super) const CONSUMER: Schema = Object(
         ("prefetch_count", Integer),
         ("consumer_timeout", Integer),
         ("arguments", Map),
+        ("progress", Choice(&Progress::NAMES)),
+        ("messages_unacknowledged", Integer),
+        ("unsettled_seconds", Optional(&Integer)),
+        ("client_name", Optional(&Text)),
     ],
 );
 
@@ -288,6 +293,13 @@ pub(super) struct ConsumerRow {
     consumer_timeout: u64,
     /// Only the arguments that Warren supports.
     arguments: serde_json::Map<String, Value>,
+    progress: &'static str,
+    messages_unacknowledged: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unsettled_seconds: Option<u64>,
+    /// The name that the client has given its connection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    client_name: Option<String>,
 }
 
 impl ConsumerRow {
@@ -335,6 +347,10 @@ impl ConsumerRow {
             arguments: arguments
                 .map(|(name, value)| (name.to_owned(), value))
                 .collect(),
+            progress: view.progress(of).name(),
+            messages_unacknowledged: consumer.unacked,
+            unsettled_seconds: of.unsettled_seconds(),
+            client_name: connection.user_provided_name().map(names::text),
         }
     }
 }

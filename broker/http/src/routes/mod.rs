@@ -28,6 +28,7 @@ mod permissions;
 mod policies;
 mod problems;
 mod queue_changes;
+mod queue_discards;
 mod queue_lists;
 mod search;
 mod sessions;

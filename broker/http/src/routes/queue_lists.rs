@@ -15,8 +15,10 @@ use warren_cluster_core::ids::ShardId;
 use super::channels::{CONSUMER, ConsumerRow};
 use super::connections::ends;
 use super::health::failed;
+use super::queue_discards::QueueDiscards;
 use crate::answer::{self, Answer, blocking};
 use crate::call::Call;
+use crate::described::Described;
 use crate::error::Error;
 use crate::figures::{
     DELIVERIES, ENQUEUES, Figures, GarbageCollection, LENGTHS, MessageStats, OPTIONS, entries,
@@ -67,6 +69,7 @@ const QUEUE: Schema = Object(
         ("max_offset_lag", Optional(&Integer)),
         ("shard", Optional(&Integer)),
         ("owner_pid_details", Optional(&Map)),
+        ("discards", Optional(&QueueDiscards::SCHEMA)),
     ],
 );
 const REPLICA: Schema = Object("Replica", &[("Node Name", Text), ("Raft State", Text)]);
@@ -392,6 +395,7 @@ impl QueueRow {
             .map(|consumer| ConsumerRow::of(view, consumer));
         entries!(map,
             "consumer_details" => Vec::from_iter(rows),
+            "discards" => QueueDiscards::of(view, self.queue.id()),
             "exclusive_consumer_tag" => exclusive.map(tag),
             "single_active_consumer_tag" => active.map(tag),
             "garbage_collection" => GarbageCollection::default(),

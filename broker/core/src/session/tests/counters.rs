@@ -224,3 +224,32 @@ fn shared_prefetch_counts_messages_that_were_delivered_while_it_was_off() {
     ack(&mut world, client, 1);
     assert_eq!(delivered(&mut world, &[client]).len(), 1);
 }
+
+#[test]
+fn consumer_is_reported_as_stalled_until_it_settles_a_message_in_any_way() {
+    let mut world = World::new();
+    let client = world.connect();
+    let reports = |world: &mut World| {
+        let changes = world.session(client).take_counters().consumers.into_iter();
+        let current = changes.filter_map(|it| it.current);
+        Vec::from_iter(current.map(|it| (it.messages_unacknowledged, it.is_stalled)))
+    };
+    subscribe(&mut world, client, "q1", "a");
+    for expected in [(1, false), (2, true)] {
+        world.publish(client, 1, "q1", "m");
+        assert_eq!(reports(&mut world), [expected]);
+    }
+    assert_eq!(reports(&mut world), []);
+
+    ack(&mut world, client, 1);
+    world.publish(client, 1, "q1", "m");
+    assert_eq!(reports(&mut world), [(2, false)]);
+
+    let reject = BasicReject {
+        delivery_tag: 2,
+        requeue: false,
+    };
+    world.send(client, 1, reject);
+    world.publish(client, 1, "q1", "m");
+    assert_eq!(reports(&mut world), [(2, false)]);
+}

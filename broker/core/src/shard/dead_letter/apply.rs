@@ -55,7 +55,7 @@ impl Shard {
             self.deleted_queues.push(queue);
         }
         if self.leader.is_here() {
-            self.counters.queues_deleted += 1;
+            self.counters.totals.queues_deleted += 1;
             context.effects.push(Effect::Dropped { queue });
         }
     }
@@ -107,7 +107,8 @@ impl Shard {
     ) {
         let slot = self.slots.get_mut(id).filter(|slot| !slot.queue.closed);
         let Some(slot) = slot.filter(|slot| slot.queue.has_dead_letter_exchange()) else {
-            self.counters.discards[Discard::QueueFull] += u64::from(self.leader.is_here());
+            let count = u64::from(self.leader.is_here());
+            self.counters.count_discards(id, Discard::QueueFull, count);
             return;
         };
         let next = slot.queue.next;

@@ -381,7 +381,10 @@ impl Forwarding {
                     sender.again = Some(now.plus_millis(CORRUPT_MILLIS));
                     break;
                 }
-                source.counters.discards[Discard::Corrupt] += letter.to.len() as u64;
+                let count = letter.to.len() as u64;
+                source
+                    .counters
+                    .count_discards(queue, Discard::Corrupt, count);
                 (upto, sender.arrived) = (number, number);
                 continue;
             };

@@ -32,7 +32,7 @@ use super::dead_letter::unroutable::Unroutable;
 use super::effect::Effect;
 use super::input::Input;
 use super::slots::Slots;
-use super::stats::ShardCounters;
+use super::stats::Counters;
 use super::timers::deadlines::earlier;
 use crate::ids::{MessageId, QueueId};
 use forward::TargetSender;
@@ -90,7 +90,7 @@ pub(super) struct Source<'a> {
     pub(super) shard: ShardId,
     pub(super) slots: &'a Slots,
     pub(super) outbox: &'a Outbox,
-    pub(super) counters: &'a mut ShardCounters,
+    pub(super) counters: &'a mut Counters,
     pub(super) batch_numbers: &'a mut BatchNumbers,
 }
 

@@ -116,7 +116,9 @@ impl Forwarding {
             && let Some(message) = self.purged.next(Urgency::Dead)
         {
             self.discard(message, context);
-            source.counters.discards[Discard::Purged] += 1;
+            source
+                .counters
+                .count_discards(message.0, Discard::Purged, 1);
         }
     }
 
@@ -194,7 +196,7 @@ impl Forwarding {
             // The body is corrupt. The message stays until it is repaired or the queue is deleted.
             self.end_release(queue, id);
             if self.deleting.contains(&queue) {
-                source.counters.discards[Discard::Corrupt] += 1;
+                source.counters.count_discards(queue, Discard::Corrupt, 1);
                 self.discard((queue, id), context);
             } else {
                 self.corrupt.push((urgency, queue, id));
@@ -259,13 +261,15 @@ impl Forwarding {
                 .push(Urgency::Dead, queue, (message.0, message.0));
             return;
         }
-        let discards = &mut source.counters.discards;
-        let reason = match Urgency::of(&slot.queue) {
-            Urgency::Passing => Discard::DeadLetterUnroutable,
-            _ => Discard::DeadLetterCycle,
-        };
-        discards[reason] += u64::from(dropped);
-        discards[Discard::DeadLetterUnroutable] += u64::from(to.is_empty() && dropped == 0);
+        if to.is_empty() || dropped > 0 {
+            let reason = match Urgency::of(&slot.queue) {
+                Urgency::Passing => Discard::DeadLetterUnroutable,
+                _ if dropped == 0 => Discard::DeadLetterUnroutable,
+                _ => Discard::DeadLetterCycle,
+            };
+            let count = u64::from(dropped.max(1));
+            source.counters.count_discards(queue, reason, count);
+        }
         let bytes = to
             .iter()
             .map(|(_, queues)| head.len() + size_of_val(&**queues));

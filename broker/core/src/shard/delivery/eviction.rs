@@ -11,7 +11,7 @@ use crate::shard::queue::blocks::NEVER;
 use crate::shard::queue::dead::DeathReason;
 use crate::shard::queue::reference::MessageRef;
 use crate::shard::queue::{EXPIRED_ON_ARRIVAL, Queue, rank_of};
-use crate::shard::stats::ShardCounters;
+use crate::shard::stats::Counters;
 
 use super::checked_out::State;
 use super::settling::{add_run, add_to_runs};
@@ -274,7 +274,7 @@ impl Delivery {
 
     /// Adds the messages that were dropped or dead-lettered since the last call to the counters.
     #[inline]
-    pub(in crate::shard) fn count_deaths(&mut self, queue: &Queue, counters: &mut ShardCounters) {
+    pub(in crate::shard) fn count_deaths(&mut self, queue: &Queue, counters: &mut Counters) {
         while let Some((reason, messages)) = self.uncounted.pop() {
             counters.count_deaths(queue, reason, messages);
         }

@@ -138,7 +138,7 @@ impl Shard {
         if let Input::Forwarded { batch, stored } = *input {
             self.leader
                 .replays
-                .end_batch(batch, stored, &mut self.counters);
+                .end_batch(batch, stored, &mut self.counters.totals);
         }
     }
 
@@ -445,7 +445,8 @@ impl Shard {
             self.leader.free_if_idle(slot);
             return;
         }
-        self.counters.discards[Discard::Purged] += delivery.waiting(&slot.queue);
+        let count = delivery.waiting(&slot.queue);
+        self.counters.count_discards(queue, Discard::Purged, count);
         delivery.purge(&mut slot.queue, requester, token, context);
     }
 }

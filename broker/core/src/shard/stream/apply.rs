@@ -80,7 +80,7 @@ impl Shard {
                         true => Discard::Expired,
                         false => Discard::MaxLength,
                     };
-                    self.counters.discards[reason] += removed;
+                    self.counters.count_discards(id, reason, removed);
                     self.leader.trimmed_stream(id);
                 }
             }

@@ -363,6 +363,7 @@ fn discarding_one_restored_message_does_not_make_a_repeated_restore_duplicate_th
         rig.input(Input::Discard {
             queue: queue_of(0),
             messages: vec![MessageId(1)],
+            were_moved: false,
             requester: ASKER,
             token: Token(1),
         });

@@ -61,6 +61,7 @@ fn discard(rig: &mut Rig, ids: &[u64]) {
     rig.input(Input::Discard {
         queue: queue_of(0),
         messages: ids.iter().copied().map(MessageId).collect(),
+        were_moved: false,
         requester: ASKER,
         token: Token(2),
     });

@@ -4,12 +4,13 @@ use warren_protocol::Properties;
 
 use super::queue_of;
 use crate::definitions::QueueOptions;
-use crate::ids::{SessionId, Token};
+use crate::discards::Discard;
+use crate::ids::{MessageId, SessionId, Token};
 use crate::message::MessageParts;
 use crate::shard::effect::DeathReason;
 use crate::shard::input::Input;
 use crate::shard::rig::Rig;
-use crate::shard::stats::{QueueLevels, Strategy};
+use crate::shard::stats::{DiscardsByQueue, QueueLevels, Strategy};
 
 fn census(rig: &Rig) -> Vec<QueueLevels> {
     let (mut all, mut next) = (Vec::new(), Some(0));
@@ -133,4 +134,43 @@ fn head_timestamps_are_read_within_a_budget_and_follow_the_oldest_message() {
         assert_eq!(found.count(), known);
         changes(&rig);
     }
+}
+
+#[test]
+fn discards_are_reported_once_per_queue_and_moved_messages_do_not_count() {
+    let mut rig = Rig::new(true);
+    let limited = QueueOptions {
+        max_length: Some(1),
+        ..QueueOptions::default()
+    };
+    let queues = [queue_of(0), queue_of(1)];
+    rig.create(queues[0], &limited);
+    rig.create(queues[1], &QueueOptions::default());
+    for _ in 0..4 {
+        rig.publish(&queues, None, b"body");
+    }
+    rig.commit();
+    rig.pass(1);
+    rig.commit();
+    for (ids, were_moved) in [(vec![1, 2], true), (vec![3], false)] {
+        rig.input(Input::Discard {
+            queue: queues[1],
+            messages: ids.into_iter().map(MessageId).collect(),
+            were_moved,
+            requester: SessionId(9),
+            token: Token(1),
+        });
+        rig.commit();
+    }
+    assert_eq!(
+        Vec::from_iter(census(&rig).iter().map(|it| it.ready)),
+        [1, 1]
+    );
+    let expected = [
+        ((queues[0], Discard::MaxLength), 3),
+        ((queues[1], Discard::Purged), 1),
+    ];
+    assert_eq!(rig.shard.take_discards(), DiscardsByQueue::from(expected));
+    assert!(rig.shard.take_discards().is_empty());
+    assert_eq!(rig.shard.counters().discards[Discard::Purged], 1);
 }

@@ -12,7 +12,8 @@ use crate::shard::effect::{MessagePage, Reply, WaitingMessage};
 use crate::shard::input::Input;
 
 use super::{
-    BACKUP, BROWSE, DISCARD, LIST, flag, name, put_count, put_name, put_requester, requester,
+    BACKUP, BROWSE, DISCARD, DISCARD_MOVED, LIST, flag, name, put_count, put_name, put_requester,
+    requester,
 };
 
 pub(super) fn put_request(input: &Input, out: &mut impl BufMut) {
@@ -37,10 +38,11 @@ pub(super) fn put_request(input: &Input, out: &mut impl BufMut) {
         Input::Discard {
             queue,
             messages,
+            were_moved,
             requester,
             token,
         } => {
-            out.put_u8(DISCARD);
+            out.put_u8(if *were_moved { DISCARD_MOVED } else { DISCARD });
             out.put_u64_le(queue.0);
             put_requester(*requester, *token, out);
             put_count(messages.len(), out);
@@ -74,7 +76,7 @@ pub(super) fn backup_query(reader: &mut Reader<'_>) -> Result<Input, Malformed> 
 pub(super) fn question(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malformed> {
     let queue = QueueId(reader.u64()?);
     let (requester, token) = requester(reader)?;
-    if kind != DISCARD {
+    if matches!(kind, LIST | BROWSE) {
         return Ok(Input::List {
             queue,
             from: MessageId(reader.u64()?),
@@ -91,6 +93,7 @@ pub(super) fn question(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malfo
     Ok(Input::Discard {
         queue,
         messages,
+        were_moved: kind == DISCARD_MOVED,
         requester,
         token,
     })

@@ -131,7 +131,15 @@ fn more_inputs() -> Vec<Input> {
         },
         Input::Discard {
             queue,
+            messages: vec![MessageId(7)],
+            were_moved: true,
+            requester,
+            token,
+        },
+        Input::Discard {
+            queue,
             messages: vec![MessageId(7), MessageId(3)],
+            were_moved: false,
             requester,
             token,
         },

@@ -26,10 +26,12 @@ use super::gauges::QueueTotals;
 use super::history::{Figure, Frame, History, PERIOD_MILLIS, Series};
 use super::led_queues::{LedQueues, Owner};
 use super::ledger::{Ledger, Totals};
-use super::process;
-use super::report::{Connections, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals};
-use super::requeue_loops::LoopHints;
+use super::report::{
+    Connections, ConsumerTroubles, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals,
+};
+use super::requeue_loops::{LoopHints, RequeueLoops};
 use super::table::Table;
+use super::{consumer_progress, discards, process};
 use crate::broker::{Broker, events};
 
 /// The number of queues that are read between two steps of the lane.
@@ -68,6 +70,7 @@ pub(super) struct Collector {
     ledger: Ledger,
     led: LedQueues,
     loop_hints: LoopHints,
+    loops: RequeueLoops,
     /// The last seen counters of each shard, and the total of everything that they have counted.
     tallies: BTreeMap<ShardId, ShardCounters>,
     shards: ShardCounters,
@@ -99,6 +102,7 @@ impl Collector {
             is_partial |= report.tally.is_partial;
             if let Some(queue) = report.tally.looping.and_then(|id| topology.queue(id)) {
                 self.loop_hints.report(queue, &report.info.user, now);
+                self.loops.report(queue.id(), &report.info.user, now);
             }
             self.ledger.enter(report, &topology);
         }
@@ -150,6 +154,8 @@ impl Collector {
             led: raw_statistics.led,
             levels: self.led.levels.clone(),
             traffic: self.ledger.queues.clone(),
+            discards: Some(self.ledger.discards.clone()),
+            troubles: self.consumer_troubles(broker),
             changes: Arc::default(),
         };
         if ends_period {
@@ -181,6 +187,17 @@ impl Collector {
         }
     }
 
+    fn consumer_troubles(&mut self, broker: &Broker) -> ConsumerTroubles {
+        let stuck_after_seconds = broker.config().channels.stuck_consumer_seconds;
+        let cutoff = self.ledger.now.saturating_sub(stuck_after_seconds);
+        let connections = self.ledger.connections.values().map(|it| &**it);
+        ConsumerTroubles {
+            stuck_after_seconds,
+            stuck: consumer_progress::find_stuck(connections, cutoff),
+            loops: self.loops.current(self.ledger.now).to_vec(),
+        }
+    }
+
     fn raw_statistics(&mut self, broker: &Broker) -> RawStatistics {
         let (lane, me) = (broker.lane(), broker.home().node);
         let mut raw_statistics = RawStatistics {
@@ -197,10 +214,11 @@ impl Collector {
             if !shard.is_unlogged() {
                 raw_statistics.add_replica(broker, shard);
             }
-            let Some((tally, led, valid_slots)) = lane.inspect(|lane| {
+            let Some((tally, discarded, led, valid_slots)) = lane.inspect(|lane| {
                 let machine = lane.machine(shard)?;
                 Some((
                     *machine.counters(),
+                    machine.take_discards(),
                     machine.queues_led(),
                     machine.begin_statistics(),
                 ))
@@ -211,6 +229,7 @@ impl Collector {
             self.led.truncate(shard, valid_slots);
             let before = self.tallies.insert(shard, tally).unwrap_or_default();
             self.shards.add_growth(&before, &tally);
+            discards::enter(&mut self.ledger.discards, discarded, self.ledger.now);
             let Some(queues) = led else {
                 continue;
             };

@@ -32,6 +32,10 @@ pub struct Consumer {
     /// Its own `x-consumer-timeout`.
     #[prost(uint32, optional, tag = "9")]
     pub timeout: Option<u32>,
+    /// Since when it has had unacknowledged messages without settling one, in seconds since 1970.
+    /// It is 0 if it has none, and for a node before 0.4.0.
+    #[prost(uint64, tag = "10")]
+    pub unsettled_since: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -78,19 +82,28 @@ impl ConsumerList {
         at.ok().map(|at| &self.blocks[at])
     }
 
-    /// Sets or removes consumers by number.
+    /// Sets or removes consumers by number. A consumer with unacknowledged messages and without
+    /// [`Consumer::unsettled_since`] keeps its previous time.
     pub(super) fn update(&mut self, changes: impl Iterator<Item = (u32, Option<Consumer>)>) {
         let mut changes = BTreeMap::from_iter(changes).into_iter().peekable();
         let (mut blocks, mut len, mut rows) = (Vec::new(), self.len, Vec::<u8>::new());
         while let Some(index) = changes.peek().map(|it| it.0 / BLOCK_NUMBERS) {
-            let mut slots = [const { None }; BLOCK_NUMBERS as usize];
+            let mut slots = [const { None::<Consumer> }; BLOCK_NUMBERS as usize];
             for known in self.block(index).into_iter().flat_map(Block::iter) {
                 let at = (known.number % BLOCK_NUMBERS) as usize;
                 slots[at] = Some(known);
                 len -= 1;
             }
-            while let Some((number, new)) = changes.next_if(|it| it.0 / BLOCK_NUMBERS == index) {
-                slots[(number % BLOCK_NUMBERS) as usize] = new;
+            while let Some((number, mut new)) = changes.next_if(|it| it.0 / BLOCK_NUMBERS == index)
+            {
+                let slot = &mut slots[(number % BLOCK_NUMBERS) as usize];
+                if let (Some(new), Some(known)) = (&mut new, &*slot)
+                    && new.unacked > 0
+                    && new.unsettled_since == 0
+                {
+                    new.unsettled_since = known.unsettled_since;
+                }
+                *slot = new;
             }
             rows.clear();
             for consumer in slots.iter().flatten() {

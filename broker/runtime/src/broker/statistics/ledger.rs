@@ -18,6 +18,7 @@ use warren_broker_core::session::{ChannelInfo, SessionInfo, State};
 use warren_broker_core::topology::Topology;
 use warren_protocol::ShortString;
 
+use super::QueueDiscards;
 use super::history::{Figure, Pending, Series};
 use super::report::{
     ById, Channel, Churn, Connection, Consumer, Counters, SocketCounts, Target, Tls, VhostTotals,
@@ -78,6 +79,9 @@ pub(super) struct Ledger {
     pub(super) queues: Table<Traffic>,
     /// The page at which the search for deleted queues continues.
     sweep_page: usize,
+    /// The messages that each queue has discarded while this node was its leader.
+    pub(super) discards: Table<QueueDiscards>,
+    discards_sweep_page: usize,
     pub(super) exchanges: BTreeMap<(Arc<str>, ShortString), Traffic>,
     /// The traffic and bytes of each vhost.
     pub(super) vhosts: BTreeMap<Arc<str>, VhostTotals>,
@@ -118,7 +122,7 @@ impl Ledger {
         if let Some(connection) = &mut open {
             connection.socket = socket.unwrap_or_default();
             update(connection, &info);
-            update_consumers(connection, tally.consumers);
+            update_consumers(connection, tally.consumers, self.now);
             let opened = connection.channels.iter_mut().filter(|it| it.used_at == 0);
             opened.for_each(|channel| channel.used_at = self.now);
         }
@@ -223,20 +227,23 @@ impl Ledger {
     /// Forgets some deleted queues, and frees spare memory.
     pub(super) fn forget_queues(&mut self, topology: &Topology) {
         let queues: usize = topology.queue_counts().map(|it| it.1 as usize).sum();
-        let is_mostly_deleted = self.queues.len() > 2 * queues;
-        let budget = if is_mostly_deleted {
-            usize::MAX
-        } else {
-            SWEEP_MIN
+        let budget = |rows: usize| match rows > 2 * queues {
+            true => usize::MAX,
+            false => SWEEP_MIN,
         };
         let exists = |id| topology.queue(id).is_some();
-        self.queues.sweep(&mut self.sweep_page, budget, exists);
+        let rows = budget(self.queues.len());
+        self.queues.sweep(&mut self.sweep_page, rows, exists);
+        let rows = budget(self.discards.len());
+        self.discards
+            .sweep(&mut self.discards_sweep_page, rows, exists);
         self.connections.shrink_to(2 * self.connections.len());
     }
 
     /// Resets the counts of individual objects to 0.
     pub(super) fn reset(&mut self) {
         self.queues = Table::default();
+        self.discards = Table::default();
         self.exchanges.clear();
         self.vhosts.clear();
         self.changes = Changes::default();
@@ -312,7 +319,7 @@ fn find_channel(connection: &mut Connection, number: u16) -> Option<&mut Channel
     channels.get_mut(at.ok()?)
 }
 
-fn update_consumers(connection: &mut Connection, mut changes: Vec<ConsumerChange>) {
+fn update_consumers(connection: &mut Connection, mut changes: Vec<ConsumerChange>, now: u64) {
     changes.sort_by_key(|it| it.channel);
     for changes in changes.chunk_by_mut(|a, b| a.channel == b.channel) {
         let Some(channel) = find_channel(connection, changes[0].channel) else {
@@ -329,6 +336,10 @@ fn update_consumers(connection: &mut Connection, mut changes: Vec<ConsumerChange
                 prefetch: it.prefetch_count,
                 unacked: it.messages_unacknowledged,
                 timeout: it.timeout,
+                unsettled_since: match it.messages_unacknowledged > 0 && !it.is_stalled {
+                    true => now,
+                    false => 0,
+                },
             });
             (change.number, consumer)
         }));

@@ -17,7 +17,7 @@ use warren_protocol::{FieldTable, Table};
 use super::cache::Counted;
 pub use super::consumer_list::{Consumer, ConsumerList};
 use super::history::Frame;
-use super::table;
+use super::{QueueDiscards, RequeueLoop, StuckConsumer, table};
 
 const CONNECTION_BYTES_USUAL_MAX: usize = 1024;
 
@@ -297,7 +297,22 @@ pub struct Queues {
     pub levels: table::Table<QueueLevels>,
     /// The messages that its clients have received from any queue.
     pub traffic: table::Table<Traffic>,
+    /// The discards that it has counted as a leader. `None` for a node before 0.4.0.
+    pub discards: Option<table::Table<QueueDiscards>>,
+    pub troubles: ConsumerTroubles,
     pub changes: Arc<Frame>,
+}
+
+/// The consumers of a node that make no progress. Both lists have a size limit.
+#[derive(Clone, PartialEq, Message)]
+pub struct ConsumerTroubles {
+    /// The node's `warren.stuck_consumer_seconds`, or 0 for a node before 0.4.0.
+    #[prost(uint64, tag = "1")]
+    pub stuck_after_seconds: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub stuck: Vec<StuckConsumer>,
+    #[prost(message, repeated, tag = "3")]
+    pub loops: Vec<RequeueLoop>,
 }
 
 /// The wire form of [`Queues`], with deltas instead of tables.
@@ -311,6 +326,10 @@ struct QueuesBeyond {
     levels: Bytes,
     #[prost(bytes = "bytes", tag = "4")]
     traffic: Bytes,
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    discards: Option<Bytes>,
+    #[prost(message, optional, tag = "6")]
+    troubles: Option<ConsumerTroubles>,
 }
 
 /// The header of encoded [`Connections`]. The new and changed connections follow it one by one.
@@ -341,11 +360,14 @@ impl Part for Queues {
     const TOPIC: &'static str = "statistics/queue-tables";
 
     fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
+        let known_discards = known.discards.clone().unwrap_or_default();
         let beyond = QueuesBeyond {
             changes: Frame::clone(&self.changes),
             led: self.led.clone(),
             levels: self.levels.beyond(&known.levels),
             traffic: self.traffic.beyond(&known.traffic),
+            discards: self.discards.as_ref().map(|it| it.beyond(&known_discards)),
+            troubles: Some(self.troubles.clone()).filter(|it| it.encoded_len() > 0),
         };
         push(out, &beyond);
     }
@@ -353,8 +375,12 @@ impl Part for Queues {
     fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, Unreadable> {
         let beyond = QueuesBeyond::decode_length_delimited(bytes)?;
         let (levels, traffic) = (beyond.levels, beyond.traffic);
+        let known_discards = known.discards.clone().unwrap_or_default();
+        let discards = beyond.discards.map(|delta| known_discards.with(&delta));
         Ok(Self {
             led: beyond.led,
+            discards: discards.map(|it| it.ok_or(Unreadable::Table)).transpose()?,
+            troubles: beyond.troubles.unwrap_or_default(),
             levels: known.levels.with(&levels).ok_or(Unreadable::Table)?,
             traffic: known.traffic.with(&traffic).ok_or(Unreadable::Table)?,
             changes: Arc::new(beyond.changes),

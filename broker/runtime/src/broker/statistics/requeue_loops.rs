@@ -1,5 +1,7 @@
-//! The rate-limited log hint about a message that a consumer requeues again and again.
+//! Messages that a consumer requeues again and again: the list of such loops, and a rate-limited
+//! log hint.
 
+use prost::Message;
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::Queue;
@@ -7,6 +9,51 @@ use warren_broker_core::topology::Queue;
 /// A queue gets one hint in this time, and the node logs at most [`HINTS_MAX`] in it.
 const QUIET_SECONDS: u64 = 600;
 const HINTS_MAX: usize = 10;
+
+/// A loop has ended if no session has detected it again for this long.
+const LOOP_SECONDS: u64 = 120;
+/// The number of loops that a node lists.
+const LOOPS_MAX: usize = 100;
+
+/// A queue with a message that a consumer keeps requeueing. Times are in seconds since 1970.
+#[derive(Clone, PartialEq, Message)]
+pub struct RequeueLoop {
+    #[prost(uint64, tag = "1")]
+    pub queue: u64,
+    /// The user of the consumer that was detected last.
+    #[prost(string, tag = "2")]
+    pub user: String,
+    #[prost(uint64, tag = "3")]
+    pub since: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_at: u64,
+}
+
+/// The loops of this node's consumers.
+#[derive(Default)]
+pub(super) struct RequeueLoops(Vec<RequeueLoop>);
+
+impl RequeueLoops {
+    pub(super) fn report(&mut self, queue: QueueId, user: &str, now: u64) {
+        self.current(now);
+        let known = self.0.iter().position(|it| it.queue == queue.0);
+        let since = known.map_or(now, |at| self.0.remove(at).since);
+        if self.0.len() < LOOPS_MAX {
+            self.0.push(RequeueLoop {
+                queue: queue.0,
+                user: user.to_owned(),
+                since,
+                last_at: now,
+            });
+        }
+    }
+
+    /// Forgets the loops that have ended, and returns the others.
+    pub(super) fn current(&mut self, now: u64) -> &[RequeueLoop] {
+        self.0.retain(|it| now.abs_diff(it.last_at) < LOOP_SECONDS);
+        &self.0
+    }
+}
 
 /// The queues of recent hints, with the time in seconds.
 #[derive(Default)]
@@ -49,6 +96,18 @@ impl LoopHints {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn loop_keeps_its_start_time_until_it_is_no_longer_detected() {
+        let mut loops = RequeueLoops::default();
+        for (now, since) in [(1000, 1000), (1119, 1000), (1239, 1239)] {
+            loops.report(QueueId(1), "ann", now);
+            assert!(loops.current(now).iter().map(|it| it.since).eq([since]));
+        }
+        (2..500).for_each(|id| loops.report(QueueId(id), "ann", 1239));
+        assert_eq!(loops.current(1239).len(), LOOPS_MAX);
+        assert!(loops.current(1359).is_empty());
+    }
 
     #[test]
     fn hints_are_limited_per_queue_and_per_node() {

@@ -25,7 +25,7 @@ const PAGE_ROWS: Range<usize> = 16..128;
 const PAGE_BUCKETS: usize = 32;
 
 const FIGURES: usize = 18;
-type Figures = [u64; FIGURES];
+pub(super) type Figures = [u64; FIGURES];
 
 // The length of a row must fit into its length byte.
 const _: () = assert!(10 * (1 + FIGURES) <= u8::MAX as usize);

@@ -57,9 +57,15 @@ impl Unreported {
     }
 
     fn add(&mut self, holding: &mut HolderState) {
+        let delivered = holding.deliveries.delivered;
         self.add_deliveries(holding);
         let current = holding.is_active.then_some(holding.outstanding);
-        if std::mem::replace(&mut holding.reported, current) == current {
+        let before = std::mem::replace(&mut holding.reported, current);
+        // Settlements follow from the other counts, so the message path does not count them.
+        let is_stalled = before
+            .is_some_and(|held| held > 0 && held.wrapping_add(delivered) == holding.outstanding);
+        // A consumer that keeps its prefetch window full is reported, to show that it still works.
+        if before == current && (is_stalled || current.unwrap_or(0) == 0) {
             return;
         }
         self.consumers.push(ConsumerChange {
@@ -74,6 +80,7 @@ impl Unreported {
                 timeout: holding.timeout,
                 prefetch_count: holding.prefetch,
                 messages_unacknowledged: holding.outstanding,
+                is_stalled,
             }),
         });
     }

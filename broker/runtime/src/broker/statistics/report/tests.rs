@@ -116,7 +116,7 @@ fn queues_round_trip_and_truncated_bytes_are_refused() {
         led: vec![1],
         levels: table::Table::of([(levels.id, levels)].into_iter()),
         traffic: table::Table::of(traffic.into_iter()),
-        changes: Arc::default(),
+        ..Queues::default()
     };
     let nothing = Queues::default();
     let bytes = beyond(&queues, &nothing);
@@ -127,6 +127,27 @@ fn queues_round_trip_and_truncated_bytes_are_refused() {
     assert_eq!(bytes, &known[..]);
     assert_eq!(Queues::decode_beyond(&nothing, bytes.clone()), Ok(queues));
     assert!(Queues::decode_beyond(&nothing, bytes.slice(..bytes.len() - 1)).is_err());
+}
+
+#[test]
+fn node_without_discards_differs_from_a_node_that_does_not_count_them() {
+    let mut counted = QueueDiscards::default();
+    counted.recent = 3;
+    let some = table::Table::of([(QueueId(7), counted)].into_iter());
+    let mut known = Queues::default();
+    for discards in [None, Some(table::Table::default()), Some(some)] {
+        let now = Queues {
+            discards,
+            troubles: ConsumerTroubles {
+                stuck_after_seconds: 60,
+                ..ConsumerTroubles::default()
+            },
+            ..Queues::default()
+        };
+        let read = Queues::decode_beyond(&known, beyond(&now, &known));
+        assert_eq!(read.as_ref(), Ok(&now));
+        known = now;
+    }
 }
 
 #[test]
