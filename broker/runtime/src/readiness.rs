@@ -1,9 +1,10 @@
 //! Decides whether this node is ready, for load balancers and rolling restarts.
 //!
-//! A node becomes ready when its replicas have caught up, so the next node can then be stopped
-//! safely. It stays ready if other nodes fail or its replicas lag again, because taking it out of
-//! service would not help. Nodes never wait for each other's readiness, so a cold start cannot
-//! deadlock. A node that replaces a lost disk is never ready before its replicas are rebuilt.
+//! A node becomes ready when it is linked with all running nodes and its replicas have caught up,
+//! so the next node can then be stopped safely. It stays ready if other nodes fail or its replicas
+//! lag again, because taking it out of service would not help. Nodes never wait for each other's
+//! readiness, so a cold start cannot deadlock. A node that replaces a lost disk is never ready
+//! before its replicas are rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use metrics::{describe_gauge, gauge};
 use tokio::time::Instant;
-use warren_cluster::cluster::Cluster;
+use warren_cluster::cluster::{Cluster, LINKS_WAIT};
 use warren_cluster_core::ids::{NodeId, ReplicaId, ShardId};
 use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::members::{Directory, NodeState, Replicas};
@@ -64,13 +65,18 @@ pub async fn watch(readiness: Arc<Readiness>, broker: Arc<Broker>, cluster: Arc<
             verdict = Err("the node cannot reach a majority of the cluster".to_owned());
             catch_up = Some((CatchUp::default(), Instant::now()));
         } else if let Some((progress, since)) = &mut catch_up {
-            let overview = cluster.overview().await;
+            let (overview, mut unlinked) =
+                tokio::join!(cluster.overview(), cluster.unlinked_peers());
+            if since.elapsed() > LINKS_WAIT {
+                unlinked.clear();
+            }
             let awaits_peers = since.elapsed() < PEERS_WAIT;
             let (directory, led) = (&overview.directory, &overview.led());
             let report = overview.nodes.get(&cluster.node());
             let local = report.and_then(|it| it.as_ref().ok());
             let views = (led, local.map_or(&[][..], |it| &it.replicas));
             verdict = has_formed(directory, broker.config().bootstrap_expect)
+                .and_then(|()| has_links(directory, &unlinked))
                 .and_then(|()| progress.check(directory, views, cluster.node(), awaits_peers));
             if verdict.is_ok() {
                 catch_up = None;
@@ -95,6 +101,20 @@ pub fn has_formed(directory: &Directory, expected: Option<u16>) -> Result<(), St
     match directory.nodes.len() {
         joined if joined < wanted => Err(format!("only {joined} of {wanted} nodes have joined")),
         _ => Ok(()),
+    }
+}
+
+/// Fails if a link to or from a running node is missing. The clients of both nodes would wait for
+/// the queues that the other one leads.
+fn has_links(directory: &Directory, unlinked: &BTreeSet<NodeId>) -> Result<(), String> {
+    let rows = unlinked.iter().filter_map(|it| directory.nodes.get(it));
+    let names = Vec::from_iter(rows.map(|row| row.value.name.as_str()));
+    match names.is_empty() {
+        true => Ok(()),
+        false => Err(format!(
+            "the node is not linked with {} in both directions",
+            names.join(", ")
+        )),
     }
 }
 

@@ -96,6 +96,11 @@ impl Node {
         Ok(())
     }
 
+    /// Moves the node to another host, from its next start on.
+    pub(crate) fn move_to(&mut self, host: &str) {
+        host.clone_into(&mut self.host);
+    }
+
     pub(crate) fn keep_data_in(&mut self, data: PathBuf) {
         self.data = data;
     }

@@ -3,11 +3,15 @@
 //! A node with a new address receives no responses until its peers know that address, so it cannot
 //! commit its row first.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::members::Node;
 
 use crate::cluster::{Options, addresses, own_row};
@@ -24,6 +28,30 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 const OWN_ROW_RETRY: Duration = Duration::from_secs(10);
 /// How often a node checks that it hears from the leader of the definitions.
 const LEADER_CHECK_PERIOD: Duration = Duration::from_secs(5);
+/// For this long after its start, a node keeps announcing while a link is missing, because the
+/// responses say where the other nodes were last seen. Later, the member is probably down.
+const SEARCH_TIME: Duration = Duration::from_secs(60);
+
+/// Records the addresses from which peers open their links, so that this node can dial them there.
+pub(crate) async fn record_sources(
+    registrar: Arc<Registrar>,
+    mut sources: watch::Receiver<BTreeMap<NodeId, IpAddr>>,
+) {
+    let mut before = BTreeMap::new();
+    loop {
+        let now = sources.borrow_and_update().clone();
+        for (node, ip) in &now {
+            if before.get(node) != Some(ip) {
+                let announced = &registrar.announced;
+                announced.send_if_modified(|it| it.observe(*node, *ip));
+            }
+        }
+        before = now;
+        if sources.changed().await.is_err() {
+            return;
+        }
+    }
+}
 
 /// Runs for as long as the node does. `cached` holds the peers' addresses from the local store.
 pub(crate) async fn run(
@@ -38,6 +66,7 @@ pub(crate) async fn run(
     let mut proposed: Option<Instant> = None;
     // A node that was removed while it was down learns that from its first announcement.
     let mut first = true;
+    let searches_until = Instant::now() + SEARCH_TIME;
     loop {
         let known = directory.borrow_and_update().clone();
         let row = known.nodes.get(&me).map(|row| &row.value);
@@ -62,14 +91,17 @@ pub(crate) async fn run(
         }
         // The leader of the definitions may have joined while this node was down.
         let is_behind = registrar.lane.is_behind();
-        if (!is_recorded || first || is_behind) && !options.addresses.is_empty() {
+        let is_linked = |node| node == me || registrar.reachable.borrow().contains(&node);
+        let searches =
+            Instant::now() < searches_until && !known.members().all(|(node, _)| is_linked(node));
+        if (!is_recorded || first || is_behind || searches) && !options.addresses.is_empty() {
             let others = addresses(&known, &registrar.announced.borrow(), &cached, me);
             if announce(&registrar, &credentials, &options, others).await {
                 rpc.dismissed.notify_one();
             }
             first = false;
         }
-        let period = match (is_recorded && !is_behind, proposed) {
+        let period = match (is_recorded && !is_behind && !searches, proposed) {
             (false, _) => ANNOUNCE_PERIOD,
             (true, Some(_)) => OWN_ROW_RETRY,
             (true, None) => LEADER_CHECK_PERIOD,
@@ -99,7 +131,9 @@ async fn announce(
     let mut called = options.addresses.clone();
     let has_peers = !others.is_empty();
     for (node, addresses) in others {
-        call(Some(node), addresses);
+        for address in addresses {
+            call(Some(node), vec![address]);
+        }
     }
     let seek = if has_peers { &options.seek[..] } else { &[] };
     let resolved = grpc::resolve_all(seek, ANNOUNCE_TIMEOUT).await;

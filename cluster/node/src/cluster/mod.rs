@@ -8,10 +8,12 @@
 mod address_announcer;
 pub mod administration;
 pub mod administrators;
+mod connectivity;
 mod placement_driver;
 mod queries;
 mod recovery;
 pub mod rotation;
+mod shutdown;
 pub mod watch;
 
 use std::collections::BTreeMap;
@@ -23,11 +25,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use warren_cluster_core::ids::{NodeId, ShardId, Time};
 use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::machine::Machine;
-use warren_cluster_core::members::steps::{self, Step};
 use warren_cluster_core::members::{
     Bootstrap, CLUSTER_VERSION, CertificateAuthority, Cluster as ClusterRow, Directory, Node,
     NodeState,
@@ -37,6 +38,7 @@ use warren_cluster_core::placement;
 use crate::certificates::erasure::erase_key;
 use crate::certificates::lost_credentials::load_or_restore_keys;
 use crate::certificates::renewal::renew;
+pub use crate::cluster::connectivity::LINKS_WAIT;
 use crate::cluster::placement_driver::PlacementDriver;
 use crate::driver::handle::Handle;
 use crate::driver::link_inputs::LinkInputs;
@@ -66,12 +68,6 @@ use crate::util::sync::lock;
 
 /// How often a node that has peers without a row checks whether its rows are up to date.
 const NEWER_PERIOD: Duration = Duration::from_millis(200);
-/// The time limit for notifying other nodes of a shutdown.
-const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
-/// The time limit for transferring leaderships before a shutdown.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-const TRANSFER_RETRY: Duration = Duration::from_secs(1);
-const TRANSFER_PERIOD: Duration = Duration::from_millis(20);
 const READY_PERIOD: Duration = Duration::from_millis(20);
 
 /// A node's description of itself, and the settings of its cluster services.
@@ -143,11 +139,16 @@ where
     }
     let cached = shared.local.peers();
     let rows = shared.peers.directory.borrow().clone();
-    links.set_peers(addresses(&rows, &Announced::default(), &cached, keys.node));
     let peers = &shared.peers;
     let registrar = registrar(handle, Signer::open(files.clone(), keys.cluster), &options);
+    registrar
+        .announced
+        .send_modify(|it| it.restore_observed(&cached));
+    let known = addresses(&rows, &registrar.announced.borrow(), &cached, keys.node);
+    links.set_peers(known);
     let (event_log, leaving) = (options.event_log.clone(), peers.leaving.clone());
     let rpc = NodeRpc::new(registrar.clone(), credentials.clone(), event_log, leaving);
+    connectivity::serve(&rpc, links.clone());
     let routes = join::add_routes(routes, keys.cluster, registrar.clone());
     let routes = server::add_routes(routes, rpc.clone());
     let routes = formation::add_routes(routes, &registrar, &options.name);
@@ -197,6 +198,7 @@ fn spawn_tasks(
 ) -> Vec<JoinHandle<()>> {
     let (registrar, links) = (|| cluster.registrar.clone(), cluster.links.clone());
     let driver = PlacementDriver::new(cluster).run();
+    let observing = address_announcer::record_sources(registrar(), links.sources());
     let following = follow(registrar(), links, credentials.clone(), cached.clone());
     let renewing = renew(registrar(), credentials.clone(), Files::new(&options.dir));
     let erasing = erase_key(registrar(), options.dir.clone());
@@ -210,6 +212,7 @@ fn spawn_tasks(
         tokio::spawn(vital("the certificate renewal task", renewing)),
         tokio::spawn(vital("the CA key erasure task", erasing)),
         tokio::spawn(vital("the address announcement task", announcing)),
+        tokio::spawn(vital("the peer address watcher", observing)),
         tokio::spawn(vital("the peer connection cleanup task", reconnecting)),
         tokio::spawn(querying),
     ]
@@ -562,50 +565,6 @@ impl Cluster {
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
-    }
-
-    /// Transfers this node's leaderships before a shutdown. Returns the number of shards that it
-    /// still leads although another voter is reachable.
-    pub async fn transfer_leadership(&self) -> usize {
-        let until = Instant::now() + TRANSFER_TIMEOUT;
-        let mut period = tokio::time::interval(TRANSFER_PERIOD);
-        let mut offered: BTreeMap<ShardId, Instant> = BTreeMap::new();
-        // The background tasks are stopped, because the placement driver would take the leaderships
-        // back.
-        lock(&self.tasks).iter().for_each(JoinHandle::abort);
-        let others = self.reachable.borrow().clone();
-        self.rpc.leave(others, LEAVE_TIMEOUT).await;
-        loop {
-            period.tick().await;
-            let mut reachable = self.reachable.borrow().clone();
-            reachable.retain(|node| !self.rpc.leaving.has(*node));
-            let led = self.led();
-            // If all voters of a shard stop, its leader keeps the leadership until it exits.
-            let can_go = |status: &&ShardStatus| {
-                let mut voters = status.members.voters.iter();
-                voters.any(|id| reachable.contains(&id.node()))
-            };
-            let shared = led.iter().filter(can_go);
-            let left = shared.clone().count();
-            if left == 0 || Instant::now() > until {
-                return left;
-            }
-            let is_due = |shard: &ShardId| {
-                let last = offered.get(shard);
-                last.is_none_or(|at| at.elapsed() > TRANSFER_RETRY)
-            };
-            let due = shared.filter(|status| is_due(&status.shard));
-            let steps = due.filter_map(|status| {
-                let heir = steps::transfer_target(status, &reachable)?;
-                Some((status.shard, Step::TransferLeadership(heir)))
-            });
-            let steps: Vec<_> = steps.collect();
-            let now = Instant::now();
-            offered.extend(steps.iter().map(|(shard, _)| (*shard, now)));
-            if !steps.is_empty() {
-                self.registrar.lane.act(steps);
-            }
-        }
     }
 
     /// Stops the tasks, the event log and the port, and then the links after they have been

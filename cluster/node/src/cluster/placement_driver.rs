@@ -15,6 +15,8 @@ use warren_cluster_core::placement::driver::{Driver, Next, Purpose, Steps, View}
 use warren_cluster_core::placement::{self, Change};
 
 use crate::cluster::Cluster;
+use crate::cluster::connectivity::{LeaderGate, LinkMap};
+use crate::net::link::Links;
 use crate::rpc::client::NodeRpc;
 use crate::rpc::overview::Overview;
 use crate::util::clock::until_next_poll;
@@ -33,6 +35,8 @@ pub(crate) struct PlacementDriver {
     rpc: Arc<NodeRpc>,
     directory: watch::Receiver<Arc<Directory>>,
     reachable: watch::Receiver<BTreeSet<NodeId>>,
+    links: Links,
+    gate: LeaderGate,
     driver: Driver,
     begin: Instant,
     /// When all nodes are queried next.
@@ -50,6 +54,8 @@ impl PlacementDriver {
             directory: cluster.watch(),
             rpc: Arc::clone(&cluster.rpc),
             reachable: cluster.reachable(),
+            links: cluster.links.clone(),
+            gate: LeaderGate::default(),
             driver: Driver::new(cluster.placement.clone()),
             begin: now,
             overview_at: now,
@@ -86,11 +92,14 @@ impl PlacementDriver {
 
     /// Runs one round. Returns true if another one is needed soon.
     async fn work(&mut self) -> bool {
+        self.admit_started_peers().await;
         let directory = self.directory.borrow_and_update().clone();
         if directory.cluster.is_none() || is_settled_alone(&directory) {
             return false;
         }
         let reachable = self.reachable.borrow_and_update().clone();
+        // A peer may have restarted during the query.
+        self.gate.note_links(&self.links.status(), Instant::now());
         let led = self.rpc.registrar.lane.led();
         let is_recovering = self.rpc.is_recovering.load(Ordering::Acquire);
         let stepped = self.step(&directory, &led, &reachable, is_recovering);
@@ -104,6 +113,14 @@ impl PlacementDriver {
             self.overview_at = now + OVERVIEW_PERIOD;
         }
         stepped || laid_out
+    }
+
+    /// Checks the links of the peers that may not receive leaderships yet.
+    async fn admit_started_peers(&mut self) {
+        if self.gate.note_links(&self.links.status(), Instant::now()) {
+            let map = LinkMap::query(&self.rpc, &self.links).await;
+            self.gate.admit(&map);
+        }
     }
 
     fn now(&self) -> Time {
@@ -125,9 +142,9 @@ impl PlacementDriver {
             reachable,
             led,
         };
-        let is_leaving = |node| self.rpc.leaving.has(node);
+        let must_not_lead = |node| self.rpc.leaving.has(node) || !self.gate.may_lead(node);
         let now = self.now();
-        let Steps { mut steps, is_busy } = self.driver.step(&view, is_leaving, now);
+        let Steps { mut steps, is_busy } = self.driver.step(&view, must_not_lead, now);
         if is_recovering {
             steps.retain(|(shard, _)| *shard != ShardId::DEFINITIONS);
         }

@@ -44,7 +44,7 @@ pub(crate) struct Registrar {
     pub(crate) signer: Signer,
     pub(crate) directory: watch::Receiver<Arc<Directory>>,
     pub(crate) wall: Arc<dyn Fn() -> Time + Send + Sync>,
-    reachable: watch::Receiver<BTreeSet<NodeId>>,
+    pub(crate) reachable: watch::Receiver<BTreeSet<NodeId>>,
     pub(crate) secret: Option<ClusterSecret>,
     pub(crate) vacancies: Mutex<Vacancies>,
     /// Addresses that nodes have announced, and that shard 0 may not have yet.
@@ -346,9 +346,13 @@ impl Registrar {
             has_moved || matches!(recorded, Ok(true))
         });
         recorded?;
-        let mut others = member_addresses(directory, &self.announced.borrow());
+        let announced = self.announced.borrow();
+        let mut others = member_addresses(directory, &announced);
         others.remove(&node);
         let others = others.into_iter().map(|(node, addresses)| {
+            // The caller and this peer may both have moved, and not find each other through DNS.
+            let mut addresses = announced.with_observed(node, addresses);
+            addresses.truncate(ADDRESSES_LIMIT);
             let row = directory.nodes.get(&node);
             let key = row.map_or_else(Bytes::new, |row| row.value.key.clone());
             Peer {

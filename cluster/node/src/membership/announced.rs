@@ -1,12 +1,16 @@
 //! Tracks announced peers that this node's rows do not reflect yet: changed addresses, and nodes
 //! that joined while this node was down.
 //!
+//! It also tracks *observed* addresses: the IP addresses from which a node has connected. They
+//! reach a node that advertises a host name while DNS caches still have its previous address. An
+//! observed address may be wrong, so TLS verifies the node there like anywhere else.
+//!
 //! Invariants:
 //! - A node without a row counts as a peer only while this node's rows may be stale.
 //! - Such a peer is identified by a key that a member has reported. The CA's signature is not
 //!   enough.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
@@ -18,6 +22,8 @@ use crate::join::{Peer, Refusal, not_a_member};
 
 /// The maximum number of peers without a row.
 const NEWER_LIMIT: usize = 1_000;
+/// The maximum number of observed addresses per node.
+const OBSERVED_LIMIT: usize = 3;
 
 /// The addresses and keys that peers have announced.
 #[derive(Debug, Default)]
@@ -25,8 +31,8 @@ pub(crate) struct Announced {
     addresses: BTreeMap<NodeId, Vec<String>>,
     /// The keys of nodes without a row. A key is empty if the cluster's rows have no keys.
     newer: BTreeMap<NodeId, Bytes>,
-    /// The IP addresses from which nodes with a host name have called, with their ports.
-    observed: BTreeMap<NodeId, Vec<String>>,
+    /// The observed addresses: this node's own observation, and then those of other members.
+    observed: BTreeMap<NodeId, Vec<IpAddr>>,
 }
 
 impl Announced {
@@ -35,24 +41,50 @@ impl Announced {
         self.addresses.get(node)
     }
 
-    /// Appends the observed addresses. They help while DNS caches still have a node's previous
-    /// address. They come last, because address translation can make them wrong.
+    /// Appends the observed addresses, with the ports of the host names in `known`. They come last,
+    /// because address translation can make them wrong.
     pub(crate) fn with_observed(&self, node: NodeId, mut known: Vec<String>) -> Vec<String> {
-        known.extend(self.observed.get(&node).into_iter().flatten().cloned());
+        let ports: BTreeSet<u16> = known.iter().filter_map(|it| port_of_name(it)).collect();
+        for ip in self.observed.get(&node).into_iter().flatten() {
+            for port in &ports {
+                let address = SocketAddr::new(*ip, *port).to_string();
+                if !known.contains(&address) {
+                    known.push(address);
+                }
+            }
+        }
         known
     }
 
-    /// Records the source of a node's announcement. Returns true if it has changed.
-    pub(super) fn observe(&mut self, node: NodeId, source: IpAddr) -> bool {
-        let announced = self.get(&node).into_iter().flatten();
-        let names = announced.filter(|it| it.parse::<SocketAddr>().is_err());
-        let ports = names.filter_map(|it| it.rsplit_once(':')?.1.parse().ok());
-        let at_source = |port| SocketAddr::new(source.to_canonical(), port).to_string();
-        let observed = Vec::from_iter(ports.map(at_source));
-        self.observed
-            .insert(node, observed.clone())
-            .unwrap_or_default()
-            != observed
+    /// Records that the node has connected from `source`, which outdates earlier observations.
+    /// Returns true if anything has changed.
+    pub(crate) fn observe(&mut self, node: NodeId, source: IpAddr) -> bool {
+        let only = vec![source.to_canonical()];
+        self.observed.insert(node, only.clone()) != Some(only)
+    }
+
+    /// Restores the observed addresses from the lists that this node stored before it started.
+    pub(crate) fn restore_observed(&mut self, stored: &[(NodeId, Vec<String>)]) {
+        for (node, addresses) in stored {
+            self.add_observed(*node, split_observed(addresses).1);
+        }
+    }
+
+    /// Adds observations of unknown age. Returns true if one of them is new.
+    fn add_observed(&mut self, node: NodeId, ips: Vec<IpAddr>) -> bool {
+        let mut has_changed = false;
+        for ip in ips {
+            let known = self.observed.entry(node).or_default();
+            if known.contains(&ip) {
+                continue;
+            }
+            if known.len() == OBSERVED_LIMIT {
+                known.remove(1);
+            }
+            known.push(ip);
+            has_changed = true;
+        }
+        has_changed
     }
 
     /// The keys of nodes without a row.
@@ -95,8 +127,10 @@ impl Announced {
                     continue;
                 }
             }
+            let (advertised, observed) = split_observed(&peer.addresses);
+            has_changed |= self.add_observed(peer.node, observed);
             let known = self.addresses.entry(peer.node).or_default();
-            let new = peer.addresses.into_iter();
+            let new = advertised.into_iter();
             let new: Vec<String> = new.filter(|it| !known.contains(it)).collect();
             has_changed |= !new.is_empty();
             known.splice(0..0, new);
@@ -134,7 +168,29 @@ impl Announced {
         self.newer.clear();
         self.addresses
             .retain(|node, _| directory.nodes.contains_key(node));
+        self.observed
+            .retain(|node, _| directory.nodes.contains_key(node));
     }
+}
+
+/// The port of an address whose host is a name.
+fn port_of_name(address: &str) -> Option<u16> {
+    let is_name = address.parse::<SocketAddr>().is_err();
+    let (_, port) = address.rsplit_once(':').filter(|_| is_name)?;
+    port.parse().ok()
+}
+
+/// Separates a result of [`Announced::with_observed`] into advertised and observed addresses.
+fn split_observed(addresses: &[String]) -> (Vec<String>, Vec<IpAddr>) {
+    let (mut advertised, mut observed, mut ports) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for address in addresses {
+        ports.extend(port_of_name(address));
+        match address.parse::<SocketAddr>() {
+            Ok(numeric) if ports.contains(&numeric.port()) => observed.push(numeric.ip()),
+            _ => advertised.push(address.clone()),
+        }
+    }
+    (advertised, observed)
 }
 
 /// This node's copy of the membership rows.
@@ -194,13 +250,38 @@ mod tests {
     fn source_address_is_tried_last_and_only_for_nodes_with_a_host_name() {
         let (mut announced, source) = (Announced::default(), "::ffff:10.0.0.9".parse().unwrap());
         let (named, numeric) = (vec!["pod:7".to_owned()], vec!["10.0.0.1:7".to_owned()]);
-        announced.addresses.insert(NodeId(1), named.clone());
-        announced.addresses.insert(NodeId(2), numeric.clone());
         let changed = [1, 1, 2].map(|it| announced.observe(NodeId(it), source));
-        assert_eq!(changed, [true, false, false]);
+        assert_eq!(changed, [true, false, true]);
         let tried = announced.with_observed(NodeId(1), named);
         assert_eq!(tried, ["pod:7", "10.0.0.9:7"]);
         assert_eq!(announced.with_observed(NodeId(2), numeric.clone()), numeric);
+    }
+
+    #[test]
+    fn stored_and_reported_observations_are_tried_until_the_node_connects() {
+        let (node, mut announced) = (NodeId(1), Announced::default());
+        let list = |ip: u8| vec!["pod:7".to_owned(), format!("10.0.0.{ip}:7")];
+        let tried = |it: &Announced| it.with_observed(node, vec!["pod:7".to_owned()]);
+        announced.restore_observed(&[(node, list(1))]);
+        assert_eq!(tried(&announced), list(1));
+
+        let rows = Rows {
+            directory: &directory(KEYS_SINCE),
+            may_be_old: false,
+        };
+        for (ip, is_new) in [(2, true), (2, false), (3, true), (4, true)] {
+            let reported = Peer {
+                addresses: list(ip),
+                ..peer(1, b"own")
+            };
+            assert_eq!(announced.record_peers(vec![reported], &rows), is_new);
+        }
+        let all = ["pod:7", "10.0.0.1:7", "10.0.0.3:7", "10.0.0.4:7"];
+        assert_eq!(tried(&announced), all);
+
+        assert!(announced.observe(node, IpAddr::from([10, 0, 0, 9])));
+        assert_eq!(tried(&announced), list(9));
+        assert_eq!(announced.get(&node), Some(&vec!["pod:7".to_owned()]));
     }
 
     fn versioned<V>(value: V) -> Versioned<V> {

@@ -36,7 +36,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// The maximum size of the headers of a request.
 const HEADERS_BYTES_MAX: u32 = 16 << 10;
 /// The next address is tried if a connection takes longer than this, as in RFC 8305.
-const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+pub(crate) const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const ADDRESSES_PER_NAME_MAX: usize = 256;
 
 /// The HTTP/2 limits of one incoming connection.
@@ -291,7 +291,7 @@ pub async fn resolve_all(
     JoinSet::from_iter(lookups).join_all().await
 }
 
-async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     let addresses = Vec::from_iter(tokio::net::lookup_host(name).await?);
     match addresses.len() {
         1..=ADDRESSES_PER_NAME_MAX => Ok(addresses),

@@ -325,7 +325,7 @@ impl NodeRpc {
         Ok(client)
     }
 
-    pub(super) fn is_member(&self, node: NodeId) -> bool {
+    pub(crate) fn is_member(&self, node: NodeId) -> bool {
         let directory = self.registrar.directory();
         let row = directory.nodes.get(&node);
         row.is_some_and(|row| row.value.is_member())

@@ -66,6 +66,8 @@ pub(crate) struct Tally {
     pub(crate) refused: u64,
     /// Deliveries with the `redelivered` flag.
     pub(crate) redelivered: u64,
+    /// The longest time from a publish to its confirm.
+    pub(crate) longest_confirm: Duration,
 }
 
 impl Load {
@@ -238,6 +240,10 @@ impl Record {
         let backwards = firsts.windows(2).find(|pair| pair[0] > pair[1]);
         if let Some(&[before, late]) = backwards {
             bail!("{late} came after {before}: {}", self.around(late));
+        }
+        for (number, at) in &self.confirmed {
+            let waited = at.duration_since(self.sent[*number as usize]);
+            tally.longest_confirm = tally.longest_confirm.max(waited);
         }
         tally.confirmed += self.confirmed.len() as u64;
         tally.refused += self.refused;

@@ -1,6 +1,7 @@
 //! Tests faults and operator actions on clusters of real processes, with one network namespace per
 //! node.
 
+mod addresses;
 mod disks;
 mod links;
 mod load;
@@ -23,6 +24,7 @@ use crate::admin;
 use crate::broker::{Node, Running};
 use crate::{http, system};
 
+pub(crate) use addresses::*;
 pub(crate) use disks::*;
 pub(crate) use links::*;
 pub(crate) use load::Load;

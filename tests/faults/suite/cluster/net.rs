@@ -5,6 +5,7 @@
 //! The bridge is in the test's own namespace ([`isolation`]).
 
 use std::io::{Read as _, Write as _};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -16,6 +17,8 @@ use crate::{Ignored, isolation, system};
 pub(crate) struct Net {
     bridge: String,
     spaces: Vec<Space>,
+    /// The number of addresses that [`Self::change_address`] has assigned.
+    changes: u8,
 }
 
 /// A network namespace, which exists as long as its process runs.
@@ -39,10 +42,7 @@ impl Net {
     /// reach.
     pub(crate) fn new(nodes: usize) -> Result<Self> {
         static COUNTER: AtomicU32 = AtomicU32::new(0);
-        if !isolation::is_isolated() {
-            let missing = "network namespaces cannot be made (unshare --net, ip)".to_owned();
-            return Err(Ignored(missing).into());
-        }
+        require_isolation()?;
         if !system::runs("nft", &["--version"]) {
             let reason = "nft is missing (package nftables)";
             if std::env::var("CI").is_ok_and(|ci| ci == "true") {
@@ -56,6 +56,7 @@ impl Net {
         let mut net = Self {
             bridge: bridge.clone(),
             spaces: Vec::new(),
+            changes: 0,
         };
         run("ip", &["addr", "add", "10.0.0.100/24", "dev", &bridge])?;
         run("ip", &["link", "set", &bridge, "up"])?;
@@ -78,6 +79,18 @@ impl Net {
         format!("10.0.0.{}", node + 1)
     }
 
+    /// Gives the node an address that no node has had, and returns it. Packets to its previous
+    /// address get no response. Faults apply only to the first addresses.
+    pub(crate) fn change_address(&mut self, node: usize) -> Result<String> {
+        ensure!(self.changes < 150, "the network has no unused address");
+        self.changes += 1;
+        let host = format!("10.0.0.{}", 100 + self.changes);
+        let address = format!("{host}/24");
+        self.inside(node, &["ip", "addr", "flush", "dev", "eth0"])?;
+        self.inside(node, &["ip", "addr", "add", &address, "dev", "eth0"])?;
+        Ok(host)
+    }
+
     fn path(&self, node: usize) -> String {
         format!("/proc/{}/ns/net", self.spaces[node].0.id())
     }
@@ -95,11 +108,17 @@ impl Net {
     /// Starts a fault between the node and its peers. Clients are not affected, because they are in
     /// the namespace of this process.
     pub(crate) fn break_link(&self, node: usize, fault: Fault) -> Result<()> {
-        let peers: Vec<_> = (0..self.spaces.len())
-            .filter(|peer| *peer != node)
-            .map(Self::host)
-            .collect();
-        let peers = peers.join(", ");
+        let peers = Vec::from_iter((0..self.spaces.len()).filter(|peer| *peer != node));
+        self.drop_packets(node, &peers, fault)
+    }
+
+    /// Drops all packets between two nodes, until the first one is healed.
+    pub(crate) fn separate(&self, node: usize, peer: usize) -> Result<()> {
+        self.drop_packets(node, &[peer], Fault::Partition)
+    }
+
+    fn drop_packets(&self, node: usize, peers: &[usize], fault: Fault) -> Result<()> {
+        let peers = Vec::from_iter(peers.iter().copied().map(Self::host)).join(", ");
         let hear = format!("add rule inet faults in ip saddr {{ {peers} }}");
         let say = format!("add rule inet faults out ip daddr {{ {peers} }} drop\n");
         let rules = match fault {
@@ -189,6 +208,20 @@ impl Drop for Space {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Makes this test and its nodes resolve names from `file`. The mount is private to the test.
+pub(crate) fn replace_hosts_file(file: &Path) -> Result<()> {
+    require_isolation()?;
+    run("mount", &["--bind", &file.to_string_lossy(), "/etc/hosts"])
+}
+
+fn require_isolation() -> Result<()> {
+    if isolation::is_isolated() {
+        return Ok(());
+    }
+    let missing = "network namespaces cannot be made (unshare --net, ip)".to_owned();
+    Err(Ignored(missing).into())
 }
 
 fn run(program: &str, arguments: &[&str]) -> Result<()> {

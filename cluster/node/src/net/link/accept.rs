@@ -201,6 +201,10 @@ async fn welcome(
     };
     let reading = serve(shared.clone(), peer.clone(), class, welcome, stream, from);
     *reader = Some(shared.runtime_of(class).spawn(reading));
+    let source = from.ip().to_canonical();
+    shared
+        .sources
+        .send_if_modified(|it| it.insert(peer.node, source) != Some(source));
     peer.notify_connected();
     None
 }

@@ -8,14 +8,15 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::client::TlsStream;
 
 use super::backoff::Backoff;
 use super::frame::{self, HANDSHAKE_BYTES_LIMIT, Hello, Kind, NEWEST, OLDEST, Welcome};
 use super::peer::{Lifecycle, Peer, State};
+use super::search::search;
 use super::{Shared, TrafficClass};
-use crate::tls::{Dial, alpn, explain};
+use crate::tls::{alpn, explain};
 
 /// A link that has lasted this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Why a link could not be established, or has ended.
 #[derive(Debug, thiserror::Error)]
-enum Fault {
+pub(super) enum Fault {
     #[error("the peer's address is unknown")]
     NoAddress,
     #[error("cannot resolve {address}: {source}")]
@@ -57,8 +58,26 @@ enum Fault {
     Restarted { address: SocketAddr },
     #[error("the {class} connection ended: {cause}")]
     Ended { class: TrafficClass, cause: String },
-    #[error("the link's writer task failed: {0}")]
-    Writer(tokio::task::JoinError),
+    #[error("a task of the link failed: {0}")]
+    Task(tokio::task::JoinError),
+}
+
+impl Fault {
+    /// Whether the peer was not found. An outdated address may belong to another node by now.
+    fn is_unreachable(&self) -> bool {
+        matches!(
+            self,
+            Self::Lookup { .. } | Self::Connect { .. } | Self::Timeout { .. } | Self::Tls { .. }
+        )
+    }
+}
+
+/// A connection on which the peer has proved its identity, and which awaits this node's hello.
+pub(super) struct Secured {
+    stream: TlsStream<TcpStream>,
+    address: SocketAddr,
+    /// The end of the time for both handshakes.
+    deadline: Instant,
 }
 
 /// A connection that has completed its handshake.
@@ -80,16 +99,16 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, earlier: Option<Ar
     let mut wanted = peer.watch();
     let mut absence = Absence::default();
     loop {
-        let now = wanted.borrow_and_update().clone();
-        if now.lifecycle != Lifecycle::Linked {
+        let lifecycle = wanted.borrow_and_update().lifecycle;
+        if lifecycle != Lifecycle::Linked {
             break;
         }
         let fault = tokio::select! {
-            fault = link(&shared, &peer, &now.addresses, &mut backoff) => fault,
+            fault = link(&shared, &peer, &mut backoff) => fault,
             () = peer.removed() => break,
         };
         absence.log(&peer, fault.as_ref());
-        let unreachable = matches!(fault, Some(Fault::Connect { .. } | Fault::Timeout { .. }));
+        let unreachable = fault.as_ref().is_some_and(Fault::is_unreachable);
         peer.set(State::Unlinked {
             fault: fault.map(|fault| fault.to_string()),
         });
@@ -135,13 +154,8 @@ impl Absence {
 
 /// Opens all connections and writes to them. Returns why the link ended, or `None` if this node has
 /// closed it.
-async fn link(
-    shared: &Arc<Shared>,
-    peer: &Arc<Peer>,
-    addresses: &[String],
-    backoff: &mut Backoff,
-) -> Option<Fault> {
-    let connections = match connect(shared, peer, addresses).await {
+async fn link(shared: &Arc<Shared>, peer: &Arc<Peer>, backoff: &mut Backoff) -> Option<Fault> {
+    let connections = match connect(shared, peer).await {
         Ok(connections) => connections,
         Err(fault) => return Some(fault),
     };
@@ -168,7 +182,7 @@ async fn link(
     }
     let mut fault = None;
     while let Some(ended) = writers.join_next().await {
-        let ended = ended.unwrap_or_else(|error| Err(Fault::Writer(error)));
+        let ended = ended.unwrap_or_else(|error| Err(Fault::Task(error)));
         if let Err(error) = ended {
             fault = Some(error);
             break;
@@ -195,42 +209,16 @@ fn unlink(shared: &Shared, peer: &Peer) {
 }
 
 /// Opens a connection per traffic class to the first address at which the peer responds.
-async fn connect(
-    shared: &Shared,
-    peer: &Peer,
-    addresses: &[String],
-) -> Result<Vec<Connection>, Fault> {
-    let mut fault = Fault::NoAddress;
-    for address in addresses {
-        let found = tokio::net::lookup_host(address.as_str()).await;
-        let found = match found {
-            Ok(found) => found,
-            Err(source) => {
-                let address = address.clone();
-                fault = Fault::Lookup { address, source };
-                continue;
-            }
-        };
-        for address in found {
-            match connect_at(shared, peer, address).await {
-                Ok(connections) => return Ok(connections),
-                Err(error) => fault = error,
-            }
-        }
-    }
-    Err(fault)
-}
-
-async fn connect_at(
-    shared: &Shared,
-    peer: &Peer,
-    address: SocketAddr,
-) -> Result<Vec<Connection>, Fault> {
-    let mut connections: Vec<Connection> = Vec::with_capacity(TrafficClass::ALL.len());
-    for class in TrafficClass::ALL {
-        let connection = connect_one(shared, peer, address, class).await?;
-        let first = connections.first();
-        if first.is_some_and(|first| first.incarnation != connection.incarnation) {
+async fn connect(shared: &Arc<Shared>, peer: &Arc<Peer>) -> Result<Vec<Connection>, Fault> {
+    let [first, others @ ..] = TrafficClass::ALL;
+    let found = search(shared, peer, first).await?;
+    let first = greet(shared, peer, first, found).await?;
+    let (address, incarnation) = (first.address, first.incarnation);
+    let mut connections = vec![first];
+    for class in others {
+        let secured = secure(shared, peer, address, class).await?;
+        let connection = greet(shared, peer, class, secured).await?;
+        if connection.incarnation != incarnation {
             return Err(Fault::Restarted { address });
         }
         connections.push(connection);
@@ -260,12 +248,13 @@ async fn reach(peer: &Peer, address: SocketAddr) -> io::Result<TcpStream> {
     }
 }
 
-async fn connect_one(
+/// Connects to an address and performs the TLS handshake.
+pub(super) async fn secure(
     shared: &Shared,
     peer: &Peer,
     address: SocketAddr,
     class: TrafficClass,
-) -> Result<Connection, Fault> {
+) -> Result<Secured, Fault> {
     let options = &shared.options;
     let late = |_| Fault::Timeout { address };
     let io = |source| Fault::Connect { address, source };
@@ -280,51 +269,42 @@ async fn connect_one(
         address,
         cause: error.to_string(),
     })?;
-    timeout(
-        options.handshake_timeout,
-        handshake(shared, peer, class, tcp, dial),
-    )
-    .await
-    .map_err(late)?
-    .map_err(|error| error.at(address))
-}
-
-/// Why the handshake of an outgoing connection failed.
-enum HandshakeError {
-    Tls(io::Error),
-    Protocol,
-    Frame(frame::Fault),
-    Refused(String),
-}
-
-impl HandshakeError {
-    fn at(self, address: SocketAddr) -> Fault {
-        match self {
-            Self::Tls(error) => Fault::Tls {
-                address,
-                cause: explain(&error),
-            },
-            Self::Protocol => Fault::Protocol { address },
-            Self::Frame(fault) => Fault::Handshake { address, fault },
-            Self::Refused(text) => Fault::Refused { address, text },
-        }
+    let deadline = Instant::now() + options.handshake_timeout;
+    let connector = tokio_rustls::TlsConnector::from(dial.config);
+    let connected = timeout_at(deadline, connector.connect(dial.name, tcp)).await;
+    let stream = connected.map_err(late)?.map_err(|error| Fault::Tls {
+        address,
+        cause: explain(&error),
+    })?;
+    if stream.get_ref().1.alpn_protocol() != Some(alpn::LINK) {
+        return Err(Fault::Protocol { address });
     }
+    Ok(Secured {
+        stream,
+        address,
+        deadline,
+    })
+}
+
+/// Performs the link's handshake within the connection's deadline.
+async fn greet(
+    shared: &Shared,
+    peer: &Peer,
+    class: TrafficClass,
+    secured: Secured,
+) -> Result<Connection, Fault> {
+    let (address, deadline) = (secured.address, secured.deadline);
+    let greeted = timeout_at(deadline, handshake(shared, peer, class, secured)).await;
+    greeted.map_err(|_| Fault::Timeout { address })?
 }
 
 async fn handshake(
     shared: &Shared,
     peer: &Peer,
     class: TrafficClass,
-    tcp: TcpStream,
-    dial: Dial,
-) -> Result<Connection, HandshakeError> {
-    let address = tcp.peer_addr().map_err(HandshakeError::Tls)?;
-    let connector = tokio_rustls::TlsConnector::from(dial.config);
-    let connected = connector.connect(dial.name, tcp).await;
-    let mut stream = connected.map_err(HandshakeError::Tls)?;
-    if stream.get_ref().1.alpn_protocol() != Some(alpn::LINK) {
-        return Err(HandshakeError::Protocol);
-    }
+    secured: Secured,
+) -> Result<Connection, Fault> {
+    let (mut stream, address) = (secured.stream, secured.address);
     let hello = Hello {
         oldest: OLDEST,
         newest: NEWEST,
@@ -335,29 +315,27 @@ async fn handshake(
         incarnation: shared.options.incarnation,
         seen: shared.seen(peer.node),
     };
-    let io = |error| HandshakeError::Frame(frame::Fault::Io(error));
+    let failed = |fault| Fault::Handshake { address, fault };
+    let io = |error| failed(frame::Fault::Io(error));
     stream.write_all(&hello.encode()).await.map_err(io)?;
     stream.flush().await.map_err(io)?;
     let (kind, payload) = frame::read(&mut stream, HANDSHAKE_BYTES_LIMIT)
         .await
-        .map_err(HandshakeError::Frame)?;
+        .map_err(failed)?;
     match kind {
         Kind::Welcome => {}
         Kind::Refused => {
             let text = String::from_utf8_lossy(&payload).into_owned();
-            return Err(HandshakeError::Refused(text));
+            return Err(Fault::Refused { address, text });
         }
         Kind::Hello | Kind::Message => {
             let wanted = "a welcome";
             let found = kind;
-            return Err(HandshakeError::Frame(frame::Fault::Unexpected {
-                found,
-                wanted,
-            }));
+            return Err(failed(frame::Fault::Unexpected { found, wanted }));
         }
     }
     let welcome = Welcome::decode(&payload);
-    let welcome = welcome.ok_or(HandshakeError::Frame(frame::Fault::Garbled(kind)))?;
+    let welcome = welcome.ok_or_else(|| failed(frame::Fault::Garbled(kind)))?;
     compare_starts(shared, peer, welcome).await;
     Ok(Connection {
         stream,

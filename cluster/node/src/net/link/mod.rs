@@ -23,12 +23,13 @@ mod frame;
 mod outlet;
 mod peer;
 mod queue;
+mod search;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -37,6 +38,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use warren_cluster_core::ids::NodeId;
 pub use warren_cluster_core::peer_message::TrafficClass;
 
@@ -172,6 +174,8 @@ struct Shared {
     control: Option<(Handle, tokio::sync::oneshot::Sender<()>)>,
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
     changes: Mutex<Changes>,
+    /// The IP address from which each peer last connected.
+    sources: watch::Sender<BTreeMap<NodeId, IpAddr>>,
 }
 
 /// The state that is locked while the set of peers changes.
@@ -202,6 +206,7 @@ impl Links {
                 control: control.ok(),
                 peers: ArcSwap::default(),
                 changes: Mutex::default(),
+                sources: watch::Sender::default(),
             }),
         }
     }
@@ -242,6 +247,9 @@ impl Links {
         for (node, peer) in old.iter().filter(|(node, _)| !new.contains_key(node)) {
             changes.ending.insert(*node, peer.clone());
         }
+        shared
+            .sources
+            .send_modify(|sources| sources.retain(|node, _| new.contains_key(node)));
         shared.peers.store(Arc::new(new));
         changes.ending.values().for_each(|peer| peer.end());
         for (peer, earlier) in made {
@@ -297,6 +305,12 @@ impl Links {
     pub fn status(&self) -> Vec<LinkStatus> {
         let peers = self.shared.peers.load();
         peers.values().map(|peer| peer.status()).collect()
+    }
+
+    /// Subscribes to the IP address from which each authenticated peer last connected.
+    #[must_use]
+    pub fn sources(&self) -> watch::Receiver<BTreeMap<NodeId, IpAddr>> {
+        self.shared.sources.subscribe()
     }
 
     #[must_use]

@@ -136,6 +136,46 @@ async fn moved_node_is_reached_at_its_new_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_address_does_not_delay_other_known_or_new_addresses() {
+    let (cluster, any) = (Cluster::new(1), "127.0.0.1:0".parse().expect("an address"));
+    for is_known_at_first in [true, false] {
+        // The attempt at the silent address outlasts the test.
+        let patient = LinkOptions {
+            handshake_timeout: 100 * DEADLINE,
+            ..options(1)
+        };
+        let mut one = Node::start_at(any, &keys(&cluster, 1), patient).await;
+        let two = Node::start(&cluster, 2).await;
+        two.links.set_peers(vec![one.as_peer()]);
+        let silent = tokio::net::TcpListener::bind(any).await.expect("binds");
+        let outdated = silent.local_addr().expect("an address").to_string();
+        let both = vec![outdated.clone(), two.port.address().to_string()];
+        let first = match is_known_at_first {
+            true => both.clone(),
+            false => vec![outdated],
+        };
+        one.links.set_peers(vec![(two.id, first)]);
+        let _unanswered = silent.accept().await.expect("a connection");
+        one.links.set_peers(vec![(two.id, both)]);
+        one.connected(2).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn source_address_is_kept_for_as_long_as_the_node_is_a_peer() {
+    let cluster = Cluster::new(1);
+    let [one, two] = pair(&cluster).await;
+    let (mut sources, ip) = (one.links.sources(), two.port.address().ip());
+    let recorded = sources.wait_for(|it| it.get(&two.id) == Some(&ip));
+    assert!(tokio::time::timeout(DEADLINE, recorded).await.is_ok());
+    let peer = two.id;
+    two.stop().await;
+    assert!(sources.borrow().contains_key(&peer));
+    one.links.set_peers(Vec::new());
+    assert!(sources.borrow().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_peer_is_disconnected() {
     let cluster = Cluster::new(1);
     let [mut one, mut two] = pair(&cluster).await;

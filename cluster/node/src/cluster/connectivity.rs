@@ -1,0 +1,193 @@
+//! Finds out whether a node is linked with all running nodes, in both directions.
+//!
+//! A restarted node can have a majority while one peer still dials its previous address. If it led
+//! shards then, that peer's clients would wait. If it reported that it is ready, a rolling restart
+//! would stop the only node that both can reach.
+//!
+//! Invariant: a node that does not report its links, such as an older version, blocks nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use warren_cluster_core::ids::NodeId;
+
+use crate::cluster::Cluster;
+use crate::net::link::{LinkStatus, Links};
+use crate::rpc::client::NodeRpc;
+
+/// The response lists the ids of the node's responsive peers, each as a little-endian u64.
+const TOPIC: &str = "links";
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest wait for a started node's links, which outlasts common DNS caches. Without a limit,
+/// one link that stays broken would block rolling restarts and drains for ever.
+pub const LINKS_WAIT: Duration = Duration::from_secs(300);
+
+/// Lets other nodes query this node's links.
+pub(super) fn serve(rpc: &NodeRpc, links: Links) {
+    rpc.topics.register(TOPIC, move |_| {
+        let ids = responsive(&links).into_iter();
+        let response = Bytes::from_iter(ids.flat_map(|id| id.0.to_le_bytes()));
+        std::future::ready(Ok(response))
+    });
+}
+
+fn responsive(links: &Links) -> BTreeSet<NodeId> {
+    let responsive = links.status().into_iter().filter(|it| it.is_responsive);
+    responsive.map(|it| it.peer).collect()
+}
+
+/// The responsive peers of each node that has reported them.
+#[derive(Debug)]
+pub(super) struct LinkMap(BTreeMap<NodeId, BTreeSet<NodeId>>);
+
+impl LinkMap {
+    /// Queries this node's responsive peers concurrently.
+    pub(super) async fn query(rpc: &Arc<NodeRpc>, links: &Links) -> Self {
+        let queries = responsive(links).into_iter().map(|node| {
+            let rpc = Arc::clone(rpc);
+            async move {
+                let query = rpc.query_node(node, TOPIC, Bytes::new());
+                let response = timeout(QUERY_TIMEOUT, query).await.ok()?.ok()?;
+                let (ids, _) = response.as_chunks::<8>();
+                let ids = ids.iter().map(|it| NodeId(u64::from_le_bytes(*it)));
+                let members: BTreeSet<NodeId> = ids.filter(|id| rpc.is_member(*id)).collect();
+                Some((node, members))
+            }
+        });
+        let reports = JoinSet::from_iter(queries).join_all().await;
+        let own = (rpc.me(), responsive(links));
+        Self(reports.into_iter().flatten().chain([own]).collect())
+    }
+
+    /// The running nodes that lack a link to `node`, or to which `node` lacks one. A node counts as
+    /// running if it has reported, or if any report lists it.
+    pub(super) fn unlinked_with(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let lacks = |from: NodeId, to: NodeId| {
+            let linked = self.0.get(&from);
+            linked.is_some_and(|linked| !linked.contains(&to))
+        };
+        let running = self.0.keys().chain(self.0.values().flatten()).copied();
+        running
+            .filter(|peer| *peer != node && (lacks(node, *peer) || lacks(*peer, node)))
+            .collect()
+    }
+}
+
+/// Withholds leaderships from each peer process until it is linked with all running nodes.
+#[derive(Debug, Default)]
+pub(super) struct LeaderGate(BTreeMap<NodeId, Process>);
+
+#[derive(Debug)]
+struct Process {
+    incarnation: u64,
+    /// The end of the wait, or `None` if the process may lead.
+    waits_until: Option<Instant>,
+}
+
+impl LeaderGate {
+    /// Records the peers that have started. Returns true if a connected peer is waiting.
+    pub(super) fn note_links(&mut self, links: &[LinkStatus], now: Instant) -> bool {
+        self.0
+            .retain(|node, _| links.iter().any(|it| it.peer == *node));
+        let mut is_waiting = false;
+        for link in links {
+            let Some(incarnation) = link.connected else {
+                continue;
+            };
+            let started = || Process {
+                incarnation,
+                waits_until: Some(now + LINKS_WAIT),
+            };
+            let process = self.0.entry(link.peer).or_insert_with(started);
+            if process.incarnation != incarnation {
+                *process = started();
+            }
+            process.waits_until.take_if(|until| *until <= now);
+            is_waiting |= process.waits_until.is_some();
+        }
+        is_waiting
+    }
+
+    /// Ends the wait of the peers that have all their links.
+    pub(super) fn admit(&mut self, map: &LinkMap) {
+        for (node, process) in &mut self.0 {
+            if map.unlinked_with(*node).is_empty() {
+                process.waits_until = None;
+            }
+        }
+    }
+
+    pub(super) fn may_lead(&self, node: NodeId) -> bool {
+        let process = self.0.get(&node);
+        process.is_some_and(|it| it.waits_until.is_none())
+    }
+}
+
+impl Cluster {
+    /// The running nodes with which this node is not linked in both directions.
+    pub async fn unlinked_peers(&self) -> BTreeSet<NodeId> {
+        let map = LinkMap::query(&self.rpc, &self.links).await;
+        map.unlinked_with(self.node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn map(reports: &[(u64, &[u64])]) -> LinkMap {
+        let reports = reports.iter().map(|(node, peers)| {
+            let peers = peers.iter().copied().map(NodeId);
+            (NodeId(*node), peers.collect())
+        });
+        LinkMap(reports.collect())
+    }
+
+    fn link(peer: u64, incarnation: u64) -> LinkStatus {
+        LinkStatus {
+            peer: NodeId(peer),
+            connected: Some(incarnation),
+            is_responsive: true,
+            waiting_bytes: Default::default(),
+            dropped: Default::default(),
+            fault: None,
+        }
+    }
+
+    #[test]
+    fn node_lacks_a_link_only_to_running_nodes_and_in_either_direction() {
+        let unlinked = |reports: &[(u64, &[u64])]| {
+            let unlinked = map(reports).unlinked_with(NodeId(1));
+            Vec::from_iter(unlinked.into_iter().map(|it| it.0))
+        };
+        assert!(unlinked(&[(1, &[2, 3]), (2, &[1, 3]), (3, &[1, 2])]).is_empty());
+        assert!(unlinked(&[(1, &[2]), (2, &[1])]).is_empty(), "3 is down");
+        assert!(unlinked(&[(1, &[2, 3])]).is_empty(), "2 and 3 are older");
+        assert_eq!(unlinked(&[(1, &[2]), (2, &[1, 3])]), [3]);
+        assert_eq!(unlinked(&[(1, &[2, 3]), (2, &[1, 3]), (3, &[2])]), [3]);
+    }
+
+    #[test]
+    fn restarted_peer_may_lead_once_it_has_all_links_or_has_waited_too_long() {
+        let (mut gate, now, peer) = (LeaderGate::default(), Instant::now(), NodeId(2));
+        let complete = map(&[(1, &[2, 3]), (2, &[1, 3]), (3, &[1, 2])]);
+        let broken = map(&[(1, &[2, 3]), (2, &[1]), (3, &[1])]);
+        assert!(gate.note_links(&[link(2, 1), link(3, 1)], now));
+        assert!(!gate.may_lead(peer));
+        gate.admit(&complete);
+        assert!(gate.may_lead(peer));
+        assert!(!gate.note_links(&[link(2, 1), link(3, 1)], now));
+
+        let restarted = [link(2, 2), link(3, 1)];
+        assert!(gate.note_links(&restarted, now));
+        gate.admit(&broken);
+        assert!(!gate.may_lead(peer));
+        assert!(gate.may_lead(NodeId(3)), "only the restarted node waits");
+        assert!(!gate.note_links(&restarted, now + LINKS_WAIT));
+        assert!(gate.may_lead(peer));
+    }
+}
