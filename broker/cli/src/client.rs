@@ -27,24 +27,30 @@ const CONNECT_WAIT: Duration = Duration::from_secs(5);
 pub(super) const ANSWER_BYTES_MAX: usize = 1 << 30;
 /// The file in the data directory in which a node records its addresses.
 const NODE_FILE: &str = "node.json";
+/// The heading in `--help` that separates the shared flags from those of a subcommand.
+const HEADING: &str = "Connection options";
 
 /// The node to connect to, and the credentials.
 #[derive(Clone, clap::Args)]
 pub(crate) struct Target {
     /// The node's cluster address (default: read from the data directory, or 127.0.0.1:25672).
     #[arg(long, value_name = "HOST[:PORT]", env = "WARREN_SERVER", global = true)]
+    #[arg(help_heading = HEADING)]
     server: Option<String>,
     /// Data directory that contains the administrator certificate (default: ./warren-data).
     #[arg(long, value_name = "DIR", env = "WARREN_DATA_DIR", global = true)]
+    #[arg(help_heading = HEADING)]
     data_dir: Option<PathBuf>,
     /// Log in as this user. The password is read from WARREN_PASSWORD, WARREN_PASSWORD_FILE or
     /// a prompt.
     #[arg(long, value_name = "NAME", global = true)]
+    #[arg(help_heading = HEADING)]
     user: Option<String>,
     #[arg(skip)]
     password: Option<String>,
     /// The cluster's CA certificate, used to verify the node (default: DATA/admin/ca.pem).
     #[arg(long, value_name = "FILE", requires = "user", global = true)]
+    #[arg(help_heading = HEADING)]
     ca: Option<PathBuf>,
     /// Authenticate with the cluster secret in this file, instead of a certificate.
     #[arg(
@@ -53,6 +59,7 @@ pub(crate) struct Target {
         env = "WARREN_CLUSTER_SECRET_FILE",
         global = true
     )]
+    #[arg(help_heading = HEADING)]
     cluster_secret_file: Option<PathBuf>,
     /// Print JSON.
     #[arg(long, global = true)]

@@ -15,6 +15,7 @@ mod doctor;
 pub mod error_chain;
 mod examples;
 mod exchange;
+mod facts;
 mod health;
 mod help;
 mod import;
@@ -34,6 +35,7 @@ mod shard;
 mod start;
 mod statistics;
 mod stream;
+mod suggestions;
 mod tables;
 mod tls;
 mod top;
@@ -134,7 +136,8 @@ pub fn run(server: &Server) -> i32 {
     }
     let parsed = command_line()
         .try_get_matches_from(&words)
-        .and_then(|matches| CommandLine::from_arg_matches(&matches));
+        .and_then(|matches| CommandLine::from_arg_matches(&matches))
+        .map_err(|error| suggestions::with_nested_commands(error, &command_line(), &words));
     let command = match parsed.map_err(|error| process_list::without_secrets(error, &words)) {
         Ok(line) => line.command,
         Err(error) if error.use_stderr() && rabbitmq::is_meant(&words) => {
@@ -194,7 +197,7 @@ pub fn run(server: &Server) -> i32 {
 
 /// The definition of the command line, including its examples.
 fn command_line() -> clap::Command {
-    examples::attach(CommandLine::command())
+    help::group_commands(examples::attach(CommandLine::command()))
 }
 
 fn is_broken_pipe(error: &anyhow::Error) -> bool {

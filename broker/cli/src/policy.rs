@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::client::{self, Connection, Target, refused};
 use super::output;
+use super::suggestions::policy_refused;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::policies_client::PoliciesClient;
 
@@ -82,10 +83,11 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                     pattern,
                     apply_to,
                     priority,
-                    definition,
+                    definition: definition.clone(),
                 });
                 let request = proto::SetPolicyRequest { policy };
-                policies.set_policy(request).await.map_err(refused)?;
+                let set = policies.set_policy(request).await;
+                set.map_err(|status| policy_refused(status, &definition, operator))?;
             }
             Action::Clear {
                 name,

@@ -65,7 +65,7 @@ enum Action {
 enum Inspect {
     /// List queues with their message counts and rates.
     List {
-        /// Export only this vhost.
+        /// List only the queues in this vhost.
         #[arg(long, value_name = "NAME")]
         vhost: Option<String>,
         /// The sort order. Numbers are sorted in descending order.

@@ -74,11 +74,11 @@ impl Details {
             }
             return output::json(&self.facts);
         }
-        let facts = self.facts.as_object().into_iter().flatten();
-        let facts = facts.map(|(name, value)| (name.as_str(), output::cell(value)));
-        output::facts(&Vec::from_iter(
-            facts.filter(|(_, value)| !value.is_empty()),
-        ))?;
+        let facts = super::facts::of(&self.facts);
+        let facts = facts
+            .iter()
+            .map(|(label, text)| (label.as_str(), text.clone()));
+        output::facts(&Vec::from_iter(facts))?;
         for (_, _, lines) in self.lists.into_iter().filter(|it| !it.2.is_empty()) {
             writeln!(io::stdout())?;
             output::lines(lines)?;

@@ -155,7 +155,7 @@ pub(crate) fn find_variable(wanted: &str) -> Option<&'static Key> {
 pub(crate) fn hint(unknown: &str) -> String {
     let unsupported = || " (a key of RabbitMQ that is not supported yet)".to_owned();
     let prefixed = format!("warren.{unknown}");
-    let distance_to = |name| distance(unknown, name).min(distance(&prefixed, name));
+    let distance_to = |name| edit_distance(unknown, name).min(edit_distance(&prefixed, name));
     all()
         .flat_map(|key| key.names().map(|name| (distance_to(name), key.name)))
         .min()
@@ -166,7 +166,8 @@ pub(crate) fn hint(unknown: &str) -> String {
 }
 
 /// The Levenshtein distance.
-fn distance(a: &str, b: &str) -> usize {
+#[must_use]
+pub fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {
         let mut corner = row[0];

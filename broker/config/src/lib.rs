@@ -30,6 +30,7 @@ use warren_broker_core::definitions::{HashingAlgorithm, QueueKind};
 
 pub use self::container::SYSTEM_DATA_DIR;
 pub use self::error::Error;
+pub use self::keys::edit_distance;
 pub use self::load::environment;
 pub use self::sections::listeners::OptionalListener;
 pub use self::sections::storage::MemoryLimit;

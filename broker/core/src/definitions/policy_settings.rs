@@ -46,6 +46,9 @@ pub const COUNTS_NACK: &str = "delivery-limit-counts-nack";
 /// The setting that adds non-voting replicas to the shards of streams.
 pub const READ_REPLICAS: &str = "read-replicas";
 
+/// The end of RabbitMQ's error text for a policy with unknown keys.
+pub const UNKNOWN_KEYS: &str = "are not recognised policy settings";
+
 /// A policy with one of these keys applies only to streams.
 const STREAM_KEYS: [&str; 4] = [
     READ_REPLICAS,
@@ -307,7 +310,7 @@ pub fn check(definition: &FieldTable, of: PolicyKind) -> Result<(), SettingError
     });
     let unknown: Vec<String> = unknown.collect();
     if !unknown.is_empty() {
-        let text = format!("[{}] are not recognised policy settings", unknown.join(","));
+        let text = format!("[{}] {UNKNOWN_KEYS}", unknown.join(","));
         return Err(SettingError::Invalid(text));
     }
     let upstreams = links::POLICY_KEYS
@@ -337,6 +340,14 @@ pub fn check(definition: &FieldTable, of: PolicyKind) -> Result<(), SettingError
         }
     }
     Ok(())
+}
+
+/// The keys that a policy of this kind may have.
+pub fn keys(of: PolicyKind) -> impl Iterator<Item = &'static str> {
+    let allowed = SETTINGS
+        .iter()
+        .filter(move |it| it.operator || of == PolicyKind::User);
+    allowed.map(|it| it.key)
 }
 
 /// Whether a queue of this type accepts all of the policy's settings. If not, the next matching
