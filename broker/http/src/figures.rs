@@ -19,6 +19,7 @@ use warren_runtime::broker::events;
 use warren_runtime::broker::statistics::history::{
     Figure, Key, PERIOD_MILLIS, Past, Range, SAMPLES_MAX,
 };
+use warren_runtime::broker::statistics::report::VhostTotals;
 use warren_runtime::broker::statistics::{Subject, View, ViewScope};
 
 /// The query parameters that [`Figures::of`] reads.
@@ -93,7 +94,10 @@ pub(super) const DELIVERIES: Group = &[
 
 /// The queue length fields, and the metrics that each sums.
 pub(super) const LENGTHS: [(Names, &[Figure]); 3] = [
-    (names!("messages"), &[Figure::READY, Figure::UNACKED]),
+    (
+        names!("messages"),
+        &[Figure::READY, Figure::UNACKED, Figure::DEAD],
+    ),
     (names!("messages_ready"), &[Figure::READY]),
     (names!("messages_unacknowledged"), &[Figure::UNACKED]),
 ];
@@ -111,6 +115,8 @@ pub(super) struct Figures {
     /// True if the query has `enable_queue_totals`.
     pub(super) has_totals: bool,
     subject: Subject,
+    /// The series from which the samples are read, if the response shows only one.
+    key: Option<Key>,
     ranges: [Option<Range>; FAMILIES.len()],
     past: Past,
     _permit: Option<SemaphorePermit<'static>>,
@@ -149,6 +155,7 @@ impl Figures {
             are_wanted: !call.flag("disable_stats"),
             has_totals: call.flag("enable_queue_totals"),
             subject,
+            key,
             ranges,
             past,
             _permit: permit.ok(),
@@ -165,22 +172,97 @@ impl Figures {
         (rate * 10.0).round() / 10.0 + 0.0
     }
 
+    /// The known samples that the request has asked for, newest first.
+    fn samples(&self, family: Family, (keys, figures): (&[Key], &[Figure])) -> Vec<(u64, u64)> {
+        let keys = match self.key.is_some() && !keys.is_empty() {
+            true => self.key.as_slice(),
+            false => keys,
+        };
+        let range = self.ranges[family as usize];
+        range.map_or_else(Vec::new, |it| {
+            self.past.samples((keys, figures), self.now, it)
+        })
+    }
+
     /// Writes `value`, the current sum of `figures` over `keys`, and its `_details` field.
     pub(super) fn write<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        name: (Family, Names),
+        source: (&[Key], &[Figure]),
+        value: u64,
+    ) -> Result<(), M::Error> {
+        self.write_with_samples_of(map, name, source, value, source.0)
+    }
+
+    /// Like [`Self::write`], but reads the samples from the series `sampled`.
+    pub(super) fn write_with_samples_of<M: SerializeMap>(
         &self,
         map: &mut M,
         (family, names): (Family, Names),
         (keys, figures): (&[Key], &[Figure]),
         value: u64,
+        sampled: &[Key],
     ) -> Result<(), M::Error> {
-        let range = self.ranges[family as usize];
-        let samples = range.map(|it| self.past.samples((keys, figures), value, self.now, it));
-        let details = Details {
-            rate: self.rate(keys, figures),
-            samples: samples.unwrap_or_default(),
-        };
+        let mut samples = self.samples(family, (sampled, figures));
+        if samples.is_empty() && self.ranges[family as usize].is_some() {
+            // Clients expect at least one sample, and the averages.
+            samples.push((self.now, value));
+        }
+        let rate = Some(self.rate(keys, figures));
         map.serialize_entry(names.0, &value)?;
-        map.serialize_entry(names.1, &details)
+        map.serialize_entry(names.1, &Details { rate, samples })
+    }
+
+    /// Writes only the samples of a metric whose current value is unknown, if it has any.
+    pub(super) fn write_past<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        (family, names): (Family, Names),
+        source: (&[Key], &[Figure]),
+    ) -> Result<(), M::Error> {
+        let samples = self.samples(family, source);
+        if samples.is_empty() {
+            return Ok(());
+        }
+        map.serialize_entry(
+            names.1,
+            &Details {
+                rate: None,
+                samples,
+            },
+        )
+    }
+
+    /// Writes the samples of a queue whose leader has not reported.
+    pub(super) fn write_past_of_queue<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        keys: &[Key],
+    ) -> Result<(), M::Error> {
+        for (names, figures) in LENGTHS {
+            self.write_past(map, (Family::Lengths, names), (keys, figures))?;
+        }
+        let stats = MessageStats {
+            is_known: false,
+            ..self.message_stats(keys, Traffic::default(), &[ENQUEUES, DELIVERIES])
+        };
+        stats.write(map)
+    }
+
+    /// Like [`Self::write_lengths`], for a sum over queues. The field `incomplete` says that the
+    /// sum lacks the queues whose leader has not reported.
+    pub(super) fn write_totals<M: SerializeMap>(
+        &self,
+        map: &mut M,
+        keys: &[Key],
+        totals: &VhostTotals,
+    ) -> Result<(), M::Error> {
+        self.write_lengths(map, keys, (totals.ready, totals.unacked, totals.dead))?;
+        match self.view.has_all_queues() {
+            true => Ok(()),
+            false => map.serialize_entry("incomplete", &true),
+        }
     }
 
     pub(super) fn write_lengths<M: SerializeMap>(
@@ -231,6 +313,7 @@ impl Figures {
             keys,
             traffic,
             groups,
+            is_known: true,
         }
     }
 }
@@ -256,7 +339,8 @@ fn range(call: &Call, family: &str) -> Result<Option<Range>, Error> {
 }
 
 struct Details {
-    rate: f64,
+    /// `None` if it is unknown.
+    rate: Option<f64>,
     /// Times and values, the newest first.
     samples: Vec<(u64, u64)>,
 }
@@ -270,7 +354,9 @@ struct Sample {
 impl Serialize for Details {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("rate", &self.rate)?;
+        if let Some(rate) = self.rate {
+            map.serialize_entry("rate", &rate)?;
+        }
         if let (Some(newest), Some(oldest)) = (self.samples.first(), self.samples.last()) {
             let samples = self.samples.iter();
             let samples = samples.map(|&(timestamp, sample)| Sample { sample, timestamp });
@@ -289,6 +375,8 @@ pub(super) struct MessageStats<'a> {
     keys: &'a [Key],
     traffic: Traffic,
     groups: &'static [Group],
+    /// If false, only the samples are written.
+    is_known: bool,
 }
 
 impl MessageStats<'_> {
@@ -297,8 +385,17 @@ impl MessageStats<'_> {
         values.fold(0, u64::saturating_add)
     }
 
+    /// A counter that was lost with its node still has samples.
+    fn is_used(&self, counts: &[Count]) -> bool {
+        self.value(counts) > 0 || {
+            let source = (self.keys, &figures_of(counts)[..counts.len()]);
+            let samples = self.figures.samples(Family::Messages, source);
+            samples.iter().any(|(_, value)| *value > 0)
+        }
+    }
+
     fn fields(&self) -> impl Iterator<Item = &'static Field> {
-        let is_used = |group: &&Group| group.iter().any(|(_, counts)| self.value(counts) > 0);
+        let is_used = |group: &&Group| group.iter().any(|(_, counts)| self.is_used(counts));
         self.groups.iter().filter(is_used).flat_map(|it| it.iter())
     }
 
@@ -356,8 +453,12 @@ impl Serialize for MessageStats<'_> {
         for (names, counts) in self.fields() {
             let source = (self.keys, &figures_of(counts)[..counts.len()]);
             let name = (Family::Messages, *names);
-            self.figures
-                .write(&mut map, name, source, self.value(counts))?;
+            match self.is_known {
+                true => self
+                    .figures
+                    .write(&mut map, name, source, self.value(counts))?,
+                false => self.figures.write_past(&mut map, name, source)?,
+            }
         }
         map.end()
     }

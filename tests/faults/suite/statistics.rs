@@ -19,6 +19,9 @@ use crate::transient_objects::Trio;
 use crate::{Context, Ignored, system};
 
 const LIMIT: Duration = Duration::from_secs(60);
+const HISTORY: &str =
+    "/api/overview?msg_rates_age=300&msg_rates_incr=5&lengths_age=300&lengths_incr=5";
+const SAMPLES: &str = "/queue_totals/messages_details/samples";
 const DASHBOARDS: &str = include_str!("../testdata/dashboards.txt");
 const JOIN: &str = "* on(instance, job) group_left(rabbitmq_cluster, rabbitmq_node) \
     rabbitmq_identity_info{rabbitmq_cluster=\"$rabbitmq_cluster\", namespace=\"$namespace\", \
@@ -75,15 +78,18 @@ pub(crate) fn any_node_shows_the_queues_and_clients_of_all(
         "/api/queues?page=1&sort=messages&sort_reverse=true",
         &expected,
     )?;
+    // The time before the cluster started has no samples.
     let expected = json!({
         "/message_stats/publish_details/samples/0/sample": 4,
-        "/message_stats/publish_details/samples/60/sample": 0,
+        "/message_stats/publish_details/samples/60": null,
+        "/queue_totals/messages_details/samples/0/sample": 3,
     });
-    shows(
-        other,
-        "/api/overview?msg_rates_age=300&msg_rates_incr=5",
-        &expected,
-    )?;
+    // A response without any recorded sample has the current value as its only one.
+    let mut before = Value::Null;
+    system::until("two recorded samples", LIMIT, || {
+        before = shows(other, HISTORY, &expected)?;
+        Ok(before.pointer(&format!("{SAMPLES}/1")).is_some())
+    })?;
 
     let name = work.pointer("/consumer_details/0/channel_details/connection_name");
     let name = name
@@ -108,6 +114,19 @@ pub(crate) fn any_node_shows_the_queues_and_clients_of_all(
     trio.start_again(1)?;
     let expected = json!({ "/messages_ready": 2, "/message_stats/publish": 3 });
     shows(trio.node(1), "/api/queues/%2F/work", &expected)?;
+    // The restarted node has copied the samples from before its failure.
+    let before = before.pointer(SAMPLES).and_then(Value::as_array);
+    let newest = before.and_then(|it| it.first()).context("a sample")?;
+    system::until("the earlier sample", LIMIT, || {
+        let after = api(trio.node(1), HISTORY)?;
+        let after = after.pointer(SAMPLES).and_then(Value::as_array);
+        Ok(after.is_some_and(|it| it.contains(newest)))
+    })?;
+    system::until("the annotation of the restart", LIMIT, || {
+        let found = api(trio.node(2), "/api/annotations")?;
+        let mut found = found["items"].as_array().into_iter().flatten();
+        Ok(found.any(|it| it["kind"] == "node-restarted"))
+    })?;
     trio.stop()
 }
 

@@ -1,6 +1,7 @@
 //! The route table. Each submodule defines a group of routes and their handlers.
 
 mod about;
+mod annotations;
 mod audit_log;
 mod backup_jobs;
 mod backups;
@@ -72,6 +73,7 @@ pub fn all() -> &'static [Route] {
             features::routes,
             sessions::routes,
             problems::routes,
+            annotations::routes,
             search::routes,
             browse::routes,
             streams::routes,

@@ -325,6 +325,11 @@ impl Serialize for NodeRow<'_> {
         );
         if let Some(summary) = node.summary.as_ref().filter(|_| figures.are_wanted) {
             self.write_figures(&mut map, summary)?;
+        } else if figures.are_wanted {
+            let series = [Series::Node(node.id).key()];
+            for (names, figure) in RESOURCES.into_iter().chain(CHURN) {
+                figures.write_past(&mut map, (Family::Node, names), (&series, &[figure]))?;
+            }
         }
         map.end()
     }

@@ -50,7 +50,10 @@ async fn overview(call: Call) -> Answer {
         queues: false,
         connections: !call.caller.may(Privilege::Monitoring),
     };
-    let figures = Figures::of(&call, parts, Subject::Totals, None).await?;
+    // Unlike a sum over the current vhosts, the cluster's samples keep those of deleted vhosts.
+    let sees_all = call.caller.may(Privilege::Monitoring);
+    let key = sees_all.then(|| Series::Cluster.key());
+    let figures = Figures::of(&call, parts, Subject::Totals, key).await?;
     blocking(move || answer::object(&call, &describe(&call, &figures)?)).await?
 }
 
@@ -138,7 +141,7 @@ struct QueueTotals<'a>(&'a Figures, &'a [Key], &'a VhostTotals);
 impl Serialize for QueueTotals<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (Self(figures, keys, totals), mut map) = (self, serializer.serialize_map(None)?);
-        figures.write_lengths(&mut map, keys, (totals.ready, totals.unacked, totals.dead))?;
+        figures.write_totals(&mut map, keys, totals)?;
         map.end()
     }
 }
@@ -152,11 +155,13 @@ impl Serialize for ChurnRates<'_> {
             .summaries()
             .map(|(it, _)| Series::Node(it.id).key())
             .collect();
+        let cluster = [Series::Cluster.key()];
         for (names, figure) in CHURN {
             let values = view.summaries().map(|(_, it)| it.figure(figure));
             let sum = values.fold(0, u64::saturating_add);
+            let name = (Family::Messages, names);
             self.0
-                .write(&mut map, (Family::Messages, names), (&keys, &[figure]), sum)?;
+                .write_with_samples_of(&mut map, name, (&keys, &[figure]), sum, &cluster)?;
         }
         map.end()
     }

@@ -447,6 +447,7 @@ impl Serialize for QueueRow {
                     map.serialize_entry(name, &read(&levels))?;
                 }
             }
+            None if figures.are_wanted => figures.write_past_of_queue(&mut map, &self.series())?,
             _ => {}
         }
         if self.is_detailed && figures.are_wanted {

@@ -38,6 +38,7 @@ const VHOST: Schema = Object(
         ("message_stats", Optional(&Map)),
         ("messages_ready", Optional(&Integer)),
         ("messages_unacknowledged", Optional(&Integer)),
+        ("incomplete", Optional(&Boolean)),
     ],
 );
 const SETTINGS: Schema = Object(
@@ -113,7 +114,7 @@ impl Serialize for Listed {
         if figures.are_wanted {
             let name = &**self.vhost.name();
             let (keys, totals) = ([Series::Vhost(name).key()], figures.view.totals([name]));
-            figures.write_lengths(&mut map, &keys, (totals.ready, totals.unacked, totals.dead))?;
+            figures.write_totals(&mut map, &keys, &totals)?;
             let bytes = (totals.received_bytes, totals.sent_bytes);
             figures.write_bytes(&mut map, keys[0], bytes)?;
             let stats = figures.message_stats(&keys, totals.traffic.0, &[PUBLISHES, DELIVERIES]);

@@ -23,7 +23,7 @@ use warren_cluster_core::members::all_shards;
 
 use super::cache::Counted;
 use super::gauges::QueueTotals;
-use super::history::{Figure, Frame, History, PERIOD_MILLIS, Series};
+use super::history::{Figure, Frame, PERIOD_MILLIS, Series};
 use super::led_queues::{LedQueues, Owner};
 use super::ledger::{Ledger, Totals};
 use super::report::{
@@ -60,8 +60,6 @@ pub struct Snapshot {
     pub queue_totals: QueueTotals,
     /// The number of log entries that each other node lacks in the shards that this node leads.
     pub lags: BTreeMap<NodeId, u64>,
-    /// One history for each of the three parts above, in that order.
-    pub(super) histories: Arc<[History; 3]>,
 }
 
 /// The state that is kept between two collections.
@@ -78,7 +76,6 @@ pub(super) struct Collector {
     before: Option<(Instant, Arc<Summary>, Arc<Queues>)>,
     /// The last period's frame for each of the three parts.
     frames: [Arc<Frame>; 3],
-    histories: Arc<[History; 3]>,
 }
 
 /// The values that must be read under locks of the message path.
@@ -115,7 +112,6 @@ impl Collector {
             Arc::make_mut(queues).traffic = Table::default();
         }
         self.frames = Default::default();
-        self.histories = Arc::default();
     }
 
     /// Queries the sessions and the lane.
@@ -183,7 +179,6 @@ impl Collector {
             queue_totals: self.led.sums.totals(),
             pending_letters: self.led.sums.node.dead,
             lags: raw_statistics.lags,
-            histories: Arc::clone(&self.histories),
         }
     }
 
@@ -334,12 +329,6 @@ impl Collector {
             changes.connections.frame(end, millis),
         ];
         self.frames = frames.map(Arc::new);
-        for (history, frame) in Arc::make_mut(&mut self.histories)
-            .iter_mut()
-            .zip(&self.frames)
-        {
-            history.push(Arc::clone(frame));
-        }
     }
 
     fn compare_totals(&mut self, me: NodeId, before: &Summary, now: &Summary) {

@@ -1,33 +1,40 @@
-//! The history of metrics per period, from which rates and samples are computed.
+//! Metrics over time: the changes of one period, which give the rates, and the recorded samples.
 //!
-//! Only deltas are stored. Unchanged metrics therefore cost nothing, the oldest frame can always be
-//! dropped, and frames of several nodes can be added. A past value is the current value minus the
-//! later deltas.
+//! Every node records the samples of the whole cluster, from one report per node and period.
+//!
+//! Invariants:
+//! - A recorded sample never changes. It can only expire.
+//! - A value that was not reported is unknown, and has no sample.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+pub mod annotations;
+mod archive;
+mod recorder;
+mod reporter;
+mod store;
 
 use prost::Message;
 use warren_broker_core::endpoint::counters::{Count, Traffic};
 use warren_broker_core::ids::{QueueId, SessionId};
 use warren_cluster_core::ids::NodeId;
 
+pub(super) use self::recorder::{Recorder, start};
+pub(super) use self::reporter::Reporter;
+pub use self::store::{Past, Range};
 use super::report::ById;
 
-/// The time between two frames.
+/// The time between two frames, and between two samples.
 pub const PERIOD_MILLIS: u64 = 5000;
-/// Older frames are merged into one per minute.
+/// Of older samples, one per minute is kept.
 pub const FINE_MILLIS: u64 = 600_000;
-const COARSE_MILLIS: u64 = 60_000;
 pub const KEPT_MILLIS: u64 = 24 * 3_600_000;
-/// The maximum number of changes in a history. Each takes 24 bytes.
-const CHANGES_MAX: usize = 200_000;
 /// The maximum number of samples of a metric in one response.
 pub const SAMPLES_MAX: u64 = 500;
 
 /// An object that has metrics.
 #[derive(Clone, Copy, Debug)]
 pub enum Series<'a> {
+    /// The totals of all vhosts and nodes. It has samples, but no rates.
+    Cluster,
     Node(NodeId),
     Vhost(&'a str),
     Exchange(&'a str, &'a [u8]),
@@ -51,6 +58,7 @@ impl Series<'_> {
             }))
         };
         match self {
+            Self::Cluster => hash(6, 0, [b"", b""]),
             Self::Node(node) => hash(0, node.0, [b"", b""]),
             Self::Vhost(name) => hash(1, 0, [name.as_bytes(), b""]),
             Self::Exchange(vhost, name) => hash(2, vhost.len() as u64, [vhost.as_bytes(), name]),
@@ -83,9 +91,16 @@ impl Figure {
     pub const QUEUES_DECLARED: Self = Self(46);
     pub const QUEUES_CREATED: Self = Self(47);
     pub const QUEUES_DELETED: Self = Self(48);
+    /// Pending dead letters. They have samples, but no rate.
+    pub const DEAD: Self = Self(49);
 
     pub const fn of(count: Count) -> Self {
         Self(count as u32)
+    }
+
+    /// Whether this counter of a node counts created or deleted objects.
+    fn is_churn(self) -> bool {
+        (Self::CONNECTIONS_OPENED.0..=Self::QUEUES_DELETED.0).contains(&self.0)
     }
 
     /// The metric of each counter, in the order of [`Traffic`].
@@ -183,196 +198,16 @@ impl Pending {
     }
 }
 
-/// The frames of one node, oldest first.
-#[derive(Clone, Debug, Default)]
-pub(super) struct History {
-    coarse: VecDeque<Arc<Frame>>,
-    fine: VecDeque<Arc<Frame>>,
-}
-
-impl History {
-    pub(super) fn push(&mut self, frame: Arc<Frame>) {
-        let now = frame.end;
-        // The clock may have been set back.
-        let is_kept = |it: &Arc<Frame>| it.end < now && now - it.end <= KEPT_MILLIS;
-        self.coarse.retain(is_kept);
-        self.fine.retain(is_kept);
-        if !frame.changes.is_empty() {
-            self.fine.push_back(frame);
-        }
-        while let Some(old) = self.fine.pop_front_if(|it| now - it.end > FINE_MILLIS) {
-            self.coarsen(&old);
-        }
-        let mut changes: usize = self.frames().map(|it| it.changes.len()).sum();
-        while changes > CHANGES_MAX {
-            let oldest = self.coarse.pop_front().or_else(|| self.fine.pop_front());
-            changes -= oldest.map_or(changes, |it| it.changes.len());
-        }
-    }
-
-    fn coarsen(&mut self, old: &Frame) {
-        let minute = |frame: &Frame| frame.end.div_ceil(COARSE_MILLIS);
-        let same_minute = self.coarse.pop_back_if(|it| minute(it) == minute(old));
-        let mut joined = Pending::default();
-        for frame in same_minute.as_deref().into_iter().chain([old]) {
-            for change in &frame.changes {
-                joined.add(Key(change.key), Figure(change.figure), change.by);
-            }
-        }
-        // The rest of the minute may still be in fine frames, which this frame must not overlap.
-        let joined = joined.frame(old.end, COARSE_MILLIS);
-        self.coarse.push_back(Arc::new(joined));
-    }
-
-    fn frames(&self) -> impl Iterator<Item = &Arc<Frame>> {
-        self.coarse.iter().chain(&self.fine)
-    }
-
-    /// The frames that ended after `since`, of one series or of all.
-    pub(super) fn extract(&self, since: u64, key: Option<Key>) -> Vec<Frame> {
-        let recent = self.frames().filter(|it| it.end > since);
-        let frames = recent.map(|frame| Frame {
-            changes: key.map_or(&frame.changes[..], |key| frame.of(key)).to_vec(),
-            ..**frame
-        });
-        frames.filter(|it| !it.changes.is_empty()).collect()
-    }
-}
-
-/// Frames of any nodes, in any order.
-#[derive(Clone, PartialEq, Message)]
-pub struct Past {
-    #[prost(message, repeated, tag = "1")]
-    pub(super) frames: Vec<Frame>,
-}
-
-/// The requested samples.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Range {
-    pub age_millis: u64,
-    /// Not 0.
-    pub step_millis: u64,
-}
-
-impl Past {
-    /// The times and values of the sum of `figures` over `keys`, newest first. `present` is its
-    /// value at `now`.
-    pub fn samples(
-        &self,
-        (keys, figures): (&[Key], &[Figure]),
-        present: u64,
-        now: u64,
-        range: Range,
-    ) -> Vec<(u64, u64)> {
-        let step = range.step_millis;
-        let newest = now - now % step;
-        let count = (range.age_millis / step).min(SAMPLES_MAX) + 1;
-        let mut since = vec![0_i64; count as usize];
-        for frame in self.frames.iter().filter(|it| it.end <= now) {
-            // The newest sample is the current value. Each older one excludes the later changes.
-            let first = (newest.saturating_sub(frame.end) / step + 1) as usize;
-            if let Some(sum) = since.get_mut(first) {
-                let changes = keys.iter().map(|key| frame.change(*key, figures));
-                *sum = changes.fold(*sum, i64::saturating_add);
-            }
-        }
-        let mut undone = 0_i64;
-        let samples = (0..).zip(since).map(|(steps, by): (u64, i64)| {
-            undone = undone.saturating_add(by);
-            let time = newest.saturating_sub(steps.saturating_mul(step));
-            (time, present.saturating_sub_signed(undone))
-        });
-        samples.collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const KEY: Key = Key(7);
-
-    fn frame(end: u64, changes: &[(u64, i64)]) -> Arc<Frame> {
-        let mut pending = Pending::default();
-        for (key, by) in changes {
-            pending.add(Key(*key), Figure::READY, *by);
-        }
-        Arc::new(pending.frame(end, PERIOD_MILLIS))
-    }
-
-    fn values(histories: &[&History], present: u64, now: u64, age: u64, step: u64) -> Vec<u64> {
-        let frames = histories.iter().flat_map(|it| it.extract(0, Some(KEY)));
-        let past = Past {
-            frames: frames.collect(),
-        };
-        let range = Range {
-            age_millis: age,
-            step_millis: step,
-        };
-        let samples = past.samples((&[KEY], &[Figure::READY]), present, now, range);
-        samples.into_iter().map(|(_, value)| value).collect()
-    }
-
     #[test]
     fn rate_is_the_change_per_second() {
-        let frame = frame(5000, &[(6, 1), (7, -10), (8, 1)]);
-        assert_eq!(frame.rate(KEY, &[Figure::READY, Figure::UNACKED]), -2.0);
-        assert_eq!(frame.rate(KEY, &[Figure::UNACKED]), 0.0);
+        let changes = [(6, 1), (7, -10), (8, 1)].map(|(key, by)| (Key(key), Figure::READY, by));
+        let frame = Frame::new(5000, PERIOD_MILLIS, changes.into_iter());
+        assert_eq!(frame.rate(Key(7), &[Figure::READY, Figure::UNACKED]), -2.0);
+        assert_eq!(frame.rate(Key(7), &[Figure::UNACKED]), 0.0);
         assert_eq!(frame.rate(Key(9), &[Figure::READY]), 0.0);
-    }
-
-    #[test]
-    fn samples_undo_the_changes_of_all_nodes() {
-        let (mut one, mut two) = (History::default(), History::default());
-        one.push(frame(10_000, &[(7, 5), (8, 100)]));
-        one.push(frame(20_000, &[(7, -2)]));
-        two.push(frame(20_000, &[(7, 7)]));
-        let both = [&one, &two];
-        assert_eq!(values(&both, 10, 21_000, 15_000, 5000), [10, 5, 5, 0]);
-        assert_eq!(values(&both, 10, 31_000, 30_000, 10_000), [10, 10, 5, 0]);
-    }
-
-    #[test]
-    fn old_frames_are_merged_per_minute_and_dropped_after_a_day() {
-        let mut history = History::default();
-        let hour = 3_600_000;
-        for end in (PERIOD_MILLIS..=hour).step_by(PERIOD_MILLIS as usize) {
-            history.push(frame(end, &[(7, 1)]));
-        }
-        assert_eq!((history.coarse.len(), history.fine.len()), (50, 121));
-        let thirds = values(&[&history], 720, hour, hour, hour / 3);
-        assert_eq!(thirds, [720, 480, 240, 0]);
-        history.push(frame(hour + KEPT_MILLIS + 1, &[]));
-        assert_eq!(history.frames().count(), 0);
-    }
-
-    #[test]
-    fn steady_rate_has_no_spike_while_a_minute_is_partly_joined() {
-        let mut history = History::default();
-        let now = FINE_MILLIS + COARSE_MILLIS / 2;
-        for end in (PERIOD_MILLIS..=now).step_by(PERIOD_MILLIS as usize) {
-            history.push(frame(end, &[(7, 1)]));
-        }
-        let samples = values(&[&history], 126, now, FINE_MILLIS, PERIOD_MILLIS);
-        assert_eq!(samples, Vec::from_iter((6..=126).rev()));
-    }
-
-    #[test]
-    fn many_changes_push_the_oldest_frames_out() {
-        let mut history = History::default();
-        let many: Vec<(u64, i64)> = (0..CHANGES_MAX as u64 / 2).map(|key| (key, 1)).collect();
-        for end in [5000, 10_000, 15_000] {
-            history.push(frame(end, &many));
-        }
-        let ends: Vec<u64> = history.frames().map(|it| it.end).collect();
-        assert_eq!(ends, [10_000, 15_000]);
-    }
-
-    #[test]
-    fn frames_from_the_future_are_dropped_when_the_clock_is_set_back() {
-        let mut history = History::default();
-        history.push(frame(50_000, &[(7, 1)]));
-        history.push(frame(10_000, &[(7, 2)]));
-        assert_eq!(values(&[&history], 3, 10_000, 5000, 5000), [3, 1]);
     }
 }

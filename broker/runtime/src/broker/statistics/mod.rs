@@ -42,7 +42,7 @@ use self::collector::Collector;
 pub use self::collector::Snapshot;
 pub use self::consumer_progress::{Progress, StuckConsumer};
 pub use self::discards::QueueDiscards;
-use self::history::PERIOD_MILLIS;
+use self::history::{PERIOD_MILLIS, Recorder, Reporter};
 use self::inbox::Inbox;
 pub use self::ledger::{SessionReport, SocketInfo};
 use self::logins::LoginCounts;
@@ -70,6 +70,7 @@ pub struct Statistics {
     queues: Exchanged<Queues>,
     connections: Exchanged<Connections>,
     queue_indexes: QueueIndexes,
+    recorder: Recorder,
     /// The earliest time of the next fresh view, so that a caller in a loop cannot keep all nodes
     /// busy.
     next_fresh_view: Mutex<Option<Instant>>,
@@ -164,12 +165,14 @@ async fn follow(broker: Weak<Broker>) -> Option<()> {
 /// Answers other nodes and ends the periods, for as long as the node runs.
 pub fn start(broker: &Arc<Broker>, cluster: &Arc<Cluster>) {
     peers::answer(broker, cluster);
+    history::start(broker, cluster);
     let inbox = Arc::clone(&broker.statistics.inbox);
     tokio::spawn(keep(Arc::downgrade(broker), inbox));
 }
 
 async fn keep(broker: Weak<Broker>, inbox: Arc<Inbox>) -> Option<()> {
     let mut end = Instant::now();
+    let mut reporter = Reporter::default();
     loop {
         let is_over = tokio::time::timeout_at(end, inbox.filled.notified()).await;
         let broker = broker.upgrade()?;
@@ -177,7 +180,9 @@ async fn keep(broker: Weak<Broker>, inbox: Arc<Inbox>) -> Option<()> {
             broker.with_collector(Collector::drain).await;
             continue;
         }
-        broker.survey(true).await;
+        if let Some(snapshot) = broker.survey(true).await {
+            reporter = broker.report_period(reporter, snapshot).await;
+        }
         tokio::spawn(follow(Arc::downgrade(&broker)));
         let now = Time(events::now_millis());
         let left = now.millis_to_multiple(PERIOD_MILLIS, PERIOD_MILLIS / 2);

@@ -16,15 +16,13 @@ use warren_cluster_core::ids::NodeId;
 
 use super::cache::Cache;
 use super::deltas::{ReportVersion, SentVersions};
-use super::history::{Key, Past};
 use super::report::{Connections, Part, Queues, Summary};
 use super::{Snapshot, Statistics, ViewScope};
 use crate::audit;
 use crate::background;
-use crate::broker::{Broker, events};
+use crate::broker::Broker;
 use crate::lock::lock;
 
-const PAST: &str = "statistics/past";
 const COMMAND: &str = "statistics/command";
 /// The time without a request after which a part is forgotten.
 const UNWANTED_MAX: Duration = Duration::from_secs(60);
@@ -88,7 +86,7 @@ async fn fetch<T: Part>(
     fetched.ok().map(Arc::new)
 }
 
-/// Selects one of a snapshot's histories.
+/// The kind of object whose rates or samples are read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Subject {
     /// Nodes, vhosts and exchanges.
@@ -96,17 +94,6 @@ pub enum Subject {
     Queues,
     /// Connections and channels.
     Connections,
-}
-
-#[derive(Clone, Copy, Message)]
-struct HistoryRequest {
-    #[prost(uint32, tag = "1")]
-    subject: u32,
-    #[prost(uint64, tag = "2")]
-    age_millis: u64,
-    /// `None` for all series.
-    #[prost(fixed64, optional, tag = "3")]
-    key: Option<u64>,
 }
 
 /// After any command, even an empty one, the node's next response comes from a new snapshot.
@@ -135,17 +122,6 @@ pub(super) fn answer(broker: &Arc<Broker>, cluster: &Cluster) {
     answer_part::<Summary>(broker, cluster, |it| &it.summary, |it| &it.summaries);
     answer_part::<Queues>(broker, cluster, |it| &it.queues, |it| &it.queues);
     answer_part::<Connections>(broker, cluster, |it| &it.connections, |it| &it.connections);
-    answer_with(broker, cluster, PAST, |broker, question| async move {
-        let question = HistoryRequest::decode(question).ok()?;
-        let snapshot = broker.snapshot().await;
-        let since = events::now_millis().saturating_sub(question.age_millis);
-        let extract = move || {
-            let history = snapshot.histories.get(question.subject as usize)?;
-            let frames = history.extract(since, question.key.map(Key));
-            Some(Past { frames }.encode_to_vec().into())
-        };
-        background::spawn(extract).await.ok()?
-    });
     answer_with(broker, cluster, COMMAND, |broker, command| async move {
         broker.execute(Command::decode(command).ok()?).await;
         Some(Bytes::new())
@@ -169,7 +145,7 @@ fn answer_part<T: Part>(
     answer_with(broker, cluster, T::TOPIC, answerer);
 }
 
-fn answer_with<F>(
+pub(super) fn answer_with<F>(
     broker: &Arc<Broker>,
     cluster: &Cluster,
     topic: &'static str,
@@ -188,30 +164,6 @@ fn answer_with<F>(
 }
 
 impl Broker {
-    /// The changes on all nodes during this time, for one series or for all.
-    pub async fn past(&self, subject: Subject, age_millis: u64, key: Option<Key>) -> Past {
-        let Some(cluster) = self.cluster() else {
-            return Past::default();
-        };
-        let question = HistoryRequest {
-            subject: subject as u32,
-            age_millis,
-            key: key.map(|it| it.0),
-        };
-        let mut asked = JoinSet::new();
-        for node in cluster.running() {
-            let cluster = Arc::clone(&cluster);
-            asked.spawn(async move {
-                let answer = cluster.query_node(node, PAST, question.encode_to_vec().into());
-                let bytes = answer.await.ok()?;
-                background::spawn(|| Past::decode(bytes).ok()).await.ok()?
-            });
-        }
-        let answers = asked.join_all().await.into_iter().flatten();
-        let frames = answers.flat_map(|it| it.frames).collect();
-        Past { frames }
-    }
-
     /// Closes these connections with 320 and the reason, on whichever nodes they are.
     ///
     /// # Errors
@@ -305,6 +257,7 @@ impl Broker {
         }
         if command.reset_statistics {
             self.with_collector(|collector, _| collector.reset()).await;
+            self.statistics.recorder.reset().await;
         }
         self.statistics.local.expire();
     }

@@ -221,6 +221,12 @@ impl View {
         })
     }
 
+    /// Whether a leader has reported for every queue. Otherwise the totals of messages are too low.
+    pub fn has_all_queues(&self) -> bool {
+        let mut shards = self.topology.queue_counts();
+        shards.all(|(shard, queues)| queues == 0 || self.leader(shard).is_some())
+    }
+
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.iter().find(|it| it.id == id)
     }
