@@ -1,9 +1,11 @@
 //! `warren cluster resize` and `warren node await-safe-stop`, which poll the cluster until a
 //! condition holds or a time limit passes.
 
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response};
@@ -32,6 +34,10 @@ pub(super) struct Resize {
     /// names with commas.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     keep: Vec<String>,
+    /// A file with the number of nodes that are deployed now. Unless the file exists and has a
+    /// larger number, succeed without contacting the cluster, which may be down or not exist yet.
+    #[arg(long, value_name = "FILE", requires = "shrink_only")]
+    deployed_size_file: Option<PathBuf>,
     /// How long to wait, such as 600, 90s or 15m. Replicas keep moving afterwards.
     #[arg(long, default_value = "1h", value_parser = seconds)]
     timeout: u64,
@@ -47,6 +53,16 @@ fn show(last: &mut String, text: String) {
         eprintln!("{text}");
         *last = text;
     }
+}
+
+/// The number of nodes in the file, or 0 if there is no such file.
+fn deployed_size(path: &Path) -> anyhow::Result<u32> {
+    let text = match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
+        text => text.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    let size = text.trim().parse::<u32>();
+    size.with_context(|| format!("{} does not contain a number of nodes", path.display()))
 }
 
 impl Resize {
@@ -65,6 +81,11 @@ impl Resize {
 
     /// Connects again after each failure, because the resize may remove the node that responds.
     async fn poll(&self, target: &Target, last: &mut String) -> anyhow::Result<String> {
+        if let Some(path) = &self.deployed_size_file
+            && deployed_size(path)? <= self.nodes
+        {
+            return Ok("the deployment does not shrink".to_owned());
+        }
         let request = proto::ResizeClusterRequest {
             nodes: self.nodes,
             shrink_only: self.shrink_only,
@@ -192,6 +213,17 @@ pub(super) async fn safe_stop(target: &Target, seconds: u64) -> anyhow::Result<i
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deployed_size_is_0_without_a_file_and_an_error_without_a_number() {
+        let path = std::env::temp_dir().join(format!("warren-size-{}", std::process::id()));
+        assert_eq!(deployed_size(&path).ok(), Some(0));
+        for (text, size) in [("5\n", Some(5)), ("", None), ("five", None)] {
+            std::fs::write(&path, text).expect("writes");
+            assert_eq!(deployed_size(&path).ok(), size, "{text}");
+        }
+        std::fs::remove_file(&path).expect("removes");
+    }
 
     #[test]
     fn resize_is_refused_if_other_nodes_than_the_named_ones_would_remain() {
