@@ -59,7 +59,7 @@ const STREAMED_REQUESTS: [&str; 4] = [
     "/grpc.reflection.",
 ];
 /// The name prefixes of the calls that change nothing.
-const READ_ONLY_PREFIXES: [&str; 11] = [
+const READ_ONLY_PREFIXES: [&str; 12] = [
     "ClusterStatus",
     "Describe",
     "Diff",
@@ -67,6 +67,7 @@ const READ_ONLY_PREFIXES: [&str; 11] = [
     "GetOverview",
     "List",
     "Predict",
+    "Preview",
     "Search",
     "Show",
     "Verify",

@@ -1,4 +1,4 @@
-//! The gRPC service `Policies`, which sets, clears and lists policies.
+//! The gRPC service `Policies`, which sets, clears, previews and lists policies.
 
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use super::access::who;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::policies_server::Policies;
 use warren_runtime::broker::{Broker, random};
+use warren_runtime::policy_preview::{self, LISTED_DEFAULT, ListedQueue, Proposal};
 
 pub(super) struct Service {
     pub(super) broker: Arc<Broker>,
@@ -60,6 +61,41 @@ impl Policies for Service {
         Ok(Response::new(proto::ClearPolicyResponse {}))
     }
 
+    async fn preview_policy(
+        &self,
+        request: Request<proto::PreviewPolicyRequest>,
+    ) -> Result<Response<proto::PreviewPolicyResponse>, Status> {
+        who(&request)?;
+        let request = request.into_inner();
+        let policy = request.policy.unwrap_or_default();
+        let proposal = Proposal {
+            row: (!request.clear).then(|| row(&policy)).transpose()?,
+            kind: kind(policy.operator),
+            vhost: policy.vhost,
+            name: policy.name,
+        };
+        let limit = request.limit.map_or(LISTED_DEFAULT, |it| it as usize);
+        let found = policy_preview::preview(&self.broker, proposal, limit).await?;
+        let totals = found.totals;
+        Ok(Response::new(proto::PreviewPolicyResponse {
+            applies: totals.applies,
+            overridden: totals.overridden,
+            released: totals.released,
+            dropped: totals.dropped,
+            dead_lettered: totals.dead_lettered,
+            estimated: totals.is_estimate,
+            expiring_queues: totals.expiring_queues,
+            expiring_messages: totals.expiring_messages,
+            unknown_queues: totals.unknown_queues,
+            warned_queues: totals.warned_queues,
+            unchecked: totals.unchecked,
+            exchanges: totals.exchanges,
+            exchanges_losing_alternate: totals.exchanges_losing_alternate,
+            losing_alternate: found.losing_alternate,
+            queues: found.queues.into_iter().map(previewed).collect(),
+        }))
+    }
+
     async fn list_policies(
         &self,
         request: Request<proto::ListPoliciesRequest>,
@@ -79,6 +115,33 @@ impl Policies for Service {
         });
         let policies = policies.collect();
         Ok(Response::new(proto::ListPoliciesResponse { policies }))
+    }
+}
+
+fn previewed(ListedQueue { impact, settings }: ListedQueue) -> proto::PreviewedQueue {
+    let policy = |at: usize| impact.policies[at].as_ref().map(|it| it.name.to_string());
+    let settings = settings
+        .into_iter()
+        .map(|(key, [before, after])| proto::ChangedSetting {
+            key,
+            before: before.to_string(),
+            after: after.to_string(),
+        });
+    let warnings = impact.warnings.iter().map(|it| proto::PolicyWarning {
+        kind: it.kind().to_owned(),
+        text: it.to_string(),
+    });
+    proto::PreviewedQueue {
+        name: impact.queue.name.to_vec().into(),
+        relation: impact.relation.name().to_owned(),
+        policy_before: policy(0),
+        policy_after: policy(1),
+        ready: impact.ready,
+        dropped: impact.dropped(),
+        dead_lettered: impact.dead_lettered(),
+        estimated: impact.is_estimate,
+        settings: settings.collect(),
+        warnings: warnings.collect(),
     }
 }
 

@@ -1,9 +1,10 @@
-//! The gRPC service `Queues`, which purges and deletes queues, lists and discards messages, and
-//! manages the offsets of streams.
+//! The gRPC service `Queues`, which purges and deletes queues, lists, searches and discards
+//! messages, and manages the offsets of streams.
 
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
+use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::MessageId;
 use warren_broker_core::operations::{Actor, Answer, Operation};
 use warren_broker_core::shard::effect::WaitingMessage;
@@ -14,7 +15,10 @@ use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::queues_server::Queues;
 use warren_runtime::audit::{self, Event};
 use warren_runtime::broker::Broker;
+use warren_runtime::browse::{self, Browser};
 use warren_runtime::grpc_status;
+use warren_runtime::messages::{Caller, properties};
+use warren_runtime::search::{Criteria, Search};
 
 /// The maximum number of messages that one request discards. The queue's leader handles them in one
 /// step.
@@ -136,6 +140,57 @@ impl Queues for Service {
         }))
     }
 
+    async fn search_messages(
+        &self,
+        request: Request<proto::SearchMessagesRequest>,
+    ) -> Result<Response<proto::SearchMessagesResponse>, Status> {
+        let address = who(&request)?.address();
+        let it = request.into_inner();
+        let topology = Arc::clone(&self.broker.topology());
+        let queue = topology
+            .vhost(&it.vhost)
+            .and_then(|vhost| vhost.queue(&it.name));
+        let missing = || Status::not_found(Exception::no_such("queue", &it.name, &it.vhost).text);
+        let queue = queue.cloned().ok_or_else(missing)?;
+        let queue_id = queue.id().0;
+        if it.queue_id.is_some_and(|id| id != queue_id) {
+            let text = "the queue was deleted and declared again";
+            return Err(Status::failed_precondition(text));
+        }
+        let header = (it.header.as_deref(), it.header_value.as_deref());
+        let criteria = Criteria::new(it.text.as_deref(), header, it.routing_key.as_deref());
+        let search = Search {
+            criteria: criteria.map_err(Status::invalid_argument)?,
+            from: it.from,
+            newest: it.newest,
+            limit: it.limit,
+            body_bytes: it.body_bytes,
+        };
+        let browser = Browser {
+            broker: Arc::clone(&self.broker),
+            caller: Caller {
+                user: None,
+                vhost: Arc::clone(&queue.vhost),
+                address,
+            },
+            reads_as_operator: true,
+            queue,
+        };
+        let found = browser.search(search).await;
+        let found = found.map_err(|exception| grpc_status::of_exception(&exception))?;
+        Ok(Response::new(proto::SearchMessagesResponse {
+            messages: found.messages.iter().map(found_message).collect(),
+            next: found.next,
+            at_end: found.is_at_end,
+            scanned: found.scanned,
+            partly_scanned: found.partly_scanned,
+            skipped: found.skipped,
+            remaining: found.remaining,
+            unacked: found.unacked,
+            queue_id,
+        }))
+    }
+
     async fn discard_messages(
         &self,
         request: Request<proto::DiscardMessagesRequest>,
@@ -211,6 +266,21 @@ impl Queues for Service {
             ))),
             _ => Err(Status::not_found("the stream was deleted")),
         }
+    }
+}
+
+fn found_message(listed: &WaitingMessage) -> proto::FoundMessage {
+    let message = browse::contents(listed).map(|it| proto::Message {
+        properties: serde_json::Value::from(properties::to_json(&it.properties)).to_string(),
+        exchange: it.exchange,
+        routing_key: it.routing_key,
+        body: it.body,
+    });
+    proto::FoundMessage {
+        id: listed.id.0,
+        message,
+        body_bytes: listed.size,
+        stored_ms: listed.stored.map(|it| it.0),
     }
 }
 

@@ -4,8 +4,8 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::client::{self, Connection, Target, refused};
-use super::output;
 use super::suggestions::policy_refused;
+use super::{output, policy_preview};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::policies_client::PoliciesClient;
 
@@ -40,6 +40,8 @@ enum Action {
         /// Set an operator policy, which applies in addition to a regular policy.
         #[arg(long)]
         operator: bool,
+        #[command(flatten)]
+        preview: policy_preview::Flags,
     },
     /// Delete a policy.
     Clear {
@@ -51,6 +53,8 @@ enum Action {
         /// Delete an operator policy.
         #[arg(long)]
         operator: bool,
+        #[command(flatten)]
+        preview: policy_preview::Flags,
     },
     /// List policies.
     List {
@@ -63,48 +67,65 @@ enum Action {
 /// Runs the subcommand and returns the exit code.
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
     let Arguments { target, verb } = arguments;
-    client::run(async {
-        let mut policies = PoliciesClient::new(target.connect().await?)
-            .max_decoding_message_size(client::ANSWER_BYTES_MAX);
-        match verb {
-            Action::Set {
+    client::run(execute(verb, &target))
+}
+
+async fn execute(verb: Action, target: &Target) -> anyhow::Result<i32> {
+    let mut policies = PoliciesClient::new(target.connect().await?)
+        .max_decoding_message_size(client::ANSWER_BYTES_MAX);
+    match verb {
+        Action::Set {
+            name,
+            pattern,
+            definition,
+            vhost,
+            priority,
+            apply_to,
+            operator,
+            preview,
+        } => {
+            let policy = proto::Policy {
+                vhost,
                 name,
+                operator,
                 pattern,
-                definition,
-                vhost,
-                priority,
                 apply_to,
-                operator,
-            } => {
-                let policy = Some(proto::Policy {
-                    vhost,
-                    name,
-                    operator,
-                    pattern,
-                    apply_to,
-                    priority,
-                    definition: definition.clone(),
-                });
-                let request = proto::SetPolicyRequest { policy };
-                let set = policies.set_policy(request).await;
-                set.map_err(|status| policy_refused(status, &definition, operator))?;
+                priority,
+                definition: definition.clone(),
+            };
+            if preview.dry_run {
+                return preview.run(&mut policies, policy, false, target.json).await;
             }
-            Action::Clear {
-                name,
-                vhost,
-                operator,
-            } => {
-                let request = proto::ClearPolicyRequest {
-                    vhost,
-                    name,
-                    operator,
-                };
-                policies.clear_policy(request).await.map_err(refused)?;
-            }
-            Action::List { vhost } => list(&mut policies, vhost, target.json).await?,
+            let policy = Some(policy);
+            let request = proto::SetPolicyRequest { policy };
+            let set = policies.set_policy(request).await;
+            set.map_err(|status| policy_refused(status, &definition, operator))?;
         }
-        Ok(0)
-    })
+        Action::Clear {
+            name,
+            vhost,
+            operator,
+            preview,
+        } => {
+            if preview.dry_run {
+                let policy = proto::Policy {
+                    vhost,
+                    name,
+                    operator,
+                    ..Default::default()
+                };
+                return preview.run(&mut policies, policy, true, target.json).await;
+            }
+            let request = proto::ClearPolicyRequest {
+                vhost,
+                name,
+                operator,
+            };
+            policies.clear_policy(request).await.map_err(refused)?;
+        }
+        Action::List { vhost } => list(&mut policies, vhost, target.json).await?,
+    }
+    Ok(0)
 }
 
 async fn list(

@@ -439,7 +439,7 @@ impl Vhost {
     }
 
     /// The alternate exchange that a policy sets for an exchange of this name.
-    fn alternate_by_policy(&self, name: &[u8]) -> Option<Box<[u8]>> {
+    pub(super) fn alternate_by_policy(&self, name: &[u8]) -> Option<Box<[u8]>> {
         // This runs on the lane, which should not compile or match patterns needlessly.
         if !self.policies.set_alternates {
             return None;

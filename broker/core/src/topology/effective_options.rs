@@ -225,8 +225,13 @@ impl Vhost {
             Some(known) => Sources::at(Some(self), queue, positions_in(known)),
             None => self.match_and_cache(queue),
         };
-        let mut policies = [sources.operator, sources.user].into_iter().flatten();
-        policies.find_map(|it| it.get(policy_settings::COUNTS_NACK)?.as_bool())
+        sources.counts_nack()
+    }
+
+    /// The number of messages from which the queue slows its publishers. Unlike [`Self::intake`],
+    /// this caches nothing in the queue.
+    pub(super) fn slows_at(&self, queue: &Queue) -> Option<u64> {
+        Sources::of(Some(self), queue).intake(None).slows_at
     }
 
     /// The queue's cached result of matching the policies, unless the policies have changed since
@@ -262,7 +267,12 @@ impl Vhost {
             .at(self.policy_position(PolicyKind::User, name, of)?)
     }
 
-    fn policy_position(&self, kind: PolicyKind, name: &[u8], of: QueueKind) -> Option<usize> {
+    pub(super) fn policy_position(
+        &self,
+        kind: PolicyKind,
+        name: &[u8],
+        of: QueueKind,
+    ) -> Option<usize> {
         self.policies.position(kind, name, |row: &PolicyRow| {
             row.apply_to.takes_queue(of) && policy_settings::suits(&row.definition, of)
         })
@@ -327,6 +337,11 @@ impl<'a> Sources<'a> {
         let has_more = self.slows() || self.hold_until().is_some();
         let flags = u64::from(refuses) * REFUSES + u64::from(has_more) * HAS_MORE;
         word << FLAG_BITS | flags | (u64::from(self.forwards()) * FORWARDS)
+    }
+
+    fn counts_nack(&self) -> Option<bool> {
+        let mut policies = [self.operator, self.user].into_iter().flatten();
+        policies.find_map(|it| it.get(policy_settings::COUNTS_NACK)?.as_bool())
     }
 
     fn forwards(&self) -> bool {

@@ -49,6 +49,7 @@ mod link_states;
 pub mod object_limits;
 mod password_cache;
 mod policies;
+pub mod policy_change;
 mod read_replicas;
 pub mod route;
 mod table;

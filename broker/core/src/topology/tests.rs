@@ -17,6 +17,7 @@ use crate::exception::Exception;
 mod lookups;
 mod model;
 mod options;
+mod policy_change;
 mod scenarios;
 
 impl Topology {

@@ -41,7 +41,7 @@ described! {
         next: Option<u64>,
     }
 
-    struct QueuedMessage {
+    pub(super) struct QueuedMessage {
         id: u64,
         due_at: Option<u64>,
         stored_at: Option<u64>,
@@ -155,8 +155,18 @@ pub(super) fn open(call: &Call) -> Result<Browser, Error> {
     })
 }
 
-fn queue_id(browser: &Browser) -> String {
+pub(super) fn queue_id(browser: &Browser) -> String {
     browser.queue.id().0.to_string()
+}
+
+/// Refuses message ids that belong to an earlier queue of the same name.
+pub(super) fn check_queue_id(browser: &Browser, expected: Option<&str>) -> Result<(), Error> {
+    match expected.is_some_and(|it| it != queue_id(browser)) {
+        true => Err(Error::conflict(
+            "the queue was deleted and declared again. List its messages again",
+        )),
+        false => Ok(()),
+    }
 }
 
 fn event(browser: &Browser, verb: &'static str) -> Event {
@@ -177,15 +187,7 @@ impl Selection {
     fn parse(call: &Call, browser: &Browser) -> Result<Self, Error> {
         let parsed = serde_json::from_slice::<Self>(&call.body.bytes);
         let selection = parsed.map_err(|error| Error::bad_request(error.to_string()))?;
-        if selection
-            .queue_id
-            .as_ref()
-            .is_some_and(|it| *it != queue_id(browser))
-        {
-            return Err(Error::conflict(
-                "the queue was deleted and declared again. List its messages again",
-            ));
-        }
+        check_queue_id(browser, selection.queue_id.as_deref())?;
         // Without an end, a replay would go on forever if its messages are dead-lettered again.
         if selection.ids.is_none() && selection.to.is_none() {
             return Err(Error::bad_request("select messages with `ids` or `to`"));
@@ -257,7 +259,7 @@ async fn list(call: Call) -> Answer {
     Ok(answer::json_holding(text.await??, permit))
 }
 
-fn show(listed: &WaitingMessage) -> QueuedMessage {
+pub(super) fn show(listed: &WaitingMessage) -> QueuedMessage {
     let mut message = browse::contents(listed).unwrap_or_default();
     let truncated = (message.body.len() as u64) < listed.size;
     // Text that is truncated inside a character is still shown as text.

@@ -20,6 +20,7 @@ mod limits;
 mod links;
 mod listeners;
 mod membership;
+mod message_search;
 mod messages;
 mod node_memory;
 mod nodes;
@@ -27,6 +28,7 @@ mod overview;
 mod parameters;
 mod permissions;
 mod policies;
+mod policy_preview;
 mod problems;
 mod queue_changes;
 mod queue_discards;
@@ -64,6 +66,7 @@ pub fn all() -> &'static [Route] {
             permissions::routes,
             limits::routes,
             policies::routes,
+            policy_preview::routes,
             parameters::routes,
             links::routes,
             exchanges::routes,
@@ -76,6 +79,7 @@ pub fn all() -> &'static [Route] {
             annotations::routes,
             search::routes,
             browse::routes,
+            message_search::routes,
             streams::routes,
             explain::routes,
             membership::routes,

@@ -26,7 +26,7 @@ const POLICY: Schema = Object(
         ("priority", Integer),
     ],
 );
-const SETTINGS: Schema = Object(
+pub(super) const SETTINGS: Schema = Object(
     "PolicySettings",
     &[
         ("pattern", Text),
@@ -97,17 +97,22 @@ async fn one(call: Call, kind: PolicyKind) -> Answer {
     answer::object(&call, &shown(&vhost, policy.ok_or_else(Error::not_found)?))
 }
 
-async fn put(call: Call, kind: PolicyKind) -> Answer {
-    let (vhost, key, fields) = (call.vhost()?, key(&call, kind)?, call.fields().await?);
+/// The policy in the request's body.
+pub(super) async fn row(call: &Call) -> Result<PolicyRow, Error> {
+    let fields = call.fields().await?;
     fields.require(&["pattern", "definition"])?;
     let [pattern] = fields.required_texts(["pattern"])?;
     let apply_to = ApplyTo::parse(fields.text("apply-to")?.unwrap_or_default());
-    let row = PolicyRow {
+    Ok(PolicyRow {
         pattern,
         apply_to: apply_to.map_err(Error::bad_request)?,
         priority: fields.integer("priority")?.unwrap_or_default(),
         definition: fields.table("definition")?,
-    };
+    })
+}
+
+async fn put(call: Call, kind: PolicyKind) -> Answer {
+    let (vhost, key, row) = (call.vhost()?, key(&call, kind)?, row(&call).await?);
     let shard = changes::queue_shard(random(), &*call.broker);
     let change = |topology: &Topology| {
         let transaction = policies::set(topology, key, &row, shard)?;

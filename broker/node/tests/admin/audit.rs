@@ -181,7 +181,7 @@ async fn an_import_is_recorded_object_by_object_and_as_a_whole() {
 }
 
 /// Serves AMQP until the test ends, and returns its address.
-async fn serve_clients(node: &Node) -> SocketAddr {
+pub(super) async fn serve_clients(node: &Node) -> SocketAddr {
     warren_runtime::tasks::incarnations::begin(&node.broker).await;
     node.broker.begin_serving(1000);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");

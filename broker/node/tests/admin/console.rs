@@ -1,8 +1,11 @@
 //! The HTTP routes that the web console uses.
 
 mod browsing;
+mod consumers;
 mod inspection;
 mod operations;
+mod policy_preview;
+mod search;
 mod security;
 mod streams;
 

@@ -40,7 +40,7 @@ impl Topology {
         values.extend([
             ("queue-type", Some(queue.row.kind.name().into())),
             (HOLD_UNTIL, sources.hold_until().map(text)),
-            (COUNTS_NACK, vhost.counts_nack(queue).map(Into::into)),
+            (COUNTS_NACK, sources.counts_nack().map(Into::into)),
         ]);
         if let Some(retention) = self.options(queue).stream {
             values.retain(|(key, _)| *key == "queue-type");

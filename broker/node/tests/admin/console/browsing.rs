@@ -77,6 +77,12 @@ async fn dead_letters_are_grouped_replayed_and_discarded() {
     assert_eq!(api.ok(REPLAY, group).await, json!({ "count": 2 }));
     assert_eq!(api.payloads("jobs").await, ["bé", "c"]);
     assert_eq!(api.payloads("dead").await, ["d"]);
+    eventually("only the discard is counted", async || {
+        let dead = api.get("queues/%2F/dead").await;
+        dead["messages_ready"] == 1
+            && lines(&dead["discards"]["reasons"], "reason messages") == ["purged 1"]
+    })
+    .await;
     let records = api.get("audit?action=message.replay").await;
     assert_eq!(lines(&records["items"], "user name"), ["guest dead"]);
     node.stop().await;

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Three nodes, and for each a client. All clients use one session.
-async fn cluster() -> (Vec<Node>, Vec<Client>) {
+pub(super) async fn cluster() -> (Vec<Node>, Vec<Client>) {
     let (nodes, mut clients) = (nodes(3).await, Vec::new());
     let definitions = json!({
         "users": [{ "name": "op", "password": "op", "tags": ["administrator"] }],

@@ -1,0 +1,434 @@
+//! Predicts what setting or deleting a policy does to the queues and exchanges of its vhost.
+//!
+//! The prediction computes each queue's options twice, with the rules that its shard gets them
+//! from: once in the current topology, and once in a copy that has the change.
+//!
+//! Invariant: the copy never leaves this module, and nothing calls [`Vhost::intake`] on it. Both
+//! topologies share their queues, so that call would cache a policy that does not exist.
+
+mod warning;
+
+use std::sync::Arc;
+
+use warren_cluster_core::rows::Version;
+use warren_protocol::{FieldValue, Properties};
+
+pub use self::warning::Warning;
+use super::{Exchange, Policy, Queue, RouteBuffer, Topology, Vhost};
+use crate::definitions::{
+    DeadLetterTarget, DestinationKind, ExchangeKind, Overflow, PolicyKey, PolicyKind, PolicyRow,
+    QueueOptions, Retention, policy_settings,
+};
+
+/// The number of a dead letter exchange's queues that are checked for length limits.
+const TARGETS_MAX: usize = 16;
+
+/// A change of one policy that has not been made.
+pub struct PolicyChange {
+    kind: PolicyKind,
+    name: Box<str>,
+    before: Side,
+    after: Side,
+}
+
+/// The definitions before or after the change.
+struct Side {
+    topology: Topology,
+    vhost: Arc<Vhost>,
+    /// The policy that is changed.
+    policy: Option<Arc<Policy>>,
+}
+
+/// The contents of a queue, from its leader's statistics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Backlog {
+    /// The messages that count towards a length limit, and their bytes.
+    pub ready: u64,
+    pub ready_bytes: u64,
+    /// The part of `ready` that waits for a delayed retry. A length limit does not remove it.
+    pub awaiting_retry: u64,
+    pub consumers: u32,
+}
+
+/// How the changed policy relates to a queue after the change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Relation {
+    Applies,
+    /// The policy matches the queue, but another policy has precedence.
+    Overridden,
+    /// The policy applied before the change, and no longer matches.
+    Released,
+}
+
+impl Relation {
+    pub const NAMES: [&str; 3] = ["applies", "overridden", "released"];
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        Self::NAMES[self as usize]
+    }
+}
+
+/// The effect of the change on one queue.
+#[derive(Clone, Debug)]
+pub struct QueueImpact {
+    pub queue: Arc<Queue>,
+    pub relation: Relation,
+    /// The policy of the changed kind that applies before and after the change.
+    pub policies: [Option<Arc<Policy>>; 2],
+    /// The queue's ready messages, or `None` if its leader has not reported.
+    pub ready: Option<u64>,
+    /// The messages that leave the queue immediately, or `None` if that is unknown.
+    pub removed: Option<u64>,
+    /// `removed` assumes that all messages have the average size.
+    pub is_estimate: bool,
+    /// The removed messages go to another queue. Otherwise they are lost.
+    pub is_dead_lettered: bool,
+    /// The new `max-age` of a stream whose old messages are not in `removed` yet. The caller counts
+    /// them, and calls [`Self::add_expired`].
+    pub uncounted_age: Option<u64>,
+    pub warnings: Vec<Warning>,
+}
+
+impl QueueImpact {
+    /// Adds the number of a stream's messages that are too old, or `None` if it is unknown.
+    pub fn add_expired(&mut self, expired: Option<u64>) {
+        self.uncounted_age = None;
+        // Both limits remove the oldest messages, so the stricter limit decides.
+        self.removed = self.removed.zip(expired).map(|(a, b)| a.max(b));
+    }
+
+    /// The messages that are lost immediately.
+    #[must_use]
+    pub fn dropped(&self) -> Option<u64> {
+        if self.is_dead_lettered {
+            Some(0)
+        } else {
+            self.removed
+        }
+    }
+
+    #[must_use]
+    pub fn dead_lettered(&self) -> Option<u64> {
+        if self.is_dead_lettered {
+            self.removed
+        } else {
+            Some(0)
+        }
+    }
+
+    /// Whether the change starts a timer that deletes the queue unless a client uses it.
+    #[must_use]
+    pub fn expires(&self) -> bool {
+        let mut warnings = self.warnings.iter();
+        warnings.any(|it| matches!(it, Warning::Expires { is_used: false, .. }))
+    }
+}
+
+/// A setting whose effective value changes. `None` means that it is not set.
+#[derive(Clone, PartialEq, Debug)]
+pub struct SettingChange {
+    pub key: String,
+    pub before: Option<FieldValue>,
+    pub after: Option<FieldValue>,
+}
+
+impl Side {
+    fn new(topology: Topology, vhost: Arc<Vhost>, key: PolicyKey<'_>) -> Self {
+        let policy = vhost.policies.get(key.kind, key.name).cloned();
+        Self {
+            topology,
+            vhost,
+            policy,
+        }
+    }
+
+    /// Whether the changed policy would apply to the queue if no other policy had precedence.
+    fn matches(&self, queue: &Queue) -> bool {
+        self.policy.as_ref().is_some_and(|it| {
+            it.row.apply_to.takes_queue(queue.row.kind)
+                && policy_settings::suits(&it.row.definition, queue.row.kind)
+                && !it.is_disabled
+                && it.pattern.matches(&queue.name)
+        })
+    }
+
+    fn policy_of(&self, kind: PolicyKind, queue: &Queue) -> Option<Arc<Policy>> {
+        let at = self
+            .vhost
+            .policy_position(kind, &queue.name, queue.row.kind)?;
+        self.vhost.policies.at(at).cloned()
+    }
+
+    /// Some of the queues that dead letters can reach, or `None` if no dead letter can be routed.
+    fn targets(&self, target: &DeadLetterTarget) -> Option<Vec<&Arc<Queue>>> {
+        let exchange = self.vhost.exchange(&target.exchange)?;
+        let has_alternate = exchange.row.alternate().is_some()
+            || self.vhost.alternate_by_policy(&exchange.name).is_some();
+        let routes_by_key = matches!(
+            exchange.row.kind,
+            ExchangeKind::Direct | ExchangeKind::Topic
+        );
+        if let Some(key) = target.routing_key.as_deref().filter(|_| routes_by_key) {
+            let mut route = RouteBuffer::new(0);
+            self.vhost
+                .route(exchange, key, Properties::EMPTY, &mut route)
+                .ok()?;
+            let found = route.destinations().iter().take(TARGETS_MAX);
+            let queues = Vec::from_iter(found.filter_map(|it| self.topology.queue(it.queue)));
+            return (has_alternate || !queues.is_empty()).then_some(queues);
+        }
+        // The route depends on each message, so any bound queue can be a target.
+        let bindings = || self.vhost.bindings_of_source(&exchange.name);
+        let to_queues = bindings().take(TARGETS_MAX);
+        let to_queues = to_queues.filter(|it| it.destination_kind == DestinationKind::Queue);
+        let queues = Vec::from_iter(to_queues.filter_map(|it| self.vhost.queue(&it.destination)));
+        (has_alternate || exchange.is_default() || bindings().next().is_some()).then_some(queues)
+    }
+}
+
+impl PolicyChange {
+    /// The change that sets the policy to `row`, or deletes it. `None` if its vhost does not exist.
+    /// The caller has validated the row.
+    #[must_use]
+    pub fn new(topology: &Topology, key: PolicyKey<'_>, row: Option<PolicyRow>) -> Option<Self> {
+        let vhost = Arc::clone(topology.vhost(key.vhost)?);
+        let mut changed = Vhost::clone(&vhost);
+        Arc::make_mut(&mut changed.policies).put(key.kind, key.name, row, Version(0));
+        let (changed, mut after) = (Arc::new(changed), topology.clone());
+        after
+            .vhosts
+            .insert(Arc::clone(&vhost.name), Arc::clone(&changed));
+        Some(Self {
+            kind: key.kind,
+            name: Box::from(key.name),
+            before: Side::new(topology.clone(), vhost, key),
+            after: Side::new(after, changed, key),
+        })
+    }
+
+    /// The vhost before the change.
+    #[must_use]
+    pub fn vhost(&self) -> &Vhost {
+        &self.before.vhost
+    }
+
+    /// The effect on a queue, or `None` if the change does not concern it. `backlog` returns `None`
+    /// if the queue's leader has not reported.
+    #[must_use]
+    pub fn impact(
+        &self,
+        queue: &Arc<Queue>,
+        backlog: impl FnOnce() -> Option<Backlog>,
+    ) -> Option<QueueImpact> {
+        let matches = self.after.matches(queue);
+        if queue.is_own() || !(matches || self.before.matches(queue)) {
+            return None;
+        }
+        let sides = [&self.before, &self.after];
+        let policies = sides.map(|side| side.policy_of(self.kind, queue));
+        let applies = |at: usize| policies[at].as_ref().is_some_and(|it| it.name == self.name);
+        let relation = match (applies(0), applies(1), matches) {
+            (_, true, _) => Relation::Applies,
+            (_, false, true) => Relation::Overridden,
+            (true, false, false) => Relation::Released,
+            (false, false, false) => return None,
+        };
+        let backlog = backlog();
+        let mut impact = QueueImpact {
+            queue: Arc::clone(queue),
+            relation,
+            policies,
+            ready: backlog.map(|it| it.ready),
+            removed: Some(0),
+            is_estimate: false,
+            is_dead_lettered: false,
+            uncounted_age: None,
+            warnings: Vec::new(),
+        };
+        let [before, after] = sides.map(|side| side.topology.options(queue));
+        if let (Some(before), Some(after)) = (before.stream, after.stream) {
+            trim_stream(&mut impact, [before, after], backlog);
+            return Some(impact);
+        }
+        let [slowed_before, slowed] = sides.map(|side| side.vhost.slows_at(queue));
+        let slows = tightened(slowed_before, slowed);
+        if slows
+            .zip(backlog)
+            .is_some_and(|(limit, it)| it.ready >= limit)
+        {
+            impact.warnings.push(Warning::SlowsPublishers);
+        }
+        if before != after {
+            limit_length(&mut impact, [&before, &after], backlog);
+            warn_of_later_losses(&mut impact, [&before, &after], backlog);
+            self.follow_dead_letters(&mut impact, [&before, &after]);
+        }
+        Some(impact)
+    }
+
+    fn follow_dead_letters(&self, impact: &mut QueueImpact, [before, after]: [&QueueOptions; 2]) {
+        let Some(target) = &after.dead_letters else {
+            if before.dead_letters.is_some() {
+                impact.warnings.push(Warning::NoDeadLetterExchange);
+            }
+            return;
+        };
+        let exchange = String::from_utf8_lossy(&target.exchange).into_owned();
+        let Some(targets) = self.after.targets(target) else {
+            // With at-least-once, the queue keeps its unroutable dead letters.
+            if !target.at_least_once {
+                impact
+                    .warnings
+                    .push(Warning::DeadLettersUnroutable { exchange });
+            }
+            return;
+        };
+        let is_self = |it: &&Arc<Queue>| it.id() == impact.queue.id();
+        // A message that was published to the default exchange has the queue's name as its key.
+        let returns = target.exchange.is_empty() && target.routing_key.is_none();
+        if returns || (!targets.is_empty() && targets.iter().all(is_self)) {
+            impact.warnings.push(Warning::DeadLetterCycle);
+            return;
+        }
+        impact.is_dead_lettered = true;
+        if impact.removed == Some(0) {
+            return;
+        }
+        let id = impact.queue.id();
+        let limited = targets.iter().find(|it| {
+            let options = self.after.topology.options(it);
+            let has_limit = options.max_length.is_some() || options.max_length_bytes.is_some();
+            it.id() != id && has_limit && options.overflow == Overflow::DropHead
+        });
+        let warning = limited.map(|it| Warning::TargetIsLimited {
+            queue: it.name.to_text(),
+        });
+        impact.warnings.extend(warning);
+    }
+
+    /// The queue's settings whose effective values change, in the order of their keys.
+    #[must_use]
+    pub fn changed_settings(&self, queue: &Queue) -> Vec<SettingChange> {
+        let [before, after] = [&self.before, &self.after]
+            .map(|side| side.topology.explain_settings(&side.vhost, queue));
+        let mut keys = Vec::from_iter(before.keys().chain(after.keys()));
+        keys.sort_unstable();
+        keys.dedup();
+        let changes = keys.into_iter().map(|key| SettingChange {
+            key: key.clone(),
+            before: before.get(key).and_then(|it| it.value.clone()),
+            after: after.get(key).and_then(|it| it.value.clone()),
+        });
+        changes.filter(|it| it.before != it.after).collect()
+    }
+
+    /// Whether the policy applies to the exchange after the change.
+    #[must_use]
+    pub fn applies_to_exchange(&self, exchange: &Exchange) -> bool {
+        let takes = |row: &PolicyRow| row.apply_to.takes_exchanges();
+        let found = self
+            .after
+            .vhost
+            .policies
+            .find(self.kind, &exchange.name, takes);
+        self.kind == PolicyKind::User
+            && !exchange.is_default()
+            && found.is_some_and(|it| it.name == self.name)
+    }
+
+    /// Whether the exchange loses its alternate exchange, and then drops unroutable messages.
+    #[must_use]
+    pub fn loses_alternate(&self, exchange: &Exchange) -> bool {
+        exchange.by_policy.is_some()
+            && exchange.row.alternate().is_none()
+            && self
+                .after
+                .vhost
+                .alternate_by_policy(&exchange.name)
+                .is_none()
+    }
+}
+
+/// The limit after the change, if it is new or lower.
+fn tightened<T: Ord + Copy>(before: Option<T>, after: Option<T>) -> Option<T> {
+    after.filter(|after| before.is_none_or(|before| *after < before))
+}
+
+/// The number of messages of the average size that make up the bytes beyond `limit`.
+fn beyond_bytes(backlog: Backlog, limit: u64) -> u64 {
+    let excess = u128::from(backlog.ready_bytes.saturating_sub(limit));
+    (excess * u128::from(backlog.ready)).div_ceil(u128::from(backlog.ready_bytes.max(1))) as u64
+}
+
+fn trim_stream(
+    impact: &mut QueueImpact,
+    [before, after]: [Retention; 2],
+    backlog: Option<Backlog>,
+) {
+    let max_bytes = tightened(before.max_bytes, after.max_bytes);
+    let max_age = tightened(before.max_age, after.max_age);
+    if max_bytes.is_none() && max_age.is_none() {
+        return;
+    }
+    impact.warnings.push(Warning::Retention);
+    // A stream keeps at least `max_bytes`, and its newest block.
+    let by_size = |it: Backlog| max_bytes.map_or(0, |limit| beyond_bytes(it, limit));
+    impact.removed = backlog.map(|it| by_size(it).min(it.ready.saturating_sub(1)));
+    impact.is_estimate = impact.removed > Some(0);
+    impact.uncounted_age = max_age.filter(|_| impact.ready > Some(0));
+}
+
+fn limit_length(
+    impact: &mut QueueImpact,
+    [before, after]: [&QueueOptions; 2],
+    backlog: Option<Backlog>,
+) {
+    // With another `overflow`, the queue can be beyond a limit that it already had.
+    let was = |limit: Option<u64>| limit.filter(|_| before.overflow == after.overflow);
+    let max_length = tightened(was(before.max_length), after.max_length);
+    let max_bytes = tightened(was(before.max_length_bytes), after.max_length_bytes);
+    if max_length.is_none() && max_bytes.is_none() {
+        return;
+    }
+    if after.overflow != Overflow::DropHead {
+        let is_full = backlog.is_some_and(|it| {
+            max_length.is_some_and(|limit| it.ready >= limit)
+                || max_bytes.is_some_and(|limit| it.ready_bytes >= limit)
+        });
+        impact.warnings.push(Warning::RejectsPublishes { is_full });
+        return;
+    }
+    impact.warnings.push(Warning::LengthLimit);
+    let Some(backlog) = backlog else {
+        impact.removed = None;
+        return;
+    };
+    let by_count = max_length.map_or(0, |limit| backlog.ready.saturating_sub(limit));
+    let by_size = max_bytes.map_or(0, |limit| beyond_bytes(backlog, limit));
+    let removable = backlog.ready.saturating_sub(backlog.awaiting_retry);
+    impact.removed = Some(by_count.max(by_size).min(removable));
+    impact.is_estimate = by_size > by_count;
+}
+
+/// Adds the settings that remove no message immediately.
+fn warn_of_later_losses(
+    impact: &mut QueueImpact,
+    [before, after]: [&QueueOptions; 2],
+    backlog: Option<Backlog>,
+) {
+    let is_used = backlog.is_some_and(|it| it.consumers > 0);
+    let expires = tightened(before.expires, after.expires);
+    let ttl = tightened(before.message_ttl, after.message_ttl);
+    let limit = tightened(before.delivery_limit, after.delivery_limit);
+    let reads_header = after.drop_after.is_some() && after.drop_after != before.drop_after;
+    let deduplicates = after.deduplication.is_some() && before.deduplication.is_none();
+    let warnings = [
+        expires.map(|millis| Warning::Expires { millis, is_used }),
+        ttl.map(|millis| Warning::MessageTtl { millis }),
+        limit.map(|limit| Warning::DeliveryLimit { limit }),
+        reads_header.then_some(Warning::DropAfterHeader),
+        deduplicates.then_some(Warning::Deduplicates),
+    ];
+    impact.warnings.extend(warnings.into_iter().flatten());
+}
