@@ -12,6 +12,7 @@ use crate::route::Schema::Integer;
 
 described! {
     struct Annotations {
+        now: u64,
         items: Vec<Annotation>,
     }
 
@@ -34,7 +35,8 @@ pub(super) fn routes() -> Vec<Route> {
 
 async fn all(call: Call) -> Answer {
     let age = call.number("age")?.unwrap_or(u64::MAX);
-    let since = events::now_millis().saturating_sub(age.saturating_mul(1000));
+    let now = events::now_millis();
+    let since = now.saturating_sub(age.saturating_mul(1000));
     let (mut found, topology) = (call.broker.annotations(since).await, call.topology());
     found.retain(|it| {
         let vhost = it.vhost.as_deref();
@@ -49,5 +51,5 @@ async fn all(call: Call) -> Answer {
         })
     });
     let items = items.collect();
-    answer::object(&call, &Annotations { items })
+    answer::object(&call, &Annotations { now, items })
 }

@@ -17,8 +17,9 @@ use crate::route::Needs::Administrator;
 use crate::route::Route;
 use crate::route::Schema::{self, Boolean};
 
-const RESTORE_OPTIONS: [(&str, Schema); 4] = [
+const RESTORE_OPTIONS: [(&str, Schema); 5] = [
     ("dry_run", Boolean),
+    ("assume_definitions", Boolean),
     ("shift_time", Boolean),
     ("skip_corrupt", Boolean),
     ("allow_duplicates", Boolean),
@@ -130,7 +131,7 @@ async fn restore(call: Call) -> Answer {
     let options = RestoreOptions {
         selection: selection(&call)?,
         dry_run: flag(&call, "dry_run")?,
-        assumes_definitions: false,
+        assumes_definitions: flag(&call, "assume_definitions")?,
         shift_time: flag(&call, "shift_time")?,
         skip_corrupt: flag(&call, "skip_corrupt")?,
         allow_duplicates: flag(&call, "allow_duplicates")?,
