@@ -23,6 +23,7 @@ test("a user is added, edited, given permissions and deleted", async ({ ui, brok
     ["Topic permissions", "Set topic permission", "topic-permissions"],
   ] as const) {
     await ui.click(button);
+    if (list === "permissions") await ui.fill({ Role: { option: "custom" } });
     await ui.submit({ Write: "^ada" });
     await ui.click("Edit", ui.card(card));
     await ui.submit({ Read: "" });
@@ -36,6 +37,22 @@ test("a user is added, edited, given permissions and deleted", async ({ ui, brok
   await ui.click("Delete");
   await ui.submit();
   expect(await broker.names("users")).toEqual(["guest"]);
+});
+
+test("each role grants only its own permission, and keeps the others", async ({ ui, broker }) => {
+  await broker.api("PUT", "users/ada", { password: "ada", tags: "impersonator" });
+  await ui.openAs("guest", "users/ada");
+  for (const [fields, write, read] of [
+    [{ Exchanges: "^orders$" }, "^orders$", ""],
+    [{ Role: { option: "Consumer" }, Queues: "^mail$" }, "^orders$", "^mail$"],
+    [{ Role: { option: "Monitoring" } }, "^orders$", "^mail$"],
+  ] as const) {
+    await ui.click("Set permission");
+    await ui.submit(fields);
+    const permission = await broker.api("GET", "permissions/%2F/ada");
+    expect(permission).toMatchObject({ configure: "", write, read });
+  }
+  expect((await broker.api("GET", "users/ada")).tags).toEqual(["impersonator", "monitoring"]);
 });
 
 test("a protected vhost is deleted only after lifting the protection and confirming", async ({
@@ -162,6 +179,30 @@ test("messages are backed up, counted in a dry run and restored", async ({ ui, b
     await expect(ui.row(job, jobs)).toContainText("1 of 1 message");
     expect((await amqp.checkQueue("orders")).messageCount).toBe(dryRun ? 0 : 1);
   }
+
+  for (const [dryRun, count] of [
+    [true, 4],
+    [false, 5],
+  ] as const) {
+    await ui.click("Restore messages");
+    await ui.submit({
+      "Only this queue": "orders",
+      "Into another queue": "copy",
+      "Dry run": dryRun,
+    });
+    await ended(count);
+    await expect(ui.row(/./, jobs).first()).toContainText(/done.*1 of 1 message/);
+    expect(await broker.names("queues")).toEqual(dryRun ? ["orders"] : ["copy", "orders"]);
+  }
+  expect((await amqp.checkQueue("copy")).messageCount).toBe(1);
+
+  await amqp.purgeQueue("orders");
+  amqp.sendToQueue("orders", Buffer.from("later"));
+  await amqp.waitForConfirms();
+  await ui.click("Restore messages");
+  await ui.submit({ "Only this queue": "orders", "Allow duplicates": true, "Dry run": false });
+  await ended(6);
+  expect((await amqp.checkQueue("orders")).messageCount).toBe(2);
 });
 
 test("the audit log filters records and shows their details", async ({ ui, broker }) => {

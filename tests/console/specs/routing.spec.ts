@@ -90,12 +90,23 @@ test("a shovel is added, moves a message, and is deleted", async ({ ui, broker, 
   amqp.sendToQueue("from", Buffer.from("hello"));
   await ui.openAs("guest", "links?tab=shovels");
   await ui.click("Add shovel");
-  await ui.submit({
-    Name: "mover",
-    "Value of src-uri": "amqp://guest:guest@",
-    "Value of src-queue": "from",
-    "Value of dest-queue": "to",
+  const end = (name: string) => ui.dialog.getByRole("group", { name });
+  await ui.fill({ URI: "amqp://guest:guest@ amqp://", Queue: "from" }, end("Source"));
+  await ui.fill({ Type: { option: "exchange" }, Exchange: "amq.direct" }, end("Destination"));
+  await ui.fill({ Type: { option: "queue" }, Queue: "to" }, end("Destination"));
+  await ui.click("Prefetch count");
+  await ui.submit({ Name: "mover", "Value of src-prefetch-count": "5" });
+  const saved = await broker.api("GET", "parameters/shovel/%2F/mover");
+  expect(saved.value).toEqual({
+    "src-uri": ["amqp://guest:guest@", "amqp://"],
+    "src-queue": "from",
+    "src-prefetch-count": 5,
+    "dest-uri": "amqp://",
+    "dest-queue": "to",
   });
+  await ui.click("Edit", ui.row("mover"));
+  await ui.submit();
+  expect(await broker.api("GET", "parameters/shovel/%2F/mover")).toEqual(saved);
   await expect(ui.row("mover")).not.toContainText("guest");
   await ui.follow("Status");
   // The error of a link that has not started yet contains this word too.
@@ -106,4 +117,19 @@ test("a shovel is added, moves a message, and is deleted", async ({ ui, broker, 
   await ui.click("Delete", ui.row("mover"));
   await ui.submit();
   expect(await broker.names("shovels")).toEqual([]);
+});
+
+test("a failed shovel with long names keeps its Restart button in view", async ({ ui, broker }) => {
+  const name = "a-name-that-is-long-enough-to-fill-its-column";
+  await broker.api("PUT", `parameters/shovel/%2F/${name}`, {
+    value: {
+      "src-uri": `amqp://${name}:wrong@${broker.printed("amqp")}`,
+      "src-queue": name,
+      "dest-uri": "amqp://",
+      "dest-queue": `${name}-too`,
+    },
+  });
+  await ui.openAs("guest", "links");
+  await expect(ui.row(name)).toContainText("ACCESS_REFUSED");
+  await expect(ui.button("Restart")).toBeInViewport({ ratio: 1 });
 });

@@ -1,5 +1,5 @@
 import { expect } from "@playwright/test";
-import { fill, numbered } from "../support/messages";
+import { fill } from "../support/messages";
 import { test } from "../support/test";
 
 test("search and dialogs work with the keyboard only", async ({ ui, page, amqp }) => {
@@ -33,47 +33,6 @@ test("the phone menu navigates, and the chosen theme survives a reload", async (
   await page.reload();
   await expect(ui.title).toHaveText("Exchanges");
   await expect(page.locator("html")).toHaveCSS("color-scheme", "dark");
-});
-
-test("the overview explains a problem and links to its queue", async ({ ui, amqp }) => {
-  await fill(amqp, "forgotten", numbered(3));
-  await ui.openAs("guest", "");
-  const problem = ui.main.getByRole("listitem").filter({ hasText: "no consumers" });
-  await expect(problem).toContainText("Next step");
-  await ui.expectAccessible();
-  await ui.follow("Open queue", problem);
-  await expect(ui.title).toHaveText("forgotten");
-  const request = ui.page.waitForRequest(/lengths_age=3600/);
-  await ui.fill({ "Time range": { option: "Last hour" } }, ui.main.getByRole("figure").first());
-  await request;
-});
-
-test("every full disk is listed and links to the largest queues", async ({ ui, page, amqp }) => {
-  await fill(amqp, "many", numbered(3));
-  await fill(amqp, "voluminous", ["x".repeat(1000)]);
-  const items = numbered(6).map((name) => ({
-    kind: "disk-full",
-    severity: "critical",
-    object: "node",
-    name,
-    title: "Disk is full",
-    cause: "",
-    next_step: "",
-  }));
-  await page.route("**/api/problems*", (route) => route.fulfill({ json: { items, omitted: 0 } }));
-  await ui.openAs("guest", "");
-  const problems = ui.card("6 problems found").getByRole("listitem");
-  await expect(problems).toHaveCount(6);
-  await ui.follow("Largest queues", problems.last());
-  await expect(ui.row("running")).toHaveText([/voluminous/, /many/]);
-});
-
-test("the message total is unknown while a queue is unavailable", async ({ ui, page }) => {
-  const items = [{ kind: "queue-unavailable", title: "Unavailable", cause: "", next_step: "" }];
-  await page.route("**/api/problems*", (route) => route.fulfill({ json: { items, omitted: 0 } }));
-  await ui.openAs("guest", "");
-  await expect(ui.main).toContainText("The totals are incomplete");
-  await expect(ui.stat("Messages")).toHaveText("–");
 });
 
 test("a purge without a response warns that it can still take effect", async ({
@@ -118,6 +77,7 @@ test("a slow or dead node marks the figures as stale", async ({ ui, broker, page
   await ui.click("Refresh now");
   await expect(banner).toContainText(/stale data.*not responding/);
   await expect(ui.main).not.toContainText("No problems found");
+  await expect(banner).toContainText("Health unknown");
   await expect(ui.stat("Queues")).toHaveText("0");
   await ui.open("queues");
   await expect(ui.main).toContainText("Could not load the data");

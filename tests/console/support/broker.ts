@@ -20,6 +20,8 @@ export class Broker {
     private readonly child: ChildProcess,
     private readonly firstLine: string,
     private readonly prefix: string,
+    /** The node's position in its cluster, and the flags with which it was started. */
+    readonly origin: { index: number; flags: string[] },
   ) {}
 
   /** A value of the line that the node prints when it starts, such as an address. */
@@ -91,8 +93,7 @@ export class Cluster {
   constructor(private readonly prefix: string) {}
 
   /** Starts the node `warren@nodeN`. Nodes take turns in three zones. */
-  async start(flags: string[]): Promise<Broker> {
-    const index = this.children.length;
+  async start(flags: string[], index = this.children.length): Promise<Broker> {
     const data = join(this.directory, `node${index + 1}`);
     writeFileSync(`${data}.toml`, this.prefix && `management.path_prefix = "${this.prefix}"\n`);
     const identity = ["--node-name", `warren@node${index + 1}`, "--zone", `eu-${(index % 3) + 1}`];
@@ -112,11 +113,16 @@ export class Cluster {
       { stdio: ["ignore", "pipe", log] },
     );
     closeSync(log);
-    this.children.push(child);
+    this.children[index] = child;
     for await (const line of child.stdout ? createInterface(child.stdout) : []) {
-      if (line.includes(" cluster=")) return new Broker(child, line, this.prefix);
+      if (line.includes(" cluster=")) return new Broker(child, line, this.prefix, { index, flags });
     }
     throw new Error(`the node did not start:\n${readFileSync(`${data}.log`, "utf8")}`);
+  }
+
+  /** Starts a killed node again, with its data and new ports. */
+  restart({ origin }: Broker): Promise<Broker> {
+    return this.start(origin.flags, origin.index);
   }
 
   /** Adds nodes to the cluster of `first`, and waits until the replicas are in place. */

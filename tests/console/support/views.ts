@@ -66,6 +66,7 @@ export async function populate(broker: Broker, name: string): Promise<View[]> {
   );
   return [
     ["", name],
+    ["problems", "Mutes"],
     ["queues", name],
     [`queues/%2F/${id}`, "manual ack"],
     [`queues/%2F/${id}?tab=bindings`, "Unbind"],

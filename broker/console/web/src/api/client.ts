@@ -58,15 +58,18 @@ function sender<M extends Method>(method: M) {
 
 export const api = { put: sender("put"), post: sender("post"), delete: sender("delete") };
 
-/** PUT also replaces an object. An "Add" form calls this first, so that it does not overwrite one. */
-export async function ensureAbsent(object: Resource<unknown>, description: string): Promise<void> {
+export async function loadIfPresent<T>(object: Resource<T>): Promise<T | undefined> {
   try {
-    await object.load();
+    return await object.load();
   } catch (cause) {
-    if (cause instanceof ApiError && cause.status === 404) return;
+    if (cause instanceof ApiError && cause.status === 404) return undefined;
     throw cause;
   }
-  throw new Error(`${description} already exists.`);
+}
+
+/** PUT also replaces an object. An "Add" form calls this first, so that it does not overwrite one. */
+export async function ensureAbsent(object: Resource<unknown>, description: string): Promise<void> {
+  if (await loadIfPresent(object)) throw new Error(`${description} already exists.`);
 }
 
 /** Applies a removal to each object and reports where it stopped. Missing objects count as done. */

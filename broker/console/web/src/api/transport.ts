@@ -84,7 +84,7 @@ export async function fetchJson<T>(
 ): Promise<T> {
   const text = await (await fetchBody(method, url, options)).text();
   const value: unknown = text ? JSON.parse(text) : undefined;
-  [valueAt(value, "items") ?? value].flat().forEach(restoreNames);
+  [valueAt(value, "items") ?? value, valueAt(value, "muted")].flat().forEach(restoreNames);
   return value as T;
 }
 

@@ -11,6 +11,7 @@ import { REFRESH_OPTIONS, refreshSeconds } from "~/state/preferences";
 import { setParameters } from "~/state/router";
 import { useStore } from "~/state/store";
 import { useVhost, vhostNames } from "~/state/vhosts";
+import { HealthBadge } from "./HealthBadge";
 import { SearchDialog } from "./SearchDialog";
 import { Sidebar } from "./Sidebar";
 
@@ -55,6 +56,7 @@ export function TopBar() {
         <span class="wide-only">Search everything</span>
         <kbd class="wide-only">Ctrl K</kbd>
       </button>
+      <HealthBadge />
       <Select
         aria-label="Vhost filter"
         value={vhost}

@@ -9,6 +9,7 @@ import {
   ClockIcon,
   FileTextIcon,
   GaugeIcon,
+  HeartPulseIcon,
   LayersIcon,
   type LucideIcon,
   PlugIcon,
@@ -38,6 +39,7 @@ import { DelayedPage } from "~/pages/messages/DelayedPage";
 import { DelayQueuePage } from "~/pages/messages/DelayQueuePage";
 import { OverviewPage } from "~/pages/overview/OverviewPage";
 import { PoliciesPage } from "~/pages/policies/PoliciesPage";
+import { ProblemsPage } from "~/pages/problems/ProblemsPage";
 import { QueuePage } from "~/pages/queues/QueuePage";
 import { QueuesPage } from "~/pages/queues/QueuesPage";
 import { RoutingPage } from "~/pages/routing/RoutingPage";
@@ -58,7 +60,10 @@ export interface Section {
 }
 
 export const NAVIGATION: Record<string, Section[]> = {
-  "": [{ path: "", label: "Overview", icon: GaugeIcon, page: () => <OverviewPage /> }],
+  "": [
+    { path: "", label: "Overview", icon: GaugeIcon, page: () => <OverviewPage /> },
+    { path: "problems", label: "Problems", icon: HeartPulseIcon, page: () => <ProblemsPage /> },
+  ],
   Messaging: [
     {
       path: "queues",

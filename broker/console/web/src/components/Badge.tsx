@@ -3,14 +3,15 @@ import { printable } from "~/lib/format";
 
 export type Tone = "neutral" | "accent" | "good" | "warning" | "danger";
 
-export function Badge({
-  tone = "neutral",
-  children,
-}: {
+interface Props {
   tone?: Tone;
+  /** Marks the badge as a state. */
+  dot?: boolean;
   children: ComponentChildren;
-}) {
-  return <span class={`badge ${tone}`}>{children}</span>;
+}
+
+export function Badge({ tone = "neutral", dot, children }: Props) {
+  return <span class={dot ? `badge dot ${tone}` : `badge ${tone}`}>{children}</span>;
 }
 
 /** One badge per label. Entries that are not text are skipped, which allows `condition && "label"`. */

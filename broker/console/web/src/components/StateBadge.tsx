@@ -1,4 +1,4 @@
-import type { Tone } from "./Badge";
+import { Badge, type Tone } from "./Badge";
 
 const STATES: [Tone, string[]][] = [
   ["good", ["running", "up", "enabled", "success", "healthy", "leader"]],
@@ -14,6 +14,8 @@ const STATES: [Tone, string[]][] = [
       "leaving",
       "removing",
       "degraded",
+      "reduced_redundancy",
+      "electing",
     ],
   ],
   [
@@ -25,5 +27,9 @@ const STATES: [Tone, string[]][] = [
 export function StateBadge({ state }: { state: string | null | undefined }) {
   const label = state ?? "unknown";
   const tone = STATES.find(([, states]) => states.includes(label))?.[0] ?? "neutral";
-  return <span class={`badge dot ${tone}`}>{label.replaceAll("_", " ")}</span>;
+  return (
+    <Badge dot tone={tone}>
+      {label.replaceAll("_", " ")}
+    </Badge>
+  );
 }

@@ -15,6 +15,11 @@ export function numberAt(source: unknown, path: string): number | undefined {
   return typeof value === "number" ? value : undefined;
 }
 
+/** Like `numberAt`, but a sum that lacks the figures of some queues is unknown. */
+export function levelAt(source: unknown, path: string): number | undefined {
+  return valueAt(source, path.replace(/\w+$/, "incomplete")) ? undefined : numberAt(source, path);
+}
+
 export function textAt(source: unknown, path: string): string {
   const value = valueAt(source, path);
   return typeof value === "string" ? value : "";

@@ -21,10 +21,11 @@ addEventListener("hashchange", () => {
   visitCount.set(visitCount.value + 1);
 });
 
-/** The URL of a view. It keeps the selected vhost unless `parameters` names another one. */
+/** The URL of a view. It keeps the selected vhost and time range unless `parameters` changes them. */
 export function href(segments: string[], parameters: Parameters = {}): string {
   const query = new URLSearchParams();
-  const all = { vhost: route.value.query.get("vhost"), ...parameters };
+  const current = route.value.query;
+  const all = { vhost: current.get("vhost"), range: current.get("range"), ...parameters };
   for (const [name, value] of Object.entries(all)) {
     if (value) query.set(name, value);
   }

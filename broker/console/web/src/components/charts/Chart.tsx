@@ -1,11 +1,10 @@
 import { ChartLineIcon } from "lucide-preact";
-import { useMemo, useState } from "preact/hooks";
+import { useMemo } from "preact/hooks";
 import { Empty } from "~/components/Empty";
-import { numberAt, rateAt } from "~/lib/fields";
+import { levelAt, rateAt } from "~/lib/fields";
 import { formatByteRate, formatBytes, formatClock, formatCount, formatRate } from "~/lib/format";
-import { Plot, SERIES_STYLES } from "./Plot";
-import { RangeSelect } from "./RangeSelect";
-import { pointsOf } from "./samples";
+import { Plot, SERIES_STYLES, type TimeAxis } from "./Plot";
+import { rateBefore, samplesOf, useChartRange } from "./samples";
 
 const FORMATS = {
   count: formatCount,
@@ -21,32 +20,38 @@ export interface ChartSpec {
   series: Record<string, string>;
 }
 
-/** A time series chart. Its legend gives the current values, or the values under the pointer, as text. */
-export function Chart({
-  spec: { title, unit, series },
-  source,
-}: {
+interface Props extends TimeAxis {
   spec: ChartSpec;
   source: unknown;
-}) {
-  const [hovered, setHovered] = useState<number>();
+  /** The index of the time under the pointer. */
+  hovered?: number;
+}
+
+/** A time series chart. Its legend gives the current values, or the values under the pointer, as text. */
+export function Chart({ spec: { title, unit, series }, source, hovered, ...axis }: Props) {
+  const { times } = axis;
+  const { step } = useChartRange();
   const isCounter = unit === "rate" || unit === "byteRate";
-  const { times, values } = useMemo(() => {
-    const points = Object.values(series).map((field) => pointsOf(source, field, isCounter));
-    const times = [...new Set(points.flatMap((it) => [...it.keys()]))].sort((a, b) => a - b);
-    return { times, values: points.map((it) => times.map((time) => it.get(time) ?? null)) };
-  }, [source, series, isCounter]);
-  const current = isCounter ? rateAt : numberAt;
+  const values = useMemo(
+    () =>
+      Object.values(series).map((field) => {
+        const samples = samplesOf(source, field);
+        return times.map((time) =>
+          isCounter ? rateBefore(samples, time, step) : (samples.get(time) ?? null),
+        );
+      }),
+    [source, series, isCounter, times, step],
+  );
+  const current = isCounter ? rateAt : levelAt;
   const hoveredTime = times[hovered ?? -1];
   return (
-    <figure class="card chart">
+    <figure class="card chart" aria-label={title}>
       <figcaption class="row spread">
         <h2 class="grow">{title}</h2>
-        {hoveredTime && <span class="muted small">{formatClock(hoveredTime * 1000)}</span>}
-        <RangeSelect />
+        {hoveredTime && <time class="muted small">{formatClock(hoveredTime * 1000)}</time>}
       </figcaption>
-      {times.length > 0 ? (
-        <Plot times={times} values={values} bytes={unit.startsWith("byte")} onHover={setHovered} />
+      {values.flat().some((value) => value !== null) ? (
+        <Plot {...axis} values={values} bytes={unit.startsWith("byte")} />
       ) : (
         <div class="plot">
           <Empty icon={ChartLineIcon} title="No samples yet" />

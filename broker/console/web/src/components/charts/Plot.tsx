@@ -15,17 +15,66 @@ export const SERIES_STYLES = [
 
 const BYTE_STEPS = Array.from({ length: 50 }, (_, power) => 2 ** power);
 
-interface Props {
+/** The part of a chart that all charts of a page share. Times are in seconds. */
+export interface TimeAxis {
   times: number[];
+  marks: { time: number; colour: string }[];
+  onHover(index: number | undefined): void;
+}
+
+interface Props extends TimeAxis {
+  /** Null is an unknown value. */
   values: (number | null)[][];
   bytes: boolean;
-  onHover(index: number | undefined): void;
+}
+
+/** Shades the periods in which no series is known, so that they cannot be mistaken for 0. */
+function drawGaps(plot: uPlot, dark: boolean): void {
+  const { ctx, bbox, data } = plot;
+  const [times = [], ...series] = data;
+  const x = (index: number) =>
+    plot.valToPos(times[Math.max(0, Math.min(index, times.length - 1))] ?? 0, "x", true);
+  const isUnknown = (index: number) => series.every((values) => values[index] === null);
+  ctx.save();
+  ctx.fillStyle = dark ? "#9ba5b41c" : "#59637317";
+  for (let first = 0; first < times.length; first++) {
+    if (!isUnknown(first) || isUnknown(first - 1)) continue;
+    let end = first;
+    while (isUnknown(end)) end++;
+    ctx.fillRect(x(first - 1), bbox.top, x(end) - x(first - 1), bbox.height);
+  }
+  ctx.restore();
+}
+
+function drawMarks(plot: uPlot, marks: TimeAxis["marks"]): void {
+  const { ctx, bbox } = plot;
+  const size = 4 * uPlot.pxRatio;
+  ctx.save();
+  ctx.lineWidth = uPlot.pxRatio;
+  ctx.setLineDash([size, size]);
+  for (const { time, colour } of marks) {
+    // An event can be newer than the last sample.
+    const x = Math.round(Math.min(plot.valToPos(time, "x", true), bbox.left + bbox.width));
+    if (x < bbox.left) continue;
+    ctx.strokeStyle = colour;
+    ctx.fillStyle = colour;
+    ctx.stroke(new Path2D(`M${x} ${bbox.top}v${bbox.height}`));
+    ctx.fill(new Path2D(`M${x} ${bbox.top}l${size} ${-2 * size}h${-2 * size}z`));
+  }
+  ctx.restore();
+}
+
+/** The samples between two gaps, which a line alone would not show. */
+function isolated({ data }: uPlot, series: number): number[] {
+  const values = Array.from(data[series] ?? []);
+  const isKnown = (index: number) => values[index] != null;
+  return [...values.keys()].filter((it) => isKnown(it) && !isKnown(it - 1) && !isKnown(it + 1));
 }
 
 function axes(dark: boolean, bytes: boolean): uPlot.Axis[] {
   const common = {
     stroke: dark ? "#9ba5b4" : "#596373",
-    font: "11px Inter, system-ui, sans-serif",
+    font: "11px system-ui, sans-serif",
     ticks: { show: false },
   };
   return [
@@ -48,11 +97,13 @@ function axes(dark: boolean, bytes: boolean): uPlot.Axis[] {
 }
 
 /** The canvas of a chart. */
-export function Plot({ times, values, bytes, onHover }: Props) {
+export function Plot({ times, marks, values, bytes, onHover }: Props) {
   const container = useRef<HTMLDivElement>(null);
   const [plot, setPlot] = useState<uPlot>();
   const dark = useStore(theme) === "dark";
   const count = values.length;
+  const currentMarks = useRef(marks);
+  currentMarks.current = marks;
 
   useLayoutEffect(() => {
     const element = container.current;
@@ -63,7 +114,7 @@ export function Plot({ times, values, bytes, onHover }: Props) {
       width: 1.5,
       dash: dash.map((length) => length * devicePixelRatio),
       fill: index === 0 ? `${colour}1c` : undefined,
-      points: { show: false },
+      points: { show: true, size: 4, fill: colour, filter: isolated },
     }));
     const options: uPlot.Options = {
       ...size(),
@@ -71,9 +122,13 @@ export function Plot({ times, values, bytes, onHover }: Props) {
       axes: axes(dark, bytes),
       legend: { show: false },
       padding: [10, 26, 0, 0],
-      cursor: { y: false, drag: { x: false } },
+      cursor: { y: false, drag: { x: false }, sync: { key: "charts" } },
       scales: { y: { range: (_plot, _min, max) => [0, Math.max(max * 1.1, 4)] } },
-      hooks: { setCursor: [({ cursor }) => onHover(cursor.idx ?? undefined)] },
+      hooks: {
+        drawClear: [(drawn) => drawGaps(drawn, dark)],
+        draw: [(drawn) => drawMarks(drawn, currentMarks.current)],
+        setCursor: [({ cursor }) => onHover(cursor.idx ?? undefined)],
+      },
     };
     const created = new uPlot(options, undefined, element);
     const observer = new ResizeObserver(() => created.setSize(size()));

@@ -11,7 +11,12 @@ export const CHART_RANGES = [
   { id: "1d", label: "Last day", age: 86_400, step: 600 },
 ] as const;
 
-export function useChartRange() {
+export type ChartRange = (typeof CHART_RANGES)[number];
+
+/** A sample that is missing for less than this time may not be recorded yet, and is no gap. */
+const RECORDING_SECONDS = 10;
+
+export function useChartRange(): ChartRange {
   const id = useParameter("range");
   return CHART_RANGES.find((range) => range.id === id) ?? CHART_RANGES[1];
 }
@@ -29,23 +34,27 @@ export function useSampleOptions(
   );
 }
 
-/** The values of a field by time in seconds. The samples of a counter are converted to rates. */
-export function pointsOf(source: unknown, field: string, isCounter: boolean): Map<number, number> {
+/** The known samples of a field, by time in seconds. */
+export function samplesOf(source: unknown, field: string): Map<number, number> {
   const samples = valueAt(source, `${field}_details.samples`);
-  const points = new Map<number, number>();
-  let previous: { time: number; value: number } | undefined;
-  // The newest sample holds the present value under an earlier time, which would inflate a rate.
-  const usable = Array.isArray(samples) ? samples.slice(isCounter ? 1 : 0) : [];
-  for (const sample of usable.reverse()) {
-    const time = (numberAt(sample, "timestamp") ?? 0) / 1000;
-    const value = numberAt(sample, "sample") ?? 0;
-    if (!isCounter) {
-      points.set(time, value);
-    } else if (previous && value >= previous.value) {
-      // A counter falls when a node restarts. The rate of that interval is unknown.
-      points.set(time, (value - previous.value) / (time - previous.time));
-    }
-    previous = { time, value };
-  }
-  return points;
+  return new Map(
+    (Array.isArray(samples) ? samples : []).map((it) => [
+      (numberAt(it, "timestamp") ?? 0) / 1000,
+      numberAt(it, "sample") ?? 0,
+    ]),
+  );
+}
+
+/** The times of a page's charts in seconds, oldest first. `now` is the node's time, if known. */
+export function timeAxis({ age, step }: ChartRange, sampled: number[], now = 0): number[] {
+  const latest = Math.max(now - RECORDING_SECONDS, ...sampled);
+  const end = Math.floor((latest > 0 ? latest : Date.now() / 1000) / step) * step;
+  return Array.from({ length: age / step }, (_, index) => end - age + (index + 1) * step);
+}
+
+/** A counter's rate in the step that ends at this time, or null if it is unknown. */
+export function rateBefore(samples: Map<number, number>, time: number, step: number) {
+  const [from, to] = [samples.get(time - step), samples.get(time)];
+  // A node's counters fall when it restarts.
+  return from === undefined || to === undefined || to < from ? null : (to - from) / step;
 }

@@ -1,7 +1,7 @@
 import type { ComponentChildren } from "preact";
 import { Name } from "~/components/Name";
 import { StateBadge } from "~/components/StateBadge";
-import { numberAt, textAt } from "~/lib/fields";
+import { levelAt, textAt } from "~/lib/fields";
 import { formatCount, formatRate, UNKNOWN } from "~/lib/format";
 
 export interface Column<T> {
@@ -27,7 +27,7 @@ export function textColumn<T>(label: string, field: KeyOfType<T, string>): Colum
 
 function figureColumn<T>(label: string, path: string, format: typeof formatCount): Column<T> {
   function cell(row: T) {
-    const value = numberAt(row, path);
+    const value = levelAt(row, path);
     return <span class={value ? undefined : "muted"}>{format(value)}</span>;
   }
   return { label, sort: path, kind: "number", cell };

@@ -3,7 +3,7 @@ import { itemsOf } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
-import { Chart } from "~/components/charts/Chart";
+import { Charts } from "~/components/charts/Charts";
 import { useSampleOptions } from "~/components/charts/samples";
 import { NETWORK_CHART } from "~/components/charts/specs";
 import { Facts } from "~/components/Facts";
@@ -40,8 +40,7 @@ export function ConnectionPage({ name }: { name: string }) {
       <Loaded query={query}>
         {(connection) => (
           <>
-            <div class="columns">
-              <Chart spec={NETWORK_CHART} source={connection} />
+            <Charts specs={[NETWORK_CHART]} source={connection}>
               <Card title="Details">
                 <Facts
                   items={{
@@ -61,7 +60,7 @@ export function ConnectionPage({ name }: { name: string }) {
                   }}
                 />
               </Card>
-            </div>
+            </Charts>
             <Card title="Channels">
               <Loaded query={channels}>
                 {(rows) => (

@@ -11,7 +11,6 @@ import { hasRole } from "~/state/session";
 import { AddNodeDialog } from "./AddNodeDialog";
 import { ClusterMap } from "./ClusterMap";
 import { FeatureTables } from "./FeatureTables";
-import { shardState } from "./health";
 import { RebalanceDialog } from "./RebalanceDialog";
 import { RenameClusterDialog } from "./RenameClusterDialog";
 import { ShardTable } from "./ShardTable";
@@ -33,12 +32,15 @@ export function ClusterPage() {
       <Loaded query={query}>
         {(cluster) => {
           const { nodes, shards } = cluster;
+          const count = (...states: string[]) =>
+            shards.filter((it) => states.includes(it.state)).length;
           return (
             <>
               <Stats
                 items={{
                   "Reachable nodes": `${nodes.filter((it) => it.reachable).length} of ${nodes.length}`,
-                  "Healthy shards": `${shards.filter((it) => shardState(it, nodes) === "healthy").length} of ${shards.length}`,
+                  "Available shards": `${count("healthy", "moving", "degraded")} of ${shards.length}`,
+                  "With reduced redundancy": String(count("degraded")),
                   Placement: cluster.settled ? "Settled" : "Unsettled",
                   "Cluster version": cluster.version,
                 }}

@@ -1,16 +1,15 @@
-import { UnplugIcon } from "lucide-preact";
 import { resource } from "~/api/client";
 import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
-import { Card } from "~/components/Card";
 import type { ChartSpec } from "~/components/charts/Chart";
 import { Charts } from "~/components/charts/Charts";
 import { useSampleOptions } from "~/components/charts/samples";
 import { CHURN_CHART } from "~/components/charts/specs";
-import { Empty } from "~/components/Empty";
 import { Loaded } from "~/components/Loaded";
+import { Notice } from "~/components/Notice";
 import { Page } from "~/components/Page";
 import { StateBadge } from "~/components/StateBadge";
+import { ObjectProblems } from "~/pages/problems/ObjectProblems";
 import { hasRole } from "~/state/session";
 import { nodeState } from "./health";
 import { NodeDetails } from "./NodeDetails";
@@ -45,21 +44,20 @@ export function NodePage({ name }: { name: string }) {
       }
     >
       <Loaded query={query}>
-        {(node) =>
-          node.running ? (
-            <>
+        {(node) => (
+          <>
+            <ObjectProblems object="node" name={name} />
+            {node.running ? (
               <NodeDetails node={node} />
-              <Charts specs={CHARTS} source={node} />
-            </>
-          ) : (
-            <Card>
-              <Empty icon={UnplugIcon} title="The node is unreachable">
-                It has no current figures. Check that its process runs and that the other nodes can
-                reach its cluster port.
-              </Empty>
-            </Card>
-          )
-        }
+            ) : (
+              <Notice tone="danger">
+                <strong>The node is unreachable,</strong> so its current figures are unknown. The
+                charts show its last samples.
+              </Notice>
+            )}
+            <Charts specs={CHARTS} source={node} />
+          </>
+        )}
       </Loaded>
     </Page>
   );

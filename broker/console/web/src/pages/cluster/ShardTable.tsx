@@ -2,11 +2,9 @@ import type { Schema } from "~/api/types";
 import { Badge } from "~/components/Badge";
 import { Card } from "~/components/Card";
 import { ObjectLink } from "~/components/ObjectLink";
-import { StateBadge } from "~/components/StateBadge";
-import { type Column, countColumn } from "~/components/tables/columns";
+import { type Column, countColumn, stateColumn } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { formatBytes, printable } from "~/lib/format";
-import { shardState } from "./health";
 
 export function ShardTable({ cluster: { nodes, shards } }: { cluster: Schema["Cluster"] }) {
   const member = (id: number | null | undefined) => nodes.find((node) => node.id === id);
@@ -35,7 +33,7 @@ export function ShardTable({ cluster: { nodes, shards } }: { cluster: Schema["Cl
   }
   const columns: Column<Schema["ClusterShard"]>[] = [
     { label: "Shard", sort: "id", cell: ({ id }) => (id === 0 ? "0 (definitions)" : id) },
-    { label: "State", cell: (shard) => <StateBadge state={shardState(shard, nodes)} /> },
+    stateColumn,
     {
       label: "Leader",
       sort: "leader",

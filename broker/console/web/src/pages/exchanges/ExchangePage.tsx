@@ -4,7 +4,8 @@ import type { ObjectRef } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { Card } from "~/components/Card";
-import { Chart, type ChartSpec } from "~/components/charts/Chart";
+import type { ChartSpec } from "~/components/charts/Chart";
+import { Charts } from "~/components/charts/Charts";
 import { useSampleOptions } from "~/components/charts/samples";
 import { Facts } from "~/components/Facts";
 import { Loaded } from "~/components/Loaded";
@@ -15,6 +16,7 @@ import { Pairs } from "~/components/Pairs";
 import { plural, printable, yesNo } from "~/lib/format";
 import { BindingsCard } from "~/pages/bindings/BindingsCard";
 import { PublishDialog } from "~/pages/messages/PublishDialog";
+import { ObjectProblems } from "~/pages/problems/ObjectProblems";
 import { href } from "~/state/router";
 import { DeleteExchangeDialog } from "./DeleteExchangeDialog";
 import { ExchangeFeatures } from "./ExchangeFeatures";
@@ -68,8 +70,8 @@ export function ExchangePage({ vhost, name }: ObjectRef) {
       <Loaded query={query}>
         {(exchange) => (
           <>
-            <div class="columns">
-              <Chart spec={RATES} source={exchange} />
+            <ObjectProblems object="exchange" vhost={vhost} name={exchange.name} />
+            <Charts specs={[RATES]} source={exchange}>
               <Card title="Details">
                 <Facts
                   items={{
@@ -87,7 +89,7 @@ export function ExchangePage({ vhost, name }: ObjectRef) {
                   }}
                 />
               </Card>
-            </div>
+            </Charts>
             {name === DEFAULT_EXCHANGE ? (
               <Notice>
                 The default exchange routes each message to the queue that its routing key names.

@@ -9,8 +9,11 @@ import { Notice } from "~/components/Notice";
 import type { FieldTable } from "~/lib/fields";
 import { quoted } from "~/lib/format";
 import { COMPONENTS, type Component } from "./components";
+import { keysOfEnd, readEnd, ShovelEnd } from "./ShovelEnd";
+import { readUris, UriField } from "./UriField";
 
 const PATH = "/api/parameters/{component}/{vhost}/{name}";
+const ENDS = ["src", "dest"] as const;
 
 interface Props {
   component: Component;
@@ -19,12 +22,19 @@ interface Props {
 
 export function DefinitionDialog({ component, parameter }: Props) {
   const { noun, initial, keys } = COMPONENTS[component];
+  const definition = (parameter?.value as FieldTable | undefined) ?? initial;
+  const isShovel = component === "shovel";
+  const ownKeys = isShovel ? ENDS.flatMap((end) => keysOfEnd(end, definition)) : ["uri"];
+  const others = Object.entries(definition).filter(([key]) => !ownKeys.includes(key));
   async function submit(form: FormValues) {
     const { vhost, name } = parameter ?? { vhost: form.text("vhost"), name: form.text("name") };
     if (!parameter) {
       await ensureAbsent(resource(PATH, component, vhost, name), `The ${noun} ${quoted(name)}`);
     }
-    await api.put(PATH, [component, vhost, name], { value: form.table("definition") });
+    const own = isShovel
+      ? { ...readEnd("src", form, definition), ...readEnd("dest", form, definition) }
+      : { uri: readUris(form, "uri") };
+    await api.put(PATH, [component, vhost, name], { value: { ...form.table("others"), ...own } });
     return `Saved ${noun} ${quoted(name)}.`;
   }
   return (
@@ -39,15 +49,21 @@ export function DefinitionDialog({ component, parameter }: Props) {
           <VhostField />
         </div>
       )}
-      <TableEditor
-        label="Definition"
-        name="definition"
-        initial={(parameter?.value as FieldTable | undefined) ?? initial}
-        suggestions={keys}
-      />
+      {isShovel ? (
+        ENDS.map((end) => <ShovelEnd key={end} end={end} definition={definition} />)
+      ) : (
+        <UriField name="uri" definition={definition} />
+      )}
       <Notice>
         A URI has the form amqps://USER:PASSWORD@HOST/VHOST. For this cluster, use amqp:///VHOST.
+        Separate alternative URIs with spaces.
       </Notice>
+      <TableEditor
+        label="Other settings"
+        name="others"
+        initial={Object.fromEntries(others)}
+        suggestions={keys}
+      />
     </FormDialog>
   );
 }

@@ -7,12 +7,12 @@ import { Empty } from "~/components/Empty";
 import { Loaded } from "~/components/Loaded";
 import { Name } from "~/components/Name";
 import { Prose } from "~/components/Prose";
+import { StateBadge } from "~/components/StateBadge";
 import {
   actionsColumn,
   type Column,
   countColumn,
   stateColumn,
-  textColumn,
   wideOnly,
 } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
@@ -24,15 +24,44 @@ type Link = Schema["Link"];
 
 const KINDS = { shovel: "Shovel", exchange: "Federated exchange", queue: "Federated queue" };
 
+function Title({ link: { name, kind, vhost } }: { link: Link }) {
+  return (
+    <div class="link-names">
+      <Name>{name}</Name>
+      <div class="muted small">
+        {KINDS[kind]} in <Name>{vhost}</Name>
+      </div>
+    </div>
+  );
+}
+
+function State({ link: { state, node, error } }: { link: Link }) {
+  return (
+    <>
+      <StateBadge state={state} />{" "}
+      {node && (
+        <span class="muted small wide-only">
+          on <Name>{node}</Name>
+        </span>
+      )}
+      {error && (
+        <p class="small">
+          <Prose text={error} />
+        </p>
+      )}
+    </>
+  );
+}
+
 function End({ end }: { end: Link["source"] }) {
   if (!end) return <>{UNKNOWN}</>;
   return (
-    <>
+    <div class="link-names">
       <Name>{end.queue ?? end.exchange ?? "original exchange"}</Name>
       <div class="muted small">
         <Name>{end.uri}</Name>
       </div>
-    </>
+    </div>
   );
 }
 
@@ -42,17 +71,13 @@ async function restart({ vhost, id, name }: Link): Promise<string> {
 }
 
 const COLUMNS: Column<Link>[] = [
-  textColumn("Name", "name"),
-  wideOnly(textColumn("Vhost", "vhost")),
-  { label: "Kind", sort: "kind", wideOnly: true, cell: (row) => KINDS[row.kind] },
-  stateColumn,
-  { label: "Source", cell: (row) => <End end={row.source} /> },
+  { label: "Name", sort: "name", cell: (row) => <Title link={row} /> },
+  { ...stateColumn, kind: "prose", cell: (row) => <State link={row} /> },
+  { label: "Source", wideOnly: true, cell: (row) => <End end={row.source} /> },
   { label: "Destination", wideOnly: true, cell: (row) => <End end={row.destination} /> },
-  wideOnly(textColumn("Node", "node")),
   countColumn("Forwarded", "forwarded"),
   wideOnly(countColumn("Unconfirmed", "pending")),
   countColumn("Backlog", "backlog"),
-  { label: "Problem", kind: "prose", cell: (row) => <Prose text={row.error} /> },
   actionsColumn(
     (row) =>
       hasRole("policymaker") && <ActionButton run={() => restart(row)}>Restart</ActionButton>,

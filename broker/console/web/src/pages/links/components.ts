@@ -23,10 +23,6 @@ export const COMPONENTS: Record<Component, Description> = {
     loss: "If its source is an exchange, the messages that it has not forwarded yet are deleted.",
     initial: { "src-uri": "amqp://", "src-queue": "", "dest-uri": "amqp://", "dest-queue": "" },
     keys: [
-      ["Source exchange", "src-exchange", "text"],
-      ["Source routing key", "src-exchange-key", "text"],
-      ["Destination exchange", "dest-exchange", "text"],
-      ["Destination routing key", "dest-exchange-key", "text"],
       ["Delete after", "src-delete-after", "text", "queue-length"],
       ["Prefetch count", "src-prefetch-count", "number"],
       ["Reconnect delay (s)", "reconnect-delay", "number"],

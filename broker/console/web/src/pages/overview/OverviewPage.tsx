@@ -1,19 +1,20 @@
 import { resource } from "~/api/client";
 import { useQuery } from "~/api/useQuery";
-import { Chart, type ChartSpec } from "~/components/charts/Chart";
+import type { ChartSpec } from "~/components/charts/Chart";
+import { Charts } from "~/components/charts/Charts";
 import { useSampleOptions } from "~/components/charts/samples";
 import { LENGTH_CHART, RATE_CHART } from "~/components/charts/specs";
 import { Loaded } from "~/components/Loaded";
 import { Notice } from "~/components/Notice";
 import { Page } from "~/components/Page";
 import { Stats } from "~/components/Stats";
-import { numberAt, rateAt } from "~/lib/fields";
+import { levelAt, numberAt, rateAt, valueAt } from "~/lib/fields";
 import { formatCount, formatRate } from "~/lib/format";
+import { ProblemList } from "~/pages/problems/ProblemList";
 import { href } from "~/state/router";
 import { hasRole } from "~/state/session";
 import { LongestQueues } from "./LongestQueues";
 import { NodeSummary } from "./NodeSummary";
-import { ProblemList } from "./ProblemList";
 
 const TOTAL_LENGTHS: ChartSpec = {
   ...LENGTH_CHART,
@@ -26,21 +27,19 @@ const TOTAL_RATES: ChartSpec = {
   ...RATE_CHART,
   series: { ...RATE_CHART.series, Unroutable: "message_stats.drop_unroutable" },
 };
+const CHARTS = [TOTAL_RATES, TOTAL_LENGTHS];
 
 export function OverviewPage() {
   const query = useQuery(resource("/api/overview").with(useSampleOptions("lengths", "msg_rates")));
-  const problems = useQuery(resource("/api/problems"));
-  const isIncomplete = problems.data?.items.some(
-    ({ kind }) => kind === "queue-unavailable" || kind === "statistics-missing",
-  );
+  const isIncomplete = valueAt(query.data, "queue_totals.incomplete") === true;
   const about = query.data && ` Warren ${query.data.product_version} · All vhosts that you can see`;
   return (
     <Page title="Overview" description={about ?? "\u00a0"}>
-      <ProblemList query={problems} />
+      <ProblemList brief />
       {isIncomplete && (
         <Notice tone="warning">
-          <strong>The totals are incomplete.</strong> The figures and charts below leave out queues
-          that are unavailable or report no statistics.
+          <strong>The totals are incomplete.</strong> Some queues are unavailable or report no
+          statistics, so the number of messages is unknown.
         </Notice>
       )}
       <Loaded query={query}>
@@ -51,9 +50,7 @@ export function OverviewPage() {
             <>
               <Stats
                 items={{
-                  Messages: formatCount(
-                    isIncomplete ? undefined : numberAt(overview.queue_totals, "messages"),
-                  ),
+                  Messages: formatCount(levelAt(overview.queue_totals, "messages")),
                   Published: formatRate(rateAt(overview.message_stats, "publish")),
                   Delivered: formatRate(rateAt(overview.message_stats, "deliver_get")),
                   Queues: linked("queues"),
@@ -63,10 +60,7 @@ export function OverviewPage() {
                   Consumers: total("consumers"),
                 }}
               />
-              <div class="columns">
-                <Chart spec={TOTAL_RATES} source={overview} />
-                <Chart spec={TOTAL_LENGTHS} source={overview} />
-              </div>
+              <Charts specs={CHARTS} source={overview} />
             </>
           );
         }}

@@ -9,7 +9,6 @@ import {
   countColumn,
   optional,
   rateColumn,
-  stateColumn,
   textColumn,
   wideOnly,
 } from "~/components/tables/columns";
@@ -20,12 +19,20 @@ import { AddQueueDialog } from "./AddQueueDialog";
 import { DeleteQueuesDialog } from "./DeleteQueuesDialog";
 import { PurgeQueuesDialog } from "./PurgeQueuesDialog";
 import { QueueFeatures } from "./QueueFeatures";
+import { QueueState } from "./QueueState";
 
 const COLUMNS: Column<Schema["Queue"]>[] = [
   {
     label: "Name",
     sort: "name",
-    cell: ({ vhost, name }) => <ObjectLink kind="queue" vhost={vhost} name={name} />,
+    cell: (queue) => (
+      <>
+        <ObjectLink kind="queue" vhost={queue.vhost} name={queue.name} />
+        <div class="narrow-only">
+          <QueueState queue={queue} />
+        </div>
+      </>
+    ),
   },
   wideOnly(textColumn("Vhost", "vhost")),
   { label: "Type", sort: "type", wideOnly: true, cell: (queue) => <QueueFeatures queue={queue} /> },
@@ -42,7 +49,7 @@ const COLUMNS: Column<Schema["Queue"]>[] = [
   optional(countColumn("Memory", "memory", formatBytes)),
   optional(textColumn("Policy", "policy")),
   optional(textColumn("Node", "node")),
-  stateColumn,
+  { label: "State", sort: "state", wideOnly: true, cell: (queue) => <QueueState queue={queue} /> },
 ];
 
 export function QueuesPage() {

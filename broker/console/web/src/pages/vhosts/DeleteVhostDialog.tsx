@@ -4,13 +4,14 @@ import { FormDialog } from "~/components/forms/FormDialog";
 import { plural, quoted } from "~/lib/format";
 import { href, navigate } from "~/state/router";
 
-export function DeleteVhostDialog({ vhost: { name, messages } }: { vhost: Schema["Vhost"] }) {
+export function DeleteVhostDialog({ vhost }: { vhost: Schema["Vhost"] }) {
+  const { name, messages, incomplete } = vhost;
   async function submit() {
     await api.delete("/api/vhosts/{vhost}", [name]);
     navigate(href(["vhosts"], { vhost: "" }));
     return `Deleted vhost ${quoted(name)}.`;
   }
-  const count = messages ? plural(messages, "message") : "messages";
+  const count = messages && !incomplete ? plural(messages, "message") : "messages";
   return (
     <FormDialog
       title="Delete the vhost"

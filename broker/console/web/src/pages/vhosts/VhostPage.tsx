@@ -55,7 +55,7 @@ export function VhostPage({ name }: { name: string }) {
       <Loaded query={query}>
         {(vhost) => (
           <>
-            <Charts specs={[LENGTH_CHART, RATE_CHART, NETWORK_CHART]} source={vhost} />
+            <Charts specs={[LENGTH_CHART, RATE_CHART, NETWORK_CHART]} source={vhost} vhost={name} />
             <PermissionsCard kind="permissions" owner="vhost" name={name} />
             <PermissionsCard kind="topic-permissions" owner="vhost" name={name} />
           </>

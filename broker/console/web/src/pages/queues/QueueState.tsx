@@ -1,0 +1,32 @@
+import type { Schema } from "~/api/types";
+import { Badge } from "~/components/Badge";
+import { StateBadge } from "~/components/StateBadge";
+import { toneOf, useProblemsOf } from "~/state/health";
+
+/** The short names of a queue's problems. */
+const LABELS: Record<string, string> = {
+  "queue-unavailable": "unavailable",
+  "queue-full": "full",
+  "no-consumers": "no consumers",
+  "backlog-growing": "growing",
+  "consumer-stuck": "consumer stuck",
+  "requeue-loop": "requeue loop",
+  "messages-discarded": "discarding",
+  "messages-lost": "messages lost",
+};
+
+/** A queue is shown as running only if it has figures, all its replicas and no problem. */
+export function QueueState({ queue }: { queue: Schema["Queue"] }) {
+  const [problem] = useProblemsOf({ object: "queue", vhost: queue.vhost, name: queue.name });
+  if (queue.state !== "running") return <StateBadge state={queue.state} />;
+  const state = queue.messages == null ? "unknown" : queue.health;
+  if (!problem) return <StateBadge state={state ?? "running"} />;
+  return (
+    <span class="badges">
+      <Badge dot tone={toneOf(problem)}>
+        {LABELS[problem.kind] ?? problem.title}
+      </Badge>
+      {state && <StateBadge state={state} />}
+    </span>
+  );
+}
