@@ -10,6 +10,9 @@ kind: ServiceAccount
 metadata:
   name: warren-deployer
   namespace: warren-pipeline
+# A private registry needs this Secret. If it does not exist, images are pulled without it.
+imagePullSecrets:
+  - name: warren-registry
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -30,7 +33,7 @@ rules:
   - {apiGroups: [batch], resources: [jobs], verbs: *manage}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: *manage}
   - {apiGroups: [monitoring.coreos.com], resources: [servicemonitors], verbs: *manage}
-  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: *manage}
+  - {apiGroups: [networking.k8s.io], resources: [ingresses, networkpolicies], verbs: *manage}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: *manage}
   - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles, clusterrolebindings], verbs: *manage}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: *manage}

@@ -1,6 +1,6 @@
 # Builds, tests and pushes Warren. The pushed tag starts the promotion in spinnaker.json.
 # Copy this file to .github/workflows/. Set the variable REGISTRY, such as registry.example.com/team,
-# and the secrets REGISTRY_LOGIN and REGISTRY_TOKEN.
+# and the secrets REGISTRY_LOGIN and REGISTRY_TOKEN. For Amazon ECR, they are an access key's ID and secret.
 name: Warren
 on:
   push:
@@ -35,6 +35,6 @@ jobs:
           LOGIN: ${{ secrets.REGISTRY_LOGIN }}
           TOKEN: ${{ secrets.REGISTRY_TOKEN }}
         run: |
-          printf %s "$TOKEN" | docker login --username "$LOGIN" --password-stdin "${REGISTRY%%/*}"
+          deploy/pipelines/registry-login.sh
           docker push "$REGISTRY/warren-gates:$GITHUB_SHA"
           docker push "$REGISTRY/warren:$GITHUB_SHA"

@@ -49,3 +49,20 @@ def test_audit_sidecar_fits_into_warrens_chart() -> None:
         it["metadata"]["name"] for it in nodes["spec"]["volumeClaimTemplates"]
     }
     assert {it["name"] for it in sidecar["volumeMounts"]} <= volumes
+
+
+def test_dashboard_for_kibana_9_differs_only_in_its_format() -> None:
+    old, new = (
+        [json.loads(line) for line in (DEPLOY / "observability/elastic" / name).read_text().splitlines()]
+        for name in ("kibana.ndjson", "kibana-9.ndjson")
+    )
+    for it in old:
+        it |= {"migrationVersion": {it["type"]: "8.0.0"}, "coreMigrationVersion": "8.0.0"}
+        if it["type"] == "dashboard":
+            # Since version 8, a panel has a type, and the name of its reference begins with its index.
+            panels = json.loads(it["attributes"]["panelsJSON"])
+            for panel, reference in zip(panels, it["references"], strict=True):
+                panel |= {"version": "8.0.0", "type": reference["type"]}
+                reference["name"] = f"{panel['panelIndex']}:{reference['name']}"
+            it["attributes"]["panelsJSON"] = json.dumps(panels)
+    assert old == new

@@ -46,6 +46,8 @@ def test_spinnaker_reaches_production_only_through_every_gate() -> None:
         if stage["type"] == "manualJudgment":
             steps.append((stage["name"], condition))
             continue
+        # Orca has no stage of this type, and finds its implementation only through the alias.
+        assert (stage["type"], stage["alias"]) == ("runJobManifest", "runJob")
         kubernetes_validate.validate(stage["manifest"], "1.34", strict=True)
         arguments = stage["manifest"]["spec"]["template"]["spec"]["containers"][0]["args"]
         environment = arguments[:2][-1].removeprefix("--namespace=warren-")
@@ -58,16 +60,29 @@ def test_spinnaker_reaches_production_only_through_every_gate() -> None:
     blue_green = "parameters.strategy == 'blue-green'"
     assert steps == [
         *((step, "") for step in ("deploy dev", "deploy qa", "qa qa", "deploy acc", "acc acc", "Approval")),
-        ("deploy prod", "parameters.strategy != 'blue-green'"),
+        ("deploy prod", "parameters.strategy == 'rolling'"),
         *((step, blue_green) for step in ("prepare prod", "switch prod", "Keep or go back")),
         ("back prod", f"{blue_green} && #judgment('Keep or go back') == 'back'"),
-        ("retire prod", blue_green),
+        # Orca skips a stage whose condition cannot be evaluated. Without a choice, both colours must stay.
+        ("retire prod", f"{blue_green} && #judgment('Keep or go back') matches 'keep|back'"),
     ]
 
 
 def test_deployer_manifests_match_their_schemas() -> None:
     for manifest in yaml.safe_load_all((PIPELINES / "deployer.yaml").read_text()):
         kubernetes_validate.validate(manifest, "1.34", strict=True)
+        assert manifest["kind"] != "ServiceAccount" or manifest["imagePullSecrets"] == [{"name": "warren-registry"}]
+
+
+@pytest.mark.parametrize(
+    ("host", "user", "password"),
+    [("registry.example.com", "id", "key"), ("1.dkr.ecr.eu-west-1.amazonaws.com", "AWS", "id:key:eu-west-1")],
+)
+def test_registry_login_gets_a_new_password_only_for_ecr(host: str, user: str, password: str, tmp_path: Path) -> None:
+    with_program(tmp_path, "aws", 'echo "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY:$4"')
+    variables = with_program(tmp_path, "docker", 'echo "$*"; cat') | {"LOGIN": "id", "TOKEN": "key"}
+    output = run(PIPELINES / "registry-login.sh", env=variables | {"REGISTRY": f"{host}/team"}).stdout
+    assert output == f"login --username {user} --password-stdin {host}\n{password}"
 
 
 def test_failed_check_stops_the_gate_and_says_why(tmp_path: Path) -> None:

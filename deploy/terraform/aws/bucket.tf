@@ -22,7 +22,8 @@ resource "aws_s3_bucket_server_side_encryption_configuration" "backups" {
   }
 }
 
-# Warren's role cannot delete old versions, so a stolen credential cannot destroy the backups.
+# Warren's role cannot delete old versions. Backups that a stolen credential deletes or overwrites can
+# therefore be recovered, but only for aws.deleted_backup_days.
 resource "aws_s3_bucket_versioning" "backups" {
   bucket = aws_s3_bucket.backups.id
 
@@ -40,7 +41,7 @@ resource "aws_s3_bucket_lifecycle_configuration" "backups" {
     status = "Enabled"
     filter {}
     noncurrent_version_expiration {
-      noncurrent_days = 7
+      noncurrent_days = var.aws.deleted_backup_days
     }
     expiration {
       expired_object_delete_marker = true

@@ -19,6 +19,9 @@ provider "aws" {
 data "aws_partition" "current" {}
 
 data "aws_availability_zones" "all" {
+  # EKS refuses subnets in these zones.
+  exclude_zone_ids = ["cac1-az3", "use1-az3", "usw1-az2"]
+
   filter {
     name   = "opt-in-status"
     values = ["opt-in-not-required"]
@@ -27,7 +30,11 @@ data "aws_availability_zones" "all" {
   lifecycle {
     postcondition {
       condition     = length(self.names) >= 3
-      error_message = "The region has fewer than three zones. Choose another aws.region."
+      error_message = "The region has fewer than three zones that EKS supports. Choose another aws.region."
+    }
+    postcondition {
+      condition     = length(setsubtract(var.aws.zones, self.names)) == 0
+      error_message = "Choose aws.zones from the region's zones that EKS supports: ${join(", ", self.names)}."
     }
   }
 }
@@ -35,7 +42,9 @@ data "aws_availability_zones" "all" {
 locals {
   name = "warren-${var.environment}"
   # Maps each zone to its index.
-  zones = { for index, zone in slice(sort(data.aws_availability_zones.all.names), 0, 3) : zone => index }
+  zones = { for index, zone in slice(sort(coalescelist(var.aws.zones, data.aws_availability_zones.all.names)), 0, 3) : zone => index }
+  # Outside production, the first zone's NAT gateway serves all zones. Each needs an Elastic IP.
+  nat_zones = { for zone, index in local.zones : zone => index if var.production || index == 0 }
 }
 
 output "kubeconfig_command" {

@@ -1,4 +1,5 @@
-# Each zone has a private subnet for the machines, and its own NAT gateway in a public subnet.
+# Each zone has a private subnet for the machines. In production, it also has its own NAT gateway in
+# a public subnet.
 
 resource "aws_vpc" "main" {
   cidr_block           = var.aws.vpc_cidr
@@ -55,12 +56,12 @@ resource "aws_route_table_association" "public" {
 }
 
 resource "aws_eip" "nat" {
-  for_each = local.zones
+  for_each = local.nat_zones
   domain   = "vpc"
 }
 
 resource "aws_nat_gateway" "main" {
-  for_each      = local.zones
+  for_each      = local.nat_zones
   subnet_id     = aws_subnet.public[each.key].id
   allocation_id = aws_eip.nat[each.key].id
   depends_on    = [aws_route.public, aws_route_table_association.public]
@@ -75,7 +76,7 @@ resource "aws_route" "private" {
   for_each               = local.zones
   route_table_id         = aws_route_table.private[each.key].id
   destination_cidr_block = "0.0.0.0/0"
-  nat_gateway_id         = aws_nat_gateway.main[each.key].id
+  nat_gateway_id         = aws_nat_gateway.main[var.production ? each.key : keys(local.nat_zones)[0]].id
 }
 
 resource "aws_route_table_association" "private" {

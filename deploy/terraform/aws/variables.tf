@@ -20,7 +20,7 @@ variable "replicas" {
 }
 
 variable "production" {
-  description = "Protects the cluster and the load balancer from deletion."
+  description = "Protects the cluster and the load balancer from deletion, and gives each zone a NAT gateway."
   type        = bool
   default     = false
 }
@@ -29,21 +29,32 @@ variable "aws" {
   description = <<-EOT
     client_cidrs are the networks that may use the load balancer.
     The Kubernetes API is reachable from the VPC, and from the internet only for admin_cidrs.
+    zones are three names, by default the first three that EKS supports. Do not change them later.
+    Without kubernetes_version, a new cluster gets the default version of EKS, and keeps it. Set it to
+    upgrade before that version's standard support ends, because extended support costs more.
+    deleted_backup_days is how long the bucket keeps a backup after its deletion.
   EOT
   type = object({
-    region             = string
-    bucket             = string
-    vpc_cidr           = string
-    instance_type      = string
-    machines_per_zone  = number
-    kubernetes_version = optional(string, "1.34")
-    client_cidrs       = optional(list(string), [])
-    admin_cidrs        = optional(list(string), [])
+    region              = string
+    bucket              = string
+    vpc_cidr            = string
+    instance_type       = string
+    machines_per_zone   = number
+    kubernetes_version  = optional(string)
+    zones               = optional(list(string), [])
+    deleted_backup_days = optional(number, 30)
+    client_cidrs        = optional(list(string), [])
+    admin_cidrs         = optional(list(string), [])
   })
 
   validation {
     condition     = can(cidrhost(var.aws.vpc_cidr, 0)) && can(regex("/(1[6-9]|20)$", var.aws.vpc_cidr))
     error_message = "Set aws.vpc_cidr to a network between /16 and /20."
+  }
+
+  validation {
+    condition     = length(var.aws.zones) == 0 || (length(var.aws.zones) == 3 && length(distinct(var.aws.zones)) == 3)
+    error_message = "List three different zones in aws.zones, or omit it."
   }
 
   validation {
@@ -55,6 +66,12 @@ variable "aws" {
 # The variables files also serve ../kubernetes, so its variables are declared here too.
 
 variable "definitions_file" {
+  description = "Used only by ../kubernetes."
+  type        = string
+  default     = null
+}
+
+variable "registry_secret" {
   description = "Used only by ../kubernetes."
   type        = string
   default     = null

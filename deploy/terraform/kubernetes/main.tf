@@ -54,6 +54,34 @@ resource "kubernetes_namespace_v1" "warren" {
   }
 }
 
+# The namespace does not exist before the first apply, so the pull secret cannot be created in it by hand.
+data "kubernetes_secret_v1" "registry" {
+  count = var.registry_secret != null && local.is_blue ? 1 : 0
+
+  metadata {
+    name      = var.registry_secret
+    namespace = "warren-pipeline"
+  }
+
+  lifecycle {
+    postcondition {
+      condition     = can(self.data[".dockerconfigjson"])
+      error_message = "The namespace warren-pipeline has no pull secret with the name in registry_secret. Create it with `kubectl create secret docker-registry`."
+    }
+  }
+}
+
+resource "kubernetes_secret_v1" "registry" {
+  count = length(data.kubernetes_secret_v1.registry)
+
+  metadata {
+    name      = var.registry_secret
+    namespace = kubernetes_namespace_v1.warren[0].metadata[0].name
+  }
+  type = "kubernetes.io/dockerconfigjson"
+  data = data.kubernetes_secret_v1.registry[0].data
+}
+
 resource "kubernetes_storage_class_v1" "ebs" {
   count = var.aws != null && local.is_blue ? 1 : 0
 
@@ -89,10 +117,11 @@ resource "helm_release" "warren" {
     var.production ? file("${local.chart}/values-production.yaml") : "",
     local.aws_values,
     yamlencode(local.release_values),
+    var.registry_secret == null ? "" : yamlencode({ imagePullSecrets = [{ name = var.registry_secret }] }),
     yamlencode(var.values),
   ])
 
-  depends_on = [kubernetes_namespace_v1.warren, kubernetes_storage_class_v1.ebs]
+  depends_on = [kubernetes_namespace_v1.warren, kubernetes_secret_v1.registry, kubernetes_storage_class_v1.ebs]
 
   lifecycle {
     # In the workspace of another environment or colour, an apply would delete that namespace and its volumes.

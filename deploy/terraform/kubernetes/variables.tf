@@ -18,6 +18,12 @@ variable "image_tag" {
   type        = string
 }
 
+variable "registry_secret" {
+  description = "The name of a pull secret in the namespace warren-pipeline. It is copied to the release's namespace, and Warren's pods use it."
+  type        = string
+  default     = null
+}
+
 variable "replicas" {
   description = "The number of nodes."
   type        = number

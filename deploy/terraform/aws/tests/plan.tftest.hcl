@@ -51,6 +51,10 @@ run "production_has_machines_for_ten_nodes_in_three_private_zones" {
     error_message = "Both colours must be able to write backups."
   }
   assert {
+    condition     = length(aws_nat_gateway.main) == 3
+    error_message = "In production, the loss of one zone must not disconnect the others."
+  }
+  assert {
     condition     = length(aws_autoscaling_attachment.main) == 6
     error_message = "Both ports must reach all three zones."
   }
@@ -64,4 +68,32 @@ run "public_kubernetes_api_is_refused" {
   }
 
   expect_failures = [var.aws]
+}
+
+run "other_environments_need_one_elastic_ip_and_use_the_chosen_zones" {
+  command = plan
+
+  variables {
+    production = false
+    aws        = { region = "eu-west-1", bucket = "mock", vpc_cidr = "10.0.0.0/16", instance_type = "m7i.large", machines_per_zone = 4, zones = ["eu-west-1d", "eu-west-1b", "eu-west-1c"] }
+  }
+
+  assert {
+    condition     = keys(aws_eks_node_group.zone) == ["eu-west-1b", "eu-west-1c", "eu-west-1d"]
+    error_message = "The node groups must be in the chosen zones."
+  }
+  assert {
+    condition     = keys(aws_eip.nat) == ["eu-west-1b"] && length(aws_route.private) == 3
+    error_message = "All zones must share one NAT gateway."
+  }
+}
+
+run "zone_that_eks_does_not_offer_is_refused" {
+  command = plan
+
+  variables {
+    aws = { region = "eu-west-1", bucket = "mock", vpc_cidr = "10.0.0.0/16", instance_type = "m7i.large", machines_per_zone = 4, zones = ["eu-west-1a", "eu-west-1b", "eu-west-1x"] }
+  }
+
+  expect_failures = [data.aws_availability_zones.all]
 }
