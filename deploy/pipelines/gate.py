@@ -126,7 +126,7 @@ def smoke(release: Release) -> None:
     try:
         release.helm("test", "--logs")
     except Failure as failure:
-        raise Failure(f"the release does not carry messages. {failure}") from failure
+        raise Failure(f"some queues are unavailable, or the release does not carry messages. {failure}") from failure
 
 
 def regression(release: Release) -> None:

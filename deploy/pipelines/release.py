@@ -99,11 +99,15 @@ class Release:
         expected = [(f"warren@{self.prefix}-{index}", "active", True) for index in range(wanted)]
         require(sorted(nodes.values()) == sorted(expected), f"expected {wanted} active nodes, found {nodes}")
 
+    def hooks(self) -> str:
+        """The manifests of the release's hooks and tests."""
+        return self.helm("get hooks")
+
     @contextmanager
     def load(self, kind: str, *arguments: str, machine: str | None = None, service: str = "") -> Iterator["Load"]:
         """Starts `warren perf` in a copy of the chart's test pod, which has the credentials and network access."""
-        hooks = self.helm("get hooks").split("\n---\n")
-        test = next((hook for hook in hooks if "helm.sh/hook: test" in hook), "")
+        hooks = self.hooks().split("\n---\n")
+        test = next((hook for hook in hooks if "helm.sh/hook: test" in hook and "--uri=" in hook), "")
         pod = json.loads(self.kubectl("create", "--dry-run=client", "--output=json", "--filename=-", stdin=test))
         name = f"gate-{uuid.uuid4().hex[:8]}"
         pod["metadata"] = {"name": name, "labels": pod["metadata"]["labels"]}
@@ -134,16 +138,17 @@ class Release:
             return load.result()
 
     @contextmanager
-    def under_load(self, rate: int, machine: str | None = None) -> Iterator[None]:
-        """Fails if a message that is confirmed while the block runs is lost."""
+    def under_load(self, rate: int, machine: str | None = None) -> Iterator[Json]:
+        """Fails if a message that is confirmed while the block runs is lost. Afterwards, the value has the summary."""
+        result: Json = {}
         shape = (f"--rate={rate}", "--queues=12", "--producers=3", "--consumers=3", "--until-stopped")
         recovery = ("--reconnect", "--tcp-timeout=10", "--patience=120")
         with self.load("throughput", *shape, *recovery, *CHECKED, machine=machine) as load:
             load.await_traffic()
-            yield
+            yield result
             load.await_traffic()
             self.kubectl("delete", "pod", load.pod, "--wait=false")
-            result = load.result()
+            result |= load.result()
         counts = {key: result[key] for key in ("confirmed", "received", "lost", "reconnects")}
         print(f"   {counts}, slowest confirm {result['confirm_latency_us']['max'] / 1e6:.1f} s", flush=True)
 

@@ -1,6 +1,7 @@
 """Renders the Helm chart, and checks its manifests against Kubernetes' schemas and its settings against Warren."""
 
 import base64
+import re
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ EVERYTHING = (
     "--set=backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=s3,backup.s3.endpoint=http://127.0.0.1:1",
     "--set=backup.messages=true,backup.encryptionSecret=backup",
     "--set=priorityClassName=high,nodeSelector.disk=ssd,imagePullSecrets[0].name=registry,podLabels.team=a",
+    "--set=ingress.enabled=true,ingress.host=warren.example.com,ingress.className=edge,ingress.tlsSecret=edge",
     f"--set-file=definitions.json={DEPLOY}/terraform/environments/definitions.json",
 )
 BLUE, GREEN = "--set=blueGreen.colour=blue", "--set=blueGreen.colour=green"
@@ -101,12 +103,41 @@ def test_notes_warn_if_definitions_replace_the_administrator(text: str, warns: b
 
 def test_pods_of_hooks_and_tests_are_not_taken_for_nodes() -> None:
     objects = render(*EVERYTHING)
-    pods = [objects["Pod/warren-test"], *(it["spec"]["template"] for it in objects.values() if it["kind"] == "Job")]
+    pods = [it for it in objects.values() if it["kind"] == "Pod"]
+    pods += [it["spec"]["template"] for it in objects.values() if it["kind"] == "Job"]
     peers = objects["NetworkPolicy/warren"]["spec"]["ingress"][0]["from"][0]["podSelector"]["matchLabels"]
-    assert len(pods) == 3
+    assert len(pods) == 4
     for pod in pods:
         assert not objects["Service/warren"]["spec"]["selector"].items() <= pod["metadata"]["labels"].items()
         assert peers.items() <= pod["metadata"]["labels"].items()
+
+
+def test_helm_test_checks_all_shards_unless_the_image_is_too_old() -> None:
+    [container] = render()["Pod/warren-check"]["spec"]["containers"]
+    run(WARREN, *container["args"], "--help")
+    assert "Pod/warren-check" not in render("--set=image.tag=0.3.0")
+
+
+@pytest.mark.parametrize(
+    ("values", "path", "port"),
+    [("replicas=3", "/", "http"), ("tls.enabled=true,config.management.path_prefix=/mq/", "/mq", "https")],
+)
+def test_ingress_reaches_an_open_http_port_under_the_path_prefix(values: str, path: str, port: str) -> None:
+    objects = render(f"--set=ingress.enabled=true,ingress.host=a.example.com,{values}")
+    [route] = objects["Ingress/warren"]["spec"]["rules"][0]["http"]["paths"]
+    assert (route["path"], route["backend"]["service"]) == (path, {"name": "warren", "port": {"name": port}})
+    assert port in {it["name"] for it in objects["Service/warren"]["spec"]["ports"]}
+    assert "Ingress/warren" not in render(f"--set={values}")
+
+
+def test_readme_names_only_values_that_exist() -> None:
+    rows = [line.split("|")[1] for line in (CHART / "README.md").read_text().splitlines() if line.startswith("| `")]
+    assert rows
+    for name in re.findall("`(.*?)`", "".join(rows)):
+        values = yaml.safe_load((CHART / "values.yaml").read_text())
+        for key in name.split("."):
+            assert key in values, name
+            values = values[key]
 
 
 def test_green_release_uses_the_service_secrets_and_quota_of_blue() -> None:
@@ -153,6 +184,12 @@ def test_green_release_uses_the_service_secrets_and_quota_of_blue() -> None:
         ("resourceQuota.enabled=true,resourceQuota.hard.pods=3", "raise resourceQuota.hard.pods to at least 4"),
         ("config.listeners.tcp.default=5673", "remove listeners.tcp.default from config"),
         ("blueGreen.colour=green", "followed by -green"),
+        ("ingress.enabled=true", "set ingress.host"),
+        ("gitOps.enabled=true", "set auth.existingSecret"),
+        ("gitOps.enabled=true,auth.existingSecret=a,tls.enabled=true", "set tls.existingSecret"),
+        ("gitOps.enabled=true,auth.existingSecret=a,autoscaling.enabled=true", "set autoscaling.enabled=false"),
+        ("gitOps.enabled=true,auth.existingSecret=a,blueGreen.colour=blue", "remove blueGreen.colour"),
+        ("gitOps.enabled=true,auth.existingSecret=a,replicas=0", "set replicas to at least 1"),
         ("config.warren.join=a", "remove it from config"),
     ],
 )

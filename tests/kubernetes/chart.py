@@ -42,10 +42,19 @@ def pod_identities() -> set[tuple[str, int]]:
     return {(pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]) for pod in pods}
 
 
-def require_intact() -> None:
-    RELEASE.require_healthy()
-    require(RELEASE.query("cluster", "status")["settled"], "replicas are still moving")
-    queues = RELEASE.query("queue", "list")
+def fill_backlog(release: Release) -> None:
+    backlog = (f"--queues={BACKLOG_QUEUES}", f"--messages={BACKLOG_MESSAGES}", "--consumers=0", "--keep")
+    durable = ("--durable", "--persistent", "--confirm=500", "--patience=60", "--json")
+    release.perf("throughput", "--prefix=backlog", *backlog, *durable)
+    eventually(lambda: require_intact(release))
+
+
+def require_intact(release: Release = RELEASE) -> None:
+    release.require_healthy()
+    require(release.query("cluster", "status")["settled"], "replicas are still moving")
+    queues = release.query("queue", "list")
+    down = [queue["name"] for queue in queues if queue["state"] != "running"]
+    require(not down, f"these queues are unavailable: {down}")
     counts = [queue["messages"] or 0 for queue in queues if queue["name"].startswith("backlog")]
     require((len(counts), sum(counts)) == (BACKLOG_QUEUES, BACKLOG_MESSAGES), f"the backlog has changed: {counts}")
 
@@ -64,10 +73,21 @@ def install(options: Namespace) -> None:
     RELEASE.helm("install", CHART, "--wait", "--timeout=10m", *image_values(options.image))
     require(len(RELEASE.pods()) == 3, "the default is not three pods")
     RELEASE.helm("test")
-    backlog = (f"--queues={BACKLOG_QUEUES}", f"--messages={BACKLOG_MESSAGES}", "--consumers=0", "--keep")
-    durable = ("--durable", "--persistent", "--confirm=500", "--patience=60", "--json")
-    RELEASE.perf("throughput", "--prefix=backlog", *backlog, *durable)
-    eventually(require_intact)
+    fill_backlog(RELEASE)
+
+
+def rolling_changes(options: Namespace) -> None:
+    """No confirm waits long, although restarted pods get new addresses. A reconnect counts as waiting."""
+    waits = []
+    for change in range(options.rolling_changes):
+        old = pod_identities()
+        with RELEASE.under_load(RATE) as summary:
+            upgrade(f"--set-string=config.warren.management.loopback_hosts={uuid.uuid4()}.test")
+            # Leaderships return to the last pod after Helm has finished.
+            eventually(require_intact, seconds=600)
+        require(not old & pod_identities(), f"change {change + 1} has not replaced all pods")
+        waits.append(summary["confirm_latency_us"]["max"] / 1e6)
+    require(max(waits) < options.max_confirm_seconds, f"the slowest confirms of the changes, in seconds: {waits}")
 
 
 def scale(_: Namespace) -> None:
@@ -93,6 +113,26 @@ def bare_scale_down(_: Namespace) -> None:
         RELEASE.kubectl("scale", "statefulset/warren", "--replicas=3")
         eventually(require_advice)
         upgrade("--force-conflicts")
+
+
+def broken_cluster_test(_: Namespace) -> None:
+    """`helm test` fails while some shards have no majority, although all remaining pods are ready."""
+
+    def require_leaderless() -> None:
+        require(len(RELEASE.pods()) == 3, "the surplus pods still run")
+        require(RELEASE.query("cluster", "status")["shards_without_leader"], "all shards have a leader")
+
+    upgrade("--set=replicas=5")
+    eventually(require_intact, seconds=600)
+    RELEASE.kubectl("scale", "statefulset/warren", "--replicas=3")
+    eventually(require_leaderless)
+    must_fail("warren-check", "helm", "test", f"--namespace={RELEASE.namespace}", RELEASE.name)
+    [check] = RELEASE.get("pod", "warren-check")["status"]["containerStatuses"]
+    ended = check["state"].get("terminated", {})
+    require(ended.get("exitCode") == 3, f"the check has not reported unavailable shards: {ended}")
+    upgrade("--force-conflicts")
+    eventually(require_intact, seconds=600)
+    RELEASE.helm("test")
 
 
 def rolling_upgrade(options: Namespace) -> None:
@@ -201,6 +241,7 @@ def drain(_: Namespace) -> None:
 
 SCENARIOS = (
     install,
+    rolling_changes,
     scale,
     rolling_upgrade,
     fix_forward,
@@ -208,6 +249,7 @@ SCENARIOS = (
     lose_volume,
     lose_zone,
     bare_scale_down,
+    broken_cluster_test,
     restore,
     drain,
 )

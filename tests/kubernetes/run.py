@@ -1,8 +1,8 @@
 """Tests the chart, the Terraform module and the quality gates on the cluster in KUBECONFIG.
 
 Use a test cluster with three zones and a default StorageClass. The scenarios create and delete the namespaces
-warren-scenarios, warren-promotion and warren-colours, cordon Nodes, and need about 35 volumes. The namespaces are kept
-after a failure.
+warren-scenarios, warren-promotion, warren-colours and warren-gitops, cordon Nodes, and need about 40 volumes. The
+namespaces are kept after a failure.
 """
 
 import argparse
@@ -16,10 +16,11 @@ from release import Failure  # noqa: E402
 
 import blue_green  # noqa: E402
 import chart  # noqa: E402
+import gitops  # noqa: E402
 import promotion  # noqa: E402
 
 # These scenarios install their own releases.
-STANDALONE = {"promotion": promotion.promotion, "blue-green": blue_green.blue_green}
+STANDALONE = {"promotion": promotion.promotion, "blue-green": blue_green.blue_green, "gitops": gitops.gitops}
 SCENARIOS = {scenario.__name__.replace("_", "-"): scenario for scenario in chart.SCENARIOS} | STANDALONE
 
 
@@ -34,6 +35,10 @@ def main() -> int:
     parser.add_argument("--start-node", metavar="COMMAND", help="powers on the Node in $NODE")
     parser.add_argument(
         "--kill-pod", metavar="COMMAND", help="sends SIGKILL to Warren in the pod $POD; default: force its deletion"
+    )
+    parser.add_argument("--rolling-changes", type=int, default=10, metavar="COUNT", help="default: %(default)s")
+    parser.add_argument(
+        "--max-confirm-seconds", type=float, default=2, help="the limit during rolling changes; default: %(default)s"
     )
     parser.add_argument("--keep", action="store_true", help="keep the release, and use it if it exists")
     options = parser.parse_args()

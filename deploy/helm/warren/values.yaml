@@ -15,9 +15,13 @@ auth:
   username: admin
   # The default is a random password, which upgrades and reinstalls keep.
   password: ""
-  # A Secret with the keys `password` and `cluster-secret` (at least 16 characters). It is required
-  # with `helm template` and Argo CD, which would generate new values at every run.
+  # A Secret with the keys `password` and `cluster-secret` (at least 16 characters).
   existingSecret: ""
+
+gitOps:
+  # Set this for Argo CD and other tools that only render the chart. It requires existing Secrets,
+  # because generated ones would change at every run, and always renders the hook that shrinks safely.
+  enabled: false
 
 # Settings from docs/reference/configuration.md, such as `consumer_timeout: 600000`. A change
 # restarts the nodes one at a time.
@@ -92,6 +96,18 @@ service:
   loadBalancerSourceRanges: []
   # Fixed node ports by port name: amqp, amqps, http or https.
   nodePorts: {}
+
+# Publishes the web console and the HTTP API. An Ingress cannot carry AMQP, so clients need `service`.
+# List the controller's addresses in config as warren.management.trusted_proxies, and admit it in
+# networkPolicy.clients.
+ingress:
+  enabled: false
+  className: ""
+  host: ""
+  # A Secret with the certificate for `host`. Without TLS at the controller, passwords are unencrypted.
+  tlsSecret: ""
+  # With tls.enabled, the backend speaks HTTPS, which most controllers need an annotation for.
+  annotations: {}
 
 blueGreen:
   # For docs/operate/blue-green.md: "blue" in the release NAME, and "green" in the release NAME-green.

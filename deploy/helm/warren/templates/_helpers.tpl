@@ -54,6 +54,11 @@ https: 15671
 {{- end }}
 {{- end -}}
 
+{{/* "true" in GitOps mode, and otherwise empty. An upgrade with --reuse-values may lack the key. */}}
+{{- define "warren.gitOps" -}}
+{{- if (.Values.gitOps).enabled }}true{{ end -}}
+{{- end -}}
+
 {{/* The number of pods that run now, or 0 if it is unknown. */}}
 {{- define "warren.liveReplicas" -}}
 {{- lookup "apps/v1" "StatefulSet" .Release.Namespace (include "warren.name" .) | dig "spec" "replicas" 0 -}}

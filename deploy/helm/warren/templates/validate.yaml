@@ -17,6 +17,28 @@
   {{- fail "definitions.json and definitions.existingSecret are both set: remove one of them" -}}
 {{- end -}}
 
+{{- if include "warren.gitOps" . -}}
+  {{- if not $v.auth.existingSecret -}}
+    {{- fail "with gitOps.enabled, the chart cannot keep a generated password: set auth.existingSecret to a Secret with the keys password and cluster-secret" -}}
+  {{- end -}}
+  {{- if and $v.tls.enabled (not $v.tls.existingSecret) -}}
+    {{- fail "with gitOps.enabled, the chart cannot keep a generated certificate: set tls.existingSecret" -}}
+  {{- end -}}
+  {{- if $v.autoscaling.enabled -}}
+    {{- fail "with gitOps.enabled, each sync would stop the nodes that the autoscaler has added: set autoscaling.enabled=false" -}}
+  {{- end -}}
+  {{- if $v.blueGreen.colour -}}
+    {{- fail "with gitOps.enabled, each sync would move the clients back to blue: remove blueGreen.colour" -}}
+  {{- end -}}
+  {{- if not $replicas -}}
+    {{- fail "with gitOps.enabled, a stopped cluster would forget its size and could restart with too few nodes: set replicas to at least 1" -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if and ($v.ingress).enabled (not $v.ingress.host) -}}
+  {{- fail "ingress.enabled needs a name for the web console: set ingress.host" -}}
+{{- end -}}
+
 {{- with $v.blueGreen.colour -}}
   {{- if ne $name $.Release.Name -}}
     {{- fail "blueGreen.colour needs a release name that contains \"warren\"" -}}
