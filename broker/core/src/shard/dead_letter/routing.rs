@@ -262,12 +262,7 @@ impl Forwarding {
             return;
         }
         if to.is_empty() || dropped > 0 {
-            let reason = match Urgency::of(&slot.queue) {
-                Urgency::Passing => Discard::DeadLetterUnroutable,
-                _ if dropped == 0 => Discard::DeadLetterUnroutable,
-                _ => Discard::DeadLetterCycle,
-            };
-            let count = u64::from(dropped.max(1));
+            let (reason, count) = lost_copies(Urgency::of(&slot.queue), dropped);
             source.counters.count_discards(queue, reason, count);
         }
         let bytes = to
@@ -296,5 +291,14 @@ impl Forwarding {
         {
             self.cancel_routing(|_| true);
         }
+    }
+}
+
+/// The reason and the number of the discards for a route that is empty or has left out copies.
+fn lost_copies(urgency: Urgency, dropped: u32) -> (Discard, u64) {
+    match (urgency, dropped) {
+        (_, 0) => (Discard::DeadLetterUnroutable, 1),
+        (Urgency::Passing, _) => (Discard::DeadLetterUnroutable, dropped.into()),
+        _ => (Discard::DeadLetterCycle, dropped.into()),
     }
 }

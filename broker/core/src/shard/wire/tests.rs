@@ -89,6 +89,16 @@ fn inputs() -> Vec<Input> {
     ]
 }
 
+fn discard(were_moved: bool) -> Input {
+    Input::Discard {
+        queue: QUEUE,
+        messages: vec![MessageId(7), MessageId(3)],
+        were_moved,
+        requester: HOLDER.session,
+        token: TOKEN,
+    }
+}
+
 fn more_inputs() -> Vec<Input> {
     let (queue, holder, token) = (QUEUE, HOLDER, TOKEN);
     let requester = holder.session;
@@ -129,20 +139,8 @@ fn more_inputs() -> Vec<Input> {
             requester,
             token,
         },
-        Input::Discard {
-            queue,
-            messages: vec![MessageId(7)],
-            were_moved: true,
-            requester,
-            token,
-        },
-        Input::Discard {
-            queue,
-            messages: vec![MessageId(7), MessageId(3)],
-            were_moved: false,
-            requester,
-            token,
-        },
+        discard(false),
+        discard(true),
         Input::SessionEnded { session: requester },
         Input::Pause {
             session: requester,
