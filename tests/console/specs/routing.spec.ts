@@ -68,10 +68,14 @@ test("a queue shows which policy its effective setting comes from", async ({
     await ui.follow(tab);
     await ui.click("Add policy", ui.card(tab));
     await ui.click("Max length");
-    await ui.submit({ Name: name, Pattern: "^jobs", "Value of max-length": length });
+    await ui.attempt({ Name: name, Pattern: "^jobs", "Value of max-length": length });
+    await expect(ui.row("jobs", ui.dialog)).toContainText(length);
+    await ui.submit();
   }
   await ui.click("Edit");
-  await ui.submit({ "Value of max-length": "300" });
+  await ui.attempt({ "Value of max-length": "300" });
+  await expect(ui.row("jobs", ui.dialog)).toContainText("500 → 300");
+  await ui.submit();
   await ui.open("queues/%2F/jobs?tab=settings");
   await expect(ui.row("max-length").getByRole("cell")).toHaveText([
     "max-length",

@@ -73,6 +73,8 @@ export async function populate(broker: Broker, name: string): Promise<View[]> {
     [`queues/%2F/${id}?tab=settings`, "dead-letter-exchange"],
     ["queues/%2F/dead?tab=messages", name],
     ["queues/%2F/dead?tab=dead-letters", name],
+    [`queues/%2F/dead?tab=search&text=${id}`, "Found 1 in 1 message"],
+    [`queues/%2F/${id}?tab=dead-letters`, "Look for them in dead"],
     ["exchanges", name],
     [`exchanges/%2F/${id}`, "Unbind"],
     ["exchanges/%2F/amq.default", "The default exchange"],

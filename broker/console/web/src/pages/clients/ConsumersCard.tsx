@@ -1,39 +1,103 @@
 import type { Schema } from "~/api/types";
-import { Badges } from "~/components/Badge";
+import { Badge, Badges, type Tone } from "~/components/Badge";
 import { Card } from "~/components/Card";
+import { Empty } from "~/components/Empty";
+import { Notice } from "~/components/Notice";
 import { ObjectLink } from "~/components/ObjectLink";
 import { Pairs } from "~/components/Pairs";
-import { StateBadge } from "~/components/StateBadge";
-import { type Column, countColumn, textColumn } from "~/components/tables/columns";
+import { type Column, countColumn, textColumn, wideOnly } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { keyOf, textAt } from "~/lib/fields";
-import { formatDuration } from "~/lib/format";
+import { formatCount, formatDuration, plural } from "~/lib/format";
 
-const channelOf = (consumer: Schema["Consumer"]) => textAt(consumer.channel_details, "name");
+type Consumer = Schema["Consumer"];
 
-const COLUMNS: Column<Schema["Consumer"]>[] = [
+/** The tone of each kind of progress, with the most urgent kind first. */
+const TONES = new Map<Consumer["progress"], Tone>([
+  ["stuck", "danger"],
+  ["slow", "warning"],
+  ["unknown", "neutral"],
+  ["working", "good"],
+  ["idle", "good"],
+]);
+/** A shorter time without an acknowledgement can be just the age of the statistics. */
+const NOTABLE_SECONDS = 15;
+const urgency = ({ progress }: Consumer) => [...TONES.keys()].indexOf(progress);
+const channelOf = (consumer: Consumer) => textAt(consumer.channel_details, "name");
+
+function explain(consumer: Consumer): string {
+  const { messages_unacknowledged: held, prefetch_count: prefetch, unsettled_seconds } = consumer;
+  const holds = `Holds ${prefetch ? `${formatCount(held)} of ${plural(prefetch, "message")}` : plural(held, "message")}`;
+  const seconds = unsettled_seconds ?? 0;
+  const time = formatDuration(seconds * 1000);
+  switch (consumer.progress) {
+    case "stuck":
+      return `${holds} and has acknowledged none for ${time}.`;
+    case "slow":
+      return seconds < NOTABLE_SECONDS
+        ? `${holds} while more are waiting.`
+        : `${holds} while more are waiting, and has acknowledged none for ${time}.`;
+    case "idle":
+      return "";
+    default:
+      return `${holds}.`;
+  }
+}
+
+function Progress({ consumer }: { consumer: Consumer }) {
+  const { progress, activity_status, ack_required } = consumer;
+  if (activity_status === "waiting" && progress === "idle") return <Badge>standby</Badge>;
+  return (
+    <>
+      <span class={`badge dot ${TONES.get(progress)}`}>{ack_required ? progress : "up"}</span>{" "}
+      {explain(consumer)}
+    </>
+  );
+}
+
+const QUEUE: Column<Consumer> = {
+  label: "Queue",
+  cell: ({ queue }) => (
+    <ObjectLink kind="queue" vhost={textAt(queue, "vhost")} name={textAt(queue, "name")} />
+  ),
+};
+
+const CONNECTION: Column<Consumer> = {
+  label: "Connection",
+  cell(row) {
+    const name = textAt(row.channel_details, "connection_name");
+    return (
+      <ObjectLink kind="connection" name={name} label={row.client_name || name.split(" -> ")[0]} />
+    );
+  },
+};
+
+const CHANNEL: Column<Consumer> = {
+  label: "Channel",
+  cell: (row) => (
+    <ObjectLink
+      kind="channel"
+      name={channelOf(row)}
+      label={channelOf(row).replace(/ -> \S+/, "")}
+    />
+  ),
+};
+
+const STATE: Column<Consumer>[] = [
+  { label: "State", kind: "prose", cell: (row) => <Progress consumer={row} /> },
   textColumn("Consumer tag", "consumer_tag"),
-  {
-    label: "Queue",
-    cell: ({ queue }) => (
-      <ObjectLink kind="queue" vhost={textAt(queue, "vhost")} name={textAt(queue, "name")} />
-    ),
-  },
-  {
-    label: "Channel",
-    cell: (row) => (
-      <ObjectLink
-        kind="channel"
-        name={channelOf(row)}
-        label={channelOf(row).replace(/ -> \S+/, "")}
-      />
-    ),
-  },
+];
+
+const SETTINGS: Column<Consumer>[] = [
   {
     label: "Mode",
     cell: (row) => (
       <Badges
-        labels={[row.ack_required ? "manual ack" : "auto ack", row.exclusive && "exclusive"]}
+        labels={[
+          row.ack_required ? "manual ack" : "auto ack",
+          row.exclusive && "exclusive",
+          row.activity_status === "single_active" && "single active",
+        ]}
       />
     ),
   },
@@ -41,18 +105,58 @@ const COLUMNS: Column<Schema["Consumer"]>[] = [
   countColumn("Timeout", "consumer_timeout", (millis) =>
     millis ? formatDuration(millis) : "None",
   ),
-  { label: "Arguments", cell: (row) => <Pairs table={row.arguments} /> },
-  { label: "State", cell: (row) => <StateBadge state={row.activity_status} /> },
 ];
 
-export function ConsumersCard({ consumers }: { consumers: Schema["Consumer"][] }) {
+const ARGUMENTS: Column<Consumer> = {
+  label: "Arguments",
+  cell: (row) => <Pairs table={row.arguments} />,
+};
+
+function Advice({ consumers }: { consumers: Consumer[] }) {
+  const has = (progress: string) => consumers.some((it) => it.progress === progress);
+  if (has("stuck")) {
+    return (
+      <Notice tone="danger">
+        A stuck consumer keeps its messages from all other consumers. Check its application, or
+        close its connection to requeue them.
+      </Notice>
+    );
+  }
+  return has("slow") ? (
+    <Notice tone="warning">
+      A slow consumer gets its next message only when it acknowledges one. If the backlog grows, add
+      consumers, raise their prefetch count or make them faster.
+    </Notice>
+  ) : null;
+}
+
+/** The consumers of a channel or, if `queue` is given, of that queue. */
+export function ConsumersCard({
+  consumers,
+  queue,
+}: {
+  consumers: Consumer[];
+  queue?: Schema["Queue"];
+}) {
+  const columns = [
+    ...(queue ? [CONNECTION, ...STATE, wideOnly(CHANNEL)] : [QUEUE, ...STATE]),
+    ...SETTINGS,
+    ...(consumers.some((it) => Object.keys(it.arguments).length > 0) ? [ARGUMENTS] : []),
+  ];
+  const isUnknown = queue && queue.consumers !== 0;
   return (
     <Card title="Consumers">
+      <Advice consumers={consumers} />
       <LocalTable
         label="Consumers"
-        columns={COLUMNS}
-        rows={consumers}
+        columns={columns}
+        rows={[...consumers].sort((a, b) => urgency(a) - urgency(b))}
         rowKey={(row) => keyOf(channelOf(row), row.consumer_tag)}
+        empty={
+          isUnknown ? (
+            <Empty title="The consumers are unknown">No node has reported them yet.</Empty>
+          ) : undefined
+        }
       />
     </Card>
   );

@@ -14,6 +14,7 @@ import { LocalTable } from "~/components/tables/LocalTable";
 import { keyOf } from "~/lib/fields";
 import { plural, printable } from "~/lib/format";
 import { hrefWith } from "~/state/router";
+import { DeadLetterTargets } from "./DeadLetterTargets";
 import { type MessageOperation, ProcessMessagesDialog } from "./ProcessMessagesDialog";
 
 type Group = Schema["DeadLetterGroup"];
@@ -55,6 +56,7 @@ export function DeadLetterGroups(queue: ObjectRef) {
       title="Dead letters in this queue"
       description="Grouped by the reason and the queue in which they were dead-lettered."
     >
+      <DeadLetterTargets {...queue} />
       <Loaded query={query}>
         {(first) => <Scan key={query.loadedAt} queue={queue} first={first} />}
       </Loaded>
@@ -118,8 +120,7 @@ function Scan({ queue, first }: { queue: ObjectRef; first: Schema["DeadLetters"]
   ];
   const empty = (
     <Empty title="No dead letters found">
-      Messages that this queue dead-letters go to its dead letter exchange. Open a queue that is
-      bound to that exchange to see them.
+      This tab lists the messages that other queues have dead-lettered into this queue.
     </Empty>
   );
   return (

@@ -1,5 +1,6 @@
 import { RefreshCwIcon } from "lucide-preact";
 import { resource } from "~/api/client";
+import { errorText } from "~/api/transport";
 import type { ObjectRef, Schema } from "~/api/types";
 import { refreshAll, useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
@@ -12,20 +13,36 @@ import { PAGE_SIZE } from "~/components/tables/Pager";
 import { Table } from "~/components/tables/Table";
 import { keyOf } from "~/lib/fields";
 import { formatClock, quoted } from "~/lib/format";
-import { hrefWith, useParameter } from "~/state/router";
+import { toast } from "~/state/overlays";
+import { hrefWith, navigate, useParameter } from "~/state/router";
 import { useSelection } from "~/state/useSelection";
 import { GetMessagesDialog } from "./GetMessagesDialog";
 import { MessageDialog } from "./MessageDialog";
 import { messageColumns } from "./messageColumns";
 import { type MessageOperation, ProcessMessagesDialog } from "./ProcessMessagesDialog";
+import { ROW_PREVIEW_BYTES } from "./payload";
 import { SeekDialog } from "./SeekDialog";
 
-const ROW_PREVIEW_BYTES = 200;
+/** A page ends after about a mebibyte, so fewer messages are requested if they are large. */
+const PAGE_BYTES = 900_000;
 
 interface Props {
   queue: ObjectRef & { messages_ready?: number | null; type?: string };
   /** The queue is the internal queue of a delayed exchange. */
   delayed?: boolean;
+}
+
+async function showNewest({ vhost, name }: ObjectRef) {
+  try {
+    const stream = await resource("/api/queues/{vhost}/{name}/offsets", vhost, name).load();
+    const length = stream.next_offset - stream.first_offset;
+    const fitting = Math.floor((PAGE_BYTES * length) / Math.max(stream.bytes, 1));
+    const count = Math.min(Math.max(fitting, 1), PAGE_SIZE, length);
+    navigate(hrefWith({ from: String(stream.next_offset - count) }));
+    refreshAll();
+  } catch (cause) {
+    toast(errorText(cause), "danger");
+  }
 }
 
 /** Lists messages without consuming them. It does not poll, so rows do not move under the pointer. */
@@ -83,6 +100,7 @@ export function MessageBrowser({ queue, delayed }: Props) {
       <Button icon={RefreshCwIcon} onClick={refreshAll}>
         Reload
       </Button>
+      {isStream && <Button onClick={() => showNewest(queue)}>Newest</Button>}
       {isStream && <Button opens={<SeekDialog queue={queue} />}>Go to</Button>}
       {!delayed && !reason && !isStream && (
         <>

@@ -7,6 +7,7 @@ import { Select } from "~/components/forms/Select";
 import { Pairs } from "~/components/Pairs";
 import { isTable } from "~/lib/fields";
 import { formatBytes, UNKNOWN } from "~/lib/format";
+import { DeathHistory, deathsOf, formatTimestamp } from "./DeathHistory";
 import { hexDump, indentJson, PREVIEW_BYTES, payloadBytes } from "./payload";
 
 interface Props {
@@ -16,6 +17,10 @@ interface Props {
 
 export function MessageView({ message, onDownload }: Props) {
   const { headers, ...properties } = isTable(message.properties) ? message.properties : {};
+  const { "x-death": deathHeader, ...otherHeaders } = isTable(headers) ? headers : {};
+  const deaths = deathsOf(deathHeader);
+  const time = formatTimestamp(properties.timestamp);
+  if (time) properties.timestamp = `${time} (${properties.timestamp})`;
   const bytes = useMemo(() => payloadBytes(message).slice(0, PREVIEW_BYTES), [message]);
   const text = new TextDecoder().decode(bytes);
   const json = indentJson(text);
@@ -29,9 +34,10 @@ export function MessageView({ message, onDownload }: Props) {
           Exchange: message.exchange || "(default)",
           "Routing key": message.routing_key || UNKNOWN,
           Properties: <Pairs table={properties} />,
-          Headers: <Pairs table={headers} />,
+          Headers: <Pairs table={deaths ? otherHeaders : headers} />,
         }}
       />
+      {deaths && <DeathHistory deaths={deaths} />}
       <div class="row">
         <h3>Payload</h3>
         <span class="muted grow">

@@ -1,4 +1,5 @@
 export const PREVIEW_BYTES = 65_536;
+export const ROW_PREVIEW_BYTES = 200;
 
 export function payloadBytes({
   payload,

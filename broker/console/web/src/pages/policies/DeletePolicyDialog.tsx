@@ -1,8 +1,11 @@
-import { api } from "~/api/client";
+import { api, resource } from "~/api/client";
 import type { Schema } from "~/api/types";
+import { useQuery } from "~/api/useQuery";
 import { FormDialog } from "~/components/forms/FormDialog";
+import { Loaded } from "~/components/Loaded";
 import { quoted } from "~/lib/format";
 import type { PolicyKind } from "./PolicyList";
+import { lossOf, PolicyPreview } from "./PolicyPreview";
 
 export function DeletePolicyDialog({
   kind,
@@ -11,6 +14,9 @@ export function DeletePolicyDialog({
   kind: PolicyKind;
   policy: Schema["Policy"];
 }) {
+  const query = useQuery(resource(`/api/${kind}/{vhost}/{name}/deletion-preview`, vhost, name), {
+    live: false,
+  });
   async function submit() {
     await api.delete(`/api/${kind}/{vhost}/{name}`, [vhost, name]);
     return `Deleted policy ${quoted(name)}.`;
@@ -19,8 +25,12 @@ export function DeletePolicyDialog({
     <FormDialog
       title="Delete the policy"
       action="Delete"
+      wide
+      disabled={!query.data}
       onSubmit={submit}
-      loss={`Matching queues and exchanges immediately lose the settings of ${quoted(name)}, including its dead lettering. A matching policy with a lower priority then applies.`}
-    />
+      loss={`Matching queues and exchanges immediately lose the settings of ${quoted(name)}. ${query.data ? lossOf(query.data) : ""}`}
+    >
+      <Loaded query={query}>{(preview) => <PolicyPreview preview={preview} />}</Loaded>
+    </FormDialog>
   );
 }

@@ -8,21 +8,25 @@ import { Loaded } from "~/components/Loaded";
 import { Notice } from "~/components/Notice";
 import { DEFAULT_EXCHANGE } from "~/components/ObjectLink";
 import { Page } from "~/components/Page";
-import { StateBadge } from "~/components/StateBadge";
 import { Stats } from "~/components/Stats";
 import { Tabs } from "~/components/Tabs";
 import { rateAt } from "~/lib/fields";
 import { formatBytes, formatCount, formatRate, printable } from "~/lib/format";
 import { BindingsCard } from "~/pages/bindings/BindingsCard";
 import { DeadLetterGroups } from "~/pages/messages/DeadLetterGroups";
+import { LiveTail } from "~/pages/messages/LiveTail";
 import { MessageBrowser } from "~/pages/messages/MessageBrowser";
+import { MessageSearch } from "~/pages/messages/MessageSearch";
 import { PublishDialog } from "~/pages/messages/PublishDialog";
+import { ObjectProblems } from "~/pages/problems/ObjectProblems";
 import { AddQueueDialog } from "./AddQueueDialog";
 import { DeleteQueuesDialog } from "./DeleteQueuesDialog";
 import { PurgeQueuesDialog } from "./PurgeQueuesDialog";
 import { QueueActivity } from "./QueueActivity";
+import { discardedTotal } from "./QueueDiscards";
 import { QueueFeatures } from "./QueueFeatures";
 import { QueueSettings } from "./QueueSettings";
+import { QueueState } from "./QueueState";
 import { StreamOffsets } from "./StreamOffsets";
 
 export function QueuePage({ vhost, name }: ObjectRef) {
@@ -61,7 +65,7 @@ export function QueuePage({ vhost, name }: ObjectRef) {
       badges={
         data && (
           <>
-            <StateBadge state={data.state} />
+            <QueueState queue={data} />
             <QueueFeatures queue={data} />
           </>
         )
@@ -75,12 +79,14 @@ export function QueuePage({ vhost, name }: ObjectRef) {
                 The queue has no reachable leader, so its figures are unknown.
               </Notice>
             )}
+            <ObjectProblems object="queue" vhost={vhost} name={name} />
             <Stats
               items={{
                 Ready: formatCount(queue.messages_ready),
                 Unacked: formatCount(queue.messages_unacknowledged),
                 Delayed: queue.messages_delayed && formatCount(queue.messages_delayed),
                 "Pending dead letters": queue.messages_dlx && formatCount(queue.messages_dlx),
+                Discarded: discardedTotal(queue.discards),
                 Size: formatBytes(queue.message_bytes),
                 Consumers: formatCount(queue.consumers),
                 In: formatRate(rateAt(queue.message_stats, "publish")),
@@ -91,8 +97,12 @@ export function QueuePage({ vhost, name }: ObjectRef) {
               tabs={{
                 Activity: <QueueActivity queue={queue} />,
                 Messages: <MessageBrowser queue={queue} />,
+                Search: <MessageSearch queue={queue} />,
                 ...(queue.type === "stream"
-                  ? { Offsets: <StreamOffsets vhost={vhost} name={name} /> }
+                  ? {
+                      "Live tail": <LiveTail queue={queue} />,
+                      Offsets: <StreamOffsets vhost={vhost} name={name} />,
+                    }
                   : { "Dead letters": <DeadLetterGroups vhost={vhost} name={name} /> }),
                 Bindings: <BindingsCard vhost={vhost} name={name} side="queue" />,
                 Settings: <QueueSettings queue={queue} />,
