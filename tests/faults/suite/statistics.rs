@@ -54,6 +54,22 @@ async fn work(trio: &Trio) -> Result<(Client, Client, lapin::Consumer)> {
     Ok((publisher, consumer, deliveries))
 }
 
+/// The restarted node 1 has copied the samples from `before` its failure.
+fn past_survives_the_restart(trio: &Trio, before: &Value) -> Result<()> {
+    let before = before.pointer(SAMPLES).and_then(Value::as_array);
+    let newest = before.and_then(|it| it.first()).context("a sample")?;
+    system::until("the earlier sample", LIMIT, || {
+        let after = api(trio.node(1), HISTORY)?;
+        let after = after.pointer(SAMPLES).and_then(Value::as_array);
+        Ok(after.is_some_and(|it| it.contains(newest)))
+    })?;
+    system::until("the annotation of the restart", LIMIT, || {
+        let found = api(trio.node(2), "/api/annotations")?;
+        let mut found = found["items"].as_array().into_iter().flatten();
+        Ok(found.any(|it| it["kind"] == "node-restarted"))
+    })
+}
+
 pub(crate) fn any_node_shows_the_queues_and_clients_of_all(
     context: &Context,
     runtime: &Runtime,
@@ -114,19 +130,7 @@ pub(crate) fn any_node_shows_the_queues_and_clients_of_all(
     trio.start_again(1)?;
     let expected = json!({ "/messages_ready": 2, "/message_stats/publish": 3 });
     shows(trio.node(1), "/api/queues/%2F/work", &expected)?;
-    // The restarted node has copied the samples from before its failure.
-    let before = before.pointer(SAMPLES).and_then(Value::as_array);
-    let newest = before.and_then(|it| it.first()).context("a sample")?;
-    system::until("the earlier sample", LIMIT, || {
-        let after = api(trio.node(1), HISTORY)?;
-        let after = after.pointer(SAMPLES).and_then(Value::as_array);
-        Ok(after.is_some_and(|it| it.contains(newest)))
-    })?;
-    system::until("the annotation of the restart", LIMIT, || {
-        let found = api(trio.node(2), "/api/annotations")?;
-        let mut found = found["items"].as_array().into_iter().flatten();
-        Ok(found.any(|it| it["kind"] == "node-restarted"))
-    })?;
+    past_survives_the_restart(&trio, &before)?;
     trio.stop()
 }
 
