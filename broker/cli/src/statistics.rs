@@ -232,6 +232,17 @@ impl Consumer<'_> {
             "priority": it.priority,
             "prefetch_count": it.prefetch,
             "messages_unacknowledged": it.unacked,
+            "client_name": self.of.connection.client_name,
+            "progress": self.progress(),
+            "unsettled_seconds": it.unsettled_seconds,
         })
+    }
+
+    /// A node before 0.4.0 sends no progress.
+    pub(super) fn progress(&self) -> &str {
+        match self.consumer.progress.as_str() {
+            "" => "unknown",
+            progress => progress,
+        }
     }
 }

@@ -329,17 +329,27 @@ impl Row for Consumer<'_> {
             "CHANNEL",
             "PREFETCH",
             "UNACKED",
+            "PROGRESS",
             "FEATURES",
             "VHOST",
             "QUEUE",
             "CONSUMER",
+            "CLIENT NAME",
         ];
-        let rows = rows.iter().map(|Self { of, consumer }| {
+        let rows = rows.iter().map(|row| {
+            let Self { of, consumer } = row;
             [
                 peer(of.connection),
                 of.channel.number.to_string(),
                 consumer.prefetch.to_string(),
                 consumer.unacked.to_string(),
+                match (row.progress(), consumer.unsettled_seconds) {
+                    ("stuck", Some(seconds)) => {
+                        let time = std::time::Duration::from_secs(seconds);
+                        format!("stuck for {}", output::duration(time))
+                    }
+                    (progress, _) => progress.to_owned(),
+                },
                 words([
                     ("auto-ack", !consumer.ack_required),
                     ("exclusive", consumer.exclusive),
@@ -348,6 +358,7 @@ impl Row for Consumer<'_> {
                 of.connection.vhost.clone(),
                 lossy(&consumer.queue),
                 lossy(&consumer.tag),
+                of.connection.client_name.clone(),
             ]
         });
         output::table_lines(head, rows)
