@@ -6,7 +6,9 @@ use super::output;
 use super::tables::{bytes, rate};
 
 /// The labels of the fields whose names, which come from RabbitMQ's API, are not plain words.
-const LABELS: [(&str, &str); 13] = [
+const LABELS: [(&str, &str); 15] = [
+    ("discards", "discarded messages"),
+    ("discards_complete", "discards known for all nodes"),
     ("leader", "leader node"),
     ("members", "replica nodes"),
     ("message_bytes", "message size in total"),

@@ -4,8 +4,9 @@ use anyhow::bail;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::client::{Connection, refused};
+use super::client::Connection;
 use super::output::{self, EXIT_NO, lossy, printable};
+use super::suggestions::policy_refused;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::policies_client::PoliciesClient;
 
@@ -30,6 +31,7 @@ impl Flags {
         clear: bool,
         is_json: bool,
     ) -> anyhow::Result<i32> {
+        let (definition, is_operator) = (policy.definition.clone(), policy.operator);
         let request = proto::PreviewPolicyRequest {
             policy: Some(policy),
             clear,
@@ -39,7 +41,8 @@ impl Flags {
             Err(status) if status.code() == Code::Unimplemented => {
                 bail!("--dry-run needs a node of version 0.4.0 or later. Nothing was changed")
             }
-            response => response.map_err(refused)?.into_inner(),
+            Err(status) => return Err(policy_refused(status, &definition, is_operator)),
+            Ok(response) => response.into_inner(),
         };
         match is_json {
             true => output::json(&as_json(&preview))?,

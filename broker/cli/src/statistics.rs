@@ -124,6 +124,9 @@ pub(super) fn rates_json(rates: Option<proto::MessageRates>) -> Value {
 /// The counts are null while the queue's leader does not respond.
 pub(super) fn queue_json(status: &proto::QueueStatus) -> Value {
     let it = status.queue.clone().unwrap_or_default();
+    let discards = status.discards.iter();
+    let discards = discards.map(|it| (it.reason.clone(), Value::from(it.messages)));
+    let discards: Value = discards.collect();
     json!({
         "vhost": status.vhost,
         "name": lossy(&it.name),
@@ -145,6 +148,8 @@ pub(super) fn queue_json(status: &proto::QueueStatus) -> Value {
         "members": status.members,
         "online": status.online,
         "rates": rates_json(status.rates),
+        "discards": discards,
+        "discards_complete": status.discards_complete,
     })
 }
 
