@@ -12,6 +12,7 @@ mod consumer_list;
 mod consumer_progress;
 mod deltas;
 mod discards;
+mod fresh;
 pub mod gauges;
 pub mod history;
 mod inbox;
@@ -42,6 +43,7 @@ use self::collector::Collector;
 pub use self::collector::Snapshot;
 pub use self::consumer_progress::{Progress, StuckConsumer};
 pub use self::discards::QueueDiscards;
+use self::fresh::Collections;
 use self::history::{PERIOD_MILLIS, Recorder, Reporter};
 use self::inbox::Inbox;
 pub use self::ledger::{SessionReport, SocketInfo};
@@ -71,9 +73,7 @@ pub struct Statistics {
     connections: Exchanged<Connections>,
     queue_indexes: QueueIndexes,
     recorder: Recorder,
-    /// The earliest time of the next fresh view, so that a caller in a loop cannot keep all nodes
-    /// busy.
-    next_fresh_view: Mutex<Option<Instant>>,
+    collections: Collections,
 }
 
 impl SessionReport {
@@ -115,6 +115,11 @@ impl Broker {
             async move { broker.survey(false).await }
         };
         self.statistics.local.get(survey).await.unwrap_or_default()
+    }
+
+    /// The latest snapshot of this node, which can be a period old. This starts no collection.
+    pub(super) fn last_snapshot(&self) -> Arc<Snapshot> {
+        self.statistics.local.last().unwrap_or_default()
     }
 
     /// Collects a new snapshot. `None` if the node is stopping.

@@ -218,7 +218,7 @@ impl<T: TableValue + Clone + Default> Table<T> {
         (page, hash % PAGE_BUCKETS)
     }
 
-    pub(super) fn insert(&mut self, id: QueueId, value: &T) {
+    pub(crate) fn insert(&mut self, id: QueueId, value: &T) {
         let figures = value.figures();
         let Some(last) = figures.iter().rposition(|it| *it != 0) else {
             return self.remove(id);
@@ -269,7 +269,7 @@ impl<T: TableValue + Clone + Default> Table<T> {
         self.row(id.0).map(Row::read)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
@@ -324,7 +324,7 @@ impl<T: TableValue + Clone + Default> Table<T> {
     }
 
     /// The queues that are new or have changed since `known`, with their old and new values.
-    pub(super) fn changes_since<'a>(
+    pub(crate) fn changes_since<'a>(
         &'a self,
         known: &'a Self,
     ) -> impl Iterator<Item = (QueueId, Option<T>, T)> {

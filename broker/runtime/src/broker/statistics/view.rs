@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 use warren_broker_core::endpoint::counters::{Count, Traffic};
 use warren_broker_core::ids::{Holder, QueueId};
 use warren_broker_core::shard::stats::QueueLevels;
@@ -20,7 +20,6 @@ use super::report::{
 };
 use crate::broker::Broker;
 
-const FRESH_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a caller waits for new snapshots after a leadership has moved.
 const MOVED_LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 const FIGURES_AT_ONCE: usize = 256;
@@ -139,15 +138,8 @@ impl Broker {
 
     /// A view from new snapshots, for callers that act on what they see.
     pub async fn fresh_view(self: &Arc<Self>, parts: ViewScope) -> Arc<View> {
-        let mut next = self.statistics.next_fresh_view.lock().await;
-        if let Some(at) = *next {
-            sleep_until(at).await;
-        }
-        let began = Instant::now();
-        self.expire_everywhere().await;
-        let view = self.cached_view(parts).await;
-        *next = Some(Instant::now() + (began.elapsed() * 4).min(FRESH_PAUSE_MAX));
-        view
+        let (expire, read) = (self.expire_everywhere(), self.cached_view(parts));
+        self.statistics.collections.run(expire, read).await
     }
 
     async fn fill(self: Arc<Self>, mut node: NodeView, parts: ViewScope) -> NodeView {
