@@ -20,12 +20,16 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} has no ready node."
           runbook: docs/operate/runbook.md#warrenclusterdown
+      # This uses `min`, because a partitioned node has its own alert. Nodes before 0.4.0 report only
+      # the shards that they lead.
       - alert: WarrenNoMajority
-        expr: max by (namespace, job) (warren_shards) - sum by (namespace, job) (warren_shards_led) > 0
+        expr: |
+          (min by (namespace, job) (warren_health_shards{state="unavailable"})
+            or max by (namespace, job) (warren_shards) - sum by (namespace, job) (warren_shards_led)) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} shards of cluster {{ $labels.job }} have no leader, so their queues are unavailable."
+          summary: "{{ $value }} shards of cluster {{ $labels.job }} are unavailable, so their publishers wait."
           runbook: docs/operate/runbook.md#warrennomajority
       - alert: WarrenNodeDown
         expr: max by (namespace, job) (rabbitmq_unreachable_cluster_peers_count and on (job, instance) warren_ready) > 0
@@ -198,6 +202,16 @@ groups:
         annotations:
           summary: "{{ $value }} policies or permissions of cluster {{ $labels.job }} match nothing."
           runbook: docs/operate/runbook.md#warrenpatternsdisabled
+      # The other kinds of findings have their own alerts, or are too common for one.
+      - alert: WarrenMessageFlowImpaired
+        expr: |
+          max by (namespace, job, kind) (warren_health_findings{
+            kind=~"nodes-disconnected|queue-full|consumer-stuck|requeue-loop"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster {{ $labels.job }} has {{ $value }} problems of the kind {{ $labels.kind }}."
+          runbook: docs/operate/runbook.md#warrenmessageflowimpaired
       # The sum keeps the alert active while a link moves between nodes and states.
       - alert: WarrenLinkDown
         expr: sum by (namespace, job, kind) (warren_forwarding_links{state=~"failed|blocked"}) > 0

@@ -22,7 +22,12 @@ NODE_CASES: dict[str, Case] = {
     "WarrenNoMajority": (
         11,
         12,
-        {"warren_shards": "65x70", "warren_shards_led": "33x70", 'warren_shards_led{instance="b"}': "32x9 11x60"},
+        {
+            "warren_shards": "65x70",
+            "warren_shards_led": "33x70",
+            'warren_health_shards{state="unavailable"}': "0x9 21x60",
+            'warren_health_shards{instance="b",state="unavailable"}': "65x70",
+        },
     ),
     "WarrenNodeDown": (
         14,
@@ -115,6 +120,14 @@ NODE_CASES: dict[str, Case] = {
     "WarrenAuditRecordsDropped": (9, 10, {'warren_audit_records_dropped_total{trail="logins"}': TURNS_ON}),
     "WarrenDefinitionsNotImported": (14, 15, {"warren_definitions_reload_failed": TURNS_ON}),
     "WarrenPatternsDisabled": (14, 15, {"warren_disabled_patterns": TURNS_ON}),
+    "WarrenMessageFlowImpaired": (
+        19,
+        20,
+        {
+            'warren_health_findings{kind="consumer-stuck"}': TURNS_ON,
+            'warren_health_findings{kind="no-consumers"}': "1x70",
+        },
+    ),
     "WarrenLinkDown": (
         19,
         20,

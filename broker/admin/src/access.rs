@@ -98,6 +98,10 @@ enum Proof {
 }
 
 impl Administrator {
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
     pub(super) fn address(&self) -> SocketAddr {
         self.address
     }

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::client::{self, Connection, Target, refused};
 use super::output::{self, EXIT_NO};
+use super::problem::{self, problems_json};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_client::ClusterClient;
 
@@ -21,6 +22,8 @@ pub(crate) struct Arguments {
 enum Action {
     /// Show the nodes, the health of the shards and any problems.
     Status,
+    /// Exit with 3 if a shard is unavailable or a node blocks its publishers.
+    Check(problem::Check),
     /// Print new events from all nodes, one per line, until interrupted.
     Events,
     /// Create a join token for adding nodes.
@@ -79,6 +82,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
         match verb {
             Action::Resize(_) => unreachable!("it makes its own connections"),
             Action::Status => status(&mut cluster, is_json).await,
+            Action::Check(check) => check.run(&mut cluster, is_json).await,
             Action::Events => events(&mut cluster, is_json).await,
             Action::Token { uses, ttl } => token(&mut cluster, uses, ttl, is_json).await,
             Action::Tokens => tokens(&mut cluster, is_json).await,
@@ -267,18 +271,21 @@ async fn status(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyho
             "settled": status.settled,
             "confirm_disks": status.confirm_disks,
             "problems": problems_json(&status.problems),
+            "health": status.health.as_ref().map(problem::health_json),
         }))?;
         return Ok(0);
     }
-    let rows = status.nodes.into_iter().map(|node| {
-        let reachable_text = if node.reachable { "yes" } else { "NO" };
+    let rows = status.nodes.iter().map(|node| {
+        let state = match node.reachable {
+            true => state_name(node.state),
+            false => "unreachable",
+        };
         let critical = if node.quorum_critical { "yes" } else { "no" };
         [
             node.id.to_string(),
-            node.name,
-            node.zone,
-            state_name(node.state).to_owned(),
-            reachable_text.to_owned(),
+            node.name.clone(),
+            node.zone.clone(),
+            state.to_owned(),
             node.replicas.to_string(),
             node.leaders.to_string(),
             critical.to_owned(),
@@ -286,49 +293,56 @@ async fn status(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyho
         ]
     });
     let head = [
-        "NODE", "NAME", "ZONE", "STATE", "ANSWERS", "REPLICAS", "LEADS", "CRITICAL", "AMQP",
+        "NODE",
+        "NAME",
+        "ZONE",
+        "STATE",
+        "REPLICAS",
+        "LEADERS",
+        "QUORUM-CRITICAL",
+        "AMQP",
     ];
     output::table(head, rows)?;
-    println!();
-    println!(
-        "cluster {} ({}), version {}",
-        status.name, status.id, status.version
-    );
-    println!(
-        "{} queue shards and the definitions: {} in place, {} on their way, {} without a leader, \
-         {} with a replica missing or lagging",
-        status.shards,
-        status.shards_settled,
-        status.shards_moving,
-        status.shards_without_leader,
-        status.shards_degraded
-    );
-    if status.confirm_disks > 0 {
-        println!(
-            "a confirmed message is on the disks of {} or more nodes",
-            status.confirm_disks
-        );
-    }
-    print_problems(&status.problems);
+    let lines = summary(&status).into_iter();
+    output::lines(lines.map(|it| output::printable(&it)).collect())?;
     Ok(0)
 }
 
-fn problems_json(problems: &[proto::Problem]) -> Vec<Value> {
-    let as_json = |it: &proto::Problem| {
-        json!({
-            "kind": it.kind,
-            "node": it.node,
-            "shards": it.shards,
-            "text": it.text,
-        })
+/// The lines below the table of nodes.
+fn summary(status: &proto::ClusterStatusResponse) -> Vec<String> {
+    let (name, id, version) = (&status.name, &status.id, status.version);
+    let shards = match &status.health {
+        Some(health) => problem::shards_text(health),
+        None => format!(
+            "{} shards: {} without a leader, {} with a missing or lagging replica, {} moving",
+            status.shards + 1,
+            status.shards_without_leader,
+            status.shards_degraded,
+            status.shards_moving
+        ),
     };
-    problems.iter().map(as_json).collect()
-}
-
-fn print_problems(problems: &[proto::Problem]) {
-    for problem in problems {
-        println!("problem: {}", output::printable(&problem.text));
+    let cluster = format!("cluster {name} ({id}), version {version}");
+    let mut lines = vec![String::new(), cluster, shards];
+    if status.confirm_disks > 0 {
+        lines.push(format!(
+            "a confirmed message is on the disks of {} or more nodes",
+            status.confirm_disks
+        ));
     }
+    let problems = status.problems.iter();
+    lines.extend(problems.map(|it| format!("problem: {}", it.text)));
+    if let Some(health) = &status.health {
+        let changes = health.changes.iter();
+        lines.extend(changes.map(|it| format!("changing: {}", it.text)));
+        let listed = health.problems.len().saturating_sub(status.problems.len());
+        let others = listed as u64 + health.omitted;
+        if others > 0 {
+            lines.push(format!(
+                "{others} problem(s) of queues, links, disks or backups: run `warren problem list`"
+            ));
+        }
+    }
+    lines
 }
 
 async fn events(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow::Result<i32> {

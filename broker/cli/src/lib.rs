@@ -27,6 +27,7 @@ mod output;
 mod parameter;
 mod policy;
 mod policy_preview;
+mod problem;
 mod process_list;
 mod queue;
 mod rabbitmq;
@@ -112,6 +113,8 @@ enum Command {
     Audit(audit::Arguments),
     /// Inspect and reload the TLS certificates of a node's listeners.
     Tls(tls::Arguments),
+    /// List the problems of the cluster, its queues and its links, and mute them.
+    Problem(problem::Arguments),
     /// Check that the local node responds.
     Health(health::Arguments),
     /// Check the cluster and its hosts against the production checklist. Exits with 3 on errors.
@@ -181,6 +184,7 @@ pub fn run(server: &Server) -> i32 {
             rabbitmq::server::run(&arguments, &words, server)
         }
         Some(Command::Rabbitmqctl(arguments)) => rabbitmq::run(arguments),
+        Some(Command::Problem(arguments)) => problem::run(arguments),
         Some(Command::Health(arguments)) => health::run(&arguments),
         Some(Command::Doctor(arguments)) => doctor::run(&arguments),
         Some(Command::Perf(arguments)) => warren_perf::run(&arguments),

@@ -14,14 +14,14 @@ use warren_link_engine::link::State;
 use warren_link_engine::plan::{self, Plan, Settings};
 use warren_runtime::audit::{self, Event};
 use warren_runtime::background;
-use warren_runtime::broker::Broker;
+use warren_runtime::broker::{Broker, health};
 
 use crate::status;
 
 /// The response is a [`Presence`]. A request that is not empty also wakes the supervisor.
 pub(crate) const PRESENCE: &str = "links.presence";
 /// The response is a `ListLinksResponse` with the node's own links.
-pub(crate) const STATUS: &str = "links.status";
+pub(crate) const STATUS: &str = health::LINK_STATUS;
 /// The request is a link's id. The response is empty unless the node runs that link.
 pub(crate) const RESTART: &str = "links.restart";
 

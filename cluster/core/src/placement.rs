@@ -31,7 +31,6 @@ mod layout;
 mod leaders;
 mod load;
 mod paths;
-mod problems;
 mod risk;
 mod target;
 #[cfg(test)]
@@ -45,7 +44,6 @@ use crate::consensus::Members;
 use crate::ids::{Index, NodeId, ReplicaId, ShardId, Time};
 use crate::lane::DiskStatus;
 use crate::members::{ReadReplicas, Wanted};
-pub use problems::{Problem, problems};
 pub use risk::{needs_node, nodes_of_zone, quorum_risk, shards_losing_quorum};
 pub use view::{ReportedState, cluster, removable_node};
 

@@ -12,6 +12,8 @@ use tokio::sync::Semaphore;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::tokio_stream::{StreamExt as _, once};
 use tonic::{Request, Response, Status};
+use warren_broker_core::operations::mutes;
+use warren_broker_core::topology::Topology;
 use warren_cluster::cluster::Cluster as Node;
 use warren_cluster::rotation::RotationStatus;
 use warren_cluster::tls::{Fingerprint, pem};
@@ -23,7 +25,7 @@ use super::definitions::Answers;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_server::Cluster;
 use warren_runtime::audit::{Event, describe, pass_over};
-use warren_runtime::broker::statistics::ViewScope;
+use warren_runtime::broker::health::{Freshness, MuteRequest};
 use warren_runtime::broker::{Broker, events};
 use warren_runtime::cluster::{self, refused, status};
 use work::Work;
@@ -68,12 +70,41 @@ impl Cluster for Service {
     ) -> Result<Response<proto::ClusterStatusResponse>, Status> {
         who(&request)?;
         let node = self.node()?;
-        let (overview, view) =
-            tokio::join!(node.overview(), self.broker.view(ViewScope::SUMMARIES));
-        let mut status = status::of_cluster(&node, &overview);
-        status::add_memory_alarms(&mut status.problems, &view);
+        let assessment = self.broker.health(Freshness::Current).await?;
+        let mut status = status::of_cluster(&node, &assessment, &self.broker.topology());
         status.name = self.broker.given_name().unwrap_or(status.name);
         Ok(Response::new(status))
+    }
+
+    async fn create_mute(
+        &self,
+        request: Request<proto::CreateMuteRequest>,
+    ) -> Result<Response<proto::Mute>, Status> {
+        let (who, wanted) = (who(&request)?, request.into_inner());
+        let request = MuteRequest {
+            kind: wanted.kind,
+            vhost: wanted.vhost,
+            name: wanted.name,
+            reason: wanted.reason,
+            seconds: wanted.seconds,
+        };
+        let mute = request.into_mute(who.name(), events::now_millis());
+        let mute = mute.map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
+        let change = |topology: &Topology| mutes::set(topology, &mute);
+        self.broker.change(change).await?;
+        tracing::info!(kind = mute.kind.as_str(), %who, "problem muted");
+        Ok(Response::new(cluster::health::mute(&mute)))
+    }
+
+    async fn delete_mute(
+        &self,
+        request: Request<proto::DeleteMuteRequest>,
+    ) -> Result<Response<proto::DeleteMuteResponse>, Status> {
+        let (who, id) = (who(&request)?, request.into_inner().id);
+        let change = |topology: &Topology| mutes::clear(topology, &id, None);
+        self.broker.change(change).await?;
+        tracing::info!(?id, %who, "mute deleted");
+        Ok(Response::new(proto::DeleteMuteResponse {}))
     }
 
     type WatchEventsStream = Answers<proto::Event>;
@@ -184,7 +215,7 @@ impl Cluster for Service {
         let id = cluster::add_node(&self.broker, &who, &address, &fingerprint).await?;
         let node = self.node()?;
         let overview = node.overview().await;
-        let nodes = status::of_cluster(&node, &overview).nodes;
+        let nodes = status::of_placement(&node, &overview).nodes;
         let node = nodes.into_iter().find(|node| node.id == id.0);
         Ok(Response::new(proto::AddNodeResponse { node }))
     }

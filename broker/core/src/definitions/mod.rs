@@ -26,6 +26,7 @@ mod incarnation;
 pub mod limits;
 mod link_state;
 pub mod links;
+mod mute;
 mod parameter;
 mod pattern;
 mod permission;
@@ -52,6 +53,7 @@ pub use exchange::{
 };
 pub use incarnation::{IncarnationRow, NodeIncarnation};
 pub use link_state::{LINK_STATE_SINCE, LinkKey, LinkState, StreamPosition, link_hash};
+pub use mute::Mute;
 pub use parameter::{CLUSTER_NAME, ParameterKey, ParameterRow};
 pub use pattern::{Pattern, PatternError};
 pub use permission::{PermissionKey, PermissionRow, TopicPermissionKey, TopicPermissionRow};

@@ -4,7 +4,7 @@
 //! field `value` is the parameter.
 //!
 //! Vhost parameters store limits, message tracing, deletion protection, shovels and federation
-//! upstreams. A node ignores parameters that it does not know.
+//! upstreams. Mutes are parameters too. A node ignores parameters that it does not know.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

@@ -13,6 +13,7 @@ mod exchanges;
 pub mod incarnations;
 pub mod limits;
 pub mod links;
+pub mod mutes;
 pub mod orphans;
 pub mod parameters;
 pub mod policies;

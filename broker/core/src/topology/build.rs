@@ -24,8 +24,8 @@ use super::{apply_order, effective_options};
 use crate::definitions::links::Component;
 use crate::definitions::{
     BindingFields, BindingKey, ConnectionRow, DestinationKind, ExchangeKey, ExchangeRow,
-    IncarnationRow, ParameterKey, ParameterRow, Pattern, PermissionKey, PermissionRow, PolicyKey,
-    PolicyKind, PolicyRow, Predeclared, QueueKey, QueueRow, RowError, Store, Tombstone,
+    IncarnationRow, Mute, ParameterKey, ParameterRow, Pattern, PermissionKey, PermissionRow,
+    PolicyKey, PolicyKind, PolicyRow, Predeclared, QueueKey, QueueRow, RowError, Store, Tombstone,
     TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey, VhostLimits, VhostRow,
     kind,
 };
@@ -199,6 +199,12 @@ impl Topology {
             match row {
                 Some(row) => parameters.insert(name, (version, Arc::new(row))),
                 None => parameters.remove(&name),
+            };
+        } else if key == Mute::key(key.name) {
+            let mutes = &mut self.indexes.mutes;
+            match row.as_ref().and_then(Mute::of_row) {
+                Some(mute) => mutes.insert(Arc::from(key.name), Arc::new(mute)),
+                None => mutes.remove(key.name),
             };
         }
         Ok(())

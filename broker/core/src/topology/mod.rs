@@ -25,7 +25,7 @@ use warren_cluster_core::packed_set::PackedSet;
 use warren_cluster_core::rows::{RowKey, Transaction, Version};
 
 use crate::definitions::{
-    ARGON_SINCE, ExchangeKey, ExchangeRow, HOLDING_QUEUE, HashingAlgorithm, IncarnationRow,
+    ARGON_SINCE, ExchangeKey, ExchangeRow, HOLDING_QUEUE, HashingAlgorithm, IncarnationRow, Mute,
     NodeIncarnation, OwnQueue, ParameterRow, Pattern, PermissionRow, QueueKey, QueueKind, QueueRow,
     Store, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow, changes,
 };
@@ -142,6 +142,8 @@ struct Indexes {
     incarnations: OrdMap<NodeId, (Version, IncarnationRow)>,
     /// Global parameters.
     parameters: OrdMap<Arc<str>, (Version, Arc<ParameterRow>)>,
+    /// The mutes of health findings, by their ids.
+    mutes: OrdMap<Arc<str>, Arc<Mute>>,
     usage: Usage,
     web_sessions: web_sessions::ByDigest,
     link_states: link_states::ByKey,
@@ -280,6 +282,7 @@ impl Topology {
                 unreadable: Default::default(),
                 incarnations: OrdMap::new(),
                 parameters: OrdMap::new(),
+                mutes: OrdMap::new(),
                 usage: Usage::default(),
                 web_sessions: OrdMap::new(),
                 link_states: OrdMap::new(),
@@ -473,6 +476,16 @@ impl Topology {
     pub fn global_parameter(&self, name: &str) -> Option<(Version, &ParameterRow)> {
         let (version, row) = self.indexes.parameters.get(name)?;
         Some((*version, row))
+    }
+
+    /// The mutes of health findings with their ids, including expired ones.
+    pub fn mutes(&self) -> impl Iterator<Item = (&str, &Arc<Mute>)> {
+        self.indexes.mutes.iter().map(|(id, mute)| (&**id, mute))
+    }
+
+    #[must_use]
+    pub fn mute(&self, id: &str) -> Option<&Arc<Mute>> {
+        self.indexes.mutes.get(id)
     }
 
     /// The connections and channels that count towards a vhost's limits.

@@ -4,6 +4,7 @@ use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::discards::Discard;
 use warren_cluster::link::LinkStatus;
 use warren_cluster_core::latencies::BOUNDS_MICROS;
+use warren_runtime::broker::health;
 
 use super::Scrape;
 use super::queues::labels;
@@ -16,6 +17,7 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
     log(scrape, text);
     lane(scrape, text);
     shards(scrape, text);
+    health(scrape, text);
     disk(scrape, text);
     links(scrape, text);
     text.verbatim(&scrape.broker.registry().render());
@@ -164,6 +166,30 @@ fn shards(scrape: &Scrape, text: &mut Text<'_>) {
         "Clock skew from other nodes if it is too large for leadership, otherwise 0.",
     );
     text.one(clock, lane.clock_skew_millis().unwrap_or(0));
+}
+
+/// These describe the whole cluster as this node last saw it.
+fn health(scrape: &Scrape, text: &mut Text<'_>) {
+    let Some(last) = scrape.broker.last_health() else {
+        return;
+    };
+    text.begin(gauge(
+        "health_findings",
+        "Problems and planned changes of the cluster that are not muted.",
+    ));
+    for kind in health::Kind::ALL {
+        let labels = [
+            ("kind", kind.name().as_bytes()),
+            ("severity", kind.severity().name().as_bytes()),
+            ("impact", kind.impact().name().as_bytes()),
+        ];
+        text.sample(&labels, last.count(*kind));
+    }
+    text.begin(gauge("health_shards", "Shards of the cluster by state."));
+    for name in health::ShardState::NAMES {
+        let shards = last.shards.values().filter(|it| it.name() == name);
+        text.sample(&[("state", name.as_bytes())], shards.count());
+    }
 }
 
 fn disk(scrape: &Scrape, text: &mut Text<'_>) {

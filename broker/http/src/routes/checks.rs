@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use warren_broker_core::topology::Queue;
+use warren_runtime::broker::health::{Freshness, Kind};
 
 use super::cluster::members;
 use super::health::{checks, failed, named_queues, ok};
@@ -103,13 +104,16 @@ async fn aliveness(call: Call) -> Answer {
 }
 
 async fn leaderless(call: Call) -> Answer {
-    let Some(cluster) = call.broker.cluster() else {
+    if call.broker.cluster().is_none() {
         return has_started(call).await;
-    };
-    let overview = cluster.overview().await;
-    let (led, mut shards) = (overview.led(), Vec::new());
-    shards.extend(overview.directory.replicas.keys().copied());
-    shards.retain(|shard| !led.contains_key(shard));
+    }
+    let health = call.broker.health(Freshness::Recent).await?.health;
+    let mut shards = Vec::new();
+    for finding in &health.findings {
+        if matches!(finding.kind, Kind::NoLeader | Kind::NoMajority) {
+            shards.extend_from_slice(&finding.shards);
+        }
+    }
     if shards.is_empty() {
         return ok();
     }

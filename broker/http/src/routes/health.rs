@@ -16,6 +16,7 @@ use crate::route::Needs::{Management, Nothing};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::alarms::Alarms;
+use warren_runtime::broker::health::{Area, Assessment, Finding, Freshness, Impact, Kind};
 use warren_runtime::broker::statistics::ViewScope;
 
 /// RabbitMQ's text.
@@ -39,6 +40,8 @@ pub(super) fn routes() -> Vec<Route> {
             "RabbitMQ 3 check; an alias of node-is-quorum-critical", node_is_quorum_critical),
         Route::get("/api/health/checks/replication", Management,
             "Fails while a node is down, a replica lags, or a disk is full or slow", replication),
+        Route::get("/api/health/checks/availability", Management,
+            "Fails while a shard is unavailable, or a node blocks its publishers", availability),
         Route::get("/api/health/checks/ready-to-serve-clients", Nothing,
             "Fails unless this node is in service and below its connection limit",
             ready_to_serve_clients),
@@ -96,7 +99,7 @@ async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
     let Some(cluster) = broker.cluster() else {
         return ok();
     };
-    let overview = cluster.overview().await;
+    let Assessment { overview, health } = broker.health(Freshness::Recent).await?;
     let placed = cluster.placed(&overview);
     let critical = placement::needs_node(&placed, cluster.node());
     if critical.is_empty() {
@@ -116,30 +119,41 @@ async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
         "reason": CRITICAL,
         "queues": queues,
         "shards": shards,
-        "problems": problems_json(&cluster.problems(&overview)),
+        "problems": Vec::from_iter(health.cluster_faults().map(problem_json)),
     }))
 }
 
 async fn replication(Call { broker, .. }: Call) -> Answer {
-    let Some(cluster) = broker.cluster() else {
+    if broker.cluster().is_none() {
         return ok();
-    };
-    let problems = cluster.problems(&cluster.overview().await);
-    match problems.first() {
-        Some(first) => {
-            failed(json!({ "reason": first.text, "problems": problems_json(&problems) }))
-        }
-        None => ok(),
     }
+    unless_found(&broker, |kind| kind.area() == Area::Replication).await
 }
 
-fn problems_json(problems: &[placement::Problem]) -> Vec<Value> {
-    let as_json = |it: &placement::Problem| {
-        let shards: Vec<u32> = it.shards.iter().map(|shard| shard.0).collect();
-        let node = it.node.map_or(0, |node| node.0);
-        json!({ "kind": it.kind, "node": node, "shards": shards, "text": it.text })
+async fn availability(Call { broker, .. }: Call) -> Answer {
+    unless_found(&broker, |kind| kind.impact() == Impact::Unavailable).await
+}
+
+/// Fails if the cluster has a fault whose kind `counts`.
+async fn unless_found(broker: &Arc<Broker>, counts: fn(Kind) -> bool) -> Answer {
+    let health = broker.health(Freshness::Recent).await?.health;
+    let found = Vec::from_iter(health.cluster_faults().filter(|it| counts(it.kind)));
+    let Some(reason) = found.first().map(|it| it.text()) else {
+        return ok();
     };
-    problems.iter().map(as_json).collect()
+    let problems = Vec::from_iter(found.into_iter().map(problem_json));
+    failed(json!({ "reason": reason, "problems": problems }))
+}
+
+fn problem_json(finding: &Finding) -> Value {
+    json!({
+        "kind": finding.kind.name(),
+        "node": finding.object.node.map_or(0, |it| it.0),
+        "shards": Vec::from_iter(finding.shards.iter().map(|it| it.0)),
+        "text": finding.text(),
+        "impact": finding.kind.impact().name(),
+        "since_ms": finding.since_ms,
+    })
 }
 
 /// Checks that the node accepts clients: it has started, is not stopping or in maintenance, and is

@@ -1,7 +1,8 @@
 //! The nodes and shards of the cluster, and adding, draining and removing nodes.
 
 use warren_api::admin_v1 as proto;
-use warren_cluster_core::ids::NodeId;
+use warren_cluster_core::ids::{NodeId, ShardId};
+use warren_runtime::broker::health::{Assessment, Freshness, Health, ShardState};
 use warren_runtime::cluster::progress::{self, Left};
 use warren_runtime::cluster::{self, status};
 
@@ -59,6 +60,7 @@ described! {
     struct ClusterShard {
         id: u32,
         leader: Option<u64>,
+        state: &'static str = ShardState::NAMES,
         settled: bool,
         queues: u32,
         bytes: u64,
@@ -114,9 +116,9 @@ pub(super) fn routes() -> Vec<Route> {
 
 async fn show(call: Call) -> Answer {
     let cluster = cluster::of(&call.broker)?;
-    let overview = cluster.overview().await;
+    let Assessment { overview, health } = call.broker.health(Freshness::Recent).await?;
     answer::blocking(move || {
-        let status = status::of_cluster(&cluster, &overview);
+        let status = status::of_placement(&cluster, &overview);
         let shards = status::of_shards(&overview, &call.topology());
         let nodes = status.nodes.into_iter().map(|it| {
             let id = NodeId(it.id);
@@ -140,7 +142,7 @@ async fn show(call: Call) -> Answer {
             settled: status.settled,
             confirm_disks: status.confirm_disks,
             nodes: nodes.collect(),
-            shards: shards.into_iter().map(shard).collect(),
+            shards: shards.into_iter().map(|it| shard(it, &health)).collect(),
         };
         answer::object(&call, &shown)
     })
@@ -169,7 +171,8 @@ fn node(node: proto::NodeStatus, state: &'static str, left: Option<Left>) -> Clu
     }
 }
 
-fn shard(shard: proto::Shard) -> ClusterShard {
+fn shard(shard: proto::Shard, health: &Health) -> ClusterShard {
+    let state = health.shards.get(&ShardId(shard.id)).copied();
     let replicas = shard.replicas.into_iter().map(|it| ShardReplica {
         node: it.node,
         role: it.role,
@@ -180,6 +183,7 @@ fn shard(shard: proto::Shard) -> ClusterShard {
     ClusterShard {
         id: shard.id,
         leader: Some(shard.leader).filter(|it| *it != 0),
+        state: state.unwrap_or(ShardState::Unavailable).name(),
         settled: shard.settled,
         queues: shard.queues,
         bytes: shard.bytes,

@@ -22,6 +22,7 @@ mod listeners;
 mod membership;
 mod message_search;
 mod messages;
+mod mutes;
 mod node_memory;
 mod nodes;
 mod overview;
@@ -76,6 +77,7 @@ pub fn all() -> &'static [Route] {
             features::routes,
             sessions::routes,
             problems::routes,
+            mutes::routes,
             annotations::routes,
             search::routes,
             browse::routes,

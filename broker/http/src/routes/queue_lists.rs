@@ -28,6 +28,7 @@ use crate::names;
 use crate::route::Needs::Management;
 use crate::route::Schema::{Any, Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
+use warren_runtime::broker::health::{Impact, ShardState};
 use warren_runtime::broker::statistics::history::{self, Series};
 use warren_runtime::broker::statistics::queue_index::{Indexed, QueueIndex};
 use warren_runtime::broker::statistics::{ConsumerView, NodeView, Subject, View, ViewScope};
@@ -44,6 +45,10 @@ const QUEUE: Schema = Object(
         ("arguments", Map),
         ("node", Text),
         ("state", Text),
+        (
+            "health",
+            Optional(&Schema::Choice(&["reduced_redundancy", "unavailable"])),
+        ),
         ("policy", Optional(&Text)),
         ("operator_policy", Optional(&Text)),
         ("effective_policy_definition", Map),
@@ -276,6 +281,16 @@ impl QueueRow {
         node_of(&self.figures().view, self.queue.row.shard)
     }
 
+    /// The impact of a fault of the queue's shard, according to the latest assessment.
+    fn health(&self) -> Option<&'static str> {
+        let health = self.figures().health.as_ref()?;
+        match health.shards.get(&self.queue.row.shard)? {
+            ShardState::Degraded => Some(Impact::ReducedRedundancy.name()),
+            ShardState::Unavailable => Some(Impact::Unavailable.name()),
+            ShardState::Healthy | ShardState::Moving | ShardState::Electing => None,
+        }
+    }
+
     fn message_stats<'a>(&'a self, series: &'a [history::Key]) -> MessageStats<'a> {
         let (shard, id) = (self.queue.row.shard, self.queue.id());
         let traffic = self.figures().view.queue_traffic(shard, id);
@@ -300,6 +315,9 @@ impl QueueRow {
             "node" => self.node(),
             "state" => state_of(&self.figures().view, row.shard),
         );
+        if let Some(health) = self.health() {
+            entries!(map, "health" => health);
+        }
         if let Some(encoded) = names::encoded(&queue.name) {
             entries!(map, "name_encoded" => encoded);
         }

@@ -280,6 +280,7 @@ pub async fn start(
     // Expose the cluster now, because an operator may have to intervene before the node is ready.
     broker.set_cluster(Arc::clone(&cluster));
     statistics::start(broker, &cluster);
+    warren_runtime::broker::health::start(broker, &cluster);
     await_definitions(config, &cluster).await?;
     match cluster.create_admin(&config.data_dir).await {
         Ok(true) => {

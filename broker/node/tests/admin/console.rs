@@ -3,6 +3,7 @@
 mod browsing;
 mod consumers;
 mod inspection;
+mod mutes;
 mod operations;
 mod policy_preview;
 mod search;

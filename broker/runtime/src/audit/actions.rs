@@ -2,8 +2,8 @@
 //! result would suggest that the action never happened.
 
 /// The kinds of definitions, and the verbs that apply to each of them.
-const DEFINITIONS: &str = "binding definition exchange operator-policy parameter permission policy \
-                           queue topic-permission user vhost vhost-limits vhost-protection \
+const DEFINITIONS: &str = "binding definition exchange mute operator-policy parameter permission \
+                           policy queue topic-permission user vhost vhost-limits vhost-protection \
                            vhost-tracing";
 const CHANGES: &str = "create change delete";
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_broker_core::definitions::links::Component;
 use warren_broker_core::definitions::{
-    BindingKey, DestinationKind, ExchangeKey, ExchangeRow, ParameterKey, ParameterRow,
+    BindingKey, DestinationKind, ExchangeKey, ExchangeRow, Mute, ParameterKey, ParameterRow,
     PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, QueueKey, QueueRow, RowError,
     TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey, VhostRow, kind,
 };
@@ -149,6 +149,9 @@ fn value_of(topology: &Topology, row: &RowKey) -> Option<Bytes> {
 fn parameter_of(topology: &Topology, key: ParameterKey<'_>) -> Option<ParameterRow> {
     if key == ParameterKey::global(key.name) {
         return Some(topology.global_parameter(key.name)?.1.clone());
+    }
+    if key == Mute::key(key.name) {
+        return Some(topology.mute(key.name)?.to_row());
     }
     let vhost = topology.vhost(key.vhost)?;
     if let Some(component) = Component::from_name(key.component) {
@@ -336,6 +339,8 @@ impl RowChange {
         } else if Component::from_name(key.component).is_some() {
             let event = describe("parameter")?.with("component", key.component);
             event.vhost(key.vhost).name(key.name)
+        } else if key == Mute::key(key.name) {
+            describe("mute")?.name(key.name)
         } else if is_secret(key.name) {
             self.begin("parameter").name(key.name)
         } else {

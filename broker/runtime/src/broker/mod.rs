@@ -13,6 +13,7 @@
 //! | changes on behalf of the APIs | `operations.rs` | `operations` |
 //! | the node's id and the cluster's name | `identity.rs` | `identity`, `cluster` |
 //! | statistics | `statistics/` | `statistics` |
+//! | health findings | `health/` | `health` |
 //!
 //! Invariants:
 //! - Only the sink writes the topology, under the lane's lock. All other code reads snapshots.
@@ -27,6 +28,7 @@ mod clients;
 pub(crate) mod corruption;
 pub mod events;
 pub mod gauges;
+pub mod health;
 mod identity;
 mod internal;
 pub mod logins;
@@ -63,6 +65,7 @@ use self::admission::Admission;
 use self::backup_state::BackupState;
 use self::events::Events;
 use self::gauges::Gauges;
+use self::health::Monitor;
 use self::identity::Identity;
 use self::internal::InternalPermits;
 use self::logins::Logins;
@@ -110,6 +113,7 @@ pub struct Broker {
 
     // Monitoring.
     statistics: Statistics,
+    health: Monitor,
     gauges: Gauges,
     registry: Registry,
     events: Events,
@@ -154,6 +158,7 @@ impl Broker {
             replay_locks: Default::default(),
             backups: BackupState::new(&config),
             statistics,
+            health: Monitor::default(),
             gauges,
             registry,
             events: Events::new(random()),

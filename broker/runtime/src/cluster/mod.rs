@@ -1,6 +1,7 @@
 //! The cluster administration that the gRPC and HTTP APIs share. Each change describes itself for
 //! the audit log, and `who` names the caller in the node's log.
 
+pub mod health;
 pub mod progress;
 pub mod resize;
 pub mod status;
@@ -20,6 +21,7 @@ use warren_cluster_core::placement;
 
 use crate::audit::{Event, describe};
 use crate::broker::Broker;
+use crate::broker::health::{Assessment, Freshness};
 
 const TOKEN_SECONDS_DEFAULT: u64 = 3600;
 const TOKEN_SECONDS_MAX: u64 = 30 * 24 * 3600;
@@ -138,12 +140,12 @@ pub async fn remove_node(
 
 /// The queues that would lose their majority without `nodes` or, if there are none, without `zone`.
 pub async fn predict_loss(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     nodes: Vec<u64>,
     zone: &str,
 ) -> Result<proto::PredictLossResponse, Status> {
     let node = of(broker)?;
-    let overview = node.overview().await;
+    let Assessment { overview, health } = broker.health(Freshness::Recent).await?;
     let cluster = node.placed(&overview);
     let nodes: Vec<NodeId> = if nodes.is_empty() {
         placement::nodes_of_zone(&cluster, zone)
@@ -164,7 +166,7 @@ pub async fn predict_loss(
         shards: shards.into_iter().map(|shard| shard.0).collect(),
         queues,
         queue_count,
-        problems: status::problems(&node, &overview),
+        problems: health::problems(&health),
     })
 }
 

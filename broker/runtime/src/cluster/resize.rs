@@ -4,6 +4,7 @@
 //! continued through another node.
 
 use std::fmt::Display;
+use std::sync::Arc;
 
 use tonic::Status;
 use warren_api::admin_v1::{self as proto, NodeState};
@@ -13,6 +14,7 @@ use warren_cluster_core::ids::NodeId;
 use super::{may_leave, of, refused, status};
 use crate::audit::{Event, describe, pass_over};
 use crate::broker::Broker;
+use crate::broker::health::{Freshness, Kind};
 
 #[derive(PartialEq, Eq, Debug)]
 enum Step {
@@ -25,7 +27,7 @@ enum Step {
 
 /// Takes the next step. The caller repeats the call until the response says `finished`.
 pub async fn step(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     who: &impl Display,
     request: proto::ResizeClusterRequest,
 ) -> Result<proto::ResizeClusterResponse, Status> {
@@ -34,7 +36,8 @@ pub async fn step(
         return Err(Status::invalid_argument("a cluster needs at least 1 node"));
     }
     let cluster = of(broker)?;
-    let status = status::of_cluster(&cluster, &cluster.overview().await);
+    let assessment = broker.health(Freshness::Recent).await?;
+    let status = status::of_cluster(&cluster, &assessment, &broker.topology());
     let step = next_step(&status, size, request.shrink_only);
     match &step {
         Step::Remove(ids) => describe(
@@ -88,16 +91,8 @@ fn next_step(status: &proto::ClusterStatusResponse, size: usize, shrink_only: bo
     if shrink_only && surplus.is_empty() && leaving.is_empty() {
         return Step::Done;
     }
-    let down = names(status.nodes.iter().filter(|it| !it.reachable));
-    if status.shards_without_leader > 0 && !down.is_empty() {
-        let shards = status.shards_without_leader;
-        return Step::Wait(format!("{shards} shards have no leader; start {down}"));
-    }
-    if let Some(problem) = lost_successor(status) {
-        return Step::Wait(problem.text);
-    }
-    if let Some(node) = kept.iter().find(|it| !it.reachable) {
-        return Step::Wait(format!("{} is to stay, but does not respond", node.name));
+    if let Some(text) = obstacle(status, kept) {
+        return Step::Wait(text);
     }
     if !surplus.is_empty() {
         return match kept.iter().find(|it| it.state() == NodeState::Draining) {
@@ -108,55 +103,51 @@ fn next_step(status: &proto::ClusterStatusResponse, size: usize, shrink_only: bo
     if kept.len() < size && !shrink_only {
         return Step::Invite(size - kept.len());
     }
-    let problem = status.problems.first();
-    let problem = problem.map_or_else(String::new, |it| format!(" ({})", it.text));
+    let progress = || {
+        changes(status, Kind::ReplicasMoving)
+            .next()
+            .map(|it| &it.cause)
+    };
+    let detail = status.problems.first().map(|it| &it.text).or_else(progress);
+    let detail = detail.map_or_else(String::new, |it| format!(" ({it})"));
     if !leaving.is_empty() {
         let replicas: u32 = leaving.iter().map(|it| it.replicas).sum();
         let names = names(leaving.into_iter());
-        return Step::Wait(format!("moving {replicas} replicas off {names}{problem}"));
+        return Step::Wait(format!("moving {replicas} replicas off {names}{detail}"));
     }
     match status.settled {
         true => Step::Done,
-        false => Step::Wait(format!("balancing replicas and leaders{problem}")),
+        false => Step::Wait(format!("balancing replicas and leaders{detail}")),
     }
 }
 
-/// Explains how to recover if the last nodes were stopped without being removed first.
-pub(super) fn scaled_down(status: &proto::ClusterStatusResponse) -> Option<proto::Problem> {
-    let nodes = staying(&status.nodes);
-    let (running, stopped) = nodes.split_at(nodes.iter().position(|it| !it.reachable)?);
-    let is_scaled_down = status.shards_without_leader > 0 && stopped.iter().all(|it| !it.reachable);
-    (is_scaled_down && !running.is_empty()).then(|| proto::Problem {
-        kind: "scaled-down".to_owned(),
-        text: format!(
-            "{} stopped without being removed. If you scaled down, keep the volumes, scale back up \
-             to {} nodes, run `warren cluster resize {}`, and scale down again. If their disks are \
-             lost, run `warren cluster recover`",
-            names(stopped.iter().copied()),
-            nodes.len(),
-            running.len()
-        ),
-        ..proto::Problem::default()
-    })
+fn changes(
+    status: &proto::ClusterStatusResponse,
+    kind: Kind,
+) -> impl Iterator<Item = &proto::Problem> {
+    let all = status.health.iter().flat_map(|it| &it.changes);
+    all.filter(move |it| it.kind == kind.name())
 }
 
-/// Explains how to recover if a node started once without its disk, and then with it again.
-pub(super) fn lost_successor(status: &proto::ClusterStatusResponse) -> Option<proto::Problem> {
-    let returned = status.nodes.iter();
-    let mut returned = returned.filter(|it| it.reachable && it.state() == NodeState::Leaving);
-    let (staying, kind) = (staying(&status.nodes), "lost-successor".to_owned());
-    let successor = returned.find_map(|old| {
-        let mut namesakes = staying.iter().filter(|it| it.name == old.name);
-        namesakes.find(|it| !it.reachable)
-    })?;
-    let (name, id) = (&successor.name, successor.id);
-    Some(proto::Problem {
-        kind,
-        text: format!(
-            "{name} was replaced by node {id}, which had an empty disk, but now runs with its old \
-             disk. Run `warren node remove {id}`, and let {name} join again after it has left"
-        ),
-        ..proto::Problem::default()
+/// Why no node may be removed or invited now.
+fn obstacle(status: &proto::ClusterStatusResponse, kept: &[&proto::NodeStatus]) -> Option<String> {
+    let problem = |kind: Kind| status.problems.iter().find(|it| it.kind == kind.name());
+    let down = names(status.nodes.iter().filter(|it| !it.reachable));
+    if status.shards_without_leader > 0 && !down.is_empty() {
+        let shards = status.shards_without_leader;
+        return Some(match problem(Kind::NoLeader) {
+            Some(_) => format!("{shards} shards have no leader; start {down}"),
+            None => format!("{shards} shards are electing a leader"),
+        });
+    }
+    if let Some(problem) = problem(Kind::LostSuccessor) {
+        return Some(problem.text.clone());
+    }
+    let node = kept.iter().find(|it| !it.reachable)?;
+    let is_joining = changes(status, Kind::NodeJoining).any(|it| it.node == node.id);
+    Some(match is_joining {
+        true => format!("{} is joining", node.name),
+        false => format!("{} is to stay, but does not respond", node.name),
     })
 }
 
@@ -187,6 +178,16 @@ mod tests {
         }
     }
 
+    fn finding(kind: Kind, node: u64) -> proto::Problem {
+        proto::Problem {
+            kind: kind.name().to_owned(),
+            node,
+            text: "its text".to_owned(),
+            cause: "its cause".to_owned(),
+            ..proto::Problem::default()
+        }
+    }
+
     fn waits_for(step: Step, words: &str) -> bool {
         matches!(step, Step::Wait(text) if text.contains(words))
     }
@@ -207,6 +208,8 @@ mod tests {
         assert!(waits_for(step("adaaa"), "drained"));
         let mut stalled = status("aaauu");
         stalled.shards_without_leader = 21;
+        assert!(waits_for(next_step(&stalled, 3, true), "electing"));
+        stalled.problems.push(finding(Kind::NoLeader, 0));
         assert!(waits_for(next_step(&stalled, 3, true), "start n-3, n-4"));
     }
 
@@ -220,23 +223,29 @@ mod tests {
     }
 
     #[test]
-    fn node_that_returns_with_its_old_disk_is_told_to_remove_its_successor() {
+    fn node_that_returns_with_its_old_disk_stops_the_resize() {
         let mut status = status("aalu");
-        assert_eq!(lost_successor(&status), None);
-        status.nodes[3].name = "n-2".to_owned();
-        assert!(waits_for(next_step(&status, 3, false), "node remove 97"));
+        status.problems.push(finding(Kind::LostSuccessor, 0));
+        assert!(waits_for(next_step(&status, 3, false), "its text"));
     }
 
     #[test]
-    fn scale_down_is_suspected_only_if_the_last_nodes_stopped_and_shards_stall() {
-        let problem = |nodes, shards_without_leader| {
-            scaled_down(&proto::ClusterStatusResponse {
-                shards_without_leader,
+    fn healthy_growth_reports_progress() {
+        let step = |nodes, change| {
+            let health = proto::ClusterHealth {
+                changes: vec![change],
+                ..proto::ClusterHealth::default()
+            };
+            let status = proto::ClusterStatusResponse {
+                settled: false,
+                health: Some(health),
                 ..status(nodes)
-            })
+            };
+            next_step(&status, 4, false)
         };
-        let text = problem("aaauu", 21).unwrap().text;
-        assert!(text.contains("to 5 nodes, run `warren cluster resize 3`"));
-        assert_eq!((problem("aaauu", 0), problem("auaua", 21)), (None, None));
+        let joining = step("aaau", finding(Kind::NodeJoining, 97));
+        assert!(waits_for(joining, "n-3 is joining"));
+        let moving = step("aaaa", finding(Kind::ReplicasMoving, 0));
+        assert!(waits_for(moving, "leaders (its cause)"));
     }
 }

@@ -12,13 +12,27 @@ use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::members::{NodeState, Replicas};
 use warren_cluster_core::placement::{self, Layout};
 
-use crate::broker::statistics::View;
+use crate::broker::events::now_millis;
+use crate::broker::health::Assessment;
 use warren_api::admin_v1 as proto;
 
 /// The maximum number of queue names in one response.
 pub const QUEUES_MAX: usize = 1000;
 
-pub fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStatusResponse {
+pub fn of_cluster(
+    node: &Node,
+    Assessment { overview, health }: &Assessment,
+    topology: &Topology,
+) -> proto::ClusterStatusResponse {
+    proto::ClusterStatusResponse {
+        problems: super::health::problems(health),
+        health: Some(super::health::of_cluster(health, topology, now_millis())),
+        ..of_placement(node, overview)
+    }
+}
+
+/// The nodes and the counts of shards, without any judgement of their health.
+pub fn of_placement(node: &Node, overview: &Overview) -> proto::ClusterStatusResponse {
     let directory = &overview.directory;
     let led = overview.led();
     let cluster = node.placed(overview);
@@ -63,7 +77,7 @@ pub fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStatusRespo
             disk_slow: disk.is_some_and(|disk| disk.is_slow),
         }
     });
-    let mut status = proto::ClusterStatusResponse {
+    proto::ClusterStatusResponse {
         name: row.map_or_else(String::new, |row| row.name.clone()),
         id: row.map_or_else(String::new, |row| format!("{:032x}", row.id)),
         version: row.map_or(0, |row| row.version),
@@ -81,50 +95,9 @@ pub fn of_cluster(node: &Node, overview: &Overview) -> proto::ClusterStatusRespo
             && layout.blocked.is_empty()
             && led.values().all(|it| is_led_as_wanted(overview, it)),
         confirm_disks: confirm_disks(led.values()),
-        problems: problems(node, overview),
-    };
-    let advice = super::resize::lost_successor(&status);
-    let advice = advice.or_else(|| super::resize::scaled_down(&status));
-    status.problems.extend(advice);
-    status
-}
-
-/// Adds the nodes' memory alarms after the other problems that stop clients.
-pub fn add_memory_alarms(problems: &mut Vec<proto::Problem>, view: &View) {
-    let alarms = view.nodes.iter().filter_map(|node| {
-        let process = &node.summary.as_ref()?.process;
-        process.memory_alarm.then(|| proto::Problem {
-            kind: "memory-alarm".to_owned(),
-            node: node.id.0,
-            shards: Vec::new(),
-            text: format!(
-                "node {} uses {} MiB of memory with a limit of {} MiB, and blocks publishers; \
-                 consume or purge backlogs, or add memory",
-                node.id,
-                process.memory_used >> 20,
-                process.memory_limit >> 20
-            ),
-        })
-    });
-    let outages = ["no-majority", "no-leader", "publishes-blocked"];
-    let at = problems
-        .iter()
-        .take_while(|it| outages.contains(&it.kind.as_str()))
-        .count();
-    problems.splice(at..at, alarms);
-}
-
-pub fn problems(node: &Node, overview: &Overview) -> Vec<proto::Problem> {
-    let problems = node
-        .problems(overview)
-        .into_iter()
-        .map(|it| proto::Problem {
-            kind: it.kind.to_owned(),
-            node: it.node.map_or(0, |node| node.0),
-            shards: it.shards.iter().map(|shard| shard.0).collect(),
-            text: it.text,
-        });
-    problems.collect()
+        problems: Vec::new(),
+        health: None,
+    }
 }
 
 fn is_caught_up(overview: &Overview, leader: Option<&ShardStatus>, id: ReplicaId) -> bool {

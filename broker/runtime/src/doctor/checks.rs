@@ -60,9 +60,11 @@ checks! {
     BROAD_PERMISSIONS "broad-permissions" "security" WARNING
         "Restrict the patterns with `warren user permissions set`, or use a predefined role.";
     AMQP_TLS "amqp-tls" "security" ERROR
-        "Configure listeners.ssl and ssl_options, and set listeners.tcp to `none`.";
+        "Configure listeners.ssl and ssl_options, and set listeners.tcp to `none`. With the Helm \
+         chart, set tls.enabled=true instead.";
     HTTP_TLS "http-tls" "security" ERROR
-        "Configure management.ssl, and set management.tcp.ip to 127.0.0.1.";
+        "Configure management.ssl, and set management.tcp.ip to 127.0.0.1. With the Helm chart, \
+         set tls.enabled=true instead.";
     CERTIFICATE_EXPIRY "certificate-expiry" "security" ERROR
         "Replace the certificate files. The node loads them without a restart.";
     CORS "cors" "security" WARNING
@@ -93,6 +95,8 @@ checks! {
 
     CLUSTER_HEALTH "cluster-health" "operations" ERROR
         "Run `warren cluster status`, and follow its advice.";
+    MESSAGE_FLOW "message-flow" "operations" WARNING
+        "Run `warren problem list`, and follow its advice or mute the problem.";
     VERSIONS "versions" "operations" WARNING
         "Finish the rolling upgrade.";
     BACKUP "backup" "operations" ERROR

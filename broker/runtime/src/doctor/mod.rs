@@ -1,6 +1,7 @@
 //! Checks a running cluster against the production checklist, for `warren doctor`.
 //!
-//! Each node reports `facts` about its own host, and the called node judges them.
+//! Each node reports `facts` about its own host, and the called node judges them. The current
+//! health is not judged here, but comes from [`crate::broker::health`].
 //!
 //! Invariant: a node that reports nothing causes an error, so a gate never passes for lack of data.
 
@@ -22,6 +23,7 @@ use self::nodes::Node;
 use crate::background;
 use crate::broker::Broker;
 use crate::broker::events::now_millis;
+use crate::broker::health::{Class, Freshness, Health, Kind};
 use crate::broker::statistics::{NodeView, ViewScope};
 
 const FACTS: &str = "doctor.facts";
@@ -64,23 +66,27 @@ pub fn serve(broker: &Arc<Broker>, cluster: &Cluster) {
 /// Runs all checks. The findings are sorted by subject.
 pub async fn examine(broker: &Arc<Broker>) -> Result<Vec<Finding>, Status> {
     let (cluster, mut findings) = (crate::cluster::of(broker)?, Findings::default());
-    let (view, overview) = tokio::join!(
+    let (view, assessment) = tokio::join!(
         broker.fresh_view(ViewScope::CONNECTIONS),
-        cluster.overview()
+        broker.health(Freshness::Current)
     );
-    let mut reported = Vec::new();
+    let (health, directory) = (assessment?.health, cluster.directory());
+    let (mut reported, mut other_zones) = (Vec::new(), Vec::new());
     let reports = join_all(view.nodes.iter().map(|it| report(&cluster, it))).await;
     for (node, report) in view.nodes.iter().zip(reports) {
         match report {
             Ok(report) => reported.push(report),
-            Err(cause) => findings.add(checks::NODE_UNCHECKED, &node.name, cause),
+            Err(cause) => {
+                let row = directory.nodes.get(&node.id);
+                other_zones.push(row.map_or("", |it| it.value.zone.as_str()));
+                if !is_joining_or_leaving(&health, node) {
+                    findings.add(checks::NODE_UNCHECKED, &node.name, cause);
+                }
+            }
         }
     }
-    nodes::check(&reported, view.nodes.len(), now_millis(), &mut findings);
-    for problem in cluster.problems(&overview) {
-        let node = problem.node.map_or("", |it| view.node_name(it));
-        findings.add(checks::CLUSTER_HEALTH, node, problem.text);
-    }
+    nodes::check(&reported, &other_zones, now_millis(), &mut findings);
+    add_health(&health, &mut findings);
     for (token, left) in cluster.join_tokens() {
         let (uses, minutes) = (token.uses_left, left.as_secs() / 60);
         let message = format!("the token admits {uses} more node(s) for {minutes} minutes");
@@ -94,6 +100,30 @@ pub async fn examine(broker: &Arc<Broker>) -> Result<Vec<Finding>, Status> {
     checked
         .await
         .map_err(|error| Status::internal(error.to_string()))
+}
+
+fn is_joining_or_leaving(health: &Health, node: &NodeView) -> bool {
+    let findings = health.findings.iter();
+    let mut own = findings.filter(|it| it.object.node == Some(node.id));
+    own.any(|it| matches!(it.kind, Kind::NodeJoining | Kind::NodeLeaving))
+}
+
+fn add_health(health: &Health, findings: &mut Findings) {
+    for problem in health.list(|_, _| true).problems {
+        let check = match problem.kind {
+            kind if kind.is_cluster_fault() => checks::CLUSTER_HEALTH,
+            Kind::QueueUnavailable => continue,
+            // The checklist has its own checks of backups and of nodes that do not report.
+            kind if kind.class() == Class::Backup || kind == Kind::StatisticsMissing => continue,
+            Kind::DiskFilling => checks::DISK_SPACE,
+            _ => checks::MESSAGE_FLOW,
+        };
+        let message = match &problem.object.vhost {
+            Some(_) => problem.text(),
+            None => format!("{} {}", problem.cause, problem.remedy),
+        };
+        findings.add(check, &problem.name(), message);
+    }
 }
 
 async fn report(cluster: &Cluster, node: &NodeView) -> Result<Node, String> {

@@ -18,13 +18,14 @@ pub(super) struct Node {
     pub(super) facts: Facts,
 }
 
-/// `members` also counts the nodes that have not reported.
-pub(super) fn check(nodes: &[Node], members: usize, now_ms: u64, findings: &mut Findings) {
+/// `other_zones` has the zone of each member that has not reported.
+pub(super) fn check(nodes: &[Node], other_zones: &[&str], now_ms: u64, findings: &mut Findings) {
+    let members = nodes.len() + other_zones.len();
     if members < 3 {
         let message = format!("{members} node(s) cannot survive the failure of one");
         findings.add(checks::NODE_COUNT, "", message);
     }
-    check_spread(nodes, findings);
+    check_spread(nodes, other_zones, findings);
     check_backups(nodes, now_ms, findings);
     for node in nodes {
         check_machine(node, findings);
@@ -33,7 +34,7 @@ pub(super) fn check(nodes: &[Node], members: usize, now_ms: u64, findings: &mut 
     }
 }
 
-fn check_spread(nodes: &[Node], findings: &mut Findings) {
+fn check_spread(nodes: &[Node], other_zones: &[&str], findings: &mut Findings) {
     let mut machines = BTreeMap::new();
     for Node { name, facts, .. } in nodes {
         if let Some(other) = facts
@@ -48,7 +49,8 @@ fn check_spread(nodes: &[Node], findings: &mut Findings) {
             findings.add(checks::ZONES, name, "the node has no zone");
         }
     }
-    let zones = BTreeSet::from_iter(nodes.iter().map(|it| it.facts.zone.as_str()));
+    let mut zones = BTreeSet::from_iter(nodes.iter().map(|it| it.facts.zone.as_str()));
+    zones.extend(other_zones.iter().copied());
     if zones.len() < 3 && !zones.contains("") {
         let message = format!("{} zone(s) cannot survive the failure of one", zones.len());
         findings.add(checks::ZONES, "", message);
@@ -207,6 +209,13 @@ mod tests {
     }
 
     #[test]
+    fn zone_of_an_unreachable_node_counts() {
+        let (nodes, mut findings) = (["b", "c"].map(healthy), Findings::default());
+        check(&nodes, &["a"], NOW_MS, &mut findings);
+        assert!(findings.0.is_empty(), "{:?}", findings.0);
+    }
+
+    #[test]
     #[rustfmt::skip]
     fn each_fault_of_one_node_causes_exactly_its_finding() {
         type Plant = fn(&mut Node);
@@ -246,7 +255,7 @@ mod tests {
         for (plant, expected) in cases {
             let (mut nodes, mut findings) = (["a", "b", "c"].map(healthy), Findings::default());
             plant(&mut nodes[2]);
-            check(&nodes, 3, NOW_MS, &mut findings);
+            check(&nodes, &[], NOW_MS, &mut findings);
             let found = findings.0.iter().map(|it| format!("{}={}", it.check.name, it.subject));
             assert_eq!(Vec::from_iter(found).join(" "), *expected);
         }

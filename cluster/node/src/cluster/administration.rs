@@ -61,10 +61,15 @@ impl Cluster {
         placement::cluster(&overview.directory, &known, &self.placement, Time(0))
     }
 
-    /// The nodes, disks and replicas that need an operator's attention.
     #[must_use]
-    pub fn problems(&self, overview: &Overview) -> Vec<placement::Problem> {
-        placement::problems(&overview.directory, &overview.nodes, &self.placement)
+    pub fn placement_options(&self) -> &placement::Options {
+        &self.placement
+    }
+
+    /// The nodes that have announced a graceful shutdown to this node, and have not returned.
+    #[must_use]
+    pub fn shut_down_nodes(&self) -> Vec<NodeId> {
+        self.rpc.leaving.all()
     }
 
     /// The shards that a removal of `node` would leave without a majority.

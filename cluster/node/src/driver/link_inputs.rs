@@ -45,7 +45,7 @@ where
 
     fn set_reachable(&self, node: NodeId, is_connected: bool) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.peers.leaving.remove(node);
+            shared.peers.leaving.link_changed(node, is_connected);
             shared.peers.reachable.send_if_modified(|reachable| {
                 if is_connected {
                     reachable.insert(node)

@@ -6,7 +6,7 @@
 //! - Sending never blocks the lane. Its lock is released first, and a full link drops the message.
 //! - The incoming bytes that wait for the lane are bounded. At the limit, connections are not read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 
@@ -45,21 +45,32 @@ pub(crate) struct Intake {
     capacity_freed: Notify,
 }
 
-/// The nodes that have announced their shutdown. Each stays listed until its link changes.
+/// The nodes that have announced their shutdown, each with whether its link has changed since.
 #[derive(Debug, Default)]
-pub(crate) struct Leaving(Mutex<BTreeSet<NodeId>>);
+pub(crate) struct Leaving(Mutex<BTreeMap<NodeId, bool>>);
 
 impl Leaving {
     pub(crate) fn add(&self, node: NodeId) {
-        lock(&self.0).insert(node);
+        lock(&self.0).insert(node, false);
     }
 
+    /// Whether the node is shutting down, and is still connected.
     pub(crate) fn has(&self, node: NodeId) -> bool {
-        lock(&self.0).contains(&node)
+        lock(&self.0).get(&node) == Some(&false)
     }
 
-    pub(super) fn remove(&self, node: NodeId) {
-        lock(&self.0).remove(&node);
+    /// The nodes that have not connected again since their announcement.
+    pub(crate) fn all(&self) -> Vec<NodeId> {
+        lock(&self.0).keys().copied().collect()
+    }
+
+    pub(super) fn link_changed(&self, node: NodeId, is_connected: bool) {
+        let mut nodes = lock(&self.0);
+        if is_connected {
+            nodes.remove(&node);
+        } else if let Some(has_changed) = nodes.get_mut(&node) {
+            *has_changed = true;
+        }
     }
 }
 

@@ -105,7 +105,8 @@ fn effective(options: &QueueOptions) -> Vec<(&'static str, Option<FieldValue>)> 
         Overflow::RejectPublish => "reject-publish",
         Overflow::RejectPublishDeadLetter => "reject-publish-dlx",
     };
-    let strategy = target.map(|it| if it.at_least_once { "at-least-once" } else { "at-most-once" });
+    // A dead letter always moves exactly once. `at-least-once` also keeps the unroutable ones.
+    let strategy = target.map(|it| if it.at_least_once { "at-least-once" } else { "exactly-once" });
     let retried = retry.map(|it| match (it.failed, it.returned) {
         (true, true) => "all",
         (true, false) => "failed",

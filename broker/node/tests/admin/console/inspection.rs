@@ -82,6 +82,15 @@ async fn settings_name_the_source_that_applies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn settings_say_that_dead_letters_move_exactly_once() {
+    let arguments = json!({ "x-queue-type": "quorum", "x-dead-letter-exchange": "" });
+    let (node, api) = start(json!({ "queues": [queue("q", &arguments)] })).await;
+    let settings = lines(&api.get("queues/%2F/q/settings").await, "key value");
+    assert!(settings.contains(&"dead-letter-strategy exactly-once".to_owned()));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn problems_and_search_cover_only_visible_objects() {
     let queues = [
         queue(

@@ -6,7 +6,7 @@ use crate::lane::{CatchUp, DiskStatus, ShardHealth, ShardStatus, founding};
 use crate::members::{Directory, NodeState, ReadReplicas, Replicas, Versioned, Wanted, fixtures};
 use crate::placement::driver::{Report, Reports};
 use crate::placement::{
-    Layout, Obstacle, Options, ReportedState, cluster, layout, needs_node, problems, quorum_risk,
+    Layout, Obstacle, Options, ReportedState, cluster, layout, needs_node, quorum_risk,
 };
 use crate::rows::Version;
 
@@ -89,8 +89,6 @@ fn a_lost_node_is_replaced_only_as_far_as_the_disks_have_space() {
             .iter()
             .filter(|it| it.1 == Obstacle::NoDiskSpace);
         assert_eq!((plan.moves.len(), held.count()), (moves, 3 - moves));
-        let kind = problems(&directory, &reports, &options)[0].kind;
-        assert_eq!(kind == "no-space-for-replica", moves < 3);
     }
 }
 
@@ -110,9 +108,8 @@ fn balancing_does_not_fill_a_small_disk() {
 }
 
 #[test]
-fn a_lagging_replica_is_named_and_does_not_count_towards_a_majority() {
+fn a_lagging_replica_does_not_count_towards_a_majority() {
     let ((directory, mut reports), options) = (four_nodes(Some(MIB)), Options::default());
-    assert_eq!(problems(&directory, &reports, &options), []);
     for report in reports.values_mut().flatten().take(3) {
         let health = &mut report.replicas[0].health;
         health.lagging = vec![founding(ShardId(1), NodeId(3))];
@@ -131,10 +128,6 @@ fn a_lagging_replica_is_named_and_does_not_count_towards_a_majority() {
     assert_eq!(needs_node(&cluster, NodeId(2)), [ShardId(1)]);
     assert_eq!(quorum_risk(&cluster, &[NodeId(2)]), [ShardId(1)]);
     assert_eq!(needs_node(&cluster, NodeId(3)), []);
-    assert_eq!(
-        problems(&directory, &reports, &options)[0].text,
-        "node 3 (3): lags behind in shard 1; shard 1 has copied 1 of 5 MiB"
-    );
 }
 
 #[test]
@@ -258,34 +251,4 @@ fn lost_replicas_of_small_shards_are_replaced_first() {
     cluster.shards[1].weight = 20 * MIB;
     let changes = layout(&cluster, &options, now).changes;
     assert!(changes.iter().map(|it| it.shard.0).eq([2]));
-}
-
-#[test]
-fn outage_advises_starting_nodes_only_if_a_voter_is_down() {
-    let advice = |has_leader: bool, down: u64| {
-        let (directory, mut reports) = four_nodes(Some(1000 * MIB));
-        for report in reports.values_mut().flatten().take(3) {
-            let status = &mut report.replicas[0];
-            status.health.lagging = status.members.voters[1..].to_vec();
-            status.leader.take_if(|_| !has_leader);
-        }
-        reports.insert(NodeId(down), Err(String::new()));
-        let first = problems(&directory, &reports, &Options::default()).remove(0);
-        assert_eq!(first.shards, [ShardId(1)]);
-        assert_eq!(first.is_transient, !first.text.contains("start the nodes"));
-        assert!(!(first.is_transient && first.text.contains("recover")));
-        (first.kind, first.is_transient)
-    };
-    assert_eq!(advice(true, 4), ("no-majority", true));
-    assert_eq!(advice(true, 3), ("no-majority", false));
-    assert_eq!(advice(false, 4), ("no-leader", true));
-    assert_eq!(advice(false, 3), ("no-leader", false));
-}
-
-#[test]
-fn full_disk_advice_covers_streams() {
-    let (directory, reports) = four_nodes(None);
-    let problem = problems(&directory, &reports, &Options::default()).remove(0);
-    assert_eq!(problem.kind, "disk-full");
-    assert!(problem.text.contains("retention limits of streams"));
 }

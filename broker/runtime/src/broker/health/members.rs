@@ -1,0 +1,162 @@
+//! Judges the members of the cluster and the links between them.
+
+use warren_cluster::formation::resize_order;
+use warren_cluster_core::ids::{NodeId, ShardId};
+use warren_cluster_core::members::{Node, NodeState};
+
+use super::assess::{Assessor, Facts, Suspicion};
+use super::finding::{Object, ShardState, counted};
+use super::kinds::Kind;
+use super::shards::Cluster;
+
+/// The number of broken links that a text lists.
+const LINKS_NAMED: usize = 5;
+
+pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>) {
+    let members = Vec::from_iter(assessor.facts.directory.members());
+    for &(id, node) in &members {
+        if cluster.is_down(id) && !cluster.is_dispensable(id) {
+            add_unreachable(assessor, cluster, id, node);
+        } else {
+            add_planned(assessor, cluster, id, node);
+        }
+    }
+    add_partitions(assessor, cluster);
+    let staying = resize_order(&members, |(id, node)| {
+        (&node.name, id.0, node.state == NodeState::Leaving)
+    });
+    let staying = Vec::from_iter(staying.into_iter().map(|it| it.0));
+    add_scaled_down(assessor, cluster, &staying);
+    add_lost_successor(assessor, cluster, &staying);
+}
+
+fn was_shut_down(facts: Facts<'_>, id: NodeId) -> bool {
+    facts.nodes.values().any(|it| it.shut_down.contains(&id.0))
+}
+
+fn add_unreachable(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, id: NodeId, node: &Node) {
+    let facts = assessor.facts;
+    let state = if was_shut_down(facts, id) {
+        "The node was shut down"
+    } else if facts.nodes.values().any(|it| it.hears.contains(&id.0)) {
+        "The node does not respond to requests, although its process is running"
+    } else {
+        "The node does not respond"
+    };
+    let shards = counted(cluster.shards_on(id), "shard");
+    let cause = format!("{state}. It has replicas of {shards}.");
+    let finding = assessor.add_of_node(Kind::NodeUnreachable, id, cause);
+    if node.state == NodeState::Leaving {
+        let remedy = "Do not stop another node until its replicas are rebuilt on other nodes.";
+        finding.remedy = remedy.into();
+    }
+}
+
+fn add_planned(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, id: NodeId, node: &Node) {
+    let (kind, cause) = match node.state {
+        NodeState::Leaving => {
+            let shards = counted(cluster.shards_on(id), "shard");
+            let cause = format!("The node is being removed, and still has replicas of {shards}.");
+            (Kind::NodeLeaving, cause)
+        }
+        NodeState::Draining => {
+            let cause = "The node hands over its leaderships, and serves no clients.";
+            (Kind::NodeDrained, cause.to_owned())
+        }
+        _ if cluster.is_joining(id) => {
+            let cause = "The node was admitted, and is starting.";
+            (Kind::NodeJoining, cause.to_owned())
+        }
+        _ => return,
+    };
+    assessor.add_of_node(kind, id, cause);
+}
+
+/// Adds the nodes that respond to this node, but whose publishers wait for other nodes.
+fn add_partitions(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>) {
+    let facts = assessor.facts;
+    let definitions = assessor.health.shards.get(&ShardId::DEFINITIONS);
+    let has_definitions = definitions != Some(&ShardState::Unavailable);
+    let serving = facts.nodes.iter();
+    let serving = serving.filter(|(id, it)| it.serves_clients && !cluster.is_down(**id));
+    let (mut links, mut earliest) = (Vec::new(), facts.now_ms);
+    for (&id, report) in serving.clone() {
+        if has_definitions
+            && report.is_behind
+            && let Some(since_ms) = assessor.confirm(Suspicion::Behind(id))
+        {
+            let cause = "The node's definitions may be stale, so it blocks its publishers.";
+            let finding = assessor.add_of_node(Kind::NodePartitioned, id, cause.to_owned());
+            finding.since_ms = since_ms;
+        }
+        for (&peer, of_peer) in serving.clone().filter(|it| *it.0 > id) {
+            let works = report.hears.contains(&peer.0) && of_peer.hears.contains(&id.0);
+            if !works && let Some(since_ms) = assessor.confirm(Suspicion::Disconnected(id, peer)) {
+                let (one, other) = (facts.node_name(id), facts.node_name(peer));
+                links.push(format!("between {one} and {other}"));
+                earliest = earliest.min(since_ms);
+            }
+        }
+    }
+    if links.is_empty() {
+        return;
+    }
+    let more = match links.len().saturating_sub(LINKS_NAMED) {
+        0 => String::new(),
+        count => format!(", and in {}", counted(count as u64, "more case")),
+    };
+    links.truncate(LINKS_NAMED);
+    let cause = format!(
+        "There is no working link {}{more}. A publisher waits if its node cannot reach the leader \
+         of its queue.",
+        links.join(", ")
+    );
+    let finding = assessor.add(Kind::NodesDisconnected, Object::default(), cause);
+    finding.since_ms = earliest;
+}
+
+/// An orchestrator that scales down stops the last nodes gracefully. A crash does not look like it.
+fn add_scaled_down(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, staying: &[NodeId]) {
+    let facts = assessor.facts;
+    let first_down = staying.iter().position(|it| cluster.is_down(*it));
+    let (running, stopped) = staying.split_at(first_down.unwrap_or(0));
+    let mut kinds = assessor.health.findings.iter().map(|it| it.kind);
+    let has_outage = kinds.any(|it| matches!(it, Kind::NoLeader | Kind::NoMajority));
+    let is_stopped = |id: &NodeId| cluster.is_down(*id) && was_shut_down(facts, *id);
+    if !has_outage || running.is_empty() || !stopped.iter().all(is_stopped) {
+        return;
+    }
+    let names = Vec::from_iter(stopped.iter().map(|it| facts.node_name(*it))).join(", ");
+    let cause = format!("These nodes were shut down without being removed: {names}.");
+    let remedy = format!(
+        "If you scaled down, keep the volumes, scale back up to {} nodes, run `warren cluster \
+         resize {}`, and scale down again.",
+        staying.len(),
+        running.len()
+    );
+    let finding = assessor.add(Kind::ScaledDown, Object::default(), cause);
+    finding.remedy = remedy.into();
+}
+
+/// Adds a node that started once without its disk, and then with it again.
+fn add_lost_successor(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, staying: &[NodeId]) {
+    let facts = assessor.facts;
+    let returned = facts.directory.members();
+    let mut returned =
+        returned.filter(|(id, node)| node.state == NodeState::Leaving && !cluster.is_down(*id));
+    let successor = returned.find_map(|(_, old)| {
+        let mut down = staying.iter().filter(|it| cluster.is_down(**it));
+        down.find(|it| facts.node_name(**it) == old.name)
+    });
+    let Some(&id) = successor else {
+        return;
+    };
+    let name = facts.node_name(id);
+    let cause = format!(
+        "{name} was replaced by node {id}, which had an empty disk, but now runs with its old disk."
+    );
+    let remedy =
+        format!("Run `warren node remove {id}`, and let {name} join again after it has left.");
+    let finding = assessor.add(Kind::LostSuccessor, Object::default(), cause);
+    finding.remedy = remedy.into();
+}

@@ -1,0 +1,33 @@
+//! The one model of health. Status, `doctor`, health checks, metrics and the console present its
+//! findings, and judge nothing themselves.
+//!
+//! Each node watches the queues that it leads and its own clients and links (`symptoms`), and
+//! reports a bounded list of symptoms. `monitor` collects these reports and the state of the
+//! shards. `assess` turns them into findings. Only `monitor` does I/O or reads a clock.
+//!
+//! Invariants:
+//! - Nothing here needs a leader of the definitions, or the queue statistics of another node.
+//! - A finding is critical if and only if publishers wait or are refused.
+//! - A planned change is never a warning, and its remedy changes nothing.
+//! - The availability and the redundancy of the cluster cannot be muted.
+
+mod assess;
+mod finding;
+mod kinds;
+mod members;
+mod monitor;
+mod mutes;
+mod report;
+mod resources;
+mod shards;
+mod shortlist;
+mod symptoms;
+#[cfg(test)]
+mod tests;
+mod workload;
+
+pub use self::finding::{Finding, Health, Listing, Object, ShardCounts, ShardState};
+pub use self::kinds::{Area, Class, Impact, Kind, Severity};
+pub(super) use self::monitor::Monitor;
+pub use self::monitor::{Assessment, Freshness, LINK_STATUS, start};
+pub use self::mutes::MuteRequest;

@@ -1,0 +1,269 @@
+//! Collects the facts from all nodes, on request and periodically, and answers such requests.
+//!
+//! The periodic assessment gives findings their start times, and is what the metrics show, so that
+//! a scrape never waits for another node.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use prost::Message as _;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+use warren_api::admin_v1::ListLinksResponse;
+use warren_cluster::Overview;
+use warren_cluster::cluster::Cluster;
+use warren_cluster_core::ids::NodeId;
+
+use super::assess::{Facts, Memory, assess};
+use super::finding::Health;
+use super::report::{NodeReport, Resources, Symptoms};
+use super::symptoms::{Sample, Watcher};
+use crate::background;
+use crate::broker::Broker;
+use crate::broker::events::now_millis;
+use crate::broker::statistics::ViewScope;
+use crate::lock::lock;
+
+/// The response is a [`NodeReport`]. A request that is not empty means [`Freshness::Current`].
+const REPORT: &str = "health.report";
+/// The response is a `ListLinksResponse` with the node's own shovels and federation links.
+pub const LINK_STATUS: &str = "links.status";
+
+/// The time between two periodic assessments, and the shorter one while something is changing.
+const PERIOD: Duration = Duration::from_secs(10);
+const SHORT_PERIOD: Duration = Duration::from_secs(1);
+const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
+/// After this time, a node reports its earlier symptoms instead of waiting for new ones.
+const SYMPTOMS_WAIT: Duration = Duration::from_secs(1);
+/// After looking for symptoms, a node pauses for this multiple of the time that it took.
+const PAUSE_TIMES: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// How recent the statistics of queues must be. Nodes, shards and alarms are always current.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Freshness {
+    /// The nodes use the snapshots that they have, which can be several seconds old.
+    Recent,
+    Current,
+}
+
+pub struct Assessment {
+    /// The state of nodes and shards from which `health` was computed.
+    pub overview: Overview,
+    pub health: Arc<Health>,
+}
+
+#[derive(Default)]
+pub(in crate::broker) struct Monitor {
+    memory: Mutex<Memory>,
+    last: Mutex<Option<Arc<Health>>>,
+    /// Notified while a suspicion is within its grace period.
+    unsure: Arc<Notify>,
+    /// The watcher, and the end of its pause.
+    watcher: Arc<tokio::sync::Mutex<(Watcher, Option<Instant>)>>,
+    symptoms: Mutex<Symptoms>,
+}
+
+/// Answers other nodes and assesses the cluster, for as long as the node runs.
+pub fn start(broker: &Arc<Broker>, cluster: &Cluster) {
+    let weak = Arc::downgrade(broker);
+    cluster.answer(REPORT, move |request: Bytes| {
+        let broker = weak.upgrade();
+        async move {
+            let broker = broker.ok_or("the node is stopping")?;
+            let cluster = broker.cluster().ok_or("the node is starting")?;
+            let freshness = match request.is_empty() {
+                true => Freshness::Recent,
+                false => Freshness::Current,
+            };
+            let json = serde_json::to_vec(&broker.own_report(&cluster, freshness).await);
+            json.map(Bytes::from).map_err(|error| error.to_string())
+        }
+    });
+    tokio::spawn(keep(Arc::downgrade(broker)));
+}
+
+async fn keep(weak: Weak<Broker>) -> Option<()> {
+    let (mut reachable, unsure) = {
+        let broker = weak.upgrade()?;
+        let unsure = Arc::clone(&broker.health.unsure);
+        (broker.cluster()?.reachable(), unsure)
+    };
+    loop {
+        sleep(SHORT_PERIOD).await;
+        // It fails only if the node is stopping.
+        let _ = weak.upgrade()?.health(Freshness::Recent).await;
+        tokio::select! {
+            () = sleep(PERIOD - SHORT_PERIOD) => {}
+            () = unsure.notified() => {}
+            changed = reachable.changed() => changed.ok()?,
+        }
+    }
+}
+
+fn stopping() -> Status {
+    Status::unavailable("the node is shutting down")
+}
+
+impl Broker {
+    /// Queries all nodes and computes the findings. This works without a leader.
+    ///
+    /// # Errors
+    /// If the node is starting or stopping.
+    pub async fn health(self: &Arc<Self>, freshness: Freshness) -> Result<Assessment, Status> {
+        let cluster = self.cluster();
+        let cluster = cluster.ok_or_else(|| Status::unavailable("the node is starting"))?;
+        let (overview, responses) = tokio::join!(cluster.overview(), query(&cluster, freshness));
+        let mut nodes = background::spawn(move || parse(responses))
+            .await
+            .map_err(|_| stopping())?;
+        self.add_older_nodes(&overview, &mut nodes).await;
+        let broker = Arc::clone(self);
+        let assessing = background::spawn(move || {
+            let health = broker.assess(&cluster, &overview, &nodes);
+            Assessment { overview, health }
+        });
+        assessing.await.map_err(|_| stopping())
+    }
+
+    /// The latest assessment, which can be ten seconds old. `None` while the node starts.
+    pub fn last_health(&self) -> Option<Arc<Health>> {
+        lock(&self.health.last).clone()
+    }
+
+    /// A node before 0.4.0 reports its alarms only with its statistics.
+    async fn add_older_nodes(
+        self: &Arc<Self>,
+        overview: &Overview,
+        nodes: &mut BTreeMap<NodeId, NodeReport>,
+    ) {
+        let is_missing = |id: &NodeId| overview.nodes[id].is_ok() && !nodes.contains_key(id);
+        let has_all = !overview.nodes.keys().any(is_missing);
+        if has_all {
+            return;
+        }
+        let Ok(view) = timeout(RESPONSE_LIMIT, self.view(ViewScope::SUMMARIES)).await else {
+            return;
+        };
+        for (node, summary) in view.summaries() {
+            let report = || NodeReport::of_process(&summary.process);
+            nodes.entry(node.id).or_insert_with(report);
+        }
+    }
+
+    fn assess(
+        &self,
+        cluster: &Cluster,
+        overview: &Overview,
+        nodes: &BTreeMap<NodeId, NodeReport>,
+    ) -> Arc<Health> {
+        let (topology, backup) = (Arc::clone(&self.topology()), &self.config().backup);
+        let mut memory = lock(&self.health.memory);
+        let facts = Facts {
+            now_ms: now_millis(),
+            directory: &overview.directory,
+            replicas: &overview.nodes,
+            nodes,
+            placement: cluster.placement_options(),
+            topology: &topology,
+            has_daily_backups: backup.time.is_some(),
+            has_message_backups: backup.messages,
+        };
+        let (health, next) = assess(facts, &memory);
+        if next.is_unsure(facts.now_ms) {
+            self.health.unsure.notify_one();
+        }
+        let health = Arc::new(health);
+        *memory = next;
+        *lock(&self.health.last) = Some(Arc::clone(&health));
+        health
+    }
+
+    async fn own_report(
+        self: &Arc<Self>,
+        cluster: &Arc<Cluster>,
+        freshness: Freshness,
+    ) -> NodeReport {
+        let looking = Arc::clone(self).look_for_symptoms(Arc::clone(cluster), freshness);
+        // After the timeout, the task continues for the next request.
+        let _ = timeout(SYMPTOMS_WAIT, tokio::spawn(looking)).await;
+        let (alarms, limits, readings) = (self.alarms(), self.limits(), self.resources.readings());
+        NodeReport {
+            is_complete: true,
+            resources: Resources {
+                memory_used: readings.resident,
+                memory_limit: limits.memory,
+                memory_alarm: alarms.memory,
+                disk_free: readings.disk_free,
+                disk_free_limit: limits.disk_free.max(readings.log.limit),
+                disk_alarm: alarms.disk,
+                disk_is_bypassed: alarms.disk_is_bypassed,
+            },
+            serves_clients: self.serves(),
+            is_behind: self.lane().is_behind(),
+            hears: cluster.running().iter().map(|it| it.0).collect(),
+            shut_down: cluster.shut_down_nodes().iter().map(|it| it.0).collect(),
+            uptime_ms: self.gauges.uptime().as_millis() as u64,
+            backups: lock(&self.backups.status).clone(),
+            symptoms: lock(&self.health.symptoms).clone(),
+        }
+    }
+
+    /// Does nothing while another task looks, and during the pause after that.
+    async fn look_for_symptoms(self: Arc<Self>, cluster: Arc<Cluster>, freshness: Freshness) {
+        let Ok(mut watcher) = Arc::clone(&self.health.watcher).try_lock_owned() else {
+            return;
+        };
+        if watcher.1.is_some_and(|until| Instant::now() < until) {
+            return;
+        }
+        let snapshot = match freshness {
+            Freshness::Recent => self.last_snapshot(),
+            Freshness::Current => self.snapshot().await,
+        };
+        // The query fails until the links have started.
+        let links = cluster.query_node(cluster.node(), LINK_STATUS, Bytes::new());
+        let links = links.await.unwrap_or_default();
+        let looking = background::spawn(move || {
+            let (began, topology) = (Instant::now(), Arc::clone(&self.topology()));
+            let links = ListLinksResponse::decode(links).unwrap_or_default().links;
+            let symptoms = watcher.0.observe(Sample {
+                now_ms: now_millis(),
+                topology: &topology,
+                queues: &snapshot.queues,
+                exchanges: &snapshot.summary.exchanges,
+                discards: &snapshot.totals.discards,
+                links: &links,
+                disk_free: snapshot.summary.process.disk_free,
+            });
+            *lock(&self.health.symptoms) = symptoms;
+            watcher.1 = Some(Instant::now() + (began.elapsed() * PAUSE_TIMES).min(PAUSE_MAX));
+        });
+        // It fails only if the node is stopping.
+        let _ = looking.await;
+    }
+}
+
+/// The responses of the running nodes, including this one.
+async fn query(cluster: &Cluster, freshness: Freshness) -> Vec<(NodeId, Bytes)> {
+    let request = match freshness {
+        Freshness::Recent => "",
+        Freshness::Current => "current",
+    };
+    let queries = cluster.running().into_iter().map(|node| async move {
+        let response = cluster.query_node(node, REPORT, Bytes::from(request));
+        Some((node, timeout(RESPONSE_LIMIT, response).await.ok()?.ok()?))
+    });
+    join_all(queries).await.into_iter().flatten().collect()
+}
+
+fn parse(responses: Vec<(NodeId, Bytes)>) -> BTreeMap<NodeId, NodeReport> {
+    let responses = responses.into_iter();
+    let reports =
+        responses.filter_map(|(id, json)| Some((id, serde_json::from_slice(&json).ok()?)));
+    reports.collect()
+}

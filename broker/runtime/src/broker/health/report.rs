@@ -1,0 +1,91 @@
+//! What a node reports about its own health. Nodes exchange it as JSON.
+//!
+//! Invariant: the size of a report does not depend on the number of queues or connections.
+
+use serde::{Deserialize, Serialize};
+
+use super::kinds::Kind;
+use crate::broker::backup_state::Status;
+use crate::broker::statistics::report::Process;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct NodeReport {
+    /// False if only `resources` is known, as for a node before 0.4.0.
+    pub(super) is_complete: bool,
+    pub(super) resources: Resources,
+    /// It has started, and is neither stopping nor in maintenance.
+    pub(super) serves_clients: bool,
+    /// Its definitions may be stale, so it blocks its publishers.
+    pub(super) is_behind: bool,
+    /// The nodes from which it receives messages.
+    pub(super) hears: Vec<u64>,
+    /// The nodes that have announced a graceful shutdown to it, and have not returned.
+    pub(super) shut_down: Vec<u64>,
+    pub(super) uptime_ms: u64,
+    pub(super) backups: Status,
+    pub(super) symptoms: Symptoms,
+}
+
+/// Sizes are in bytes.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Resources {
+    pub(super) memory_used: u64,
+    pub(super) memory_limit: u64,
+    pub(super) memory_alarm: bool,
+    pub(super) disk_free: u64,
+    pub(super) disk_free_limit: u64,
+    pub(super) disk_alarm: bool,
+    /// The disk alarm blocks no publisher, because other nodes store the messages.
+    pub(super) disk_is_bypassed: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Symptoms {
+    pub(super) listed: Vec<Symptom>,
+    pub(super) omitted: Vec<Omitted>,
+    /// The times and the free disk space of the last few minutes, oldest first.
+    pub(super) disk_free: Vec<(u64, u64)>,
+}
+
+/// One node's evidence for a finding. The vhost and the name are empty if it is about that node.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Symptom {
+    pub(super) kind: Kind,
+    pub(super) vhost: String,
+    pub(super) name: Vec<u8>,
+    /// The number of messages, consumers or links. The counts of all nodes are added.
+    pub(super) count: u64,
+    pub(super) since_ms: u64,
+    /// The part of the cause that only this node knows.
+    pub(super) detail: String,
+}
+
+/// Symptoms that are not muted, and did not fit into a list.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Omitted {
+    pub(super) kind: Kind,
+    /// `None` if their vhosts are unknown.
+    pub(super) vhost: Option<String>,
+    pub(super) count: u64,
+}
+
+impl NodeReport {
+    /// The report of a node that has sent only its statistics.
+    pub(super) fn of_process(process: &Process) -> Self {
+        Self {
+            resources: Resources {
+                memory_used: process.memory_used,
+                memory_limit: process.memory_limit,
+                memory_alarm: process.memory_alarm,
+                disk_free: process.disk_free,
+                disk_free_limit: process.disk_free_limit,
+                disk_alarm: process.disk_alarm,
+                disk_is_bypassed: process.disk_is_bypassed,
+            },
+            ..Self::default()
+        }
+    }
+}

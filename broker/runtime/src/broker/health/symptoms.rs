@@ -1,0 +1,324 @@
+//! Finds the symptoms of the queues that this node leads, and of its own clients and links.
+//!
+//! Invariant: the more queues a node leads, the less often it looks at all of them. In between, it
+//! looks only at the queues that have changed or that it has listed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use warren_api::admin_v1::Link;
+use warren_broker_core::definitions::{Overflow, QueueKind};
+use warren_broker_core::discards::{Discard, Discards};
+use warren_broker_core::endpoint::counters::Count;
+use warren_broker_core::ids::QueueId;
+use warren_broker_core::shard::stats::QueueLevels;
+use warren_broker_core::topology::{Queue, Topology};
+
+use super::kinds::Kind;
+use super::mutes::Mutes;
+use super::report::{Symptom, Symptoms};
+use super::shortlist::Shortlist;
+use crate::broker::statistics::report::{ExchangeTotals, Queues};
+
+/// A node that leads a million used queues looks at all of them every 100 s.
+const QUEUES_PER_MILLI: usize = 10;
+/// A backlog is growing if it has grown in this many consecutive steps.
+const GROWTH_STEPS: u32 = 3;
+const GROWTH_STEP_MS: u64 = 15_000;
+const GROWING_BACKLOG_MIN: u64 = 100;
+const GROWING_QUEUES_MAX: usize = 10_000;
+/// A series of discards has ended after this time without another one.
+const QUIET_MS: u64 = 300_000;
+const DISK_STEP_MS: u64 = 60_000;
+pub(super) const DISK_SAMPLES: usize = 4;
+/// The name under which the APIs show the default exchange.
+pub(super) const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
+const ERROR_BYTES_MAX: usize = 500;
+/// The discards that no setting or client has requested.
+const LOSSES: [Discard; 3] = [
+    Discard::PublishFailed,
+    Discard::CopyFailed,
+    Discard::Corrupt,
+];
+
+/// This node's statistics at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct Sample<'a> {
+    pub(super) now_ms: u64,
+    pub(super) topology: &'a Topology,
+    pub(super) queues: &'a Arc<Queues>,
+    pub(super) exchanges: &'a [ExchangeTotals],
+    pub(super) discards: &'a Discards,
+    pub(super) links: &'a [Link],
+    /// 0 if it is unknown.
+    pub(super) disk_free: u64,
+}
+
+/// The state that is kept between two samples.
+#[derive(Default)]
+pub(super) struct Watcher {
+    /// The queues that are full or have no consumers.
+    backlogs: Symptoms,
+    scanned_ms: u64,
+    /// The time and the queues of the last step.
+    step: Option<(u64, Arc<Queues>)>,
+    growing: BTreeMap<QueueId, Growth>,
+    /// By vhost and exchange.
+    unroutable: BTreeMap<(String, Vec<u8>), Series>,
+    lost: Series,
+    disk_free: Vec<(u64, u64)>,
+}
+
+#[derive(Clone, Copy)]
+struct Growth {
+    steps: u32,
+    messages: u64,
+    since_ms: u64,
+}
+
+/// The latest increases of a counter.
+#[derive(Clone, Copy, Default)]
+struct Series {
+    total: u64,
+    /// The increase since `since_ms`. It is 0 once the counter has been quiet for [`QUIET_MS`].
+    recent: u64,
+    since_ms: u64,
+    last_ms: u64,
+}
+
+impl Series {
+    fn update(&mut self, total: u64, now_ms: u64) {
+        if now_ms.abs_diff(self.last_ms) >= QUIET_MS {
+            (self.recent, self.since_ms) = (0, now_ms);
+        }
+        // An operator can reset the counter.
+        let increase = total.checked_sub(self.total).unwrap_or(total);
+        if increase > 0 {
+            (self.recent, self.last_ms) = (self.recent + increase, now_ms);
+        }
+        self.total = total;
+    }
+}
+
+impl Watcher {
+    pub(super) fn observe(&mut self, sample: Sample<'_>) -> Symptoms {
+        let mutes = Mutes::of(sample.topology, sample.now_ms);
+        self.check_backlogs(sample, &mutes);
+        self.take_growth_step(sample);
+        let mut list = Shortlist::new(&mutes);
+        self.add_growing(sample, &mut list);
+        self.add_unroutable(sample, &mut list);
+        add_discards(sample, &mut list);
+        add_consumers(sample, &mut list);
+        add_links(sample, &mut list);
+        let mut symptoms = list.finish();
+        symptoms.listed.extend_from_slice(&self.backlogs.listed);
+        symptoms.omitted.extend_from_slice(&self.backlogs.omitted);
+        symptoms.listed.extend(self.losses(sample));
+        self.sample_disk(sample);
+        symptoms.disk_free.clone_from(&self.disk_free);
+        symptoms
+    }
+
+    fn check_backlogs(&mut self, sample: Sample<'_>, mutes: &Mutes<'_>) {
+        let (topology, all) = (sample.topology, &sample.queues.levels);
+        let (before, mut list) = (std::mem::take(&mut self.backlogs), Shortlist::new(mutes));
+        let mut check = |id: QueueId, levels: QueueLevels| {
+            if levels.ready > 0
+                && let Some(queue) = user_queue(topology, id)
+                && let Some(kind) = backlog_kind(topology, queue, &levels)
+            {
+                list.offer(kind, (&queue.vhost, &*queue.name), levels.ready);
+            }
+        };
+        let pause_ms = (all.len() / QUEUES_PER_MILLI) as u64;
+        let scans = sample.now_ms.abs_diff(self.scanned_ms) >= pause_ms;
+        if scans {
+            self.scanned_ms = sample.now_ms;
+            all.iter().for_each(|(id, levels)| check(id, levels));
+        } else {
+            for symptom in &before.listed {
+                let vhost = topology.vhost(&symptom.vhost);
+                if let Some(queue) = vhost.and_then(|it| it.queue(&symptom.name)) {
+                    check(queue.id(), all.get(queue.id()).unwrap_or_default());
+                }
+            }
+        }
+        self.backlogs = list.finish();
+        let key = |it: &Symptom| (it.kind, it.vhost.clone(), it.name.clone());
+        let onsets = BTreeMap::from_iter(before.listed.iter().map(|it| (key(it), it.since_ms)));
+        for symptom in &mut self.backlogs.listed {
+            symptom.since_ms = onsets.get(&key(symptom)).map_or(sample.now_ms, |it| *it);
+        }
+        if !scans {
+            self.backlogs.omitted.extend(before.omitted);
+        }
+    }
+
+    fn take_growth_step(&mut self, sample: Sample<'_>) {
+        let is_recent = |at: u64| sample.now_ms.abs_diff(at) < GROWTH_STEP_MS;
+        if self.step.as_ref().is_some_and(|it| is_recent(it.0)) {
+            return;
+        }
+        let step = (sample.now_ms, Arc::clone(sample.queues));
+        let Some((since_ms, before)) = self.step.replace(step) else {
+            return;
+        };
+        let earlier = std::mem::take(&mut self.growing);
+        for (id, from, to) in sample.queues.levels.changes_since(&before.levels) {
+            // The messages that a queue had when this node became its leader are no growth.
+            let grown = from.map_or(0, |from| to.ready.saturating_sub(from.ready));
+            let known = earlier.get(&id).copied();
+            let has_room = known.is_some() || self.growing.len() < GROWING_QUEUES_MAX;
+            if grown > 0 && to.consumers > 0 && has_room {
+                let growth = Growth {
+                    steps: known.map_or(0, |it| it.steps).saturating_add(1),
+                    messages: known.map_or(0, |it| it.messages) + grown,
+                    since_ms: known.map_or(since_ms, |it| it.since_ms),
+                };
+                self.growing.insert(id, growth);
+            }
+        }
+    }
+
+    fn add_growing(&self, sample: Sample<'_>, list: &mut Shortlist<'_>) {
+        for (id, growth) in self.growing.iter().filter(|it| it.1.steps >= GROWTH_STEPS) {
+            let levels = sample.queues.levels.get(*id).unwrap_or_default();
+            if levels.ready >= GROWING_BACKLOG_MIN
+                && let Some(queue) = user_queue(sample.topology, *id)
+                && let object = (&queue.vhost, &*queue.name)
+                && let Some(symptom) = list.offer(Kind::BacklogGrowing, object, growth.messages)
+            {
+                symptom.since_ms = growth.since_ms;
+            }
+        }
+    }
+
+    /// A publisher that gets its message back is informed, so only dropped messages count.
+    fn add_unroutable(&mut self, sample: Sample<'_>, list: &mut Shortlist<'_>) {
+        let mut before = std::mem::take(&mut self.unroutable);
+        for exchange in sample.exchanges {
+            let total = exchange.traffic.0[Count::DropUnroutable];
+            // Events and traces are published whether or not a queue is bound.
+            let counts = total > 0 && !exchange.name.starts_with(b"amq.rabbitmq.");
+            let Some(vhost) = sample.topology.vhost(&exchange.vhost).filter(|_| counts) else {
+                continue;
+            };
+            let key = (exchange.vhost.clone(), exchange.name.clone());
+            let mut series = before.remove(&key).unwrap_or_default();
+            series.update(total, sample.now_ms);
+            let object = match &exchange.name[..] {
+                [] => (vhost.name(), DEFAULT_EXCHANGE),
+                name => (vhost.name(), name),
+            };
+            if series.recent > 0
+                && let Some(symptom) = list.offer(Kind::UnroutablePublishes, object, series.recent)
+            {
+                symptom.since_ms = series.since_ms;
+            }
+            self.unroutable.insert(key, series);
+        }
+    }
+
+    fn losses(&mut self, sample: Sample<'_>) -> Option<Symptom> {
+        let total = LOSSES.iter().map(|it| sample.discards[*it]).sum();
+        self.lost.update(total, sample.now_ms);
+        let reasons = LOSSES.into_iter().filter(|it| sample.discards[*it] > 0);
+        (self.lost.recent > 0).then(|| Symptom {
+            kind: Kind::MessagesLost,
+            vhost: String::new(),
+            name: Vec::new(),
+            count: self.lost.recent,
+            since_ms: self.lost.since_ms,
+            detail: names(reasons),
+        })
+    }
+
+    fn sample_disk(&mut self, sample: Sample<'_>) {
+        let last = self.disk_free.last();
+        let is_due = last.is_none_or(|it| sample.now_ms.abs_diff(it.0) >= DISK_STEP_MS);
+        if is_due && sample.disk_free > 0 {
+            if self.disk_free.len() == DISK_SAMPLES {
+                self.disk_free.remove(0);
+            }
+            self.disk_free.push((sample.now_ms, sample.disk_free));
+        }
+    }
+}
+
+/// The messages of a stream are its history, so they are neither a backlog nor lost.
+fn user_queue(topology: &Topology, id: QueueId) -> Option<&Arc<Queue>> {
+    let queue = topology.queue(id)?;
+    (queue.row.kind != QueueKind::Stream && !queue.is_own()).then_some(queue)
+}
+
+fn backlog_kind(topology: &Topology, queue: &Queue, levels: &QueueLevels) -> Option<Kind> {
+    let options = topology.options(queue);
+    let slows_at = topology.vhost(&queue.vhost)?.intake(queue, None).slows_at;
+    let reaches = |value: u64, limit: Option<u64>| limit.is_some_and(|limit| value >= limit);
+    let ready_bytes = levels.bytes.saturating_sub(levels.unacked_bytes());
+    let is_at_limit =
+        reaches(levels.ready, options.max_length) || reaches(ready_bytes, options.max_length_bytes);
+    if (is_at_limit && options.overflow != Overflow::DropHead) || reaches(levels.ready, slows_at) {
+        return Some(Kind::QueueFull);
+    }
+    // A retry queue has no consumers by design, because its messages expire into another queue.
+    let is_retry_queue = options.message_ttl.is_some() && options.dead_letters.is_some();
+    (levels.consumers == 0 && !is_retry_queue).then_some(Kind::NoConsumers)
+}
+
+fn names(reasons: impl Iterator<Item = Discard>) -> String {
+    Vec::from_iter(reasons.map(Discard::name)).join(", ")
+}
+
+fn add_discards(sample: Sample<'_>, list: &mut Shortlist<'_>) {
+    for (id, discards) in sample.queues.losing(sample.now_ms / 1000) {
+        if let Some(queue) = user_queue(sample.topology, id)
+            && let object = (&queue.vhost, &*queue.name)
+            && let Some(symptom) = list.offer(Kind::MessagesDiscarded, object, discards.recent)
+        {
+            symptom.since_ms = discards.since * 1000;
+            symptom.detail = names(discards.recent_reasons());
+        }
+    }
+}
+
+fn add_consumers(sample: Sample<'_>, list: &mut Shortlist<'_>) {
+    let (troubles, now) = (&sample.queues.troubles, sample.now_ms / 1000);
+    let mut add = |kind: Kind, queue: u64, (count, since): (u64, u64), detail: String| {
+        if let Some(queue) = sample.topology.queue(QueueId(queue))
+            && let Some(symptom) = list.offer(kind, (&queue.vhost, &*queue.name), count)
+        {
+            (symptom.since_ms, symptom.detail) = (since * 1000, detail);
+        }
+    };
+    // The consumer that is stuck the longest comes first, and stands for its queue.
+    let mut stuck = BTreeMap::new();
+    for consumer in &troubles.stuck {
+        stuck.entry(consumer.queue).or_insert((consumer, 0_u64)).1 += 1;
+    }
+    for (queue, (first, count)) in stuck {
+        let detail = first.describe(now);
+        add(Kind::ConsumerStuck, queue, (count, first.since), detail);
+    }
+    for it in &troubles.loops {
+        add(Kind::RequeueLoop, it.queue, (1, it.since), it.user.clone());
+    }
+}
+
+fn add_links(sample: Sample<'_>, list: &mut Shortlist<'_>) {
+    for link in sample.links.iter().filter(|it| it.state == "failed") {
+        let vhost = Arc::from(link.vhost.as_str());
+        if let Some(symptom) = list.offer(Kind::LinkFailed, (&vhost, link.name.as_bytes()), 1) {
+            let error = &link.error[..link.error.floor_char_boundary(ERROR_BYTES_MAX)];
+            symptom.since_ms = link.since_ms;
+            symptom.detail = match link.kind.as_str() {
+                "shovel" => format!("The shovel has failed: {error}"),
+                kind => {
+                    let upstream = &link.upstream;
+                    format!("The federation of this {kind} from '{upstream}' has failed: {error}")
+                }
+            };
+        }
+    }
+}

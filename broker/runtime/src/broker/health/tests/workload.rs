@@ -1,0 +1,278 @@
+//! Findings about queues, exchanges and links, from the statistics of a node to their mutes.
+
+use std::sync::Arc;
+
+use warren_api::admin_v1::Link;
+use warren_broker_core::definitions::Mute;
+use warren_broker_core::discards::{Discard, Discards};
+use warren_broker_core::endpoint::counters::{Count, Traffic};
+use warren_broker_core::shard::stats::QueueLevels;
+use warren_protocol::FieldTable;
+
+use super::super::symptoms::{Sample, Watcher};
+use super::super::{Kind, MuteRequest};
+use super::*;
+use crate::broker::statistics::report::{Counters, ExchangeTotals, Queues};
+use crate::broker::statistics::{RequeueLoop, StuckConsumer};
+
+/// A healthy cluster, and the statistics of its node 1.
+struct Site {
+    world: World,
+    watcher: Watcher,
+    queues: Queues,
+    exchanges: Vec<ExchangeTotals>,
+    discards: Discards,
+    links: Vec<Link>,
+}
+
+impl Site {
+    fn new() -> Self {
+        Self {
+            world: World::new(),
+            watcher: Watcher::default(),
+            queues: Queues::default(),
+            exchanges: Vec::new(),
+            discards: Discards::default(),
+            links: Vec::new(),
+        }
+    }
+
+    fn declare(&mut self, vhost: &str, name: &str, arguments: FieldTable) -> QueueId {
+        let row = QueueRow {
+            arguments,
+            ..QueueRow::durable_classic(ShardId(1))
+        };
+        self.world.declare(vhost, name, &row)
+    }
+
+    fn fill(&mut self, id: QueueId, ready: u64, consumers: u32) {
+        let levels = QueueLevels {
+            id,
+            shard: ShardId(1),
+            ready,
+            consumers,
+            ..QueueLevels::default()
+        };
+        self.queues.levels.insert(id, &levels);
+    }
+
+    /// Adds queues without consumers, whose names are their lengths.
+    fn add_backlogs(&mut self, vhost: &str, count: u64) {
+        for ready in 1..=count {
+            let id = self.declare(vhost, &ready.to_string(), FieldTable::new());
+            self.fill(id, ready, 0);
+        }
+    }
+
+    fn mute(&mut self, vhost: Option<&str>, name: Option<&str>, seconds: Option<u64>) {
+        let request = MuteRequest {
+            kind: "no-consumers".to_owned(),
+            vhost: vhost.map(str::to_owned),
+            name: name.map(str::to_owned),
+            seconds,
+            ..MuteRequest::default()
+        };
+        let mute = request.into_mute("ann", self.world.now_ms).unwrap();
+        let row = Mute::key(&mute.id()).encode();
+        self.world.put(row, mute.to_row().encode());
+    }
+
+    fn after(&mut self, millis: u64) -> Health {
+        let symptoms = self.watcher.observe(Sample {
+            now_ms: self.world.now_ms + millis,
+            topology: &self.world.topology,
+            queues: &Arc::new(self.queues.clone()),
+            exchanges: &self.exchanges,
+            discards: &self.discards,
+            links: &self.links,
+            disk_free: 0,
+        });
+        self.world.node(1).symptoms = symptoms;
+        self.world.after(millis)
+    }
+}
+
+#[test]
+fn full_and_unconsumed_queues_are_found_but_retry_queues_are_not() {
+    let mut site = Site::new();
+    let limited = FieldTable::new().with("x-max-length", 1);
+    let full = limited.clone().with("x-overflow", "reject-publish");
+    let retry = FieldTable::new().with("x-message-ttl", 1000);
+    for (name, arguments, consumers) in [
+        ("waiting", FieldTable::new(), 0),
+        ("full", full, 1),
+        ("dropping", limited, 1),
+        ("retry", retry.with("x-dead-letter-exchange", ""), 0),
+    ] {
+        let id = site.declare("a", name, arguments);
+        site.fill(id, 1, consumers);
+    }
+    site.after(0);
+    let health = site.after(5000);
+    let found = kinds(&health.findings);
+    assert_eq!(found, "queue-full=full no-consumers=waiting");
+    assert!(health.findings.iter().all(|it| it.since_ms == START_MS));
+    assert_eq!(health.cluster_faults().count(), 0);
+}
+
+#[test]
+fn bursts_and_small_backlogs_do_not_count_as_growth() {
+    let found = |lengths: [u64; 4]| {
+        let mut site = Site::new();
+        let id = site.declare("a", "q", FieldTable::new());
+        let found = lengths.map(|ready| {
+            site.fill(id, ready, 1);
+            kinds(&site.after(15_000).findings)
+        });
+        found.concat()
+    };
+    assert_eq!(found([100, 200, 300, 400]), "backlog-growing=q");
+    assert_eq!(found([0, 0, 0, 9000]), "");
+    assert_eq!(found([1, 2, 3, 4]), "");
+}
+
+#[test]
+fn stuck_consumer_is_named_in_place_of_the_growing_backlog() {
+    let mut site = Site::new();
+    let id = site.declare("a", "q", FieldTable::new());
+    let stuck = |name: &str| StuckConsumer {
+        queue: id.0,
+        client_name: name.to_owned(),
+        unacked: 10,
+        prefetch: 10,
+        since: START_MS / 1000 - 180,
+        ..StuckConsumer::default()
+    };
+    site.queues.troubles.stuck = vec![stuck("mailer"), stuck("other")];
+    let [.., health] = [100, 200, 300, 400].map(|ready| {
+        site.fill(id, ready, 2);
+        site.after(15_000)
+    });
+    assert_eq!(kinds(&health.findings), "consumer-stuck=q");
+    let Finding {
+        cause, since_ms, ..
+    } = &health.findings[0];
+    assert!(cause.starts_with("mailer"), "{cause}");
+    assert!(cause.ends_with("4 minutes. The same applies to 1 other consumer."));
+    assert_eq!(*since_ms, START_MS - 180_000);
+}
+
+#[test]
+fn failed_links_and_requeue_loops_are_found() {
+    let mut site = Site::new();
+    let id = site.declare("a", "q", FieldTable::new());
+    site.queues.troubles.loops.push(RequeueLoop {
+        queue: id.0,
+        ..RequeueLoop::default()
+    });
+    site.links.extend(["failed", "running"].map(|state| Link {
+        vhost: "a".to_owned(),
+        kind: "shovel".to_owned(),
+        name: state.to_owned(),
+        state: state.to_owned(),
+        error: "login refused".to_owned(),
+        ..Link::default()
+    }));
+    let health = site.after(0);
+    assert_eq!(kinds(&health.findings), "link-failed=failed requeue-loop=q");
+    let cause = &health.findings[0].cause;
+    assert_eq!(cause, "The shovel has failed: login refused.");
+}
+
+#[test]
+fn unroutable_and_lost_messages_are_reported_until_five_quiet_minutes_have_passed() {
+    let mut site = Site::new();
+    site.exchanges.push(ExchangeTotals {
+        vhost: "a".to_owned(),
+        name: Vec::new(),
+        traffic: Counters(Traffic::of(Count::DropUnroutable, 3)),
+    });
+    site.discards[Discard::PublishFailed] = 1;
+    site.discards[Discard::Purged] = 7;
+    let expected = "messages-lost=n1 unroutable-publishes=amq.default";
+    assert_eq!(kinds(&site.after(0).findings), expected);
+    site.world.node(2).symptoms = site.world.node(1).symptoms.clone();
+    let health = site.after(299_999);
+    assert!(health.findings[0].cause.contains("lost 1 message."));
+    assert!(health.findings[2].cause.contains("6 messages"));
+    site.world.node(2).symptoms = Default::default();
+    assert_eq!(kinds(&site.after(1).findings), "");
+}
+
+#[test]
+fn many_backlogs_are_counted_and_do_not_hide_those_of_another_vhost() {
+    let mut site = Site::new();
+    site.add_backlogs("a", 500);
+    site.add_backlogs("b", 1);
+    // The second assessment is too early for another look at all queues.
+    for health in [site.after(0), site.after(1)] {
+        assert_eq!(health.count(Kind::NoConsumers), 501);
+        let all = health.list(|_, _| true);
+        assert_eq!((all.problems.len(), all.omitted), (20, 481));
+        assert_eq!(all.problems[0].name(), "500");
+        let of_b = health.list(|_, vhost| vhost == Some("b"));
+        assert_eq!((of_b.problems.len(), of_b.omitted), (1, 0));
+    }
+}
+
+#[test]
+fn mute_applies_to_its_scope_until_it_expires() {
+    let mut site = Site::new();
+    site.add_backlogs("a", 21);
+    site.add_backlogs("b", 1);
+    site.mute(Some("a"), Some("21"), None);
+    let health = site.after(0);
+    assert_eq!(kinds(health.list(|_, _| true).muted), "no-consumers=21");
+    let of_a = health.list(|_, vhost| vhost == Some("a"));
+    assert_eq!((of_a.problems.len(), of_a.omitted), (20, 0));
+
+    site.mute(None, Some("1"), Some(3));
+    assert_eq!(site.after(1000).count(Kind::NoConsumers), 19);
+    site.mute(None, None, Some(1));
+    assert_eq!(site.after(999).list(|_, _| true).status(), "ok");
+    assert_eq!(site.after(2000).count(Kind::NoConsumers), 21);
+}
+
+#[test]
+fn mute_is_refused_for_cluster_faults_and_if_it_could_never_match() {
+    let is_valid = |kind: &str, vhost: Option<&str>, seconds| {
+        let request = MuteRequest {
+            kind: kind.to_owned(),
+            vhost: vhost.map(str::to_owned),
+            seconds,
+            ..MuteRequest::default()
+        };
+        request.into_mute("ann", START_MS).is_ok()
+    };
+    assert!(is_valid("disk-filling", None, Some(1)));
+    assert!(!is_valid("disk-filling", Some("a"), None));
+    for kind in ["no-leader", "node-unreachable", "queue-unavailable", "typo"] {
+        assert!(!is_valid(kind, None, None), "{kind}");
+    }
+    for seconds in [0, u64::MAX] {
+        assert!(!is_valid("no-consumers", None, Some(seconds)));
+    }
+}
+
+#[test]
+fn queues_of_an_unavailable_shard_are_counted_but_only_some_are_listed() {
+    let mut site = Site::new();
+    for name in 0..10_050 {
+        site.declare("a", &name.to_string(), FieldTable::new());
+    }
+    site.world.kill(2);
+    site.world.kill(3);
+    let health = site.after(0);
+    assert_eq!(health.count(Kind::QueueUnavailable), 10_050);
+    assert!(health.findings.len() < 30);
+}
+
+#[test]
+fn report_survives_its_encoding() {
+    let mut site = Site::new();
+    site.add_backlogs("a", 30);
+    let before = site.after(0);
+    let json = serde_json::to_vec(site.world.node(1)).unwrap();
+    *site.world.node(1) = serde_json::from_slice(&json).unwrap();
+    assert_eq!(site.world.after(0), before);
+}

@@ -1,0 +1,151 @@
+//! Turns the nodes' symptoms into findings about queues, exchanges and links.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use warren_broker_core::ids::QueueId;
+use warren_broker_core::topology::Topology;
+use warren_cluster_core::ids::ShardId;
+
+use super::assess::{Assessor, Facts};
+use super::finding::{Object, counted};
+use super::kinds::{Class, Kind};
+use super::mutes::Mutes;
+use super::report::{Omitted, Symptom, Symptoms};
+use super::shards::Cluster;
+use super::shortlist::Shortlist;
+use super::symptoms::DEFAULT_EXCHANGE;
+
+/// The number of unavailable queues from which the listed ones are chosen. The rest are counted.
+const UNAVAILABLE_QUEUES_READ: usize = 10_000;
+
+pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, mutes: &Mutes<'_>) {
+    let facts = assessor.facts;
+    let unavailable = unavailable_queues(assessor, cluster, mutes);
+    let of_nodes = facts.nodes.iter().map(|(id, it)| (Some(*id), &it.symptoms));
+    let mut merged = BTreeMap::<(Kind, Object), Symptom>::new();
+    for (node, symptoms) in of_nodes.chain([(None, &unavailable)]) {
+        assessor.health.omitted.extend_from_slice(&symptoms.omitted);
+        for symptom in symptoms
+            .listed
+            .iter()
+            .filter(|it| exists(facts.topology, it))
+        {
+            let object = match node.filter(|_| symptom.kind.class() == Class::Node) {
+                Some(id) => facts.node(id),
+                None => Object {
+                    node: None,
+                    vhost: Some(symptom.vhost.clone()),
+                    name: Some(symptom.name.clone()),
+                },
+            };
+            let entry = merged.entry((symptom.kind, object));
+            entry
+                .and_modify(|sum| merge(sum, symptom))
+                .or_insert_with(|| symptom.clone());
+        }
+    }
+    // More consumers do not help a backlog that has one of these causes.
+    let is_explained = |object: &Object| {
+        let mut causes = [Kind::ConsumerStuck, Kind::RequeueLoop, Kind::QueueFull].into_iter();
+        causes.any(|kind| merged.contains_key(&(kind, object.clone())))
+    };
+    let mut all = Vec::from_iter(&merged);
+    all.retain(|((kind, object), _)| *kind != Kind::BacklogGrowing || !is_explained(object));
+    all.sort_by_key(|(_, symptom)| Reverse(symptom.count));
+    for ((kind, object), symptom) in all {
+        let finding = assessor.add(*kind, object.clone(), cause(facts, symptom));
+        // Another node's clock may be ahead.
+        finding.since_ms = symptom.since_ms.min(facts.now_ms);
+    }
+}
+
+/// A report can be older than the deletion of its objects.
+fn exists(topology: &Topology, symptom: &Symptom) -> bool {
+    let (vhost, name) = (topology.vhost(&symptom.vhost), &symptom.name[..]);
+    match symptom.kind.class() {
+        Class::Queue => vhost.is_some_and(|it| it.queue(name).is_some()),
+        Class::Exchange => {
+            vhost.is_some_and(|it| name == DEFAULT_EXCHANGE || it.exchange(name).is_some())
+        }
+        _ => true,
+    }
+}
+
+/// Adds the counts, and keeps the detail of the older symptom.
+fn merge(sum: &mut Symptom, other: &Symptom) {
+    // While a leadership moves, two nodes can report the same backlog.
+    sum.count = match sum.kind {
+        Kind::QueueFull | Kind::NoConsumers => sum.count.max(other.count),
+        _ => sum.count.saturating_add(other.count),
+    };
+    if other.since_ms < sum.since_ms {
+        sum.since_ms = other.since_ms;
+        sum.detail.clone_from(&other.detail);
+    }
+}
+
+fn unavailable_queues(
+    assessor: &Assessor<'_>,
+    cluster: &Cluster<'_>,
+    mutes: &Mutes<'_>,
+) -> Symptoms {
+    let (facts, kind) = (assessor.facts, Kind::QueueUnavailable);
+    let outages = assessor.health.findings.iter();
+    let outages = outages.filter(|it| matches!(it.kind, Kind::NoLeader | Kind::NoMajority));
+    let outages = Vec::from_iter(outages.flat_map(|it| it.shards.iter().copied()));
+    let is_unavailable = |shard: ShardId| match shard.host() {
+        Some(node) => cluster.is_down(node),
+        None => outages.contains(&shard),
+    };
+    let counts = facts.topology.queue_counts();
+    let shards = Vec::from_iter(counts.filter(|it| is_unavailable(it.0)));
+    let per_shard = UNAVAILABLE_QUEUES_READ.div_ceil(shards.len().max(1));
+    let (mut list, mut unread) = (Shortlist::new(mutes), 0);
+    for (shard, queues) in shards {
+        unread += u64::from(queues).saturating_sub(per_shard as u64);
+        let queues = facts.topology.queues_of_shard(shard, QueueId(0));
+        for queue in queues.take(per_shard).filter(|it| !it.is_own()) {
+            if let Some(symptom) = list.offer(kind, (&queue.vhost, &*queue.name), 0) {
+                symptom.since_ms = facts.now_ms;
+            }
+        }
+    }
+    let mut symptoms = list.finish();
+    symptoms.omitted.extend((unread > 0).then_some(Omitted {
+        kind,
+        vhost: None,
+        count: unread,
+    }));
+    symptoms
+}
+
+fn cause(facts: Facts<'_>, symptom: &Symptom) -> String {
+    let (messages, detail) = (counted(symptom.count, "message"), &symptom.detail);
+    let more = |noun: &str| match symptom.count.saturating_sub(1) {
+        0 => String::new(),
+        count => format!(" The same applies to {}.", counted(count, noun)),
+    };
+    match symptom.kind {
+        Kind::QueueUnavailable => "No reachable node can store this queue's messages.".to_owned(),
+        Kind::QueueFull => {
+            format!("It is at its limit with {messages}, so publishes are rejected or slowed.")
+        }
+        Kind::NoConsumers => format!("It has {messages} ready, and no consumer is subscribed."),
+        Kind::BacklogGrowing => {
+            let minutes = facts.now_ms.saturating_sub(symptom.since_ms);
+            let minutes = counted(minutes.div_ceil(60_000), "minute");
+            format!("Its consumers fell behind by {messages} in {minutes}.")
+        }
+        Kind::MessagesDiscarded => format!("It has discarded {messages}. Reasons: {detail}."),
+        Kind::MessagesLost => format!("The node has lost {messages}. Reasons: {detail}."),
+        Kind::UnroutablePublishes => {
+            format!("It has discarded {messages} that matched no queue.")
+        }
+        Kind::RequeueLoop => {
+            format!("A consumer of the user '{detail}' keeps requeueing the same message.")
+        }
+        Kind::ConsumerStuck => format!("{detail}.{}", more("other consumer")),
+        _ => format!("{detail}.{}", more("other link")),
+    }
+}
