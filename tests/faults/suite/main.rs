@@ -195,6 +195,7 @@ const GATE: &[(&str, Test)] = tests![
     cluster::cluster_overload_by_ten_broadcasts_is_bounded,
     cluster::cluster_hung_disk,
     cluster::cluster_full_disk,
+    cluster::cluster_health_matches_the_publisher_in_the_main_incidents,
 ];
 
 /// Further tests, which `cargo xtask ci-long` runs.
@@ -269,6 +270,7 @@ const LONG: &[(&str, Test)] = tests![
     cluster::cluster_overload_by_large_broadcasts_and_stalled_consumers_is_bounded,
     cluster::cluster_overload_with_a_paused_node_and_reconnects_is_bounded,
     cluster::cluster_is_operated,
+    cluster::cluster_health_matches_the_publisher_in_all_incidents_and_changes,
     lifecycle::sighup_is_ignored,
     tls_shovels::tls_shovel_verifies_its_peer_and_logs_in_with_a_certificate,
     cluster::cluster_shovel_loses_nothing_when_its_node_is_killed,

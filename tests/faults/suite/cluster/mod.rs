@@ -3,6 +3,7 @@
 
 mod addresses;
 mod disks;
+mod incidents;
 mod links;
 mod load;
 mod net;
@@ -26,6 +27,7 @@ use crate::{http, system};
 
 pub(crate) use addresses::*;
 pub(crate) use disks::*;
+pub(crate) use incidents::*;
 pub(crate) use links::*;
 pub(crate) use load::Load;
 pub(crate) use operated::*;
