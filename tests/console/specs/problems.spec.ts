@@ -71,7 +71,7 @@ test("the Queues page shows reduced redundancy and unavailable queues @long", as
   await second?.kill();
   await expect(ui.stat("Available shards")).toHaveText(/^0 of/);
   await ui.open("queues");
-  await expect(state).toHaveText("down");
+  await expect(state).toHaveText("unavailable");
   await expect(badge(page)).toHaveAccessibleName(/problem/);
   await ui.open("");
   await expect(ui.main).toContainText("The totals are incomplete");

@@ -70,7 +70,7 @@ export function ExchangePage({ vhost, name }: ObjectRef) {
       <Loaded query={query}>
         {(exchange) => (
           <>
-            <ObjectProblems object="exchange" vhost={vhost} name={exchange.name} />
+            <ObjectProblems object="exchange" vhost={vhost} name={name} />
             <Charts specs={[RATES]} source={exchange}>
               <Card title="Details">
                 <Facts

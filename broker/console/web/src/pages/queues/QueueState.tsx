@@ -18,7 +18,8 @@ const LABELS: Record<string, string> = {
 /** A queue is shown as running only if it has figures, all its replicas and no problem. */
 export function QueueState({ queue }: { queue: Schema["Queue"] }) {
   const [problem] = useProblemsOf({ object: "queue", vhost: queue.vhost, name: queue.name });
-  if (queue.state !== "running") return <StateBadge state={queue.state} />;
+  if (queue.state !== "running" || queue.health === "unavailable")
+    return <StateBadge state="unavailable" />;
   const state = queue.messages == null ? "unknown" : queue.health;
   if (!problem) return <StateBadge state={state ?? "running"} />;
   return (
