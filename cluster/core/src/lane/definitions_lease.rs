@@ -475,15 +475,6 @@ mod tests {
     }
 
     #[test]
-    fn last_member_still_waits_for_a_removed_member_that_had_a_lease() {
-        let (now, removed, version) = (Instant(5_000_000), NodeId(4), Version(8));
-        let mut lease = DefinitionsLease::default();
-        lease.receive_grant((now.0, version), &[(removed, Version(7))], version, now);
-        lease.forget_report();
-        assert!(lease.may_lack(removed, version));
-    }
-
-    #[test]
     fn restarted_leader_reports_that_unknown_nodes_may_be_fresh() {
         let at = |millis: u64| Instant(5_000_000).plus_millis(millis);
         let (version, no_members) = (Version(7), std::iter::empty::<NodeId>);

@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 
-use super::remote_queues::{Net, key};
+use super::remote_queues::Net;
 use crate::batch::Outcome;
+use crate::consensus::MemberChange;
 use crate::ids::ShardId;
 use crate::inbox::Input;
 use crate::lane::founding;
@@ -339,56 +340,53 @@ fn suspended_node_must_renew_its_leases() {
     assert!(leads(&net) && fresh(&net, leader) > 600 && fresh(&net, one) > 600);
 }
 
+/// The leader removes the replica of shard 0 that a node has.
+fn remove(net: &mut Net, leader: usize, at: usize) {
+    let shard = ShardId::DEFINITIONS;
+    let members = net.lane(leader).status(shard).expect("hosted").members;
+    let id = net.id(at);
+    let voter = members.voters.iter().find(|it| it.node() == id);
+    let changes = vec![MemberChange::Remove(*voter.expect("a voter"))];
+    let inputs = &mut net.nodes[leader].inputs;
+    inputs.push_back(Input::ChangeMembers { shard, changes });
+    net.pass(120);
+    let members = net.lane(leader).status(shard).expect("hosted").members;
+    assert!(members.voters.iter().all(|it| it.node() != id));
+}
+
+#[test]
+fn last_node_waits_for_the_lease_of_a_removed_member() {
+    let (mut net, [leader, one, other]) = cluster();
+    put(&mut net, leader, 1);
+    net.pass(400);
+    assert_eq!(net.committed(leader), [1]);
+    net.unlink(leader, other);
+    net.unlink(one, other);
+    put(&mut net, leader, 2);
+    remove(&mut net, leader, other);
+    remove(&mut net, leader, one);
+    assert!(fresh(&net, other) > 0);
+    while fresh(&net, other) > 0 {
+        assert_eq!(net.committed(leader), [], "it may route without the row");
+        net.pass(40);
+    }
+    net.pass(2_000);
+    assert_eq!(net.committed(leader), [2]);
+}
+
 #[test]
 fn last_node_of_a_shrunk_cluster_responds_immediately() {
-    let (mut net, leader) = Net::of_three(ShardId::DEFINITIONS);
-    let time = |net: &mut Net, ticket: u64| {
-        let (row, value) = (key(ticket), Bytes::from_static(b"row"));
-        let put = Write::Put { row, value };
-        net.transact_in(ShardId::DEFINITIONS, leader, ticket as u32, put);
-        for step in 0..100 {
-            if !net.answered(leader).is_empty() {
-                return step * 40;
-            }
-            net.pass(40);
-        }
-        9999
-    };
-    let before = time(&mut net, 1);
-    for at in 0..3 {
-        if at != leader {
-            let members = net
-                .lane(leader)
-                .status(ShardId::DEFINITIONS)
-                .expect("there")
-                .members;
-            let id = net.id(at);
-            let gone = members.voters.iter().find(|it| it.node() == id).copied();
-            let changes = vec![crate::consensus::MemberChange::Remove(
-                gone.expect("a voter"),
-            )];
-            let shard = ShardId::DEFINITIONS;
-            net.nodes[leader]
-                .inputs
-                .push_back(Input::ChangeMembers { shard, changes });
-            net.pass(200);
-        }
+    let (mut net, [leader, one, other]) = cluster();
+    put(&mut net, leader, 1);
+    assert_eq!(net.committed(leader), [1]);
+    for at in [one, other] {
+        remove(&mut net, leader, at);
     }
-    let members = net
-        .lane(leader)
-        .status(ShardId::DEFINITIONS)
-        .expect("there")
-        .members;
-    assert_eq!(members.voters.len(), 1);
-    for at in 0..3 {
-        if at != leader {
-            net.crash(at);
-        }
-    }
+    net.crash(one);
+    net.crash(other);
     net.pass(10_000);
-    let after: Vec<u64> = (2..6).map(|ticket| time(&mut net, ticket)).collect();
-    assert!(
-        after.iter().all(|it| *it <= 100),
-        "before {before}, then {after:?}"
-    );
+    for ticket in 2..6 {
+        put(&mut net, leader, ticket);
+        assert_eq!(net.committed(leader), [ticket]);
+    }
 }
