@@ -90,7 +90,7 @@ impl RunOptions {
         let queues = (0..durable + transient)
             .map(|number| QueueSpec::draw(number, number < durable, rng))
             .collect();
-        Self {
+        let mut options = Self {
             node: node::Options {
                 lane: lane_options(rng),
                 session: Arc::new(session_options(rng)),
@@ -106,7 +106,12 @@ impl RunOptions {
             auto_delete_clients: rng.below(3) as u32,
             owners: rng.below(3) as u32,
             faults: Faults::draw(rng),
+        };
+        // A slow disk exceeds this limit, so that the lane refuses publishes.
+        if rng.permille(200) {
+            options.node.lane.pending_bytes_limit = 16 << 10;
         }
+        options
     }
 }
 
