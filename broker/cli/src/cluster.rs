@@ -329,12 +329,12 @@ fn summary(status: &proto::ClusterStatusResponse) -> Vec<String> {
             status.confirm_disks
         ));
     }
-    let problems = status.problems.iter();
-    lines.extend(problems.map(|it| format!("problem: {}", it.text)));
+    let faults = Vec::from_iter(status.problems.iter().filter(|it| problem::is_fault(it)));
+    lines.extend(faults.iter().map(|it| format!("problem: {}", it.text)));
     if let Some(health) = &status.health {
         let changes = health.changes.iter();
         lines.extend(changes.map(|it| format!("changing: {}", it.text)));
-        let listed = health.problems.len().saturating_sub(status.problems.len());
+        let listed = health.problems.len().saturating_sub(faults.len());
         let others = listed as u64 + health.omitted;
         if others > 0 {
             lines.push(format!(

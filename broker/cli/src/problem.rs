@@ -161,6 +161,11 @@ fn describe(problem: &proto::Problem, now_ms: u64) -> [String; 3] {
     lines.map(|it| printable(&it))
 }
 
+/// The problems of the cluster status also include elections.
+pub(super) fn is_fault(problem: &proto::Problem) -> bool {
+    problem.impact != "planned"
+}
+
 /// How many shards are available, in plain words.
 pub(super) fn shards_text(health: &proto::ClusterHealth) -> String {
     let total = health.shards_available + health.shards_unavailable;
@@ -269,7 +274,7 @@ impl Check {
             let response = cluster.cluster_status(proto::ClusterStatusRequest {}).await;
             let status = response.map_err(refused)?.into_inner();
             let (health, mut faults) = (status.health.context(OLD_NODE)?, status.problems);
-            faults.retain(|it| self.redundancy || it.impact == "unavailable");
+            faults.retain(|it| (self.redundancy && is_fault(it)) || it.impact == "unavailable");
             let is_electing = health.changes.iter().any(|it| it.kind == "leader-election");
             let waits = match faults.is_empty() {
                 true => is_electing && began.elapsed() < ELECTION_WAIT,

@@ -185,10 +185,9 @@ pub(super) async fn run(verb: Action, call: &Call) -> Result<()> {
         }
         Action::CheckVirtualHosts => {
             running(call).await?;
-            let status = cluster_status(call).await?;
-            let unavailable = status.health.map(|it| it.shards_unavailable);
-            let down = unavailable.unwrap_or(status.shards_without_leader);
-            ensure!(down == 0, "{down} shards are unavailable");
+            // Liveness probes use this check, so a full disk must not fail it.
+            let down = cluster_status(call).await?.shards_without_leader;
+            ensure!(down == 0, "{down} shards have no leader");
             out.passed("All virtual hosts are running")
         }
         Action::CheckIfNodeIsQuorumCritical => {

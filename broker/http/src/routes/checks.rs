@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use warren_broker_core::topology::Queue;
-use warren_runtime::broker::health::{Freshness, Kind};
+use warren_runtime::broker::health::{Assurance, Freshness, Kind};
 
 use super::cluster::members;
 use super::health::{checks, failed, named_queues, ok};
@@ -107,7 +107,8 @@ async fn leaderless(call: Call) -> Answer {
     if call.broker.cluster().is_none() {
         return has_started(call).await;
     }
-    let health = call.broker.health(Freshness::Recent).await?.health;
+    let (broker, wanted) = (&call.broker, Assurance::Availability);
+    let health = broker.decided_health(Freshness::Recent, wanted).await?;
     let mut shards = Vec::new();
     for finding in &health.findings {
         if matches!(finding.kind, Kind::NoLeader | Kind::NoMajority) {

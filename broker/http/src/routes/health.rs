@@ -6,6 +6,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
+use warren_broker_core::auth::identity::Privilege;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::Queue;
 use warren_cluster_core::placement;
@@ -16,7 +17,7 @@ use crate::route::Needs::{Management, Nothing};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::alarms::Alarms;
-use warren_runtime::broker::health::{Area, Assessment, Finding, Freshness, Impact, Kind};
+use warren_runtime::broker::health::{Area, Assessment, Assurance, Finding, Freshness, Impact};
 use warren_runtime::broker::statistics::ViewScope;
 
 /// RabbitMQ's text.
@@ -115,42 +116,53 @@ async fn node_is_quorum_critical(Call { broker, caller, .. }: Call) -> Answer {
     queues.sort_by_key(|it| it.id());
     let queues = named_queues(queues.into_iter());
     let shards: Vec<u32> = critical.iter().map(|shard| shard.0).collect();
+    let (problems, monitors) = (
+        health.faults_and_elections(),
+        caller.may(Privilege::Monitoring),
+    );
     failed(json!({
         "reason": CRITICAL,
         "queues": queues,
         "shards": shards,
-        "problems": Vec::from_iter(health.cluster_faults().map(problem_json)),
+        "problems": Vec::from_iter(problems.map(|it| problem_json(it, monitors))),
     }))
 }
 
-async fn replication(Call { broker, .. }: Call) -> Answer {
-    if broker.cluster().is_none() {
+async fn replication(call: Call) -> Answer {
+    if call.broker.cluster().is_none() {
         return ok();
     }
-    unless_found(&broker, |kind| kind.area() == Area::Replication).await
+    unless_found(call, Assurance::Redundancy).await
 }
 
-async fn availability(Call { broker, .. }: Call) -> Answer {
-    unless_found(&broker, |kind| kind.impact() == Impact::Unavailable).await
+async fn availability(call: Call) -> Answer {
+    unless_found(call, Assurance::Availability).await
 }
 
-/// Fails if the cluster has a fault whose kind `counts`.
-async fn unless_found(broker: &Arc<Broker>, counts: fn(Kind) -> bool) -> Answer {
-    let health = broker.health(Freshness::Recent).await?.health;
-    let found = Vec::from_iter(health.cluster_faults().filter(|it| counts(it.kind)));
-    let Some(reason) = found.first().map(|it| it.text()) else {
-        return ok();
-    };
-    let problems = Vec::from_iter(found.into_iter().map(problem_json));
-    failed(json!({ "reason": reason, "problems": problems }))
+/// Fails if the cluster has a fault that takes away what is `wanted`.
+async fn unless_found(Call { broker, caller, .. }: Call, wanted: Assurance) -> Answer {
+    let health = broker.decided_health(Freshness::Recent, wanted).await?;
+    let found = health.cluster_faults().filter(|it| match wanted {
+        Assurance::Availability => it.kind.impact() == Impact::Unavailable,
+        Assurance::Redundancy => it.kind.area() == Area::Replication,
+    });
+    let monitors = caller.may(Privilege::Monitoring);
+    let problems = Vec::from_iter(found.map(|it| problem_json(it, monitors)));
+    match problems.first() {
+        Some(first) => failed(json!({ "reason": first["text"], "problems": problems })),
+        None => ok(),
+    }
 }
 
-fn problem_json(finding: &Finding) -> Value {
+/// Only monitoring users may see the metrics of a node in the cause of an alarm.
+fn problem_json(finding: &Finding, monitors: bool) -> Value {
+    let is_hidden = !monitors && finding.kind.area() == Area::Alarms;
+    let public_cause = finding.kind.public_cause().filter(|_| is_hidden);
     json!({
         "kind": finding.kind.name(),
         "node": finding.object.node.map_or(0, |it| it.0),
         "shards": Vec::from_iter(finding.shards.iter().map(|it| it.0)),
-        "text": finding.text(),
+        "text": public_cause.map_or_else(|| finding.text(), str::to_owned),
         "impact": finding.kind.impact().name(),
         "since_ms": finding.since_ms,
     })
@@ -193,4 +205,26 @@ pub(super) fn failed(body: Value) -> Answer {
     let mut body = body;
     body["status"] = "failed".into();
     Ok((StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_runtime::broker::health::{Kind, Object};
+
+    use super::*;
+
+    #[test]
+    fn only_monitoring_users_see_the_memory_use_in_a_failed_check() {
+        let alarm = Finding {
+            kind: Kind::MemoryAlarm,
+            object: Object::default(),
+            shards: Vec::new(),
+            cause: "Memory use is too high: 900 MiB.".to_owned(),
+            remedy: "Add memory.".into(),
+            since_ms: 0,
+            mute: None,
+        };
+        let shows = |monitors| problem_json(&alarm, monitors).to_string().contains("900");
+        assert_eq!([true, false].map(shows), [true, false]);
+    }
 }

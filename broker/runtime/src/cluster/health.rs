@@ -7,9 +7,9 @@ use warren_broker_core::topology::Topology;
 use crate::broker::health::{Finding, Health};
 
 /// The faults of the cluster itself. Deployment tools wait until this list is empty, so it has
-/// neither planned changes nor the problems of applications.
+/// no problems of applications, and of the planned changes only elections.
 pub fn problems(health: &Health) -> Vec<proto::Problem> {
-    health.cluster_faults().map(problem).collect()
+    health.faults_and_elections().map(problem).collect()
 }
 
 pub fn of_cluster(health: &Health, topology: &Topology, now_ms: u64) -> proto::ClusterHealth {

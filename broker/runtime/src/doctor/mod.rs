@@ -23,7 +23,7 @@ use self::nodes::Node;
 use crate::background;
 use crate::broker::Broker;
 use crate::broker::events::now_millis;
-use crate::broker::health::{Class, Freshness, Health, Kind};
+use crate::broker::health::{Assurance, Class, Freshness, Health, Kind};
 use crate::broker::statistics::{NodeView, ViewScope};
 
 const FACTS: &str = "doctor.facts";
@@ -66,11 +66,11 @@ pub fn serve(broker: &Arc<Broker>, cluster: &Cluster) {
 /// Runs all checks. The findings are sorted by subject.
 pub async fn examine(broker: &Arc<Broker>) -> Result<Vec<Finding>, Status> {
     let (cluster, mut findings) = (crate::cluster::of(broker)?, Findings::default());
-    let (view, assessment) = tokio::join!(
+    let (view, health) = tokio::join!(
         broker.fresh_view(ViewScope::CONNECTIONS),
-        broker.health(Freshness::Current)
+        broker.decided_health(Freshness::Current, Assurance::Redundancy)
     );
-    let (health, directory) = (assessment?.health, cluster.directory());
+    let (health, directory) = (health?, cluster.directory());
     let (mut reported, mut other_zones) = (Vec::new(), Vec::new());
     let reports = join_all(view.nodes.iter().map(|it| report(&cluster, it))).await;
     for (node, report) in view.nodes.iter().zip(reports) {

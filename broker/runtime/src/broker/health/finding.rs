@@ -1,7 +1,7 @@
 //! The result of an assessment: findings, and the state of each shard.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_broker_core::definitions::Mute;
@@ -38,7 +38,7 @@ pub struct Finding {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ShardState {
     Healthy,
-    /// Its replicas are changing as planned.
+    /// Its replicas are changing as planned, or its new leader has not heard from all of them.
     Moving,
     /// It has been without a working leader for a moment, and has the nodes to elect one.
     Electing,
@@ -46,6 +46,13 @@ pub enum ShardState {
     Degraded,
     /// Publishers to its queues wait.
     Unavailable,
+}
+
+/// What a check must be sure of before it passes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Assurance {
+    Availability,
+    Redundancy,
 }
 
 /// `available` includes `reduced_redundancy` and `changing`.
@@ -106,6 +113,25 @@ impl Health {
     /// The faults of nodes, shards and disks, and the alarms.
     pub fn cluster_faults(&self) -> impl Iterator<Item = &Finding> {
         self.findings.iter().filter(|it| it.kind.is_cluster_fault())
+    }
+
+    /// The faults, and the elections, which may turn out to be faults.
+    pub fn faults_and_elections(&self) -> impl Iterator<Item = &Finding> {
+        self.cluster_faults().chain(self.elections())
+    }
+
+    fn elections(&self) -> impl Iterator<Item = &Finding> {
+        let findings = self.findings.iter();
+        findings.filter(|it| it.kind == Kind::LeaderElection)
+    }
+
+    /// The shards that are within a grace period, and of which this is not known yet.
+    pub(super) fn undecided(&self, wanted: Assurance) -> BTreeSet<ShardId> {
+        let is_undecided = |shard: &ShardId| {
+            wanted == Assurance::Redundancy || self.shards.get(shard) == Some(&ShardState::Electing)
+        };
+        let shards = self.elections().flat_map(|it| it.shards.iter().copied());
+        shards.filter(is_undecided).collect()
     }
 
     /// The number of findings of a kind that are not muted, including those that are not listed.

@@ -26,7 +26,7 @@ mod symptoms;
 mod tests;
 mod workload;
 
-pub use self::finding::{Finding, Health, Listing, Object, ShardCounts, ShardState};
+pub use self::finding::{Assurance, Finding, Health, Listing, Object, ShardCounts, ShardState};
 pub use self::kinds::{Area, Class, Impact, Kind, Severity};
 pub(super) use self::monitor::Monitor;
 pub use self::monitor::{Assessment, Freshness, LINK_STATUS, start};

@@ -18,8 +18,8 @@ use warren_cluster::Overview;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::NodeId;
 
-use super::assess::{Facts, Memory, assess};
-use super::finding::Health;
+use super::assess::{Facts, GRACE_MS, Memory, assess};
+use super::finding::{Assurance, Health};
 use super::report::{NodeReport, Resources, Symptoms};
 use super::symptoms::{Sample, Watcher};
 use crate::background;
@@ -37,6 +37,9 @@ pub const LINK_STATUS: &str = "links.status";
 const PERIOD: Duration = Duration::from_secs(10);
 const SHORT_PERIOD: Duration = Duration::from_secs(1);
 const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
+/// A check repeats its assessment after this time at first, and at most until its wait ends.
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+const DECISION_WAIT: Duration = Duration::from_millis(GRACE_MS + 2000);
 /// After this time, a node reports its earlier symptoms instead of waiting for new ones.
 const SYMPTOMS_WAIT: Duration = Duration::from_secs(1);
 /// After looking for symptoms, a node pauses for this multiple of the time that it took.
@@ -128,6 +131,29 @@ impl Broker {
             Assessment { overview, health }
         });
         assessing.await.map_err(|_| stopping())
+    }
+
+    /// Like [`Self::health`], but waits until each current election has ended or has become a
+    /// fault. A check would otherwise pass in the first seconds of an outage.
+    ///
+    /// # Errors
+    /// If the node is starting or stopping.
+    pub async fn decided_health(
+        self: &Arc<Self>,
+        freshness: Freshness,
+        wanted: Assurance,
+    ) -> Result<Arc<Health>, Status> {
+        let mut health = self.health(freshness).await?.health;
+        let (until, mut pause) = (Instant::now() + DECISION_WAIT, FIRST_RETRY);
+        // Later elections are not awaited, because a rebalancing has one after another.
+        let mut awaited = health.undecided(wanted);
+        while !awaited.is_empty() && Instant::now() < until {
+            sleep(pause).await;
+            pause = (pause * 2).min(SHORT_PERIOD);
+            health = self.health(freshness).await?.health;
+            awaited = &awaited & &health.undecided(wanted);
+        }
+        Ok(health)
     }
 
     /// The latest assessment, which can be ten seconds old. `None` while the node starts.

@@ -116,7 +116,8 @@ struct Groups {
     /// They have a replica on a node that was removed by force.
     incomplete: Vec<ShardId>,
     moving: Vec<ShardId>,
-    electing: Vec<ShardId>,
+    /// They have no working leader yet, or their new leader has not heard from a voter.
+    electing: BTreeSet<ShardId>,
 }
 
 pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>) {
@@ -127,9 +128,12 @@ pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>) {
         let outage = groups.judge_leader(assessor, cluster, *shard);
         let state = outage.or(of_replicas).unwrap_or(ShardState::Electing);
         if state == ShardState::Electing {
-            groups.electing.push(*shard);
+            groups.electing.insert(*shard);
         }
         assessor.health.shards.insert(*shard, state);
+    }
+    if cluster.facts.directory.replicas.is_empty() {
+        groups.await_definitions(assessor);
     }
     let mut outages = groups.outages.values();
     if outages.any(|it| it.0.contains(&ShardId::DEFINITIONS)) {
@@ -142,6 +146,17 @@ pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>) {
 }
 
 impl Groups {
+    /// A joining node knows no shards, so the absence of faults would prove nothing.
+    fn await_definitions(&mut self, assessor: &mut Assessor<'_>) {
+        let shard = ShardId::DEFINITIONS;
+        assessor.health.shards.insert(shard, ShardState::Electing);
+        if let Some(since_ms) = assessor.confirm(Suspicion::Stalled(shard)) {
+            enter(self.outages.entry((Kind::NoLeader, false)), shard, since_ms);
+        } else {
+            self.electing.insert(shard);
+        }
+    }
+
     /// `None` if the shard can commit publishes.
     fn judge_leader(
         &mut self,
@@ -199,12 +214,14 @@ impl Groups {
                 if let Some(since_ms) = since_ms {
                     is_degraded = true;
                     enter(self.lagging.entry(node), shard, since_ms);
+                } else if lag == Lag::Unconfirmed {
+                    self.electing.insert(shard);
                 }
             }
         }
         self.incomplete.extend(is_incomplete.then_some(shard));
         self.moving.extend(is_moving.then_some(shard));
-        match (is_degraded, is_moving) {
+        match (is_degraded, is_moving || self.electing.contains(&shard)) {
             (true, _) => ShardState::Degraded,
             (false, true) => ShardState::Moving,
             (false, false) => ShardState::Healthy,
@@ -325,7 +342,8 @@ fn add_changes(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, groups: &Grou
     let moving = Vec::from_iter(moving);
     add(assessor, Kind::ReplicasMoving, &moving, &cause);
     let cause = "a leader is being elected, or is waiting for its followers.";
-    add(assessor, Kind::LeaderElection, &groups.electing, cause);
+    let electing = Vec::from_iter(groups.electing.iter().copied());
+    add(assessor, Kind::LeaderElection, &electing, cause);
 }
 
 /// Sentences about the copies that one node or all nodes receive. Each begins with a space.

@@ -60,7 +60,7 @@ fn each_incident_has_its_findings_immediately_and_after_the_grace_period() {
             "unavailable unavailable unavailable"),
         (|it| it.status(2, 1).health.lagging.push(replica(3)), "replicas-lagging=n3", SAME,
             "healthy degraded healthy"),
-        (miss_follower, "", "replicas-lagging=n3", "healthy degraded healthy"),
+        (miss_follower, "leader-election", "replicas-lagging=n3", "healthy degraded healthy"),
         (|it| it.status(2, 1).health.lagging = vec![replica(1), replica(3)],
             "replicas-lagging=n1 replicas-lagging=n3 leader-election",
             "no-majority replicas-lagging=n1 replicas-lagging=n3", "healthy unavailable healthy"),
@@ -93,6 +93,34 @@ fn each_incident_has_its_findings_immediately_and_after_the_grace_period() {
         if health.findings.iter().any(|it| it.remedy.contains("cluster recover")) {
             assert_eq!(health.shard_counts().available, 0, "row {at}");
         }
+    }
+}
+
+#[test]
+fn no_check_can_pass_during_the_grace_period_of_a_fault_that_it_reports() {
+    type Stage = fn(&mut World);
+    let join: Stage = |it| {
+        it.directory = Directory::default();
+        it.replicas.clear();
+        it.nodes.clear();
+    };
+    let undecided = |health: &Health| {
+        [Assurance::Availability, Assurance::Redundancy].map(|it| health.undecided(it).len())
+    };
+    let rows: [(Stage, [usize; 2], &str); 3] = [
+        (|it| it.status(2, 1).leader = None, [1, 1], "no-leader"),
+        (miss_follower, [0, 1], "replicas-lagging=n3"),
+        (join, [1, 1], "no-leader"),
+    ];
+    for (stage, shards, fault) in rows {
+        let mut world = World::new();
+        stage(&mut world);
+        let health = world.after(0);
+        assert_eq!(undecided(&health), shards, "{fault}");
+        assert_eq!(kinds(health.faults_and_elections()), "leader-election");
+        let health = world.after(GRACE_MS);
+        assert_eq!(undecided(&health), [0, 0], "{fault}");
+        assert_eq!(kinds(health.faults_and_elections()), fault);
     }
 }
 

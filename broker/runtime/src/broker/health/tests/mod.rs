@@ -19,7 +19,7 @@ use warren_cluster_core::rows::{Change, RowKey, Version};
 
 use super::assess::{Facts, Memory, assess};
 use super::report::NodeReport;
-use super::{Finding, Health};
+use super::{Assurance, Finding, Health};
 
 const START_MS: u64 = 100 * 3_600_000;
 const COMMITTED: Index = Index(5000);
