@@ -144,6 +144,21 @@ mod tests {
     }
 
     #[test]
+    fn deleting_a_vhost_deletes_only_its_own_mutes() {
+        let (mut topology, mutes) = (topology(), [mute("a", 1, 0), mute("b", 1, 0)]);
+        for mute in &mutes {
+            add(&mut topology, mute).unwrap();
+        }
+        let transactions = crate::operations::vhosts::delete(&topology, "a");
+        let is_deleted = |mute: Mute| {
+            let key = Mute::key(&mute.id()).encode();
+            let mut writes = transactions.iter().flat_map(|it| &it.writes);
+            writes.any(|it| matches!(it, Write::Delete { row } if *row == key))
+        };
+        assert_eq!(mutes.map(is_deleted), [true, false]);
+    }
+
+    #[test]
     fn full_vhost_refuses_new_mutes_until_the_old_ones_expire() {
         let mut topology = topology();
         for name in 0..MUTES_PER_VHOST_MAX {

@@ -9,8 +9,8 @@ use super::{Refusal, limits};
 use crate::definitions::arguments::check_streams_since;
 use crate::definitions::limits::TEXT_BYTES_MAX;
 use crate::definitions::{
-    OPTIONS_SINCE, ParameterKey, ParameterRow, PolicyKey, StoreBatches, VhostKey, VhostLimits,
-    VhostRow,
+    Mute, OPTIONS_SINCE, ParameterKey, ParameterRow, PolicyKey, StoreBatches, VhostKey,
+    VhostLimits, VhostRow,
 };
 use crate::topology::object_limits::NewObjects;
 use crate::topology::{Topology, Vhost};
@@ -176,6 +176,12 @@ pub fn delete(topology: &Topology, name: &str) -> Vec<Transaction> {
     let links = vhost.link_parameters().iter().map(|it| it.row_key(name));
     let links = links.chain(topology.link_states_of(name).map(|it| it.0.encode()));
     last.writes.extend(links.map(|row| Write::Delete { row }));
+    // They would hide the problems of a later vhost with this name.
+    let mutes = topology.mutes();
+    for (id, _) in mutes.filter(|(_, mute)| mute.vhost.as_deref() == Some(name)) {
+        let row = Mute::key(id).encode();
+        last.writes.push(Write::Delete { row });
+    }
     let grants = topology.all_grants();
     for (user, vhost, _) in grants.filter(|(_, vhost, _)| ***vhost == *name) {
         delete_grants(topology, user, vhost, &mut last);

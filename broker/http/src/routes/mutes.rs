@@ -67,6 +67,16 @@ impl Mute {
             expires_ms: mute.expires_ms,
         }
     }
+
+    /// The author and the reason of a mute for all vhosts can name the objects of other tenants.
+    pub(super) fn seen_by(mute: &definitions::Mute, monitors: bool) -> Self {
+        let mut shown = Self::of(mute);
+        if !monitors && mute.vhost.is_none() {
+            shown.user.clear();
+            shown.reason.clear();
+        }
+        shown
+    }
 }
 
 async fn list(call: Call) -> Answer {

@@ -102,6 +102,9 @@ fn problem(finding: &Finding, monitors: bool) -> Problem {
         name_encoded: name.and_then(names::encoded),
         since_ms: finding.since_ms,
         mutable: kind.is_mutable(),
-        mute: finding.mute.as_deref().map(Mute::of),
+        mute: finding
+            .mute
+            .as_deref()
+            .map(|it| Mute::seen_by(it, monitors)),
     }
 }

@@ -43,6 +43,28 @@ async fn mute_hides_a_problem_until_it_is_deleted_and_both_are_audited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn tenant_sees_neither_the_author_nor_the_reason_of_a_mute_for_all_vhosts() {
+    let (node, api) = start(json!({ "queues": [queue("archive", &json!({}))] })).await;
+    api.publish("amq.default", "archive", "", json!({})).await;
+    let wanted = json!({ "kind": "no-consumers", "reason": "private" });
+    api.ok("POST mutes", wanted).await;
+    let ann = api.add_ann(&node).await;
+    let permission = json!({ "configure": "", "write": "", "read": "" });
+    api.ok("PUT permissions/%2F/ann", permission).await;
+    eventually("the muted problem is listed", async || {
+        found(&ann, "muted").await == ["no-consumers archive"]
+    })
+    .await;
+    for (client, user, reason) in [(&api, "guest", "private"), (&ann, "", "")] {
+        let problems = client.get("problems").await;
+        let mute = &problems["muted"][0]["mute"];
+        assert_eq!(mute["user"], user);
+        assert_eq!(mute["reason"], reason);
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn invalid_mutes_are_refused() {
     let (node, api) = start(json!({ "queues": [] })).await;
     for body in [
