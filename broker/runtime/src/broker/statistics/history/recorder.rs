@@ -3,7 +3,7 @@
 //! A starting node copies the archive of another node, so the past survives a rolling restart. Only
 //! a connection's own node records its samples, because the connection ends with that node.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -39,6 +39,26 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time between two attempts to copy an archive, until the node's first period ends.
 const COPY_PAUSE: Duration = Duration::from_millis(250);
+/// A node asks for archives during this time after its first link. The first node that responds may
+/// have just restarted too. A copy that keeps failing delays the recording, so it must end.
+const COPY_TIME: Duration = Duration::from_secs(60);
+
+/// Selects the nodes that a starting node asks for their archives.
+#[derive(Default)]
+struct Sources {
+    responded: BTreeSet<NodeId>,
+    until: Option<Instant>,
+}
+
+impl Sources {
+    /// `others` are the other running nodes.
+    fn due(&mut self, others: &BTreeSet<NodeId>, now: Instant) -> Vec<NodeId> {
+        if others.is_empty() || now >= *self.until.get_or_insert(now + COPY_TIME) {
+            return Vec::new();
+        }
+        others.difference(&self.responded).copied().collect()
+    }
+}
 
 /// One of this node's reports.
 #[derive(Clone)]
@@ -132,9 +152,9 @@ async fn keep(
     broker: Weak<Broker>,
     mut reports: watch::Receiver<VecDeque<OwnReport>>,
 ) -> Option<()> {
-    let mut has_copied = false;
+    let mut sources = Sources::default();
     loop {
-        let is_starting = !has_copied && reports.borrow().is_empty();
+        let is_starting = reports.borrow().is_empty();
         let has_report = if is_starting {
             timeout(COPY_PAUSE, reports.changed()).await.is_ok()
         } else {
@@ -145,7 +165,7 @@ async fn keep(
         let Some(cluster) = broker.cluster() else {
             continue;
         };
-        has_copied = has_copied || copy_archive(&broker, &cluster).await;
+        copy_archive(&broker, &cluster, &mut sources).await;
         let newest = reports.borrow().back().cloned();
         if let Some(own) = newest.filter(|_| has_report) {
             record(&broker, &cluster, own).await;
@@ -162,22 +182,21 @@ async fn query<T: Message + Default + 'static>(
     background::spawn(|| T::decode(response).ok()).await.ok()?
 }
 
-/// Takes over the archive that reaches back furthest. Returns whether another node has responded.
-async fn copy_archive(broker: &Broker, cluster: &Cluster) -> bool {
-    let (archive, mut has_response) = (&broker.statistics.recorder.archive, false);
+/// Takes over the archive that reaches back furthest.
+async fn copy_archive(broker: &Broker, cluster: &Cluster, sources: &mut Sources) {
+    let archive = &broker.statistics.recorder.archive;
     let mut others = cluster.running();
     others.remove(&cluster.node());
-    for node in others {
+    for node in sources.due(&others, Instant::now()) {
         let oldest = archive.lock().await.nodes.oldest();
         let request = ArchiveRequest { oldest }.encode_to_vec();
         let copy = query::<ArchiveCopy>(cluster, (node, ARCHIVE), request).await;
-        has_response |= copy.is_some();
+        sources.responded.extend(copy.is_some().then_some(node));
         let copy = copy.map(Archive::of_copy);
         if let Some(copy) = copy.filter(|it| it.is_older_than(oldest)) {
             *archive.lock().await = copy;
         }
     }
-    has_response
 }
 
 async fn fetch_reports(broker: &Broker, cluster: &Arc<Cluster>) -> BTreeMap<u64, PeriodReport> {
@@ -305,5 +324,24 @@ impl Broker {
         let mut recent = Vec::from_iter(all.filter(|it| it.time >= since_millis).cloned());
         recent.sort_by_key(|it| it.time);
         recent
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_node_is_asked_until_it_responds_but_only_for_a_while_after_the_first_link() {
+        let (mut sources, start) = (Sources::default(), Instant::now());
+        let (restarted, survivor) = (NodeId(2), NodeId(3));
+        assert!(sources.due(&BTreeSet::new(), start).is_empty());
+        let linked = start + 10 * COPY_TIME;
+        let first = BTreeSet::from([restarted]);
+        assert_eq!(sources.due(&first, linked), [restarted]);
+        sources.responded.insert(restarted);
+        let both = BTreeSet::from([restarted, survivor]);
+        assert_eq!(sources.due(&both, linked + COPY_TIME / 2), [survivor]);
+        assert!(sources.due(&both, linked + COPY_TIME).is_empty());
     }
 }
