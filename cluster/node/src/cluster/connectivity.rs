@@ -14,6 +14,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use warren_cluster_core::ids::NodeId;
+use warren_cluster_core::lane::ShardStatus;
 
 use crate::cluster::Cluster;
 use crate::net::link::{LinkStatus, Links};
@@ -127,6 +128,15 @@ impl LeaderGate {
     }
 }
 
+/// Whether this node leads a shard although its own disk is impaired. Any successor is better then,
+/// so the [`LeaderGate`] does not apply.
+pub(super) fn must_yield(led: &[ShardStatus]) -> bool {
+    led.iter().any(|status| {
+        let impaired = &status.health.impaired;
+        status.replica.is_some_and(|me| impaired.contains(&me))
+    })
+}
+
 impl Cluster {
     /// The running nodes with which this node is not linked in both directions.
     pub async fn unlinked_peers(&self) -> BTreeSet<NodeId> {
@@ -137,6 +147,9 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
+    use warren_cluster_core::ids::{Index, ReplicaId, ShardId};
+    use warren_cluster_core::lane::ShardHealth;
+
     use super::*;
 
     fn map(reports: &[(u64, &[u64])]) -> LinkMap {
@@ -169,6 +182,27 @@ mod tests {
         assert!(unlinked(&[(1, &[2, 3])]).is_empty(), "2 and 3 are older");
         assert_eq!(unlinked(&[(1, &[2]), (2, &[1, 3])]), [3]);
         assert_eq!(unlinked(&[(1, &[2, 3]), (2, &[1, 3]), (3, &[2])]), [3]);
+    }
+
+    #[test]
+    fn leader_must_yield_only_if_its_own_replica_is_impaired() {
+        let replica = |node| ReplicaId::new(NodeId(node), 1);
+        let status = |impaired| ShardStatus {
+            shard: ShardId(1),
+            replica: Some(replica(1)),
+            leader: None,
+            health: ShardHealth {
+                impaired: vec![replica(impaired)],
+                ..ShardHealth::default()
+            },
+            matched: Vec::new(),
+            applied: Default::default(),
+            committed: Index(0),
+            last: Default::default(),
+            members: Default::default(),
+        };
+        assert!(must_yield(&[status(2), status(1)]));
+        assert!(!must_yield(&[status(2)]));
     }
 
     #[test]

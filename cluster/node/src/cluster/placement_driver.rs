@@ -15,7 +15,7 @@ use warren_cluster_core::placement::driver::{Driver, Next, Purpose, Steps, View}
 use warren_cluster_core::placement::{self, Change};
 
 use crate::cluster::Cluster;
-use crate::cluster::connectivity::{LeaderGate, LinkMap};
+use crate::cluster::connectivity::{LeaderGate, LinkMap, must_yield};
 use crate::net::link::Links;
 use crate::rpc::client::NodeRpc;
 use crate::rpc::overview::Overview;
@@ -142,7 +142,9 @@ impl PlacementDriver {
             reachable,
             led,
         };
-        let must_not_lead = |node| self.rpc.leaving.has(node) || !self.gate.may_lead(node);
+        let is_gated = !must_yield(led);
+        let must_not_lead =
+            |node| self.rpc.leaving.has(node) || (is_gated && !self.gate.may_lead(node));
         let now = self.now();
         let Steps { mut steps, is_busy } = self.driver.step(&view, must_not_lead, now);
         if is_recovering {
