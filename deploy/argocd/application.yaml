@@ -30,7 +30,7 @@ spec:
   syncPolicy:
     automated:
       prune: true
-      # This also undoes a `kubectl scale`, which can take the majority from some queues.
+      # This restarts pods that `kubectl scale` has stopped. It runs no hooks, so add pods only in Git.
       selfHeal: true
     syncOptions:
       - CreateNamespace=true
