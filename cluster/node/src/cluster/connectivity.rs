@@ -128,12 +128,12 @@ impl LeaderGate {
     }
 }
 
-/// Whether this node leads a shard although its own disk is impaired. Any successor is better then,
-/// so the [`LeaderGate`] does not apply.
+/// Whether publishes wait for the full disk of this node, which leads their shard. Any successor is
+/// better then, so the [`LeaderGate`] does not apply. A disk that is only slow can wait.
 pub(super) fn must_yield(led: &[ShardStatus]) -> bool {
     led.iter().any(|status| {
         let impaired = &status.health.impaired;
-        status.replica.is_some_and(|me| impaired.contains(&me))
+        status.health.is_blocked && status.replica.is_some_and(|me| impaired.contains(&me))
     })
 }
 
@@ -185,14 +185,15 @@ mod tests {
     }
 
     #[test]
-    fn leader_must_yield_only_if_its_own_replica_is_impaired() {
+    fn leader_must_yield_only_if_its_own_disk_blocks_publishes() {
         let replica = |node| ReplicaId::new(NodeId(node), 1);
-        let status = |impaired| ShardStatus {
+        let status = |impaired, is_blocked| ShardStatus {
             shard: ShardId(1),
             replica: Some(replica(1)),
             leader: None,
             health: ShardHealth {
                 impaired: vec![replica(impaired)],
+                is_blocked,
                 ..ShardHealth::default()
             },
             matched: Vec::new(),
@@ -201,8 +202,8 @@ mod tests {
             last: Default::default(),
             members: Default::default(),
         };
-        assert!(must_yield(&[status(2), status(1)]));
-        assert!(!must_yield(&[status(2)]));
+        assert!(must_yield(&[status(2, true), status(1, true)]));
+        assert!(!must_yield(&[status(2, true), status(1, false)]));
     }
 
     #[test]
