@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use warren_launcher::{ANY_PORTS, Running, Starting, add_start_arguments, address, until};
+use warren_launcher::{
+    ANY_PORTS, Running, Starting, add_start_arguments, address, until, vary_threads,
+};
 
 use crate::list;
 use crate::outcome::Outcome;
@@ -116,7 +118,10 @@ impl Broker {
         let mut urls = Vec::new();
         for number in 0..count {
             let folder = scratch_folder().join(format!("broker-{}-{number}", std::process::id()));
-            let node = start_node(binary, folder, nodes.first())?;
+            let mut command = Command::new(binary);
+            // A single node has one connection thread, and three nodes have 2, 4 and 8.
+            vary_threads(&mut command, number + usize::from(count > 1));
+            let node = start_node(command, folder, nodes.first())?;
             let amqp = address(&node.running.ready_line, "amqp")?;
             urls.push(format!("amqp://guest:guest@{amqp}/%2f"));
             nodes.push(node);
@@ -150,9 +155,9 @@ impl Source {
 }
 
 /// Starts a node, which joins `first` if that is given.
-fn start_node(binary: &Path, folder: PathBuf, first: Option<&Node>) -> Result<Node> {
+fn start_node(mut command: Command, folder: PathBuf, first: Option<&Node>) -> Result<Node> {
     fs::create_dir_all(&folder)?;
-    let (mut command, data) = (Command::new(binary), folder.join("data"));
+    let data = folder.join("data");
     add_start_arguments(&mut command, &data, ANY_PORTS);
     let token = first.map_or(&folder, |first| &first.folder).join("token");
     command.arg("--bootstrap-token-file").arg(token);

@@ -4,9 +4,10 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::Ordering;
 
 use anyhow::Result;
-use warren_launcher::{LISTENERS, Starting, add_start_arguments};
+use warren_launcher::{LISTENERS, Starting, add_start_arguments, vary_threads};
 pub(crate) use warren_launcher::{Process, Running};
 
 use crate::Context;
@@ -42,6 +43,8 @@ pub(crate) struct Node {
     flags: Vec<String>,
     host: String,
     ports: [u16; 4],
+    /// Selects the number of connection threads.
+    number: usize,
 }
 
 impl Node {
@@ -64,6 +67,7 @@ impl Node {
             flags: Vec::new(),
             host: host.to_owned(),
             ports,
+            number: context.next_node_number.fetch_add(1, Ordering::Relaxed),
         })
     }
 
@@ -146,6 +150,7 @@ impl Node {
         let addresses = LISTENERS.map(|name| self.address(name));
         add_start_arguments(&mut command, &self.data, addresses);
         command.args(&self.flags);
+        vary_threads(&mut command, self.number);
         for name in OWN_VARIABLES {
             command.env_remove(name);
         }

@@ -61,6 +61,7 @@ mod unauthenticated;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Once, RwLock};
 use std::time::Duration;
 
@@ -81,6 +82,9 @@ pub(crate) struct Context {
     full: bool,
     seed: u64,
     rounds: Option<u64>,
+    /// Starts at a value that depends on the test's name, so that tests with a single node differ
+    /// in their number of connection threads too.
+    next_node_number: AtomicUsize,
 }
 
 impl Context {
@@ -381,6 +385,7 @@ fn run_here(name: &str) -> anyhow::Result<()> {
         full: variable("WARREN_FAULTS").is_some_and(|form| form == "full"),
         seed: number("WARREN_FAULTS_SEED")?.unwrap_or_else(Seed::fresh),
         rounds: number("WARREN_FAULTS_ROUNDS")?,
+        next_node_number: AtomicUsize::new(name.bytes().map(usize::from).sum()),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

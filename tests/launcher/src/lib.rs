@@ -23,6 +23,22 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(30);
 pub const LISTENERS: [&str; 4] = ["amqp", "http", "metrics", "cluster"];
 /// Addresses for [`LISTENERS`] at which the system chooses the ports.
 pub const ANY_PORTS: [&str; 4] = ["127.0.0.1:0"; 4];
+/// The numbers of connection threads that the tests cover.
+pub const THREAD_COUNTS: [usize; 4] = [1, 2, 4, 8];
+const THREADS_VARIABLE: &str = "WARREN_IO_THREADS";
+
+/// Sets the number of connection threads of the node that a command starts.
+pub fn set_threads(command: &mut Command, threads: usize) {
+    command.env(THREADS_VARIABLE, threads.to_string());
+}
+
+/// Gives consecutive nodes different [`THREAD_COUNTS`], so that one run of a suite covers all of
+/// them on any machine. If `WARREN_IO_THREADS` is set, every node inherits that instead.
+pub fn vary_threads(command: &mut Command, node_number: usize) {
+    if std::env::var_os(THREADS_VARIABLE).is_none() {
+        set_threads(command, THREAD_COUNTS[node_number % THREAD_COUNTS.len()]);
+    }
+}
 
 /// Appends `start`, the data directory and the addresses of [`LISTENERS`] to a command.
 pub fn add_start_arguments(command: &mut Command, data: &Path, addresses: [impl AsRef<str>; 4]) {
