@@ -654,7 +654,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let proposals = since.map(|since| since.plus_millis(PROPOSALS_WAIT_MILLIS));
         let sends = self.origin.deadline();
         let machine = self.machine().deadline();
-        [proposals, sends, machine].into_iter().flatten().min()
+        let all = [proposals, sends, machine, self.ack_deadline()];
+        all.into_iter().flatten().min()
     }
 
     /// Whether this node has batches without an outcome, or proposals that are not applied. A

@@ -8,6 +8,9 @@
 //! - A node's inputs reach the machine in order, and only after this node has the definitions that
 //!   the sender had.
 
+mod ack_delay;
+#[cfg(test)]
+mod tests;
 mod transmit;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,6 +27,8 @@ use crate::peer_message::{ClientMessage, Mail, PeerMessage};
 use crate::rows::Version;
 use crate::send_buffer::{SendBuffer, joined};
 use crate::timing::DECLARE_DOWN_MILLIS;
+
+use ack_delay::AckDelay;
 
 /// The interval at which a node that was declared down is asked for a new claim.
 const CLAIM_REQUEST_MILLIS: u64 = 500;
@@ -63,6 +68,7 @@ pub(super) struct LocalClient<M: Machine> {
     announcements: u8,
     sender: Sender,
     receiver: Receiver,
+    ack_delay: AckDelay,
 }
 
 /// The leader's end of the channels to one other node.
@@ -72,6 +78,7 @@ struct RemoteClient {
     since: Instant,
     sender: Sender,
     receiver: Receiver,
+    ack_delay: AckDelay,
     /// Inputs that arrived in order, and wait for definitions that this node lacks.
     stalled: VecDeque<(Seq, Version, Bytes)>,
     work: Work,
@@ -121,6 +128,7 @@ impl<M: Machine> LocalClient<M> {
             announcements: 0,
             sender: Sender::default(),
             receiver: Receiver::default(),
+            ack_delay: AckDelay::default(),
         }
     }
 
@@ -347,7 +355,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 if !late && (!known_leader || !self.client.receiver.take(seq)) {
                     return Ok(());
                 }
-                for effect in M::Client::decode_effects(&joined(&bytes))? {
+                let bytes = joined(&bytes);
+                let decoded = M::Client::decode_effects(&bytes)?;
+                self.client.ack_delay.received(bytes.len(), decoded.len());
+                for effect in decoded {
                     self.pass_to_sessions(effect, effects);
                 }
                 Ok(())
@@ -424,6 +435,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 since: now,
                 sender: Sender::default(),
                 receiver: Receiver::default(),
+                ack_delay: AckDelay::default(),
                 stalled: VecDeque::new(),
                 work: Work::default(),
             };
@@ -434,6 +446,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         };
         if remote.stalled.len() < STALLED_MAX && remote.receiver.take(seq) {
             let mut bytes = joined(bytes);
+            remote.ack_delay.received(bytes.len(), 1);
             let version = if bytes.len() < 8 {
                 Version(0)
             } else {
@@ -675,94 +688,5 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         nodes.sort_unstable();
         nodes.dedup();
         nodes
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::replica;
-
-    const ME: NodeId = NodeId(1);
-    const OTHER: NodeId = NodeId(2);
-
-    fn remote() -> RemoteClient {
-        RemoteClient {
-            incarnation: Incarnation(1),
-            since: Instant(0),
-            sender: Sender::default(),
-            receiver: Receiver::default(),
-            stalled: VecDeque::new(),
-            work: Work::default(),
-        }
-    }
-
-    #[test]
-    fn entry_in_flight_does_not_acknowledge_the_inputs_of_a_newer_claim() {
-        let mut remote_clients = RemoteClients::default();
-        let handled = |remote_clients: &mut RemoteClients, seq| {
-            remote_clients.work(OTHER, ME).expect("is there").handled = Seq(seq);
-            remote_clients.flushed(false);
-        };
-        remote_clients.begin(OTHER, remote());
-        handled(&mut remote_clients, 144);
-        remote_clients.sealed(ME);
-        // The node is declared down, and then sends a new claim.
-        remote_clients.begin(OTHER, remote());
-        handled(&mut remote_clients, 2);
-        remote_clients.sealed(ME);
-        let acked_below = |remote_clients: &mut RemoteClients| {
-            remote_clients
-                .work(OTHER, ME)
-                .expect("is there")
-                .acked_below
-        };
-        remote_clients.applied(ME);
-        assert_eq!(acked_below(&mut remote_clients), Seq(0));
-        remote_clients.applied(ME);
-        assert_eq!(acked_below(&mut remote_clients), Seq(2));
-    }
-
-    #[test]
-    fn leader_watches_a_node_that_has_claimed_until_it_is_declared_down() {
-        let mut replica = replica();
-        let mut head = replica.head();
-        head.origins
-            .open(OTHER, Incarnation(1), crate::ids::Index(1));
-        replica.state.restore(head);
-        replica.serving_term = Some(Term(1));
-        replica.remote_clients.begin(OTHER, remote());
-        assert!(replica.watches_nodes() && !replica.waits_for_nodes());
-        replica
-            .remote_clients
-            .declared_down
-            .insert(OTHER, Instant(0));
-        assert!(!replica.watches_nodes());
-    }
-
-    /// A duplicate of a claim can arrive after the node was declared down. If it were accepted, the
-    /// node would mistake new deliveries for earlier ones.
-    #[test]
-    fn old_claim_does_not_readmit_a_node_that_was_declared_down() {
-        let mut replica = replica();
-        let claims = |replica: &mut Replica<_, _>, incarnation| {
-            replica.take_input(
-                OTHER,
-                Incarnation(incarnation),
-                Seq(1),
-                &[Bytes::new()],
-                Instant(0),
-            )
-        };
-        assert!(claims(&mut replica, 7));
-        assert!(claims(&mut replica, 7), "the same once more");
-        replica.remote_clients.nodes.remove(&OTHER);
-        assert!(claims(&mut replica, 7), "it is asked for a new one later");
-        assert!(!replica.remote_clients.nodes.contains_key(&OTHER));
-        assert!(claims(&mut replica, 8));
-        assert_eq!(
-            replica.remote_clients.nodes[&OTHER].receiver.received,
-            Seq(1)
-        );
     }
 }

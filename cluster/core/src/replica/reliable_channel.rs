@@ -179,10 +179,21 @@ impl Receiver {
         next
     }
 
+    /// Whether [`Self::take_ack`] would return an acknowledgement.
+    pub(crate) fn has_ack(&self) -> bool {
+        self.acked != self.received || self.gap
+    }
+
+    /// Whether the sender may be waiting for the acknowledgement. That applies to the first one, to
+    /// a repeated one, and to the report of a gap.
+    pub(crate) fn is_ack_urgent(&self) -> bool {
+        self.has_ack() && (self.acked == Seq(0) || self.gap)
+    }
+
     /// The acknowledgement to send, if one is due: the last item received, and whether all later
     /// items must be resent.
     pub(crate) fn take_ack(&mut self) -> Option<(Seq, bool)> {
-        if self.acked == self.received && !self.gap {
+        if !self.has_ack() {
             return None;
         }
         self.acked = self.received;
@@ -197,14 +208,6 @@ impl Receiver {
     /// Makes the next acknowledgement request a retransmission, because an item was dropped.
     pub(crate) fn request_resend(&mut self) {
         self.gap = true;
-    }
-
-    /// Returns the last item received, for an acknowledgement that is sent anyway.
-    pub(crate) fn piggyback_ack(&mut self) -> Seq {
-        if !self.gap {
-            self.acked = self.received;
-        }
-        self.received
     }
 }
 
@@ -270,6 +273,17 @@ mod tests {
         sender.acked(Seq(1), Instant(0));
         sender.gap_reported(Instant(0));
         assert_eq!(transmitted(&mut sender, 0), [2, 3, 4]);
+    }
+
+    #[test]
+    fn acknowledgement_is_urgent_for_the_first_item_a_duplicate_and_a_gap() {
+        let mut receiver = Receiver::default();
+        for (seq, is_urgent) in [(1, true), (2, false), (2, true), (3, false), (5, true)] {
+            receiver.take(Seq(seq));
+            assert_eq!(receiver.is_ack_urgent(), is_urgent, "item {seq}");
+            assert!(receiver.take_ack().is_some());
+            assert!(!receiver.has_ack() && !receiver.is_ack_urgent());
+        }
     }
 
     #[test]

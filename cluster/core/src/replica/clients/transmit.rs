@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ANNOUNCE_MILLIS, INPUT_BYTES, Replica, StepResources};
+use super::{ANNOUNCE_MILLIS, INPUT_BYTES, RemoteClient, Replica, StepResources};
 use crate::ids::{Instant, NodeId, Seq};
 use crate::limits::Limits;
 use crate::machine::{Machine, ShardClient};
@@ -23,6 +23,13 @@ fn input_window(limits: &Limits) -> Window {
             .channel_window_bytes
             .min(ClientMessage::CONTROL_BYTES_MAX),
         ..effect_window(limits)
+    }
+}
+
+impl RemoteClient {
+    /// Whether inputs have arrived or were committed since the last acknowledgement.
+    fn has_ack(&self) -> bool {
+        self.receiver.has_ack() || self.work.acked_below != self.work.told
     }
 }
 
@@ -70,7 +77,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     pub(crate) fn transmit(&mut self, limits: &Limits, mail: &mut Mail, now: Instant) -> bool {
         let more = self.transmit_inputs(input_window(limits), mail, now)
             | self.transmit_effects(effect_window(limits), mail, now);
-        self.acknowledge(mail);
+        self.acknowledge_effects(effect_window(limits), mail, now);
+        self.acknowledge_inputs(input_window(limits), mail, now);
         more
     }
 
@@ -123,60 +131,64 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         is_relieved
     }
 
-    /// Acknowledges new inputs and effects, and reports which inputs are logged.
-    fn acknowledge(&mut self, mail: &mut Mail) {
-        let shard = self.shard();
-        let mut send_ack = |to, (term, incarnation), received, acked_below, resend| {
+    /// Acknowledges the leader's new effects, unless that can wait.
+    fn acknowledge_effects(&mut self, window: Window, mail: &mut Mail, now: Instant) {
+        let Some((term, leader)) = self.client.claimed else {
+            return;
+        };
+        let client = &mut self.client;
+        if !client.receiver.is_ack_urgent() && client.ack_delay.can_wait(window, now) {
+            return;
+        }
+        if let Some((received, resend)) = client.receiver.take_ack() {
+            client.ack_delay.sent(now);
+            let message = ClientMessage::Ack {
+                received,
+                acked_below: Seq(0),
+                resend,
+            };
+            self.send_client_message(leader, term, self.client.incarnation, message, mail);
+        }
+    }
+
+    /// Acknowledges the nodes' new inputs and reports which are logged, unless that can wait.
+    fn acknowledge_inputs(&mut self, window: Window, mail: &mut Mail, now: Instant) {
+        let (shard, Some(term)) = (self.shard(), self.serving_term) else {
+            return;
+        };
+        for (node, remote) in &mut self.remote_clients.nodes {
+            if !remote.has_ack()
+                || (!remote.receiver.is_ack_urgent() && remote.ack_delay.can_wait(window, now))
+            {
+                continue;
+            }
+            remote.ack_delay.sent(now);
+            remote.work.told = remote.work.acked_below;
+            let resend = remote.receiver.take_ack().is_some_and(|(_, resend)| resend);
             let message = PeerMessage::Client {
                 term,
-                incarnation,
+                incarnation: remote.incarnation,
                 message: ClientMessage::Ack {
-                    received,
-                    acked_below,
+                    received: remote.receiver.received,
+                    acked_below: remote.work.acked_below,
                     resend,
                 },
             };
-            mail.send(to, shard, &message);
-        };
-        if let Some((term, leader)) = self.client.claimed
-            && leader != self.origin.node()
-            && let Some((received, resend)) = self.client.receiver.take_ack()
-        {
-            send_ack(
-                leader,
-                (term, self.client.incarnation),
-                received,
-                Seq(0),
-                resend,
-            );
+            mail.send(*node, shard, &message);
         }
-        if let Some(term) = self.serving_term {
-            for (node, remote) in &mut self.remote_clients.nodes {
-                let acked_below = remote.work.acked_below;
-                let take_ack = remote.receiver.take_ack();
-                if let Some((received, resend)) = take_ack {
-                    send_ack(
-                        *node,
-                        (term, remote.incarnation),
-                        received,
-                        acked_below,
-                        resend,
-                    );
-                } else if acked_below != remote.work.told {
-                    send_ack(
-                        *node,
-                        (term, remote.incarnation),
-                        remote.receiver.piggyback_ack(),
-                        acked_below,
-                        false,
-                    );
-                }
-                remote.work.told = acked_below;
-            }
-            self.client
-                .sessions
-                .logged(self.remote_clients.here.acked_below);
-        }
+        let logged = self.remote_clients.here.acked_below;
+        self.client.sessions.logged(logged);
+    }
+
+    /// The time at which a delayed acknowledgement must be sent.
+    pub(in crate::replica) fn ack_deadline(&self) -> Option<Instant> {
+        let client = &self.client;
+        let has_ack = client.claimed.is_some() && client.receiver.has_ack();
+        let of_effects = has_ack.then(|| client.ack_delay.deadline());
+        let remotes = self.remote_clients.nodes.values();
+        let waiting = remotes.filter(|it| self.serving_term.is_some() && it.has_ack());
+        let of_inputs = waiting.map(|it| it.ack_delay.deadline());
+        of_inputs.chain(of_effects).min()
     }
 
     /// Bytes of inputs and effects that other nodes have not acknowledged.
