@@ -164,6 +164,15 @@ pub struct ReadReplicas {
     pub per_zone: bool,
 }
 
+/// How often the clients of one node have waited for a round trip to a shard's leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RoundTrips {
+    /// The node whose clients have recently waited most often.
+    pub node: NodeId,
+    /// The count restarts if the node or the leader changes.
+    pub count: u64,
+}
+
 /// The inputs that a new leader would get for a range of positions. The last page is empty.
 #[derive(Debug)]
 pub struct CheckPage<I> {
@@ -316,6 +325,11 @@ pub trait Machine {
     /// The number of consumers that the next leader would have to restore.
     fn consumers(&self) -> u64 {
         0
+    }
+
+    /// The round trips that would need no network if the leader were on their node.
+    fn round_trips(&self) -> RoundTrips {
+        RoundTrips::default()
     }
 
     /// Whether storing the batch lets other messages of the same size be removed, as a dead letter

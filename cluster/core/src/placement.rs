@@ -14,7 +14,8 @@
 //! 3. A shard's replicas span as many zones as possible.
 //! 4. All nodes have the same number of replicas, and then about the same weight.
 //! 5. All nodes lead the same number of shards, and a draining node leads none.
-//! 6. All nodes handle about the same message load. Only the [`driver`] measures that.
+//! 6. A shard whose consumers wait for many round trips is led by their node.
+//! 7. All nodes handle about the same message load. Only the [`driver`] measures goals 6 and 7.
 //!
 //! Invariants:
 //! - A shard whose membership does not match its row yet is not changed, unless it waits for an
@@ -170,6 +171,8 @@ pub enum Reason {
     Leaders(NodeId),
     /// This node handles more messages than others.
     Load(NodeId),
+    /// The consumers on this node wait for many round trips to another node.
+    Consumers(NodeId),
 }
 
 /// A shard's new assignment, and the reason for it.
@@ -245,6 +248,7 @@ impl fmt::Display for Reason {
             Self::Replaced => write!(f, "the leader's replica is being removed"),
             Self::Leaders(node) => write!(f, "node {node} leads more shards than other nodes"),
             Self::Load(node) => write!(f, "node {node} handles more messages than other nodes"),
+            Self::Consumers(node) => write!(f, "moving a leader to its consumers on node {node}"),
         }
     }
 }

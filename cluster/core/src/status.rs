@@ -2,6 +2,7 @@
 
 use crate::consensus::Members;
 use crate::ids::{Index, NodeId, ReplicaId, ShardId, Term};
+use crate::machine::RoundTrips;
 
 /// A shard as this node knows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,6 +36,8 @@ pub struct ShardHealth {
     pub bytes: u64,
     /// The bytes that this replica has applied since its start, plus a fixed cost per command.
     pub work: u64,
+    /// The round trips that consumers have waited for. Only the leader counts them.
+    pub round_trips: RoundTrips,
     /// Set while this node's replica catches up from a checkpoint.
     pub catch_up: Option<CatchUp>,
 }

@@ -11,6 +11,7 @@ mod counts;
 mod inputs;
 pub(super) mod pending_inputs;
 pub(super) mod retired;
+mod round_trips;
 mod serve;
 
 use warren_cluster_core::ids::{Instant, NodeId, Now, Term, Time};
@@ -36,6 +37,7 @@ use super::stream::upkeep::Upkeep;
 use super::timers::Timers;
 use super::timers::deadlines::earlier;
 use pending_inputs::PendingInputs;
+use round_trips::RoundTripCounter;
 
 /// A resigning leader logs the delivery marks of as many queues as fit into this many bytes.
 const RESIGNED_BYTES: usize = 640 * 1024;
@@ -78,6 +80,7 @@ pub(super) struct Leader {
     pub(super) streams: Option<Box<Upkeep>>,
 
     pub(super) statistics: LeaderStatistics,
+    pub(super) round_trips: RoundTripCounter,
 }
 
 impl Leader {

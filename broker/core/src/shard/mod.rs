@@ -74,6 +74,7 @@ use bytes::Bytes;
 use warren_cluster_core::ids::{BodyLocation, Index, Instant, NodeId, ShardId, Term};
 use warren_cluster_core::machine::{
     Admission, ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed,
+    RoundTrips,
 };
 
 use crate::definitions::{Overflow, QueueOptions};
@@ -242,6 +243,10 @@ impl Machine for Shard {
 
     fn consumers(&self) -> u64 {
         self.leader.sessions.len() as u64
+    }
+
+    fn round_trips(&self) -> RoundTrips {
+        self.leader.round_trips.counted()
     }
 
     fn frees_space(payload: &[u8]) -> bool {

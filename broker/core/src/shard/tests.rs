@@ -23,6 +23,7 @@ mod handover;
 mod limits;
 mod pending_commands;
 mod retries_and_timeouts;
+mod round_trips;
 mod stats;
 mod streams;
 

@@ -128,6 +128,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     && self.store.blocked.contains(&shard),
                 bytes: self.store.log.referenced_bytes(shard),
                 work: replica.work(),
+                round_trips: replica.machine().round_trips(),
                 consumers: replica.machine().consumers(),
                 catch_up: self.install_progress(shard),
             },

@@ -64,7 +64,7 @@ fn urgency(reason: Reason) -> u8 {
         Reason::Zones | Reason::ReadReplicas => 4,
         Reason::ReplicaCount(_) => 5,
         Reason::Weight(_) => 6,
-        Reason::Leaders(_) | Reason::Load(_) => 7,
+        Reason::Leaders(_) | Reason::Load(_) | Reason::Consumers(_) => 7,
     }
 }
 

@@ -1,16 +1,21 @@
-//! Balances the nodes' message load by exchanging leaderships, which moves no data.
+//! Exchanges leaderships to bring a leader to its consumers, and to balance the nodes' message
+//! load. An exchange moves no data.
 //!
 //! Invariants:
 //! - An exchange keeps the numbers of leaderships as even as they were, so the layout never
 //!   reverses it.
-//! - An exchange must relieve the busier node by a tenth. Loads are averaged over about a minute,
-//!   and exchanges are half a minute apart. Steady or noisy loads therefore come to rest.
+//! - An exchange for load must relieve the busier node by a tenth. Loads are averaged over about a
+//!   minute, and such exchanges are half a minute apart. Steady or noisy loads therefore come to
+//!   rest.
+//! - No exchange takes a leader away from consumers that wait for many round trips.
+//! - A shard takes part in at most one exchange for consumers per minute.
 
 use std::collections::BTreeMap;
 
 use super::{Change, Reason};
 use crate::ids::{NodeId, ReplicaId, ShardId, Time};
 use crate::lane::ShardStatus;
+use crate::machine::RoundTrips;
 use crate::members::{Directory, NodeState, Wanted};
 
 const SAMPLE_MILLIS_MIN: u64 = 4_000;
@@ -24,14 +29,51 @@ const LEADER_COST: u64 = 5;
 const GAIN_PERCENT_MIN: u64 = 10;
 /// An exchange must move at least this much work per second, about 1,000 messages of 1 KiB.
 const MOVED_RATE_MIN: u64 = 1 << 20;
+/// A leader moves to consumers that wait for at least this many round trips per second.
+const ROUND_TRIP_RATE_MIN: u64 = 500;
+/// If a shard has more work per round trip, most of its traffic is batched, and load decides.
+const WORK_PER_ROUND_TRIP_MAX: u64 = 64 << 10;
+/// The pause between two exchanges for consumers that involve the same shard.
+const SHARD_PAUSE_MILLIS: u64 = 60_000;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Meter {
     replica: Option<ReplicaId>,
     work: u64,
     at: Time,
     /// The average work per second.
     rate: u64,
+    round_trips: RoundTrips,
+    /// The node whose consumers waited for many round trips between the last two samples.
+    consumers: Option<NodeId>,
+    /// The earliest time of the shard's next exchange for consumers.
+    next_exchange: Time,
+}
+
+impl Meter {
+    fn update(&mut self, status: &ShardStatus, now: Time) {
+        let (work, round_trips) = (status.health.work, status.health.round_trips);
+        // Each replica counts from its own start, so its first report is only a baseline.
+        if self.replica.is_some() && self.replica == status.replica && self.work <= work {
+            let (millis, work) = (now.0.saturating_sub(self.at.0), work - self.work);
+            let sum = u128::from(self.rate) * u128::from(AVERAGE_MILLIS) + u128::from(work) * 1000;
+            self.rate = (sum / u128::from(AVERAGE_MILLIS + millis)) as u64;
+            let count = added(self.round_trips, round_trips);
+            let is_waiting = count >= ROUND_TRIP_RATE_MIN.saturating_mul(millis) / 1000
+                && count >= work / WORK_PER_ROUND_TRIP_MAX;
+            self.consumers = is_waiting.then_some(round_trips.node);
+        }
+        (self.replica, self.at) = (status.replica, now);
+        (self.work, self.round_trips) = (work, round_trips);
+    }
+}
+
+/// The round trips of `new.node` since the report `old`. The count may have restarted in between.
+fn added(old: RoundTrips, new: RoundTrips) -> u64 {
+    match old.node == new.node && old.count <= new.count {
+        true => new.count - old.count,
+        false => new.count,
+    }
 }
 
 /// The load averages that the leader of shard 0 keeps.
@@ -42,8 +84,25 @@ pub(super) struct LoadBalancer {
     next_exchange: Time,
 }
 
-/// A queue shard's voters, the leader first, and its rate.
-type Loaded = (ShardId, Vec<NodeId>, u64);
+/// A queue shard as a candidate for an exchange.
+struct Loaded {
+    id: ShardId,
+    /// The leader comes first.
+    voters: Vec<NodeId>,
+    meter: Meter,
+}
+
+impl Loaded {
+    /// Whether `from` leads the shard, and may give that leadership to `to`.
+    fn is_transferable(&self, from: NodeId, to: NodeId) -> bool {
+        self.voters.first() == Some(&from)
+            && self.voters.contains(&to)
+            && self.meter.consumers != Some(from)
+    }
+}
+
+/// Two shards with their new leaders.
+type Exchange = [(ShardId, NodeId); 2];
 
 impl LoadBalancer {
     /// Updates the averages from the leaders' reports.
@@ -60,48 +119,29 @@ impl LoadBalancer {
         }
         self.last_sample = Some(now);
         for (shard, status) in led {
-            let (replica, work) = (status.replica, status.health.work);
-            let rate = match self.meters.get(shard) {
-                Some(old) if old.replica == replica && old.work <= work => {
-                    let millis = now.0.saturating_sub(old.at.0);
-                    let sum = u128::from(old.rate) * u128::from(AVERAGE_MILLIS)
-                        + u128::from(work - old.work) * 1000;
-                    (sum / u128::from(AVERAGE_MILLIS + millis)) as u64
-                }
-                // Each replica counts from its own start, so the first report is only a baseline.
-                old => old.map_or(0, |it| it.rate),
-            };
-            let meter = Meter {
-                replica,
-                work,
-                at: now,
-                rate,
-            };
-            self.meters.insert(*shard, meter);
+            self.meters.entry(*shard).or_default().update(status, now);
         }
     }
 
     /// The next exchange, if one is due. Call it only while the cluster is healthy and settled.
     pub(super) fn exchange(&mut self, directory: &Directory, now: Time) -> Vec<Change> {
-        if now < self.next_exchange {
-            return Vec::new();
-        }
         let nodes = |ids: &[ReplicaId]| Vec::from_iter(ids.iter().map(|id| id.node()));
         let rows = directory.replicas.iter();
         let shards = rows
             .filter(|it| *it.0 != ShardId::DEFINITIONS)
-            .map(|(shard, row)| {
-                let rate = self.meters.get(shard).map_or(0, |it| it.rate);
-                (*shard, nodes(&row.value.voters), rate)
+            .map(|(shard, row)| Loaded {
+                id: *shard,
+                voters: nodes(&row.value.voters),
+                meter: self.meters.get(shard).copied().unwrap_or_default(),
             });
+        let shards = Vec::from_iter(shards);
         let active = directory
             .members()
             .filter(|it| it.1.state == NodeState::Active);
         let active = Vec::from_iter(active.map(|it| it.0));
-        let Some((busy, moves)) = best_exchange(&Vec::from_iter(shards), &active) else {
+        let Some((reason, moves)) = self.choose(&shards, &active, now) else {
             return Vec::new();
         };
-        self.next_exchange = Time(now.0 + PAUSE_MILLIS);
         let change = |(shard, leader): (ShardId, NodeId)| {
             let row = &directory.replicas[&shard].value;
             let mut voters = nodes(&row.voters);
@@ -110,40 +150,83 @@ impl LoadBalancer {
             Change {
                 shard,
                 wanted: Wanted { voters, learners },
-                reason: Reason::Load(busy),
+                reason,
             }
         };
         moves.map(change).to_vec()
     }
+
+    /// Chooses an exchange, and starts the pause that follows it.
+    fn choose(
+        &mut self,
+        shards: &[Loaded],
+        nodes: &[NodeId],
+        now: Time,
+    ) -> Option<(Reason, Exchange)> {
+        if let Some((node, moves)) = exchange_for_consumers(shards, nodes, now) {
+            for (shard, _) in moves {
+                let meter = self.meters.entry(shard).or_default();
+                meter.next_exchange = Time(now.0 + SHARD_PAUSE_MILLIS);
+            }
+            return Some((Reason::Consumers(node), moves));
+        }
+        if now < self.next_exchange {
+            return None;
+        }
+        let (busy, moves) = exchange_for_load(shards, nodes)?;
+        self.next_exchange = Time(now.0 + PAUSE_MILLIS);
+        Some((Reason::Load(busy), moves))
+    }
+}
+
+/// A node whose consumers wait for another node, and the exchange that makes it their leader. The
+/// node gives up its idlest shard.
+fn exchange_for_consumers(
+    shards: &[Loaded],
+    nodes: &[NodeId],
+    now: Time,
+) -> Option<(NodeId, Exchange)> {
+    let transferable = |it: &Loaded, from: NodeId, to: NodeId| {
+        it.meter.next_exchange <= now && it.is_transferable(from, to)
+    };
+    shards.iter().find_map(|given| {
+        let (from, to) = (*given.voters.first()?, given.meter.consumers?);
+        if !(nodes.contains(&from) && nodes.contains(&to) && transferable(given, from, to)) {
+            return None;
+        }
+        let candidates = shards.iter().filter(|it| transferable(it, to, from));
+        let taken = candidates.min_by_key(|it| it.meter.rate)?;
+        Some((to, [(given.id, to), (taken.id, from)]))
+    })
 }
 
 fn node_load(shards: &[Loaded], node: NodeId) -> u64 {
-    let cost = |(_, voters, rate): &Loaded| match voters.iter().position(|it| *it == node) {
-        Some(0) => rate.saturating_mul(LEADER_COST),
-        Some(_) => rate.saturating_mul(FOLLOWER_COST),
+    let cost = |shard: &Loaded| match shard.voters.iter().position(|it| *it == node) {
+        Some(0) => shard.meter.rate.saturating_mul(LEADER_COST),
+        Some(_) => shard.meter.rate.saturating_mul(FOLLOWER_COST),
         None => 0,
     };
     shards.iter().map(cost).fold(0, u64::saturating_add)
 }
 
-/// The busiest node that an exchange can relieve, and the two shards with their new leaders.
-fn best_exchange(shards: &[Loaded], nodes: &[NodeId]) -> Option<(NodeId, [(ShardId, NodeId); 2])> {
+/// The busiest node that an exchange can relieve, and that exchange.
+fn exchange_for_load(shards: &[Loaded], nodes: &[NodeId]) -> Option<(NodeId, Exchange)> {
     let mut loads = Vec::from_iter(nodes.iter().map(|it| (node_load(shards, *it), *it)));
     loads.sort_unstable();
     let transferable = |from: NodeId, to: NodeId| {
         let shards = shards.iter();
-        shards.filter(move |it| it.1.first() == Some(&from) && it.1.contains(&to))
+        shards.filter(move |it| it.is_transferable(from, to))
     };
     loads.iter().rev().find_map(|&(high, busy)| {
         let mut best = None;
         for &(low, idle) in loads.iter().take_while(|it| it.0 < high) {
             for given in transferable(busy, idle) {
                 for taken in transferable(idle, busy) {
-                    let rate = given.2.saturating_sub(taken.2);
+                    let rate = given.meter.rate.saturating_sub(taken.meter.rate);
                     let moved = rate.saturating_mul(LEADER_COST - FOLLOWER_COST);
                     let gain = moved.min((high - low).saturating_sub(moved));
                     if rate >= MOVED_RATE_MIN && gain >= high / 100 * GAIN_PERCENT_MIN {
-                        best = best.max(Some((gain, [(given.0, idle), (taken.0, busy)])));
+                        best = best.max(Some((gain, [(given.id, idle), (taken.id, busy)])));
                     }
                 }
             }
@@ -153,99 +236,4 @@ fn best_exchange(shards: &[Loaded], nodes: &[NodeId]) -> Option<(NodeId, [(Shard
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::consensus::Members;
-    use crate::ids::Index;
-    use crate::lane::ShardHealth;
-    use crate::members::fixtures::node;
-    use crate::members::{Replicas, Versioned};
-    use crate::rows::Version;
-
-    const MIB: u64 = 1 << 20;
-
-    /// Three nodes and six shards, of which node 1 leads shards 1 and 4.
-    fn directory() -> Directory {
-        let (mut directory, version) = (Directory::default(), Version(1));
-        for id in 1..=3 {
-            let value = node(id);
-            directory
-                .nodes
-                .insert(NodeId(id), Versioned { value, version });
-        }
-        for shard in 0..6 {
-            let voter = |at| ReplicaId::new(NodeId(1 + u64::from(shard + at) % 3), 1);
-            let value = Replicas {
-                voters: (0..3).map(voter).collect(),
-                ..Replicas::default()
-            };
-            directory
-                .replicas
-                .insert(ShardId(shard + 1), Versioned { value, version });
-        }
-        directory
-    }
-
-    /// Runs an hour with the work per second that `rate` gives for a shard at a second. Returns the
-    /// seconds of the exchanges, and the final leaders.
-    fn run(rate: impl Fn(u32, u64) -> u64) -> (Vec<u64>, Vec<u64>) {
-        let (mut directory, mut balancer) = (directory(), LoadBalancer::default());
-        let (mut work, mut exchanges) = ([0; 7], Vec::new());
-        for second in (0..3600).step_by(5) {
-            let led = directory.replicas.iter().map(|(shard, row)| {
-                work[shard.0 as usize] += 5 * rate(shard.0, second);
-                let status = ShardStatus {
-                    shard: *shard,
-                    replica: row.value.voters.first().copied(),
-                    leader: None,
-                    members: Members::default(),
-                    applied: Default::default(),
-                    committed: Index(0),
-                    last: Default::default(),
-                    matched: Vec::new(),
-                    health: ShardHealth {
-                        work: work[shard.0 as usize],
-                        ..ShardHealth::default()
-                    },
-                };
-                (*shard, status)
-            });
-            balancer.sample(&led.collect(), Time(second * 1000));
-            let changes = balancer.exchange(&directory, Time(second * 1000));
-            exchanges.extend((!changes.is_empty()).then_some(second));
-            for Change { shard, wanted, .. } in changes {
-                let voters = &mut directory.replicas.get_mut(&shard).unwrap().value.voters;
-                voters.sort_by_key(|it| it.node() != wanted.voters[0]);
-            }
-        }
-        let rows = directory.replicas.values();
-        (
-            exchanges,
-            rows.map(|it| it.value.voters[0].node().0).collect(),
-        )
-    }
-
-    #[test]
-    fn two_busy_shards_on_one_node_are_separated_once() {
-        let (exchanges, mut leaders) = run(|shard, _| u64::from(shard % 3 == 1) * 50 * MIB);
-        assert_eq!(exchanges, [60]);
-        assert_ne!(leaders[0], leaders[3]);
-        leaders.sort_unstable();
-        assert_eq!(leaders, [1, 1, 2, 2, 3, 3]);
-    }
-
-    #[test]
-    fn single_busy_shard_light_load_and_noise_move_nothing() {
-        assert_eq!(run(|shard, _| u64::from(shard == 1) * 50 * MIB).0, []);
-        assert_eq!(run(|shard, _| u64::from(shard % 3 == 1) * MIB / 2).0, []);
-        let noise = |shard, second| (u64::from(shard) * 7 + second / 5 * 13) % 21 * 5 * MIB;
-        assert_eq!(run(noise).0, []);
-    }
-
-    #[test]
-    fn load_that_alternates_between_nodes_causes_no_oscillation() {
-        let is_busy = |shard, second| u64::from(shard % 3) == second / 10 % 3;
-        let (exchanges, _) = run(|shard, second| u64::from(is_busy(shard, second)) * 50 * MIB);
-        assert!(exchanges.len() <= 2, "{exchanges:?}");
-    }
-}
+mod tests;

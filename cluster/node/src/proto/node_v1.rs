@@ -56,6 +56,11 @@ pub struct Health {
     /// Bytes applied since the replica's start, plus a fixed cost per command.
     #[prost(uint64, tag = "6")]
     pub work: u64,
+    /// The node whose consumers wait most often for a round trip to the leader, and how often.
+    #[prost(uint64, tag = "7")]
+    pub round_trip_node: u64,
+    #[prost(uint64, tag = "8")]
+    pub round_trips: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CatchUp {

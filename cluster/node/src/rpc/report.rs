@@ -4,6 +4,7 @@ use bytes::{Buf, Bytes};
 use warren_cluster_core::consensus::Members;
 use warren_cluster_core::ids::{Index, NodeId, ReplicaId, ShardId, Term};
 use warren_cluster_core::lane::{CatchUp, DiskStatus, ShardHealth, ShardStatus};
+use warren_cluster_core::machine::RoundTrips;
 use warren_cluster_core::placement::driver::Report;
 
 use crate::proto::node_v1 as proto;
@@ -42,6 +43,8 @@ fn encode_health(health: &ShardHealth) -> proto::Health {
         blocked: health.is_blocked,
         bytes: health.bytes,
         work: health.work,
+        round_trip_node: health.round_trips.node.0,
+        round_trips: health.round_trips.count,
         catch_up: health.catch_up.map(|it| proto::CatchUp {
             done_bytes: it.done_bytes,
             total_bytes: it.total_bytes,
@@ -78,6 +81,10 @@ fn decode_health(replica: &proto::Replica) -> ShardHealth {
         consumers: 0,
         bytes: health.bytes,
         work: health.work,
+        round_trips: RoundTrips {
+            node: NodeId(health.round_trip_node),
+            count: health.round_trips,
+        },
         catch_up: health.catch_up.map(|it| CatchUp {
             done_bytes: it.done_bytes,
             total_bytes: it.total_bytes,

@@ -14,7 +14,8 @@ use super::checked_out::State;
 use super::{Delivery, ServeContext, Sessions, delayed_retry};
 
 impl Delivery {
-    /// Settles those messages of a run that the holder has.
+    /// Settles those messages of a run that the holder has. Returns true if that leaves a consumer
+    /// without messages while others are ready, so that it waits for this round trip.
     pub(crate) fn settle(
         &mut self,
         queue: &mut Queue,
@@ -22,12 +23,12 @@ impl Delivery {
         serve: ServeContext,
         sessions: &mut Sessions,
         bodies: &mut dyn Bodies,
-    ) {
+    ) -> bool {
         let Some(slot) = self.holders.find(settle.holder) else {
-            return;
+            return false;
         };
         if settle.first > settle.last {
-            return;
+            return false;
         }
         let ids = settle.first.0..=settle.last.0;
         let count = match settle.verdict {
@@ -42,6 +43,9 @@ impl Delivery {
         self.held -= u64::from(count);
         self.holders.release_messages(slot, count);
         self.leave(slot, queue.id, sessions);
+        let state = self.holders.state(slot);
+        let is_idle = state.is_some_and(|it| it.held == 0 && it.consumer.is_some());
+        count > 0 && is_idle && self.ready(queue) > 0
     }
 
     /// Removes a holder and requeues its messages, as failed deliveries if `failed` is set. Returns

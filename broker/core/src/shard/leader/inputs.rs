@@ -164,13 +164,16 @@ impl Shard {
             let serve_context = serve_context(logged, slot, context.now);
             if let Some(delivery) = &mut slot.delivery {
                 let sessions = &mut self.leader.sessions;
-                delivery.settle(
+                let is_waiting = delivery.settle(
                     &mut slot.queue,
                     settle,
                     serve_context,
                     sessions,
                     context.bodies,
                 );
+                if is_waiting {
+                    self.leader.round_trips.add(settle.holder.session.node());
+                }
                 self.leader.activate(at, delivery);
                 if slot.queue.deduplicates_while_queued() {
                     // The settle must be logged before the client republishes the same
@@ -414,6 +417,8 @@ impl Shard {
         }
         if delivery.ready(&slot.queue) == 0 {
             self.leader.statistics.attempts(queue).empty_gets += 1;
+        } else {
+            self.leader.round_trips.add(holder.session.node());
         }
         delivery.get(holder, auto_ack, token, queue, &mut self.leader.sessions);
         self.leader.activate(at, delivery);
