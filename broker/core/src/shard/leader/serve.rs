@@ -15,6 +15,8 @@ const BYTES_PER_QUEUE: usize = 2 << 10;
 /// The factor that reduces the budget for removing a failed node's consumers. New leaders restore
 /// their claims at the same time, and all their deliveries wait for that.
 const REMOVAL_SLOWDOWN: usize = 32;
+/// The capacity for active queues that a leader keeps between steps.
+const ACTIVE_KEPT: usize = 256;
 
 impl Shard {
     /// Ends a step. The order of the phases is explained inside.
@@ -89,11 +91,19 @@ impl Shard {
     }
 
     fn serve_active(&mut self, context: &mut Context<'_, Effect>) {
-        for at in std::mem::take(&mut self.leader.active) {
+        if self.leader.active.is_empty() {
+            return;
+        }
+        let mut active = std::mem::take(&mut self.leader.active);
+        for &at in &active {
             let delivery = self.slots.at_mut(at).and_then(|it| it.delivery.as_mut());
             if delivery.is_some_and(|it| std::mem::take(&mut it.active)) {
                 self.serve(at, Traffic::Ordinary, context);
             }
+        }
+        if self.leader.active.is_empty() && active.capacity() <= ACTIVE_KEPT {
+            active.clear();
+            self.leader.active = active;
         }
     }
 
