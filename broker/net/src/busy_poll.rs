@@ -1,12 +1,12 @@
 //! Decides whether an idle connection busy-polls instead of sleeping.
 //!
 //! If a client waits for each response (prefetch 1, get, declare), both sides sleep and wake once
-//! per message, which costs more than the message itself. After several short waits in a row, a
+//! per message, which costs more than the message itself. If most of its waits are short, a
 //! connection therefore polls for the length of such a wait.
 //!
 //! Invariants:
 //! - At most one connection per process polls, and the runtime's other tasks run between polls.
-//! - An unsuccessful poll disables polling until there are several short waits in a row again.
+//! - Each long wait cancels several short ones, so a connection stops polling if that often fails.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,8 +14,11 @@ use warren_cluster_core::ids::Instant;
 
 /// The longest wait that counts as short. It is the time of a few thread wake-ups.
 const SHORT_MICROS: u64 = 100;
-/// The number of consecutive short waits after which a connection polls.
+/// The score from which a connection polls. A short wait adds 1, and a long wait subtracts this.
 const SHORT_WAITS: u8 = 4;
+/// The highest score. It outlasts a few long waits, which a publisher or a sync causes regularly.
+/// Polling would be slow to resume after them, because sleeping makes the next waits long too.
+const SCORE_MAX: u8 = 16;
 /// A connection does not poll before this many waits. Many connections end after a few requests,
 /// and polling for them would take a core from the others.
 const FIRST_WAITS: u8 = 32;
@@ -28,8 +31,8 @@ static IS_ANY_POLLING: AtomicBool = AtomicBool::new(false);
 pub(crate) struct BusyPoll {
     /// When the connection became idle.
     idle_since: Option<Instant>,
-    /// Short waits in a row, up to [`SHORT_WAITS`].
-    short_waits: u8,
+    /// Rises with short waits and falls with long ones, up to [`SCORE_MAX`].
+    score: u8,
     /// Waits so far, up to [`FIRST_WAITS`].
     waits: u8,
     /// This connection is the one that polls.
@@ -44,22 +47,20 @@ impl BusyPoll {
         };
         self.stop_polling();
         self.waits = FIRST_WAITS.min(self.waits + 1);
-        if now.0.saturating_sub(since.0) <= SHORT_MICROS {
-            self.short_waits = SHORT_WAITS.min(self.short_waits + 1);
-        } else {
-            self.short_waits = 0;
-        }
+        self.score = match now.micros_since(since) <= SHORT_MICROS {
+            true => SCORE_MAX.min(self.score + 1),
+            false => self.score.saturating_sub(SHORT_WAITS),
+        };
     }
 
     /// Whether the idle connection should poll again immediately instead of sleeping.
     pub(crate) fn should_poll(&mut self, now: Instant) -> bool {
         let since = *self.idle_since.get_or_insert(now);
-        if self.short_waits < SHORT_WAITS || self.waits < FIRST_WAITS {
+        if self.score < SHORT_WAITS || self.waits < FIRST_WAITS {
             return false;
         }
-        if now.0.saturating_sub(since.0) > SHORT_MICROS {
+        if now.micros_since(since) > SHORT_MICROS {
             self.stop_polling();
-            self.short_waits = 0;
             return false;
         }
         if !self.is_polling {
@@ -93,7 +94,7 @@ mod tests {
 
     /// This is a single test, because only one connection per process can poll.
     #[test]
-    fn one_connection_polls_after_short_waits_and_stops_after_an_unsuccessful_poll() {
+    fn one_connection_polls_after_short_waits_and_stops_after_several_long_ones() {
         let mut first = BusyPoll::default();
         for at in 0..u64::from(FIRST_WAITS) {
             assert!(
@@ -123,13 +124,10 @@ mod tests {
             "the place is free again"
         );
         drop(first);
-        assert!(
-            !second.should_poll(Instant(14_000)),
-            "in vain: it begins anew"
-        );
-        second.record_progress(Instant(90_000));
-        assert!(!second.should_poll(Instant(91_000)));
-        second.record_progress(Instant(91_900));
+        assert!(!second.should_poll(Instant(14_000)), "the wait is long");
+        second.record_progress(Instant(15_000));
+        let polls = [20, 30, 40, 50].map(|millis| wait(&mut second, millis * 1000, 900));
+        assert_eq!(polls, [true, true, true, false]);
         for at in 0..=u64::from(SHORT_WAITS) {
             let should_poll = wait(&mut second, 92_000 + at * 100, 20);
             assert_eq!(
