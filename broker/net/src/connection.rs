@@ -3,7 +3,10 @@
 //! Invariants:
 //! - The read buffer belongs to the thread, so an idle connection holds none. An incomplete frame
 //!   is kept in a small separate buffer.
-//! - The session applies back-pressure by pausing reads.
+//! - The session applies back-pressure by pausing reads. So does a lane that has not handled the
+//!   connection's publishes yet.
+//! - Work is submitted before the client can read a response that relies on it. The client's next
+//!   request may arrive on another connection, and therefore on another thread.
 //! - Each iteration is bounded, and a busy connection then yields to other tasks.
 //! - A connection is counted until its socket is closed.
 //! - The statistics collector learns of a change before the client does. Heartbeats are reported
@@ -18,15 +21,17 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
-use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::Env;
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::session::{Session, State};
+use warren_cluster::Receipt;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::HEARTBEAT;
 
 use crate::busy_poll::BusyPoll;
 use crate::lingering_close::LingeringClose;
+use crate::read_window::{ReadWindow, WINDOW_BYTES};
 use crate::scratch;
 use crate::socket::Socket;
 use warren_runtime::audit::{Principal, Via};
@@ -70,6 +75,7 @@ pub struct Connection {
     stalled: bool,
     /// Bytes read in this turn.
     turn_read: usize,
+    read_window: ReadWindow<Receipt>,
     /// The value of the lane's `paused_since` that this connection has already handled.
     overdue: Option<Instant>,
     events: Vec<Event>,
@@ -123,6 +129,7 @@ impl Connection {
             leftover: Vec::new(),
             stalled: false,
             turn_read: 0,
+            read_window: ReadWindow::new(),
             overdue: None,
             events: Vec::new(),
             work: Work::default(),
@@ -168,6 +175,10 @@ impl Connection {
     }
 
     fn read(&mut self, cx: &mut Context<'_>) -> Progress {
+        let lane = self.broker.lane();
+        if !self.read_window.may_read(|it| lane.poll_handled(it, cx)) {
+            return Progress::None;
+        }
         if self.stalled && self.session.wants_read() {
             self.stalled = false;
             let bytes = std::mem::take(&mut self.leftover);
@@ -212,7 +223,7 @@ impl Connection {
             let end = if self.session.is_alarmed() || self.permit.is_some() {
                 kept + SHORT_READ_BYTES
             } else {
-                capacity
+                capacity.min(kept + warren_cluster::tune!("T_READ", WINDOW_BYTES))
             };
             let mut input = ReadBuf::new(&mut buffer[kept..end]);
             let count = match Pin::new(stream).poll_read(cx, &mut input) {
@@ -230,6 +241,7 @@ impl Connection {
                 return Progress::None;
             }
             self.turn_read += count;
+            self.read_window.record_read(count);
             self.counts.received_bytes += count as u64;
             self.feed(&buffer[..kept + count]);
             self.counts.reads += 1;
@@ -273,8 +285,13 @@ impl Connection {
                 let from = SocketAddr::new(peer.address, peer.port);
                 Principal::client(Via::Amqp, user.cloned(), from)
             };
-            self.broker
-                .submit_for(principal, session.id(), &mut self.work);
+            let is_publish = |item: &Item| matches!(item, Item::Propose { .. });
+            let has_publishes = self.work.items.iter().any(is_publish);
+            let work = &mut self.work;
+            let receipt = self.broker.submit_for(principal, session.id(), work);
+            if let Some(receipt) = receipt.filter(|_| has_publishes) {
+                self.read_window.record_publishes(receipt);
+            }
         }
     }
 
@@ -304,6 +321,9 @@ impl Connection {
         let mut progress = Progress::None;
         loop {
             self.with_env(Session::pump);
+            if warren_cluster::tune!("T_EARLY", 1) == 1 {
+                self.submit_work();
+            }
             // No other frame is as short as a heartbeat, but the rest of a partly written one may
             // be.
             if let bytes @ 1.. = self.session.outbox().len() {
@@ -444,7 +464,11 @@ impl Connection {
         }
         let mut progress = self.read(cx) == Progress::Some;
         progress |= self.take_events() == Progress::Some;
-        progress |= self.check_timer(cx) == Progress::Some;
+        // The client must not count as silent while its heartbeats wait in the socket. The lane
+        // wakes this task, and the next read comes before the timers.
+        if !self.read_window.is_waiting() {
+            progress |= self.check_timer(cx) == Progress::Some;
+        }
         progress |= self.write(cx) == Progress::Some;
         if self.session.is_finished() && self.session.outbox().is_empty() {
             self.end = Some(End::Finished);
@@ -490,7 +514,9 @@ impl Future for Connection {
             }
             if progress {
                 this.busy_poll.record_progress(this.broker.now());
-            } else if this.busy_poll.should_poll(this.broker.now()) {
+            } else if !this.read_window.is_waiting()
+                && this.busy_poll.should_poll(this.broker.now())
+            {
                 return yield_turn(cx);
             } else if this.mailbox.sleep(cx.waker()) {
                 return Poll::Pending;

@@ -7,6 +7,7 @@ pub mod lingering_close;
 pub mod listener;
 pub mod pipe;
 pub mod proxy;
+mod read_window;
 mod records;
 mod scratch;
 pub mod socket;

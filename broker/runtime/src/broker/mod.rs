@@ -53,8 +53,8 @@ use warren_broker_core::node::{self, Destination, LaneInput};
 use warren_broker_core::session::SessionOptions;
 use warren_broker_core::shard::Shard;
 use warren_broker_core::topology::Topology;
-use warren_cluster::Handle;
 use warren_cluster::cluster::Cluster;
+use warren_cluster::{Handle, Receipt};
 use warren_cluster_core::ids::{Instant, NodeId};
 use warren_cluster_core::inbox::Input;
 use warren_config::Config;
@@ -255,7 +255,13 @@ impl Broker {
     }
 
     /// Like [`Self::submit`], but the audit log names `who` instead of this task's principal.
-    pub fn submit_for(&self, who: impl Fn() -> Principal, session: SessionId, work: &mut Work) {
+    /// Returns the lane's receipt if any of the work was for the lane.
+    pub fn submit_for(
+        &self,
+        who: impl Fn() -> Principal,
+        session: SessionId,
+        work: &mut Work,
+    ) -> Option<Receipt> {
         let mut inputs: Vec<LaneInput> = Vec::with_capacity(work.items.len());
         for item in work.items.drain(..) {
             match node::destination_of(session, item) {
@@ -275,7 +281,7 @@ impl Broker {
                 }
             }
         }
-        self.lane().submit(&mut inputs);
+        self.lane().submit(&mut inputs)
     }
 
     /// Publishes an event about this node.

@@ -37,14 +37,16 @@ struct Inner {
 impl Mailbox {
     /// Adds events and wakes the session's task if it sleeps.
     pub fn put(&self, events: impl IntoIterator<Item = Event>) {
-        let sleeper = {
-            let mut inner = lock(&self.inner);
-            inner.events.extend(events);
-            inner.sleeper.take()
-        };
-        if let Some(waker) = sleeper {
+        if let Some(waker) = self.add(events) {
             waker.wake();
         }
+    }
+
+    /// Adds events, and returns the waker of the session's task if it sleeps.
+    fn add(&self, events: impl IntoIterator<Item = Event>) -> Option<Waker> {
+        let mut inner = lock(&self.inner);
+        inner.events.extend(events);
+        inner.sleeper.take()
     }
 
     /// Marks the pending deliveries as redelivered, and tells the session to do so for its
@@ -126,6 +128,8 @@ fn parts(id: SessionId) -> (u32, u32) {
 /// count, so that no id is reused.
 pub struct Sessions {
     slots: RwLock<Slots>,
+    /// The tasks that have received events from the lane, and are not woken yet.
+    receivers: Mutex<Vec<Waker>>,
 }
 
 #[derive(Default)]
@@ -148,6 +152,7 @@ impl Sessions {
     pub(crate) fn new() -> Self {
         Self {
             slots: RwLock::new(Slots::default()),
+            receivers: Mutex::default(),
         }
     }
 
@@ -213,6 +218,22 @@ impl Sessions {
         }
     }
 
+    /// Like [`Self::put`], but leaves the wake-up to the next [`Self::wake_receivers`].
+    pub(super) fn put_without_waking(
+        &self,
+        id: SessionId,
+        events: impl IntoIterator<Item = Event>,
+    ) {
+        if let Some(waker) = self.find(id).and_then(|mailbox| mailbox.add(events)) {
+            lock(&self.receivers).push(waker);
+        }
+    }
+
+    pub(super) fn wake_receivers(&self) {
+        let receivers = std::mem::take(&mut *lock(&self.receivers));
+        receivers.into_iter().for_each(Waker::wake);
+    }
+
     /// Sends an event to every session.
     pub(crate) fn put_all(&self, event: &Event) {
         for mailbox in self.all() {
@@ -258,7 +279,31 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
+
+    struct Count(AtomicUsize);
+
+    impl std::task::Wake for Count {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn events_of_a_step_wake_their_session_once_and_only_after_the_step() {
+        let count = Arc::new(Count(AtomicUsize::new(0)));
+        let sessions = Sessions::new();
+        let (id, mailbox) = sessions.open(NodeId(1));
+        assert!(mailbox.sleep(&Waker::from(Arc::clone(&count))));
+        sessions.put_without_waking(id, [Event::Blocked(None)]);
+        sessions.put_without_waking(id, [Event::Blocked(None)]);
+        assert_eq!(count.0.load(Ordering::Relaxed), 0);
+        sessions.wake_receivers();
+        sessions.wake_receivers();
+        assert_eq!(count.0.load(Ordering::Relaxed), 1);
+    }
 
     #[test]
     fn session_id_is_never_reused() {
@@ -275,13 +320,6 @@ mod tests {
 
     #[test]
     fn task_is_woken_once_and_only_while_it_sleeps() {
-        use std::sync::atomic::{AtomicUsize, Ordering};
-        struct Count(AtomicUsize);
-        impl std::task::Wake for Count {
-            fn wake(self: Arc<Self>) {
-                self.0.fetch_add(1, Ordering::Relaxed);
-            }
-        }
         let count = Arc::new(Count(AtomicUsize::new(0)));
         let waker = Waker::from(Arc::clone(&count));
         let mailbox = Mailbox::default();

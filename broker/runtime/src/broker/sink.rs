@@ -1,6 +1,7 @@
 //! Receives the lane's outputs: it replaces the topology, and fills the mailboxes of sessions.
 //!
-//! All of this runs during a step, under the lane's lock, so it must not block or query the lane.
+//! This runs during a step, under the lane's lock, so it must not block or query the lane. The
+//! sessions are woken after the lock is released.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -65,7 +66,7 @@ impl Driver for &Broker {
             let events = events.into_iter();
             events.for_each(|event| self.operations.settle(event));
         } else {
-            self.sessions.put(session, events);
+            self.sessions.put_without_waking(session, events);
         }
     }
 
@@ -104,6 +105,10 @@ impl Sink<Shard, Ticket> for Broker {
     fn outputs(&self, outputs: &mut LaneOutputs, follow_ups: &mut VecDeque<LaneInput>) {
         self.audit.settle(&outputs.committed);
         node::take(&mut &*self, outputs, follow_ups);
+    }
+
+    fn flush(&self) {
+        self.sessions.wake_receivers();
     }
 }
 

@@ -20,7 +20,11 @@ impl DeferredStep {
         tokio::spawn(async move {
             loop {
                 requests.notified().await;
-                requeue().await;
+                match crate::tune!("T_DEFER", 0) {
+                    0 => requeue().await,
+                    1 => tokio::task::yield_now().await,
+                    _ => {}
+                }
                 if !step() {
                     return;
                 }

@@ -17,7 +17,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
+use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -363,13 +363,14 @@ impl Disk {
     }
 
     /// Queues operations for the threads. The log has few operations in flight, which bounds the
-    /// queues.
-    pub(crate) fn submit(&self, ops: &mut Vec<Op>) {
+    /// queues. The caller must unpark the returned threads, of which the first writes the log.
+    #[must_use]
+    pub(crate) fn queue(&self, ops: &mut Vec<Op>) -> [Option<Thread>; 3] {
+        let mut given = [const { None }; 3];
         let Some(queues) = &self.queues else {
             ops.clear();
-            return;
+            return given;
         };
-        let mut given = [false; 3];
         for op in ops.drain(..) {
             let queue = match op.queue() {
                 Queue::Log => 0,
@@ -378,13 +379,9 @@ impl Disk {
             };
             // Sending fails only if the thread has panicked, which ends the process.
             let _ = queues[queue].send(op);
-            given[queue] = true;
+            given[queue].get_or_insert_with(|| self.threads[queue].thread().clone());
         }
-        for (thread, given) in self.threads.iter().zip(given) {
-            if given {
-                thread.thread().unpark();
-            }
-        }
+        given
     }
 }
 
@@ -570,7 +567,8 @@ mod tests {
     impl Bench {
         fn run(&self, op: Op) -> Result<Data, DiskError> {
             let token = op.token();
-            self.disk.submit(&mut vec![op]);
+            let threads = self.disk.queue(&mut vec![op]);
+            threads.iter().flatten().for_each(Thread::unpark);
             let completion = self.done.recv().expect("answered");
             assert_eq!(completion.token, token);
             completion.result

@@ -1,6 +1,7 @@
 //! A thread-safe handle that opens a node's lane, submits inputs to it and stops it.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use crate::driver::disk::Files;
 use crate::driver::options::Options;
 use crate::driver::sink::Sink;
 use crate::driver::status::{LeaderCounts, Status};
+use crate::driver::submissions::Receipt;
 use crate::driver::thread::Shared;
 use crate::local::error::Error;
 use crate::local::{self, LANES, Local};
@@ -159,10 +161,10 @@ where
 {
     /// Submits inputs in order, and steps the lane on this thread if it is idle. Small batches for
     /// the log share a later step. It never waits for a disk, and must not be called from
-    /// [`Sink::outputs`].
-    pub fn submit(&self, inputs: &mut Vec<Input<M::Input, T>>) {
+    /// [`Sink::outputs`]. Returns a receipt unless `inputs` is empty.
+    pub fn submit(&self, inputs: &mut Vec<Input<M::Input, T>>) -> Option<Receipt> {
         if inputs.is_empty() {
-            return;
+            return None;
         }
         let can_wait = inputs.iter().all(|input| match input {
             Input::Propose { shard, batch, .. } => {
@@ -170,11 +172,18 @@ where
             }
             _ => false,
         });
-        self.shared().inbox().extend(inputs.drain(..));
+        let receipt = self.shared().inbox().extend(inputs.drain(..));
         match can_wait {
             true => self.shared().step_soon(),
             false => self.shared().step_in_place(),
         }
+        Some(receipt)
+    }
+
+    /// Waits until the lane has handled the inputs of a receipt, for back-pressure. That does not
+    /// include writing or replicating a batch.
+    pub fn poll_handled(&self, receipt: &mut Receipt, cx: &Context<'_>) -> Poll<()> {
+        self.shared().inbox().poll_handled(receipt, cx.waker())
     }
 
     /// The number of queued inputs, for back-pressure.

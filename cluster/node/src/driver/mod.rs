@@ -14,5 +14,6 @@ pub(crate) mod peers;
 pub(crate) mod sink;
 pub(crate) mod status;
 mod step_times;
+pub(crate) mod submissions;
 pub(crate) mod thread;
 pub(crate) mod weak_lane;

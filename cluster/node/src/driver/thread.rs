@@ -3,12 +3,16 @@
 //! Invariants:
 //! - The lane is stepped only under its lock, and the sink receives outputs in that order.
 //! - A thread that releases the lock checks the inbox again, so no input is missed.
+//! - Threads and tasks are woken after the lock is released. A wake-up is a system call, and the
+//!   woken thread often takes the core of the thread that holds the lock.
+//! - A submitting thread runs a bounded number of steps, however many inputs other threads add.
 //! - The lane's thread sleeps until the next deadline, or until it is woken for a backlog of
 //!   inputs. An idle lane causes no wake-ups.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
+use std::task::Waker;
 use std::thread::Thread;
 use std::time::Duration;
 
@@ -26,6 +30,7 @@ use crate::driver::peers::Peers;
 use crate::driver::sink::Sink;
 use crate::driver::status::Status;
 use crate::driver::step_times::StepTimes;
+use crate::driver::submissions::Submissions;
 use crate::local::Local;
 use crate::util::clock::{Clock, SuspendDetector, wall_ahead};
 use crate::util::fatal::fail;
@@ -39,12 +44,10 @@ const LONG_STEP_MICROS: u64 = 1_000;
 const OBSERVER_PAUSE: Duration = Duration::from_micros(50);
 /// The interval between measurements of the free disk space, while the lane is active.
 const FREE_DISK_EVERY_MILLIS: u64 = 1000;
-/// The inbox shrinks to this capacity after a burst.
-const INPUTS_KEPT: usize = 1024;
 
 /// Everything that a node's threads share.
 pub(crate) struct Shared<M: Machine, T> {
-    pub(crate) inbox: Mutex<VecDeque<Input<M::Input, T>>>,
+    inbox: Mutex<Submissions<Input<M::Input, T>>>,
     pub(crate) sink: Arc<dyn Sink<M, T>>,
     pub(crate) clock: Clock,
     pub(crate) node: NodeId,
@@ -93,6 +96,21 @@ struct Driver<M: Machine, T> {
     steps: StepTimes,
     /// Every shard has had a leader at some time.
     led: bool,
+    /// The last step has left work, so another one must follow even without new inputs.
+    has_more: bool,
+}
+
+/// The result of a step, and the work that remains for after the lock is released.
+struct Stepped {
+    /// Another step is needed immediately.
+    has_more: bool,
+    /// The step was long and left work ([`LONG_STEP_MICROS`]).
+    is_loaded: bool,
+    deadline: Option<Instant>,
+    /// The number of submitted inputs that the lane has handled since the start.
+    handled: u64,
+    /// The disk threads that have new operations.
+    disk_threads: [Option<Thread>; 3],
 }
 
 /// The milestones of a lane that a caller can wait for.
@@ -119,7 +137,7 @@ where
         local: Local,
     ) -> Self {
         Self {
-            inbox: Mutex::new(VecDeque::new()),
+            inbox: Mutex::new(Submissions::new()),
             sink,
             clock,
             node: local.identity.node,
@@ -135,6 +153,7 @@ where
                 suspends: SuspendDetector::default(),
                 steps: StepTimes::default(),
                 led: false,
+                has_more: false,
             }),
             deferred: DeferredStep::default(),
             files,
@@ -160,7 +179,10 @@ where
         let complete = Arc::new(move |completion: Completion| {
             if let Some(shared) = weak.upgrade() {
                 shared.inbox().push_back(Input::Disk(completion));
-                shared.step_in_place();
+                // The next write would wait for any further steps of this thread.
+                shared.run_steps(|stepped| {
+                    crate::tune!("T_DISK", 1) == 1 && stepped.disk_threads[0].is_some()
+                });
             }
         });
         let disk = Disk::start(&self.files, self.clock, &(complete as _))?;
@@ -171,7 +193,7 @@ where
         Ok(())
     }
 
-    pub(crate) fn inbox(&self) -> MutexGuard<'_, VecDeque<Input<M::Input, T>>> {
+    pub(crate) fn inbox(&self) -> MutexGuard<'_, Submissions<Input<M::Input, T>>> {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -191,32 +213,32 @@ where
 
     /// Steps the lane on this thread, unless another thread is stepping it.
     pub(crate) fn step_in_place(&self) {
-        while !self.is_loaded.load(Ordering::SeqCst) {
+        self.run_steps(|_| false);
+    }
+
+    /// Steps the lane while it has work. The lane's own thread takes over after [`STEPS_IN_PLACE`]
+    /// steps, or after a step for which `is_last` is true.
+    fn run_steps(&self, is_last: impl Fn(&Stepped) -> bool) {
+        for _ in 0..crate::tune!("T_STEPS", STEPS_IN_PLACE as usize) {
+            if self.is_loaded.load(Ordering::SeqCst) {
+                return;
+            }
             let mut driver = match self.driver.try_lock() {
                 Ok(driver) => driver,
                 Err(TryLockError::WouldBlock) => return,
                 Err(TryLockError::Poisoned(_)) => fail("the lane's thread has panicked"),
             };
-            let mut steps = 0;
-            let more = loop {
-                let more = self.step_once(&mut driver);
-                steps += 1;
-                if !more || steps == STEPS_IN_PLACE || self.is_loaded.load(Ordering::SeqCst) {
-                    break more;
-                }
-            };
-            let deadline = driver.lane.deadline();
+            let stepped = self.step_once(&mut driver);
             drop(driver);
-            self.flush_outputs();
-            if more {
-                self.wake();
-                return;
+            self.flush_outputs(&stepped);
+            if !stepped.has_more && self.inbox().is_empty() {
+                return self.wake_before(stepped.deadline);
             }
-            self.wake_before(deadline);
-            if self.inbox().is_empty() {
-                return;
+            if stepped.is_loaded || is_last(&stepped) {
+                break;
             }
         }
+        self.wake();
     }
 
     /// The main loop of the lane's own thread.
@@ -224,19 +246,16 @@ where
         let _ = self.thread.set(std::thread::current());
         while !self.quit.load(Ordering::Acquire) {
             let mut driver = self.lock_driver();
-            let more = self.step_once(&mut driver);
-            let until = driver
-                .lane
-                .deadline()
-                .map_or(u64::MAX, |deadline| deadline.0);
-            if !more {
+            let stepped = self.step_once(&mut driver);
+            let until = stepped.deadline.map_or(u64::MAX, |deadline| deadline.0);
+            if !stepped.has_more {
                 // This is stored under the lock, so that the next thread to step the lane sees it.
                 self.sleeps_until.store(until, Ordering::SeqCst);
             }
             drop(driver);
-            self.flush_outputs();
+            self.flush_outputs(&stepped);
             // A thread may have submitted an input during the step, and have found the lane locked.
-            if !more && self.inbox().is_empty() {
+            if !stepped.has_more && self.inbox().is_empty() {
                 self.sleep(until);
             }
             // The thread pauses for waiting threads, because the lock is not fair. A busy lane
@@ -249,10 +268,15 @@ where
         }
     }
 
-    /// Sends the last steps' messages and wakes their receivers, after the lock is released.
-    fn flush_outputs(&self) {
+    /// Sends a step's messages and wakes its receivers, after the lock is released.
+    fn flush_outputs(&self, stepped: &Stepped) {
+        let disk_threads = stepped.disk_threads.iter().flatten();
+        disk_threads.for_each(Thread::unpark);
+        // This comes before the sink's wake-ups, because a woken task checks its receipt.
+        let waiters = self.inbox().report_handled(stepped.handled);
         self.peers.send();
         self.sink.flush();
+        waiters.into_iter().for_each(Waker::wake);
     }
 
     fn sleep(&self, until: u64) {
@@ -309,9 +333,10 @@ where
         let began = self.clock.mono();
         let seen = inspector(&driver);
         driver.steps.add_locked(began, self.clock.mono());
+        let has_more = driver.has_more;
         drop(driver);
-        // A thread that submitted an input in the meantime has found the lane locked, and has left.
-        if !self.inbox().is_empty() {
+        // A thread that had work in the meantime has found the lane locked, and has left.
+        if has_more || !self.inbox().is_empty() {
             self.wake();
         }
         seen
@@ -367,8 +392,8 @@ where
         self.inspect(|lane| lane.has_exchanged_rows_with(node))
     }
 
-    /// Runs one bounded step. Returns true if another one is needed immediately.
-    fn step_once(&self, driver: &mut Driver<M, T>) -> bool {
+    /// Runs one bounded step.
+    fn step_once(&self, driver: &mut Driver<M, T>) -> Stepped {
         let now = self.clock.now();
         if driver
             .suspends
@@ -376,7 +401,7 @@ where
         {
             driver.lane.note_suspend();
         }
-        self.collect_inputs(driver, now.mono);
+        let collected = self.collect_inputs(driver, now.mono);
         let Driver {
             lane,
             inputs,
@@ -394,9 +419,8 @@ where
                 .intake
                 .taken(class, before - inputs.peer_bytes(class));
         }
-        if let Some(disk) = &driver.disk {
-            disk.submit(&mut driver.ops);
-        }
+        let handled = collected.saturating_sub(driver.inputs.len() as u64);
+        let disk_threads = driver.disk.as_ref().map(|disk| disk.queue(&mut driver.ops));
         if !driver.outputs.is_empty() {
             let mut mail = std::mem::take(&mut driver.outputs.mail);
             let hosted = self.peers.take(self.node, &mut driver.outputs);
@@ -422,17 +446,23 @@ where
         let ended = self.clock.mono();
         driver.steps.add(now.mono, ended);
         let more = more || !driver.inputs.is_empty();
+        let deadline = driver.lane.deadline();
         let is_loaded = ended.micros_since(now.mono) > LONG_STEP_MICROS
-            && (more || driver.lane.deadline().is_some_and(|it| it <= ended));
+            && (more || deadline.is_some_and(|it| it <= ended));
         self.is_loaded.store(is_loaded, Ordering::SeqCst);
-        more || is_loaded
+        driver.has_more = more || is_loaded;
+        Stepped {
+            has_more: driver.has_more,
+            is_loaded,
+            deadline,
+            handled,
+            disk_threads: disk_threads.unwrap_or_default(),
+        }
     }
 
-    fn collect_inputs(&self, driver: &mut Driver<M, T>, now: Instant) {
-        let mut inbox = self.inbox();
-        driver.inputs.extend(inbox.drain(..));
-        inbox.shrink_to(INPUTS_KEPT);
-        drop(inbox);
+    /// Returns the number of inputs that were collected from the inbox since the start.
+    fn collect_inputs(&self, driver: &mut Driver<M, T>, now: Instant) -> u64 {
+        let collected = self.inbox().collect(&mut driver.inputs);
         if let Some(disk) = &driver.disk {
             driver.lane.set_write_times(disk.gauges.write_times(now));
         }
@@ -445,6 +475,7 @@ where
                 space.request();
             }
         }
+        collected
     }
 
     fn stop_for(&self, error: &warren_cluster_core::lane::Error) -> ! {
