@@ -424,9 +424,7 @@ impl PeerMessage {
     }
 }
 
-/// The approximate size of a heartbeat, and the maximum number of messages for which capacity is
-/// reserved before decoding.
-const SMALL_BYTES: usize = 96;
+/// The maximum number of messages for which capacity is reserved before decoding.
 const MESSAGES_RESERVED_MAX: usize = 64;
 
 /// Decodes an envelope. Large entries are slices of it.
@@ -458,10 +456,24 @@ fn open_all(rest: &mut Bytes) -> Result<Vec<(ShardId, PeerMessage)>, &'static st
     peer_messages(rest)
 }
 
+/// The number of messages in an envelope, up to [`MESSAGES_RESERVED_MAX`]. A decoded message is so
+/// large that a wrong guess would cost more than counting.
+fn count_messages(mut rest: &[u8]) -> usize {
+    let mut count = 0;
+    while count < MESSAGES_RESERVED_MAX
+        && let Some((length, after)) = rest.split_first_chunk()
+    {
+        rest = after
+            .get(u32::from_le_bytes(*length) as usize..)
+            .unwrap_or_default();
+        count += 1;
+    }
+    count
+}
+
 fn peer_messages(rest: &mut Bytes) -> Result<Vec<(ShardId, PeerMessage)>, &'static str> {
     let whole = rest.len();
-    let mut peer_messages =
-        Vec::with_capacity((whole / SMALL_BYTES).clamp(1, MESSAGES_RESERVED_MAX));
+    let mut peer_messages = Vec::with_capacity(count_messages(rest));
     while !rest.is_empty() {
         let length = read::u32(rest)? as usize;
         if rest.len() < length {

@@ -160,6 +160,9 @@ impl EntryCache {
     }
 
     pub(super) fn take_snapshot_requests(&mut self) -> Vec<ReplicaId> {
+        if self.wants.get_mut().is_empty() {
+            return Vec::new();
+        }
         let wants = std::mem::take(self.wants.get_mut());
         wants.into_iter().map(ReplicaId).collect()
     }

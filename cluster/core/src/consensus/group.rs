@@ -463,9 +463,11 @@ impl Group {
     }
 
     pub(super) fn take_snapshot_requests(&mut self) -> Vec<ReplicaId> {
-        let leads = self.leader_term().is_some();
-        let wants = self.node.mut_store().take_snapshot_requests();
-        wants.into_iter().filter(|_| leads).collect()
+        let mut wants = self.node.mut_store().take_snapshot_requests();
+        if self.leader_term().is_none() {
+            wants.clear();
+        }
+        wants
     }
 
     pub(super) fn offer(&mut self, to: ReplicaId, of: SnapshotOf) {

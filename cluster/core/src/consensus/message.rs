@@ -170,12 +170,13 @@ impl Message {
         let flags = if self.reject { REJECT } else { 0 }
             | if self.snapshot.is_some() { SNAPSHOT } else { 0 }
             | if self.at_rest { AT_REST } else { 0 };
-        let fixed = out.open();
-        fixed.put_u8(self.kind);
-        fixed.put_u8(flags);
-        fixed.put_u16_le(0);
-        fixed.put_u32_le(u32::try_from(self.context.len()).expect("a context is small"));
-        fixed.put_u32_le(u32::try_from(self.entries.len()).expect("a message has few entries"));
+        let context = u32::try_from(self.context.len()).expect("a context is small");
+        let entries = u32::try_from(self.entries.len()).expect("a message has few entries");
+        // The fields are assembled first, because each append to the buffer is a call.
+        let mut head = [0; FIXED_BYTES];
+        head[..2].copy_from_slice(&[self.kind, flags]);
+        head[4..8].copy_from_slice(&context.to_le_bytes());
+        head[8..12].copy_from_slice(&entries.to_le_bytes());
         let words = [
             self.from.0,
             self.to.0,
@@ -189,7 +190,9 @@ impl Message {
             self.priority.cast_unsigned(),
             self.stamp.0,
         ];
-        words.iter().for_each(|word| fixed.put_u64_le(*word));
+        head[12..].copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
+        let fixed = out.open();
+        fixed.put_slice(&head);
         if let Some(snapshot) = &self.snapshot {
             fixed.put_u64_le(snapshot.index.0);
             fixed.put_u64_le(snapshot.term.0);
@@ -197,12 +200,13 @@ impl Message {
         }
         fixed.put_slice(&self.context);
         for entry in &self.entries {
-            let head = out.open();
-            head.put_u64_le(entry.term.0);
-            head.put_u64_le(entry.index.0);
-            head.put_u8(entry.kind as u8);
-            head.put_slice(&[0; 3]);
-            head.put_u32_le(u32::try_from(entry.data.len()).expect("entries are below 1 GiB"));
+            let length = u32::try_from(entry.data.len()).expect("entries are below 1 GiB");
+            let mut head = [0; ENTRY_HEAD_BYTES];
+            head[..8].copy_from_slice(&entry.term.0.to_le_bytes());
+            head[8..16].copy_from_slice(&entry.index.0.to_le_bytes());
+            head[16] = entry.kind as u8;
+            head[20..].copy_from_slice(&length.to_le_bytes());
+            out.open().put_slice(&head);
             out.attach(&entry.data);
         }
     }
