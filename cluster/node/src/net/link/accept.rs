@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
@@ -16,8 +16,6 @@ use super::{Links, Shared, TrafficClass};
 use crate::tls::mismatch::ClusterMismatch;
 use crate::tls::{Caller, ClusterId};
 
-/// The size of the read buffer for small messages. Larger messages bypass it.
-const READ_BYTES: usize = 32 << 10;
 /// A reader of bulk data yields after this many bytes. Otherwise the acknowledgements and
 /// deliveries of all connections would wait for it.
 const YIELD_BYTES: usize = 128 << 10;
@@ -221,7 +219,6 @@ async fn serve(
             .await
             .map_err(Fault::Io)?;
         stream.flush().await.map_err(Fault::Io)?;
-        let mut stream = BufReader::with_capacity(READ_BYTES, stream);
         read(&shared, &peer, class, &mut stream).await
     };
     let fault = tokio::select! {
@@ -246,7 +243,7 @@ async fn read(
     shared: &Shared,
     peer: &Peer,
     class: TrafficClass,
-    stream: &mut BufReader<TlsStream<TcpStream>>,
+    stream: &mut TlsStream<TcpStream>,
 ) -> Result<std::convert::Infallible, Fault> {
     let limit = shared.options.message_bytes_limit(class);
     let (from, mut bytes) = (peer.node, 0);
