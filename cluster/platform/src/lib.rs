@@ -3,6 +3,7 @@
 //! `linux` and `portable` have the same functions. The portable ones use only POSIX, and are also
 //! compiled and tested on Linux. Other crates use only the standard library and POSIX.
 
+mod block_buffer;
 #[cfg(target_os = "linux")]
 mod linux;
 pub mod memory;
@@ -14,6 +15,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+pub use block_buffer::{BLOCK_BYTES, BlockBuffer};
 #[cfg(target_os = "linux")]
 pub use linux::*;
 #[cfg(not(target_os = "linux"))]

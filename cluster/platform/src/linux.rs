@@ -3,6 +3,8 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::time::{
@@ -12,7 +14,7 @@ use rustix::time::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::{portable, read_clock};
+use crate::{BLOCK_BYTES, portable, read_clock};
 
 /// The time since the machine started, including the time for which it was suspended.
 #[must_use]
@@ -36,6 +38,42 @@ pub fn write_back(file: &File, offset: u64, len: u64) -> io::Result<()> {
         error if error.kind() == io::ErrorKind::Unsupported => portable::write_back(file, 0, 0),
         error => Err(error),
     }
+}
+
+/// Starts writing a range of a file to its disk, so that a later sync has less to wait for.
+///
+/// # Errors
+/// If the write fails.
+pub fn start_write_back(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    let (offset, len) = (offset.cast_signed(), len.cast_signed());
+    let flags = libc::SYNC_FILE_RANGE_WRITE;
+    // SAFETY: the call takes an open descriptor and numbers.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } == 0 {
+        return Ok(());
+    }
+    match io::Error::last_os_error() {
+        error if error.kind() == io::ErrorKind::Unsupported => Ok(()),
+        error => Err(error),
+    }
+}
+
+/// Opens a file for writes that bypass the page cache and are aligned to [`BLOCK_BYTES`].
+///
+/// Returns `None` if that fails, or if the file system is neither ext4 nor XFS. Those two are known
+/// to keep ordinary reads of the file consistent with such writes.
+#[must_use]
+pub fn open_direct(path: &Path) -> Option<File> {
+    const EXT4: i128 = 0xef53;
+    const XFS: i128 = 0x5846_5342;
+    // The types of the fields differ between architectures.
+    let system = rustix::fs::statfs(path).ok()?;
+    let is_known = matches!(i128::from(system.f_type), EXT4 | XFS);
+    if !is_known || i128::from(system.f_bsize) > BLOCK_BYTES as i128 {
+        return None;
+    }
+    let mut options = File::options();
+    options.write(true).custom_flags(libc::O_DIRECT);
+    options.open(path).ok()
 }
 
 /// Reserves disk space for a range of a file without writing it. The range reads as zeros.

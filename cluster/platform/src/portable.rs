@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::time::ClockId;
@@ -21,6 +22,20 @@ pub fn since_boot() -> Duration {
 /// If the write fails.
 pub fn write_back(file: &File, _offset: u64, _len: u64) -> io::Result<()> {
     Ok(rustix::fs::fsync(file)?)
+}
+
+/// Does nothing, so the next sync writes the range.
+///
+/// # Errors
+/// Never. The Linux call can fail.
+pub fn start_write_back(_file: &File, _offset: u64, _len: u64) -> io::Result<()> {
+    Ok(())
+}
+
+/// POSIX has no direct I/O, so the caller has to write through the page cache.
+#[must_use]
+pub fn open_direct(_path: &Path) -> Option<File> {
+    None
 }
 
 /// macOS lacks `posix_fallocate`, so the caller has to write zeros.

@@ -29,6 +29,7 @@ macro_rules! suite {
                 let mut file = File::create(&path).unwrap();
                 fs::remove_file(path).unwrap();
                 file.write_all(&[1; 4096]).unwrap();
+                system::start_write_back(&file, 0, 4096).unwrap();
                 system::write_back(&file, 0, 4096).unwrap();
                 let _copies = [(); 50].map(|()| file.try_clone().unwrap());
                 assert!(system::open_descriptors() > Some(50));
@@ -57,6 +58,16 @@ fn resident_memory_includes_touched_pages_after_a_trim() {
     let touched = std::hint::black_box(vec![1_u8; 32 << 20]);
     crate::memory::trim(0);
     assert!(crate::memory::resident_bytes().unwrap() > touched.len() as u64);
+}
+
+#[test]
+fn block_buffer_is_aligned_and_starts_with_zeros() {
+    let mut buffer = crate::BlockBuffer::new().unwrap();
+    assert!(buffer.as_ptr().addr().is_multiple_of(crate::BLOCK_BYTES));
+    assert!(buffer.len().is_multiple_of(crate::BLOCK_BYTES));
+    assert!(buffer.iter().all(|byte| *byte == 0));
+    buffer.fill(1);
+    assert_eq!(buffer.last(), Some(&1));
 }
 
 #[test]

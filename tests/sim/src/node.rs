@@ -16,7 +16,7 @@ use std::io::IoSlice;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BytesMut};
 use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::work::{Ticket, Work};
@@ -584,11 +584,11 @@ fn describe(op: &Op) -> String {
         Op::Create { zeroed, .. } => format!("op {token}: create {file}, {zeroed} bytes"),
         Op::Write {
             offset,
-            buffers,
+            contents,
             sync,
             ..
         } => {
-            let bytes: usize = buffers.iter().map(Bytes::len).sum();
+            let bytes = contents.size();
             let synced = if *sync { ", synced" } else { "" };
             format!("op {token}: write {bytes} bytes to {file} at {offset}{synced}")
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use crate::ids::{Index, ShardId};
 use crate::log::checkpoint_file::{Header, Writer};
-use crate::log::disk::{FileName, Op, Token};
+use crate::log::disk::{Contents, FileName, Op, Token};
 use crate::log::position::Position;
 use crate::log::segments::Cover;
 use crate::log::transfer::DurableCheckpoint;
@@ -255,8 +255,9 @@ impl Writing {
                 Some(Op::Write {
                     file,
                     offset,
-                    buffers: vec![bytes],
+                    contents: Contents::Encoded(bytes),
                     sync: self.finished,
+                    uncached: false,
                     token: token(),
                 })
             }

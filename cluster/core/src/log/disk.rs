@@ -13,6 +13,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::ids::{SegmentId, ShardId};
+pub use crate::log::contents::Contents;
 
 /// A file in a lane's directory. Its name on disk is its `Display` form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -87,13 +88,16 @@ pub enum Op {
         zeroed: u64,
         token: Token,
     },
-    /// Writes the buffers consecutively from `offset`, extending the file if necessary.
+    /// Writes from `offset`, extending the file if necessary. In the main log, some bytes after the
+    /// write may become zeros.
     Write {
         file: FileName,
         offset: u64,
-        buffers: Vec<Bytes>,
+        contents: Contents,
         /// Whether the write completes only after `fdatasync`.
         sync: bool,
+        /// The log does not expect to read these bytes, so they need not enter the page cache.
+        uncached: bool,
         token: Token,
     },
     /// Reads `len` bytes, or fewer if the file ends earlier.

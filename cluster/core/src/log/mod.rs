@@ -18,6 +18,7 @@ mod check;
 pub mod checkpoint_file;
 mod checkpoints;
 mod compaction;
+mod contents;
 mod damage;
 pub mod disk;
 mod disk_budget;

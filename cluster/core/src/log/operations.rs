@@ -42,14 +42,15 @@ impl Log {
         self.create_file(now, ops);
         let token = Self::token(&mut self.last_token);
         self.sync_times.observe(self.main.write_in_flight(), now);
-        if let Some(op) = self.main.submit(now, token) {
+        let will_be_read = || self.store.segments.has_backlog(self.options.recent_bytes);
+        if let Some(op) = self.main.submit(now, token, will_be_read) {
             self.sync_times.observe(self.main.write_in_flight(), now);
             self.issue(Job::Log, op, ops);
         }
         self.submit_copies();
         self.create_compacted_file(ops);
         let token = Self::token(&mut self.last_token);
-        if let Some(op) = self.compacted.submit(now, token) {
+        if let Some(op) = self.compacted.submit(now, token, || true) {
             self.issue(Job::Compacted, op, ops);
         }
         self.drop_dead(now, ops);

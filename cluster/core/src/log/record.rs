@@ -101,6 +101,11 @@ pub fn size(payload: u32) -> u32 {
 
 /// Appends the head of a record with this payload. The caller appends the payload and [`padding`].
 pub fn encode_head(at: At, head: &Head, payload: &[u8], out: &mut BytesMut) {
+    out.put_slice(&encoded_head(at, head, payload));
+}
+
+/// The head of a record with this payload.
+pub(super) fn encoded_head(at: At, head: &Head, payload: &[u8]) -> [u8; HEAD_BYTES as usize] {
     let mut rest = [0; 24];
     rest[0] = head.kind as u8;
     rest[1] = head.entry_kind;
@@ -108,9 +113,11 @@ pub fn encode_head(at: At, head: &Head, payload: &[u8], out: &mut BytesMut) {
     rest[8..16].copy_from_slice(&head.term.to_le_bytes());
     rest[16..24].copy_from_slice(&head.index.to_le_bytes());
     let length = u32::try_from(payload.len()).expect("payloads are below their limit");
-    out.put_u32_le(length);
-    out.put_u32_le(checksum(at, length, &rest, payload));
-    out.put_slice(&rest);
+    let mut out = [0; HEAD_BYTES as usize];
+    out[..4].copy_from_slice(&length.to_le_bytes());
+    out[4..8].copy_from_slice(&checksum(at, length, &rest, payload).to_le_bytes());
+    out[8..].copy_from_slice(&rest);
+    out
 }
 
 /// Zeros between the end of a payload and the next record.

@@ -22,6 +22,11 @@ use crate::log::record_index::RecordIndex;
 use crate::log::runs::{Run, Runs};
 
 const SETTLING_MILLIS: u64 = 1000;
+/// The write cache holds entries of this many of the newest segments.
+const CACHED_SEGMENTS: usize = 2;
+/// This many segments before those show whether messages outlive the write cache. They are too new
+/// to be compacted.
+const RECENT_SEGMENTS: usize = 3;
 
 /// The log records that a shard's durable checkpoint makes unnecessary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -586,6 +591,15 @@ impl Segments {
         self.table.iter().map(live).sum()
     }
 
+    /// Whether new messages are likely to outlive a write cache of this size, so that they will be
+    /// read from their files. That is so if they are piling up, or if some of the preceding ones
+    /// are still queued. Old backlogs say nothing about new messages, and do not count.
+    pub(super) fn has_backlog(&self, cache_bytes: u64) -> bool {
+        let mut newest = self.table.iter().rev().map(|it| it.live_bytes);
+        let cached: u64 = newest.by_ref().take(CACHED_SEGMENTS).sum();
+        cached > cache_bytes / 2 || newest.take(RECENT_SEGMENTS).any(|live| live > 0)
+    }
+
     /// The number of segments and their total size. An open segment counts as `open_bytes`.
     pub(super) fn totals(&self, open_bytes: u32) -> (u32, u64) {
         let existing = self.table.iter().filter(|s| s.state != State::Gone);
@@ -601,6 +615,27 @@ impl Segments {
 mod tests {
     use super::*;
     use crate::ids::SegmentId;
+
+    #[test]
+    fn backlog_is_a_burst_or_a_recent_message_that_has_left_the_write_cache() {
+        const CACHE_BYTES: u64 = 1000;
+        let place = BodyLocation {
+            segment: SegmentId(1),
+            offset: 0,
+        };
+        let mut segments = Segments::new(1);
+        segments.begin(1);
+        segments.retain(ShardId(1), 7, 1, place, 500);
+        assert!(!segments.has_backlog(CACHE_BYTES));
+        segments.retain(ShardId(1), 7, 2, place, 1);
+        assert!(segments.has_backlog(CACHE_BYTES));
+        segments.release(place, 500);
+        let found = [2, 3, 4, 5, 6].map(|number| {
+            segments.begin(number);
+            segments.has_backlog(CACHE_BYTES)
+        });
+        assert_eq!(found, [false, true, true, true, false]);
+    }
 
     #[test]
     fn sparse_segment_is_compacted_only_after_a_delay_unless_space_is_short() {

@@ -10,17 +10,17 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use crate::broken;
 use crate::ids::{BodyLocation, Instant, SegmentId};
-use crate::log::disk::{FileName, Op, Token};
+use crate::log::disk::{Contents, FileName, Op, Token};
 use crate::log::position::Position;
 use crate::log::record::{self, At, HEAD_BYTES, Head, PAYLOAD_BYTES_LIMIT, SEGMENT_HEAD_BYTES};
 
-/// Payloads up to this size are copied next to their heads, which is cheaper than another buffer in
-/// the write.
-const GATHER_BYTES: usize = 2048;
+/// Compacted bodies up to this size are copied while they wait for their write. Each would otherwise
+/// keep the buffer of a whole read alive (rule 14).
+const COPIED_BYTES_MAX: usize = 2048;
 /// The space that each segment reserves for a mark and a seal.
 const RESERVED_BYTES: u32 = 2 * HEAD_BYTES;
 /// After this time without an append, a separate mark records that everything is synced.
@@ -67,9 +67,8 @@ pub(super) struct Series {
 struct Batch {
     start: Position,
     end: Position,
-    buffers: Vec<Bytes>,
-    gather: BytesMut,
-    records: u32,
+    /// The first record is the mark, which gets its position when the batch is issued.
+    records: Vec<(Head, Bytes)>,
 }
 
 struct InFlight {
@@ -77,7 +76,8 @@ struct InFlight {
     since: Instant,
     bytes: u64,
     sync: bool,
-    records: u32,
+    /// The write has records other than its mark.
+    has_records: bool,
 }
 
 /// The settings of a series.
@@ -185,42 +185,34 @@ impl Series {
         );
         self.seal_if_full(record::size(length));
         self.open_batch();
-        let at = self.at();
-        let batch = self.batches.back_mut().expect("a batch is open");
-        let gathers = payload.len() <= GATHER_BYTES;
-        if gathers {
-            batch.gather.reserve(record::size(length) as usize);
-        }
-        record::encode_head(at, head, payload, &mut batch.gather);
-        if gathers {
-            batch.gather.extend_from_slice(payload);
-        } else {
-            batch.buffers.push(batch.gather.split().freeze());
-            batch.buffers.push(payload.clone());
-        }
-        batch.gather.extend_from_slice(record::padding(length));
-        batch.records += 1;
-        self.advance(record::size(length));
+        let at = self.at(self.tail);
+        let payload = match self.compacted && payload.len() <= COPIED_BYTES_MAX {
+            true => Bytes::copy_from_slice(payload),
+            false => payload.clone(),
+        };
+        self.push(*head, payload);
         BodyLocation {
             segment: at.segment,
             offset: at.offset + HEAD_BYTES,
         }
     }
 
-    fn at(&self) -> At {
+    fn at(&self, position: Position) -> At {
         At {
             log: self.log,
-            segment: self.id(self.tail.number()),
-            offset: self.tail.offset(),
+            segment: self.id(position.number()),
+            offset: position.offset(),
         }
     }
 
-    fn advance(&mut self, bytes: u32) {
+    /// Adds a record to the open batch.
+    fn push(&mut self, head: Head, payload: Bytes) {
+        let bytes = record::size(payload.len() as u32);
         self.tail = Position::new(self.tail.number(), self.tail.offset() + bytes);
         self.pending_bytes += u64::from(bytes);
-        if let Some(batch) = self.batches.back_mut() {
-            batch.end = self.tail;
-        }
+        let batch = self.batches.back_mut().expect("a batch is open");
+        batch.records.push((head, payload));
+        batch.end = self.tail;
     }
 
     /// Seals the segment if a record of `size` bytes does not fit. A record that fits no standard
@@ -250,11 +242,7 @@ impl Series {
     fn seal(&mut self) {
         self.is_leaving = false;
         self.open_batch();
-        let at = self.at();
-        let batch = self.batches.back_mut().expect("a batch is open");
-        record::encode_head(at, &Head::seal(), &[], &mut batch.gather);
-        batch.records += 1;
-        self.advance(HEAD_BYTES);
+        self.push(Head::seal(), Bytes::new());
         self.ends.push_back(self.tail);
         self.tail = Position::new(self.tail.number() + 1, SEGMENT_HEAD_BYTES);
         self.capacity = self.size_of(self.tail.number());
@@ -269,18 +257,12 @@ impl Series {
         if open {
             return;
         }
-        let mut buffers = Vec::with_capacity(4);
-        buffers.push(Bytes::new());
         self.batches.push_back(Batch {
             start: self.tail,
             end: self.tail,
-            // The first buffer is a placeholder for the mark, which is filled when the batch is
-            // issued.
-            buffers,
-            gather: BytesMut::new(),
-            records: 0,
+            records: Vec::new(),
         });
-        self.advance(HEAD_BYTES);
+        self.push(Head::mark(self.synced), Bytes::new());
     }
 
     /// The number and length of the next finished segment that is completely written.
@@ -345,6 +327,10 @@ impl Series {
 
     /// The total size of the files that appended records need and that are not requested yet.
     pub(super) fn unrequested_bytes(&self) -> u64 {
+        // Each step asks this many times, and the files have usually been requested.
+        if self.requested >= self.tail.number() {
+            return 0;
+        }
         let unasked = self.requested + 1..=self.tail.number();
         unasked.map(|number| self.zeroed_bytes(number)).sum()
     }
@@ -400,8 +386,14 @@ impl Series {
         first.is_some_and(|batch| batch.start.number() > self.prepared)
     }
 
-    /// Issues the next batch with this `token`, unless a write is in flight.
-    pub(super) fn submit(&mut self, now: Instant, token: Token) -> Option<Op> {
+    /// Issues the next batch with this `token`, unless a write is in flight. `will_be_read` tells
+    /// whether the page cache should keep the batch.
+    pub(super) fn submit(
+        &mut self,
+        now: Instant,
+        token: Token,
+        will_be_read: impl FnOnce() -> bool,
+    ) -> Option<Op> {
         if self.in_flight.is_some() {
             return None;
         }
@@ -415,24 +407,24 @@ impl Series {
             self.open_batch();
         }
         let mut batch = self.batches.pop_front()?;
-        let sync = self.syncs_now(now, batch.records == 0);
+        let has_records = batch.records.len() > 1;
+        let sync = self.syncs_now(now, !has_records);
         self.in_flight = Some(InFlight {
             end: batch.end,
             since: now,
             bytes: batch.bytes(),
             sync,
-            records: batch.records,
+            has_records,
         });
-        let (front, offset) = self.front(batch.start);
-        batch.buffers[0] = front;
-        if !batch.gather.is_empty() {
-            batch.buffers.push(batch.gather.freeze());
-        }
+        batch.records[0].0 = Head::mark(self.synced);
+        let (start, records) = (self.at(batch.start), batch.records);
         Some(Op::Write {
-            file: FileName::Segment(self.id(batch.start.number())),
-            offset,
-            buffers: batch.buffers,
+            file: FileName::Segment(start.segment),
+            offset: Contents::file_offset(start).into(),
+            contents: Contents::Records { start, records },
             sync,
+            // Without syncs, the page cache is what keeps confirms from waiting for the disk.
+            uncached: !self.unsynced && !will_be_read(),
             token,
         })
     }
@@ -442,24 +434,6 @@ impl Series {
             return false;
         }
         !self.unsynced || idle || now.micros_since(self.synced_at) > OS_SYNC_MICROS
-    }
-
-    /// The bytes that precede a batch's records, and their file offset. They are its mark and, in a
-    /// new file, the segment's header.
-    fn front(&self, start: Position) -> (Bytes, u64) {
-        let at = At {
-            log: self.log,
-            segment: self.id(start.number()),
-            offset: start.offset(),
-        };
-        let mut front = BytesMut::with_capacity((SEGMENT_HEAD_BYTES + HEAD_BYTES) as usize);
-        let mut offset = start.offset();
-        if offset == SEGMENT_HEAD_BYTES {
-            front.extend_from_slice(&record::encode_segment_head(self.log, at.segment, false));
-            offset = 0;
-        }
-        record::encode_head(at, &Head::mark(self.synced), &[], &mut front);
-        (front.freeze(), u64::from(offset))
     }
 
     /// Starts at a segment of at least this number. Call it only before the first append.
@@ -510,8 +484,8 @@ impl Series {
             self.synced = write.end;
             self.synced_at = write.since;
         }
-        self.unmarked_since = (write.records > 0).then_some(write.since);
-        write.records > 0
+        self.unmarked_since = write.has_records.then_some(write.since);
+        write.has_records
     }
 }
 

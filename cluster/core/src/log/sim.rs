@@ -131,10 +131,10 @@ impl SimDisk {
             Op::Write {
                 file,
                 offset,
-                buffers,
+                contents,
                 sync,
                 ..
-            } => self.write(file, offset, &buffers, sync)?,
+            } => self.write(file, offset, &contents.to_vec(), sync)?,
             Op::Read {
                 file, offset, len, ..
             } if self.is_broken(file, offset, len.into()) => {
@@ -170,10 +170,10 @@ impl SimDisk {
         &mut self,
         name: FileName,
         offset: u64,
-        buffers: &[Bytes],
+        bytes: &[u8],
         sync: bool,
     ) -> Result<(), DiskError> {
-        let len: usize = buffers.iter().map(Bytes::len).sum();
+        let len = bytes.len();
         let end = offset as usize + len;
         let grows = self
             .len(name)
@@ -181,11 +181,7 @@ impl SimDisk {
         self.check_space(grows as u64)?;
         self.written_bytes += len as u64;
         let file = self.files.get_mut(&name).ok_or_else(|| missing(name))?;
-        let mut at = offset as usize;
-        for buffer in buffers {
-            file.put(at, buffer);
-            at += buffer.len();
-        }
+        file.put(offset as usize, bytes);
         if !sync {
             return Ok(());
         }
@@ -455,23 +451,11 @@ impl File {
 }
 
 /// Removes the sync from a write, because an interrupted write is not synced.
-fn unsynced(op: Op) -> Op {
-    match op {
-        Op::Write {
-            file,
-            offset,
-            buffers,
-            token,
-            ..
-        } => Op::Write {
-            file,
-            offset,
-            buffers,
-            sync: false,
-            token,
-        },
-        other => other,
+fn unsynced(mut op: Op) -> Op {
+    if let Op::Write { sync, .. } = &mut op {
+        *sync = false;
     }
+    op
 }
 
 fn failure() -> DiskError {
@@ -501,8 +485,7 @@ impl RecoveryDisk for SimDisk {
             name.insert(File::default());
             self.changes.push(Change::Created(file, None));
         }
-        let buffers = [Bytes::copy_from_slice(bytes)];
-        Self::write(self, file, offset, &buffers, false)
+        Self::write(self, file, offset, bytes, false)
     }
 
     fn sync(&mut self, file: FileName) -> Result<(), DiskError> {

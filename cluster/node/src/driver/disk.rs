@@ -4,15 +4,13 @@
 //! sync is reported and never retried, because the page cache no longer reflects the disk after a
 //! failed sync. Opens and reads that fail for lack of file descriptors or memory are retried. The
 //! files that the log writes are opened in advance.
-//!
-//! `unsafe` is used for one call (`pwritev`).
 
+mod log_writer;
 mod preallocation;
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd;
+use std::io::{self, BufWriter, ErrorKind, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,14 +23,16 @@ use crossbeam::channel::{Receiver, Sender, TryRecvError, unbounded};
 use warren_cluster_core::lane::WriteTimes;
 use warren_cluster_core::latencies::Latencies;
 use warren_cluster_core::log::disk::{
-    Completion, Data, DiskError, FileName, Op, Queue, RecoveryDisk,
+    Completion, Contents, Data, DiskError, FileName, Op, Queue, RecoveryDisk,
 };
 
+use self::log_writer::{LogWriter, Route};
 use self::preallocation::Preallocator;
 use crate::local::log;
 use crate::util::clock::Clock;
 use crate::util::fatal::vital_call;
 use crate::util::files;
+use crate::util::sync::lock;
 
 /// The maximum number of open files. Reading a backlog needs only one segment at a time.
 const OPEN_FILES_MAX: usize = 64;
@@ -40,8 +40,8 @@ const OPEN_FILES_MAX: usize = 64;
 const OPEN_SEGMENTS_KEPT: u32 = 8;
 /// The delay before a call is retried after a temporary error.
 const RETRY_PERIOD: Duration = Duration::from_millis(20);
-/// The maximum number of buffers per `pwritev`, which is the kernel's limit.
-const BUFFERS_MAX: usize = 1024;
+/// Small records are combined into writes of this size, in files other than the main log.
+const COMBINED_BYTES: usize = 64 << 10;
 
 /// The callback through which a disk thread reports a completion.
 pub(crate) type Complete = Arc<dyn Fn(Completion) + Send + Sync>;
@@ -53,6 +53,8 @@ pub(crate) struct Files {
     /// The open directory, for syncing it.
     directory: File,
     open: Mutex<Open>,
+    /// Only the disk threads lock it, and never during a sync.
+    log_writer: Mutex<LogWriter>,
     preallocator: Preallocator,
 }
 
@@ -174,6 +176,7 @@ impl Files {
             dir: dir.to_owned(),
             directory,
             open: Mutex::default(),
+            log_writer: Mutex::new(LogWriter::new(dir.to_owned())?),
             preallocator: Preallocator::default(),
         })
     }
@@ -206,6 +209,10 @@ impl Files {
 
     fn close(&self, name: FileName) {
         self.opened().close(name);
+        // A checkpoint need not wait for a write to the log.
+        if is_main_log(name) {
+            lock(&self.log_writer).close(name);
+        }
     }
 
     /// Removes the file after a failure, because it would otherwise keep the last space of a full
@@ -224,7 +231,7 @@ impl Files {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
         let file = retry_temporary(name, || options.open(self.path(name)))?;
-        self.preallocator.extend(&file, zeroed)?;
+        self.preallocator.extend(&file, &self.path(name), zeroed)?;
         if matches!(name, FileName::CheckpointPart { .. }) {
             // A checkpoint needs no sync yet, because it is useless until it is complete and
             // renamed.
@@ -289,12 +296,19 @@ impl Files {
             Op::Write {
                 file,
                 offset,
-                buffers,
+                contents,
                 sync,
+                uncached,
                 ..
-            } => self
-                .write(file, offset, &buffers, sync, clock, gauges)
-                .map(|()| Data::Done),
+            } => {
+                let route = match (sync, uncached) {
+                    (true, true) => Route::Direct,
+                    (true, false) => Route::CachedAndSynced,
+                    (false, _) => Route::Cached,
+                };
+                let written = self.write(file, offset, &contents, route, clock, gauges);
+                written.map(|()| Data::Done)
+            }
             Op::Read {
                 file, offset, len, ..
             } => self.read_up_to(file, offset, len as usize).map(Data::Bytes),
@@ -311,24 +325,27 @@ impl Files {
         &self,
         name: FileName,
         offset: u64,
-        buffers: &[Bytes],
-        sync: bool,
+        contents: &Contents,
+        route: Route,
         clock: &Clock,
         gauges: &Gauges,
     ) -> io::Result<()> {
         let file = self.file(name)?;
         let began = clock.mono();
         gauges.sync_since.store(began.0.max(1), Ordering::Relaxed);
-        let bytes = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+        let bytes = contents.size();
         gauges.written_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let mut written = write_all_at(&file, buffers, offset);
-        if written.is_ok() && sync {
+        let mut written = match is_main_log(name) {
+            true => lock(&self.log_writer).write((name, &file), offset, contents, route),
+            false => write_all_at(&file, contents, offset),
+        };
+        if written.is_ok() && route != Route::Cached {
             written = file.sync_data();
-            if matches!(name, FileName::Segment(id) if !id.is_compacted()) {
+            if is_main_log(name) {
                 self.preallocator.record_write(bytes);
             }
             gauges.syncs.fetch_add(1, Ordering::Relaxed);
-            crate::util::sync::lock(&gauges.latencies).add(clock.mono().micros_since(began));
+            lock(&gauges.latencies).add(clock.mono().micros_since(began));
         }
         gauges.sync_since.store(0, Ordering::Relaxed);
         written
@@ -480,56 +497,20 @@ fn disk_error(error: &io::Error) -> DiskError {
     }
 }
 
-/// Writes all buffers consecutively.
-fn write_all_at(file: &File, buffers: &[Bytes], offset: u64) -> io::Result<()> {
-    let mut offset = offset;
-    let mut rest = buffers;
-    // Bytes of the first buffer that are already written.
-    let mut skip = 0;
-    loop {
-        while rest.first().is_some_and(|first| first.len() == skip) {
-            rest = &rest[1..];
-            skip = 0;
-        }
-        if rest.is_empty() {
-            return Ok(());
-        }
-        let written = match pwritev(file, rest, skip, offset) {
-            Ok(0) => return Err(ErrorKind::WriteZero.into()),
-            Ok(written) => written,
-            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-            Err(error) => return Err(error),
-        };
-        offset += written as u64;
-        let mut left = written + skip;
-        while rest.first().is_some_and(|first| first.len() <= left) {
-            left -= rest[0].len();
-            rest = &rest[1..];
-        }
-        skip = left;
-    }
+fn is_main_log(name: FileName) -> bool {
+    matches!(name, FileName::Segment(id) if !id.is_compacted())
 }
 
-/// Makes one system call, which may write only a part. It omits `skip` bytes of the first buffer.
-fn pwritev(file: &File, buffers: &[Bytes], skip: usize, offset: u64) -> io::Result<usize> {
-    let mut vectors: Vec<libc::iovec> = Vec::with_capacity(buffers.len().min(BUFFERS_MAX));
-    for (at, buffer) in buffers.iter().take(BUFFERS_MAX).enumerate() {
-        let bytes = if at == 0 {
-            &buffer[skip..]
-        } else {
-            &buffer[..]
-        };
-        vectors.push(libc::iovec {
-            iov_base: bytes.as_ptr().cast_mut().cast(),
-            iov_len: bytes.len(),
-        });
-    }
-    let count = i32::try_from(vectors.len()).expect("at most BUFFERS_MAX");
-    let offset = i64::try_from(offset).map_err(|_| ErrorKind::FileTooLarge)?;
-    // SAFETY: each vector points at the bytes of a buffer that lives in `buffers` for the whole
-    // call, with its length; `pwritev` only reads through them.
-    let written = unsafe { libc::pwritev(file.as_raw_fd(), vectors.as_ptr(), count, offset) };
-    usize::try_from(written).map_err(|_| io::Error::last_os_error())
+/// Writes to a file other than the main log. Only one thread does so, and reads do not use the
+/// file's position.
+fn write_all_at(mut file: &File, contents: &Contents, offset: u64) -> io::Result<()> {
+    file.seek(SeekFrom::Start(offset))?;
+    let mut writer = BufWriter::with_capacity(COMBINED_BYTES, file);
+    let written = contents.encode(|part| writer.write_all(part));
+    let written = written.and_then(|()| writer.flush());
+    // Dropping the writer would retry a failed write.
+    drop(writer.into_parts());
+    written
 }
 
 #[cfg(test)]
@@ -576,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn vectored_write_reads_back() {
+    fn synced_write_reads_back() {
         let bench = bench("disk");
         let create = Op::Create {
             file: SEGMENT,
@@ -584,16 +565,13 @@ mod tests {
             token: Token(1),
         };
         assert!(matches!(bench.run(create), Ok(Data::Done)));
-        let mut buffers: Vec<_> = (0..3000_u32)
-            .map(|number| Bytes::copy_from_slice(&number.to_le_bytes()))
-            .collect();
-        buffers.insert(5, Bytes::new());
-        let expected: Vec<u8> = buffers.concat();
+        let expected = Bytes::from_iter((0..3000_u32).flat_map(u32::to_le_bytes));
         let write = Op::Write {
             file: SEGMENT,
             offset: 4096,
-            buffers,
+            contents: Contents::Encoded(expected.clone()),
             sync: true,
+            uncached: true,
             token: Token(2),
         };
         assert!(matches!(bench.run(write), Ok(Data::Done)));
@@ -637,8 +615,9 @@ mod tests {
         let write = Op::Write {
             file: part,
             offset: 0,
-            buffers: vec![Bytes::from_static(b"chunk")],
+            contents: Contents::Encoded(Bytes::from_static(b"chunk")),
             sync: true,
+            uncached: false,
             token: Token(1),
         };
         assert!(bench.run(write).is_ok());
@@ -707,8 +686,9 @@ mod tests {
             let write = Op::Write {
                 file,
                 offset: 0,
-                buffers: vec![Bytes::from_static(b"record")],
+                contents: Contents::Encoded(Bytes::from_static(b"record")),
                 sync: true,
+                uncached: true,
                 token: Token(11),
             };
             assert!(bench.run(write).is_ok());

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{FIRST, crashes, marked, publish, small};
 use crate::ids::SegmentId;
 use crate::log::Recovery;
-use crate::log::disk::{FileName, Op, RecoveryDisk, Token};
+use crate::log::disk::{Contents, FileName, Op, RecoveryDisk, Token};
 use crate::log::sim::SimDisk;
 
 #[test]
@@ -91,8 +91,9 @@ fn copies_that_a_killed_process_left_are_synced_before_they_are_relied_on() {
         disk.submit(Op::Write {
             file,
             offset: 0,
-            buffers: vec![Bytes::from(vec![7; 5000])],
+            contents: Contents::Encoded(Bytes::from(vec![7; 5000])),
             sync: false,
+            uncached: false,
             token: Token(1),
         });
         disk.complete_one().expect("it was submitted");

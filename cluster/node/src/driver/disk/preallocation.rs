@@ -6,8 +6,11 @@
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use warren_platform::{BLOCK_BYTES, BlockBuffer};
 
 const CHUNK_BYTES: u64 = 512 << 10;
 const PAUSE_MAX: Duration = Duration::from_micros(500);
@@ -35,9 +38,12 @@ impl Preallocator {
     }
 
     /// Extends an empty file to `bytes`, which read as zeros and have their space on the disk.
-    pub(crate) fn extend(&self, file: &File, bytes: u64) -> io::Result<()> {
-        let mut offset = 0;
-        let (zeros, mut can_allocate) = (vec![0; CHUNK_BYTES.min(bytes) as usize], true);
+    pub(crate) fn extend(&self, file: &File, path: &Path, bytes: u64) -> io::Result<()> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        let (zeros, direct) = (BlockBuffer::new()?, warren_platform::open_direct(path));
+        let (mut offset, mut can_allocate) = (0, true);
         while offset < bytes {
             // This is checked for each chunk, because a burst may begin while a file is filled.
             if can_allocate && self.has_large_writes() {
@@ -48,7 +54,11 @@ impl Preallocator {
                 }
             }
             let chunk = &zeros[..CHUNK_BYTES.min(bytes - offset) as usize];
-            write_and_pause(file, chunk, offset)?;
+            // The zeros are never read, so they bypass the page cache if possible.
+            let direct = direct
+                .as_ref()
+                .filter(|_| chunk.len().is_multiple_of(BLOCK_BYTES));
+            write_and_pause(direct.unwrap_or(file), chunk, offset)?;
             offset += chunk.len() as u64;
         }
         Ok(())
@@ -58,8 +68,8 @@ impl Preallocator {
 /// Leaves the disk to others for about as long as the write took, because a whole segment at once
 /// would delay the log's syncs.
 fn write_and_pause(file: &File, chunk: &[u8], offset: u64) -> io::Result<()> {
-    file.write_all_at(chunk, offset)?;
     let began = Instant::now();
+    file.write_all_at(chunk, offset)?;
     warren_platform::write_back(file, offset, chunk.len() as u64)?;
     std::thread::sleep(began.elapsed().min(PAUSE_MAX));
     Ok(())
@@ -83,7 +93,7 @@ mod tests {
             assert_eq!(preallocator.has_large_writes(), is_large);
             let path = dir.path().join("segment");
             let file = File::create(&path).expect("creates");
-            preallocator.extend(&file, bytes).expect("extends");
+            preallocator.extend(&file, &path, bytes).expect("extends");
             assert!(fs::read(&path).expect("reads") == vec![0; bytes as usize]);
             assert!(file.metadata().expect("exists").blocks() * 512 >= bytes);
         }
