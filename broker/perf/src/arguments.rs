@@ -65,6 +65,10 @@ pub(super) struct Traffic {
     /// Use publisher confirms, with at most this many unconfirmed messages per producer.
     #[arg(long, value_name = "WINDOW", value_parser = window)]
     pub(super) confirm: Option<usize>,
+    /// Keep at most this many messages published and not yet received, in total. Producers top
+    /// the queues up every millisecond.
+    #[arg(long, value_name = "N", value_parser = at_least_one())]
+    pub(super) max_queued: Option<u32>,
     /// Acknowledgement mode: auto (no acks), each, or multiple:N (one ack per N messages).
     #[arg(long, value_name = "MODE", default_value = "auto")]
     pub(super) ack: Ack,
@@ -86,6 +90,10 @@ pub(super) struct Traffic {
     /// Use existing queues named PREFIX-0, PREFIX-1 and so on, instead of declaring them.
     #[arg(long, requires = "prefix")]
     pub(super) predeclared: bool,
+    /// For backlog: after publishing, wait until a policy or a shovel has moved the messages to
+    /// the queues NAME-0, NAME-1 and so on, and consume them there.
+    #[arg(long, value_name = "NAME")]
+    pub(super) moved_to: Option<String>,
     /// Do not delete the queues after the run.
     #[arg(long)]
     pub(super) keep: bool,

@@ -208,7 +208,7 @@ impl Connection {
     }
 
     /// Waits for the next method, and ignores heartbeats.
-    async fn wait_method(&mut self) -> Result<Method<'_>> {
+    pub(super) async fn wait_method(&mut self) -> Result<Method<'_>> {
         self.wait_input().await?;
         while self.input[self.start] == FrameKind::Heartbeat as u8 {
             self.next_frame()?;

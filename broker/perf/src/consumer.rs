@@ -165,7 +165,7 @@ impl Consumer {
                 FieldTable::new().with("x-stream-offset", offset).to_bytes()
             });
         for queue in plan.sources(self.id) {
-            let name = plan.queue_name(queue);
+            let name = plan.consumed_name(queue);
             let tag = queue.to_string();
             let consume = BasicConsume {
                 queue: ShortStr::new(name.as_bytes())?,

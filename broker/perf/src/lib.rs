@@ -21,6 +21,7 @@ pub mod demo;
 mod gauge;
 mod histogram;
 mod html_report;
+mod moving;
 mod plan;
 mod process;
 mod progress;

@@ -23,12 +23,15 @@ pub(super) struct Plan {
     pub(super) size: usize,
     pub(super) rate: Option<f64>,
     pub(super) confirm: Option<usize>,
+    pub(super) max_queued: Option<u32>,
     pub(super) ack: Ack,
     pub(super) prefetch: u16,
     pub(super) stream_offset: Option<String>,
     pub(super) persistent: bool,
     pub(super) mandatory: bool,
     pub(super) prefix: String,
+    /// The prefix of the queues that the broker moves a backlog to.
+    pub(super) moved_to: Option<String>,
     pub(super) durable: bool,
     /// The queue arguments in wire form.
     pub(super) arguments: Vec<u8>,
@@ -102,6 +105,7 @@ impl Plan {
             size: flags.size,
             rate: flags.rate.or_else(|| latency.then_some(RATE_OF_LATENCY)),
             confirm: flags.confirm,
+            max_queued: flags.max_queued,
             ack: flags.ack,
             prefetch: flags.prefetch,
             stream_offset: flags
@@ -111,6 +115,7 @@ impl Plan {
             persistent: flags.persistent,
             mandatory: flags.mandatory,
             prefix: flags.declare.prefix(),
+            moved_to: flags.moved_to.clone(),
             durable: flags.declare.durable,
             arguments: flags.declare.arguments(),
             queue_arguments: flags.declare.queue_arg.clone(),
@@ -128,7 +133,22 @@ impl Plan {
             run,
         };
         let contradiction = plan.contradiction().or_else(|| plan.stream_contradiction());
+        let contradiction = contradiction.or_else(|| plan.backlog_contradiction());
         contradiction.map_or(Ok(plan), Err)
+    }
+
+    fn backlog_contradiction(&self) -> Option<String> {
+        let is_backlog = self.load == Load::Backlog;
+        let cause = if self.max_queued.is_some() && (is_backlog || self.consumers == 0) {
+            "--max-queued needs consumers that run while messages are published"
+        } else if self.moved_to.is_some() && !is_backlog {
+            "only backlog supports --moved-to"
+        } else if self.moved_to.as_ref() == Some(&self.prefix) {
+            "--moved-to must differ from --prefix"
+        } else {
+            return None;
+        };
+        Some(cause.to_owned())
     }
 
     fn stream_contradiction(&self) -> Option<String> {
@@ -210,6 +230,18 @@ impl Plan {
         format!("{}-{queue}", self.prefix)
     }
 
+    /// The queue from which the messages that were published to `queue` are consumed.
+    pub(super) fn consumed_name(&self, queue: u32) -> String {
+        let prefix = self.moved_to.as_ref().unwrap_or(&self.prefix);
+        format!("{prefix}-{queue}")
+    }
+
+    /// The names of all queues with this number.
+    pub(super) fn all_names(&self, queue: u32) -> impl Iterator<Item = String> + use<> {
+        let moved = self.moved_to.as_ref().map(|_| self.consumed_name(queue));
+        std::iter::once(self.queue_name(queue)).chain(moved)
+    }
+
     /// The exchange that is published to.
     pub(super) fn exchange(&self) -> &str {
         if self.is_fanout() { &self.prefix } else { "" }
@@ -274,9 +306,19 @@ impl Plan {
 
     /// The number of messages that a producer publishes. `None` if there is no limit.
     pub(super) fn share(&self, producer: u32) -> Option<u64> {
+        Some(self.part_of(self.messages?, producer))
+    }
+
+    /// The number of messages that a producer may have published under `--max-queued`, once the
+    /// consumers have received this many and the broker has refused this many.
+    pub(super) fn quota(&self, producer: u32, received: u64, nacked: u64) -> Option<u64> {
+        let total = received / self.copies() + nacked + u64::from(self.max_queued?);
+        Some(self.part_of(total, producer))
+    }
+
+    fn part_of(&self, messages: u64, producer: u32) -> u64 {
         let producers = u64::from(self.producers);
-        let messages = self.messages?;
-        Some(messages / producers + u64::from(u64::from(producer) < messages % producers))
+        messages / producers + u64::from(u64::from(producer) < messages % producers)
     }
 
     /// Whether the load waits until all published messages have been received.
@@ -355,6 +397,8 @@ mod tests {
                 "--time",
             ),
             ("--check --reconnect", "--confirm"),
+            ("--max-queued 5 --consumers 0", "--max-queued"),
+            ("--moved-to dead", "only backlog"),
             ("--until-stopped --time 1", "cannot be used with"),
             ("--producers 0 --consumers 0", "cannot both be 0"),
             (
@@ -366,7 +410,30 @@ mod tests {
             assert!(error.contains(word), "{line}: {error}");
         }
         assert!(plan(Load::Backlog, "--warmup 1").is_err());
+        assert!(plan(Load::Backlog, "--max-queued 5").is_err());
+        assert!(plan(Load::Backlog, "--prefix a --moved-to a").is_err());
         assert!(plan(Load::Latency, "--consumers 0").is_err());
+    }
+
+    #[test]
+    fn producers_together_stay_max_queued_ahead_of_the_consumers() {
+        let two = plan(Load::Throughput, "--max-queued 5 --producers 2").expect("a plan");
+        assert_eq!([0, 1].map(|at| two.quota(at, 0, 0)), [Some(3), Some(2)]);
+        assert_eq!([0, 1].map(|at| two.quota(at, 10, 1)), [Some(8); 2]);
+        let fanout = plan(Load::Fanout, "--max-queued 5 --queues 4").expect("a plan");
+        assert_eq!(fanout.quota(0, 40, 0), Some(15));
+        let unlimited = plan(Load::Throughput, "").expect("a plan");
+        assert_eq!(unlimited.quota(0, 0, 0), None);
+    }
+
+    #[test]
+    fn moved_backlog_is_consumed_from_its_own_queues() {
+        let moved = plan(Load::Backlog, "--prefix a --moved-to b").expect("a plan");
+        assert_eq!(moved.consumed_name(1), "b-1");
+        assert!(moved.all_names(1).eq(["a-1", "b-1"]));
+        let plain = plan(Load::Backlog, "--prefix a").expect("a plan");
+        assert_eq!(plain.consumed_name(1), "a-1");
+        assert!(plain.all_names(1).eq(["a-1"]));
     }
 
     #[test]

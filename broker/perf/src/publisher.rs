@@ -19,7 +19,7 @@ use super::check::Sent;
 use super::client::{self, Connection};
 use super::confirms::Confirms;
 use super::context::{CHANNEL, Context, Control, Event, Phase};
-use super::gauge::Gauge;
+use super::gauge::{Gauge, Totals};
 use super::schedule::Schedule;
 use super::stamp::{self, Stamp};
 use warren_platform::Timer;
@@ -29,6 +29,10 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The time limit for closing the connection.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+
+/// The time between two updates of the quota under `--max-queued`. Waking a producer for every
+/// received message would make the load generator the bottleneck.
+const TOP_UP_NS: u64 = 1_000_000;
 
 /// A producer's final record of its sent messages, by stream.
 pub(super) type Ended = Vec<(u32, Sent)>;
@@ -44,6 +48,9 @@ struct Publisher {
     /// Messages taken from the schedule so far.
     taken: u64,
     share: Option<u64>,
+    /// The limit on `taken` that `--max-queued` sets, and the time of its next update.
+    quota: u64,
+    top_up_ns: u64,
     schedule: Option<Schedule>,
     timer: Timer,
     confirms: Option<Confirms>,
@@ -119,6 +126,8 @@ impl Publisher {
             next: vec![0; plan.targets(id).count()],
             taken: 0,
             share: plan.share(id),
+            quota: u64::MAX,
+            top_up_ns: 0,
             schedule: None,
             timer: Timer::new()?,
             confirms: plan.confirm.map(Confirms::new),
@@ -209,11 +218,12 @@ impl Publisher {
 
     /// Waits for the broker, the next message that is due, or the next phase.
     async fn wait(&mut self, connection: &Connection, write: bool, publish: bool) -> Result<()> {
-        let due = match &self.schedule {
-            Some(schedule) if publish && !write && self.may_send() => {
-                Some(schedule.due(self.taken))
-            }
-            _ => None,
+        let due = if !publish || write || !self.may_send() {
+            None
+        } else if self.taken >= self.quota {
+            Some(self.top_up_ns)
+        } else {
+            self.schedule.as_ref().map(|it| it.due(self.taken))
         };
         let until = due.map_or(0, |due| due.saturating_sub(self.context.clock.now()));
         tokio::select! {
@@ -234,6 +244,7 @@ impl Publisher {
         batch.clear();
         self.count_batch();
         let now = self.context.clock.now();
+        self.top_up(now);
         while !batch.is_full() && self.confirms.as_ref().is_none_or(Confirms::has_capacity) {
             let stamp = match self.resend.pop_front() {
                 Some(stamp) => stamp,
@@ -250,10 +261,20 @@ impl Publisher {
         }
     }
 
+    fn top_up(&mut self, now: u64) {
+        let plan = &self.context.plan;
+        if plan.max_queued.is_some() && now >= self.top_up_ns {
+            let totals = Totals::of(self.context.gauges());
+            let quota = plan.quota(self.id, totals.fresh, totals.nacked);
+            self.quota = quota.unwrap_or(u64::MAX);
+            self.top_up_ns = now + TOP_UP_NS;
+        }
+    }
+
     /// The next new message, if it is due.
     #[inline]
     fn take(&mut self, now: u64) -> Option<Stamp> {
-        if self.share.is_some_and(|share| self.taken >= share) {
+        if self.taken >= self.quota || self.share.is_some_and(|share| self.taken >= share) {
             return None;
         }
         let due_ns = match &self.schedule {

@@ -34,9 +34,11 @@ pub(super) struct Report {
     pub(super) findings: Option<Findings>,
     #[serde(flatten)]
     pub(super) cost: Option<Cost>,
-    /// A backlog's two phases.
+    /// A backlog's phases.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) publish_phase: Option<Part>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) move_phase: Option<Part>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) drain_phase: Option<Part>,
 }
@@ -159,6 +161,7 @@ mod tests {
             findings: Some(Findings::default()),
             cost: None,
             publish_phase: None,
+            move_phase: None,
             drain_phase: None,
         }
     }

@@ -36,7 +36,8 @@ pub(super) async fn declare(plan: &Plan) -> Result<()> {
             .await?;
     }
     pipeline(&mut connection, plan.queues, |connection, queue| {
-        put_declare(connection, plan, &plan.queue_name(queue))
+        let names = plan.all_names(queue);
+        names.map(|it| put_declare(connection, plan, &it)).sum()
     })
     .await?;
     connection.close().await
@@ -47,15 +48,8 @@ pub(super) async fn declare(plan: &Plan) -> Result<()> {
 pub(super) async fn delete(plan: &Plan) -> Result<()> {
     let mut connection = connect(plan).await?;
     pipeline(&mut connection, plan.queues, |connection, queue| {
-        let name = plan.queue_name(queue);
-        let delete = QueueDelete {
-            queue: ShortStr::new(name.as_bytes())?,
-            if_unused: false,
-            if_empty: false,
-            nowait: false,
-        };
-        connection.put(CHANNEL, &Method::QueueDelete(delete));
-        Ok(1)
+        let names = plan.all_names(queue);
+        names.map(|it| put_delete(connection, &it)).sum()
     })
     .await?;
     if plan.is_fanout() {
@@ -71,10 +65,21 @@ pub(super) async fn delete(plan: &Plan) -> Result<()> {
     connection.close().await
 }
 
-async fn connect(plan: &Plan) -> Result<Connection> {
+pub(super) async fn connect(plan: &Plan) -> Result<Connection> {
     let mut connection = Connection::open(plan.uri(0), Options::SMALL).await?;
     connection.open_channel(CHANNEL).await?;
     Ok(connection)
+}
+
+fn put_delete(connection: &mut Connection, name: &str) -> Result<u32> {
+    let delete = QueueDelete {
+        queue: ShortStr::new(name.as_bytes())?,
+        if_unused: false,
+        if_empty: false,
+        nowait: false,
+    };
+    connection.put(CHANNEL, &Method::QueueDelete(delete));
+    Ok(1)
 }
 
 fn put_declare(connection: &mut Connection, plan: &Plan, name: &str) -> Result<u32> {

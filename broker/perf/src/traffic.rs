@@ -25,7 +25,7 @@ use super::publisher::Ended;
 use super::report::{Latency, Part, Report, rate, rounded};
 use super::threads::{self, Threads};
 use super::timeline::Timeline;
-use super::{consumer, html_report, publisher, report, topology};
+use super::{consumer, html_report, moving, publisher, report, topology};
 
 /// The time limit for connecting the workers.
 const SETUP_LIMIT: Duration = Duration::from_secs(60);
@@ -165,6 +165,8 @@ impl<'a> Coordinator<'a> {
             let text = format!("{unfinished} producers timed out waiting for confirms");
             self.errors.push(text);
         }
+        let stored = self.mark()?;
+        let move_phase = self.await_move(&stored.totals).await;
         if backlog {
             self.spawn_consumers();
         }
@@ -182,7 +184,28 @@ impl<'a> Coordinator<'a> {
         self.phase.send_replace(Phase::Stop);
         let streams = self.join().await;
         let findings = plan.check.then(|| self.judge(&streams));
-        Ok(self.report([start, sent, drain, end], findings))
+        let report = self.report([start, sent, stored, drain, end], findings);
+        Ok(Report {
+            move_phase,
+            ..report
+        })
+    }
+
+    /// With `--moved-to`, waits until the broker has moved the backlog.
+    async fn await_move(&mut self, totals: &Totals) -> Option<Part> {
+        let (plan, clock) = (&self.context.plan, self.context.clock);
+        if plan.moved_to.is_none() || self.interrupted || !self.errors.is_empty() {
+            return None;
+        }
+        tokio::select! {
+            moved = moving::watch(plan, clock, totals.sent - totals.nacked) => {
+                moved.map_err(|error| self.errors.push(format!("{error:#}"))).ok()
+            }
+            _ = tokio::signal::ctrl_c() => {
+                self.interrupted = true;
+                None
+            }
+        }
     }
 
     fn worker_control(&self) -> Control {
@@ -372,8 +395,8 @@ impl<'a> Coordinator<'a> {
         findings
     }
 
-    fn report(&self, marks: [Mark; 4], findings: Option<Findings>) -> Report {
-        let [start, sent, drain, end] = marks;
+    fn report(&self, marks: [Mark; 5], findings: Option<Findings>) -> Report {
+        let [start, sent, stored, drain, end] = marks;
         let plan = &self.context.plan;
         let totals = Totals::of(self.context.gauges());
         let sending = seconds(sent.at_ns - start.at_ns);
@@ -399,6 +422,7 @@ impl<'a> Coordinator<'a> {
             cost: cost(from, to, messages),
         };
         let backlog = plan.load == Load::Backlog;
+        let storing = seconds(stored.at_ns - start.at_ns);
         Report {
             load: plan.load.name(),
             ok: self.errors.is_empty() && findings.is_none_or(|found| found.is_clean()),
@@ -416,14 +440,8 @@ impl<'a> Coordinator<'a> {
                 &to_measure,
                 messages_between(plan, &start, &to_measure),
             ),
-            publish_phase: backlog.then(|| {
-                phase(
-                    &start,
-                    &drain,
-                    drain.totals.sent,
-                    seconds(drain.at_ns - start.at_ns),
-                )
-            }),
+            publish_phase: backlog.then(|| phase(&start, &stored, stored.totals.sent, storing)),
+            move_phase: None,
             drain_phase: backlog.then(|| phase(&drain, &end, received, receiving)),
         }
     }
