@@ -1,8 +1,9 @@
 //! Chooses the shard of a new durable queue (decision 0073).
 //!
-//! Leaders take new queues in turn. Each leader fills one of its shards for a few queues, because
-//! queues in one shard share batches and the copy of a message. The shards that are filled together
-//! form a *round*, which is chosen so that their followers are spread evenly too.
+//! Leaders take new queues in turn, in an order that has no period. Each leader fills one of its
+//! shards for a few queues, because queues in one shard share batches and the copy of a message.
+//! The shards that are filled together form a *round*, which is chosen so that their followers are
+//! spread evenly too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +21,10 @@ const CLIENT_LOCAL: &str = "client-local";
 /// corresponds to four queues with one binding each.
 const ROWS_PER_LEADER: u64 = 8;
 const ROWS_PER_QUEUE: u64 = 2;
+/// The fractional parts of the square root of 2 and of the golden ratio, in 64 bits, for
+/// [`rotation`]. They differ, so that a queue's leader does not determine its shard.
+const LEADER_SHIFT: u64 = 0x6a09_e667_f3bc_c909;
+const SHARD_SHIFT: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The shards that hold durable queues.
 pub trait QueueShards {
@@ -112,12 +117,13 @@ impl ShardChooser {
     /// The shard of the next leader. Each node starts with itself, so that nodes that declare at
     /// the same time use different leaders.
     fn next_in_turn(&mut self) -> ShardId {
-        let turn = self.turn.wrapping_add(self.own.unwrap_or(0) as u64);
-        self.turn = self.turn.wrapping_add(1);
-        match turn.checked_rem(self.leaders.len() as u64) {
-            Some(leader) => self.of_leader(leader as usize),
-            None => self.at(turn),
+        let (turn, leaders) = (self.turn, self.leaders.len());
+        self.turn = turn.wrapping_add(1);
+        if leaders == 0 {
+            return self.at(turn);
         }
+        let leader = rotation(turn, leaders, LEADER_SHIFT) + self.own.unwrap_or(0);
+        self.of_leader(leader % leaders)
     }
 
     fn of_leader(&mut self, leader: usize) -> ShardId {
@@ -131,17 +137,18 @@ impl ShardChooser {
     /// Each leader takes its shard with the least used followers. Ties and the order of the leaders
     /// rotate from round to round, so that all shards get their share.
     fn plan_round(&self, number: u64) -> Vec<ShardId> {
-        let rotated =
-            |len: usize| (0..len).map(move |at| (at + (number % len as u64) as usize) % len);
+        let rotated = |first: usize, len: usize| (0..len).map(move |at| (first + at) % len);
+        let leaders = self.leaders.len();
         let mut followed: BTreeMap<NodeId, u32> = BTreeMap::new();
-        let mut round = vec![ShardId(1); self.leaders.len()];
-        for leader in rotated(self.leaders.len()) {
+        let mut round = vec![ShardId(1); leaders];
+        for leader in rotated((number % leaders as u64) as usize, leaders) {
             let shards = &self.leaders[leader];
             let cost = |followers: &[NodeId]| -> u32 {
                 let counts = followers.iter().filter_map(|it| followed.get(it));
                 counts.map(|count| count * count).sum()
             };
-            let candidates = rotated(shards.len()).map(|at| &shards[at]);
+            let first = rotation(number, shards.len(), SHARD_SHIFT);
+            let candidates = rotated(first, shards.len()).map(|at| &shards[at]);
             if let Some((shard, followers)) = candidates.min_by_key(|it| cost(&it.1)) {
                 round[leader] = *shard;
                 followers
@@ -167,6 +174,19 @@ impl ShardChooser {
         let next = available.min_by_key(|it| (*it < wanted, *it));
         next.unwrap_or(wanted)
     }
+}
+
+/// The position among `len` whose turn it is. Each pass of `len` turns visits every position once.
+///
+/// With a plain remainder, a pattern whose length shares a factor with `len` would put all queues
+/// of one kind on the same positions. Each pass therefore starts `shift` of a full circle after the
+/// previous one. Because that fraction is irrational, every n-th turn is spread evenly too, for any
+/// n. Random starts would be less even.
+fn rotation(turn: u64, len: usize, shift: u64) -> usize {
+    let len = len as u64;
+    let fraction = (turn / len).wrapping_mul(shift);
+    let start = ((u128::from(fraction) * u128::from(len)) >> 64) as u64;
+    ((start + turn % len) % len) as usize
 }
 
 /// Whether the queue's arguments, or else its policy, ask for a leader on the declaring node.
@@ -222,6 +242,47 @@ mod tests {
         for (nodes, declaring) in [(3, 1), (3, 3), (6, 1), (6, 6), (10, 1), (10, 10)] {
             let led = per_node(&declare(nodes, declaring, 1234), nodes, &[0]);
             assert_eq!(led, vec![60 / nodes; nodes as usize]);
+        }
+    }
+
+    /// The number of queues that each node leads, for each kind of queue. Every service declares
+    /// one queue of each kind.
+    fn led_per_kind(nodes: u64, kinds: usize, services: usize) -> Vec<Vec<u64>> {
+        let mut chooser = chooser(nodes, 1, 0, 0);
+        let shards = Vec::from_iter((0..kinds * services).map(|_| chooser.next_in_turn()));
+        let of_kind = |kind| Vec::from_iter(shards.iter().copied().skip(kind).step_by(kinds));
+        (0..kinds)
+            .map(|kind| per_node(&of_kind(kind), nodes, &[0]))
+            .collect()
+    }
+
+    #[test]
+    fn three_services_with_three_queues_each_lead_every_kind_on_all_three_nodes() {
+        assert_eq!(led_per_kind(3, 3, 3), [[1; 3]; 3]);
+    }
+
+    #[test]
+    fn every_kind_of_queue_in_a_repeated_pattern_is_spread_over_all_nodes() {
+        for nodes in [3, 4, 5, 6, 7, 10] {
+            for kinds in 1..=24 {
+                let led = led_per_kind(nodes, kinds, 40 * nodes as usize);
+                let is_even = led.iter().flatten().all(|it| (25..=55).contains(it));
+                assert!(is_even, "{kinds} kinds on {nodes} nodes: {led:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn shards_get_similar_numbers_of_queues_with_any_number_of_rows_per_queue() {
+        let first = chooser(3, 1, 0, 0);
+        for rows in [2, 24, 56, 72, 168, 504, 528] {
+            let mut queues = [0; 64];
+            for turn in 0..6400 {
+                let shard = first.reuse(turn, Version(rows * turn)).next_in_turn();
+                queues[shard.0 as usize - 1] += 1;
+            }
+            let is_even = queues.iter().all(|it| (80..=120).contains(it));
+            assert!(is_even, "{rows} rows: {queues:?}");
         }
     }
 
