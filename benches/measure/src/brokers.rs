@@ -61,24 +61,45 @@ impl Broker {
 
     /// Starts one Warren node with additional `flags`, and waits until it is ready.
     pub(crate) fn warren(binary: &Path, flags: &[&str]) -> Result<Self> {
+        Self::one_node(binary, flags, None)
+    }
+
+    /// Starts a cluster with `warren dev`, and waits until all shards are placed.
+    pub(crate) fn warren_cluster(binary: &Path, nodes: usize) -> Result<Self> {
+        Self::cluster(binary, nodes, None)
+    }
+
+    /// Starts one node or a cluster. Without `threads`, the nodes choose their number of connection
+    /// threads.
+    pub(crate) fn warren_with_threads(
+        binary: &Path,
+        nodes: usize,
+        threads: Option<usize>,
+    ) -> Result<Self> {
+        match nodes {
+            1 => Self::one_node(binary, &[], threads),
+            _ => Self::cluster(binary, nodes, threads),
+        }
+    }
+
+    fn one_node(binary: &Path, flags: &[&str], threads: Option<usize>) -> Result<Self> {
         let mut broker = Self::new("warren", version(binary)?)?;
         let mut command = Command::new(binary);
         launcher::add_start_arguments(&mut command, &broker.data, launcher::ANY_PORTS);
-        broker.start_warren(command.args(flags))?;
+        broker.start_warren(command.args(flags), threads)?;
         broker.uri = uris([launcher::address(&broker.output, "amqp")?.to_owned()].into_iter());
         broker.pids = vec![broker.children[0].0.id()];
         broker.announce();
         Ok(broker)
     }
 
-    /// Starts a cluster with `warren dev`, and waits until all shards are placed.
-    pub(crate) fn warren_cluster(binary: &Path, nodes: usize) -> Result<Self> {
+    fn cluster(binary: &Path, nodes: usize, threads: Option<usize>) -> Result<Self> {
         let mut broker = Self::new("warren", version(binary)?)?;
         let mut command = Command::new(binary);
         command.args(["dev", "--nodes", &nodes.to_string()]);
         command.args(["--port-offset", DEV_OFFSET, "--keep"]);
         command.arg(&broker.data);
-        broker.start_warren(&mut command)?;
+        broker.start_warren(&mut command, threads)?;
         broker.data.push("node-1");
         let nodes = || broker.output.lines().filter_map(node_line);
         broker.uri = uris(nodes().map(|(_, amqp)| amqp));
@@ -196,7 +217,11 @@ impl Broker {
         Ok(max as f64 / f64::from(1 << 20))
     }
 
-    fn start_warren(&mut self, command: &mut Command) -> Result<()> {
+    fn start_warren(&mut self, command: &mut Command, threads: Option<usize>) -> Result<()> {
+        if let Some(threads) = threads {
+            println!("# connection threads per node: {threads}");
+            launcher::set_threads(command, threads);
+        }
         let starting = start(command, &self.directory.0)?;
         let output = starting.output_until("ready");
         // `warren dev` must be stopped gracefully even after a failure, so that it stops its nodes.

@@ -1,7 +1,9 @@
 //! Runs `warren perf --check`, and fails if a message is lost, duplicated, reordered or rejected.
 
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::Child;
+use std::process::{Child, Command, Stdio};
+use std::thread;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -17,12 +19,25 @@ pub(super) struct CheckedLoad(Process);
 impl CheckedLoad {
     /// `flags` begins with the name of the load. The CPU time of `pids` is measured.
     pub(super) fn start(binary: &Path, flags: &str, uris: &str, pids: &[u32]) -> Result<Self> {
-        let call = Call::new(binary)
-            .arg("perf")
-            .args(flags.split_whitespace())
-            .args(["--check", "--patience", "120", "--json", "--uri", uris])
-            .args(pids.iter().map(|pid| format!("--pid={pid}")));
+        let call = Call::new(binary).args(arguments(flags, uris, pids));
         Ok(Self(Process(call.spawn()?)))
+    }
+
+    /// Starts a backlog that has `--moved-to`, and waits until it is published.
+    pub(super) fn until_move(binary: &Path, flags: &str, uris: &str, pids: &[u32]) -> Result<Self> {
+        let arguments = arguments(flags, uris, pids);
+        println!("+ {} {} &", binary.display(), arguments.join(" "));
+        let mut command = Command::new(binary);
+        command.args(arguments);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut load = Self(Process(command.spawn().context("cannot start the load")?));
+        let stderr = load.child().stderr.take().context("stderr is piped")?;
+        let lines = BufReader::new(stderr).lines().map_while(Result::ok);
+        let mut lines = lines.inspect(|line| eprintln!("{line}"));
+        let is_published = lines.any(|line| line == "phase move begins");
+        ensure!(is_published, "the load ended before its backlog could move");
+        thread::spawn(move || lines.for_each(drop));
+        Ok(load)
     }
 
     const fn child(&mut self) -> &mut Child {
@@ -54,6 +69,13 @@ impl CheckedLoad {
         println!("# the load: {}", output.trim());
         checked(&output)
     }
+}
+
+fn arguments(flags: &str, uris: &str, pids: &[u32]) -> Vec<String> {
+    let words = std::iter::once("perf").chain(flags.split_whitespace());
+    let words = words.chain(["--check", "--patience", "120", "--json", "--uri", uris]);
+    let pids = pids.iter().map(|pid| format!("--pid={pid}"));
+    words.map(str::to_owned).chain(pids).collect()
 }
 
 fn checked(output: &str) -> Result<Value> {

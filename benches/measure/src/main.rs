@@ -115,6 +115,8 @@ mod tests {
             "scale-out --nodes 3,0",
             "capacity --queues 199",
             "users --nodes 2",
+            "threads --threads 1,0",
+            "workloads --no-rabbitmq --chart a.svg",
             "versus --other amqp://127.0.0.1",
         ] {
             assert!(parse(line).is_err(), "{line}");

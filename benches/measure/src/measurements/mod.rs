@@ -58,12 +58,16 @@ pub(crate) enum Measurement {
     ScaleOut(scale_out::Options),
     /// Rate of a shovel between two brokers, compared with RabbitMQ's
     Shovel(shovel::Options),
+    /// Checked throughput of 16-byte messages with 1, 2, 4 and 8 connection threads
+    Threads(workloads::CheckedOptions),
     /// Throughput at 1 KiB and memory per idle connection, with and without TLS
     Tls(tls::Options),
     /// Arrival, idling, a broadcast, failover and restart with up to a million connected users
     Users(users::Options),
     /// Transient messages, latency, declares and connections on one node, compared with RabbitMQ
     Versus(workloads::Options),
+    /// The part of `workloads` with targets against 0.3.0, such as prefetch 1 and single confirms
+    Workers(workloads::CheckedOptions),
     /// Checked throughput of queues and streams, compared with RabbitMQ and an earlier Warren
     Workloads(workloads::CheckedOptions),
 }
@@ -91,9 +95,11 @@ impl Measurement {
             Self::Restart => restart::run(&warren()?, rounds(5)),
             Self::ScaleOut(options) => scale_out::run(&warren()?, rounds(3), options),
             Self::Shovel(options) => shovel::run(&warren()?, rounds(3), options),
+            Self::Threads(options) => workloads::of_threads(options)?.run(&warren()?, rounds(5)),
             Self::Tls(options) => tls::run(&warren()?, rounds(5), options),
             Self::Users(options) => users::run(&warren()?, rounds(1), options),
             Self::Versus(options) => workloads::on_one_node(options)?.run(&warren()?, rounds(5)),
+            Self::Workers(options) => workloads::of_workers(options)?.run(&warren()?, rounds(5)),
             Self::Workloads(options) => workloads::checked(options)?.run(&warren()?, rounds(5)),
         }
     }
