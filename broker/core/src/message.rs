@@ -2,7 +2,7 @@
 //!
 //! Layout, little endian: exchange length u8, routing key length u8, format u16 (0: this one),
 //! properties length u32, then exchange, routing key, properties (AMQP's wire form: flags and
-//! fields) and the body to the end.
+//! fields) and the body to the end. The format 0xffff is reserved for the routes of dead letters.
 
 use std::borrow::Cow;
 

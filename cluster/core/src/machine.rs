@@ -40,6 +40,11 @@ pub struct LiveRef {
 pub trait Bodies {
     /// Returns the bytes at `place` without copying them, if they are in memory.
     fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes>;
+    /// Like `get`, for bytes that are dropped before the next step. They may therefore keep a much
+    /// larger buffer alive, which saves the copy that rule 14 requires.
+    fn peek(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
+        self.get(place, len)
+    }
     /// Requests the body of message `id` after `get` has failed. The lane reads it with read-ahead,
     /// and then calls [`Machine::resume`] with `key`. Repeating a request is harmless.
     ///

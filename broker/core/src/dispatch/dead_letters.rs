@@ -4,6 +4,7 @@
 //! broker are read.
 
 mod first_death;
+mod router;
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::{NodeId, ShardId, Time};
-use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortStr, ShortString, Table};
+use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortStr, ShortString};
 
 use crate::definitions::LOSSLESS_SINCE;
 use crate::definitions::{DeadLetterTarget, DestinationKind, HOLDING_QUEUE, OwnQueue};
@@ -19,12 +20,15 @@ use crate::ids::QueueId;
 use crate::message::{self, DEATHS, DELAY, HELD_UNTIL, MessageParts};
 use crate::server_names;
 use crate::shard::command::{
-    Target, WhenFull, broadcast, encode_dead_letter, encode_enqueue, encode_when_full,
+    Target, WhenFull, encode_dead_letter, encode_enqueue, encode_when_full,
 };
 use crate::shard::effect::{DeadMessage, DeathReason, OutgoingDeadLetter};
-use crate::shard::input::{Input, Recipient};
+use crate::shard::input::Recipient;
 use crate::topology::route::for_each_extra_key;
 use crate::topology::{Destination, Queue, RouteBuffer, Topology, Vhost};
+use first_death::{FirstDeath, SHORT_HEADS_SINCE};
+
+pub use router::Router;
 
 /// An unlogged shard restarts its sequence numbers with the process. The bits of a dead letter's
 /// number from this position on therefore hold the incarnation with which the process started.
@@ -44,30 +48,6 @@ const LAST_QUEUE: &str = "x-last-death-queue";
 const LAST_EXCHANGE: &str = "x-last-death-exchange";
 const CC: &str = "CC";
 const BCC: &str = "BCC";
-
-/// Routes a dead message. It has no targets if its queue, the exchange or a binding is missing.
-/// A broadcast is divided into dead letters for `chunk_queues` queues each.
-#[must_use]
-pub fn route(topology: &Topology, dead: &DeadMessage, chunk_queues: usize) -> Input {
-    let (queue, message) = (dead.queue, dead.id);
-    if let Some(node) = node_to_query(topology, dead) {
-        return Input::LookUp {
-            queue,
-            message,
-            node,
-        };
-    }
-    let mut dropped = 0;
-    let (head, to) = find(topology, dead, &mut dropped).unwrap_or_default();
-    let chunk_queues = broadcast::chunk_queues(chunk_queues, dead.message.len());
-    Input::Route {
-        queue,
-        message,
-        head,
-        to: targets(topology, queue, to, chunk_queues),
-        dropped,
-    }
-}
 
 /// The node of a server-named queue that the message names and that is not known here yet.
 fn node_to_query(topology: &Topology, dead: &DeadMessage) -> Option<NodeId> {
@@ -132,60 +112,108 @@ fn with_headers(properties: Properties<'_>, headers: &FieldTable) -> Vec<u8> {
 
 type Found = (Bytes, Vec<(ShardId, Vec<QueueId>)>);
 
-fn find(topology: &Topology, dead: &DeadMessage, dropped: &mut u32) -> Option<Found> {
+/// Further results of [`find`].
+#[derive(Default)]
+struct Notes {
+    /// Copies that are left out because of a cycle or a deleted queue.
+    dropped: u32,
+    /// The head and the queues are the same for any first death with this routing key.
+    is_repeatable: bool,
+}
+
+fn find(topology: &Topology, dead: &DeadMessage, notes: &mut Notes) -> Option<Found> {
     let queue = topology.queue(dead.queue)?;
     let vhost = topology.vhost(&queue.vhost)?;
     if let Some((own, exchange)) = queue.exchange() {
         return find_passed(topology, vhost, (own, exchange), dead);
     }
     if queue.is_holding() {
-        return find_held(vhost, dead, dropped);
+        return find_held(vhost, dead, &mut notes.dropped);
     }
+    let parts = MessageParts::decode(&dead.message)?;
+    let is_first = first_death::only_appends(&parts);
     // The first target that has a route applies. A newer one may follow the original one.
-    let found = dead.targets.iter();
-    let mut found = found.filter_map(|target| find_by(vhost, queue, target, dead, dropped));
+    let mut found = dead.targets.iter().filter_map(|target| {
+        if !is_first {
+            return find_by(vhost, queue, target, (dead, &parts), &mut notes.dropped);
+        }
+        let death = FirstDeath {
+            reason: dead.reason,
+            seconds: dead.time.0 / 1000,
+            queue: &queue.name,
+            exchange: &target.exchange,
+            routing_key: target.routing_key.as_deref(),
+        };
+        let is_short = topology.cluster_version() >= SHORT_HEADS_SINCE;
+        find_first(vhost, (&death, is_short), (dead, &parts), notes)
+    });
     found.find(|(_, to)| !to.is_empty())
 }
 
+/// Routes a first death. Its headers are written only if an exchange reads them, or if the head
+/// cannot be a short one.
+fn find_first(
+    vhost: &Vhost,
+    (death, is_short): (&FirstDeath<'_>, bool),
+    (dead, parts): (&DeadMessage, &MessageParts<'_>),
+    notes: &mut Notes,
+) -> Option<Found> {
+    let exchange = vhost.exchange(death.exchange)?;
+    let routing_key = death.routing_key.unwrap_or(parts.routing_key);
+    let (mut buffer, mut properties) = (RouteBuffer::new(dead.id.0), Vec::new());
+    let is_by_key = vhost.route_by_key(exchange, routing_key, &mut buffer);
+    if !is_by_key {
+        let routed = Properties::from_raw(death.letter(parts, &mut properties).properties);
+        vhost
+            .route(exchange, routing_key, routed, &mut buffer)
+            .ok()?;
+    }
+    notes.is_repeatable = is_by_key && is_short;
+    let head = match is_short {
+        true => death.short_head(),
+        false => encoded(&MessageParts {
+            body: &[],
+            ..death.letter(parts, &mut properties)
+        }),
+    };
+    let to = buffer.destinations().iter().filter(|to| {
+        let is_cycle = to.queue == dead.queue && dead.reason != DeathReason::Rejected;
+        notes.dropped += u32::from(is_cycle);
+        !is_cycle
+    });
+    Some((head, by_shard(to)))
+}
+
+/// Routes a message whose existing headers have to be edited.
 fn find_by(
     vhost: &Vhost,
     queue: &Queue,
     target: &DeadLetterTarget,
-    dead: &DeadMessage,
+    (dead, parts): (&DeadMessage, &MessageParts<'_>),
     dropped: &mut u32,
 ) -> Option<Found> {
     let exchange = vhost.exchange(&target.exchange)?;
-    let parts = MessageParts::decode(&dead.message)?;
     let keeps_bcc = target.routing_key.is_none() && message::hides_bcc(parts.properties);
-    let mut edited = None;
-    let headers = first_death::headers(&queue.name, dead, &parts).unwrap_or_else(|| {
-        let headers = edited.insert(headers(Properties::from_raw(parts.properties)));
-        record_death(headers, queue, dead, &parts);
-        if target.routing_key.is_some() {
-            headers.remove(CC);
-        }
-        if !keeps_bcc {
-            headers.remove(BCC);
-        }
-        headers.to_bytes()
-    });
+    let mut headers = headers(Properties::from_raw(parts.properties));
+    record_death(&mut headers, queue, dead, parts);
+    if target.routing_key.is_some() {
+        headers.remove(CC);
+    }
+    if !keeps_bcc {
+        headers.remove(BCC);
+    }
     let properties = Properties::from_raw(parts.properties).edit();
     let properties = properties.remove(Property::Expiration);
-    let properties = properties.headers(Table::from_raw(&headers)).finish();
-    let properties = message::hiding_bcc(properties, keeps_bcc);
+    let properties = message::hiding_bcc(properties.headers_from(&headers).finish(), keeps_bcc);
     let routing_key = target.routing_key.as_deref().unwrap_or(parts.routing_key);
     let mut buffer = RouteBuffer::new(dead.id.0);
     let routed = Properties::from_raw(&properties);
     vhost
         .route(exchange, routing_key, routed, &mut buffer)
         .ok()?;
-    let cycle = edited.as_ref().map(|headers| cycle(vhost, headers));
-    let found = buffer.destinations().iter();
-    let to = found.filter(|to| {
-        let is_cycle = match &cycle {
-            Some(queues) => queues.contains(&to.queue),
-            None => to.queue == dead.queue && dead.reason != DeathReason::Rejected,
-        };
+    let cycle = cycle(vhost, &headers);
+    let to = buffer.destinations().iter().filter(|to| {
+        let is_cycle = cycle.contains(&to.queue);
         *dropped += u32::from(is_cycle);
         !is_cycle
     });
@@ -368,23 +396,15 @@ pub fn commands(
 ) -> Batch {
     let bytes = letters
         .iter()
-        .map(|it| it.message.len() + it.head.len() + 32);
+        .map(|it| it.message.len() + OutgoingDeadLetter::added_bytes(&it.head) + 32);
     let mut batch = Batch::new(bytes.sum());
     if when_full != WhenFull::Refuse {
         batch.forbid_merging();
     }
+    let mut properties = Vec::new();
     for letter in letters {
-        let (Some(head), Some(dead)) = (
-            MessageParts::decode(&letter.head),
-            MessageParts::decode(&letter.message),
-        ) else {
+        let Some(parts) = message_of(letter, &mut properties) else {
             continue;
-        };
-        let others = without_hold(Properties::from_raw(head.properties), &letter.queues);
-        let parts = MessageParts {
-            properties: others.as_deref().unwrap_or(head.properties),
-            body: dead.body,
-            ..head
         };
         let number = match from.is_unlogged() {
             true => born << INCARNATION_SHIFT | letter.number,
@@ -397,6 +417,30 @@ pub fn commands(
         batch.push(|out| encode_when_full(out, when_full, write));
     }
     batch
+}
+
+/// The message that the target stores. `buffer` holds its properties if the head does not.
+fn message_of<'a>(
+    letter: &'a OutgoingDeadLetter,
+    buffer: &'a mut Vec<u8>,
+) -> Option<MessageParts<'a>> {
+    let dead = MessageParts::decode(&letter.message)?;
+    if let Some(death) = FirstDeath::decode(&letter.head) {
+        return Some(death.letter(&dead, buffer));
+    }
+    let head = MessageParts::decode(&letter.head)?;
+    let properties = match without_hold(Properties::from_raw(head.properties), &letter.queues) {
+        Some(others) => {
+            *buffer = others;
+            buffer.as_slice()
+        }
+        None => head.properties,
+    };
+    Some(MessageParts {
+        properties,
+        body: dead.body,
+        ..head
+    })
 }
 
 /// A batch of copied messages for each destination shard.

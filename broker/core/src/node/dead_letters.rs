@@ -50,6 +50,15 @@ fn ticket(from: ShardId, batch: u32) -> Ticket {
     }
 }
 
+/// The topology of this step, if it is fresh.
+fn fresh<'a>(
+    known: &'a mut Option<Option<Topology>>,
+    driver: &impl Driver,
+) -> Option<&'a Topology> {
+    let fetch = || driver.definitions_are_fresh().then(|| driver.topology());
+    known.get_or_insert_with(fetch).as_ref()
+}
+
 /// Handles the effects and outcomes of one step that concern dead letters.
 pub(super) struct DeadLetterBatches<'a> {
     pub(super) follow_ups: &'a mut VecDeque<LaneInput>,
@@ -58,6 +67,7 @@ pub(super) struct DeadLetterBatches<'a> {
     topology: Option<Option<Topology>>,
     /// The number of destinations of the messages that this step has routed.
     routed_queues: usize,
+    router: dead_letters::Router,
 }
 
 impl<'a> DeadLetterBatches<'a> {
@@ -66,6 +76,7 @@ impl<'a> DeadLetterBatches<'a> {
             follow_ups,
             topology: None,
             routed_queues: 0,
+            router: dead_letters::Router::default(),
         }
     }
 
@@ -126,7 +137,7 @@ impl<'a> DeadLetterBatches<'a> {
                 // queues refuses every batch.
                 let queues = || letters.iter().flat_map(|it| &it.queues);
                 let are_gone = |it: &Topology| queues().all(|queue| it.queue(*queue).is_none());
-                if again && self.topology(driver).is_some_and(are_gone) {
+                if again && fresh(&mut self.topology, driver).is_some_and(are_gone) {
                     driver.notice(Notice::Discarded(
                         Discard::QueueDeleted,
                         queues().count() as u64,
@@ -156,20 +167,15 @@ impl<'a> DeadLetterBatches<'a> {
         if self.routed_queues >= STEP_CHUNKS * driver.broadcast_chunk_queues() {
             return put_off(0);
         }
-        let Some(topology) = self.topology(driver) else {
+        let Some(topology) = fresh(&mut self.topology, driver) else {
             return put_off(STALE_MILLIS);
         };
-        let route = dead_letters::route(topology, dead, driver.broadcast_chunk_queues());
+        let chunk_queues = driver.broadcast_chunk_queues();
+        let route = self.router.route(topology, dead, chunk_queues);
         if let input::Input::Route { to, .. } = &route {
             self.routed_queues += to.iter().map(|it| it.1.len()).sum::<usize>();
         }
         route
-    }
-
-    /// The topology, if it is fresh.
-    fn topology(&mut self, driver: &impl Driver) -> Option<&Topology> {
-        let fresh = || driver.definitions_are_fresh().then(|| driver.topology());
-        self.topology.get_or_insert_with(fresh).as_ref()
     }
 
     fn succeed(&mut self, from: ShardId, batch: u32) {

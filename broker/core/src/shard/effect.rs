@@ -1,7 +1,10 @@
 //! The effects that a shard's leader emits. Most go to one session, in order. The others are
 //! handled by the leader's node.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use smallvec::SmallVec;
 use warren_cluster_core::ids::{NodeId, ShardId, Time};
 use warren_cluster_core::rows::Version;
 
@@ -44,7 +47,7 @@ pub struct DeadMessage {
     pub was_dead_letter: bool,
     /// The first target is the one that the queue had when the message was dead-lettered. The next
     /// one applies if the first has no route.
-    pub targets: Vec<DeadLetterTarget>,
+    pub targets: Arc<[DeadLetterTarget]>,
     /// The nodes whose local definitions were fetched after the message was enqueued.
     pub looked_up: Vec<NodeId>,
     /// The message, encoded as [`crate::message::MessageParts`].
@@ -55,11 +58,27 @@ pub struct DeadMessage {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OutgoingDeadLetter {
     pub number: u64,
-    pub queues: Box<[QueueId]>,
-    /// Exchange, key and properties, encoded as [`crate::message::MessageParts`] without a body.
+    pub queues: SmallVec<[QueueId; 1]>,
+    /// Exchange, key and properties, encoded as [`crate::message::MessageParts`] without a body. If
+    /// it starts with [`Self::SHORT_HEAD`], the node derives them from `message` instead.
     pub head: Bytes,
-    /// The dead message, of which only the body is sent.
+    /// The dead message.
     pub message: Bytes,
+}
+
+impl OutgoingDeadLetter {
+    /// The start of a head that has only the facts of a first death (decision 0106). No message has
+    /// this format number.
+    pub(crate) const SHORT_HEAD: [u8; 4] = [0, 0, 0xff, 0xff];
+
+    /// The approximate number of bytes that this head adds to the dead message.
+    pub(crate) fn added_bytes(head: &[u8]) -> usize {
+        match head.starts_with(&Self::SHORT_HEAD) {
+            // The headers have about 256 fixed bytes, and repeat the names three times.
+            true => 256 + 3 * head.len(),
+            false => head.len(),
+        }
+    }
 }
 
 /// Why a consumer was not attached.

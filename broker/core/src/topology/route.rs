@@ -153,6 +153,22 @@ impl Vhost {
         Ok(())
     }
 
+    /// Finds the queues of all messages with this routing key and without `CC` and `BCC`. Returns
+    /// false if their properties or chance affect the route, which makes the result invalid.
+    pub(crate) fn route_by_key(
+        &self,
+        exchange: &Exchange,
+        routing_key: &[u8],
+        out: &mut RouteBuffer,
+    ) -> bool {
+        out.clear();
+        Routed::new(routing_key, Properties::EMPTY, 0).is_ok_and(|message| {
+            let walk = self.walk(exchange, &message, &mut out.destinations);
+            let mut walked = walk.walked.iter();
+            walked.all(|it| it.is_default() || it.is_repeatable())
+        })
+    }
+
     /// Like [`Self::route`], for a message that leaves the exchange's internal queue.
     ///
     /// # Errors

@@ -72,6 +72,11 @@ impl machine::Bodies for View<'_> {
         self.store.get(place, len)
     }
 
+    fn peek(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
+        let found = self.store.extents.peek(place, len);
+        found.or_else(|| self.store.get(place, len))
+    }
+
     fn want(&mut self, key: u64, id: u64, place: BodyLocation, len: u32) -> bool {
         // An unlogged body that is not in memory has been released, and cannot be read from
         // anywhere.

@@ -121,6 +121,12 @@ impl Extents {
         Some(found)
     }
 
+    /// Like [`Self::get`], but the result shares the extent's buffer however small it is.
+    pub(super) fn peek(&self, place: BodyLocation, len: u32) -> Option<Bytes> {
+        let (start, bytes) = self.cache.range(..=place).next_back()?;
+        Some(bytes.slice(span(*start, bytes, place, len)?))
+    }
+
     pub(super) fn want(&mut self, shard: ShardId, key: u64, place: BodyLocation, len: u32) {
         let want = Want {
             place,

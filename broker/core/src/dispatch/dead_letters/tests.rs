@@ -1,5 +1,7 @@
 //! Tests dead-letter routing against real definitions.
 
+use std::sync::Arc;
+
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::read::Reader;
 
@@ -9,7 +11,9 @@ use crate::definitions::{
     PolicyKind, PolicyRow, QueueKey, QueueRow, VhostKey, VhostRow,
 };
 use crate::ids::MessageId;
+use crate::shard::command::broadcast::CHUNK_QUEUES;
 use crate::shard::command::{Command, decode};
+use crate::shard::input::Input;
 
 const NOW: Time = Time(1_700_000_000_000);
 
@@ -69,31 +73,24 @@ fn queue_of(topology: &Topology, name: &[u8]) -> QueueId {
     queue.expect("it is there").id()
 }
 
-/// Routes a message with these headers from the queue `from`. Returns the queues and the headers of
-/// each dead letter.
-fn passed(
-    topology: &Topology,
-    from: &[u8],
-    (headers, was_dead_letter): (&FieldTable, bool),
-) -> Vec<(Vec<QueueId>, FieldTable)> {
-    let properties = Properties::EMPTY.edit().headers_from(headers).finish();
-    let parts = MessageParts {
-        properties: &properties,
-        body: b"body",
-        ..MessageParts::default()
-    };
-    let dead = DeadMessage {
+/// An expired message of the queue `from`, which has no dead-letter target.
+fn expired(topology: &Topology, from: &[u8], parts: &MessageParts<'_>) -> DeadMessage {
+    DeadMessage {
         shard: ShardId(1),
         queue: queue_of(topology, from),
         id: MessageId(1),
         reason: DeathReason::Expired,
         time: NOW,
-        was_dead_letter,
-        targets: Vec::new(),
+        was_dead_letter: false,
+        targets: Vec::new().into(),
         looked_up: Vec::new(),
-        message: encoded(&parts),
-    };
-    let Input::Route { head, to, .. } = route(topology, &dead, broadcast::CHUNK_QUEUES) else {
+        message: encoded(parts),
+    }
+}
+
+/// The queues and the encoded message of each dead letter that this route sends.
+fn sent(route: Input, dead: &DeadMessage) -> Vec<(Vec<QueueId>, Vec<u8>)> {
+    let Input::Route { head, to, .. } = route else {
         unreachable!("the definitions are there");
     };
     let letters: Vec<OutgoingDeadLetter> = to
@@ -116,12 +113,48 @@ fn passed(
         else {
             unreachable!("a letter");
         };
-        let parts = MessageParts::decode(message).expect("a message");
-        assert_eq!(parts.body, b"body");
-        let headers = super::headers(Properties::from_raw(parts.properties));
-        all.push((queues.iter().collect(), headers));
+        all.push((queues.iter().collect(), message.to_vec()));
     }
     all
+}
+
+fn route(topology: &Topology, dead: &DeadMessage) -> Input {
+    Router::default().route(topology, dead, CHUNK_QUEUES)
+}
+
+/// Routes a message with these headers from the queue `from`. Returns the queues and the headers of
+/// each dead letter.
+fn passed(
+    topology: &Topology,
+    from: &[u8],
+    (headers, was_dead_letter): (&FieldTable, bool),
+) -> Vec<(Vec<QueueId>, FieldTable)> {
+    let properties = Properties::EMPTY.edit().headers_from(headers).finish();
+    let parts = MessageParts {
+        properties: &properties,
+        body: b"body",
+        ..MessageParts::default()
+    };
+    let dead = DeadMessage {
+        was_dead_letter,
+        ..expired(topology, from, &parts)
+    };
+    let mut all = Vec::new();
+    for (queues, message) in sent(route(topology, &dead), &dead) {
+        let parts = MessageParts::decode(&message).expect("a message");
+        assert_eq!(parts.body, b"body");
+        let headers = super::headers(Properties::from_raw(parts.properties));
+        all.push((queues, headers));
+    }
+    all
+}
+
+fn target(exchange: &[u8], routing_key: Option<&str>) -> Arc<[DeadLetterTarget]> {
+    Arc::new([DeadLetterTarget {
+        exchange: exchange.into(),
+        routing_key: routing_key.map(|it| it.as_bytes().into()),
+        at_least_once: false,
+    }])
 }
 
 #[test]
@@ -159,37 +192,91 @@ fn smallest_delay_is_negated_without_overflow() {
 }
 
 #[test]
-fn first_death_is_encoded_like_any_other() {
-    let topology = topology(ExchangeKind::Fanout, &["q"]);
-    let queue = topology.queues().next().expect("a queue");
-    let mut table = FieldTable::new().with("trace", "abc");
+fn first_death_is_encoded_like_any_other_and_has_a_short_head_only_after_the_upgrade() {
+    let mut topology = topology(ExchangeKind::Fanout, &["q", "dead"]);
     let properties = Properties::EMPTY
         .edit()
-        .headers_from(&table)
+        .content_type(ShortStr::from_static("text/plain"))
+        .headers_from(&FieldTable::new().with("trace", "abc"))
         .expiration(ShortStr::from_static("5"))
+        .message_id(ShortStr::from_static("17"))
         .finish();
-    let parts = MessageParts {
-        exchange: b"x",
-        routing_key: b"key",
-        properties: &properties,
-        body: b"",
-    };
-    let dead = DeadMessage {
-        shard: ShardId(3),
-        queue: queue.id(),
-        id: MessageId(1),
-        reason: DeathReason::Expired,
-        time: NOW,
-        was_dead_letter: false,
-        targets: Vec::new(),
-        looked_up: Vec::new(),
-        message: encoded(&parts),
-    };
-    record_death(&mut table, queue, &dead, &parts);
-    assert_eq!(
-        first_death::headers(&queue.name, &dead, &parts),
-        Some(table.to_bytes())
-    );
+    for (properties, key, version) in [
+        (&properties[..], None, SHORT_HEADS_SINCE - 1),
+        (&properties[..], None, SHORT_HEADS_SINCE),
+        (&properties[..], Some(""), SHORT_HEADS_SINCE),
+        (&[][..], Some("other"), SHORT_HEADS_SINCE),
+    ] {
+        topology.set_cluster_version(version);
+        let parts = MessageParts {
+            exchange: b"in",
+            routing_key: b"key",
+            properties,
+            body: b"body",
+        };
+        let dead = DeadMessage {
+            targets: target(b"x", key),
+            ..expired(&topology, b"q", &parts)
+        };
+        let vhost = topology.vhost("/").expect("a vhost");
+        let queue = vhost.queue(b"q").expect("a queue");
+        let edited = find_by(vhost, queue, &dead.targets[0], (&dead, &parts), &mut 0);
+        let expected = [&edited.expect("a route").0[..], parts.body].concat();
+        let route = route(&topology, &dead);
+        let Input::Route { head, dropped, .. } = &route else {
+            unreachable!("the definitions are there");
+        };
+        let is_short = FirstDeath::decode(head).is_some();
+        assert_eq!((is_short, *dropped), (version >= SHORT_HEADS_SINCE, 1));
+        let to = vec![queue_of(&topology, b"dead")];
+        assert_eq!(sent(route, &dead), [(to, expected)]);
+    }
+}
+
+#[test]
+fn message_gets_the_same_route_after_any_other_message_as_alone() {
+    for kind in [ExchangeKind::Direct, ExchangeKind::Random] {
+        let mut topology = topology(kind, &["q", "a", "b"]);
+        topology.set_cluster_version(SHORT_HEADS_SINCE);
+        let message = |routing_key: &[u8], headers: &FieldTable| {
+            let properties = Properties::EMPTY.edit().headers_from(headers).finish();
+            let parts = MessageParts {
+                routing_key,
+                properties: &properties,
+                ..MessageParts::default()
+            };
+            DeadMessage {
+                targets: target(b"", None),
+                ..expired(&topology, b"q", &parts)
+            }
+        };
+        let plain = FieldTable::new();
+        let copy = FieldTable::new().with(CC, vec![FieldValue::from("b")]);
+        let mut all = vec![message(b"a", &copy), message(b"b", &plain)];
+        let changes: [&dyn Fn(&mut DeadMessage); 5] = [
+            &|it| it.id = MessageId(2),
+            &|it| it.reason = DeathReason::Rejected,
+            &|it| it.time = Time(NOW.0 + 1000),
+            &|it| it.queue = queue_of(&topology, b"a"),
+            &|it| it.targets = target(b"", Some("b")),
+        ];
+        for change in changes {
+            all.push(message(b"a", &plain));
+            change(all.last_mut().expect("just added"));
+        }
+        all.extend((1..9).map(|id| DeadMessage {
+            id: MessageId(id),
+            targets: target(b"x", Some("")),
+            ..message(b"a", &plain)
+        }));
+        for (first, second) in all.iter().flat_map(|a| all.iter().map(move |b| (a, b))) {
+            let mut router = Router::default();
+            for dead in [first, second] {
+                let routed = router.route(&topology, dead, CHUNK_QUEUES);
+                assert_eq!(routed, route(&topology, dead), "after {first:?}");
+            }
+        }
+    }
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Applies the dead-letter commands, which mark messages as dead, record their routes, and remove
 //! them once all copies have arrived.
 
-use bytes::Bytes;
 use warren_cluster_core::ids::{BodyLocation, Time};
 use warren_cluster_core::machine::Context;
 
@@ -12,7 +11,6 @@ use crate::shard::Shard;
 use crate::shard::backup::Leaving;
 use crate::shard::command::id_runs::Runs;
 use crate::shard::command::{DeadCommand, Target, Targets};
-use crate::shard::dead_letter::outbox::RoutedDeadLetter;
 use crate::shard::dead_letter::pending::Urgency;
 use crate::shard::delivery::Delivery;
 use crate::shard::effect::{DeathReason, Effect};
@@ -143,25 +141,15 @@ impl Shard {
         if !slot.queue.mark_routed(id) {
             return;
         }
-        let head = Bytes::copy_from_slice(head);
-        let mut has_dead_letter_exchange = false;
-        for (target, queues) in to.iter() {
-            has_dead_letter_exchange = true;
-            let letter = RoutedDeadLetter {
-                queue,
-                message,
-                to: queues.iter().collect(),
-                head: head.clone(),
-            };
-            // An unlogged shard numbers from the start after a restart. Its node adds the
-            // incarnation.
-            let now = if self.options.logged { now } else { Time(0) };
-            self.outbox.post(target, letter, now);
-        }
+        // An unlogged shard numbers from the start after a restart. Its node adds the incarnation.
+        let now = if self.options.logged { now } else { Time(0) };
+        let targets = to.iter();
+        let targets = targets.map(|(target, queues)| (target, queues.iter().collect()));
+        let letters = self.outbox.post((queue, message), head, targets, now);
         if !slot.queue.has_unrouted() {
             self.leader.forwarding.end_routing(queue);
         }
-        if !has_dead_letter_exchange {
+        if letters == 0 {
             let leaving = (Leaving::Dead, self.saving.epoch());
             self.backup.keep((&slot.queue, id..=id), leaving, context);
             slot.queue.remove_dead(id, context.bodies);

@@ -114,7 +114,8 @@ fn broadcast_queues(queues: &[QueueId]) -> usize {
 fn size_of_batch(letters: &[OutgoingDeadLetter]) -> BatchSize {
     let mut size = BatchSize::default();
     for letter in letters {
-        size.bytes += letter.message.len() + letter.head.len() + size_of_val(&*letter.queues);
+        size.bytes += letter.message.len() + size_of_val(&*letter.queues);
+        size.bytes += OutgoingDeadLetter::added_bytes(&letter.head);
         size.broadcast_queues += broadcast_queues(&letter.queues);
     }
     size
@@ -219,7 +220,8 @@ impl Forwarding {
                     .push(|out| command::encode_arrived(out, *target, sent.upto));
                 // The command is urgent if messages are waiting, because the window opens only when
                 // it is applied.
-                context.urgent |= self.unrouted.has_any() || sender.has_parked();
+                context.urgent |=
+                    (super::KNOBS[1] & 1 == 0 && self.unrouted.has_any()) || sender.has_parked();
             } else if target.limited.is_some() && sent.letters > 1 {
                 sender.reduced = Some(sent.letters / 2);
             } else {
@@ -257,7 +259,7 @@ impl Forwarding {
                 window.add(target.shard, sent.size, sent.slow_at.is_none());
             }
         }
-        let bytes = BATCH_BYTES_MIN.max(BATCH_BYTES / shares);
+        let bytes = BATCH_BYTES_MIN.max((BATCH_BYTES >> 10) * super::KNOBS[0] / shares);
         // Targets take turns, so that the retries for full queues cannot keep the window closed.
         let mut ready = Vec::from_iter(senders.iter_mut().filter(|(to, it)| {
             it.sent.is_none() && it.again.is_none() && window.is_open(to.shard)
@@ -362,14 +364,14 @@ impl Forwarding {
                 continue;
             };
             let (place, len) = (message.place, message.len);
-            let size = len as usize + letter.head.len();
+            let size = len as usize + OutgoingDeadLetter::added_bytes(&letter.head);
             let queues = broadcast_queues(&letter.to);
             if (!letters.is_empty() && size > limit.bytes)
                 || (queues > 0 && limit.broadcast_queues == 0)
             {
                 break;
             }
-            let Some(message) = context.bodies.get(place, len) else {
+            let Some(message) = context.bodies.peek(place, len) else {
                 if context.bodies.want(queue.0, id, place, len) || !letters.is_empty() {
                     break;
                 }

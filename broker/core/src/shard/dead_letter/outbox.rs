@@ -9,10 +9,11 @@
 //! - Sequence numbers increase even after a replica is lost, because they start from the time.
 //! - `dead_letters` is bounded by the leader's limit on dead letters in flight.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::{ShardId, Time};
 use warren_cluster_core::machine::Malformed;
@@ -27,15 +28,20 @@ const NUMBERS_BITS: u32 = 14;
 /// The size of an encoded dead letter without its queues and its head.
 const FIXED_BYTES: usize = 36;
 
+/// The queues of one dead letter.
+type Destinations = SmallVec<[QueueId; 1]>;
+
+/// A target's dead letters with their numbers, in ascending order.
+type Sequence = VecDeque<(u64, RoutedDeadLetter)>;
+
 /// A dead letter for some queues of one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::shard) struct RoutedDeadLetter {
     /// The source queue and message.
     pub(in crate::shard) queue: QueueId,
     pub(in crate::shard) message: MessageId,
-    pub(in crate::shard) to: Box<[QueueId]>,
-    /// The new exchange, key and properties, as a message without a body. Shared by all dead
-    /// letters of a message.
+    pub(in crate::shard) to: Destinations,
+    /// See [`crate::shard::effect::OutgoingDeadLetter::head`].
     pub(in crate::shard) head: Bytes,
 }
 
@@ -50,21 +56,22 @@ impl RoutedDeadLetter {
 pub(in crate::shard) struct Outbox {
     /// The newest sequence number that this shard has used.
     last: u64,
-    dead_letters: BTreeMap<(Target, u64), RoutedDeadLetter>,
+    /// No sequence is empty.
+    dead_letters: BTreeMap<Target, Sequence>,
     /// The newest number that was accepted from each source shard.
     taken: BTreeMap<ShardId, u64>,
     /// Like `taken`, for each existing queue that has its own sequence.
     taken_by_queue: BTreeMap<(QueueId, ShardId), u64>,
-    /// The number of dead letters per target and per message. Both are derived from `dead_letters`.
-    counts: BTreeMap<Target, u32>,
+    /// The number of dead letters per message. A message with only one may have no entry.
     left: BTreeMap<(QueueId, MessageId), u32>,
+    len: usize,
     bytes: u64,
 }
 
 impl Outbox {
     /// The number of dead letters that have not arrived.
     pub(in crate::shard) fn len(&self) -> usize {
-        self.dead_letters.len()
+        self.len
     }
 
     /// The size of the dead letters in a checkpoint.
@@ -72,26 +79,52 @@ impl Outbox {
         self.bytes
     }
 
-    pub(in crate::shard) fn post(&mut self, to: Target, letter: RoutedDeadLetter, now: Time) {
-        let first = now.0 << NUMBERS_BITS;
-        self.last = (self.last + 1).max(first);
-        self.insert(to, self.last, letter);
+    /// Adds a message's dead letters, one per target, and returns their number.
+    pub(in crate::shard) fn post(
+        &mut self,
+        (queue, message): (QueueId, MessageId),
+        head: &[u8],
+        targets: impl Iterator<Item = (Target, Destinations)>,
+        now: Time,
+    ) -> u32 {
+        let (mut count, mut shared) = (0, None);
+        for (target, to) in targets {
+            let head = shared.get_or_insert_with(|| self.share_head(target, head));
+            let letter = RoutedDeadLetter {
+                queue,
+                message,
+                to,
+                head: head.clone(),
+            };
+            self.last = (self.last + 1).max(now.0 << NUMBERS_BITS);
+            let number = self.last;
+            self.account(target, &letter).push_back((number, letter));
+            count += 1;
+        }
+        if count > 1 {
+            self.left.insert((queue, message), count);
+        }
+        count
     }
 
-    fn insert(&mut self, to: Target, number: u64, letter: RoutedDeadLetter) {
-        let message = (letter.queue, letter.message);
-        self.bytes += letter.bytes();
-        if let Some(replaced) = self.dead_letters.insert((to, number), letter) {
-            self.bytes -= replaced.bytes();
-        } else {
-            *self.counts.entry(to).or_default() += 1;
-            *self.left.entry(message).or_default() += 1;
+    /// Messages that die together usually have equal heads, which then share one allocation.
+    fn share_head(&self, to: Target, head: &[u8]) -> Bytes {
+        match self.dead_letters.get(&to).and_then(VecDeque::back) {
+            Some((_, previous)) if previous.head == head => previous.head.clone(),
+            _ => Bytes::copy_from_slice(head),
         }
+    }
+
+    /// Counts a new dead letter, and returns the sequence to which the caller must add it.
+    fn account(&mut self, to: Target, letter: &RoutedDeadLetter) -> &mut Sequence {
+        self.len += 1;
+        self.bytes += letter.bytes();
+        self.dead_letters.entry(to).or_default()
     }
 
     /// The number of dead letters for this target.
     pub(in crate::shard) fn count(&self, to: Target) -> usize {
-        self.counts.get(&to).map_or(0, |count| *count as usize)
+        self.dead_letters.get(&to).map_or(0, VecDeque::len)
     }
 
     /// The dead letters for a target whose number is above `after`, in order.
@@ -100,40 +133,49 @@ impl Outbox {
         to: Target,
         after: u64,
     ) -> impl DoubleEndedIterator<Item = (u64, &RoutedDeadLetter)> {
-        let letters = self.dead_letters.range((to, after + 1)..=(to, u64::MAX));
-        letters.map(|((_, number), letter)| (*number, letter))
+        let all = self.dead_letters.get(&to).into_iter();
+        let letters = all.flat_map(move |all| all.range(all.partition_point(|it| it.0 <= after)..));
+        letters.map(|(number, letter)| (*number, letter))
     }
 
     /// The shards that have at least one target with dead letters.
     pub(in crate::shard) fn target_shards(&self) -> impl Iterator<Item = ShardId> {
-        let first = self.counts.keys().next().map(|it| it.shard);
+        let first = self.dead_letters.keys().next().map(|it| it.shard);
         std::iter::successors(first, |shard| {
             let after = (
                 Bound::Excluded(*Target::all_in(*shard).end()),
                 Bound::Unbounded,
             );
-            self.counts.range(after).next().map(|(it, _)| it.shard)
+            let next = self.dead_letters.range(after).next();
+            next.map(|(it, _)| it.shard)
         })
     }
 
     /// The targets in this shard that have dead letters.
     pub(in crate::shard) fn targets_in(&self, shard: ShardId) -> impl Iterator<Item = Target> {
-        self.counts.range(Target::all_in(shard)).map(|(it, _)| *it)
+        let targets = self.dead_letters.range(Target::all_in(shard));
+        targets.map(|(it, _)| *it)
     }
 
     /// Removes a target's dead letters up to this number. Returns the messages that have no others.
     pub(in crate::shard) fn arrived(&mut self, at: Target, upto: u64) -> Vec<(QueueId, MessageId)> {
-        let mut messages = Vec::new();
-        for (_, letter) in self
-            .dead_letters
-            .extract_if((at, 0)..=(at, upto), |_, _| true)
-        {
+        let Some(letters) = self.dead_letters.get_mut(&at) else {
+            return Vec::new();
+        };
+        let count = letters.partition_point(|it| it.0 <= upto);
+        let mut messages = Vec::with_capacity(count);
+        for (_, letter) in letters.drain(..count) {
+            self.len -= 1;
             self.bytes -= letter.bytes();
-            count_down(&mut self.counts, &at);
             let message = (letter.queue, letter.message);
             if count_down(&mut self.left, &message) {
                 messages.push(message);
             }
+        }
+        if letters.is_empty() {
+            self.dead_letters.remove(&at);
+        } else if letters.len() * 8 < letters.capacity() {
+            letters.shrink_to(letters.len() * 2);
         }
         messages
     }
@@ -216,7 +258,9 @@ impl Outbox {
 
     /// Each dead letter, as [`Self::decode_dead_letter`] reads it.
     pub(in crate::shard) fn encoded(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.dead_letters.iter().map(|((to, number), letter)| {
+        let targets = self.dead_letters.iter();
+        let all = targets.flat_map(|(to, letters)| letters.iter().map(move |it| (to, it)));
+        all.map(|(to, (number, letter))| {
             let mut out = Vec::with_capacity(64 + letter.head.len());
             out.extend_from_slice(&to.shard.0.to_le_bytes());
             out.extend_from_slice(&number.to_le_bytes());
@@ -245,12 +289,19 @@ impl Outbox {
             to: queues.iter().collect(),
             head: Bytes::copy_from_slice(reader.take(head)?),
         };
-        self.insert(to, number, letter);
+        // A checkpoint's chunks may come in any order.
+        let known = self.dead_letters.get(&to);
+        let found = known.map_or(Err(0), |all| all.binary_search_by_key(&number, |it| it.0));
+        let Err(at) = found else {
+            return Err(reader.malformed("duplicate dead letter"));
+        };
+        *self.left.entry((queue, message)).or_default() += 1;
+        self.account(to, &letter).insert(at, (number, letter));
         Ok(())
     }
 }
 
-/// Decrements a count. Returns true if it reaches zero.
+/// Decrements a count. Returns true if it reaches zero or is missing.
 fn count_down<K: Ord>(counts: &mut BTreeMap<K, u32>, key: &K) -> bool {
     let Some(count) = counts.get_mut(key) else {
         return true;
@@ -267,22 +318,18 @@ fn count_down<K: Ord>(counts: &mut BTreeMap<K, u32>, key: &K) -> bool {
 mod tests {
     use super::*;
 
-    fn letter(queue: u64, message: u64) -> RoutedDeadLetter {
-        RoutedDeadLetter {
-            queue: QueueId(queue),
-            message: MessageId(message),
-            to: Box::from([QueueId(9)]),
-            head: Bytes::from_static(b"head"),
-        }
+    fn post(letters: &mut Outbox, message: u64, targets: &[Target], now: Time) {
+        let queues = || Destinations::from_slice(&[QueueId(9)]);
+        let targets = targets.iter().map(|it| (*it, queues()));
+        letters.post((QueueId(1), MessageId(message)), b"head", targets, now);
     }
 
     #[test]
     fn message_is_removed_when_its_last_dead_letter_arrives() {
         let mut letters = Outbox::default();
         let (a, b) = (ShardId(1).into(), ShardId(2).into());
-        letters.post(a, letter(1, 1), Time(5));
-        letters.post(b, letter(1, 1), Time(5));
-        letters.post(a, letter(1, 2), Time(5));
+        post(&mut letters, 1, &[a, b], Time(5));
+        post(&mut letters, 2, &[a], Time(5));
         let targets = letters
             .target_shards()
             .flat_map(|it| letters.targets_in(it));
@@ -294,7 +341,7 @@ mod tests {
         assert_eq!(letters.arrived(b, u64::MAX), [(QueueId(1), MessageId(1))]);
         assert_eq!(letters.arrived(a, u64::MAX), [(QueueId(1), MessageId(2))]);
         assert_eq!((letters.len(), letters.bytes()), (0, 0));
-        letters.post(a, letter(1, 3), Time(4));
+        post(&mut letters, 3, &[a], Time(4));
         let next = letters.for_target(a, 0).map(|(number, _)| number).next();
         assert_eq!(next, Some((5 << 14) + 3), "whatever the clock says");
     }
@@ -305,12 +352,14 @@ mod tests {
         let from = ShardId(7);
         assert!(letters.take(from, 3) && letters.take(from, 5));
         assert!(!letters.take(from, 4) && !letters.take(from, 5));
-        letters.post(from.into(), letter(1, 1), Time(5));
+        let (a, b) = (ShardId(1).into(), ShardId(2).into());
+        post(&mut letters, 1, &[a, b], Time(5));
+        post(&mut letters, 2, &[a], Time(5));
         let (mut head, mut restored) = (Vec::new(), Outbox::default());
         letters.encode(&mut head);
         let read = restored.decode(&mut Reader::new("letters", &head));
         assert_eq!(read, Ok(()));
-        for bytes in letters.encoded() {
+        for bytes in Vec::from_iter(letters.encoded()).into_iter().rev() {
             let read = restored.decode_dead_letter(&mut Reader::new("letter", &bytes));
             assert_eq!(read, Ok(()));
         }
@@ -318,5 +367,18 @@ mod tests {
         assert_eq!(restored.dead_letters, letters.dead_letters);
         assert_eq!(restored.bytes(), letters.encoded().flatten().count() as u64);
         assert_eq!(restored.last, letters.last);
+        assert_eq!(restored.arrived(b, u64::MAX), []);
+        let both = [1, 2].map(|id| (QueueId(1), MessageId(id)));
+        assert_eq!(restored.arrived(a, u64::MAX), both);
+    }
+
+    #[test]
+    fn checkpoint_with_a_repeated_number_is_refused() {
+        let (mut letters, mut restored) = (Outbox::default(), Outbox::default());
+        post(&mut letters, 1, &[ShardId(1).into()], Time(5));
+        let bytes = Vec::from_iter(letters.encoded().flatten());
+        let mut decode = || restored.decode_dead_letter(&mut Reader::new("letter", &bytes));
+        assert_eq!(decode(), Ok(()));
+        assert!(decode().is_err());
     }
 }

@@ -3,10 +3,13 @@
 //! There is no pacing by time. The next batch is requested as soon as the node has answered the
 //! previous one, which is in the lane's next step, so clients wait for one batch at most.
 
+use std::sync::Arc;
+
 use warren_cluster_core::broken;
 use warren_cluster_core::machine::{Allowance, Context};
 
 use super::{CORRUPT_MILLIS, CROWDED_BYTES, Forwarding, Posting, Source};
+use crate::definitions::DeadLetterTarget;
 use crate::discards::Discard;
 use crate::ids::{MessageId, QueueId};
 use crate::shard::command::{self, Target};
@@ -35,6 +38,8 @@ const DEATH_BYTES: u64 = 256;
 type Open = [bool; Urgency::COUNT];
 /// A dead message's new exchange, key and properties, and its destination queues.
 type Route<'a> = (&'a [u8], &'a [(Target, Vec<QueueId>)]);
+/// The dead-letter targets of the previous message, with the queue and the band that select them.
+type KnownTargets = Option<((QueueId, u8), Arc<[DeadLetterTarget]>)>;
 
 impl Forwarding {
     pub(super) fn position(&self, queue: QueueId, message: MessageId) -> Option<usize> {
@@ -130,7 +135,7 @@ impl Forwarding {
         }
         let (bytes, shares) = (source.outbox.bytes(), context.busy_shards);
         let window = if bytes < CROWDED_BYTES {
-            WINDOW / shares
+            super::KNOBS[2] / shares
         } else {
             0
         };
@@ -139,7 +144,8 @@ impl Forwarding {
             .saturating_sub(self.moving(source.outbox));
         let mut open = [bytes < OUTBOX_BYTES_MAX; Urgency::COUNT];
         open[Urgency::Leaving as usize] = bytes < HURRIED_BYTES_MAX;
-        for _ in 0..STEP_MESSAGES.div_ceil(shares) {
+        let mut known = None;
+        for _ in 0..(super::KNOBS[3] + STEP_MESSAGES - 256).div_ceil(shares) {
             self.apply_allowance(&mut open, bytes, context);
             if self.expected >= window || self.expected_bytes >= EXPECTED_BYTES_MAX / shares as u64
             {
@@ -148,7 +154,7 @@ impl Forwarding {
             let Some(urgency) = self.next_urgency(open) else {
                 return;
             };
-            open[urgency as usize] = self.request_route(urgency, source, context);
+            open[urgency as usize] = self.request_route(urgency, &mut known, source, context);
         }
         if self.routing.is_empty() {
             // No route request is in flight whose response would continue the work, so a step is
@@ -162,6 +168,7 @@ impl Forwarding {
     fn request_route(
         &mut self,
         urgency: Urgency,
+        known: &mut KnownTargets,
         source: &mut Source<'_>,
         context: &mut Context<'_, Effect>,
     ) -> bool {
@@ -183,7 +190,7 @@ impl Forwarding {
             self.discard((queue, id), context);
             return true;
         }
-        let Some(bytes) = context.bodies.get(place, len) else {
+        let Some(bytes) = context.bodies.peek(place, len) else {
             if context.bodies.want(queue.0, id, place, len) {
                 // The queue keeps its turn, because reads for other queues could evict this body
                 // before its next one.
@@ -203,7 +210,27 @@ impl Forwarding {
             }
             return true;
         };
+        if super::KNOBS[1] & 4 != 0 && id % 128 == 0 {
+            let (mut low, mut high) = (id, id + 800);
+            let mut missing = None;
+            let mut probe = high;
+            while probe > low {
+                let later = dead.messages.get(probe).filter(|it| !it.place.is_settled());
+                match later.filter(|it| context.bodies.peek(it.place, it.len).is_none()) {
+                    Some(later) => (high, missing) = (probe, Some((probe, later.place, later.len))),
+                    None => low = probe,
+                }
+                probe = low.midpoint(high);
+            }
+            if let Some((id, place, len)) = missing {
+                let _ = context.bodies.want(queue.0, id, place, len);
+            }
+        }
         let (reason, time) = message.death();
+        let selector = (queue, message.band);
+        known.take_if(|it| it.0 != selector);
+        let (_, targets) =
+            known.get_or_insert_with(|| (selector, slot.queue.targets_of(message).into()));
         let estimate = u64::from(len) + DEATH_BYTES;
         self.routing.push_back(((urgency, queue, id), estimate));
         self.expected += 1;
@@ -215,7 +242,7 @@ impl Forwarding {
             reason,
             time,
             was_dead_letter: message.was_dead_letter(),
-            targets: slot.queue.targets_of(message),
+            targets: Arc::clone(targets),
             looked_up: self.lookups.finished(queue, id),
             message: bytes,
         }));
@@ -285,7 +312,7 @@ impl Forwarding {
         context
             .proposals
             .push(|out| command::encode_route(out, queue, message, head, to));
-        context.urgent = true;
+        context.urgent |= super::KNOBS[1] & 2 == 0 || source.outbox.len() < 1500;
         // A wide fanout makes the dead letters far larger than was estimated for this batch.
         if is_large
             && self.expected_bytes > context.allowance.map_or(EXPECTED_BYTES_MAX, |it| it.own)
