@@ -30,11 +30,13 @@ use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::HEARTBEAT;
 
 use crate::busy_poll::BusyPoll;
+use crate::consumer_lag::ConsumerLag;
 use crate::lingering_close::LingeringClose;
 use crate::read_window::{ReadWindow, WINDOW_BYTES};
 use crate::scratch;
 use crate::socket::Socket;
 use warren_runtime::audit::{Principal, Via};
+use warren_runtime::broker::lagging_queues::Permit;
 use warren_runtime::broker::sessions::Mailbox;
 use warren_runtime::broker::statistics::report::SocketCounts;
 use warren_runtime::broker::statistics::{SessionReport, SocketInfo};
@@ -75,7 +77,8 @@ pub struct Connection {
     stalled: bool,
     /// Bytes read in this turn.
     turn_read: usize,
-    read_window: ReadWindow<Receipt>,
+    read_window: ReadWindow<Receipt, Permit>,
+    consumer_lag: ConsumerLag<Receipt>,
     /// The value of the lane's `paused_since` that this connection has already handled.
     overdue: Option<Instant>,
     events: Vec<Event>,
@@ -130,6 +133,7 @@ impl Connection {
             stalled: false,
             turn_read: 0,
             read_window: ReadWindow::new(),
+            consumer_lag: ConsumerLag::new(),
             overdue: None,
             events: Vec::new(),
             work: Work::default(),
@@ -175,8 +179,13 @@ impl Connection {
     }
 
     fn read(&mut self, cx: &mut Context<'_>) -> Progress {
-        let lane = self.broker.lane();
-        if !self.read_window.may_read(|it| lane.poll_handled(it, cx)) {
+        let (broker, queue) = (&self.broker, self.session.last_published_queue());
+        let may_read = self.read_window.may_read(
+            cx,
+            |receipt, cx| broker.lane().poll_handled(receipt, cx),
+            || broker.lagging_queues().request_permit(queue),
+        );
+        if !may_read {
             return Progress::None;
         }
         if self.stalled && self.session.wants_read() {
@@ -287,10 +296,17 @@ impl Connection {
             };
             let is_publish = |item: &Item| matches!(item, Item::Propose { .. });
             let has_publishes = self.work.items.iter().any(is_publish);
-            let work = &mut self.work;
+            let (work, lagging) = (&mut self.work, self.broker.lagging_queues());
+            if warren_cluster::tune!("T_LAG", 1) == 1 {
+                self.consumer_lag
+                    .record_work(work, session.delivery_window(), lagging);
+            }
             let receipt = self.broker.submit_for(principal, session.id(), work);
-            if let Some(receipt) = receipt.filter(|_| has_publishes) {
-                self.read_window.record_publishes(receipt);
+            if let Some(receipt) = receipt {
+                self.consumer_lag.record_receipt(&receipt);
+                if has_publishes {
+                    self.read_window.record_publishes(receipt);
+                }
             }
         }
     }
@@ -385,6 +401,9 @@ impl Connection {
         if self.session.has_timed_work() {
             self.mark_changed();
         }
+        if self.read_window.is_waiting() {
+            self.session.note_paused_read(self.broker.now());
+        }
         self.with_env(Session::handle_timeout);
         self.submit_work();
         Progress::Some
@@ -408,6 +427,8 @@ impl Connection {
         self.leftover = Vec::new();
         self.with_env(Session::handle_disconnect);
         self.submit_work();
+        self.read_window = ReadWindow::new();
+        self.consumer_lag = ConsumerLag::new();
         let mut report = SessionReport::of(&mut self.session);
         report.socket = Some(self.counts);
         self.broker.report_last(report, self.is_listed);
@@ -463,13 +484,14 @@ impl Connection {
             }
         }
         let mut progress = self.read(cx) == Progress::Some;
+        let lane = self.broker.lane();
+        self.consumer_lag
+            .begin_round(|it| lane.poll_handled(it, cx));
         progress |= self.take_events() == Progress::Some;
-        // The client must not count as silent while its heartbeats wait in the socket. The lane
-        // wakes this task, and the next read comes before the timers.
-        if !self.read_window.is_waiting() {
-            progress |= self.check_timer(cx) == Progress::Some;
-        }
+        progress |= self.check_timer(cx) == Progress::Some;
         progress |= self.write(cx) == Progress::Some;
+        self.consumer_lag
+            .end_round(!self.session.outbox().is_empty());
         if self.session.is_finished() && self.session.outbox().is_empty() {
             self.end = Some(End::Finished);
         }

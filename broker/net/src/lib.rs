@@ -2,6 +2,7 @@
 
 mod busy_poll;
 pub mod connection;
+mod consumer_lag;
 pub mod dial;
 pub mod lingering_close;
 pub mod listener;

@@ -3,32 +3,35 @@
 //! A consumer gets at most one delivery window each time its credit passes through the lane. Other
 //! threads can decode publishes while the lane is busy, so a publisher needs a limit per pass too.
 //! Otherwise megabytes of publishes would queue in front of every credit and acknowledgement.
+//! A publisher of a lagging queue also waits for a permit ([`crate::consumer_lag`]).
 //!
 //! Invariants:
 //! - A connection reads less than twice [`WINDOW_BYTES`] while its publishes wait for the lane.
-//! - The wait ends with a step of the lane. It never depends on a disk, a peer or a consumer.
+//! - The wait depends only on this node's threads, and never on a disk, a peer or a client.
 
-use std::task::Poll;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
 /// The size of one read, and the bytes after which a connection waits for the lane. It is a quarter
 /// of a consumer's delivery window, so a consumer that has fallen behind catches up.
 pub(crate) const WINDOW_BYTES: usize = 64 * 1024;
 
-/// `R` is the lane's receipt for submitted work.
-#[derive(Debug)]
-pub(crate) struct ReadWindow<R> {
+/// `R` is the lane's receipt for submitted work, and `P` the permit of a lagging queue.
+pub(crate) struct ReadWindow<R, P> {
     /// The bytes that were read since the window last opened.
     read_bytes: usize,
     /// The receipt for the newest publishes, unless the lane is known to have handled them.
     receipt: Option<R>,
+    permit: Option<P>,
     is_waiting: bool,
 }
 
-impl<R> ReadWindow<R> {
+impl<R, P: Future<Output = ()> + Unpin> ReadWindow<R, P> {
     pub(crate) fn new() -> Self {
         Self {
             read_bytes: 0,
             receipt: None,
+            permit: None,
             is_waiting: false,
         }
     }
@@ -41,16 +44,31 @@ impl<R> ReadWindow<R> {
         self.receipt = Some(receipt);
     }
 
-    /// Whether the connection may read. If `poll_handled` is pending, it must arrange a wake-up.
-    pub(crate) fn may_read(&mut self, poll_handled: impl FnOnce(&mut R) -> Poll<()>) -> bool {
+    /// Whether the connection may read. Otherwise its task is woken when it should ask again.
+    pub(crate) fn may_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll_handled: impl FnOnce(&mut R, &Context<'_>) -> Poll<()>,
+        request_permit: impl FnOnce() -> Option<P>,
+    ) -> bool {
         if self.read_bytes < warren_cluster::tune!("T_SHARE", WINDOW_BYTES) {
             return true;
         }
-        self.is_waiting = self.receipt.as_mut().map(poll_handled) == Some(Poll::Pending);
-        if !self.is_waiting {
-            *self = Self::new();
+        self.is_waiting = true;
+        if let Some(receipt) = &mut self.receipt {
+            if poll_handled(receipt, cx).is_pending() {
+                return false;
+            }
+            self.receipt = None;
+            self.permit = self.permit.take().or_else(request_permit);
         }
-        !self.is_waiting
+        if let Some(permit) = &mut self.permit
+            && Pin::new(permit).poll(cx).is_pending()
+        {
+            return false;
+        }
+        *self = Self::new();
+        true
     }
 
     /// Whether the last call of [`Self::may_read`] returned false.
@@ -61,19 +79,32 @@ impl<R> ReadWindow<R> {
 
 #[cfg(test)]
 mod tests {
+    use std::future::{Pending, pending};
+    use std::task::Waker;
+
     use warren_broker_core::endpoint::EndpointOptions;
 
     use super::*;
 
-    /// Publishes in reads of this size until the window closes, while the lane has handled only the
-    /// receipts up to `handled`. Each receipt is the connection's total of bytes.
-    fn publish(window: &mut ReadWindow<usize>, handled: usize, read_bytes: usize) -> usize {
-        let poll = |receipt: &mut usize| match *receipt <= handled {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        };
+    /// Each receipt is the total of the bytes that the connection has read.
+    type Window = ReadWindow<usize, Pending<()>>;
+
+    /// The lane has handled the receipts up to `handled`.
+    fn may_read(window: &mut Window, handled: usize, is_lagging: bool) -> bool {
+        window.may_read(
+            &mut Context::from_waker(Waker::noop()),
+            |receipt, _| match *receipt <= handled {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            },
+            || is_lagging.then(pending),
+        )
+    }
+
+    /// Publishes in reads of this size until the window closes. Returns the new total.
+    fn publish(window: &mut Window, handled: usize, read_bytes: usize) -> usize {
         let mut total = handled;
-        while window.may_read(poll) {
+        while may_read(window, handled, false) {
             total += read_bytes;
             window.record_read(read_bytes);
             window.record_publishes(total);
@@ -84,7 +115,7 @@ mod tests {
     #[test]
     fn publisher_gets_one_window_per_step_of_a_busy_lane_with_reads_of_any_size() {
         for read_bytes in [1, 100, WINDOW_BYTES - 1, WINDOW_BYTES] {
-            let (mut window, mut handled) = (ReadWindow::new(), 0);
+            let (mut window, mut handled) = (Window::new(), 0);
             for _ in 0..3 {
                 let total = publish(&mut window, handled, read_bytes);
                 assert!((WINDOW_BYTES..2 * WINDOW_BYTES).contains(&(total - handled)));
@@ -96,19 +127,27 @@ mod tests {
 
     #[test]
     fn window_stays_closed_until_the_newest_publishes_are_handled() {
-        let mut window = ReadWindow::new();
+        let mut window = Window::new();
         let total = publish(&mut window, 0, 1024);
-        assert_eq!(publish(&mut window, total - 1, 1024), total - 1);
-        assert!(window.may_read(|_| Poll::Ready(())));
+        assert!(!may_read(&mut window, total - 1, false));
+        assert!(may_read(&mut window, total, false));
         assert!(!window.is_waiting());
     }
 
     #[test]
-    fn acknowledgements_and_incomplete_bodies_never_wait_for_the_lane() {
-        let mut window = ReadWindow::<()>::new();
+    fn publisher_of_a_lagging_queue_keeps_waiting_for_its_permit_although_the_lane_is_idle() {
+        let mut window = Window::new();
+        let total = publish(&mut window, 0, 1024);
+        assert!(!may_read(&mut window, total, true));
+        assert!(!may_read(&mut window, total, false));
+    }
+
+    #[test]
+    fn acknowledgements_and_incomplete_bodies_never_wait() {
+        let mut window = Window::new();
         for _ in 0..4 {
             window.record_read(WINDOW_BYTES);
-            assert!(window.may_read(|()| Poll::Pending));
+            assert!(may_read(&mut window, 0, true));
         }
     }
 

@@ -49,8 +49,9 @@ use crate::endpoint::context::StepContext;
 use crate::endpoint::event::Event;
 use crate::endpoint::flow::earliest;
 use crate::endpoint::{Env, Peer};
-use crate::ids::{SessionId, Token};
+use crate::ids::{QueueId, SessionId, Token};
 use crate::operations::limits;
+use crate::shard::input::Window;
 
 pub use self::channel::limit::ChannelLimit;
 pub use self::connection::outbox::{BY_REFERENCE_BYTES, Outbox};
@@ -310,6 +311,24 @@ impl Session {
             Phase::Open => !self.is_stalled(),
             Phase::Finished => false,
         }
+    }
+
+    /// Tells the session that the driver has paused reading for its own reasons. The client does
+    /// not count as silent then, because its heartbeats may be waiting in the socket.
+    pub fn note_paused_read(&mut self, now: Instant) {
+        self.heartbeat.received(now);
+    }
+
+    /// A queue of the newest publish. It has no meaning before the first publish.
+    #[must_use]
+    pub fn last_published_queue(&self) -> QueueId {
+        self.conn.endpoint.flow.last_queue
+    }
+
+    /// How much a shard may send to one consumer before the session returns credit.
+    #[must_use]
+    pub fn delivery_window(&self) -> Window {
+        self.conn.endpoint.options.window
     }
 
     /// Whether an alarm is in effect. The driver must then keep any publish that it reads until the

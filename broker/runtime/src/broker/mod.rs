@@ -29,6 +29,7 @@ pub mod events;
 pub mod gauges;
 mod identity;
 mod internal;
+pub mod lagging_queues;
 pub mod logins;
 pub(crate) mod node_tasks;
 pub mod operations;
@@ -65,6 +66,7 @@ use self::events::Events;
 use self::gauges::Gauges;
 use self::identity::Identity;
 use self::internal::InternalPermits;
+use self::lagging_queues::LaggingQueues;
 use self::logins::Logins;
 use self::node_tasks::NodeTasks;
 use self::operations::Operations;
@@ -96,6 +98,7 @@ pub struct Broker {
     admission: Admission,
     logins: Arc<Logins>,
     sessions: Sessions,
+    lagging_queues: LaggingQueues,
     /// Created for the first client, because the cluster's name is known by then.
     session_options: OnceLock<Arc<SessionOptions>>,
 
@@ -148,6 +151,7 @@ impl Broker {
             admission: Admission::default(),
             logins: Arc::new(logins),
             sessions: Sessions::new(),
+            lagging_queues: LaggingQueues::default(),
             session_options: OnceLock::new(),
             internal_permits: InternalPermits::default(),
             imports: Arc::default(),
@@ -216,6 +220,10 @@ impl Broker {
 
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
+    }
+
+    pub fn lagging_queues(&self) -> &LaggingQueues {
+        &self.lagging_queues
     }
 
     /// The newest topology.

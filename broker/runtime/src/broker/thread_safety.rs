@@ -21,6 +21,6 @@ macro_rules! assert_thread_safe {
 
 assert_thread_safe! {
     config ports identity lane cluster topology operations node_tasks admission logins sessions
-    session_options resources internal_permits imports replay_locks backups statistics gauges
-    registry events audit traces
+    lagging_queues session_options resources internal_permits imports replay_locks backups
+    statistics gauges registry events audit traces
 }

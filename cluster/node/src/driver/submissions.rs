@@ -14,7 +14,7 @@ use std::task::{Poll, Waker};
 const INPUTS_KEPT: usize = 1024;
 
 /// The position of submitted inputs among all inputs of a lane. Only one task may poll it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Receipt {
     position: u64,
     /// The task's waker is already registered.

@@ -18,7 +18,7 @@ use warren_protocol::ReplyCode;
 use super::Endpoint;
 use super::context::StepContext;
 use crate::exception::Exception;
-use crate::ids::Token;
+use crate::ids::{QueueId, Token};
 use crate::shard::effect::Reply;
 
 /// The interval at which a waiting session checks whether the lease was renewed.
@@ -44,6 +44,8 @@ pub(crate) struct Flow {
     pub(crate) check_at: Option<Instant>,
     /// The reason to give to the client, from the first report until [`Endpoint::unblock`].
     pub(crate) reason: Option<Box<str>>,
+    /// A queue of the newest publish. The driver uses it as a sample of the session's publishes.
+    pub(crate) last_queue: QueueId,
     request_deadline: Option<Instant>,
     report_full_at: Option<Instant>,
 }

@@ -115,6 +115,9 @@ impl Producer {
         cx: &mut StepContext<'_, '_>,
     ) -> u32 {
         self.count_publish(parts.exchange, parts.body, found.len());
+        if let Some(to) = found.first() {
+            endpoint.flow.last_queue = to.queue;
+        }
         if !endpoint.publisher.is_open() {
             // A deduplicating queue must see the ack of a message before its value is published
             // again.
