@@ -231,8 +231,10 @@ impl Connection {
             };
             let end = if self.session.is_alarmed() || self.permit.is_some() {
                 kept + SHORT_READ_BYTES
-            } else {
+            } else if self.read_window.is_contended() {
                 capacity.min(kept + warren_cluster::tune!("T_READ", WINDOW_BYTES))
+            } else {
+                capacity
             };
             let mut input = ReadBuf::new(&mut buffer[kept..end]);
             let count = match Pin::new(stream).poll_read(cx, &mut input) {

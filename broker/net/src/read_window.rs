@@ -24,6 +24,8 @@ pub(crate) struct ReadWindow<R, P> {
     receipt: Option<R>,
     permit: Option<P>,
     is_waiting: bool,
+    /// The window last opened after a wait for the lane, or with a permit.
+    is_contended: bool,
 }
 
 impl<R, P: Future<Output = ()> + Unpin> ReadWindow<R, P> {
@@ -33,6 +35,7 @@ impl<R, P: Future<Output = ()> + Unpin> ReadWindow<R, P> {
             receipt: None,
             permit: None,
             is_waiting: false,
+            is_contended: false,
         }
     }
 
@@ -54,7 +57,7 @@ impl<R, P: Future<Output = ()> + Unpin> ReadWindow<R, P> {
         if self.read_bytes < warren_cluster::tune!("T_SHARE", WINDOW_BYTES) {
             return true;
         }
-        self.is_waiting = true;
+        let has_waited = std::mem::replace(&mut self.is_waiting, true);
         if let Some(receipt) = &mut self.receipt {
             if poll_handled(receipt, cx).is_pending() {
                 return false;
@@ -67,8 +70,17 @@ impl<R, P: Future<Output = ()> + Unpin> ReadWindow<R, P> {
         {
             return false;
         }
-        *self = Self::new();
+        *self = Self {
+            is_contended: has_waited || self.permit.is_some(),
+            ..Self::new()
+        };
         true
+    }
+
+    /// Whether a read must not exceed [`WINDOW_BYTES`]. Larger reads make larger batches, which
+    /// cost less.
+    pub(crate) fn is_contended(&self) -> bool {
+        self.is_contended || warren_cluster::tune!("T_ADAPT", 1) == 0
     }
 
     /// Whether the last call of [`Self::may_read`] returned false.
