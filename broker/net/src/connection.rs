@@ -3,7 +3,10 @@
 //! Invariants:
 //! - The read buffer belongs to the thread, so an idle connection holds none. An incomplete frame
 //!   is kept in a small separate buffer.
-//! - The session applies back-pressure by pausing reads.
+//! - The session applies back-pressure by pausing reads. So does a lane that has not handled the
+//!   connection's publishes yet.
+//! - Work is submitted before the client can read a response that relies on it. The client's next
+//!   request may arrive on another connection, and therefore on another thread.
 //! - Each iteration is bounded, and a busy connection then yields to other tasks.
 //! - A connection is counted until its socket is closed.
 //! - The statistics collector learns of a change before the client does. Heartbeats are reported
@@ -18,18 +21,22 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
-use warren_broker_core::dispatch::work::Work;
+use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::Env;
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::session::{Session, State};
+use warren_cluster::Receipt;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::HEARTBEAT;
 
 use crate::busy_poll::BusyPoll;
+use crate::consumer_lag::ConsumerLag;
 use crate::lingering_close::LingeringClose;
+use crate::read_window::{ReadWindow, WINDOW_BYTES};
 use crate::scratch;
 use crate::socket::Socket;
 use warren_runtime::audit::{Principal, Via};
+use warren_runtime::broker::lagging_queues::Permit;
 use warren_runtime::broker::sessions::Mailbox;
 use warren_runtime::broker::statistics::report::SocketCounts;
 use warren_runtime::broker::statistics::{SessionReport, SocketInfo};
@@ -70,6 +77,8 @@ pub struct Connection {
     stalled: bool,
     /// Bytes read in this turn.
     turn_read: usize,
+    read_window: ReadWindow<Receipt, Permit>,
+    consumer_lag: ConsumerLag<Receipt>,
     /// The value of the lane's `paused_since` that this connection has already handled.
     overdue: Option<Instant>,
     events: Vec<Event>,
@@ -123,6 +132,8 @@ impl Connection {
             leftover: Vec::new(),
             stalled: false,
             turn_read: 0,
+            read_window: ReadWindow::new(),
+            consumer_lag: ConsumerLag::new(),
             overdue: None,
             events: Vec::new(),
             work: Work::default(),
@@ -168,6 +179,15 @@ impl Connection {
     }
 
     fn read(&mut self, cx: &mut Context<'_>) -> Progress {
+        let (broker, queue) = (&self.broker, self.session.last_published_queue());
+        let may_read = self.read_window.may_read(
+            cx,
+            |receipt, cx| broker.lane().poll_handled(receipt, cx),
+            || broker.lagging_queues().request_permit(queue),
+        );
+        if !may_read {
+            return Progress::None;
+        }
         if self.stalled && self.session.wants_read() {
             self.stalled = false;
             let bytes = std::mem::take(&mut self.leftover);
@@ -211,6 +231,8 @@ impl Connection {
             };
             let end = if self.session.is_alarmed() || self.permit.is_some() {
                 kept + SHORT_READ_BYTES
+            } else if self.read_window.is_contended() {
+                capacity.min(kept + warren_cluster::tune!("T_READ", WINDOW_BYTES))
             } else {
                 capacity
             };
@@ -230,6 +252,7 @@ impl Connection {
                 return Progress::None;
             }
             self.turn_read += count;
+            self.read_window.record_read(count);
             self.counts.received_bytes += count as u64;
             self.feed(&buffer[..kept + count]);
             self.counts.reads += 1;
@@ -273,8 +296,20 @@ impl Connection {
                 let from = SocketAddr::new(peer.address, peer.port);
                 Principal::client(Via::Amqp, user.cloned(), from)
             };
-            self.broker
-                .submit_for(principal, session.id(), &mut self.work);
+            let is_publish = |item: &Item| matches!(item, Item::Propose { .. });
+            let has_publishes = self.work.items.iter().any(is_publish);
+            let (work, lagging) = (&mut self.work, self.broker.lagging_queues());
+            if warren_cluster::tune!("T_LAG", 1) == 1 {
+                self.consumer_lag
+                    .record_work(work, session.delivery_window(), lagging);
+            }
+            let receipt = self.broker.submit_for(principal, session.id(), work);
+            if let Some(receipt) = receipt {
+                self.consumer_lag.record_receipt(&receipt);
+                if has_publishes {
+                    self.read_window.record_publishes(receipt);
+                }
+            }
         }
     }
 
@@ -304,6 +339,9 @@ impl Connection {
         let mut progress = Progress::None;
         loop {
             self.with_env(Session::pump);
+            if warren_cluster::tune!("T_EARLY", 1) == 1 {
+                self.submit_work();
+            }
             // No other frame is as short as a heartbeat, but the rest of a partly written one may
             // be.
             if let bytes @ 1.. = self.session.outbox().len() {
@@ -365,6 +403,9 @@ impl Connection {
         if self.session.has_timed_work() {
             self.mark_changed();
         }
+        if self.read_window.is_waiting() {
+            self.session.note_paused_read(self.broker.now());
+        }
         self.with_env(Session::handle_timeout);
         self.submit_work();
         Progress::Some
@@ -388,6 +429,8 @@ impl Connection {
         self.leftover = Vec::new();
         self.with_env(Session::handle_disconnect);
         self.submit_work();
+        self.read_window = ReadWindow::new();
+        self.consumer_lag = ConsumerLag::new();
         let mut report = SessionReport::of(&mut self.session);
         report.socket = Some(self.counts);
         self.broker.report_last(report, self.is_listed);
@@ -443,9 +486,14 @@ impl Connection {
             }
         }
         let mut progress = self.read(cx) == Progress::Some;
+        let lane = self.broker.lane();
+        self.consumer_lag
+            .begin_round(|it| lane.poll_handled(it, cx));
         progress |= self.take_events() == Progress::Some;
         progress |= self.check_timer(cx) == Progress::Some;
         progress |= self.write(cx) == Progress::Some;
+        self.consumer_lag
+            .end_round(!self.session.outbox().is_empty());
         if self.session.is_finished() && self.session.outbox().is_empty() {
             self.end = Some(End::Finished);
         }
@@ -490,7 +538,9 @@ impl Future for Connection {
             }
             if progress {
                 this.busy_poll.record_progress(this.broker.now());
-            } else if this.busy_poll.should_poll(this.broker.now()) {
+            } else if !this.read_window.is_waiting()
+                && this.busy_poll.should_poll(this.broker.now())
+            {
                 return yield_turn(cx);
             } else if this.mailbox.sleep(cx.waker()) {
                 return Poll::Pending;

@@ -40,6 +40,11 @@ pub struct LiveRef {
 pub trait Bodies {
     /// Returns the bytes at `place` without copying them, if they are in memory.
     fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes>;
+    /// Like `get`, for bytes that are dropped before the next step. They may therefore keep a much
+    /// larger buffer alive, which saves the copy that rule 14 requires.
+    fn peek(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
+        self.get(place, len)
+    }
     /// Requests the body of message `id` after `get` has failed. The lane reads it with read-ahead,
     /// and then calls [`Machine::resume`] with `key`. Repeating a request is harmless.
     ///
@@ -162,6 +167,15 @@ pub struct ReadReplicas {
     pub count: u16,
     /// The number of read replicas must also be at least the number of zones.
     pub per_zone: bool,
+}
+
+/// How often the clients of one node have waited for a round trip to a shard's leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RoundTrips {
+    /// The node whose clients have recently waited most often.
+    pub node: NodeId,
+    /// The count restarts if the node or the leader changes.
+    pub count: u64,
 }
 
 /// The inputs that a new leader would get for a range of positions. The last page is empty.
@@ -316,6 +330,11 @@ pub trait Machine {
     /// The number of consumers that the next leader would have to restore.
     fn consumers(&self) -> u64 {
         0
+    }
+
+    /// The round trips that would need no network if the leader were on their node.
+    fn round_trips(&self) -> RoundTrips {
+        RoundTrips::default()
     }
 
     /// Whether storing the batch lets other messages of the same size be removed, as a dead letter

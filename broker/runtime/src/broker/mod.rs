@@ -31,6 +31,7 @@ pub mod gauges;
 pub mod health;
 mod identity;
 mod internal;
+pub mod lagging_queues;
 pub mod logins;
 pub(crate) mod node_tasks;
 pub mod operations;
@@ -55,8 +56,8 @@ use warren_broker_core::node::{self, Destination, LaneInput};
 use warren_broker_core::session::SessionOptions;
 use warren_broker_core::shard::Shard;
 use warren_broker_core::topology::Topology;
-use warren_cluster::Handle;
 use warren_cluster::cluster::Cluster;
+use warren_cluster::{Handle, Receipt};
 use warren_cluster_core::ids::{Instant, NodeId};
 use warren_cluster_core::inbox::Input;
 use warren_config::Config;
@@ -68,6 +69,7 @@ use self::gauges::Gauges;
 use self::health::Monitor;
 use self::identity::Identity;
 use self::internal::InternalPermits;
+use self::lagging_queues::LaggingQueues;
 use self::logins::Logins;
 use self::node_tasks::NodeTasks;
 use self::operations::Operations;
@@ -99,6 +101,7 @@ pub struct Broker {
     admission: Admission,
     logins: Arc<Logins>,
     sessions: Sessions,
+    lagging_queues: LaggingQueues,
     /// Created for the first client, because the cluster's name is known by then.
     session_options: OnceLock<Arc<SessionOptions>>,
 
@@ -152,6 +155,7 @@ impl Broker {
             admission: Admission::default(),
             logins: Arc::new(logins),
             sessions: Sessions::new(),
+            lagging_queues: LaggingQueues::default(),
             session_options: OnceLock::new(),
             internal_permits: InternalPermits::default(),
             imports: Arc::default(),
@@ -223,6 +227,10 @@ impl Broker {
         &self.sessions
     }
 
+    pub fn lagging_queues(&self) -> &LaggingQueues {
+        &self.lagging_queues
+    }
+
     /// The newest topology.
     pub fn topology(&self) -> arc_swap::Guard<Arc<Topology>> {
         self.topology.load()
@@ -260,7 +268,13 @@ impl Broker {
     }
 
     /// Like [`Self::submit`], but the audit log names `who` instead of this task's principal.
-    pub fn submit_for(&self, who: impl Fn() -> Principal, session: SessionId, work: &mut Work) {
+    /// Returns the lane's receipt if any of the work was for the lane.
+    pub fn submit_for(
+        &self,
+        who: impl Fn() -> Principal,
+        session: SessionId,
+        work: &mut Work,
+    ) -> Option<Receipt> {
         let mut inputs: Vec<LaneInput> = Vec::with_capacity(work.items.len());
         for item in work.items.drain(..) {
             match node::destination_of(session, item) {
@@ -280,7 +294,7 @@ impl Broker {
                 }
             }
         }
-        self.lane().submit(&mut inputs);
+        self.lane().submit(&mut inputs)
     }
 
     /// Publishes an event about this node.
