@@ -24,7 +24,8 @@ pub enum ClientMessage {
     /// Effects for the sessions of the receiving node.
     Effect { seq: Seq, bytes: Vec<Bytes> },
     /// Acknowledges the items up to `received`. The results of the inputs up to `acked_below` are
-    /// committed. `resend` requests a retransmission.
+    /// committed. `resend` requests a retransmission. If `acked_below` exceeds `received`, the
+    /// leader has revoked the node's claim.
     Ack {
         received: Seq,
         acked_below: Seq,

@@ -43,10 +43,17 @@ const STALLED_MAX: usize = 1 << 14;
 /// Most encoded inputs fit into this size.
 const INPUT_BYTES: usize = 64;
 
-/// Asks a node that was declared down for a new claim.
+/// Tells a node that the leader does not have its claim, which may only have been lost on the way.
 const CLAIM_AGAIN: ClientMessage = ClientMessage::Ack {
     received: Seq(0),
     acked_below: Seq(0),
+    resend: true,
+};
+/// Tells a node that the leader had its claim, but has declared it down since. A retransmission of
+/// that claim would be ignored. Nodes before 0.4.0 treat this like [`CLAIM_AGAIN`].
+const CLAIM_REVOKED: ClientMessage = ClientMessage::Ack {
+    received: Seq(0),
+    acked_below: Seq(1),
     resend: true,
 };
 
@@ -377,10 +384,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                     if received > Seq(0) && self.client.lease.confirm(now) {
                         self.client.receiver.request_resend();
                     }
-                    if resend && received == Seq(0) && self.client.sender.first() > Seq(1) {
-                        self.client.restart_claim();
-                    } else if resend {
-                        self.client.sender.gap_reported(now);
+                    if resend {
+                        self.client.resend_requested(received, acked_below, now);
                     }
                 } else if self.serving_term == Some(term)
                     && let Some(remote) = self.remote_clients.nodes.get_mut(&from)
@@ -645,7 +650,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             };
             if asked.plus_millis(CLAIM_REQUEST_MILLIS) <= now {
                 *asked = now;
-                let message = CLAIM_AGAIN;
+                let message = CLAIM_REVOKED;
                 let peer_message = PeerMessage::Client {
                     term,
                     incarnation: *incarnation,

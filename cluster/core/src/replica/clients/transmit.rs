@@ -255,3 +255,80 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 }
+
+impl<M: Machine> super::LocalClient<M> {
+    /// Handles the leader's request to retransmit the inputs after `received`. A new claim is
+    /// needed instead if the leader once had the current one, but no longer has it.
+    ///
+    /// This must not depend on the lease. A node whose claim was revoked can have a valid lease,
+    /// because its first request begins a new one.
+    pub(super) fn resend_requested(&mut self, received: Seq, acked_below: Seq, now: Instant) {
+        let was_received = acked_below > Seq(0) || self.sender.first() > Seq(1);
+        if received == Seq(0) && was_received {
+            self.restart_claim();
+        } else {
+            self.sender.gap_reported(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::ids::{Incarnation, Term};
+    use crate::peer_message::{HeartbeatRound, open};
+    use crate::replica::clients::CLAIM_AGAIN;
+    use crate::rows::Rows;
+    use crate::testing::replica;
+
+    const OTHER: NodeId = NodeId(2);
+    const NOW: Instant = Instant(1_000_000);
+
+    /// Passes `request` to a node that has a valid lease, and whose claim was never acknowledged.
+    /// Returns whether the node makes a new claim.
+    fn makes_new_claim(request: &ClientMessage) -> bool {
+        let mut node: Replica<Rows, u32> = replica();
+        let client = &mut node.client;
+        client.claimed = Some((Term(1), OTHER));
+        client.sender.push(Vec::new(), 1);
+        assert!(client.lease.holds(NOW));
+        let ClientMessage::Ack {
+            received,
+            acked_below,
+            resend: true,
+        } = *request
+        else {
+            panic!("{request:?} requests nothing");
+        };
+        let before = client.incarnation;
+        client.resend_requested(received, acked_below, NOW);
+        client.claimed.is_none() && client.incarnation > before
+    }
+
+    /// The node would otherwise retransmit its claim forever, and the leader would ignore it.
+    #[test]
+    fn revoked_claim_is_replaced_even_if_its_acknowledgement_was_lost() {
+        let mut leader = replica();
+        leader.serving_term = Some(Term(1));
+        assert!(leader.take_input(OTHER, Incarnation(1), Seq(1), &[Bytes::new()], NOW));
+        let clients = &mut leader.remote_clients;
+        clients.nodes.remove(&OTHER);
+        clients.declared_down.insert(OTHER, Instant(0));
+
+        let (mut mail, mut envelopes) = (Mail::default(), Vec::new());
+        leader.request_new_claims(|_| false, NOW, &mut mail);
+        mail.take(HeartbeatRound::None, &mut envelopes);
+        let messages = open(&envelopes[0].parts.concat().into()).expect("is well-formed");
+        let [(_, PeerMessage::Client { message, .. })] = messages.as_slice() else {
+            panic!("{messages:?} is not one request");
+        };
+        assert!(makes_new_claim(message));
+    }
+
+    #[test]
+    fn claim_that_the_leader_never_received_is_kept() {
+        assert!(!makes_new_claim(&CLAIM_AGAIN));
+    }
+}
