@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use warren_broker_core::ids::SessionId;
-use warren_cluster_core::ids::{Index, NodeId, ShardId, Term};
+use warren_cluster_core::ids::{Incarnation, Index, NodeId, Seq, ShardId, Term};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;
 use warren_cluster_core::log::sim::SimDisk;
@@ -37,6 +37,7 @@ mod forwarding;
 mod heal;
 mod host;
 mod late_claim;
+mod late_delivery;
 mod links;
 mod net;
 mod operator;
@@ -112,6 +113,8 @@ struct Cluster {
     stats: RunStats,
     /// The leader of each shard in each term.
     leads: BTreeMap<(ShardId, Term), NodeId>,
+    /// For each claim that a node has made to a leader, the last input that was acknowledged.
+    claims: BTreeMap<(ShardId, Term, NodeId, Incarnation), Seq>,
     /// The hash of each shard's state at an index, and the first node that reported it.
     states: BTreeMap<(ShardId, Index), (u64, NodeId)>,
     /// `declared` is the number of declared queues, with a version of the definitions that has them
@@ -222,6 +225,7 @@ impl Cluster {
             next_id: 0,
             stats: RunStats::default(),
             leads: BTreeMap::new(),
+            claims: BTreeMap::new(),
             states: BTreeMap::new(),
             declared: (0, Version::default()),
             known: BTreeMap::new(),
@@ -446,13 +450,16 @@ impl Cluster {
             let text = format!("node {id} floods another one: {}", node.state());
             return self.checker.violate("rests", text);
         }
-        for envelope in mail {
-            self.net.post(id, &envelope, self.now, &mut self.rng);
+        for envelope in &mail {
+            self.net.post(id, envelope, self.now, &mut self.rng);
         }
         self.trace.count(id.0, sent as u64);
         self.stats.renewals += node.take_renewals();
         if let Some(heard) = node.take_cleared() {
             self.see_cleared(at, &heard);
+        }
+        for envelope in &mail {
+            self.check_claims(id, envelope);
         }
         self.check_step(at);
         if incarnation == Phase::Stopped {

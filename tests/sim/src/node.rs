@@ -22,7 +22,7 @@ use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::work::{Ticket, Work};
 use warren_broker_core::endpoint::event::{Deletion, Event};
 use warren_broker_core::endpoint::{Env, Peer, ReplyDirectory};
-use warren_broker_core::ids::SessionId;
+use warren_broker_core::ids::{QueueId, SessionId};
 use warren_broker_core::node::{Driver as _, LaneInput, LaneOutputs, NODE, NodeTask};
 use warren_broker_core::operations::cleanups::Cleanups;
 use warren_broker_core::operations::incarnations::{self, UnreachableNodes};
@@ -116,6 +116,8 @@ pub struct Node {
     damaged: Vec<Corruption>,
     /// Sessions with a consumer that has exceeded the consumer timeout.
     overdue: Vec<SessionId>,
+    /// While deliveries are watched, the queues whose messages the lane has passed to sessions.
+    delivered_from: Option<BTreeSet<QueueId>>,
     backup_events: Vec<Event>,
     link_events: Vec<Event>,
     directory: Directory,
@@ -199,6 +201,7 @@ impl Node {
             foreign: Vec::new(),
             damaged: Vec::new(),
             overdue: Vec::new(),
+            delivered_from: None,
             backup_events: Vec::new(),
             link_events: Vec::new(),
             directory: Directory::default(),

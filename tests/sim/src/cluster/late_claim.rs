@@ -1,7 +1,8 @@
 //! A staged scenario: a node is declared down just after its first claim to a new leader, and a
 //! delayed retransmission of that claim then arrives.
 
-use warren_cluster_core::ids::{NodeId, ShardId};
+use warren_cluster_core::ids::{NodeId, Seq, ShardId};
+use warren_cluster_core::peer_message::{self, ClientMessage, Envelope, PeerMessage, TrafficClass};
 
 use super::Cluster;
 use super::bandwidth::CLASSES;
@@ -83,5 +84,39 @@ impl Cluster {
             self.net.end_delays(node, successor);
         }
         self.late_claim = next.map(|next| (successor, node, next));
+    }
+
+    /// Checks the invariant `claimed-once` on an envelope that `from` sends. A leader that accepts
+    /// a claim for the second time acknowledges fewer of its inputs than before.
+    pub(super) fn check_claims(&mut self, from: NodeId, envelope: &Envelope) {
+        if envelope.class != TrafficClass::Control {
+            return;
+        }
+        let messages = peer_message::open(&envelope.parts.concat().into());
+        for (shard, message) in messages.into_iter().flatten() {
+            let PeerMessage::Client {
+                term,
+                incarnation,
+                message: ClientMessage::Ack { received, .. },
+            } = message
+            else {
+                continue;
+            };
+            // A leader that does not have the claim asks for it by acknowledging nothing.
+            if received == Seq(0) || self.leads.get(&(shard, term)) != Some(&from) {
+                continue;
+            }
+            let node = envelope.to;
+            let before = self
+                .claims
+                .insert((shard, term, node, incarnation), received);
+            if let Some(before) = before.filter(|before| *before > received) {
+                let text = format!(
+                    "node {from} went back from input {} to {} of node {node} in shard {shard}",
+                    before.0, received.0
+                );
+                self.checker.violate("claimed-once", text);
+            }
+        }
     }
 }

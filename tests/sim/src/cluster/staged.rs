@@ -20,12 +20,16 @@ const PUBLISHED_MICROS: u64 = 1_000_000;
 const UNANSWERED_MICROS: u64 = 400_000;
 
 impl Cluster {
-    /// Runs at most one randomly chosen scenario.
+    /// Runs randomly chosen scenarios, or none.
     pub(super) fn run_failure_scenario(&mut self) {
         match self.rng.below(6) {
-            0 if self.recover_from_faults() => self.lead_with_outdated_policy(),
+            0 if self.recover_from_faults() => {
+                self.lead_with_outdated_policy();
+                self.stage_late_deliveries();
+            }
             1 if self.recover_from_faults() => self.stage_late_claim(),
             2 if self.recover_from_faults() => self.lose_confirms(),
+            3 if self.recover_from_faults() => self.stage_late_deliveries(),
             _ => {}
         }
     }
@@ -131,7 +135,7 @@ impl Cluster {
     }
 
     /// Runs the cluster until `condition` holds. Returns false if that takes longer than `micros`.
-    fn run_rounds_until(
+    pub(super) fn run_rounds_until(
         &mut self,
         micros: u64,
         mut condition: impl FnMut(&mut Self) -> bool,
@@ -146,11 +150,16 @@ impl Cluster {
         false
     }
 
-    fn node(&self, id: NodeId) -> Option<&Node> {
+    pub(super) fn node(&self, id: NodeId) -> Option<&Node> {
         self.hosts[self.host_of(id)?].node.as_ref()
     }
 
-    fn leader_and_voters(&self, shard: ShardId) -> Option<(NodeId, Vec<NodeId>)> {
+    pub(super) fn node_mut(&mut self, id: NodeId) -> Option<&mut Node> {
+        let at = self.host_of(id)?;
+        self.hosts[at].node.as_mut()
+    }
+
+    pub(super) fn leader_and_voters(&self, shard: ShardId) -> Option<(NodeId, Vec<NodeId>)> {
         let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         nodes.find_map(|node| {
             let led = node.leads().into_iter().find(|it| it.shard == shard)?;

@@ -106,6 +106,7 @@ impl Node {
         self.mail.append(&mut outputs.mail);
         self.foreign.append(&mut outputs.malformed);
         self.note_answered(&outputs);
+        self.note_deliveries(&outputs);
         let mut follow_ups = VecDeque::from(self.take_members(&outputs.changes));
         node::take(self, &mut outputs, &mut follow_ups);
         self.inputs.put_first(follow_ups);
@@ -115,6 +116,17 @@ impl Node {
         self.outputs = outputs;
         if self.phase == Phase::Opening {
             self.begin_definitions();
+        }
+    }
+
+    fn note_deliveries(&mut self, outputs: &LaneOutputs) {
+        let Some(queues) = &mut self.delivered_from else {
+            return;
+        };
+        for effect in &outputs.effects {
+            if let Effect::Deliver { queue, .. } = effect {
+                queues.insert(*queue);
+            }
         }
     }
 

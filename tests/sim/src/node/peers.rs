@@ -88,6 +88,23 @@ impl Node {
         std::mem::take(&mut self.overdue)
     }
 
+    /// Begins to record the deliveries that the lane passes to sessions.
+    pub(crate) fn watch_deliveries(&mut self) {
+        self.delivered_from = Some(BTreeSet::new());
+    }
+
+    /// Ends [`Self::watch_deliveries`]. Returns whether a delivery came from a queue of the shard.
+    pub(crate) fn take_delivered(&mut self, shard: ShardId) -> bool {
+        let queues = self.delivered_from.take().unwrap_or_default();
+        self.replicated()
+            .any(|it| it.row.shard == shard && queues.contains(&it.id()))
+    }
+
+    /// The shard's leader and its term, as far as this node knows.
+    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<(Term, NodeId)> {
+        self.lane.status(shard)?.leader
+    }
+
     /// Takes the leaderships that the node has won since the last call.
     pub(crate) fn take_led(&mut self) -> Vec<(ShardId, Term)> {
         std::mem::take(&mut self.led)
