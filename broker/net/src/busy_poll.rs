@@ -39,29 +39,6 @@ pub(crate) struct BusyPoll {
     is_polling: bool,
 }
 
-fn knob(at: usize) -> u64 {
-    use std::sync::atomic::AtomicU64;
-    static K: [AtomicU64; 3] = [
-        AtomicU64::new(SHORT_MICROS / 50),
-        AtomicU64::new(SCORE_MAX as u64 / 4),
-        AtomicU64::new(0),
-    ];
-    static O: std::sync::Once = std::sync::Once::new();
-    O.call_once(|| {
-        if let Ok(p) = std::env::var("PF_KNOBS") {
-            std::thread::spawn(move || {
-                loop {
-                    for (k, b) in K.iter().zip(std::fs::read(&p).unwrap_or_default()) {
-                        k.store(u64::from(b - b'0'), Ordering::Relaxed);
-                    }
-                    std::thread::sleep(std::time::Duration::from_millis(50));
-                }
-            });
-        }
-    });
-    K[at].load(Ordering::Relaxed)
-}
-
 impl BusyPoll {
     /// Records that the connection had work, which ends the current wait.
     pub(crate) fn record_progress(&mut self, now: Instant) {
@@ -70,8 +47,8 @@ impl BusyPoll {
         };
         self.stop_polling();
         self.waits = FIRST_WAITS.min(self.waits + 1);
-        self.score = match now.micros_since(since) <= knob(0) * 50 {
-            true => (knob(1) as u8 * 4).min(self.score + 1),
+        self.score = match now.micros_since(since) <= SHORT_MICROS {
+            true => SCORE_MAX.min(self.score + 1),
             false => self.score.saturating_sub(SHORT_WAITS),
         };
     }
@@ -82,15 +59,12 @@ impl BusyPoll {
         if self.score < SHORT_WAITS || self.waits < FIRST_WAITS {
             return false;
         }
-        if now.micros_since(since) > knob(0) * 50 {
+        if now.micros_since(since) > SHORT_MICROS {
             self.stop_polling();
             return false;
         }
         if !self.is_polling {
             self.is_polling = !IS_ANY_POLLING.swap(true, Ordering::Relaxed);
-        }
-        if self.is_polling && knob(2) == 1 {
-            std::thread::yield_now();
         }
         self.is_polling
     }
