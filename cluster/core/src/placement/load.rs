@@ -7,7 +7,8 @@
 //! - An exchange for load must relieve the busier node by a tenth. Loads are averaged over about a
 //!   minute, and such exchanges are half a minute apart. Steady or noisy loads therefore come to
 //!   rest.
-//! - No exchange takes a leader away from consumers that wait for many round trips.
+//! - No exchange takes a leader away from consumers that have waited for many round trips within the
+//!   last hour, unless the consumers of another node wait now.
 //! - A shard takes part in at most one exchange for consumers per minute.
 
 use std::collections::BTreeMap;
@@ -35,6 +36,9 @@ const ROUND_TRIP_RATE_MIN: u64 = 500;
 const WORK_PER_ROUND_TRIP_MAX: u64 = 64 << 10;
 /// The pause between two exchanges for consumers that involve the same shard.
 const SHARD_PAUSE_MILLIS: u64 = 60_000;
+/// How long a leader stays with consumers that no longer wait. They may keep up only because the
+/// leader is on their node.
+const STAY_MILLIS: u64 = 3_600_000;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Meter {
@@ -46,6 +50,8 @@ struct Meter {
     round_trips: RoundTrips,
     /// The node whose consumers waited for many round trips between the last two samples.
     consumers: Option<NodeId>,
+    /// The last such node, and until when it keeps the leadership if it has it.
+    stays: Option<(NodeId, Time)>,
     /// The earliest time of the shard's next exchange for consumers.
     next_exchange: Time,
 }
@@ -62,6 +68,8 @@ impl Meter {
             let is_waiting = count >= ROUND_TRIP_RATE_MIN.saturating_mul(millis) / 1000
                 && count >= work / WORK_PER_ROUND_TRIP_MAX;
             self.consumers = is_waiting.then_some(round_trips.node);
+            let renewed = self.consumers.map(|node| (node, Time(now.0 + STAY_MILLIS)));
+            self.stays = renewed.or(self.stays).filter(|(_, until)| now < *until);
         }
         (self.replica, self.at) = (status.replica, now);
         (self.work, self.round_trips) = (work, round_trips);
@@ -97,7 +105,7 @@ impl Loaded {
     fn is_transferable(&self, from: NodeId, to: NodeId) -> bool {
         self.voters.first() == Some(&from)
             && self.voters.contains(&to)
-            && self.meter.consumers != Some(from)
+            && self.meter.stays.is_none_or(|(node, _)| node != from)
     }
 }
 

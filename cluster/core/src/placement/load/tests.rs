@@ -144,6 +144,17 @@ fn load_does_not_separate_shards_from_their_consumers() {
 }
 
 #[test]
+fn leader_stays_with_consumers_that_keep_up_after_the_move() {
+    // Shard 2 is as busy as shard 1, so load alone would separate them again.
+    let rate = |shard, _| u64::from(shard <= 2) * 10 * MIB;
+    let consumers = |shard, second| match shard {
+        1 | 2 if second <= 5 => (2, 2000),
+        _ => (2, 0),
+    };
+    assert_eq!(run_with(rate, consumers).0, [5]);
+}
+
+#[test]
 fn node_gets_no_more_than_its_share_of_leaderships() {
     let (exchanges, leaders) = run_consumers(|_, _| (2, 600));
     assert_eq!((exchanges, leaders), (vec![], vec![1, 2, 3, 1, 2, 3]));
