@@ -22,7 +22,8 @@ use crate::shard::dead_letter::pending::{Unrouted, Urgency};
 use crate::shard::effect::{Effect, OutgoingDeadLetter};
 
 /// The bytes of one batch to every target of a lane, together. A single message may be larger.
-const BATCH_BYTES: usize = 1 << 20;
+/// A target's next batch waits for the sync of the previous one, so this size limits its rate.
+const BATCH_BYTES: usize = 2 << 20;
 const BATCH_BYTES_MIN: usize = 32 << 10;
 const BATCH_LEN_MAX: usize = 2048;
 /// A target that has not answered for this long counts as blocked.
@@ -220,8 +221,7 @@ impl Forwarding {
                     .push(|out| command::encode_arrived(out, *target, sent.upto));
                 // The command is urgent if messages are waiting, because the window opens only when
                 // it is applied.
-                context.urgent |=
-                    (super::KNOBS[1] & 1 == 0 && self.unrouted.has_any()) || sender.has_parked();
+                context.urgent |= self.unrouted.has_any() || sender.has_parked();
             } else if target.limited.is_some() && sent.letters > 1 {
                 sender.reduced = Some(sent.letters / 2);
             } else {
@@ -259,7 +259,7 @@ impl Forwarding {
                 window.add(target.shard, sent.size, sent.slow_at.is_none());
             }
         }
-        let bytes = BATCH_BYTES_MIN.max((BATCH_BYTES >> 10) * super::KNOBS[0] / shares);
+        let bytes = BATCH_BYTES_MIN.max(BATCH_BYTES / shares);
         // Targets take turns, so that the retries for full queues cannot keep the window closed.
         let mut ready = Vec::from_iter(senders.iter_mut().filter(|(to, it)| {
             it.sent.is_none() && it.again.is_none() && window.is_open(to.shard)

@@ -354,13 +354,3 @@ impl Forwarding {
         }
     }
 }
-
-static KNOBS: std::sync::LazyLock<[usize; 4]> = std::sync::LazyLock::new(|| {
-    [
-        ("L_BATCH", 1024),
-        ("L_LAZY", 0),
-        ("L_WINDOW", 4096),
-        ("L_STEP", 256),
-    ]
-    .map(|(n, d)| std::env::var(n).map_or(d, |it| it.parse().unwrap()))
-});

@@ -137,7 +137,7 @@ impl Forwarding {
         }
         let (bytes, shares) = (source.outbox.bytes(), context.busy_shards);
         let window = if bytes < CROWDED_BYTES {
-            super::KNOBS[2] / shares
+            WINDOW / shares
         } else {
             0
         };
@@ -147,7 +147,7 @@ impl Forwarding {
         let mut open = [bytes < OUTBOX_BYTES_MAX; Urgency::COUNT];
         open[Urgency::Leaving as usize] = bytes < HURRIED_BYTES_MAX;
         let mut known = None;
-        for _ in 0..(super::KNOBS[3] + STEP_MESSAGES - 256).div_ceil(shares) {
+        for _ in 0..STEP_MESSAGES.div_ceil(shares) {
             self.apply_allowance(&mut open, bytes, context);
             if self.expected >= window || self.expected_bytes >= EXPECTED_BYTES_MAX / shares as u64
             {
@@ -212,22 +212,6 @@ impl Forwarding {
             }
             return true;
         };
-        if super::KNOBS[1] & 4 != 0 && id % 128 == 0 {
-            let (mut low, mut high) = (id, id + 800);
-            let mut missing = None;
-            let mut probe = high;
-            while probe > low {
-                let later = dead.messages.get(probe).filter(|it| !it.place.is_settled());
-                match later.filter(|it| context.bodies.peek(it.place, it.len).is_none()) {
-                    Some(later) => (high, missing) = (probe, Some((probe, later.place, later.len))),
-                    None => low = probe,
-                }
-                probe = low.midpoint(high);
-            }
-            if let Some((id, place, len)) = missing {
-                let _ = context.bodies.want(queue.0, id, place, len);
-            }
-        }
         let (reason, time) = message.death();
         let selector = (queue, message.band);
         known.take_if(|it| it.0 != selector);
@@ -311,7 +295,7 @@ impl Forwarding {
         context
             .proposals
             .push(|out| command::encode_route(out, queue, message, head, to));
-        context.urgent |= super::KNOBS[1] & 2 == 0 || source.outbox.len() < 1500;
+        context.urgent = true;
         // A wide fanout makes the dead letters far larger than was estimated for this batch.
         if is_large
             && self.expected_bytes > context.allowance.map_or(EXPECTED_BYTES_MAX, |it| it.own)
