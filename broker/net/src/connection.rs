@@ -3,8 +3,8 @@
 //! Invariants:
 //! - The read buffer belongs to the thread, so an idle connection holds none. An incomplete frame
 //!   is kept in a small separate buffer.
-//! - The session applies back-pressure by pausing reads. So does a lane that has not handled the
-//!   connection's publishes yet.
+//! - The session applies back-pressure by pausing reads. So does the read window, which keeps
+//!   publishers from starving consumers.
 //! - Work is submitted before the client can read a response that relies on it. The client's next
 //!   request may arrive on another connection, and therefore on another thread.
 //! - Each iteration is bounded, and a busy connection then yields to other tasks.
@@ -232,7 +232,7 @@ impl Connection {
             let end = if self.session.is_alarmed() || self.permit.is_some() {
                 kept + SHORT_READ_BYTES
             } else if self.read_window.is_contended() {
-                capacity.min(kept + warren_cluster::tune!("T_READ", WINDOW_BYTES))
+                kept + WINDOW_BYTES
             } else {
                 capacity
             };
@@ -299,10 +299,8 @@ impl Connection {
             let is_publish = |item: &Item| matches!(item, Item::Propose { .. });
             let has_publishes = self.work.items.iter().any(is_publish);
             let (work, lagging) = (&mut self.work, self.broker.lagging_queues());
-            if warren_cluster::tune!("T_LAG", 1) == 1 {
-                self.consumer_lag
-                    .record_work(work, session.delivery_window(), lagging);
-            }
+            let window = session.delivery_window();
+            self.consumer_lag.record_work(work, window, lagging);
             let receipt = self.broker.submit_for(principal, session.id(), work);
             if let Some(receipt) = receipt {
                 self.consumer_lag.record_receipt(&receipt);
@@ -339,9 +337,7 @@ impl Connection {
         let mut progress = Progress::None;
         loop {
             self.with_env(Session::pump);
-            if warren_cluster::tune!("T_EARLY", 1) == 1 {
-                self.submit_work();
-            }
+            self.submit_work();
             // No other frame is as short as a heartbeat, but the rest of a partly written one may
             // be.
             if let bytes @ 1.. = self.session.outbox().len() {
@@ -373,7 +369,6 @@ impl Connection {
                 }
             }
         }
-        self.submit_work();
         progress
     }
 

@@ -6,14 +6,14 @@
 //! A publisher of a lagging queue also waits for a permit ([`crate::consumer_lag`]).
 //!
 //! Invariants:
-//! - A connection reads less than twice [`WINDOW_BYTES`] while its publishes wait for the lane.
+//! - While its publishes wait for the lane, a connection starts no read beyond [`WINDOW_BYTES`].
 //! - The wait depends only on this node's threads, and never on a disk, a peer or a client.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// The size of one read, and the bytes after which a connection waits for the lane. It is a quarter
-/// of a consumer's delivery window, so a consumer that has fallen behind catches up.
+/// The bytes after which a connection waits for the lane, and the size of a read after such a wait.
+/// It is a quarter of a consumer's delivery window, so that a lagging consumer catches up.
 pub(crate) const WINDOW_BYTES: usize = 64 * 1024;
 
 /// `R` is the lane's receipt for submitted work, and `P` the permit of a lagging queue.
@@ -54,7 +54,7 @@ impl<R, P: Future<Output = ()> + Unpin> ReadWindow<R, P> {
         poll_handled: impl FnOnce(&mut R, &Context<'_>) -> Poll<()>,
         request_permit: impl FnOnce() -> Option<P>,
     ) -> bool {
-        if self.read_bytes < warren_cluster::tune!("T_SHARE", WINDOW_BYTES) {
+        if self.read_bytes < WINDOW_BYTES {
             return true;
         }
         let has_waited = std::mem::replace(&mut self.is_waiting, true);
@@ -80,7 +80,7 @@ impl<R, P: Future<Output = ()> + Unpin> ReadWindow<R, P> {
     /// Whether a read must not exceed [`WINDOW_BYTES`]. Larger reads make larger batches, which
     /// cost less.
     pub(crate) fn is_contended(&self) -> bool {
-        self.is_contended || warren_cluster::tune!("T_ADAPT", 1) == 0
+        self.is_contended
     }
 
     /// Whether the last call of [`Self::may_read`] returned false.
@@ -144,6 +144,19 @@ mod tests {
         assert!(!may_read(&mut window, total - 1, false));
         assert!(may_read(&mut window, total, false));
         assert!(!window.is_waiting());
+    }
+
+    #[test]
+    fn reads_are_small_only_after_a_wait() {
+        let mut window = Window::new();
+        assert!(!window.is_contended());
+        let total = publish(&mut window, 0, 1024);
+        assert!(may_read(&mut window, total, false));
+        assert!(window.is_contended());
+        window.record_read(WINDOW_BYTES);
+        window.record_publishes(total);
+        assert!(may_read(&mut window, total, false));
+        assert!(!window.is_contended());
     }
 
     #[test]

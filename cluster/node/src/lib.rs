@@ -40,18 +40,6 @@ pub use driver::sink::Sink;
 pub use driver::status::{LeaderCounts, Status};
 pub use driver::submissions::Receipt;
 pub use join::token;
-#[macro_export]
-macro_rules! tune {
-    ($n:expr, $d:expr) => {{
-        static V: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
-        *V.get_or_init(|| {
-            std::env::var($n)
-                .ok()
-                .and_then(|v| v.parse().ok())
-                .unwrap_or($d)
-        })
-    }};
-}
 pub use local::error::Error;
 pub use local::{Membership, adopt, membership, newcomer, removal};
 pub use membership::formation;

@@ -74,13 +74,33 @@ pub(crate) fn consumer_of_tiny_messages_keeps_up_with_the_publisher(
     _: &Runtime,
 ) -> Result<()> {
     const PEAK_BYTES_MAX: u64 = 120 << 20;
-    let node = Node::new(context, "tiny")?;
+    let mut node = Node::new(context, "tiny")?;
+    node.set("WARREN_IO_THREADS", "1");
     let running = node.start()?;
     let flags = "--messages 6000000 --size 16 --prefix tiny";
     let load = Perf::start(&node, "throughput", flags)?.wait(LOAD_LIMIT)?;
     ensure!(load.count("received")? == 6_000_000, "not all has come");
     let peak = running.memory_peak_bytes()?;
     println!("6,000,000 messages of 16 bytes: VmHWM {}", mib(peak));
+    ensure!(peak < PEAK_BYTES_MAX, "a backlog took {}", mib(peak));
+    running.stop()
+}
+
+/// The publishers could occupy seven threads, and the consumer only one. Most of the messages would
+/// then be queued at the same time.
+pub(crate) fn consumer_keeps_up_with_ten_publishers_on_eight_threads(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    const PEAK_BYTES_MAX: u64 = 200 << 20;
+    let mut node = Node::new(context, "eight-threads")?;
+    node.set("WARREN_IO_THREADS", "8");
+    let running = node.start()?;
+    let flags = "--producers 10 --messages 4000000 --size 16 --prefix tiny --check";
+    let load = Perf::start(&node, "throughput", flags)?.wait(LOAD_LIMIT)?;
+    ensure!(load.count("received")? == 4_000_000, "not all was received");
+    let peak = running.memory_peak_bytes()?;
+    println!("4,000,000 messages of 16 bytes: VmHWM {}", mib(peak));
     ensure!(peak < PEAK_BYTES_MAX, "a backlog took {}", mib(peak));
     running.stop()
 }

@@ -205,6 +205,7 @@ const GATE: &[(&str, Test)] = tests![
 /// Further tests, which `cargo xtask ci-long` runs.
 const LONG: &[(&str, Test)] = tests![
     backlog::consumer_of_tiny_messages_keeps_up_with_the_publisher,
+    backlog::consumer_keeps_up_with_ten_publishers_on_eight_threads,
     backlog::one_old_message_does_not_pin_the_disk,
     alarms::disk_alarm_blocks_only_publishers,
     full_disk::disk_alarm_is_raised_for_a_separate_log_disk,
@@ -313,6 +314,7 @@ fn all_tests() -> impl Iterator<Item = (&'static str, &'static str, Test)> {
 /// that holds only if the consumer gets enough CPU time to keep up.
 const SERIAL: &[(&str, Test)] = tests![
     backlog::consumer_of_tiny_messages_keeps_up_with_the_publisher,
+    backlog::consumer_keeps_up_with_ten_publishers_on_eight_threads,
     backlog::one_old_message_does_not_pin_the_disk,
 ];
 

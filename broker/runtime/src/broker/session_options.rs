@@ -43,7 +43,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         config.channels.timestamp_interceptor,
         config.channels.routing_node_interceptor,
     );
-    let mut endpoint = EndpointOptions {
+    let endpoint = EndpointOptions {
         interceptors: timestamp.or(routing_node).map(|_| Interceptors {
             timestamp,
             routing_node,
@@ -55,7 +55,6 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         shares: Arc::new(PublishQuotas::new(random())),
         ..EndpointOptions::default()
     };
-    endpoint.window.messages = warren_cluster::tune!("T_WINDOW", 2048) as u32;
     SessionOptions {
         endpoint: Arc::new(endpoint),
         default_prefetch: config.channels.default_consumer_prefetch,

@@ -20,11 +20,7 @@ impl DeferredStep {
         tokio::spawn(async move {
             loop {
                 requests.notified().await;
-                match crate::tune!("T_DEFER", 0) {
-                    0 => requeue().await,
-                    1 => tokio::task::yield_now().await,
-                    _ => {}
-                }
+                requeue().await;
                 if !step() {
                     return;
                 }

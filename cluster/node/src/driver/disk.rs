@@ -380,7 +380,7 @@ impl Disk {
     }
 
     /// Queues operations for the threads. The log has few operations in flight, which bounds the
-    /// queues. The caller must unpark the returned threads, of which the first writes the log.
+    /// queues. The caller must unpark the returned threads.
     #[must_use]
     pub(crate) fn queue(&self, ops: &mut Vec<Op>) -> [Option<Thread>; 3] {
         let mut given = [const { None }; 3];

@@ -179,10 +179,7 @@ where
         let complete = Arc::new(move |completion: Completion| {
             if let Some(shared) = weak.upgrade() {
                 shared.inbox().push_back(Input::Disk(completion));
-                // The next write would wait for any further steps of this thread.
-                shared.run_steps(|stepped| {
-                    crate::tune!("T_DISK", 1) == 1 && stepped.disk_threads[0].is_some()
-                });
+                shared.step_in_place();
             }
         });
         let disk = Disk::start(&self.files, self.clock, &(complete as _))?;
@@ -211,15 +208,10 @@ where
         }
     }
 
-    /// Steps the lane on this thread, unless another thread is stepping it.
+    /// Steps the lane on this thread, unless another thread is stepping it. The lane's own thread
+    /// takes over after [`STEPS_IN_PLACE`] steps, or after a long one.
     pub(crate) fn step_in_place(&self) {
-        self.run_steps(|_| false);
-    }
-
-    /// Steps the lane while it has work. The lane's own thread takes over after [`STEPS_IN_PLACE`]
-    /// steps, or after a step for which `is_last` is true.
-    fn run_steps(&self, is_last: impl Fn(&Stepped) -> bool) {
-        for _ in 0..crate::tune!("T_STEPS", STEPS_IN_PLACE as usize) {
+        for _ in 0..STEPS_IN_PLACE {
             if self.is_loaded.load(Ordering::SeqCst) {
                 return;
             }
@@ -234,7 +226,7 @@ where
             if !stepped.has_more && self.inbox().is_empty() {
                 return self.wake_before(stepped.deadline);
             }
-            if stepped.is_loaded || is_last(&stepped) {
+            if stepped.is_loaded {
                 break;
             }
         }
