@@ -30,8 +30,9 @@ const LEADER_COST: u64 = 5;
 const GAIN_PERCENT_MIN: u64 = 10;
 /// An exchange must move at least this much work per second, about 1,000 messages of 1 KiB.
 const MOVED_RATE_MIN: u64 = 1 << 20;
-/// A leader moves to consumers that wait for at least this many round trips per second.
-const ROUND_TRIP_RATE_MIN: u64 = 500;
+/// A leader moves to consumers that wait for at least this many round trips per second. One
+/// consumer can reach that even if the leader is in another zone.
+const ROUND_TRIP_RATE_MIN: u64 = 200;
 /// If a shard has more work per round trip, most of its traffic is batched, and load decides.
 const WORK_PER_ROUND_TRIP_MAX: u64 = 64 << 10;
 /// The pause between two exchanges for consumers that involve the same shard.

@@ -124,7 +124,7 @@ fn leader_moves_to_waiting_consumers_once_in_exchange_for_the_idlest_shard() {
 
 #[test]
 fn leader_stays_for_slow_or_local_consumers_and_for_a_node_without_a_voter() {
-    for (node, rate) in [(2, 400), (1, 2000), (9, 2000)] {
+    for (node, rate) in [(2, 150), (1, 2000), (9, 2000)] {
         let (exchanges, _) = run_consumers(|shard, _| (node, u64::from(shard == 1) * rate));
         assert_eq!(exchanges, [], "{rate} per second from node {node}");
     }
