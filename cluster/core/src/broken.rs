@@ -27,14 +27,3 @@ pub fn disable(name: &str) -> bool {
 pub fn disabled() -> Option<&'static str> {
     DISABLED.get().map(String::as_str)
 }
-
-pub fn x(bit: u32) -> bool {
-    static X: OnceLock<u32> = OnceLock::new();
-    X.get_or_init(|| {
-        std::env::var("CFX")
-            .ok()
-            .and_then(|it| it.parse().ok())
-            .unwrap_or(0)
-    }) & bit
-        != 0
-}

@@ -174,7 +174,6 @@ impl PeerMessage {
     pub fn class(&self) -> TrafficClass {
         match self {
             Self::Raft(message) if !message.is_urgent() => TrafficClass::Data,
-            Self::Raft(m) if m.is_ack() && crate::broken::x(2) => TrafficClass::Effects,
             Self::Propose { .. } | Self::Post { .. } => TrafficClass::Data,
             Self::Client { message, .. } if message.is_bulk() => TrafficClass::Effects,
             Self::Transfer(transfer) if transfer.is_bulk() => TrafficClass::Data,

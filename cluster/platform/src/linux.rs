@@ -63,7 +63,6 @@ pub fn start_write_back(file: &File, offset: u64, len: u64) -> io::Result<()> {
 /// to keep ordinary reads of the file consistent with such writes.
 #[must_use]
 pub fn open_direct(path: &Path) -> Option<File> {
-    if std::env::var("NODIRECT").is_ok() { return None; }
     const EXT4: i128 = 0xef53;
     const XFS: i128 = 0x5846_5342;
     // The types of the fields differ between architectures.

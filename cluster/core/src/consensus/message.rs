@@ -118,9 +118,6 @@ impl Message {
         self.term
     }
 
-    pub fn is_ack(&self) -> bool {
-        self.kind == MessageType::MsgAppendResponse as u8 && !self.reject
-    }
     pub(super) fn is_heartbeat(&self) -> bool {
         self.kind == MessageType::MsgHeartbeat as u8
     }

@@ -201,14 +201,6 @@ impl<M: Machine> State<M> {
             }
             Verdict::New => {
                 let payload = entry.slice(HEADER_BYTES..);
-                let stride = payload.len() / (meta.commands.max(1) as usize);
-                if stride >= 256 && crate::broken::x(8) {
-                    let mut s = 0u8;
-                    for c in payload.chunks_exact(stride) {
-                        s ^= c[0] ^ c[63];
-                    }
-                    std::hint::black_box(s);
-                }
                 self.machine.apply(meta, &payload, context)?;
                 let outcome = match header.kind {
                     Kind::Partial => Outcome::Refused,

@@ -262,9 +262,6 @@ where
 
     /// Sends a step's messages and wakes its receivers, after the lock is released.
     fn flush_outputs(&self, stepped: &Stepped) {
-        if warren_cluster_core::broken::x(16) {
-            self.peers.send();
-        }
         let disk_threads = stepped.disk_threads.iter().flatten();
         disk_threads.for_each(Thread::unpark);
         // This comes before the sink's wake-ups, because a woken task checks its receipt.

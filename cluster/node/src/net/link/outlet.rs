@@ -66,7 +66,7 @@ impl Outlet {
     /// parked. Otherwise a running thread reaches the task without a wake-up, and writes later
     /// messages too.
     pub(super) fn wake(&self, is_asleep: bool) {
-        if !(is_asleep || warren_cluster_core::broken::x(4)) || self.queue.bytes() > DIRECT_BYTES_LIMIT || !self.write_now() {
+        if !is_asleep || self.queue.bytes() > DIRECT_BYTES_LIMIT || !self.write_now() {
             self.wake.notify_one();
         }
     }
