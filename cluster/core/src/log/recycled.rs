@@ -1,5 +1,5 @@
 //! Keeps dead segment files of the standard size for reuse. A new file must first be filled with
-//! zeros, which costs as much I/O and memory as writing the log itself.
+//! zeros, which costs as much I/O as writing the log itself.
 //!
 //! Invariants:
 //! - With `sealed` segments, the pool holds at most `SEGMENTS_FEW - sealed` files or a quarter of

@@ -18,8 +18,8 @@ use crate::log::disk::{Contents, FileName, Op, Token};
 use crate::log::position::Position;
 use crate::log::record::{self, At, HEAD_BYTES, Head, PAYLOAD_BYTES_LIMIT, SEGMENT_HEAD_BYTES};
 
-/// Compacted bodies up to this size are copied while they wait for their write. Each would otherwise
-/// keep the buffer of a whole read alive (rule 14).
+/// Compacted bodies up to this size are copied while they wait for their write. Each would
+/// otherwise keep the buffer of a whole read alive (rule 14).
 const COPIED_BYTES_MAX: usize = 2048;
 /// The space that each segment reserves for a mark and a seal.
 const RESERVED_BYTES: u32 = 2 * HEAD_BYTES;

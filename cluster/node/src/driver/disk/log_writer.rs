@@ -15,6 +15,9 @@ use std::path::PathBuf;
 use warren_cluster_core::log::disk::{Contents, FileName};
 use warren_platform::{BLOCK_BYTES, BlockBuffer};
 
+/// Writes to the page cache have this size, so that the disk works while the next one is encoded.
+const CACHED_WRITE_BYTES: usize = 256 << 10;
+
 /// How a write reaches the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
@@ -74,20 +77,22 @@ impl LogWriter {
                 end: 0,
             },
         };
-        let buffer = &mut *self.buffer;
+        let direct = segment.direct.as_ref().filter(|_| route == Route::Direct);
+        let buffer = match direct {
+            Some(_) => &mut self.buffer[..],
+            None => &mut self.buffer[..CACHED_WRITE_BYTES],
+        };
         let mut filled = (offset % BLOCK_BYTES as u64) as usize;
         // The file offset of the buffer's first byte.
         let mut start = offset - filled as u64;
         if segment.end != offset {
             file.read_exact_at(&mut buffer[..filled], start)?;
         }
-        let direct = segment.direct.as_ref().filter(|_| route == Route::Direct);
         contents.encode(|mut part| {
             while !part.is_empty() {
                 if filled == buffer.len() {
                     direct.unwrap_or(file).write_all_at(buffer, start)?;
                     if direct.is_none() && route != Route::Cached {
-                        // The disk writes these bytes while this thread encodes the next ones.
                         warren_platform::start_write_back(file, start, filled as u64)?;
                     }
                     (start, filled) = (start + filled as u64, 0);
