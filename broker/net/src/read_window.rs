@@ -7,6 +7,7 @@
 //!
 //! Invariants:
 //! - While its publishes wait for the lane, a connection starts no read beyond [`WINDOW_BYTES`].
+//!   The last read can add 256 KiB, or only another window if the connection is contended.
 //! - The wait depends only on this node's threads, and never on a disk, a peer or a client.
 
 use std::pin::Pin;
