@@ -259,7 +259,7 @@ impl Forwarding {
                 window.add(target.shard, sent.size, sent.slow_at.is_none());
             }
         }
-        let bytes = BATCH_BYTES_MIN.max(BATCH_BYTES / shares);
+        let bytes = BATCH_BYTES / shares;
         // Targets take turns, so that the retries for full queues cannot keep the window closed.
         let mut ready = Vec::from_iter(senders.iter_mut().filter(|(to, it)| {
             it.sent.is_none() && it.again.is_none() && window.is_open(to.shard)
@@ -267,8 +267,9 @@ impl Forwarding {
         ready.sort_by_key(|(_, it)| it.served_at);
         for (target, sender) in ready {
             if window.is_open(target.shard) {
+                // A full disk's reserve may have space only for a smaller batch.
                 let limit = BatchSize {
-                    bytes,
+                    bytes: BATCH_BYTES_MIN.max(bytes >> sender.refusals.min(10)),
                     broadcast_queues: window.broadcast_queues(context.busy_shards),
                 };
                 self.send_batch(*target, sender, limit, source, context);

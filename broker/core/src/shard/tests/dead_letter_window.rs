@@ -110,6 +110,28 @@ fn bytes_in_flight_are_limited_per_shard_and_in_total() {
 }
 
 #[test]
+fn refused_batch_shrinks_until_its_target_has_space_for_it() {
+    let mut rig = source();
+    let mut round = Vec::new();
+    for _ in 0..20 {
+        let route = vec![(ShardId(2).into(), vec![queue_of(9)])];
+        round.extend(dead_letter(&mut rig, 20 << 10, route));
+    }
+    let mut arrived = 0;
+    for _ in 0..100 {
+        for sent in &round {
+            let (batch, stored) = (sent.number, sent.queues.len() <= 5);
+            arrived += if stored { sent.queues.len() } else { 0 };
+            rig.input(Input::Forwarded { batch, stored });
+        }
+        let _ = rig.pass(1000);
+        round = sent(&mut rig);
+    }
+    assert_eq!(arrived, 20);
+    assert!(rig.store.held.is_empty(), "the source keeps a message");
+}
+
+#[test]
 fn shards_that_do_not_respond_block_only_their_own_dead_letters() {
     let mut rig = source();
     let route = (2..7).flat_map(|shard| limited(shard, 3));
