@@ -161,6 +161,9 @@ async fn search(mut cursor: Cursor, limit: u32) -> Result<i32> {
             .map_or(0, |left| scanned.saturating_add(left));
         progress.set(figure(scanned), figure(total));
     };
+    if scanned > last.scanned {
+        progress.set(figure(scanned), figure(scanned));
+    }
     progress.finish();
     eprintln!("{matches} of {scanned} searched messages match");
     if !last.at_end {

@@ -125,7 +125,7 @@ impl Browser {
         };
         let event = Event::new("message", "browse").vhost(&self.queue.vhost);
         let event = event.name(self.queue.name.to_text());
-        let is_tail = search.criteria.is_empty() && search.newest.is_some();
+        let is_tail = search.newest.is_some();
         if !is_tail {
             audit::describe(event.clone());
         }
