@@ -70,6 +70,10 @@ test("a dead letter group's actions fit on a phone and name the group", async ({
   await deadLetter(amqp, "jobs", "rejected", ["first"]);
   await ui.page.setViewportSize({ width: 390, height: 850 });
   await ui.openAs("guest", "queues/%2F/dead?tab=dead-letters");
+  // The page scrolls down past the queue's problems, but the table must not scroll sideways.
+  await expect(ui.card("Problems")).toBeVisible();
+  await expect(ui.row("rejected")).toBeVisible();
+  await ui.page.evaluate(() => scrollTo(0, document.body.scrollHeight));
   await expect(ui.button("Discard")).toBeInViewport({ ratio: 1 });
   await ui.click("Discard");
   await expect(ui.dialog).toContainText("in “jobs” with the reason “rejected”");

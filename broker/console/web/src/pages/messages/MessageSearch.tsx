@@ -89,8 +89,8 @@ function Results({ request }: { request: Resource<Result> }) {
           {error}
         </Notice>
       )}
-      <div class="toolbar row">
-        <span class="grow" role="status">
+      <div class="toolbar row search-progress">
+        <span role="status">
           {outcome} Found {formatCount(items.length)} in {plural(scanned, "message")}.
         </span>
         {result?.remaining != null && !result.at_end && (
