@@ -33,6 +33,8 @@ async fn preview_changes_nothing_and_predicts_what_the_policy_then_discards() {
         queue("dead", &plain),
     ];
     let (node, api) = start(json!({ "queues": queues })).await;
+    // A test node does not run this task, which applies policies to existing queues.
+    tokio::spawn(warren_runtime::tasks::cleanup::serve(node.broker.clone()));
     fill(&api, "analytics", 7).await;
     fill(&api, "orders", 3).await;
 
