@@ -35,9 +35,13 @@ fn links_keep_their_invariants_and_a_seed_replays() {
 
 #[test]
 fn repeated_restores_fill_a_queue_once_and_again_after_a_purge() {
-    let report = run(3, STEPS, Trace::new(false));
-    assert_eq!(report.violations, []);
-    assert!(report.stats.restores > 1, "{:?}", report.stats);
+    // Any change of timing changes which seeds restore more than once.
+    let has_repeated_restores = |seed| {
+        let report = run(seed, STEPS, Trace::new(false));
+        assert_eq!(report.violations, [], "seed {seed}");
+        report.stats.restores > 1
+    };
+    assert!((1..=30).any(has_repeated_restores));
 }
 
 #[test]

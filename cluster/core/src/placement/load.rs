@@ -7,8 +7,8 @@
 //! - An exchange for load must relieve the busier node by a tenth. Loads are averaged over about a
 //!   minute, and such exchanges are half a minute apart. Steady or noisy loads therefore come to
 //!   rest.
-//! - No exchange takes a leader away from consumers that have waited for many round trips within the
-//!   last hour, unless the consumers of another node wait now.
+//! - No exchange takes a leader away from consumers that have waited for many round trips within
+//!   the last hour, unless the consumers of another node wait now.
 //! - A shard takes part in at most one exchange for consumers per minute.
 
 use std::collections::BTreeMap;
