@@ -79,9 +79,10 @@ test("charts share their range and pointer, and mark a policy change", async ({
   await expectRecorded(broker, 3);
   const policy = { pattern: "^none$", definition: { "max-length": 1 } };
   await broker.api("PUT", "policies/%2F/short", policy);
-  await broker.api("PUT", "policies/other/elsewhere", policy);
   await ui.openAs("guest", "");
   const events = ui.main.getByRole("list", { name: "Events" }).getByRole("listitem");
+  await expect(events).toHaveText([/Policy short was set/]);
+  await broker.api("PUT", "policies/other/elsewhere", policy);
   await expect(events).toHaveText([/Policy short was set/, /Policy elsewhere was set/]);
   await ui.main.getByRole("figure", { name: "Queued messages" }).locator(".u-over").hover();
   await expect(ui.main.getByRole("figure").locator("time")).toHaveCount(2);
