@@ -50,7 +50,7 @@ export function NodePage({ name }: { name: string }) {
             {node.running ? (
               <NodeDetails node={node} />
             ) : (
-              <Notice tone="danger">
+              <Notice>
                 <strong>The node is unreachable,</strong> so its current figures are unknown. The
                 charts show its last samples.
               </Notice>

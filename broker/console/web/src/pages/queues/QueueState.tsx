@@ -23,7 +23,7 @@ export function QueueState({ queue }: { queue: Schema["Queue"] }) {
   const state = queue.messages == null ? "unknown" : queue.health;
   if (!problem) return <StateBadge state={state ?? "running"} />;
   return (
-    <span class="badges">
+    <span class="badges queue-state">
       <Badge dot tone={toneOf(problem)}>
         {LABELS[problem.kind] ?? problem.title}
       </Badge>
