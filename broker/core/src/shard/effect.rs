@@ -60,7 +60,7 @@ pub struct OutgoingDeadLetter {
     pub number: u64,
     pub queues: SmallVec<[QueueId; 1]>,
     /// Exchange, key and properties, encoded as [`crate::message::MessageParts`] without a body. If
-    /// it starts with [`Self::SHORT_HEAD`], the node derives them from `message` instead.
+    /// it starts with `SHORT_HEAD`, the node derives them from `message` instead.
     pub head: Bytes,
     /// The dead message.
     pub message: Bytes,
