@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant as Clock};
 
 use bytes::BytesMut;
+use warren_broker_core::client::SessionOptions;
 use warren_broker_core::ids::SessionId;
-use warren_broker_core::session::SessionOptions;
 use warren_cluster_core::ids::{self, Instant, NodeId, Now, Time};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use warren_broker_core::client::SessionOptions;
 use warren_broker_core::ids::SessionId;
-use warren_broker_core::session::SessionOptions;
 use warren_cluster_core::ids::{Incarnation, Instant, NodeId, Now, ShardId, Time};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;

@@ -50,6 +50,12 @@ pub fn parse(input: &[u8]) -> Preamble {
     }
 }
 
+/// Whether the input starts with a header of AMQP 1.0, with or without a security layer.
+#[must_use]
+pub fn is_amqp10(input: &[u8]) -> bool {
+    matches!(input, [b'A', b'M', b'Q', b'P', 0 | 2 | 3, 1, 0, 0, ..])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,6 @@
 //! AMQP channel and connection exceptions. The core reports every client error with this type.
 
-use warren_protocol::reply::ReplyCode;
+use warren_protocol::{DecodeError, ReplyCode, TableError};
 
 /// Whether an error closes the channel or the connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +59,13 @@ impl Exception {
     #[must_use]
     pub fn precondition(text: impl Into<String>) -> Self {
         Self::new(ReplyCode::PreconditionFailed, text)
+    }
+}
+
+impl From<TableError> for Exception {
+    fn from(error: TableError) -> Self {
+        let error = DecodeError::from(error);
+        Self::new(error.reply_code(), error.to_string())
     }
 }
 

@@ -8,6 +8,7 @@
 //! safety rules in `docs/internals/safety.md`. The glossary is in `docs/architecture.md`.
 
 pub mod auth;
+pub mod client;
 pub mod definitions;
 pub mod discards;
 pub mod dispatch;
@@ -17,12 +18,15 @@ pub mod exception;
 pub mod ids;
 pub mod interchange;
 pub mod message;
+pub mod mqtt;
 pub mod names;
 pub mod node;
 pub mod operations;
 pub mod printable;
+pub mod protocol;
 mod server_names;
 pub mod session;
 pub mod shard;
 mod splitmix;
+pub mod stomp;
 pub mod topology;

@@ -1,4 +1,4 @@
-//! The task of one AMQP connection. It reads, steps the session, submits its work and writes.
+//! The task of one client connection. It reads, steps the session, submits its work and writes.
 //!
 //! Invariants:
 //! - The read buffer belongs to the thread, so an idle connection holds none. An incomplete frame
@@ -21,13 +21,13 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
+use warren_broker_core::client::{ClientSession, State};
 use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::Env;
 use warren_broker_core::endpoint::event::Event;
-use warren_broker_core::session::{Session, State};
+use warren_broker_core::session::AmqpSession;
 use warren_cluster::Receipt;
 use warren_cluster_core::ids::Instant;
-use warren_protocol::frame::HEARTBEAT;
 
 use crate::busy_poll::BusyPoll;
 use crate::consumer_lag::ConsumerLag;
@@ -35,7 +35,7 @@ use crate::lingering_close::LingeringClose;
 use crate::read_window::{ReadWindow, WINDOW_BYTES};
 use crate::scratch;
 use crate::socket::Socket;
-use warren_runtime::audit::{Principal, Via};
+use warren_runtime::audit::Principal;
 use warren_runtime::broker::lagging_queues::Permit;
 use warren_runtime::broker::sessions::Mailbox;
 use warren_runtime::broker::statistics::report::SocketCounts;
@@ -63,11 +63,11 @@ const TLS_TURN_READ_BYTES: usize = READ_BYTES / 4 * 3;
 const HEARTBEATS_PER_REPORT: u64 = 16;
 
 /// One client's connection, from accept to close.
-pub struct Connection {
+pub struct Connection<S = AmqpSession> {
     broker: Arc<Broker>,
     /// `None` once the connection has ended.
     stream: Option<Socket>,
-    session: Session,
+    session: S,
     mailbox: Arc<Mailbox>,
     /// Held until the client has logged in.
     permit: Option<ConnectionPermit>,
@@ -115,11 +115,11 @@ enum Progress {
     None,
 }
 
-impl Connection {
+impl<S: ClientSession> Connection<S> {
     pub fn new(
         broker: Arc<Broker>,
         stream: Socket,
-        session: Session,
+        session: S,
         mailbox: Arc<Mailbox>,
         permit: Option<ConnectionPermit>,
     ) -> Self {
@@ -152,10 +152,7 @@ impl Connection {
         connection
     }
 
-    fn with_env<R>(
-        &mut self,
-        step: impl FnOnce(&mut Session, Instant, &Env<'_>, &mut Work) -> R,
-    ) -> R {
+    fn with_env<R>(&mut self, step: impl FnOnce(&mut S, Instant, &Env<'_>, &mut Work) -> R) -> R {
         let now = self.broker.now();
         let definitions_valid_until = self.broker.lane().definitions_valid_until();
         let topology = self.broker.topology();
@@ -262,7 +259,7 @@ impl Connection {
     }
 
     fn feed(&mut self, bytes: &[u8]) {
-        self.mark_traffic(bytes == HEARTBEAT);
+        self.mark_traffic(bytes == self.session.heartbeats().0);
         let used =
             self.with_env(|session, now, env, work| session.handle_bytes(now, env, bytes, work));
         self.leftover.clear();
@@ -281,8 +278,7 @@ impl Connection {
             self.mailbox.set_replies(consumers);
         }
         if let Some(login) = self.session.take_login() {
-            let peer = self.session.info().peer;
-            let from = SocketAddr::new(peer.address, peer.port);
+            let (from, _) = self.session.source();
             self.broker.check_login(self.session.id(), *login, from);
         }
         if self.permit.is_some() && self.session.is_admitted() {
@@ -292,9 +288,8 @@ impl Connection {
             self.mark_changed();
             let session = &self.session;
             let principal = || {
-                let (peer, user) = session.client();
-                let from = SocketAddr::new(peer.address, peer.port);
-                Principal::client(Via::Amqp, user.cloned(), from)
+                let (from, user) = session.source();
+                Principal::client(from.protocol.into(), user.cloned(), from.address)
             };
             let is_publish = |item: &Item| matches!(item, Item::Propose { .. });
             let has_publishes = self.work.items.iter().any(is_publish);
@@ -336,18 +331,19 @@ impl Connection {
     fn write(&mut self, cx: &mut Context<'_>) -> Progress {
         let mut progress = Progress::None;
         loop {
-            self.with_env(Session::pump);
+            self.with_env(S::pump);
             self.submit_work();
             // No other frame is as short as a heartbeat, but the rest of a partly written one may
             // be.
             if let bytes @ 1.. = self.session.outbox().len() {
-                self.mark_traffic(bytes == HEARTBEAT.len() && self.counts.pending_bytes == 0);
+                let (_, heartbeat) = self.session.heartbeats();
+                self.mark_traffic(bytes == heartbeat.len() && self.counts.pending_bytes == 0);
             }
             let Some(stream) = &mut self.stream else {
                 break;
             };
             if self.session.outbox().is_empty() {
-                // TLS buffers the records that the socket has not accepted yet.
+                // TLS and WebSockets buffer the bytes that the socket has not accepted yet.
                 if let Poll::Ready(Err(_)) = Pin::new(stream).poll_flush(cx) {
                     self.end.get_or_insert(End::Lost);
                 }
@@ -401,7 +397,7 @@ impl Connection {
         if self.read_window.is_waiting() {
             self.session.note_paused_read(self.broker.now());
         }
-        self.with_env(Session::handle_timeout);
+        self.with_env(S::handle_timeout);
         self.submit_work();
         Progress::Some
     }
@@ -415,6 +411,8 @@ impl Connection {
             Some(Socket::Tls(tls)) => {
                 self.end == Some(End::ClosedByClient) || tls.is_closed_by_peer()
             }
+            // The close frame of a WebSocket has the same role.
+            Some(Socket::Web(web)) => web.end().is_some(),
             _ => false,
         };
         if self.end == Some(End::Finished) || owes_close_notify {
@@ -422,7 +420,7 @@ impl Connection {
         }
         self.timer = None;
         self.leftover = Vec::new();
-        self.with_env(Session::handle_disconnect);
+        self.with_env(S::handle_disconnect);
         self.submit_work();
         self.read_window = ReadWindow::new();
         self.consumer_lag = ConsumerLag::new();
@@ -466,7 +464,12 @@ impl Connection {
         let info = self.session.info();
         let (address, port) = (info.peer.address, info.peer.port);
         let lost = self.end == Some(End::Lost);
-        tracing::debug!(%address, port, user = %info.user, lost, "connection ended");
+        let framing = match &self.stream {
+            Some(Socket::Web(web)) => web.end().map(|it| it.reason).filter(|it| !it.is_empty()),
+            _ => None,
+        };
+        let error = info.failure.as_deref().or(framing);
+        tracing::debug!(%address, port, user = %info.user, lost, error, "connection ended");
     }
 
     /// Reads, handles events and timers, and writes. Returns whether any of that did work.
@@ -512,7 +515,7 @@ impl Connection {
     }
 }
 
-impl Future for Connection {
+impl<S: ClientSession + Unpin> Future for Connection<S> {
     type Output = ();
 
     /// Runs rounds until the connection is idle or has reached the limits of a turn.
@@ -541,7 +544,7 @@ impl Future for Connection {
                 return Poll::Pending;
             }
             let read_limit = match this.stream {
-                Some(Socket::Tls(_)) => TLS_TURN_READ_BYTES,
+                Some(Socket::Tls(_) | Socket::Web(_)) => TLS_TURN_READ_BYTES,
                 _ => TURN_READ_BYTES,
             };
             if this.turn_read >= read_limit {

@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 
 use tokio::net::TcpStream;
 use warren_broker_core::auth::identity::Identity;
+use warren_broker_core::client::ClientSession as _;
 use warren_broker_core::endpoint::Peer;
 use warren_runtime::broker::{Broker, random};
 

@@ -17,6 +17,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
+use warren_broker_core::client::{Client, ClientSession, SessionOptions};
 use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::work::{Ticket, Work};
@@ -27,7 +28,8 @@ use warren_broker_core::node::{Driver as _, LaneInput, LaneOutputs, NODE, NodeTa
 use warren_broker_core::operations::cleanups::Cleanups;
 use warren_broker_core::operations::incarnations::{self, UnreachableNodes};
 use warren_broker_core::operations::{NodeIncarnation, orphans};
-use warren_broker_core::session::{Session, SessionOptions};
+use warren_broker_core::protocol::Protocol;
+use warren_broker_core::session::AmqpSession;
 use warren_broker_core::shard::{Shard, ShardOptions};
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::{Incarnation, Instant, NodeId, Now, ReplicaId, ShardId, Term};
@@ -134,7 +136,7 @@ pub struct Node {
 
 /// A session with its unread bytes and pending events.
 struct Served {
-    session: Session,
+    session: Box<dyn ClientSession>,
     unread: BytesMut,
     events: VecDeque<Event>,
     /// The session's socket is closed.
@@ -409,8 +411,21 @@ impl Node {
         self.inputs.push_back(Input::Stop);
     }
 
-    /// Creates the session for a new client connection.
+    /// Creates the session for a new AMQP 0-9-1 connection.
     pub fn open_session(&mut self, now: Instant, seed: u64) -> SessionId {
+        self.open_client(now, seed, Protocol::Amqp091, |client| {
+            Box::new(AmqpSession::new(client, None))
+        })
+    }
+
+    /// Creates the session for a new connection of any protocol.
+    pub fn open_client(
+        &mut self,
+        now: Instant,
+        seed: u64,
+        protocol: Protocol,
+        open: impl FnOnce(Client) -> Box<dyn ClientSession>,
+    ) -> SessionId {
         self.last_session += 1;
         let id = SessionId::new(self.options.lane.node, self.last_session);
         let peer = Peer {
@@ -420,7 +435,7 @@ impl Node {
         };
         let options = Arc::clone(&self.options.session);
         let mut served = Box::new(Served {
-            session: Session::new(options, id, peer, now, seed.into()),
+            session: open(Client::new(options, protocol, id, peer, now, seed.into())),
             unread: BytesMut::new(),
             events: VecDeque::new(),
             lost: false,

@@ -4,8 +4,8 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use warren_broker_core::client::SessionOptions;
 use warren_broker_core::endpoint::EndpointOptions;
-use warren_broker_core::session::SessionOptions;
 use warren_broker_core::shard::input::Window;
 use warren_cluster_core::ids::{Incarnation, NodeId};
 use warren_cluster_core::lane;

@@ -22,6 +22,9 @@ const TOPICS_MAX: usize = 8;
 /// The name of the default exchange in permissions.
 const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
 
+/// The variable in topic permissions that stands for the id of an MQTT client.
+const CLIENT_ID: &str = "{client_id}";
+
 /// The three kinds of permission.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Access {
@@ -41,6 +44,7 @@ pub enum Resource<'a> {
 pub struct AccessCache {
     user: Arc<str>,
     vhost: Arc<str>,
+    client_id: Option<Arc<str>>,
     /// The value of `Topology::security_serial` when `grants` was looked up. It is 0 before the
     /// first lookup.
     checked: u64,
@@ -48,8 +52,8 @@ pub struct AccessCache {
     /// The granted checks. The oldest is evicted first.
     remembered: Vec<(Access, Name)>,
     oldest: usize,
-    /// The expanded write patterns of topic permissions, by exchange.
-    topics: Vec<(Name, Pattern)>,
+    /// The expanded patterns of topic permissions, by exchange.
+    topics: Vec<(Name, Pattern, Access)>,
 }
 
 impl Access {
@@ -141,12 +145,19 @@ impl AccessCache {
         Self {
             user,
             vhost,
+            client_id: None,
             checked: 0,
             grants: None,
             remembered: Vec::new(),
             oldest: 0,
             topics: Vec::new(),
         }
+    }
+
+    /// Sets the value of `{client_id}` in topic permissions.
+    #[must_use]
+    pub fn with_client_id(self, client_id: Option<Arc<str>>) -> Self {
+        Self { client_id, ..self }
     }
 
     /// Whether the user may connect to the vhost.
@@ -210,20 +221,26 @@ impl AccessCache {
         else {
             return Ok(());
         };
+        let is_cached = |it: &(Name, Pattern, Access)| *it.0 == *exchange && it.2 == access;
         let pattern = match access {
             Access::Configure => return Ok(()),
-            Access::Read => {
+            // All sessions of the user share this pattern, so it must not contain a client's id.
+            Access::Read if self.client_id.is_none() || !topic.row.read.contains(CLIENT_ID) => {
                 let expand = || Box::new(Pattern::new(&self.expand(&topic.row.read)));
                 &**topic.read.get_or_init(expand)
             }
-            Access::Write => match self.topics.iter().position(|it| *it.0 == *exchange) {
+            Access::Read | Access::Write => match self.topics.iter().position(is_cached) {
                 Some(at) => &self.topics[at].1,
                 None => {
-                    let pattern = Pattern::new(&self.expand(&topic.row.write));
+                    let text = match access {
+                        Access::Read => &topic.row.read,
+                        _ => &topic.row.write,
+                    };
+                    let pattern = Pattern::new(&self.expand(text));
                     if self.topics.len() == TOPICS_MAX {
                         self.topics.remove(0);
                     }
-                    self.topics.push((Name::new(exchange), pattern));
+                    self.topics.push((Name::new(exchange), pattern, access));
                     &self.topics[self.topics.len() - 1].1
                 }
             },
@@ -244,9 +261,13 @@ impl AccessCache {
     /// Replaces the variables with the session's names. They are escaped, so that a user named `.*`
     /// does not match everything.
     fn expand(&self, pattern: &str) -> String {
-        pattern
+        let pattern = pattern
             .replace("{username}", &regex_syntax::escape(&self.user))
-            .replace("{vhost}", &regex_syntax::escape(&self.vhost))
+            .replace("{vhost}", &regex_syntax::escape(&self.vhost));
+        match &self.client_id {
+            Some(id) => pattern.replace(CLIENT_ID, &regex_syntax::escape(id)),
+            None => pattern,
+        }
     }
 
     /// Reloads the permissions after any change to them, and clears the cache if this user's

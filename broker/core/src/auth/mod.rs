@@ -5,6 +5,7 @@ use core::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use self::identity::Identity;
+use crate::protocol::Protocol;
 use crate::topology::{Topology, User};
 
 pub mod access;
@@ -27,6 +28,10 @@ pub enum LoginError {
     BlankPassword,
     #[error("the user can connect only over loopback (see loopback_users)")]
     NotLoopback,
+    #[error("a web page of another origin cannot log in as this user (see loopback_users)")]
+    ForeignOrigin,
+    #[error("the client sent no credentials, and anonymous_login_user is none")]
+    NoAnonymous,
     #[error("too many failed logins from this address; try again later")]
     Throttled,
     #[error("the node is busy checking other passwords; try again later")]
@@ -56,17 +61,25 @@ impl fmt::Debug for Login {
     }
 }
 
+/// The connection on which a client logs in.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LoginSource {
+    pub protocol: Protocol,
+    pub address: SocketAddr,
+}
+
 /// Checks the logins of a node's sessions.
 pub trait Authenticator: fmt::Debug + Send + Sync {
     /// Returns the identity if the login can be accepted without a slow check. Otherwise the driver
     /// must run the full check, which may refuse it.
-    fn check_fast(&self, topology: &Topology, login: &Login, from: SocketAddr) -> Option<Identity>;
+    fn check_fast(&self, topology: &Topology, login: &Login, from: LoginSource)
+    -> Option<Identity>;
 
-    /// Records the outcome of a login with a certificate, which needs no password check.
-    fn note_certificate_login(&self, user: &str, from: SocketAddr, outcome: Result<(), LoginError>);
+    /// Records the outcome of a login that was decided without a password check.
+    fn note_login(&self, user: &str, from: LoginSource, outcome: Result<(), LoginError>);
 
     /// Records that an authenticated user was denied access to a vhost.
-    fn note_vhost_denied(&self, _user: &str, _from: SocketAddr, _vhost: &str, _why: &str) {}
+    fn note_vhost_denied(&self, _user: &str, _from: LoginSource, _vhost: &str, _why: &str) {}
 }
 
 /// Checks the user and the password, and that a user in `loopback_users` connects over loopback.

@@ -12,6 +12,8 @@ pub enum Mechanism {
     AmqPlain,
     /// The client's certificate identifies the user.
     External,
+    /// The client logs in as `anonymous_login_user`.
+    Anonymous,
 }
 
 /// A user and a password, as the client sent them. `Debug` omits the password.
@@ -31,6 +33,7 @@ impl Mechanism {
             b"PLAIN" => Some(Self::Plain),
             b"AMQPLAIN" => Some(Self::AmqPlain),
             b"EXTERNAL" => Some(Self::External),
+            b"ANONYMOUS" => Some(Self::Anonymous),
             _ => None,
         }
     }
@@ -41,6 +44,7 @@ impl Mechanism {
             Self::Plain => "PLAIN",
             Self::AmqPlain => "AMQPLAIN",
             Self::External => "EXTERNAL",
+            Self::Anonymous => "ANONYMOUS",
         }
     }
 
@@ -50,8 +54,8 @@ impl Mechanism {
     /// 502 SYNTAX_ERROR. Its text never includes the response.
     pub fn credentials(self, response: &[u8]) -> Result<Credentials<'_>, Exception> {
         match self {
-            // For `EXTERNAL`, the response is empty or a placeholder, so it is not parsed.
-            Self::External => Ok(Credentials {
+            // For these, the response is empty or a placeholder, so it is not parsed.
+            Self::External | Self::Anonymous => Ok(Credentials {
                 user: b"",
                 password: b"",
             }),

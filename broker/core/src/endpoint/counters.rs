@@ -321,7 +321,6 @@ impl Endpoint {
     pub(crate) fn keep_counters(&mut self, (producer, consumers): (&mut Producer, &mut Consumers)) {
         let own = take_channel(producer, consumers, &mut self.holders);
         let counters = self.counters();
-        counters.channels_closed += 1;
         if let Some(own) = own {
             counters.closed.exchanges.absorb(own.exchanges);
             counters.closed.queues.absorb(own.queues);

@@ -38,9 +38,7 @@ pub enum Event {
         address: ReplyAddress,
         message: Bytes,
     },
-    /// The result of the login request from [`Session::take_login`].
-    ///
-    /// [`Session::take_login`]: crate::session::Session::take_login
+    /// The result of the login request from `ClientSession::take_login`.
     LoggedIn(Result<Identity, LoginError>),
     /// Publishers are blocked for this reason (such as "low on memory"), or unblocked if `None`.
     Blocked(Option<Arc<str>>),

@@ -11,7 +11,7 @@
 //! - the session is not a connection: it counts towards no connection or channel limit, and causes
 //!   no events in the event exchange.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -27,7 +27,8 @@ use super::context::StepContext;
 use super::counters::SessionCounters;
 use super::event::Event;
 use super::permissions::{Exemptions, Principal};
-use super::producer::{Producer, Publish, PublishResult};
+use super::producer::confirms::ConfirmTracker;
+use super::producer::{Producer, Publish};
 use super::{Endpoint, Env};
 use crate::definitions::Store;
 use crate::dispatch::work::Work;
@@ -38,6 +39,8 @@ use crate::operations::limits;
 use crate::shard::effect::{Delivered, Effect};
 use crate::shard::input::Verdict;
 use crate::topology::Topology;
+
+pub use super::producer::confirms::Confirm;
 
 const CHANNEL: u16 = 1;
 
@@ -61,6 +64,8 @@ pub struct NewMessage {
     pub stored_address: Option<(ShortString, ShortString)>,
     /// The message's properties in the stored format.
     pub properties: Bytes,
+    /// The native part of a message that is moved or replayed. Other messages have none.
+    pub native: Bytes,
     pub body: Bytes,
 }
 
@@ -85,15 +90,6 @@ pub enum Response {
     Settled,
 }
 
-/// The final result of a publish.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Confirm {
-    Stored,
-    Unroutable,
-    /// At least one queue is full or unreachable. Other queues may have stored the message.
-    Refused,
-}
-
 /// A message that a get has taken from its queue.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetched {
@@ -105,6 +101,7 @@ pub struct Fetched {
     pub exchange: Bytes,
     pub routing_key: Bytes,
     pub properties: Bytes,
+    pub native: Bytes,
     pub body: Bytes,
 }
 
@@ -120,6 +117,7 @@ impl Fetched {
             exchange: Bytes::copy_from_slice(parts.exchange),
             routing_key: Bytes::copy_from_slice(parts.routing_key),
             properties: Bytes::copy_from_slice(Properties::from_raw(&visible).as_bytes()),
+            native: Bytes::copy_from_slice(parts.native),
             // The body is copied, because a slice would keep the whole log buffer alive for as long
             // as the caller has it.
             body: Bytes::copy_from_slice(parts.body),
@@ -145,8 +143,7 @@ pub struct InternalSession {
     consumers: Consumers,
     requests: VecDeque<Request>,
     awaited: Option<Awaited>,
-    /// Publishes by id. `batches` counts the outcomes that are still missing.
-    unconfirmed: BTreeMap<u64, PublishResult>,
+    confirms: ConfirmTracker,
     responses: VecDeque<Response>,
     error: Option<Exception>,
 }
@@ -180,6 +177,7 @@ impl InternalSession {
             },
             user: login.user.unwrap_or_default(),
             vhost: login.vhost,
+            client_id: None,
             definitions: topology.version(Store::Replicated),
         });
         let mut producer = Producer::new(CHANNEL, 0);
@@ -190,7 +188,7 @@ impl InternalSession {
             consumers: Consumers::new(CHANNEL, 0),
             requests: VecDeque::new(),
             awaited: None,
-            unconfirmed: BTreeMap::new(),
+            confirms: ConfirmTracker::default(),
             responses: VecDeque::new(),
             error: None,
         })
@@ -361,6 +359,7 @@ impl InternalSession {
             exchange,
             routing_key,
             mandatory: true,
+            native: &message.native,
             unreachable,
         };
         endpoint.check_size(body.len() as u64)?;
@@ -376,24 +375,18 @@ impl InternalSession {
             }
             None => producer.publish(&publish, properties, body, Some(id.into()), endpoint, cx)?,
         };
-        self.confirm_if_done(id.into(), routed);
+        self.confirms.routed(id.into(), routed);
+        self.take_confirms();
         Ok(())
     }
 
-    fn confirm_if_done(&mut self, id: u64, routed: PublishResult) {
-        if routed.batches > 0 {
-            self.unconfirmed.insert(id, routed);
-            return;
+    fn take_confirms(&mut self) {
+        while let Some((range, confirm)) = self.confirms.pop() {
+            let ids = (range.first..range.end).map(|id| id as u32);
+            self.responses
+                .extend(ids.map(|id| Response::Published { id, confirm }));
         }
-        let confirm = match (routed.is_refused, routed.is_returned) {
-            (true, _) => Confirm::Refused,
-            (false, true) => Confirm::Unroutable,
-            (false, false) => Confirm::Stored,
-        };
-        self.producer.count_confirms(u64::from(!routed.is_refused));
-        let id = id as u32;
-        self.responses
-            .push_back(Response::Published { id, confirm });
+        self.producer.count_confirms(self.confirms.take_positive());
     }
 
     fn settle(
@@ -470,14 +463,9 @@ impl InternalSession {
         let is_refused = outcome == Outcome::Refused;
         let reported = is_refused.then(|| self.endpoint.batch_refused(number, cx));
         for run in self.endpoint.publisher.done(number) {
-            for id in run.first..run.first + u64::from(run.count) {
-                if let Some(mut routed) = self.unconfirmed.remove(&id) {
-                    routed.batches -= 1;
-                    routed.is_refused |= is_refused;
-                    self.confirm_if_done(id, routed);
-                }
-            }
+            self.confirms.batch_done(&run, is_refused);
         }
+        self.take_confirms();
         self.endpoint.take_freed();
         reported.unwrap_or(Ok(()))
     }

@@ -6,8 +6,8 @@
 //! - `Consumers`, one per channel: subscriptions, gets, delivery tags and credit.
 //!
 //! A channel here is any numbered part of a session; a protocol without channels uses one.
-//! [`internal::InternalSession`] is the smallest complete user of this layer, and the AMQP 0-9-1
-//! session is the other.
+//! [`internal::InternalSession`] is the smallest complete user of this layer, and client
+//! connections are the other.
 //!
 //! Invariants:
 //! - this layer reads and writes no frames. Properties are in the stored format, and errors carry

@@ -22,6 +22,8 @@ pub(crate) struct Principal {
     /// The user's name. It is empty for an operator, and no user has the empty name.
     pub(crate) user: Arc<str>,
     pub(crate) vhost: Arc<str>,
+    /// The value of `{client_id}` in topic permissions, if the protocol has client ids.
+    pub(crate) client_id: Option<Arc<str>>,
     /// The version of the definitions when the session was opened.
     pub(crate) definitions: Version,
     pub(crate) exemptions: Exemptions,
@@ -36,6 +38,17 @@ pub(crate) struct Exemptions {
     pub(crate) is_operator: bool,
     /// The default exchange ignores `CC` and `BCC`, and interceptors do not run.
     pub(crate) is_move: bool,
+}
+
+/// A permission that a request needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Need<'a> {
+    Resource(Access, Resource<'a>),
+    Topic {
+        access: Access,
+        exchange: &'a [u8],
+        key: &'a [u8],
+    },
 }
 
 /// A queue that exists and that the session may read.
@@ -59,6 +72,15 @@ impl Endpoint {
         name: &[u8],
     ) -> Result<FoundQueue, Exception> {
         self.may_read_queue(cx, name)?;
+        self.find_queue(cx, name)
+    }
+
+    /// Like [`Self::readable_queue`], for a caller that has checked the permission.
+    pub(crate) fn find_queue(
+        &self,
+        cx: &StepContext<'_, '_>,
+        name: &[u8],
+    ) -> Result<FoundQueue, Exception> {
         let vhost = cx.env.topology.vhost(self.vhost_name());
         let Some(queue) = vhost.and_then(|vhost| vhost.queue(name)) else {
             return Err(self.no_queue(name));

@@ -32,7 +32,7 @@ struct Lookup {
 }
 
 /// The results that are valid for the waiting input of a channel.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RemoteLookups(Vec<Lookup>);
 
 impl RemoteLookups {

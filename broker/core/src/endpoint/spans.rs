@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 
 use warren_protocol::{Properties, Table, Value};
 
-use super::consumer::deliver::{DeliverySink, parts};
+use super::consumer::deliver::{Admission, DeliverySink, parts};
+use super::producer::{Publish, PublishResult};
 use super::{Endpoint, Peer};
 use crate::message::MessageParts;
 use crate::shard::effect::Delivered;
@@ -123,6 +124,27 @@ impl Endpoint {
         self.options.tracer.is_some()
     }
 
+    /// Starts the span of a routed publish. With a confirm, the span waits under its number.
+    #[inline(never)]
+    pub(crate) fn start_publish_span(
+        &self,
+        publish: &Publish<'_>,
+        (properties, body): (Properties<'_>, &[u8]),
+        routed: PublishResult,
+        confirm: Option<(&mut OpenSpans, u64)>,
+    ) {
+        let message = publish.parts(properties.as_bytes(), body);
+        let Some(span) = self.start_span(Operation::Publish, message) else {
+            return;
+        };
+        let has_no_queue = routed.batches == 0 && !routed.is_refused && !publish.is_reply();
+        match confirm {
+            _ if has_no_queue || routed.is_returned => span.end(Outcome::Unroutable),
+            Some((spans, seq)) => spans.insert(seq, span),
+            None => span.end(Outcome::Sent),
+        }
+    }
+
     pub(crate) fn start_span(
         &self,
         operation: Operation<'_>,
@@ -199,11 +221,19 @@ pub(super) struct TracingSink<'a, S> {
     pub(super) client: (&'a str, Peer),
     pub(super) queue: &'a [u8],
     pub(super) spans: &'a mut OpenSpans,
+    /// The next delivery needs no acknowledgement.
+    pub(super) is_settled: bool,
 }
 
 impl<S: DeliverySink> DeliverySink for TracingSink<'_, S> {
     fn is_full(&self) -> bool {
         self.sink.is_full()
+    }
+
+    fn admit(&mut self, consumer_tag: &[u8], next: &Delivered) -> Admission {
+        let admission = self.sink.admit(consumer_tag, next);
+        self.is_settled = admission == Admission::WriteSettled;
+        admission
     }
 
     fn write(&mut self, tag: u64, consumer_tag: &[u8], delivered: &Delivered) {
@@ -215,7 +245,10 @@ impl<S: DeliverySink> DeliverySink for TracingSink<'_, S> {
             operation,
             parts(&delivered.message),
         ) {
-            self.spans.insert(delivered.id.0, span);
+            match self.is_settled {
+                true => span.end(Outcome::Sent),
+                false => self.spans.insert(delivered.id.0, span),
+            }
         }
         self.sink.write(tag, consumer_tag, delivered);
     }

@@ -102,6 +102,7 @@ impl Endpoint {
             exchange: TRACE,
             routing_key: key,
             properties: &properties,
+            native: &[],
             body,
         };
         for to in receivers(vhost, exchange, &parts, self.random.next_u64()) {

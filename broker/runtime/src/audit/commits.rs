@@ -15,7 +15,7 @@ use warren_cluster_core::rows::{Committed, Transaction, WaitFor};
 use super::queue::Content;
 use super::record::Trail;
 use super::rows::{self, RowChange};
-use super::{Audit, Event, Principal, Via, pass_over};
+use super::{Audit, Event, Principal, pass_over};
 use crate::lock::lock;
 
 /// The first ticket for transactions that no caller waits for. The node's tickets stay below it.
@@ -103,7 +103,7 @@ impl Audit {
                 let trail = Trail::of_objects(&who);
                 self.push(trail, who, event.with("messages", *messages));
             }
-            Err(refusal) if who.via == Via::Amqp => {
+            Err(refusal) if who.via.is_messaging() => {
                 self.record_by(who, event.failed(&refusal.text));
             }
             // The guard of the API records the call.

@@ -255,6 +255,8 @@ impl Outcome {
 fn provider(via: Via) -> &'static str {
     match via {
         Via::Amqp => "amqp",
+        Via::Mqtt => "mqtt",
+        Via::Stomp => "stomp",
         Via::Http => "http",
         Via::Grpc => "grpc",
         Via::Configuration => "configuration",

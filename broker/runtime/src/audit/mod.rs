@@ -177,7 +177,7 @@ impl Audit {
     /// Records an [`Event::login`]. `who` is the claimed identity.
     pub fn record_login(&self, who: Principal, event: Event) {
         let is_success = event.outcome == Outcome::Success;
-        if who.via != Via::Amqp && self.is_repeated(&who, is_success) {
+        if !who.via.is_messaging() && self.is_repeated(&who, is_success) {
             return;
         }
         let trail = if is_success {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 use warren_broker_core::auth::identity::{Identity, Privilege};
+use warren_broker_core::protocol::Protocol;
 use warren_cluster_core::members::AdminKey;
 
 /// A name, a path or a reason that a caller has chosen is truncated to this size.
@@ -74,12 +75,31 @@ impl Trail {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Via {
     Amqp,
+    Mqtt,
+    Stomp,
     Http,
     Grpc,
     /// The node's configuration: the first user, and `load_definitions`.
     Configuration,
     /// The node itself, which deletes expired and unused queues.
     Node,
+}
+
+impl Via {
+    /// Whether this is a messaging protocol, whose clients log in once per connection.
+    pub(super) fn is_messaging(self) -> bool {
+        matches!(self, Self::Amqp | Self::Mqtt | Self::Stomp)
+    }
+}
+
+impl From<Protocol> for Via {
+    fn from(protocol: Protocol) -> Self {
+        match protocol {
+            Protocol::Amqp091 | Protocol::Amqp10 => Self::Amqp,
+            Protocol::Mqtt => Self::Mqtt,
+            Protocol::Stomp => Self::Stomp,
+        }
+    }
 }
 
 /// The actor of a record, and its address.

@@ -2,30 +2,39 @@
 
 use std::sync::Arc;
 
+use warren_broker_core::client::{Client, SessionOptions};
 use warren_broker_core::endpoint::Peer;
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::NodeTask;
 use warren_broker_core::operations::orphans;
-use warren_broker_core::session::Session;
+use warren_broker_core::protocol::Protocol;
+use warren_broker_core::session::AmqpSession;
 
 use super::admission::{DRAIN_TEXT, STOP_TEXT};
 use super::sessions::Mailbox;
 use super::{Broker, random};
 
 impl Broker {
-    /// Opens the session of a new client.
-    pub fn open_session(&self, peer: Peer) -> (Session, Arc<Mailbox>) {
+    /// Opens the session of a new AMQP 0-9-1 client.
+    pub fn open_session(&self, peer: Peer) -> (AmqpSession, Arc<Mailbox>) {
+        let (client, mailbox) = self.open_client(peer, Protocol::Amqp091, self.session_options());
+        (AmqpSession::new(client, None), mailbox)
+    }
+
+    /// Registers a new client. The caller creates its protocol's session from the result.
+    pub fn open_client(&self, peer: Peer, protocol: Protocol, options: &Arc<SessionOptions>) -> (Client, Arc<Mailbox>) {
         let (id, mailbox) = self.sessions.open(self.lane().node());
         self.gauges.connection_opened();
         self.send_initial_events(&mailbox);
-        let mut options = Arc::clone(self.session_options());
+        let mut options = Arc::clone(options);
         let name = self.cluster_name();
-        if *options.cluster_name != name {
+        // Only AMQP sends the name, so other clients need no copy of the options.
+if !matches!(protocol, Protocol::Mqtt | Protocol::Stomp) && *options.cluster_name != name {
             Arc::make_mut(&mut options).cluster_name = name.into();
         }
-        let session = Session::new(options, id, peer, self.now(), session_seed());
-        (session, mailbox)
+        let client = Client::new(options, protocol, id, peer, self.now(), session_seed());
+        (client, mailbox)
     }
 
     /// Notifies a new session if an alarm is active, or if the node is not accepting clients.

@@ -20,9 +20,10 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until, timeout};
 use warren_broker_core::auth::identity::Identity;
-use warren_broker_core::auth::{self, Authenticator, Login, LoginError, password};
+use warren_broker_core::auth::{self, Authenticator, Login, LoginError, LoginSource, password};
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
+use warren_broker_core::protocol::Protocol as ClientProtocol;
 use warren_broker_core::topology::{Topology, User};
 use warren_cluster::{network, warn_throttled};
 
@@ -59,6 +60,20 @@ pub enum Protocol {
     Amqp,
     Http,
     Grpc,
+    Amqp10,
+    Mqtt,
+    Stomp,
+}
+
+impl From<ClientProtocol> for Protocol {
+    fn from(protocol: ClientProtocol) -> Self {
+        match protocol {
+            ClientProtocol::Amqp091 => Self::Amqp,
+            ClientProtocol::Amqp10 => Self::Amqp10,
+            ClientProtocol::Mqtt => Self::Mqtt,
+            ClientProtocol::Stomp => Self::Stomp,
+        }
+    }
 }
 
 impl Logins {
@@ -196,24 +211,26 @@ impl fmt::Debug for Logins {
 }
 
 impl Authenticator for Logins {
-    fn note_certificate_login(
-        &self,
-        user: &str,
-        from: SocketAddr,
-        outcome: Result<(), LoginError>,
-    ) {
-        self.attempt(Protocol::Amqp, user, from).end(outcome);
+    fn note_login(&self, user: &str, from: LoginSource, outcome: Result<(), LoginError>) {
+        self.attempt(from.protocol.into(), user, from.address)
+            .end(outcome);
     }
 
-    fn note_vhost_denied(&self, user: &str, from: SocketAddr, vhost: &str, why: &str) {
-        let who = Principal::client(Via::Amqp, Some(user.into()), from);
+    fn note_vhost_denied(&self, user: &str, from: LoginSource, vhost: &str, why: &str) {
+        let who = Principal::client(from.protocol.into(), Some(user.into()), from.address);
         let event = audit::Event::login().vhost(vhost).failed(why);
         self.audit.record_login(who, event);
     }
 
-    fn check_fast(&self, topology: &Topology, login: &Login, from: SocketAddr) -> Option<Identity> {
-        let identity = self.at_once(topology, login, from.ip())?;
-        self.attempt(Protocol::Amqp, &login.user, from).end(Ok(()));
+    fn check_fast(
+        &self,
+        topology: &Topology,
+        login: &Login,
+        from: LoginSource,
+    ) -> Option<Identity> {
+        let identity = self.at_once(topology, login, from.address.ip())?;
+        self.attempt(from.protocol.into(), &login.user, from.address)
+            .end(Ok(()));
         Some(identity)
     }
 }
@@ -234,7 +251,9 @@ impl Attempt<'_> {
 
     fn record(&self, user: &str) {
         let via = match self.protocol {
-            Protocol::Amqp => Via::Amqp,
+            Protocol::Amqp | Protocol::Amqp10 => Via::Amqp,
+            Protocol::Mqtt => Via::Mqtt,
+            Protocol::Stomp => Via::Stomp,
             Protocol::Http => Via::Http,
             Protocol::Grpc => Via::Grpc,
         };
@@ -325,10 +344,11 @@ impl Broker {
     }
 
     /// Checks a session's login, and sends the result to the session as an event.
-    pub fn check_login(self: &Arc<Self>, session: SessionId, login: Login, from: SocketAddr) {
+    pub fn check_login(self: &Arc<Self>, session: SessionId, login: Login, from: LoginSource) {
         let broker = Arc::clone(self);
         tokio::spawn(async move {
-            let checked = broker.identify_in_turn(Protocol::Amqp, &login, from).await;
+            let (protocol, address) = (from.protocol.into(), from.address);
+            let checked = broker.identify_in_turn(protocol, &login, address).await;
             broker.sessions.put(session, [Event::LoggedIn(checked)]);
         });
     }

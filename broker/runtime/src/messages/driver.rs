@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use warren_broker_core::client::SessionInfo;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::endpoint::internal::{InternalLogin, InternalSession, Request, Response};
 use warren_broker_core::endpoint::{Env, Peer};
-use warren_broker_core::session::SessionInfo;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::ReplyCode;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_broker_core::session::SessionOptions;
+use warren_broker_core::client::SessionOptions;
 use warren_cluster_core::lane;
 
 use crate::client::QueueSpec;

@@ -4,6 +4,7 @@
 //! Invariant: the consumers of a channel together never have more unacknowledged messages than its
 //! shared prefetch limit.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
@@ -25,7 +26,31 @@ const ACQUIRED_COUNT: &str = "x-acquired-count";
 /// The protocol's output for deliveries.
 pub(crate) trait DeliverySink {
     fn is_full(&self) -> bool;
+    fn admit(&mut self, consumer_tag: &[u8], next: &Delivered) -> Admission;
     fn write(&mut self, tag: u64, consumer_tag: &[u8], delivered: &Delivered);
+}
+
+/// A protocol's decision about the next message of a consumer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Admission {
+    Write,
+    /// The message is written, and acknowledged without waiting for the client.
+    WriteSettled,
+    /// The message is not meant for this client. It is acknowledged without being written.
+    Skip,
+    /// This message and all later messages of the channel wait until deliveries are resumed.
+    Hold,
+}
+
+/// The deliveries that wait for a channel's shared prefetch limit or for its protocol.
+#[derive(Debug, Default)]
+pub(crate) struct HeldDeliveries {
+    /// The messages with their holder numbers, oldest first.
+    pub(crate) deliveries: VecDeque<(u32, IntoIter<Delivered>)>,
+    /// Whether a retry is queued.
+    pub(crate) is_resuming: bool,
+    /// Whether newer messages must wait too, because of an [`Admission::Hold`].
+    pub(crate) stops_all: bool,
 }
 
 /// Why [`Consumers::deliver`] stopped.
@@ -34,6 +59,7 @@ pub(crate) enum Written {
     SinkFull,
     /// The channel's prefetch is used up.
     PrefetchReached,
+    Held,
 }
 
 impl Consumers {
@@ -77,6 +103,7 @@ impl Consumers {
             client: (&queue.vhost, endpoint.peer),
             queue: &queue.name,
             spans: &mut spans,
+            is_settled: false,
         };
         let written = self.write(number, messages, &mut sink, endpoint, cx);
         match endpoint.holders.get_mut(number).filter(|it| !it.auto_ack) {
@@ -105,8 +132,8 @@ impl Consumers {
             .traces()
             .then(|| messages.as_slice().to_vec());
         let mut written = Written::All;
-        let (first_tag, mut redelivered) = (self.next_tag, 0);
-        while !messages.as_slice().is_empty() {
+        let (first_tag, mut redelivered, mut settled) = (self.next_tag, 0, 0);
+        while let Some(next) = messages.as_slice().first() {
             if sink.is_full() {
                 written = Written::SinkFull;
                 break;
@@ -115,31 +142,40 @@ impl Consumers {
                 written = Written::PrefetchReached;
                 break;
             }
+            let admission = sink.admit(holding.tag.as_bytes(), next);
+            if admission == Admission::Hold {
+                written = Written::Held;
+                break;
+            }
             let Some(delivered) = messages.next() else {
                 break;
             };
             let tag = self.next_tag;
-            self.next_tag += 1;
-            if !holding.auto_ack {
+            if !holding.auto_ack && admission == Admission::Write {
                 self.unacked.push(tag, number, delivered.id);
                 holding.outstanding += 1;
                 capacity -= 1;
-            } else if holding.acks_on_write {
+            } else if !holding.loses_unwritten() && holding.stream.is_none() {
                 let ack = single(queue, holder, delivered.id, Verdict::Ack);
                 endpoint.settles.add(holding.shard, ack, cx.work);
             }
-            redelivered += u32::from(delivered.redelivered);
             holding.window = holding.window.saturating_sub(1);
             holding.written_bytes += delivered.message.len() as u64;
+            if admission == Admission::Skip {
+                continue;
+            }
+            self.next_tag += 1;
+            redelivered += u32::from(delivered.redelivered);
+            settled += u32::from(admission == Admission::WriteSettled && !holding.auto_ack);
             let counted = (holding.counts && delivered.delivery_count > 0)
                 .then(|| with_delivery_count(&delivered));
             let delivered = counted.unwrap_or(delivered);
             sink.write(tag, holding.tag.as_bytes(), &delivered);
         }
         let delivered = (self.next_tag - first_tag) as u32;
-        holding.deliveries.add(delivered, redelivered, 0);
+        holding.deliveries.add(delivered, redelivered, settled);
         if self.shared_prefetch != 0 && !holding.auto_ack {
-            endpoint.holders.shared(self.channel).outstanding += delivered;
+            endpoint.holders.shared(self.channel).outstanding += delivered - settled;
         }
         if let Some(traced) = traced {
             let out = traced.len() - messages.as_slice().len();

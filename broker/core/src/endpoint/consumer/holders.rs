@@ -64,7 +64,12 @@ pub(crate) struct HolderState {
 const _: () = assert!(size_of::<Option<HolderState>>() <= 112);
 
 impl HolderState {
-    pub(super) fn is_consumer(&self) -> bool {
+    /// Whether the shard deletes a message before the session has written it.
+    pub(crate) fn loses_unwritten(&self) -> bool {
+        self.auto_ack && !self.acks_on_write
+    }
+
+    pub(crate) fn is_consumer(&self) -> bool {
         !self.tag.as_bytes().is_empty()
     }
 

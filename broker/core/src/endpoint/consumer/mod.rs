@@ -11,6 +11,7 @@ pub(crate) mod unacked;
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::ShortString;
 
+use self::deliver::HeldDeliveries;
 use self::holders::HolderState;
 use self::holders::report::Deliveries;
 use self::unacked::UnackedTable;
@@ -39,7 +40,7 @@ pub(crate) struct Subscription {
 
 /// The consuming half of a channel. Its consumers and gets share one sequence of delivery tags.
 pub(crate) struct Consumers {
-    pub(super) channel: u16,
+    pub(crate) channel: u16,
     /// The number of consumers that are not cancelled.
     pub(crate) active: u32,
     /// The value of `shared_prefetch` when credit was last granted to all consumers.
@@ -47,6 +48,7 @@ pub(crate) struct Consumers {
     /// The prefetch limit for all consumers together. 0 is no limit.
     pub(crate) shared_prefetch: u16,
     pub(crate) unacked: UnackedTable,
+    pub(crate) held: Option<Box<HeldDeliveries>>,
     /// The holders for gets, one per queue.
     getters: Vec<(QueueId, u32)>,
     next_tag: u64,
@@ -61,6 +63,7 @@ impl Consumers {
             granted_for: shared_prefetch,
             shared_prefetch,
             unacked: UnackedTable::default(),
+            held: None,
             getters: Vec::new(),
             next_tag: 1,
             counters: None,
@@ -149,6 +152,9 @@ impl Consumers {
         endpoint: &mut Endpoint,
     ) -> Option<HolderState> {
         self.getters.retain(|(_, getter)| *getter != number);
+        if let Some(held) = &mut self.held {
+            held.deliveries.retain(|(of, _)| *of != number);
+        }
         endpoint.holders.remove(number)
     }
 
@@ -161,6 +167,7 @@ impl Consumers {
             }
         }
         self.active = 0;
+        self.held = None;
         self.getters = Vec::new();
         self.unacked = UnackedTable::default();
     }
@@ -191,7 +198,7 @@ impl Endpoint {
     }
 
     /// Tells the shard to drop a holder and to requeue its messages.
-    fn gone(&mut self, shard: ShardId, queue: QueueId, number: u32, work: &mut Work) {
+    pub(crate) fn gone(&mut self, shard: ShardId, queue: QueueId, number: u32, work: &mut Work) {
         let holder = self.holder(number);
         self.request(shard, Input::RemoveHolder { queue, holder }, work);
     }

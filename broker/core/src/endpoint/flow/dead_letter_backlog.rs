@@ -5,6 +5,8 @@
 //! queue pauses the connection. A pause is limited, because the acknowledgements that would drain
 //! the backlog may be waiting behind the publishes.
 
+use std::collections::BTreeSet;
+
 use warren_cluster_core::ids::Instant;
 
 use crate::definitions::LOSSLESS_SINCE;
@@ -36,7 +38,9 @@ pub(crate) struct BacklogWatch {
     asked: Option<Token>,
     /// The time of the next query, once the queue is known to be congested.
     pub(crate) next_query: Option<Instant>,
-    pub(crate) paused_until: Option<Instant>,
+    paused_until: Option<Instant>,
+    /// The channels whose samples went to the queue.
+    channels: BTreeSet<u16>,
 }
 
 impl Endpoint {
@@ -52,6 +56,7 @@ impl Endpoint {
     #[cold]
     pub(crate) fn sample(
         &mut self,
+        channel: u16,
         found: impl Iterator<Item = Destination> + Clone,
         cx: &mut StepContext<'_, '_>,
     ) {
@@ -63,6 +68,7 @@ impl Endpoint {
         if self.is_draining || topology.cluster_version() < LOSSLESS_SINCE {
             return;
         }
+        let channel = self.channel_to_pause(channel);
         let forwards = |to: &Destination| {
             topology.queue(to.queue).is_some_and(|queue| {
                 topology
@@ -73,6 +79,7 @@ impl Endpoint {
         if let Some(watch) = self.watch() {
             let is_congested = watch.next_query.is_some() && forwards(&watch.to);
             if is_congested && found.clone().any(|to| to == watch.to) {
+                watch.channels.insert(channel);
                 return watch.pause(cx.now);
             }
             if watch.asked.is_some() {
@@ -93,6 +100,7 @@ impl Endpoint {
             asked: None,
             next_query: None,
             paused_until: None,
+            channels: [channel].into(),
         });
         self.query_backlog(cx);
     }
@@ -163,6 +171,10 @@ impl Endpoint {
 }
 
 impl BacklogWatch {
+    pub(super) fn pauses(&self, channel: u16) -> bool {
+        self.paused_until.is_some() && self.channels.contains(&channel)
+    }
+
     fn pause(&mut self, now: Instant) {
         self.paused_until = Some(now.plus_millis(PAUSE_MILLIS));
         self.next_query = Some(now.plus_millis(AGAIN_MILLIS));

@@ -30,6 +30,9 @@ const REQUEST_MILLIS_MAX: u64 = 30_000;
 /// A pause that an exceeded publish quota causes is reported to the client after this time.
 const FULL_MILLIS: u64 = 1000;
 
+/// The channel number under which a queue pauses the whole connection.
+const CONNECTION: u16 = 0;
+
 /// The flow control state of a session.
 #[derive(Debug, Default)]
 pub(crate) struct Flow {
@@ -46,6 +49,8 @@ pub(crate) struct Flow {
     pub(crate) reason: Option<Box<str>>,
     /// A queue of the newest publish. The driver uses it as a sample of the session's publishes.
     pub(crate) last_queue: QueueId,
+    /// Queues pause single producers instead of the connection.
+    isolates_producers: bool,
     request_deadline: Option<Instant>,
     report_full_at: Option<Instant>,
 }
@@ -75,14 +80,34 @@ impl Endpoint {
 
     /// Whether input waits for the end of an alarm, for the lease or for a queue.
     pub(crate) fn is_blocked(&self) -> bool {
-        self.flow.blocked
-            || self.flow.stale.is_some()
-            || self.backpressure.as_ref().is_some_and(|it| it.is_paused())
+        self.flow.blocked || self.flow.stale.is_some() || self.is_paused_by_queue()
     }
 
     /// Whether input waits for a queue that is full or has a backlog.
     pub(crate) fn is_paused_by_queue(&self) -> bool {
-        self.backpressure.as_ref().is_some_and(|it| it.is_paused())
+        self.is_producer_paused(CONNECTION)
+    }
+
+    /// Lets a queue pause only the producers that publish to it. The protocol must then stop those
+    /// producers itself, for example by granting them no credit.
+    pub fn isolate_producers(&mut self) {
+        self.flow.isolates_producers = true;
+    }
+
+    /// Whether an isolated producer has to wait for a queue that is full or has a backlog.
+    #[inline]
+    pub(crate) fn is_producer_paused(&self, channel: u16) -> bool {
+        self.backpressure
+            .as_ref()
+            .is_some_and(|it| it.pauses(channel))
+    }
+
+    /// The channel that has to wait if this channel's publish meets a full queue.
+    fn channel_to_pause(&self, channel: u16) -> u16 {
+        match self.flow.isolates_producers {
+            true => channel,
+            false => CONNECTION,
+        }
     }
 
     fn has_full_queue(&self) -> bool {

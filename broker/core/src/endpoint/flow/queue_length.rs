@@ -7,6 +7,8 @@
 //! Invariant: one message per second passes while a queue is full, because the acknowledgements
 //! that would free capacity may be waiting behind the publishes.
 
+use std::collections::BTreeMap;
+
 use warren_cluster_core::ids::{Instant, ShardId};
 
 use super::dead_letter_backlog::BacklogWatch;
@@ -44,7 +46,7 @@ struct QueueCredit {
     asked: Option<Token>,
 }
 
-/// The queue that the session waits for.
+/// The queue that a connection or a producer waits for.
 #[derive(Clone, Copy, Debug)]
 struct FullQueue {
     queue: QueueId,
@@ -58,19 +60,16 @@ struct FullQueue {
 #[derive(Debug, Default)]
 pub(crate) struct Backpressure {
     credits: Vec<QueueCredit>,
-    full: Option<FullQueue>,
+    /// The full queues, by the channel that waits.
+    full: BTreeMap<u16, FullQueue>,
     pub(crate) watch: Option<BacklogWatch>,
 }
 
 impl Backpressure {
-    /// Whether reading is paused because a queue is full.
-    #[inline]
-    pub(crate) fn is_paused(&self) -> bool {
-        self.full.is_some_and(|full| !full.allows_one)
-            || self
-                .watch
-                .as_ref()
-                .is_some_and(|it| it.paused_until.is_some())
+    /// Whether this channel has to wait for a queue.
+    pub(super) fn pauses(&self, channel: u16) -> bool {
+        self.full.get(&channel).is_some_and(|it| !it.allows_one)
+            || self.watch.as_ref().is_some_and(|it| it.pauses(channel))
     }
 
     /// Whether a queue is still known to be full.
@@ -82,7 +81,7 @@ impl Backpressure {
         let watch = self.watch.as_ref().and_then(|it| it.next_query);
         watch
             .into_iter()
-            .chain(self.full.map(|full| full.again))
+            .chain(self.full.values().map(|full| full.again))
             .min()
     }
 
@@ -113,6 +112,7 @@ impl Endpoint {
     /// Counts a publish to a queue that slows its publishers at `limit` messages.
     pub(crate) fn use_queue_credit(
         &mut self,
+        channel: u16,
         to: &Destination,
         limit: u64,
         cx: &mut StepContext<'_, '_>,
@@ -120,6 +120,7 @@ impl Endpoint {
         if self.is_draining {
             return;
         }
+        let channel = self.channel_to_pause(channel);
         let backpressure = self.backpressure.get_or_insert_default();
         let credit = backpressure.of(to, limit);
         credit.limit = limit;
@@ -127,12 +128,15 @@ impl Endpoint {
         let (is_spent, asks) = (credit.left == 0, credit.left <= credit.next_query_at);
         if is_spent {
             let again = cx.now.plus_millis(WAIT_MILLIS);
-            backpressure.full = Some(FullQueue {
-                queue: to.queue,
-                since: cx.now,
-                again,
-                allows_one: false,
-            });
+            backpressure.full.insert(
+                channel,
+                FullQueue {
+                    queue: to.queue,
+                    since: cx.now,
+                    again,
+                    allows_one: false,
+                },
+            );
         }
         if asks {
             self.query_length(to.queue, cx);
@@ -175,16 +179,17 @@ impl Endpoint {
         let capacity = credit.limit.saturating_sub(ready);
         (credit.left, credit.next_query_at) = (capacity.div_ceil(PART), capacity / PART / 2);
         let queue = credit.queue;
-        let full = backpressure.full.as_mut();
-        let Some(full) = full.filter(|full| full.queue == queue) else {
+        if backpressure.full.values().all(|full| full.queue != queue) {
             return Some(false);
-        };
+        }
         if capacity > 0 {
-            backpressure.full = None;
+            backpressure.full.retain(|_, full| full.queue != queue);
             return Some(true);
         }
-        if !full.allows_one {
-            full.again = cx.now.plus_millis(AGAIN_MILLIS);
+        for full in backpressure.full.values_mut() {
+            if full.queue == queue && !full.allows_one {
+                full.again = cx.now.plus_millis(AGAIN_MILLIS);
+            }
         }
         if let Some(queue) = cx.env.topology.queue(queue) {
             let name = resource("queue", &queue.name, &queue.vhost);
@@ -193,15 +198,19 @@ impl Endpoint {
         Some(false)
     }
 
-    /// Queries a full queue again. Returns true if a waiting message may now pass.
+    /// Queries the full queues again. Returns true if a waiting message may now pass.
     pub(crate) fn poll_full_queue(&mut self, cx: &mut StepContext<'_, '_>) -> bool {
-        let full = self.backpressure.as_mut().and_then(|it| it.full.as_mut());
-        let Some(full) = full else {
+        let all = self.backpressure.iter().flat_map(|it| &it.full);
+        let due = Vec::from_iter(all.filter(|it| it.1.again <= cx.now).map(|it| *it.0));
+        due.into_iter()
+            .fold(false, |any, channel| self.poll_queue_of(channel, cx) | any)
+    }
+
+    fn poll_queue_of(&mut self, channel: u16, cx: &mut StepContext<'_, '_>) -> bool {
+        let backpressure = self.backpressure.as_mut();
+        let Some(full) = backpressure.and_then(|it| it.full.get_mut(&channel)) else {
             return false;
         };
-        if cx.now < full.again {
-            return false;
-        }
         let topology = cx.env.topology;
         let queue = topology.queue(full.queue);
         let slows_at = queue.and_then(|queue| {

@@ -55,6 +55,7 @@ impl QueueGroups {
     #[inline(always)]
     fn fill(
         &mut self,
+        channel: u16,
         vhost: Option<&Vhost>,
         found: &[Destination],
         headers: Option<Table<'_>>,
@@ -74,7 +75,7 @@ impl QueueGroups {
                     vhost.intake(queue, headers)
                 });
             if let Some(limit) = intake.slows_at {
-                endpoint.use_queue_credit(to, limit, cx);
+                endpoint.use_queue_credit(channel, to, limit, cx);
             }
             match queue.zip(intake.held_until) {
                 Some((queue, time)) => {
@@ -180,7 +181,8 @@ impl Producer {
         let waiting = in_headers.and_then(|vhost| vhost.queue(HOLDING_QUEUE));
         let headers = properties.headers().filter(|_| waiting.is_some());
         let mut groups = QueueGroups::default();
-        groups.fill(vhost.map(Arc::as_ref), found, headers, endpoint, cx);
+        let vhost = vhost.map(Arc::as_ref);
+        groups.fill(self.channel, vhost, found, headers, endpoint, cx);
         let (waiting_for, until) = (groups.waiting_for, groups.until);
         let is_held = !waiting_for.is_empty();
         let held = is_held.then(|| dead_letters::held_for(properties, waiting_for, until));
@@ -254,7 +256,7 @@ impl Producer {
         });
         if endpoint.is_sample(parts.body.len()) {
             let all = found.iter().chain(alone).copied();
-            endpoint.sample(all.chain(held.map(|it| it.1)), cx);
+            endpoint.sample(self.channel, all.chain(held.map(|it| it.1)), cx);
         }
         if let Some((properties, to)) = held {
             self.enqueue_held((parts, properties), to, run, endpoint, cx);

@@ -5,6 +5,7 @@
 //!
 //! Invariant: the body is copied only into its batches.
 
+pub(crate) mod confirms;
 mod enqueue;
 mod expiration;
 pub(super) mod interceptors;
@@ -25,7 +26,7 @@ use crate::exception::Exception;
 use crate::message::MessageParts;
 
 /// The address of a publish. Both names have at most 255 bytes.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Publish<'a> {
     pub(crate) exchange: &'a [u8],
     pub(crate) routing_key: &'a [u8],
@@ -33,6 +34,8 @@ pub(crate) struct Publish<'a> {
     pub(crate) mandatory: bool,
     /// The message names a queue that may exist on an unreachable node, so it is refused.
     pub(crate) unreachable: bool,
+    /// The metadata of a protocol other than AMQP 0-9-1 ([`MessageParts::native`]).
+    pub(crate) native: &'a [u8],
 }
 
 impl<'a> Publish<'a> {
@@ -48,6 +51,7 @@ impl<'a> Publish<'a> {
             exchange: self.exchange,
             routing_key: self.routing_key,
             properties,
+            native: self.native,
             body,
         }
     }

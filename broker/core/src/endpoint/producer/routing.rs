@@ -10,7 +10,7 @@ use crate::auth::access::{Access, AccessCache, Resource};
 use crate::definitions::{ExchangeKind, LOSSLESS_SINCE};
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
-use crate::endpoint::permissions::{Exemptions, Principal};
+use crate::endpoint::permissions::{Exemptions, Need, Principal};
 use crate::exception::Exception;
 use crate::ids::QueueId;
 use crate::message;
@@ -30,7 +30,8 @@ pub(crate) struct Routing {
 impl Routing {
     fn new(principal: &Principal, random: u64) -> Self {
         Self {
-            access: AccessCache::new(principal.user.clone(), principal.vhost.clone()),
+            access: AccessCache::new(principal.user.clone(), principal.vhost.clone())
+                .with_client_id(principal.client_id.clone()),
             cache: RouteCache::new(),
             buffer: RouteBuffer::new(random),
             queues: Vec::new(),
@@ -80,6 +81,24 @@ impl Routing {
             return Err(refusal);
         }
         Ok(())
+    }
+
+    /// Checks any permission of the session's user.
+    pub(crate) fn check_need(
+        &mut self,
+        need: Need<'_>,
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let topology = cx.env.topology;
+        match need {
+            _ if self.exemptions.is_operator => Ok(()),
+            Need::Resource(access, resource) => self.access.check(topology, access, resource),
+            Need::Topic {
+                access,
+                exchange,
+                key,
+            } => self.access.check_topic(topology, access, exchange, key),
+        }
     }
 
     /// Finds the message's queues.

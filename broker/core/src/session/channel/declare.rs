@@ -1,8 +1,4 @@
 //! Translates declare, bind, delete and purge methods into operations, and sends their replies.
-//!
-//! Invariant: an operation that has started runs to completion, even if its channel closes.
-
-use std::sync::Arc;
 
 use warren_protocol::methods::{
     ExchangeBindOk, ExchangeDeclareOk, ExchangeDeleteOk, ExchangeUnbindOk, QueueBindOk,
@@ -11,14 +7,15 @@ use warren_protocol::methods::{
 use warren_protocol::{Method, Table};
 
 use super::{Channel, Wait};
+use crate::client::{Outgoing, Started};
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue, DestinationKind};
 use crate::dispatch::reply_address;
 use crate::endpoint::context::StepContext;
-use crate::endpoint::permissions::Principal;
 use crate::endpoint::short;
+use crate::exception::Exception;
 use crate::ids::Token;
-use crate::operations::{Actor, Answer, Control, Operation, OperationContext, Progress, Response};
-use crate::session::connection::{ConnectionState, Outgoing};
+use crate::operations::{Answer, Operation};
+use crate::session::connection::ConnectionState;
 use crate::session::fault::{Fault, unexpected_method};
 
 /// The class id and method id of `queue.delete`.
@@ -52,29 +49,21 @@ impl Channel {
             return self.declare_reply_queue(name, declare.nowait, conn, cx);
         }
         let (operation, nowait) = self.translate(method)?;
-        if matches!(method, Method::QueueDeclare(declare) if !declare.passive) {
-            conn.endpoint.counters().queues_declared += 1;
-        }
-        let Principal {
-            user,
-            vhost,
-            exemptions,
-            ..
-        } = &conn.endpoint.principal;
-        let actor = Actor {
-            user: (!exemptions.is_operator).then(|| Arc::clone(user)),
-            vhost: Arc::clone(vhost),
-            session: Some(conn.endpoint.id),
-        };
-        let token = conn.endpoint.token(self.number);
         let reply = ReplyTo {
             nowait,
             ids: method.ids(),
         };
-        conn.endpoint.settles.flush(cx.work);
-        let context = context(conn, cx);
-        let progress = Control::start(operation, &actor, &context, token, cx.work);
-        self.progress(progress, token, reply, Vec::new(), conn)
+        match conn.start(operation, self.number, cx) {
+            Started::Done(result) => self.answer(&result?, reply, conn),
+            Started::Waiting(token) => {
+                self.wait = Some(Box::new(Wait::Operation {
+                    token,
+                    reply,
+                    cancelled: Vec::new(),
+                }));
+            }
+        }
+        Ok(())
     }
 
     /// Defers a consumer's cancellation if its own channel is deleting a queue, so that it follows
@@ -91,67 +80,37 @@ impl Channel {
         }
     }
 
-    /// Continues the operation with a response. Returns true if the channel no longer waits.
-    pub(crate) fn resume(
+    /// Replies with the result of an operation. Returns false if the channel was not waiting for it.
+    pub(crate) fn operation_done(
         &mut self,
-        token: Token,
-        response: Response,
+        done: Token,
+        result: Result<Answer, Exception>,
         conn: &mut ConnectionState,
-        cx: &mut StepContext<'_, '_>,
     ) -> Result<bool, Fault> {
-        let wait = match self.wait.take() {
-            Some(wait) => *wait,
-            None => return Ok(false),
+        let wait = self
+            .wait
+            .take_if(|it| matches!(**it, Wait::Operation { token, .. } if token == done));
+        let Some(Wait::Operation {
+            reply, cancelled, ..
+        }) = wait.map(|it| *it)
+        else {
+            return Ok(false);
         };
-        match wait {
-            Wait::Operation {
-                token: asked,
-                control,
-                reply,
-                cancelled,
-            } if asked == token => {
-                let context = context(conn, cx);
-                let progress = control.resume(response, &context, cx.work);
-                self.progress(progress, token, reply, cancelled, conn)?;
-                Ok(self.wait.is_none())
-            }
-            // The queue was deleted, and the definitions do not show that yet.
-            Wait::Get(get) if get.token == token => {
-                Err(Fault::from(conn.endpoint.no_queue(get.name.as_bytes())).of(GET))
-            }
-            other => {
-                self.wait = Some(Box::new(other));
-                Ok(false)
-            }
-        }
+        let answer = result.map_err(|error| Fault::from(error).of(reply.ids))?;
+        self.answer(&answer, reply, conn);
+        let cancelled = cancelled.into_iter();
+        conn.deliveries
+            .extend(cancelled.map(|number| Outgoing::Cancelled { number }));
+        Ok(true)
     }
 
-    fn progress(
-        &mut self,
-        progress: Progress,
-        token: Token,
-        reply: ReplyTo,
-        cancelled: Vec<u32>,
-        conn: &mut ConnectionState,
-    ) -> Result<(), Fault> {
-        match progress {
-            Progress::Waiting(control) => {
-                self.wait = Some(Box::new(Wait::Operation {
-                    token,
-                    control: Box::new(control),
-                    reply,
-                    cancelled,
-                }));
-                Ok(())
+    /// Fails a get whose queue was deleted, although the definitions do not show that yet.
+    pub(crate) fn get_refused(&self, token: Token, conn: &ConnectionState) -> Result<bool, Fault> {
+        match self.wait.as_deref() {
+            Some(Wait::Get(get)) if get.token == token => {
+                Err(Fault::from(conn.endpoint.no_queue(get.name.as_bytes())).of(GET))
             }
-            Progress::Done(Ok(answer)) => {
-                self.answer(&answer, reply, conn);
-                let cancelled = cancelled.into_iter();
-                let told = cancelled.map(|number| Outgoing::Cancelled { number });
-                conn.deliveries.extend(told);
-                Ok(())
-            }
-            Progress::Done(Err(exception)) => Err(Fault::from(exception).of(reply.ids)),
+            _ => Ok(false),
         }
     }
 
@@ -334,33 +293,4 @@ fn exchange_binding(
         routing_key: routing_key.to_vec(),
         arguments: arguments.to_field_table()?,
     })
-}
-
-fn context<'a>(conn: &mut ConnectionState, cx: &StepContext<'a, '_>) -> OperationContext<'a> {
-    OperationContext {
-        topology: cx.env.topology,
-        random: conn.endpoint.random.next_u64(),
-        shards: cx.env.shards,
-        home: cx.env.home,
-    }
-}
-
-impl ConnectionState {
-    /// Continues an operation whose channel has closed, and discards its answer.
-    pub(crate) fn resume_orphan(
-        &mut self,
-        token: Token,
-        response: Response,
-        cx: &mut StepContext<'_, '_>,
-    ) {
-        let Some(at) = self.orphans.iter().position(|(asked, _)| *asked == token) else {
-            return;
-        };
-        let (_, control) = self.orphans.swap_remove(at);
-        let context = context(self, cx);
-        match control.resume(response, &context, cx.work) {
-            Progress::Waiting(control) => self.orphans.push((token, Box::new(control))),
-            Progress::Done(_) => {}
-        }
-    }
 }

@@ -15,7 +15,6 @@ use crate::endpoint::context::StepContext;
 use crate::ids::QueueId;
 use crate::session::Session;
 use crate::session::connection::ConnectionState;
-use crate::session::publish::publish_fault;
 use crate::topology::Queue;
 
 /// The interval at which a waiting declare checks the name.
@@ -103,18 +102,8 @@ impl Channel {
 
 impl Session {
     /// Resumes declares whose names are free or whose wait has timed out, and closes channels whose
-    /// close has timed out. Also closes a connection that leaves a message or transaction
-    /// unfinished.
+    /// close has timed out.
     pub(crate) fn check_waits(&mut self, cx: &mut StepContext<'_, '_>) {
-        let due = &mut self.conn.endpoint.flow.check_at;
-        if due.take_if(|due| *due <= cx.now).is_none() {
-            return;
-        }
-        let missed = self.conn.endpoint.check_missed(cx).map_err(publish_fault);
-        if let Err(fault) = missed.and_then(|()| self.check_unfinished(cx)) {
-            self.fail(0, &fault, cx);
-            return;
-        }
         let (mut free, mut closed) = (Vec::new(), Vec::new());
         let flow = &mut self.conn.endpoint.flow;
         let soon = cx.now.plus_millis(AGAIN_MILLIS);

@@ -5,12 +5,9 @@
 //! - a channel waits for at most one response.
 
 mod declare;
-pub(super) mod limit;
 mod locked_name;
 pub(super) mod remote_lookup;
 pub(super) mod table;
-
-use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use warren_cluster_core::ids::{Instant, NodeId};
@@ -22,15 +19,15 @@ use warren_protocol::methods::{
 use warren_protocol::{FrameKind, Method, ReplyCode, ShortString};
 
 use self::declare::ReplyTo;
-use self::limit::Permit;
 use self::locked_name::NameWait;
-use super::connection::{ConnectionState, Outgoing};
+use super::connection::ConnectionState;
 use super::consume::direct_reply::ReplyConsumer;
 use super::fault::Fault;
-use super::options::SessionOptions;
 use super::publish::PartialMessage;
 use super::publish::confirms::Confirms;
 use super::publish::transaction::Transaction;
+use crate::client::channel_limit::Permit;
+use crate::client::{ChannelInfo, SessionOptions};
 use crate::endpoint::consumer::Consumers;
 use crate::endpoint::consumer::get::PendingGet;
 use crate::endpoint::consumer::settle::SettleBarrier;
@@ -38,7 +35,6 @@ use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Producer;
 use crate::ids::{QueueId, Token};
 use crate::names::strip_line_breaks;
-use crate::operations::Control;
 
 /// The class id and method id of `channel.close`.
 const CLOSE: [u8; 4] = [0, 20, 0, 40];
@@ -62,8 +58,6 @@ pub(crate) struct Channel {
     pub(crate) has_waited_for: Option<QueueId>,
     /// The prefetch limit for new consumers. 0 is no limit.
     pub(crate) prefetch: u16,
-    /// The deliveries that wait until the channel's shared prefetch limit allows them.
-    pub(crate) over_prefetch: Option<Box<OverPrefetch>>,
     pub(crate) reply: Option<Box<ReplyConsumer>>,
     /// The name of the queue that the channel declared last.
     pub(crate) last_queue: ShortString,
@@ -82,7 +76,6 @@ pub(crate) enum Wait {
     Publishes,
     Operation {
         token: Token,
-        control: Box<Control>,
         reply: ReplyTo,
         /// The consumers that this delete has cancelled. They are notified after `delete-ok`.
         cancelled: Vec<u32>,
@@ -128,14 +121,6 @@ pub(crate) enum Handled {
     Closed,
 }
 
-/// The deliveries that wait for a channel's shared prefetch limit, oldest first.
-#[derive(Debug, Default)]
-pub(crate) struct OverPrefetch {
-    pub(crate) deliveries: VecDeque<Outgoing>,
-    /// Whether an [`Outgoing::Resume`] is queued for the channel.
-    pub(crate) is_resuming: bool,
-}
-
 impl Channel {
     pub(crate) fn new(number: u16, incarnation: u32, options: &SessionOptions) -> Self {
         Self {
@@ -150,7 +135,6 @@ impl Channel {
             closes_by: None,
             has_waited_for: None,
             prefetch: options.default_prefetch,
-            over_prefetch: None,
             reply: None,
             last_queue: ShortString::default(),
         }
@@ -307,7 +291,7 @@ impl Channel {
             // A limit per consumer replaces the shared limit.
             self.consumers.shared_prefetch = 0;
         }
-        self.resume_deliveries(conn, cx);
+        conn.resume_deliveries(&mut self.consumers, cx);
         BasicQosOk.encode_frame(self.number, conn.out());
         Ok(())
     }
@@ -332,15 +316,15 @@ impl Channel {
     /// Schedules the channel's confirms to be sent.
     #[inline]
     pub(crate) fn confirms_changed(&self, conn: &mut ConnectionState) {
-        if conn.unconfirmed.last() != Some(&self.number) {
-            conn.unconfirmed.push(self.number);
+        if conn.wire.unconfirmed.last() != Some(&self.number) {
+            conn.wire.unconfirmed.push(self.number);
         }
     }
 
     /// Sends the confirms that are due.
     pub(crate) fn flush_confirms(&mut self, conn: &mut ConnectionState) {
         if let Mode::Confirm(confirms) = &mut self.mode
-            && confirms.is_dirty()
+            && confirms.tracker.has_results()
         {
             confirms.flush(self.number, conn.outbox.tail());
         }
@@ -357,6 +341,7 @@ impl Channel {
         });
         conn.count_undelivered(Some(number));
         self.consumers.release(&mut conn.endpoint, cx.work);
+        conn.endpoint.counters().channels_closed += 1;
         conn.endpoint.keep_counters(self.counted_halves());
         conn.buffered.held_bytes -= self.held.len();
         self.held = BytesMut::new();
@@ -368,12 +353,27 @@ impl Channel {
         }
         conn.count_unfinished();
         self.mode = Mode::Plain;
-        self.over_prefetch = None;
-        conn.replies_changed |= self.reply.take().is_some();
-        if let Some(wait) = self.wait.take()
-            && let Wait::Operation { token, control, .. } = *wait
-        {
-            conn.orphans.push((token, control));
+        conn.wire.replies_changed |= self.reply.take().is_some();
+        self.wait = None;
+    }
+
+    pub(crate) fn info(&self) -> ChannelInfo {
+        let (unconfirmed, messages_uncommitted, acks_uncommitted) = match &self.mode {
+            Mode::Plain => (0, 0, 0),
+            Mode::Confirm(confirms) => (confirms.tracker.unconfirmed(), 0, 0),
+            Mode::Transaction(transaction) => (0, transaction.messages, transaction.settles()),
+        };
+        ChannelInfo {
+            number: self.number,
+            incarnation: self.producer.incarnation,
+            confirm: matches!(self.mode, Mode::Confirm(_)),
+            transactional: matches!(self.mode, Mode::Transaction(_)),
+            prefetch_count: self.prefetch,
+            global_prefetch_count: self.consumers.shared_prefetch,
+            messages_unacknowledged: self.consumers.unacked.len(),
+            messages_unconfirmed: unconfirmed,
+            messages_uncommitted,
+            acks_uncommitted,
         }
     }
 
@@ -381,7 +381,7 @@ impl Channel {
     pub(crate) fn counted_halves(&mut self) -> (&mut Producer, &mut Consumers) {
         if let Mode::Confirm(confirms) = &mut self.mode {
             self.producer
-                .count_confirms(std::mem::take(&mut confirms.acked));
+                .count_confirms(confirms.tracker.take_positive());
         }
         (&mut self.producer, &mut self.consumers)
     }

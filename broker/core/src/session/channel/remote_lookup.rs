@@ -40,7 +40,7 @@ impl Channel {
             node,
             bytes: 0,
         }));
-        conn.catching_up.push(self.number);
+        conn.wire.catching_up.push(self.number);
     }
 
     /// Like [`Channel::must_catch_up`], for the names in the `CC` and `BCC` headers.
@@ -75,7 +75,7 @@ impl Channel {
 impl Session {
     /// Records at the end of a step which frames arrived before the query is sent.
     pub(crate) fn record_received_frames(&mut self) {
-        for number in std::mem::take(&mut self.conn.catching_up) {
+        for number in std::mem::take(&mut self.conn.wire.catching_up) {
             if let Some(channel) = self.channels.open_mut(number)
                 && let Some(Wait::CatchUp { bytes, .. }) = channel.wait.as_deref_mut()
             {

@@ -32,7 +32,8 @@ impl ConnectionState {
     /// Tells the client if it has become blocked or unblocked since the last call.
     #[inline]
     pub(crate) fn notify_blocked(&mut self) {
-        if self.blocked_notify && self.blocked_sent != self.endpoint.flow.reason.is_some() {
+        if self.wire.blocked_notify && self.wire.blocked_sent != self.endpoint.flow.reason.is_some()
+        {
             self.write_blocked();
         }
     }
@@ -45,7 +46,7 @@ impl ConnectionState {
             .reason
             .as_deref()
             .map(ShortStr::truncated);
-        self.blocked_sent = reason.is_some();
+        self.wire.blocked_sent = reason.is_some();
         match reason {
             Some(reason) => ConnectionBlocked { reason }.encode_frame(0, self.outbox.tail()),
             None => ConnectionUnblocked.encode_frame(0, self.outbox.tail()),
@@ -55,9 +56,7 @@ impl ConnectionState {
     /// Sends `connection.unblocked` if no cause remains.
     pub(crate) fn unblock(&mut self) {
         self.notify_blocked();
-        if !self.waits_for_budget() {
-            self.endpoint.unblock();
-            self.notify_blocked();
-        }
+        self.clear_blocked();
+        self.notify_blocked();
     }
 }

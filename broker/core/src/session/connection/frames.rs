@@ -12,22 +12,18 @@ use warren_protocol::{DecodeError, FrameKind, FrameSnippet, Method, ReplyCode};
 
 use super::ConnectionState;
 use super::flow::{is_request, publishes};
+use crate::client::{Lifecycle as _, Phase};
 use crate::endpoint::context::StepContext;
 use crate::operations::limits;
+use crate::session::Session;
 use crate::session::channel::remote_lookup::named_queue;
 use crate::session::channel::table::ChannelSlot;
 use crate::session::channel::{Channel, Handled, Mode, Wait};
 use crate::session::fault::Fault;
-use crate::session::{Phase, Session};
 use crate::shard::input::Verdict;
 
 /// An incomplete body frame is consumed in parts once this many of its bytes have arrived.
 const PARTIAL_FRAME_BYTES: usize = 2048;
-
-/// Reading stops when the unsent output exceeds this, plus twice the maximum message size: one
-/// delivery and one returned message. The margin prevents a deadlock with the many clients that do
-/// not read while they write a message.
-const OUTBOX_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The class and method ids of `tx.commit`.
 const COMMIT: [u8; 4] = [0, 90, 0, 20];
@@ -40,34 +36,16 @@ pub(crate) struct PartialFrame {
 }
 
 impl Session {
-    /// Whether the session must wait before it reads more input.
-    #[inline]
-    pub(crate) fn is_stalled(&self) -> bool {
-        let conn = &self.conn;
-        conn.endpoint.is_blocked()
-            || conn.endpoint.publisher.is_at_limit()
-            || conn.buffered.held_bytes >= conn.options.held_bytes_max
-            || conn.waits_for_budget()
-            || conn.outbox.len() >= OUTBOX_BYTES_MAX && self.has_too_much_unsent()
-    }
-
-    #[cold]
-    fn has_too_much_unsent(&self) -> bool {
-        let largest = usize::try_from(self.conn.endpoint.options.max_message_size);
-        let largest = largest.unwrap_or(usize::MAX);
-        self.conn.outbox.len() >= OUTBOX_BYTES_MAX.saturating_add(largest.saturating_mul(2))
-    }
-
     /// Whether publishes must stay unread, because of an alarm or stale definitions.
     #[inline]
     fn holds_publishers(&self, cx: &StepContext<'_, '_>) -> bool {
-        self.conn.endpoint.must_block_publish(cx) && matches!(self.phase, Phase::Open)
+        self.conn.endpoint.must_block_publish(cx) && matches!(self.conn.phase, Phase::Open)
     }
 
     /// Whether requests that depend on the definitions must wait, because those are stale.
     #[inline]
     fn holds_requests(&self, cx: &StepContext<'_, '_>) -> bool {
-        cx.is_stale() && matches!(self.phase, Phase::Open)
+        cx.is_stale() && matches!(self.conn.phase, Phase::Open)
     }
 
     /// Whether the answer to a frame depends on the definitions. A commit checks that the queues of
@@ -82,31 +60,15 @@ impl Session {
     /// Handles the complete frames in the input, and returns the number of bytes consumed.
     pub(crate) fn take_frames(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
         let mut at = 0;
-        if let Phase::Handshake(handshake) = &self.phase
-            && handshake.wants_preamble()
-        {
-            at = self.preamble(input);
+        if self.wants_preamble() {
+            at = self.preamble(input, cx);
+            if at == 0 {
+                return 0;
+            }
         }
         loop {
-            match &self.phase {
-                Phase::Handshake(handshake)
-                    if handshake.wants_preamble() || handshake.is_being_checked() =>
-                {
-                    return at;
-                }
-                Phase::Handshake(_) => {}
-                Phase::Open if self.is_stalled() || self.conn.must_wait_for_budget(cx) => {
-                    return at;
-                }
-                Phase::Open => {}
-                Phase::Closing {
-                    discards_input: true,
-                    ..
-                }
-                | Phase::Draining { .. }
-                | Phase::Leaving { .. }
-                | Phase::Finished => return input.len(),
-                Phase::Closing { .. } => {}
+            if !self.may_read(cx) {
+                return at;
             }
             let rest = &input[at..];
             if rest.is_empty() {
@@ -120,7 +82,7 @@ impl Session {
                 at += self.continue_body(rest, cx);
                 continue;
             }
-            match frame::parse(rest, self.conn.frame_max) {
+            match frame::parse(rest, self.conn.wire.frame_max) {
                 Ok(Some((frame, _))) if self.holds_publishers(cx) && publishes(&frame) => {
                     self.conn.endpoint.block_publish(cx);
                     return at;
@@ -162,7 +124,7 @@ impl Session {
         match self.frame(frame, raw, behind, cx) {
             Ok(used) => used,
             Err(fault) => {
-                self.fail(frame.channel, &fault, cx);
+                self.fail_on(frame.channel, &fault, cx);
                 0
             }
         }
@@ -172,7 +134,7 @@ impl Session {
     pub(crate) fn channel_closed(&mut self, number: u16) {
         ChannelCloseOk.encode_frame(number, self.conn.out());
         self.channels.set(number, ChannelSlot::Closed);
-        self.conn.close_ok_unsent = true;
+        self.conn.wire.close_ok_unsent = true;
     }
 
     #[inline]
@@ -183,7 +145,7 @@ impl Session {
         behind: &[u8],
         cx: &mut StepContext<'_, '_>,
     ) -> Result<usize, Fault> {
-        match &self.phase {
+        match &self.conn.phase {
             Phase::Open | Phase::Draining { .. } => {}
             Phase::Handshake(_) => return self.handshake_frame(frame, cx).map(|()| 0),
             Phase::Closing { .. } => {
@@ -268,7 +230,7 @@ impl Session {
                 | Method::BasicNack(_)
                 | Method::BasicReject(_),
             ) => true,
-            _ => self.conn.close_ok_unsent,
+            _ => self.conn.wire.close_ok_unsent,
         }
     }
 
@@ -285,7 +247,7 @@ impl Session {
             let ids = Method::parse(frame.payload).map_or((0, 0), |method| method.ids());
             return Err(fault.of(ids));
         }
-        let max = self.conn.channel_max;
+        let max = self.conn.wire.channel_max;
         let count = self.channels.taken(usize::from(max));
         if count >= usize::from(max) {
             let text = format!(
@@ -329,7 +291,7 @@ impl Session {
         self.conn.endpoint.publisher.begin(held.len());
         let mut rest = held;
         while !rest.is_empty() {
-            let Ok(Some((frame, used))) = frame::parse(rest, self.conn.frame_max) else {
+            let Ok(Some((frame, used))) = frame::parse(rest, self.conn.wire.frame_max) else {
                 return;
             };
             // An alarm does not block frames that were read before it began.
@@ -362,10 +324,10 @@ impl Session {
 
     /// Closes the connection because the input can no longer be split into frames.
     fn framing_lost(&mut self, error: DecodeError, cx: &mut StepContext<'_, '_>) {
-        if !matches!(self.phase, Phase::Closing { .. }) {
-            self.fail(0, &error.into(), cx);
+        if !matches!(self.conn.phase, Phase::Closing { .. }) {
+            self.fail_on(0, &error.into(), cx);
         }
-        if let Phase::Closing { discards_input, .. } = &mut self.phase {
+        if let Phase::Closing { discards_input, .. } = &mut self.conn.phase {
             *discards_input = true;
         }
     }
@@ -391,7 +353,7 @@ impl Session {
                 }
             }
             Some(ChannelSlot::Closing | ChannelSlot::Closed) => {}
-            None if matches!(self.phase, Phase::Closing { .. }) => {}
+            None if matches!(self.conn.phase, Phase::Closing { .. }) => {}
             None => return 0,
         }
         let part = &part[..part.len().min(size)];
@@ -417,7 +379,7 @@ impl Session {
         if let Some(channel) = self.channels.open_mut(number)
             && let Err(fault) = channel.body_bytes(piece, &mut self.conn)
         {
-            self.fail(number, &fault, cx);
+            self.fail_on(number, &fault, cx);
         }
         piece.len()
     }
@@ -441,7 +403,7 @@ impl Session {
         if let Some(channel) = self.channels.open_mut(number)
             && let Err(fault) = channel.publish_if_whole(&mut self.conn, cx)
         {
-            self.fail(number, &fault, cx);
+            self.fail_on(number, &fault, cx);
         }
         1
     }

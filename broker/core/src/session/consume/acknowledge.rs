@@ -42,7 +42,7 @@ impl Channel {
             return Err(unknown_tag(tag).into());
         }
         if self.consumers.shared_prefetch != 0 {
-            self.resume_deliveries(conn, cx);
+            conn.resume_deliveries(&mut self.consumers, cx);
         }
         Ok(())
     }
@@ -69,7 +69,7 @@ impl Channel {
         self.consumers
             .unacked
             .take_through(0, |entry| conn.endpoint.settle(entry, verdict, cx));
-        self.resume_deliveries(conn, cx);
+        conn.resume_deliveries(&mut self.consumers, cx);
         Ok(())
     }
 }

@@ -14,12 +14,9 @@ use crate::endpoint::counters::{Count, NO_QUEUE};
 use crate::endpoint::short;
 use crate::ids::MessageId;
 use crate::session::channel::Channel;
-use crate::session::connection::{ConnectionState, Outgoing};
+use crate::session::connection::ConnectionState;
 use crate::session::fault::Fault;
 use crate::shard::effect::Delivered;
-
-/// The connection is closed if more than this many bytes of replies wait for space in the outbox.
-const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The reply consumer of a channel.
 #[derive(Debug)]
@@ -75,7 +72,7 @@ impl Channel {
             address,
             nonce,
         }));
-        conn.replies_changed = true;
+        conn.wire.replies_changed = true;
         Ok(())
     }
 
@@ -104,7 +101,7 @@ impl Channel {
             message,
         };
         let consumer_tag = reply.tag.as_bytes();
-        let frame_max = conn.frame_max;
+        let frame_max = conn.wire.frame_max;
         write_delivery(
             &mut conn.outbox,
             frame_max,
@@ -113,27 +110,5 @@ impl Channel {
             consumer_tag,
             &delivered,
         );
-    }
-}
-
-impl ConnectionState {
-    /// Queues a reply for one of the channels.
-    ///
-    /// # Errors
-    /// If too many replies are unread. A single reply is always accepted, whatever its size.
-    pub(crate) fn take_reply(
-        &mut self,
-        address: ReplyAddress,
-        message: bytes::Bytes,
-    ) -> Result<(), Fault> {
-        let is_first = self.reply_bytes == 0;
-        self.reply_bytes += message.len();
-        self.deliveries
-            .push_back(Outgoing::Reply { address, message });
-        if is_first || self.reply_bytes <= WAITING_BYTES_MAX {
-            return Ok(());
-        }
-        let text = format!("unread direct replies exceed {WAITING_BYTES_MAX} bytes");
-        Err(Fault::new(ReplyCode::ResourceError, text))
     }
 }

@@ -8,17 +8,15 @@ mod acknowledge;
 pub(super) mod deliver;
 pub(super) mod direct_reply;
 mod revocation;
-mod stream;
 
 use warren_protocol::methods::{BasicCancel, BasicConsume, BasicConsumeOk, BasicGet};
-use warren_protocol::{ReplyCode, ShortStr, ShortString, Table};
+use warren_protocol::{ReplyCode, ShortStr, ShortString};
 
 use super::channel::{Channel, Wait};
-use super::connection::{ConnectionState, Outgoing};
+use super::connection::ConnectionState;
 use super::fault::Fault;
-use crate::definitions::{OPTIONS_SINCE, QueueKind, arguments};
+use crate::client::{Outgoing, Subscribe};
 use crate::dispatch::reply_address;
-use crate::endpoint::consumer::Subscription;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::short;
 use crate::ids::Token;
@@ -36,34 +34,15 @@ impl Channel {
         }
         let name = short(self.queue_name(consume.queue.as_bytes())?);
         self.check_tag_is_free(consume.consumer_tag, conn)?;
-        self.check_consumer_limit(conn)?;
-        let queue = conn.endpoint.readable_queue(cx, name.as_bytes())?;
-        consume.arguments.validate()?;
-        let stream = queue.is_stream.then(|| {
-            let stream = conn.endpoint.queue_text(name.as_bytes());
-            stream::subscription(consume, self.prefetch, &stream)
-        });
-        let stream = stream.transpose()?;
-        let priority = priority(consume.arguments, conn, name.as_bytes())?;
-        let timeout = timeout(consume.arguments, conn, cx, name.as_bytes())?;
-        let tag = if consume.consumer_tag.is_empty() {
-            short(conn.endpoint.random.name("amq.ctag-").as_bytes())
-        } else {
-            consume.consumer_tag.to_short_string()
-        };
-        let subscription = Subscription {
-            tag,
+        let request = Subscribe {
+            queue: name.as_bytes(),
+            tag: consume.consumer_tag.as_bytes(),
             auto_ack: consume.no_ack,
             exclusive: consume.exclusive,
-            priority,
-            prefetch: u32::from(self.prefetch),
-            timeout,
+            prefetch: self.prefetch,
+            arguments: consume.arguments,
         };
-        let (consumers, endpoint) = (&mut self.consumers, &mut conn.endpoint);
-        let (number, token) = match stream {
-            Some(stream) => consumers.attach_to_stream(queue, (subscription, stream), endpoint, cx),
-            None => consumers.attach(queue, subscription, endpoint, cx),
-        };
+        let (number, token) = conn.subscribe(&mut self.consumers, &request, cx)?;
         self.wait = Some(Box::new(Wait::Attach {
             token,
             number,
@@ -116,14 +95,10 @@ impl Channel {
         }
         let (number, nowait) = (*number, *nowait);
         self.wait = None;
-        let Some(holding) = conn.endpoint.holders.get(number).cloned() else {
-            return true;
-        };
-        conn.announce_consumer("consumer.created", &holding, cx);
-        conn.endpoint.start_reading(number);
-        if !nowait {
+        conn.consumer_started(number, cx);
+        if !nowait && let Some(holding) = conn.endpoint.holders.get(number) {
             let consumer_tag = holding.tag.as_short_str();
-            BasicConsumeOk { consumer_tag }.encode_frame(self.number, conn.out());
+            BasicConsumeOk { consumer_tag }.encode_frame(self.number, conn.outbox.tail());
         }
         true
     }
@@ -147,16 +122,7 @@ impl Channel {
         if *asked != token {
             return None;
         }
-        let fault = match refusal {
-            Refusal::NoQueue => Fault::from(conn.endpoint.no_queue(queue.as_bytes())),
-            Refusal::ExclusiveUse => Fault::new(
-                ReplyCode::AccessRefused,
-                format!(
-                    "{} in exclusive use",
-                    conn.endpoint.queue_text(queue.as_bytes())
-                ),
-            ),
-        };
+        let fault = Fault::from(conn.refusal_error(refusal, queue.as_bytes()));
         conn.endpoint.holders.remove(*number);
         self.wait = None;
         Some(fault.of((60, 20)))
@@ -172,7 +138,7 @@ impl Channel {
         let Some(number) = self.consumer(tag, conn) else {
             if self.reply.as_ref().is_some_and(|r| r.has_tag(tag)) {
                 self.reply = None;
-                conn.replies_changed = true;
+                conn.wire.replies_changed = true;
             }
             if !cancel.nowait {
                 conn.write_cancel_ok(self.number, tag.as_bytes());
@@ -180,7 +146,7 @@ impl Channel {
             return;
         };
         self.consumers.deactivate(number, &mut conn.endpoint);
-        self.requeue_over_prefetch(number, conn, cx);
+        conn.requeue_held(&mut self.consumers, number, cx);
         let Some(token) = conn.endpoint.detach(number, self.number, cx.work) else {
             return;
         };
@@ -200,7 +166,7 @@ impl Channel {
         }) = self.wait.as_deref()
             && *asked == token
         {
-            conn.deliveries.push_back(Outgoing::CancelOk {
+            conn.deliveries.push_back(Outgoing::Detached {
                 channel: self.number,
                 number: *number,
             });
@@ -236,7 +202,7 @@ impl Channel {
         conn: &mut ConnectionState,
         cx: &mut StepContext<'_, '_>,
     ) -> Option<ShortString> {
-        self.requeue_over_prefetch(number, conn, cx);
+        conn.requeue_held(&mut self.consumers, number, cx);
         let holding = conn.endpoint.holders.get_mut(number)?;
         holding.detached = true;
         let holding = holding.clone();
@@ -274,11 +240,6 @@ impl Channel {
         let Some(holding) = self.consumers.remove_holder(number, &mut conn.endpoint) else {
             return false;
         };
-        if let Some(waiting) = &mut self.over_prefetch {
-            waiting
-                .deliveries
-                .retain(|p| !matches!(p, Outgoing::Messages { number: of, .. } if *of == number));
-        }
         if was_active {
             conn.announce_consumer("consumer.deleted", &holding, cx);
             conn.write_cancel(self.number, holding.tag.as_bytes());
@@ -297,7 +258,7 @@ impl Channel {
         }
         if self.consumers.shared_prefetch != 0 {
             // The consumer's messages no longer count towards the shared prefetch limit.
-            self.resume_deliveries(conn, cx);
+            conn.resume_deliveries(&mut self.consumers, cx);
         }
         ends.is_some()
     }
@@ -315,67 +276,4 @@ impl Channel {
         self.wait = Some(Box::new(Wait::Get(get)));
         Ok(())
     }
-
-    fn check_consumer_limit(&self, conn: &ConnectionState) -> Result<(), Fault> {
-        let limit = conn.options.consumer_max_per_channel;
-        if limit != 0 && self.consumers.active >= limit {
-            let text = format!("reached maximum ({limit}) of consumers per channel");
-            return Err(Fault::new(ReplyCode::NotAllowed, text));
-        }
-        Ok(())
-    }
-}
-
-/// Reads `x-priority`, which may have any integer type and is clamped to 32 bits.
-fn priority(arguments: Table<'_>, conn: &ConnectionState, queue: &[u8]) -> Result<i32, Fault> {
-    let number = integer(arguments, "x-priority", conn, queue)?;
-    let bounded = number.unwrap_or(0).clamp(i32::MIN.into(), i32::MAX.into());
-    Ok(bounded as i32)
-}
-
-/// Reads `x-consumer-timeout`, which applies to quorum queues, and to classic queues that have a
-/// timeout.
-fn timeout(
-    arguments: Table<'_>,
-    conn: &ConnectionState,
-    cx: &StepContext<'_, '_>,
-    name: &[u8],
-) -> Result<Option<u32>, Fault> {
-    let key = "x-consumer-timeout";
-    let Some(millis) = integer(arguments, key, conn, name)? else {
-        return Ok(None);
-    };
-    let millis = u64::try_from(millis).map_err(|_| {
-        let queue = conn.endpoint.queue_text(name);
-        let text = format!("invalid arg '{key}' for {queue}: {{value_negative,{millis}}}");
-        Fault::new(ReplyCode::PreconditionFailed, text)
-    })?;
-    let topology = cx.env.topology;
-    let vhost = topology.vhost(conn.endpoint.vhost_name());
-    let queue = vhost.and_then(|vhost| vhost.queue(name));
-    if queue.is_none_or(|queue| {
-        queue.row.kind != QueueKind::Quorum && topology.options(queue).consumer_timeout.is_none()
-    }) {
-        return Ok(None);
-    }
-    arguments::check_since(key, OPTIONS_SINCE, topology.cluster_version())?;
-    Ok(Some(u32::try_from(millis).unwrap_or(u32::MAX)))
-}
-
-fn integer(
-    arguments: Table<'_>,
-    key: &str,
-    conn: &ConnectionState,
-    queue: &[u8],
-) -> Result<Option<i64>, Fault> {
-    let Some(value) = arguments.get(key.as_bytes())? else {
-        return Ok(None);
-    };
-    let number = value.as_i64().ok_or_else(|| {
-        let queue = conn.endpoint.queue_text(queue);
-        let reason = arguments::not_an_integer(value.type_name());
-        let text = format!("invalid arg '{key}' for {queue}: {reason}");
-        Fault::new(ReplyCode::PreconditionFailed, text)
-    })?;
-    Ok(Some(number))
 }

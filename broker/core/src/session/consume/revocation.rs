@@ -2,26 +2,18 @@
 //!
 //! Invariant: a cancelled consumer can still settle the messages that it has received.
 
+use crate::client::Outgoing;
 use crate::endpoint::context::StepContext;
-use crate::endpoint::event::UserVhosts;
 use crate::ids::Token;
 use crate::session::Session;
 use crate::session::channel::Wait;
-use crate::session::connection::Outgoing;
 use crate::session::fault::Fault;
 
 impl Session {
-    /// Cancels the consumers whose user no longer has the read permission.
-    pub(crate) fn revoke_consumers(&mut self, others: &UserVhosts, cx: &mut StepContext<'_, '_>) {
-        for (number, refusal) in self.conn.endpoint.forbidden_consumers(others, cx) {
-            self.end_consumer(number, refusal.into(), cx);
-        }
-    }
-
     /// Cancels a consumer, which keeps its unacknowledged messages. The channel is closed instead
     /// if the client does not support cancel notifications, or still waits for the consumer's
     /// `consume-ok`.
-    fn end_consumer(&mut self, number: u32, fault: Fault, cx: &mut StepContext<'_, '_>) {
+    pub(crate) fn end_consumer(&mut self, number: u32, fault: Fault, cx: &mut StepContext<'_, '_>) {
         let conn = &mut self.conn;
         let Some(holding) = conn.endpoint.holders.get(number).cloned() else {
             return;
@@ -33,21 +25,21 @@ impl Session {
             Some(Wait::Attach { number: of, .. }) => *of == number,
             _ => false,
         };
-        if begins || !conn.cancel_notify {
+        if begins || !conn.wire.cancel_notify {
             conn.endpoint.settles.flush(cx.work);
             conn.endpoint.requeue_held(&holding, cx.work);
             self.fail_and_replay(holding.channel, &fault.of((60, 20)), cx);
             return;
         }
         if let Some(token) = conn.endpoint.detach(number, 0, cx.work) {
-            conn.ending.insert(token, number);
+            conn.wire.ending.insert(token, number);
         }
     }
 
     /// Handles a shard's confirmation that a revoked consumer gets no more messages. Returns false
     /// if the token is for another request.
     pub(crate) fn has_ended(&mut self, token: Token) -> bool {
-        let Some(number) = self.conn.ending.remove(&token) else {
+        let Some(number) = self.conn.wire.ending.remove(&token) else {
             return false;
         };
         self.conn.deliveries.push_back(Outgoing::Ended { number });

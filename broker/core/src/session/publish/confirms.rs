@@ -1,4 +1,4 @@
-//! Tracks the publisher confirms of one channel, and combines them into as few frames as possible.
+//! Combines the publisher confirms of one channel into as few frames as possible.
 //!
 //! Invariants:
 //! - every publish is confirmed exactly once: with an ack if all its destinations have stored it
@@ -6,136 +6,51 @@
 //! - an ack has `multiple` set only if all earlier publishes have been confirmed;
 //! - no confirm waits for an earlier publish. Confirms that cannot be combined are sent singly.
 
-use std::collections::BTreeMap;
-
 use bytes::BytesMut;
 use warren_protocol::hot;
 
-use crate::endpoint::spans::{OpenSpans, Outcome};
-
-/// Publishes `first..end` of a channel.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Range {
-    pub(crate) first: u64,
-    pub(crate) end: u64,
-}
-
-/// A publish with destinations in several batches.
-#[derive(Clone, Copy, Debug)]
-struct Spread {
-    batches_left: u32,
-    refused: bool,
-}
+use crate::endpoint::producer::confirms::{Confirm, ConfirmTracker, Range};
 
 /// The state of a channel in confirm mode.
 #[derive(Debug)]
 pub(crate) struct Confirms {
-    /// The number of the next publish. The first is 1.
-    next: u64,
+    pub(crate) tracker: ConfirmTracker,
     /// Every publish with a lower number has been confirmed.
     low: u64,
     /// The confirmed publishes above `low`, ascending. No range overlaps or touches `low` or
     /// another range.
     answered: Vec<Range>,
-    /// Outcomes that have not been sent yet.
+    /// A scratch buffer for the acks of one flush.
     acks: Vec<Range>,
-    nacks: Vec<Range>,
-    spread: BTreeMap<u64, Spread>,
-    /// Publishes that were acked since the counters were taken.
-    pub(crate) acked: u64,
-    pub(crate) spans: OpenSpans,
 }
 
 impl Default for Confirms {
     fn default() -> Self {
         Self {
-            next: 1,
+            tracker: ConfirmTracker::default(),
             low: 1,
             answered: Vec::new(),
             acks: Vec::new(),
-            nacks: Vec::new(),
-            spread: BTreeMap::new(),
-            acked: 0,
-            spans: OpenSpans::default(),
         }
     }
 }
 
 impl Confirms {
-    /// Assigns the number of a new publish.
-    #[inline]
-    pub(crate) fn issue(&mut self) -> u64 {
-        let seq = self.next;
-        self.next += 1;
-        seq
-    }
-
-    /// The number of publishes that have not been confirmed.
-    pub(crate) fn unconfirmed(&self) -> u64 {
-        let answered: u64 = self.answered.iter().map(|r| r.end - r.first).sum();
-        self.next - self.low - answered
-    }
-
-    /// Records that publish `seq` is in several batches.
-    pub(crate) fn spread(&mut self, seq: u64, batches: u32) {
-        let spread = Spread {
-            batches_left: batches,
-            refused: false,
-        };
-        self.spread.insert(seq, spread);
-    }
-
-    /// Records the outcome of one batch of a publish that is in several batches.
-    pub(crate) fn settle_spread(&mut self, seq: u64, refused: bool) {
-        let Some(spread) = self.spread.get_mut(&seq) else {
-            return;
-        };
-        spread.batches_left -= 1;
-        spread.refused |= refused;
-        if spread.batches_left == 0 {
-            let refused = spread.refused;
-            self.spread.remove(&seq);
-            let end = seq + 1;
-            self.settle(Range { first: seq, end }, refused);
-        }
-    }
-
-    /// Records the outcome of publishes. [`Confirms::flush`] sends it.
-    #[inline]
-    pub(crate) fn settle(&mut self, range: Range, refused: bool) {
-        let list = if refused {
-            &mut self.nacks
-        } else {
-            &mut self.acks
-        };
-        match list.last_mut() {
-            Some(last) if last.end == range.first => last.end = range.end,
-            _ => list.push(range),
-        }
-    }
-
-    /// Whether [`Confirms::flush`] has anything to write.
-    pub(crate) fn is_dirty(&self) -> bool {
-        !self.acks.is_empty() || !self.nacks.is_empty()
-    }
-
-    /// Writes the confirms for all recorded outcomes.
+    /// Writes the confirms for all known results.
     pub(crate) fn flush(&mut self, channel: u16, out: &mut BytesMut) {
-        if !self.spans.is_empty() {
-            self.end_spans();
-        }
-        for at in 0..self.nacks.len() {
-            let range = self.nacks[at];
+        while let Some((range, confirm)) = self.tracker.pop() {
+            if confirm != Confirm::Refused {
+                self.acks.push(range);
+                continue;
+            }
             for seq in range.first..range.end {
                 hot::encode_nack(out, channel, seq, false, false);
             }
             self.answer(range);
         }
-        self.nacks.clear();
         self.acks.sort_unstable();
         for at in 0..self.acks.len() {
             let range = self.acks[at];
-            self.acked += range.end - range.first;
             self.answer(range);
             if range.end <= self.low {
                 // Adjacent ranges are confirmed by one ack, for the last of them.
@@ -151,18 +66,6 @@ impl Confirms {
             }
         }
         self.acks.clear();
-    }
-
-    #[cold]
-    fn end_spans(&mut self) {
-        for (ranges, outcome) in [
-            (&self.nacks, Outcome::Refused),
-            (&self.acks, Outcome::Confirmed),
-        ] {
-            for range in ranges {
-                self.spans.end(range.first..range.end, outcome);
-            }
-        }
     }
 
     /// Records that the range is confirmed, and advances `low` as far as possible.
@@ -231,61 +134,46 @@ mod tests {
     fn issued(count: u64) -> Confirms {
         let mut confirms = Confirms::default();
         for seq in 1..=count {
-            assert_eq!(confirms.issue(), seq);
+            assert_eq!(confirms.tracker.issue(), seq);
         }
         confirms
     }
 
-    fn range(first: u64, end: u64) -> Range {
-        Range { first, end }
+    fn settle(confirms: &mut Confirms, numbers: std::ops::Range<u64>, confirm: Confirm) {
+        numbers.for_each(|seq| confirms.tracker.resolve(seq, confirm));
     }
 
     #[test]
     fn consecutive_publishes_are_confirmed_by_one_ack() {
         let mut confirms = issued(10);
-        confirms.settle(range(1, 2), false);
+        settle(&mut confirms, 1..2, Confirm::Stored);
         assert_eq!(said(&mut confirms), "a1");
-        confirms.settle(range(2, 6), false);
+        settle(&mut confirms, 2..6, Confirm::Stored);
         assert_eq!(said(&mut confirms), "a5*");
-        assert_eq!(confirms.unconfirmed(), 5);
+        assert_eq!(confirms.tracker.unconfirmed(), 5);
         // These outcomes arrive out of order in one step, and together leave no gap.
-        confirms.settle(range(8, 11), false);
-        confirms.settle(range(6, 8), false);
+        settle(&mut confirms, 8..11, Confirm::Stored);
+        settle(&mut confirms, 6..8, Confirm::Stored);
         assert_eq!(said(&mut confirms), "a10*");
-        assert_eq!(confirms.unconfirmed(), 0);
-        assert!(!confirms.is_dirty());
+        assert_eq!(confirms.tracker.unconfirmed(), 0);
+        assert!(!confirms.tracker.has_results());
     }
 
     #[test]
     fn publishes_after_a_gap_are_confirmed_singly_and_once() {
         let mut confirms = issued(8);
-        confirms.settle(range(3, 5), false);
+        settle(&mut confirms, 3..5, Confirm::Stored);
         assert_eq!(said(&mut confirms), "a3 a4");
-        confirms.settle(range(7, 8), false);
-        confirms.settle(range(5, 6), true);
+        settle(&mut confirms, 7..8, Confirm::Stored);
+        settle(&mut confirms, 5..6, Confirm::Refused);
         assert_eq!(said(&mut confirms), "n5 a7");
-        assert_eq!(confirms.unconfirmed(), 4);
-        confirms.settle(range(1, 3), false);
+        assert_eq!(confirms.tracker.unconfirmed(), 4);
+        settle(&mut confirms, 1..3, Confirm::Stored);
         assert_eq!(said(&mut confirms), "a2*");
-        confirms.settle(range(6, 7), false);
+        settle(&mut confirms, 6..7, Confirm::Stored);
         assert_eq!(said(&mut confirms), "a6");
-        confirms.settle(range(8, 9), false);
+        settle(&mut confirms, 8..9, Confirm::Stored);
         assert_eq!(said(&mut confirms), "a8");
-        assert_eq!(confirms.unconfirmed(), 0);
-    }
-
-    #[test]
-    fn publish_in_several_batches_is_nacked_if_any_batch_is_refused() {
-        let mut confirms = issued(2);
-        confirms.spread(1, 2);
-        confirms.spread(2, 3);
-        confirms.settle_spread(1, false);
-        assert_eq!(said(&mut confirms), "");
-        confirms.settle_spread(2, true);
-        confirms.settle_spread(1, false);
-        assert_eq!(said(&mut confirms), "a1");
-        confirms.settle_spread(2, false);
-        confirms.settle_spread(2, false);
-        assert_eq!(said(&mut confirms), "n2");
+        assert_eq!(confirms.tracker.unconfirmed(), 0);
     }
 }

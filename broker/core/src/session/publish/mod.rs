@@ -6,7 +6,6 @@
 //! - `basic.return` is sent before the confirm.
 
 pub(super) mod confirms;
-pub(super) mod memory_budget;
 pub(super) mod transaction;
 
 use bytes::BytesMut;
@@ -17,25 +16,16 @@ use warren_protocol::{
     ContentHeader, FrameKind, Properties, Property, ReplyCode, ShortString, content,
 };
 
-use self::confirms::Range;
-use self::memory_budget::CHECK_MILLIS;
 use super::channel::{Channel, Handled, Mode};
 use super::connection::ConnectionState;
 use super::fault::Fault;
+use crate::client::memory_budget::CHECK_MILLIS;
 use crate::endpoint::context::StepContext;
-use crate::endpoint::producer::{Publish, PublishResult};
-use crate::endpoint::spans::{Operation, Outcome};
+use crate::endpoint::producer::Publish;
 use crate::exception::Exception;
 
 /// Class and method id of basic.publish.
 pub(crate) const PUBLISH: (u16, u16) = (60, 40);
-
-/// The smallest step by which a body's buffer grows. The size that the header announces is not
-/// allocated in advance.
-const BODY_STEP_BYTES: usize = 64 * 1024;
-/// A buffer grows by this multiple of the bytes received so far, because each growth step copies
-/// them.
-const BODY_GROWTH: usize = 8;
 
 /// A publish whose frames have not all arrived.
 #[derive(Debug)]
@@ -87,7 +77,7 @@ impl Channel {
         if names_queues && self.must_catch_up(key, conn, cx) {
             return Ok((0, Handled::Later));
         }
-        let Some(whole) = whole_content(self.number, rest, conn.frame_max) else {
+        let Some(whole) = whole_content(self.number, rest, conn.wire.frame_max) else {
             check_before_body(publish, conn, cx)?;
             let named = (key, Properties::EMPTY);
             self.content = Some(Box::new(PartialMessage {
@@ -126,6 +116,7 @@ impl Channel {
                     .producer
                     .lookups
                     .is_unreachable((key, properties), &conn.endpoint, cx),
+            native: &[],
         };
         self.publish(&publish, whole.properties, whole.body, conn, cx)?;
         Ok((whole.frame_bytes, Handled::Yes))
@@ -228,25 +219,7 @@ impl Channel {
             let text = format!("expected content body of {} bytes, got more", body.size);
             return Err(unexpected(text).of(PUBLISH));
         }
-        let bytes = conn.buffered.content_bytes + piece.len();
-        if bytes > conn.options.content_bytes_max {
-            return Err(Fault::new(
-                ReplyCode::ResourceError,
-                format!(
-                    "unfinished messages of this connection exceed {} bytes",
-                    conn.options.content_bytes_max
-                ),
-            ));
-        }
-        conn.buffered.silence.is_broken = true;
-        conn.buffered.content_bytes = bytes;
-        conn.count_unfinished();
-        if body.bytes.capacity() - body.bytes.len() < piece.len() {
-            let step = ((body.bytes.len() + piece.len()) * BODY_GROWTH).max(BODY_STEP_BYTES);
-            body.bytes.reserve(step.min(body.size - body.bytes.len()));
-        }
-        body.bytes.extend_from_slice(piece);
-        Ok(())
+        Ok(conn.append_content(&mut body.bytes, piece, body.size)?)
     }
 
     /// Publishes the message if its body is complete.
@@ -264,8 +237,7 @@ impl Channel {
         let Some(body) = &content.body else {
             return Ok(());
         };
-        conn.buffered.content_bytes -= body.bytes.len();
-        conn.count_unfinished();
+        conn.free_collected(body.bytes.len());
         if content.immediate {
             return Err(immediate_fault());
         }
@@ -274,6 +246,7 @@ impl Channel {
             routing_key: content.routing_key.as_bytes(),
             mandatory: content.mandatory,
             unreachable: content.unreachable,
+            native: &[],
         };
         let properties = Properties::from_raw(&body.properties);
         self.publish(&publish, properties, &body.bytes, conn, cx)
@@ -306,45 +279,25 @@ impl Channel {
             .publish(publish, properties, body, seq, &mut conn.endpoint, cx)
             .map_err(publish_fault)?;
         if conn.endpoint.has_tracer() {
-            self.start_publish_span(publish, properties, body, seq, routed, conn);
+            let confirm = match &mut self.mode {
+                Mode::Confirm(confirms) => seq.map(|seq| (&mut confirms.tracker.spans, seq)),
+                Mode::Plain | Mode::Transaction(_) => None,
+            };
+            conn.endpoint
+                .start_publish_span(publish, (properties, body), routed, confirm);
         }
         if routed.is_returned {
             write_return(conn, self.number, publish, properties, body);
         }
         if routed.batches != 1
-            && let (Mode::Confirm(confirms), Some(first)) = (&mut self.mode, seq)
+            && let (Mode::Confirm(confirms), Some(seq)) = (&mut self.mode, seq)
         {
+            confirms.tracker.routed(seq, routed);
             if routed.batches == 0 {
-                let end = first + 1;
-                confirms.settle(Range { first, end }, routed.is_refused);
                 self.confirms_changed(conn);
-            } else {
-                confirms.spread(first, routed.batches);
             }
         }
         Ok(())
-    }
-
-    #[inline(never)]
-    fn start_publish_span(
-        &mut self,
-        publish: &Publish<'_>,
-        properties: Properties<'_>,
-        body: &[u8],
-        seq: Option<u64>,
-        routed: PublishResult,
-        conn: &ConnectionState,
-    ) {
-        let message = publish.parts(properties.as_bytes(), body);
-        let Some(span) = conn.endpoint.start_span(Operation::Publish, message) else {
-            return;
-        };
-        let has_no_queue = routed.batches == 0 && !routed.is_refused && !publish.is_reply();
-        match (&mut self.mode, seq) {
-            _ if has_no_queue || routed.is_returned => span.end(Outcome::Unroutable),
-            (Mode::Confirm(confirms), Some(seq)) => confirms.spans.insert(seq, span),
-            _ => span.end(Outcome::Sent),
-        }
     }
 
     /// Assigns a publish its number, if the channel's mode needs its outcome.
@@ -352,7 +305,7 @@ impl Channel {
     pub(crate) fn issue(&mut self) -> Option<u64> {
         match &mut self.mode {
             Mode::Plain => None,
-            Mode::Confirm(confirms) => Some(confirms.issue()),
+            Mode::Confirm(confirms) => Some(confirms.tracker.issue()),
             Mode::Transaction(transaction) => {
                 transaction.next += 1;
                 Some(transaction.next)
@@ -413,6 +366,7 @@ fn check_before_body(
         routing_key: publish.routing_key.as_bytes(),
         mandatory: publish.mandatory,
         unreachable: false,
+        native: &[],
     };
     let allowed = conn.endpoint.may_publish(&publish, Properties::EMPTY, cx);
     allowed.map(drop).map_err(publish_fault)
@@ -432,7 +386,7 @@ pub(crate) fn write_return(
         exchange: publish.exchange,
         routing_key: publish.routing_key,
     };
-    let frame_max = conn.frame_max;
+    let frame_max = conn.wire.frame_max;
     let out = conn.out();
     hot::encode_return(out, channel, &returned);
     content::encode(out, channel, properties, body, frame_max);

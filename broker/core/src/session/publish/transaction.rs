@@ -88,17 +88,7 @@ impl Transaction {
         conn: &mut ConnectionState,
     ) -> Result<(), Fault> {
         let bytes = PUBLISH_BYTES + found.len() * DESTINATION_BYTES + parts.encoded_len();
-        if conn.buffered.transaction_bytes + bytes > conn.options.transaction_bytes_max {
-            return Err(Fault::new(
-                ReplyCode::PreconditionFailed,
-                format!(
-                    "transactions of this connection exceed {} bytes",
-                    conn.options.transaction_bytes_max
-                ),
-            ));
-        }
-        conn.buffered.transaction_bytes += bytes;
-        conn.count_unfinished();
+        conn.reserve_uncommitted(bytes)?;
         let mandatory = u8::from(publish.mandatory) * MANDATORY;
         let unreachable = u8::from(publish.unreachable) * UNREACHABLE;
         self.publishes.put_u8(mandatory | unreachable);
@@ -114,8 +104,7 @@ impl Transaction {
     }
 
     fn take(&mut self, conn: &mut ConnectionState) -> (BytesMut, Vec<(Unacked, Verdict)>) {
-        conn.buffered.transaction_bytes -= self.bytes();
-        conn.count_unfinished();
+        conn.free_uncommitted(self.bytes());
         self.messages = 0;
         (
             std::mem::take(&mut self.publishes),
@@ -247,6 +236,7 @@ impl Channel {
             routing_key: parts.routing_key,
             mandatory: kept.mandatory,
             unreachable: kept.unreachable,
+            native: &[],
         };
         if !kept.found.is_empty() && self.route_again(&publish, &parts, conn, cx) {
             return;
@@ -311,7 +301,7 @@ impl Channel {
             barrier,
             refused,
         }));
-        self.resume_deliveries(conn, cx);
+        conn.resume_deliveries(&mut self.consumers, cx);
         // If there is nothing to wait for, this replies immediately and clears the wait.
         self.commit_progress(conn)
     }

@@ -12,6 +12,7 @@ use crate::definitions::{OPTIONS_SINCE, Owner};
 use crate::dispatch::reply_address::parse_address;
 use crate::endpoint::event::Event;
 use crate::ids::SessionId;
+use crate::session::Session;
 use crate::shard::effect::Effect;
 use crate::shard::input::Input;
 
@@ -547,7 +548,7 @@ fn consumer_timeout_cancels_the_consumer_or_closes_its_channel() {
                   class_id=0, method_id=0)";
     for can_be_told in [true, false] {
         let consumer = world.connect();
-        world.session(consumer).conn.cancel_notify = can_be_told;
+        world.typed::<Session>(consumer).conn.wire.cancel_notify = can_be_told;
         world.send(consumer, 1, consume("slow", "t", false));
         world.said(consumer);
         let expected = match can_be_told {
@@ -572,7 +573,7 @@ fn an_ack_under_a_shared_limit_leaves_the_backlog_in_place_and_in_order() {
         let mut bytes = bytes::BytesMut::new();
         ack(tag, false).encode_frame(1, &mut bytes);
         world.bytes_without_reading(client, &bytes);
-        assert!(world.session(client).conn.deliveries.len() <= 1);
+        assert!(world.typed::<Session>(client).conn.deliveries.len() <= 1);
         let next = delivered("t", tag + 1, false, "q1", &tag.to_string());
         assert_eq!(world.said(client), [next]);
     }

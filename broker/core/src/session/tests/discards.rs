@@ -14,7 +14,7 @@ use crate::node::LaneOutputs;
 use crate::server_names;
 use crate::shard::stats::QueueLevels;
 
-pub(super) fn levels(world: &World, name: &str) -> QueueLevels {
+pub(crate) fn levels(world: &World, name: &str) -> QueueLevels {
     let vhost = world.topology.vhost("/").expect("the vhost");
     let id = vhost.queue(name.as_bytes()).expect("the queue").id();
     let mut all = Vec::new();
@@ -24,7 +24,7 @@ pub(super) fn levels(world: &World, name: &str) -> QueueLevels {
     all.into_iter().find(|it| it.id == id).unwrap_or_default()
 }
 
-pub(super) fn discards(world: &mut World, client: usize) -> Vec<(Discard, u64)> {
+pub(crate) fn discards(world: &mut World, client: usize) -> Vec<(Discard, u64)> {
     let mut sum = world.session(client).take_counters().discards;
     world
         .lane
@@ -34,7 +34,7 @@ pub(super) fn discards(world: &mut World, client: usize) -> Vec<(Discard, u64)> 
     all.filter(|it| it.1 > 0).collect()
 }
 
-pub(super) fn delete(world: &mut World, client: usize, queue: &str) {
+pub(crate) fn delete(world: &mut World, client: usize, queue: &str) {
     world.send(
         client,
         1,
@@ -48,7 +48,7 @@ pub(super) fn delete(world: &mut World, client: usize, queue: &str) {
     assert!(world.said(client).concat().contains("delete-ok"));
 }
 
-pub(super) fn consume(world: &mut World, client: usize, queue: &str) {
+pub(crate) fn consume(world: &mut World, client: usize, queue: &str) {
     world.send(
         client,
         1,

@@ -11,6 +11,7 @@ use warren_protocol::{FieldTable, Properties, ShortStr, Table};
 
 use super::consumers::{basic_get, consume};
 use super::world::{World, connection_close, publish_flagged, publish_frames, short};
+use crate::client::State;
 use crate::definitions::{
     ApplyTo, PolicyKey, PolicyKind, PolicyRow,
     policy_settings::{self, SettingError},
@@ -18,7 +19,7 @@ use crate::definitions::{
 use crate::dispatch::publish_quotas::PublisherKey;
 use crate::dispatch::reply_address::ReplyAddress;
 use crate::endpoint::event::Event;
-use crate::session::{Session, State};
+use crate::session::Session;
 
 fn alarm(world: &mut World, client: usize, reason: Option<&str>) {
     world.event(client, Event::Blocked(reason.map(Arc::from)));
@@ -375,7 +376,7 @@ fn single_direct_reply_may_have_any_size() {
         channel: 1,
         nonce: 0,
     };
-    let common = &mut world.session(client).conn;
+    let common = &mut world.typed::<Session>(client).conn;
     assert!(common.take_reply(address, vec![0; 70 << 20].into()).is_ok());
     let second = common.take_reply(address, vec![0; 1 << 20].into());
     assert!(
@@ -497,7 +498,14 @@ fn session_resumes_reading_as_soon_as_its_vhost_is_below_its_quota() {
         world.event(client, Event::Done { number, outcome });
     }
     assert!(world.session(client).wants_read());
-    assert!(world.session(client).conn.endpoint.publisher.is_slowed());
+    assert!(
+        world
+            .typed::<Session>(client)
+            .conn
+            .endpoint
+            .publisher
+            .is_slowed()
+    );
     drop(much);
     let burst = message.repeat(100);
     let taken = world.bytes_without_reading(client, &burst);
@@ -654,4 +662,32 @@ fn slow_publish_policy_without_max_length_is_refused() {
     let text = "overflow 'slow-publish' requires max-length";
     let refused = policy_settings::check(&definition, PolicyKind::User);
     assert_eq!(refused, Err(SettingError::Invalid(text.to_owned())));
+}
+
+#[test]
+fn full_queue_pauses_only_its_own_producers_if_they_are_isolated() {
+    let mut world = World::new();
+    slow_publish(&mut world);
+    let client = world.connect();
+    world
+        .typed::<Session>(client)
+        .conn
+        .endpoint
+        .isolate_producers();
+    for channel in [2, 3] {
+        world.send(client, channel, ChannelOpen);
+    }
+    for _ in 0..20 {
+        for (channel, queue) in [(1, "q1"), (2, "q2"), (3, "q1")] {
+            world.publish(client, channel, queue, "x");
+        }
+    }
+    let paused = |world: &mut World| {
+        let endpoint = &world.typed::<Session>(client).conn.endpoint;
+        [1, 2, 3].map(|channel| endpoint.is_producer_paused(channel))
+    };
+    assert_eq!(paused(&mut world), [true, false, true]);
+    world.send(client, 2, consume("q1", "c", true));
+    world.wait_ms(50);
+    assert_eq!(paused(&mut world), [false; 3]);
 }

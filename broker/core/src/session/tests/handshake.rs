@@ -1,6 +1,5 @@
 //! The connection handshake and each way in which it can fail.
 
-use core::net::SocketAddr;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
@@ -13,8 +12,10 @@ use warren_protocol::{LongStr, Method, ShortStr, Table, frame};
 
 use super::world::{World, connection_close, short};
 use crate::auth::identity::Identity;
-use crate::auth::{Authenticator, Login, LoginError};
+use crate::auth::{Authenticator, Login, LoginError, LoginSource};
 use crate::endpoint::event::Event;
+use crate::protocol::Protocol;
+use crate::session::{AmqpSession, OpenAmqp10, Session};
 use crate::topology::Topology;
 
 /// Salt and digest of the password `guest`.
@@ -177,9 +178,9 @@ fn failed_login_is_reported_only_to_clients_with_the_capability() {
 struct Elsewhere;
 
 impl Authenticator for Elsewhere {
-    fn note_certificate_login(&self, _: &str, _: SocketAddr, _: Result<(), LoginError>) {}
+    fn note_login(&self, _: &str, _: LoginSource, _: Result<(), LoginError>) {}
 
-    fn check_fast(&self, _: &Topology, _: &Login, _: SocketAddr) -> Option<Identity> {
+    fn check_fast(&self, _: &Topology, _: &Login, _: LoginSource) -> Option<Identity> {
         None
     }
 }
@@ -417,4 +418,22 @@ fn client_and_server_may_close_concurrently() {
     assert!(!world.session(client).is_finished());
     world.send(client, 0, warren_protocol::methods::ConnectionCloseOk);
     assert!(world.session(client).is_over());
+}
+
+#[test]
+fn protocol_header_chooses_the_session_which_keeps_an_earlier_alarm() {
+    let mut world = World::new();
+    let open: OpenAmqp10 = |client| Box::new(Session::new(client));
+    for (header, protocol) in [
+        (PROTOCOL_HEADER, Protocol::Amqp091),
+        (*b"AMQP\x03\x01\0\0", Protocol::Amqp10),
+    ] {
+        let client = world.accept_with(Protocol::Amqp091, |it| AmqpSession::new(it, Some(open)));
+        world.event(client, Event::Blocked(Some("low on memory".into())));
+        for byte in header {
+            world.bytes(client, &[byte]);
+        }
+        assert_eq!(world.session(client).info().protocol, protocol);
+        assert!(world.session(client).is_alarmed());
+    }
 }

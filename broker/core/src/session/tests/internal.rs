@@ -69,6 +69,7 @@ fn publish(exchange: &str, key: &str) -> Request {
         exchange: short(exchange).to_short_string(),
         routing_key: short(key).to_short_string(),
         properties: Bytes::new(),
+        native: Bytes::new(),
         body: "x".into(),
     };
     Request::Publish { id: 0, message }

@@ -13,7 +13,9 @@ use warren_cluster_core::rows::{Committed, Rows, Transaction, Version};
 
 use crate::dispatch::work::Ticket;
 use crate::node::{LaneInput, LaneOutputs};
-use crate::shard::effect::Effect;
+use crate::shard::effect::{Effect, Reply};
+use crate::shard::input::Input;
+use crate::shard::mqtt::{MqttReply, MqttRequest};
 use crate::shard::{Shard, ShardOptions};
 
 /// Bodies of all entries of one shard, by index.
@@ -81,6 +83,29 @@ impl Replica {
         }
     }
 
+    /// Handles an input. An MQTT connect is followed by the requests that a real node adds.
+    fn input(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
+        let (first, sent) = (effects.len(), input.clone());
+        self.step(now, effects, |shard, context, _| shard.input(sent, context));
+        let Input::Mqtt(mut input) = input else {
+            return;
+        };
+        let reply = effects[first..].iter().find_map(|effect| match effect {
+            Effect::Reply {
+                requester,
+                reply: Reply::Mqtt(reply),
+                ..
+            } if *requester == input.owner.session => Some(&**reply),
+            _ => None,
+        });
+        match (&mut input.request, reply) {
+            (MqttRequest::Connect(request), Some(MqttReply::Ticket(it))) => request.ticket = *it,
+            (_, Some(MqttReply::Connected(_))) => input.request = MqttRequest::Watch,
+            _ => return,
+        }
+        self.input(now, Input::Mqtt(input), effects);
+    }
+
     /// Whether the shard admits a session's batch.
     fn admit(&mut self, batch: &Batch) -> Admission {
         let at = Index(self.index + 1);
@@ -109,18 +134,18 @@ impl Replica {
 }
 
 /// Shards and rows of a node.
-pub(super) struct Lane {
+pub(crate) struct Lane {
     shards: BTreeMap<ShardId, Replica>,
     definitions: Rows,
     local_definitions: Rows,
     /// The next batches are refused.
-    pub(super) refuse: bool,
+    pub(crate) refuse: bool,
     /// Unanswered requests for the local definitions of other nodes.
-    pub(super) lookups: Vec<Ticket>,
+    pub(crate) lookups: Vec<Ticket>,
 }
 
 impl Lane {
-    pub(super) fn new(node: NodeId, shards: &[ShardId], now: Instant) -> Self {
+    pub(crate) fn new(node: NodeId, shards: &[ShardId], now: Instant) -> Self {
         let lead = |id: &ShardId| {
             let shard = Shard::new(ShardOptions::of(*id));
             let mut replica = Replica {
@@ -142,7 +167,7 @@ impl Lane {
         }
     }
 
-    pub(super) fn transact(
+    pub(crate) fn transact(
         &mut self,
         shard: ShardId,
         transaction: &Transaction,
@@ -158,19 +183,19 @@ impl Lane {
         committed
     }
 
-    pub(super) fn shards(&self) -> impl Iterator<Item = &Shard> {
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
         self.shards.values().map(|replica| &replica.shard)
     }
 
     /// Advances the time, and runs a step of every shard.
-    pub(super) fn pass(&mut self, now: Instant, outputs: &mut LaneOutputs) {
+    pub(crate) fn pass(&mut self, now: Instant, outputs: &mut LaneOutputs) {
         for replica in self.shards.values_mut() {
             replica.step(now, &mut outputs.effects, |_, _, _| {});
         }
     }
 
     /// Handles an input. Requests to other nodes and inputs for their lanes have no effect.
-    pub(super) fn step(&mut self, now: Instant, input: LaneInput, outputs: &mut LaneOutputs) {
+    pub(crate) fn step(&mut self, now: Instant, input: LaneInput, outputs: &mut LaneOutputs) {
         match input {
             LaneInput::Propose {
                 shard,
@@ -202,9 +227,7 @@ impl Lane {
             }
             LaneInput::Machine { shard, input } => {
                 if let Some(replica) = self.shards.get_mut(&shard) {
-                    replica.step(now, &mut outputs.effects, |shard, context, _| {
-                        shard.input(input, context);
-                    });
+                    replica.input(now, input, &mut outputs.effects);
                 }
             }
             LaneInput::FetchRows { ticket, .. } => self.lookups.push(ticket),

@@ -8,8 +8,8 @@ use warren_protocol::{Properties, frame};
 
 use super::consumers::basic_get;
 use super::world::{World, publish_frames};
+use crate::client::MemoryBudget;
 use crate::endpoint::event::Event;
-use crate::session::MemoryBudget;
 
 /// A message of 1 MiB in two parts. The first part exhausts a small budget.
 fn in_two_parts(channel: u16) -> (BytesMut, BytesMut) {

@@ -1,6 +1,7 @@
 //! A test node with sessions, a topology, a lane without a log, and a manual clock.
 
 use core::net::{IpAddr, Ipv4Addr};
+use std::any::Any;
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use warren_protocol::{
     frame,
 };
 
+use crate::client::{Client, ClientSession, SessionOptions};
 use crate::definitions::{
     BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow, IncarnationRow,
     LOSSLESS_SINCE, Owner, PermissionKey, PermissionRow, QueueKey, QueueKind, QueueRow, UserKey,
@@ -30,13 +32,14 @@ use crate::endpoint::{EndpointOptions, Env, Peer, ReplyDirectory};
 use crate::ids::{QueueId, SessionId, Token};
 use crate::node::{self, Destination, Driver, LaneInput, LaneOutputs, NodeTask, Notice};
 use crate::operations::NodeIncarnation;
-use crate::session::{Session, SessionOptions};
+use crate::protocol::Protocol;
+use crate::session::Session;
 use crate::shard::input::Input;
 use crate::topology::Topology;
 
 use super::lane::Lane;
 
-pub(super) const HOME: NodeIncarnation = NodeIncarnation {
+pub(crate) const HOME: NodeIncarnation = NodeIncarnation {
     node: NodeId(1),
     incarnation: 1,
 };
@@ -56,8 +59,8 @@ impl ReplyDirectory for Directory {
 }
 
 /// A client's end of a connection.
-pub(super) struct Client {
-    pub(super) session: Session,
+pub(crate) struct Socket {
+    pub(crate) session: Box<dyn ClientSession>,
     /// Input that the session has not consumed.
     unread: Vec<u8>,
     /// Output that the client has received.
@@ -65,34 +68,34 @@ pub(super) struct Client {
 }
 
 /// The node.
-pub(super) struct World {
-    pub(super) now: Instant,
-    pub(super) topology: Topology,
-    pub(super) options: SessionOptions,
+pub(crate) struct World {
+    pub(crate) now: Instant,
+    pub(crate) topology: Topology,
+    pub(crate) options: SessionOptions,
     replies: Directory,
-    pub(super) lane: Lane,
-    clients: Vec<Client>,
+    pub(crate) lane: Lane,
+    clients: Vec<Socket>,
     /// Events that have not been passed to their sessions yet.
     events: VecDeque<(SessionId, Event)>,
     /// While this is set, batches and requests are kept in `waiting`.
-    pub(super) hold: bool,
+    pub(crate) hold: bool,
     /// While this is set, batches are kept in `waiting`, and requests are still handled.
-    pub(super) is_disk_full: bool,
+    pub(crate) is_disk_full: bool,
     /// The end of the lease on the definitions.
-    pub(super) definitions_valid_until: Instant,
-    pub(super) waiting: VecDeque<(SessionId, Item)>,
+    pub(crate) definitions_valid_until: Instant,
+    pub(crate) waiting: VecDeque<(SessionId, Item)>,
     /// Unanswered lookups on other nodes, as client, node and token.
-    pub(super) catching_up: Vec<(usize, NodeId, Token)>,
+    pub(crate) catching_up: Vec<(usize, NodeId, Token)>,
     /// The inputs that were sent to shards, formatted.
-    pub(super) asked: Vec<String>,
+    pub(crate) asked: Vec<String>,
     /// Events for sessions that the test drives itself.
-    pub(super) other_events: Vec<Event>,
+    pub(crate) other_events: Vec<Event>,
     sweep: PolicyUpdates,
 }
 
 impl World {
     /// A node with vhost `/`, user `guest` and the queues q1 (shard 1), q2 (shard 2), q3 (shard 1).
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let now = Instant(1_000_000);
         let shards = [ShardId(1), ShardId(2), ShardId::queues_of(HOME.node)];
         let mut world = Self {
@@ -128,11 +131,11 @@ impl World {
         world
     }
 
-    pub(super) fn endpoint_options(&mut self) -> &mut EndpointOptions {
+    pub(crate) fn endpoint_options(&mut self) -> &mut EndpointOptions {
         Arc::make_mut(&mut self.options.endpoint)
     }
 
-    pub(super) fn env(&self) -> Env<'_> {
+    pub(crate) fn env(&self) -> Env<'_> {
         Env {
             topology: &self.topology,
             replies: &self.replies,
@@ -143,11 +146,11 @@ impl World {
     }
 
     /// Writes a row, updates the shards' queues, and returns the row's version.
-    pub(super) fn put(&mut self, row: RowKey, value: Bytes) -> Version {
+    pub(crate) fn put(&mut self, row: RowKey, value: Bytes) -> Version {
         self.write(Write::Put { row, value })
     }
 
-    pub(super) fn write(&mut self, write: Write) -> Version {
+    pub(crate) fn write(&mut self, write: Write) -> Version {
         self.transact(&Transaction {
             preconditions: Vec::new(),
             writes: vec![write],
@@ -155,7 +158,7 @@ impl World {
     }
 
     /// Applies a transaction whose preconditions hold, and returns the version of its first row.
-    pub(super) fn transact(&mut self, transaction: &Transaction) -> Version {
+    pub(crate) fn transact(&mut self, transaction: &Transaction) -> Version {
         let mut outputs = LaneOutputs::default();
         let shard = ShardId::DEFINITIONS;
         let committed = self.lane.transact(shard, transaction, &mut outputs);
@@ -168,7 +171,7 @@ impl World {
     }
 
     /// Installs a snapshot of the definitions that has the same rows at this version.
-    pub(super) fn restore(&mut self, version: Version) {
+    pub(crate) fn restore(&mut self, version: Version) {
         self.take(LaneOutputs {
             changes: vec![(ShardId::DEFINITIONS, Vec::new())],
             restored: Some(version),
@@ -188,7 +191,7 @@ impl World {
         }
     }
 
-    pub(super) fn user(&mut self, name: &str, pattern: &str) {
+    pub(crate) fn user(&mut self, name: &str, pattern: &str) {
         // Salt and hash of `guest`, SHA-256.
         let row = UserRow {
             password_hash: super::handshake::guest_hash(),
@@ -208,7 +211,7 @@ impl World {
     }
 
     /// Writes a node's incarnation, as serving clients or as fenced.
-    pub(super) fn incarnations(&mut self, node: NodeId, fenced: bool) {
+    pub(crate) fn incarnations(&mut self, node: NodeId, fenced: bool) {
         let incarnation = 1;
         let incarnation = IncarnationRow {
             incarnation,
@@ -220,11 +223,11 @@ impl World {
         self.put(row, value);
     }
 
-    pub(super) fn queue(&mut self, name: &str, shard: u32) -> QueueId {
+    pub(crate) fn queue(&mut self, name: &str, shard: u32) -> QueueId {
         self.queue_of(name, shard, None)
     }
 
-    pub(super) fn queue_of(&mut self, name: &str, shard: u32, owner: Option<Owner>) -> QueueId {
+    pub(crate) fn queue_of(&mut self, name: &str, shard: u32, owner: Option<Owner>) -> QueueId {
         let row = QueueRow {
             kind: QueueKind::Classic,
             durable: true,
@@ -242,7 +245,7 @@ impl World {
         QueueId(self.put(key.encode(), row.encode()).0)
     }
 
-    pub(super) fn exchange(&mut self, name: &str, kind: ExchangeKind, internal: bool) {
+    pub(crate) fn exchange(&mut self, name: &str, kind: ExchangeKind, internal: bool) {
         let row = ExchangeRow {
             kind,
             durable: true,
@@ -257,7 +260,7 @@ impl World {
         self.put(key.encode(), row.encode());
     }
 
-    pub(super) fn bind(&mut self, source: &str, queue: &str, key: &str) {
+    pub(crate) fn bind(&mut self, source: &str, queue: &str, key: &str) {
         let binding = BindingKey {
             vhost: "/",
             source: source.as_bytes(),
@@ -270,7 +273,7 @@ impl World {
     }
 
     /// Sends an input directly to a shard.
-    pub(super) fn send_input(&mut self, shard: ShardId, input: Input) {
+    pub(crate) fn send_input(&mut self, shard: ShardId, input: Input) {
         self.step(LaneInput::Machine { shard, input });
     }
 
@@ -287,7 +290,7 @@ impl World {
     }
 
     /// Processes the lane's outputs, and everything that follows from them.
-    pub(super) fn take(&mut self, mut outputs: LaneOutputs) {
+    pub(crate) fn take(&mut self, mut outputs: LaneOutputs) {
         let mut follow_ups = VecDeque::new();
         node::take(self, &mut outputs, &mut follow_ups);
         while let Some(input) = follow_ups.pop_front() {
@@ -305,7 +308,16 @@ impl World {
     }
 
     /// Accepts a connection, without starting the handshake.
-    pub(super) fn accept(&mut self) -> usize {
+    pub(crate) fn accept(&mut self) -> usize {
+        self.accept_with(Protocol::Amqp091, Session::new)
+    }
+
+    /// Accepts a connection of any protocol.
+    pub(crate) fn accept_with<S: ClientSession>(
+        &mut self,
+        protocol: Protocol,
+        open: impl FnOnce(Client) -> S,
+    ) -> usize {
         let number = self.clients.len();
         let peer = Peer {
             address: IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -314,8 +326,9 @@ impl World {
         };
         let options = Arc::new(self.options.clone());
         let id = SessionId(number as u64 + 1);
-        self.clients.push(Client {
-            session: Session::new(options, id, peer, self.now, 99 + number as u128),
+        let client = Client::new(options, protocol, id, peer, self.now, 99 + number as u128);
+        self.clients.push(Socket {
+            session: Box::new(open(client)),
             unread: Vec::new(),
             received: BytesMut::new(),
         });
@@ -323,18 +336,18 @@ impl World {
     }
 
     /// A client that has completed the handshake and opened channel 1.
-    pub(super) fn connect(&mut self) -> usize {
+    pub(crate) fn connect(&mut self) -> usize {
         self.connect_as("guest")
     }
 
-    pub(super) fn connect_as(&mut self, user: &str) -> usize {
+    pub(crate) fn connect_as(&mut self, user: &str) -> usize {
         let client = self.login(user);
         self.send(client, 1, ChannelOpen);
         assert_eq!(self.said(client), ["1 channel.open-ok()"]);
         client
     }
 
-    pub(super) fn login(&mut self, user: &str) -> usize {
+    pub(crate) fn login(&mut self, user: &str) -> usize {
         let client = self.accept();
         self.bytes(client, &PROTOCOL_HEADER);
         self.start_ok(client, user, "guest");
@@ -355,7 +368,7 @@ impl World {
         client
     }
 
-    pub(super) fn start_ok(&mut self, client: usize, user: &str, password: &str) {
+    pub(crate) fn start_ok(&mut self, client: usize, user: &str, password: &str) {
         let capabilities = FieldTable::new()
             .with("authentication_failure_close", true)
             .with("consumer_cancel_notify", true)
@@ -374,23 +387,29 @@ impl World {
         self.send(client, 0, start_ok);
     }
 
-    pub(super) fn session(&mut self, client: usize) -> &mut Session {
-        &mut self.clients[client].session
+    pub(crate) fn session(&mut self, client: usize) -> &mut dyn ClientSession {
+        &mut *self.clients[client].session
     }
 
-    pub(super) fn send<'a>(&mut self, client: usize, channel: u16, method: impl Into<Method<'a>>) {
+    /// The session with its own type, for tests of its internal state.
+    pub(crate) fn typed<S: ClientSession>(&mut self, client: usize) -> &mut S {
+        let session: &mut dyn Any = self.session(client);
+        session.downcast_mut().expect("has this type")
+    }
+
+    pub(crate) fn send<'a>(&mut self, client: usize, channel: u16, method: impl Into<Method<'a>>) {
         let mut out = BytesMut::new();
         method.into().encode_frame(channel, &mut out);
         self.bytes(client, &out);
     }
 
-    pub(super) fn publish(&mut self, client: usize, channel: u16, key: &str, body: &str) {
+    pub(crate) fn publish(&mut self, client: usize, channel: u16, key: &str, body: &str) {
         let bytes = publish_frames(channel, "", key, Properties::EMPTY, body.as_bytes());
         self.bytes(client, &bytes);
     }
 
     /// Adds input from a client, and lets the session consume it.
-    pub(super) fn bytes(&mut self, client: usize, bytes: &[u8]) {
+    pub(crate) fn bytes(&mut self, client: usize, bytes: &[u8]) {
         self.clients[client].unread.extend_from_slice(bytes);
         self.read(client);
     }
@@ -398,7 +417,7 @@ impl World {
     fn read(&mut self, client: usize) {
         loop {
             let mut work = Work::default();
-            let Client {
+            let Socket {
                 session, unread, ..
             } = &mut self.clients[client];
             if !session.wants_read() || unread.is_empty() {
@@ -414,21 +433,22 @@ impl World {
             let consumed = session.handle_bytes(self.now, &env, unread, &mut work);
             assert!(consumed <= unread.len());
             unread.drain(..consumed);
+            let is_stuck = consumed == 0 && session.wants_read();
             let id = session.id();
             self.hand_over(id, work);
             self.settle_down();
-            if consumed == 0 {
+            if is_stuck {
                 break;
             }
         }
     }
 
     /// Bytes that the session has left in the driver's buffer.
-    pub(super) fn unread(&self, client: usize) -> usize {
+    pub(crate) fn unread(&self, client: usize) -> usize {
         self.clients[client].unread.len()
     }
 
-    pub(super) fn event(&mut self, client: usize, event: Event) {
+    pub(crate) fn event(&mut self, client: usize, event: Event) {
         let mut work = Work::default();
         let env = Env {
             topology: &self.topology,
@@ -443,7 +463,7 @@ impl World {
         self.hand_over(id, work);
     }
 
-    pub(super) fn disconnect(&mut self, client: usize) {
+    pub(crate) fn disconnect(&mut self, client: usize) {
         let mut work = Work::default();
         let env = Env {
             topology: &self.topology,
@@ -460,7 +480,7 @@ impl World {
     }
 
     /// Advances the clock, and runs the timers that are due.
-    pub(super) fn wait_ms(&mut self, ms: u64) {
+    pub(crate) fn wait_ms(&mut self, ms: u64) {
         self.now = self.now.plus_millis(ms);
         let mut outputs = LaneOutputs::default();
         self.lane.pass(self.now, &mut outputs);
@@ -485,7 +505,7 @@ impl World {
     }
 
     /// Passes input from a client that does not read, and returns the number of bytes consumed.
-    pub(super) fn bytes_without_reading(&mut self, client: usize, bytes: &[u8]) -> usize {
+    pub(crate) fn bytes_without_reading(&mut self, client: usize, bytes: &[u8]) -> usize {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
@@ -498,7 +518,7 @@ impl World {
     }
 
     /// Runs the session's timers without writing its output.
-    pub(super) fn time_passes(&mut self, client: usize) {
+    pub(crate) fn time_passes(&mut self, client: usize) {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
@@ -511,7 +531,7 @@ impl World {
     }
 
     /// Submits the work that was held back.
-    pub(super) fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         self.hold = false;
         while let Some((id, item)) = self.waiting.pop_front() {
             self.item(id, item);
@@ -522,7 +542,7 @@ impl World {
         }
     }
 
-    pub(super) fn hand_over(&mut self, id: SessionId, work: Work) {
+    pub(crate) fn hand_over(&mut self, id: SessionId, work: Work) {
         for item in work.items {
             if self.hold || self.is_disk_full && matches!(item, Item::Propose { .. }) {
                 self.waiting.push_back((id, item));
@@ -532,7 +552,7 @@ impl World {
         }
     }
 
-    pub(super) fn item(&mut self, id: SessionId, item: Item) {
+    pub(crate) fn item(&mut self, id: SessionId, item: Item) {
         match &item {
             Item::Request { input, .. } => self.asked.push(format!("{input:?}")),
             Item::FetchRows { node, token } => {
@@ -564,7 +584,7 @@ impl World {
                     home: HOME,
                     definitions_valid_until: self.definitions_valid_until,
                 };
-                let Client {
+                let Socket {
                     session, received, ..
                 } = &mut self.clients[at];
                 session.pump(self.now, &env, &mut work);
@@ -591,7 +611,7 @@ impl World {
 
     /// Takes the frames that the client has received, each as `channel method`, followed by the
     /// body if it has one.
-    pub(super) fn said(&mut self, client: usize) -> Vec<String> {
+    pub(crate) fn said(&mut self, client: usize) -> Vec<String> {
         self.settle_down();
         let received = self.clients[client].received.split();
         let mut rest = &received[..];
@@ -622,17 +642,17 @@ impl World {
     }
 
     /// Takes the bytes that the client has received.
-    pub(super) fn raw(&mut self, client: usize) -> BytesMut {
+    pub(crate) fn raw(&mut self, client: usize) -> BytesMut {
         self.settle_down();
         self.clients[client].received.split()
     }
 
-    pub(super) fn lose(&mut self, node: NodeId) {
+    pub(crate) fn lose(&mut self, node: NodeId) {
         self.replies.1 = Some(node);
     }
 
     /// Makes a direct reply-to address live.
-    pub(super) fn enlist(&mut self, address: ReplyAddress) {
+    pub(crate) fn enlist(&mut self, address: ReplyAddress) {
         self.replies.0.push(address);
     }
 }
@@ -709,7 +729,7 @@ impl Driver for World {
 }
 
 /// The frames of a publish and its content.
-pub(super) fn publish_frames(
+pub(crate) fn publish_frames(
     channel: u16,
     exchange: &str,
     key: &str,
@@ -720,7 +740,7 @@ pub(super) fn publish_frames(
 }
 
 /// As [`publish_frames`], with `mandatory` and `immediate`.
-pub(super) fn publish_flagged(
+pub(crate) fn publish_flagged(
     channel: u16,
     (exchange, key): (&str, &str),
     (mandatory, immediate): (bool, bool),
@@ -740,7 +760,7 @@ pub(super) fn publish_flagged(
 }
 
 /// A normal connection.close from a client.
-pub(super) fn connection_close() -> ConnectionClose<'static> {
+pub(crate) fn connection_close() -> ConnectionClose<'static> {
     ConnectionClose {
         reply_code: 200,
         reply_text: ShortStr::truncated("bye"),
@@ -749,6 +769,6 @@ pub(super) fn connection_close() -> ConnectionClose<'static> {
     }
 }
 
-pub(super) fn short(text: &str) -> ShortStr<'_> {
+pub(crate) fn short(text: &str) -> ShortStr<'_> {
     ShortStr::truncated(text)
 }

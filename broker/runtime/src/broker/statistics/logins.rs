@@ -6,11 +6,16 @@ use super::report::Logins;
 use crate::broker::logins::Protocol;
 
 /// The names are RabbitMQ's, if it has the protocol.
-const PROTOCOLS: [(Protocol, &str); 3] = [
+const PROTOCOLS: [(Protocol, &str); 6] = [
     (Protocol::Amqp, "amqp091"),
     (Protocol::Http, "http"),
     (Protocol::Grpc, "grpc"),
+    (Protocol::Amqp10, "amqp10"),
+    (Protocol::Mqtt, "mqtt"),
+    (Protocol::Stomp, "stomp"),
 ];
+/// The protocols after this many are reported only once a client has used them.
+const ALWAYS_REPORTED: usize = 3;
 
 /// The failed and the successful logins per protocol.
 #[derive(Default)]
@@ -36,6 +41,11 @@ impl LoginCounts {
                 failed: failed.load(Ordering::Relaxed),
             }
         });
-        logins.into()
+        let mut logins = Vec::from(logins);
+        let is_unused = |it: &mut Logins| it.succeeded + it.failed == 0;
+        logins
+            .extract_if(ALWAYS_REPORTED.., is_unused)
+            .for_each(drop);
+        logins
     }
 }

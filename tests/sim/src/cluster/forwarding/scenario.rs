@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use warren_broker_core::client::SessionOptions;
 use warren_broker_core::definitions::links::Declaration;
-use warren_broker_core::session::SessionOptions;
 use warren_cluster_core::ids::{Incarnation, NodeId};
 use warren_cluster_core::lane;
 use warren_protocol::methods::{ExchangeDeclare, QueueBind, QueueDeclare};

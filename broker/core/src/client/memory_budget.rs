@@ -8,13 +8,20 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use bytes::BytesMut;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::ReplyCode;
 
+use super::Client;
 use crate::endpoint::context::StepContext;
-use crate::session::Session;
-use crate::session::connection::ConnectionState;
-use crate::session::fault::Fault;
+use crate::exception::Exception;
+
+/// The smallest step by which a body's buffer grows. The size that the header announces is not
+/// allocated in advance.
+const BODY_STEP_BYTES: usize = 64 * 1024;
+/// A buffer grows by this multiple of the bytes received so far, because each growth step copies
+/// them.
+const BODY_GROWTH: usize = 8;
 
 /// The number of bytes per connection that do not count towards the budget.
 const FREE_BYTES: usize = 128 * 1024;
@@ -85,6 +92,14 @@ pub(crate) struct Reservation {
 pub(crate) struct Silence {
     pub(crate) is_broken: bool,
     since: Option<Instant>,
+}
+
+impl Buffered {
+    /// Returns the connection's share of the budget when the connection ends.
+    pub(super) fn release(&mut self) {
+        (self.content_bytes, self.transaction_bytes) = (0, 0);
+        self.unfinished = None;
+    }
 }
 
 impl MemoryBudget {
@@ -181,7 +196,74 @@ impl Silence {
     }
 }
 
-impl ConnectionState {
+impl<P> Client<P> {
+    /// Like [`Self::append_content`], and limits the time until the next piece arrives.
+    pub(crate) fn collect(
+        &mut self,
+        buffer: &mut BytesMut,
+        piece: &[u8],
+        size_max: usize,
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        self.endpoint
+            .flow
+            .check_by(cx.now.plus_millis(CHECK_MILLIS));
+        self.append_content(buffer, piece, size_max)
+    }
+
+    /// Appends a piece of a partial message, whose whole size is at most `size_max`.
+    ///
+    /// # Errors
+    /// If the connection's partial messages exceed their limit.
+    pub(crate) fn append_content(
+        &mut self,
+        buffer: &mut BytesMut,
+        piece: &[u8],
+        size_max: usize,
+    ) -> Result<(), Exception> {
+        let limit = self.options.content_bytes_max;
+        if self.buffered.content_bytes + piece.len() > limit {
+            let text = format!("unfinished messages of this connection exceed {limit} bytes");
+            return Err(Exception::new(ReplyCode::ResourceError, text));
+        }
+        self.buffered.silence.is_broken = true;
+        self.buffered.content_bytes += piece.len();
+        self.count_unfinished();
+        if buffer.capacity() - buffer.len() < piece.len() {
+            let step = ((buffer.len() + piece.len()) * BODY_GROWTH).max(BODY_STEP_BYTES);
+            buffer.reserve(step.min(size_max.saturating_sub(buffer.len())));
+        }
+        buffer.extend_from_slice(piece);
+        Ok(())
+    }
+
+    /// Stops counting the bytes of a partial message that is complete or abandoned.
+    pub(crate) fn free_collected(&mut self, bytes: usize) {
+        self.buffered.content_bytes = self.buffered.content_bytes.saturating_sub(bytes);
+        self.count_unfinished();
+    }
+
+    /// Counts bytes that a transaction keeps until its end.
+    ///
+    /// # Errors
+    /// If the connection's transactions exceed their limit.
+    pub(crate) fn reserve_uncommitted(&mut self, bytes: usize) -> Result<(), Exception> {
+        let limit = self.options.transaction_bytes_max;
+        if self.buffered.transaction_bytes + bytes > limit {
+            let text = format!("transactions of this connection exceed {limit} bytes");
+            return Err(Exception::precondition(text));
+        }
+        self.buffered.transaction_bytes += bytes;
+        self.count_unfinished();
+        Ok(())
+    }
+
+    /// Stops counting the bytes of a transaction that has ended.
+    pub(crate) fn free_uncommitted(&mut self, bytes: usize) {
+        self.buffered.transaction_bytes = self.buffered.transaction_bytes.saturating_sub(bytes);
+        self.count_unfinished();
+    }
+
     /// Updates the connection's reservation after its partial messages or transactions have
     /// changed.
     #[inline]
@@ -239,19 +321,19 @@ impl ConnectionState {
         unfinished.is_some_and(|it| it.waits_since.is_some())
     }
 
-    fn poll_budget(&mut self, cx: &StepContext<'_, '_>) -> Result<(), Fault> {
+    fn poll_budget(&mut self, cx: &StepContext<'_, '_>) -> Result<(), Exception> {
         // Time during which all of the node's publishers are blocked does not count against this
         // connection.
         let could_end = !self.endpoint.flow.blocked && self.endpoint.flow.stale.is_none();
         let Some(unfinished) = &mut self.buffered.unfinished else {
             // The connection may have been waiting because of a channel that has since closed.
-            self.unblock();
+            self.clear_blocked();
             return Ok(());
         };
         if unfinished.blocks_others_too_long(could_end, cx.now) {
             let text = "this connection's partial message or open transaction blocked other \
                         publishers for too long";
-            return Err(Fault::new(ReplyCode::ResourceError, text));
+            return Err(Exception::new(ReplyCode::ResourceError, text));
         }
         let Some(since) = unfinished.waits_since.take() else {
             if unfinished.number.is_some() {
@@ -262,7 +344,7 @@ impl ConnectionState {
             return Ok(());
         };
         if !self.is_over_budget(cx) {
-            self.unblock();
+            self.clear_blocked();
         } else if let Some(unfinished) = &mut self.buffered.unfinished {
             unfinished.waits_since = Some(since);
             if since.plus_millis(BLOCKED_AFTER_MILLIS) <= cx.now {
@@ -271,29 +353,28 @@ impl ConnectionState {
         }
         Ok(())
     }
-}
 
-impl Session {
     /// Checks the time limits on the connection's partial messages and open transactions.
     ///
     /// # Errors
     /// If the rest of a message does not arrive, or other connections have waited too long.
-    pub(crate) fn check_unfinished(&mut self, cx: &StepContext<'_, '_>) -> Result<(), Fault> {
-        let could_send = self.wants_read();
-        let conn = &mut self.conn;
-        let mut begun = self.channels.iter().filter(|it| it.has_begun_body());
-        let Some(channel) = begun.next() else {
-            conn.buffered.silence = Silence::default();
-            return conn.poll_budget(cx);
+    pub(super) fn check_unfinished(
+        &mut self,
+        partial_channel: Option<u16>,
+        could_send: bool,
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let Some(number) = partial_channel else {
+            self.buffered.silence = Silence::default();
+            return self.poll_budget(cx);
         };
-        conn.endpoint
+        self.endpoint
             .flow
             .check_by(cx.now.plus_millis(CHECK_MILLIS));
-        if conn.buffered.silence.is_over(could_send, cx.now) {
-            let number = channel.number;
+        if self.buffered.silence.is_over(could_send, cx.now) {
             let text = format!("timed out waiting for the rest of a message on channel {number}");
-            return Err(Fault::new(ReplyCode::ResourceError, text));
+            return Err(Exception::new(ReplyCode::ResourceError, text));
         }
-        conn.poll_budget(cx)
+        self.poll_budget(cx)
     }
 }

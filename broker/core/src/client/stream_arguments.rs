@@ -1,20 +1,15 @@
-//! The `basic.consume` arguments of a stream, and the replies of its shard.
+//! Reads the arguments of a stream consumer.
 
 use bytes::Bytes;
 use warren_cluster_core::ids::Time;
-use warren_protocol::methods::BasicConsume;
 use warren_protocol::table::Value;
 use warren_protocol::{ReplyCode, Table};
 
+use super::Subscribe;
 use crate::definitions::arguments::{age_millis, erlang_value};
-use crate::endpoint::channel_of;
 use crate::endpoint::consumer::stream::StreamSubscription;
-use crate::endpoint::context::StepContext;
-use crate::ids::Token;
-use crate::session::Session;
-use crate::session::connection::Outgoing;
-use crate::session::fault::Fault;
-use crate::shard::stream::{Filter, Start, StreamReply};
+use crate::exception::Exception;
+use crate::shard::stream::{Filter, Start};
 
 const OFFSET: &str = "x-stream-offset";
 const FILTER: &str = "x-stream-filter";
@@ -31,27 +26,26 @@ struct Arguments<'a> {
 
 /// Checks a consumer of `stream`, with RabbitMQ's errors.
 pub(super) fn subscription(
-    consume: &BasicConsume<'_>,
-    prefetch: u16,
+    consume: &Subscribe<'_>,
     stream: &str,
-) -> Result<StreamSubscription, Fault> {
+) -> Result<StreamSubscription, Exception> {
     let table = consume.arguments;
     let arguments = Arguments { table, stream };
     let start = arguments.start()?;
     if arguments.get("x-priority")?.is_some() {
         let text =
             format!("invalid arg 'x-priority' for {stream} of queue type rabbit_stream_queue");
-        return Err(Fault::new(ReplyCode::PreconditionFailed, text));
+        return Err(Exception::new(ReplyCode::PreconditionFailed, text));
     }
-    if prefetch == 0 {
+    if consume.prefetch == 0 {
         let text = format!("consumer prefetch count is not set for stream {stream}");
-        return Err(Fault::new(ReplyCode::PreconditionFailed, text));
+        return Err(Exception::new(ReplyCode::PreconditionFailed, text));
     }
-    if consume.no_ack {
+    if consume.auto_ack {
         let text = format!("automatic acknowledgement not supported by stream {stream}");
-        return Err(Fault::new(ReplyCode::NotImplemented, text));
+        return Err(Exception::new(ReplyCode::NotImplemented, text));
     }
-    let name = consume.consumer_tag.as_bytes();
+    let name = consume.tag;
     let name = arguments.flag(TRACKING)?.then_some(name);
     if name.is_some_and(<[u8]>::is_empty) {
         let cause = "the consumer needs a consumer tag, which names its stored offset";
@@ -65,21 +59,21 @@ pub(super) fn subscription(
 }
 
 impl<'a> Arguments<'a> {
-    fn get(&self, key: &str) -> Result<Option<Value<'a>>, Fault> {
+    fn get(&self, key: &str) -> Result<Option<Value<'a>>, Exception> {
         Ok(self.table.get(key.as_bytes())?)
     }
 
-    fn invalid(&self, key: &str, cause: &str) -> Fault {
+    fn invalid(&self, key: &str, cause: &str) -> Exception {
         let text = format!("invalid arg '{key}' for {}: {cause}", self.stream);
-        Fault::new(ReplyCode::PreconditionFailed, text)
+        Exception::new(ReplyCode::PreconditionFailed, text)
     }
 
-    fn flag(&self, key: &str) -> Result<bool, Fault> {
+    fn flag(&self, key: &str) -> Result<bool, Exception> {
         let value = self.get(key)?.map_or(Some(false), Value::as_bool);
         value.ok_or_else(|| self.invalid(key, "expected a boolean"))
     }
 
-    fn start(&self) -> Result<Start, Fault> {
+    fn start(&self) -> Result<Start, Exception> {
         let Some(value) = self.get(OFFSET)? else {
             return Ok(Start::Next);
         };
@@ -107,7 +101,7 @@ impl<'a> Arguments<'a> {
         Err(self.invalid(OFFSET, &cause))
     }
 
-    fn filter(&self) -> Result<Option<Filter>, Fault> {
+    fn filter(&self) -> Result<Option<Filter>, Exception> {
         let Some(value) = self.get(FILTER)? else {
             return Ok(None);
         };
@@ -120,29 +114,5 @@ impl<'a> Arguments<'a> {
             return Err(self.invalid(FILTER, "expected a string or a non-empty array of strings"));
         };
         Ok(Some(Filter::new(values, self.flag(MATCH_UNFILTERED)?)))
-    }
-}
-
-impl Session {
-    #[inline(never)]
-    pub(crate) fn stream_replied(
-        &mut self,
-        token: Token,
-        reply: StreamReply,
-        cx: &mut StepContext<'_, '_>,
-    ) {
-        let number = reply.consumer;
-        match self.conn.endpoint.take_stream_reply(token, reply, cx) {
-            Ok(messages) if messages.is_empty() => {}
-            Ok(messages) => {
-                let messages = messages.into_iter();
-                let pending = Outgoing::Messages { number, messages };
-                self.conn.deliveries.push_back(pending);
-            }
-            Err(error) => {
-                let fault = Fault::from(error).of((60, 20));
-                self.fail_and_replay(channel_of(token), &fault, cx);
-            }
-        }
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use warren_cluster_core::ids::ShardId;
 
-use super::ConnectionState;
+use super::Client;
 use crate::endpoint::context::StepContext;
 use crate::shard::effect::Delivered;
 use crate::shard::input::{Input, PAUSES_SINCE};
@@ -24,7 +24,7 @@ pub(crate) struct DeliveryPause {
     shards: BTreeSet<ShardId>,
 }
 
-impl ConnectionState {
+impl<P> Client<P> {
     /// Counts messages that have arrived from a shard, and pauses that shard if too many wait.
     #[inline]
     pub(crate) fn count_unwritten(

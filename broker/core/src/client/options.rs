@@ -1,4 +1,4 @@
-//! The limits and settings of AMQP 0-9-1 connections.
+//! The limits and settings of client connections.
 
 use std::sync::{Arc, OnceLock};
 
@@ -6,10 +6,9 @@ use warren_protocol::limits::{
     CHANNEL_MAX_DEFAULT, FRAME_MAX_BYTES_DEFAULT, HEARTBEAT_SECONDS_DEFAULT,
 };
 
-use super::channel::limit::ChannelLimit;
-use super::publish::memory_budget::MemoryBudget;
-use crate::auth::Authenticator;
+use super::{ChannelLimit, MemoryBudget};
 use crate::auth::sasl::Mechanism;
+use crate::auth::{Authenticator, Login};
 use crate::endpoint::EndpointOptions;
 
 /// The options that all sessions of a node share.
@@ -55,6 +54,8 @@ pub struct SessionOptions {
     pub server_properties: OnceLock<Vec<u8>>,
     /// Users that can only connect from this machine.
     pub loopback_users: Vec<String>,
+    /// The credentials of clients that present none. Without them, such clients are refused.
+    pub anonymous_login: Option<Login>,
     pub channel_limit: Option<Arc<ChannelLimit>>,
     /// The SASL mechanisms that the server offers.
     pub mechanisms: Vec<Mechanism>,
@@ -86,6 +87,10 @@ impl Default for SessionOptions {
             server_properties: OnceLock::new(),
             loopback_users: vec!["guest".to_owned()],
             mechanisms: Mechanism::DEFAULT.into(),
+            anonymous_login: Some(Login {
+                user: "guest".to_owned(),
+                password: b"guest".to_vec(),
+            }),
             authenticator: None,
             channel_limit: None,
         }

@@ -1,14 +1,17 @@
-//! Sends heartbeats and detects dead clients (AMQP 0-9-1, 4.2.7).
+//! Sends heartbeats and detects dead clients.
 //!
-//! Any traffic counts as a heartbeat. A client may be silent for three intervals, the longest time
-//! that RabbitMQ tolerates. The server sends a heartbeat after a little more than half an interval
-//! of silence. To save wake-ups, a heartbeat that is almost due is sent when the client's heartbeat
-//! arrives, and timers are aligned to multiples of [`STEP_MILLIS`].
+//! Any traffic counts as a heartbeat. The server sends a heartbeat after a little more than half an
+//! interval of silence. To save wake-ups, a heartbeat that is almost due is sent when the client's
+//! heartbeat arrives, and timers are aligned to multiples of [`STEP_MILLIS`].
 
 use warren_cluster_core::ids::Instant;
 
+use crate::endpoint::flow::earliest;
+
 /// The time of a heartbeat is rounded down to a multiple of this.
 const STEP_MILLIS: u64 = 50;
+/// A shorter interval could be rounded down to a time that has passed.
+const INTERVAL_MILLIS_MIN: u64 = 2 * STEP_MILLIS;
 /// The idle time after which a heartbeat is due, in sixteenths of the interval.
 const DUE: u64 = 9;
 /// The idle time after which a heartbeat is sent in response to input, in sixteenths of the
@@ -19,6 +22,7 @@ const PIGGYBACK: u64 = 6;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Heartbeat {
     interval_ms: u64,
+    silence_max_ms: u64,
     sent: Instant,
     received: Instant,
 }
@@ -36,14 +40,21 @@ impl Heartbeat {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             interval_ms: 0,
+            silence_max_ms: 0,
             sent: now,
             received: now,
         }
     }
 
-    /// Starts the timers with the negotiated interval. 0 leaves them off.
-    pub(crate) fn start(&mut self, seconds: u16, now: Instant) {
-        self.interval_ms = u64::from(seconds) * 1000;
+    /// Starts the timers with the interval that the server has promised, and the time for which the
+    /// client may be silent. 0 leaves a timer off.
+    pub(crate) fn start(&mut self, interval_ms: u64, silence_max_ms: u64, now: Instant) {
+        let longest = u64::from(u32::MAX);
+        self.interval_ms = match interval_ms {
+            0 => 0,
+            millis => millis.clamp(INTERVAL_MILLIS_MIN, longest),
+        };
+        self.silence_max_ms = silence_max_ms.min(longest);
         self.sent = now;
         self.received = now;
     }
@@ -61,18 +72,13 @@ impl Heartbeat {
     }
 
     pub(crate) fn timeout(&self) -> Option<Instant> {
-        if self.interval_ms == 0 {
-            return None;
-        }
-        Some(self.send_at().min(self.dead_at()))
+        earliest(self.send_at(), self.dead_at())
     }
 
     pub(crate) fn due(&self, now: Instant) -> Due {
-        if self.interval_ms == 0 {
-            Due::Nothing
-        } else if now >= self.dead_at() {
+        if self.dead_at().is_some_and(|at| now >= at) {
             Due::Dead
-        } else if now >= self.send_at() {
+        } else if self.send_at().is_some_and(|at| now >= at) {
             Due::Send
         } else {
             Due::Nothing
@@ -88,13 +94,13 @@ impl Heartbeat {
         self.sent.plus_millis(self.interval_ms * sixteenths / 16)
     }
 
-    fn send_at(&self) -> Instant {
+    fn send_at(&self) -> Option<Instant> {
         let at = self.silent_for(DUE).0;
-        Instant(at - at % (STEP_MILLIS * 1000))
+        (self.interval_ms != 0).then_some(Instant(at - at % (STEP_MILLIS * 1000)))
     }
 
-    fn dead_at(&self) -> Instant {
-        self.received.plus_millis(self.interval_ms * 3)
+    fn dead_at(&self) -> Option<Instant> {
+        (self.silence_max_ms != 0).then(|| self.received.plus_millis(self.silence_max_ms))
     }
 }
 
@@ -109,7 +115,7 @@ mod tests {
         assert_eq!(heartbeat.timeout(), None);
         assert_eq!(heartbeat.due(at(1_000_000)), Due::Nothing);
         assert!(!heartbeat.can_piggyback(at(1_000_000)));
-        heartbeat.start(16, at(0));
+        heartbeat.start(16_000, 48_000, at(0));
         assert_eq!(heartbeat.timeout(), Some(at(9_000)));
         assert_eq!(heartbeat.due(at(8_999)), Due::Nothing);
         heartbeat.sent(at(49));
@@ -127,7 +133,7 @@ mod tests {
     fn heartbeat_that_is_almost_due_is_sent_when_input_arrives() {
         let at = |ms: u64| Instant(ms * 1000);
         let mut heartbeat = Heartbeat::new(at(0));
-        heartbeat.start(16, at(0));
+        heartbeat.start(16_000, 48_000, at(0));
         assert!(!heartbeat.can_piggyback(at(5_999)));
         // The client's heartbeat arrives after half an interval, before the timer is due.
         assert!(heartbeat.can_piggyback(at(8_000)));

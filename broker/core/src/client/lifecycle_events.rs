@@ -2,13 +2,14 @@
 
 use warren_protocol::{FieldTable, Table};
 
-use super::ConnectionState;
+use super::{Client, Handler, info};
 use crate::endpoint::consumer::holders::HolderState;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::permissions::Principal;
 use crate::event_exchange::{self, text};
+use crate::protocol::Protocol;
 
-impl ConnectionState {
+impl<P> Client<P> {
     /// Publishes an event about this connection, if the event exchange has a binding.
     pub(crate) fn announce(
         &mut self,
@@ -22,11 +23,16 @@ impl ConnectionState {
         }
         let peer = self.endpoint.peer;
         let name = format!("{}:{}", peer.address, peer.port);
+        let protocol = match self.protocol {
+            Protocol::Amqp091 => "{0,9,1}",
+            Protocol::Amqp10 => "{1,0}",
+            other => other.name(),
+        };
         let mut of_all = FieldTable::new()
             .with("name", &*name)
             .with("connection", name)
             .with("ssl", peer.tls)
-            .with("protocol", "{0,9,1}")
+            .with("protocol", protocol)
             .with("peer_host", peer.address.to_string())
             .with("peer_port", i32::from(peer.port));
         if self.login.is_some() {
@@ -38,25 +44,6 @@ impl ConnectionState {
         let headers = headers(self, of_all);
         let now = (self.endpoint.options.clock)();
         event_exchange::emit(topology, key, headers, now, cx.work);
-    }
-
-    /// Publishes `connection.created`.
-    pub(crate) fn announce_connection(&mut self, cx: &mut StepContext<'_, '_>) {
-        self.announce("connection.created", cx, |conn, headers| {
-            let Some(login) = conn.login.as_deref() else {
-                return headers;
-            };
-            headers
-                .with("auth_mechanism", login.mechanism)
-                .with("channel_max", i32::from(conn.channel_max))
-                .with("frame_max", i64::from(conn.frame_max))
-                .with(
-                    "client_properties",
-                    Table::from_raw(&login.client_properties)
-                        .to_field_table()
-                        .unwrap_or_default(),
-                )
-        });
     }
 
     /// Publishes the creation or deletion of a consumer.
@@ -104,4 +91,20 @@ impl ConnectionState {
             self.announce_consumer("consumer.deleted", &holding, cx);
         }
     }
+}
+
+/// Publishes `connection.created`.
+pub(super) fn announce_connection(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
+    if !event_exchange::has_bindings(cx.env.topology) {
+        return;
+    }
+    let (info, client) = (info::snapshot(session), session.client_mut());
+    let properties = Table::from_raw(&info.client_properties).to_field_table();
+    client.announce("connection.created", cx, |_, headers| {
+        headers
+            .with("auth_mechanism", info.mechanism)
+            .with("channel_max", i32::from(info.channel_max))
+            .with("frame_max", i64::from(info.frame_max))
+            .with("client_properties", properties.unwrap_or_default())
+    });
 }

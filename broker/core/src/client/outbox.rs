@@ -93,6 +93,16 @@ impl Outbox {
         self.chunks.push_back(bytes);
     }
 
+    /// Appends `part`, which is a slice of `message`. Only a small part is copied.
+    #[inline]
+    pub(crate) fn append(&mut self, message: &Bytes, part: &[u8]) {
+        if part.len() < BY_REFERENCE_BYTES {
+            self.tail().extend_from_slice(part);
+        } else {
+            self.push(message.slice_ref(part));
+        }
+    }
+
     fn close_tail(&mut self) {
         let mut closed = self.tail.split().freeze();
         closed.advance(self.tail_sent);

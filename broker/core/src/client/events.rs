@@ -1,0 +1,193 @@
+//! Handles events from the rest of the node, and passes the protocol's share to its handler.
+//!
+//! Invariant: an event for a channel, consumer or request that no longer exists is harmless.
+
+use warren_cluster_core::batch::Outcome;
+use warren_protocol::ReplyCode;
+
+use super::login::{self, Stage};
+use super::{Cause, Handler, Lifecycle as _, Outgoing};
+use crate::endpoint::channel_of;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::event::{Event, mark};
+use crate::exception::Exception;
+use crate::ids::Token;
+use crate::operations::Response;
+use crate::shard::effect::{Effect, Reply};
+
+pub(super) fn take_event(session: &mut impl Handler, event: Event, cx: &mut StepContext<'_, '_>) {
+    let client = session.client_mut();
+    match event {
+        Event::Done { number, outcome } => batch_done(session, number, outcome, cx),
+        Event::Shard(effect) => take_effect(session, effect, cx),
+        Event::Committed { token, committed } => {
+            respond(session, token, Response::Committed(committed), cx);
+        }
+        Event::NotCommitted { token } => respond(session, token, Response::NotCommitted, cx),
+        Event::CaughtUp { token, is_known } => match client.end_lookup(token, is_known) {
+            true => session.wake(cx),
+            false => session.caught_up(token, is_known, cx),
+        },
+        Event::DeliveriesRequeued => mark_unwritten_redelivered(session),
+        Event::DirectReply { address, message } => {
+            if let Err(error) = client.take_reply(address, message) {
+                session.report(error, Cause::Other, cx);
+            }
+        }
+        Event::LoggedIn(checked) => {
+            let pending = client.pending_login();
+            if pending.is_some_and(|it| it.stage == Stage::Checking) {
+                let result = client.complete_login(checked, cx);
+                session.logged_in(result, cx);
+            }
+        }
+        Event::Blocked(Some(reason)) => client.endpoint.raise_alarm(reason),
+        Event::Blocked(None) => {
+            if client.endpoint.clear_alarm() {
+                session.wake(cx);
+            }
+            session.unblock();
+        }
+        Event::Close { text } => force_close(session, &text, cx),
+        Event::Deleted(deletions) => {
+            // The handshake checks the user and the vhost itself.
+            if client.login.is_some()
+                && let Some(text) = client.endpoint.revoked_by(&deletions, cx)
+            {
+                force_close(session, &text, cx);
+            }
+        }
+        Event::PermissionsChanged(changed) => {
+            for (number, refusal) in client.endpoint.forbidden_consumers(&changed, cx) {
+                session.consumer_forbidden(number, refusal, cx);
+            }
+            let client = session.client();
+            let principal = &client.endpoint.principal;
+            let own = (principal.user.clone(), principal.vhost.clone());
+            if client.is_open() && changed.contains(&own) {
+                session.permissions_changed(cx);
+            }
+        }
+    }
+}
+
+/// Closes the connection at the node's request. An unauthenticated client does not learn why.
+fn force_close(session: &mut impl Handler, text: &str, cx: &mut StepContext<'_, '_>) {
+    let client = session.client_mut();
+    let pending = client.pending_login();
+    if pending.is_some_and(|it| !it.is_authenticated()) {
+        return session.finish(cx);
+    }
+    client.endpoint.requeue_all(cx.work);
+    let error = Exception::new(ReplyCode::ConnectionForced, text);
+    session.report(error, Cause::Forced, cx);
+}
+
+/// Marks unwritten deliveries as redelivered, because other consumers may have received them
+/// (rule 7).
+fn mark_unwritten_redelivered(session: &mut impl Handler) {
+    let (client, channels) = session.split();
+    for pending in &mut client.deliveries {
+        if let Outgoing::Messages { messages, .. } = pending {
+            mark(messages.as_mut_slice());
+        }
+    }
+    let held = channels.filter_map(|(_, consumers)| consumers.held.as_deref_mut());
+    for (_, messages) in held.flat_map(|it| &mut it.deliveries) {
+        mark(messages.as_mut_slice());
+    }
+}
+
+fn take_effect(session: &mut impl Handler, effect: Effect, cx: &mut StepContext<'_, '_>) {
+    let client = session.client_mut();
+    let holders = &client.endpoint.holders;
+    match effect {
+        Effect::Deliver {
+            number, messages, ..
+        } => {
+            if let Some(shard) = holders.get(number).map(|it| it.shard) {
+                client.count_unwritten(shard, &messages, cx);
+                client.queue_messages(number, messages);
+            }
+        }
+        Effect::Cancelled { number, .. } => {
+            client.deliveries.push_back(Outgoing::Cancelled { number });
+        }
+        Effect::ConsumerTimeout {
+            number, timeout, ..
+        } if holders.get(number).is_none_or(|it| it.is_consumer()) => {
+            let overdue = Outgoing::Overdue { number, timeout };
+            client.deliveries.push_back(overdue);
+        }
+        Effect::Reply {
+            token,
+            reply: Reply::Stream(reply),
+            ..
+        } => {
+            let (number, channel) = (reply.consumer, channel_of(token));
+            match client.endpoint.take_stream_reply(token, *reply, cx) {
+                Ok(messages) if messages.is_empty() => {}
+                Ok(messages) => client.queue_messages(number, messages),
+                Err(error) => session.report(error, Cause::Stream { channel }, cx),
+            }
+        }
+        Effect::Reply { token, reply, .. } if client.operations.contains_key(&token) => {
+            respond(session, token, Response::Reply(reply), cx);
+        }
+        Effect::Reply {
+            token, ref reply, ..
+        } => match client.endpoint.take_backpressure_reply(token, reply, cx) {
+            Some(true) => session.wake(cx),
+            Some(false) => {}
+            None => session.effect(effect, cx),
+        },
+        other => session.effect(other, cx),
+    }
+}
+
+fn respond(
+    session: &mut impl Handler,
+    token: Token,
+    response: Response,
+    cx: &mut StepContext<'_, '_>,
+) {
+    let client = session.client_mut();
+    let pending = client.pending_login();
+    if pending.is_some_and(|it| it.stage == Stage::Counting(token)) {
+        login::open(session, cx);
+    } else if let Some(at) = client.leaving.iter().position(|it| *it == token) {
+        client.leaving.swap_remove(at);
+        client.renew_drain_deadline(cx.now);
+        // Retries failed deletions, unless shard 0 is still unavailable.
+        if client.leaving.is_empty() && response != Response::NotCommitted {
+            client.delete_exclusive_queues(cx);
+        }
+    } else if let Some(result) = client.resume_operation(token, response, cx) {
+        session.operation_done(token, result, cx);
+    }
+}
+
+fn batch_done(
+    session: &mut impl Handler,
+    number: u64,
+    outcome: Outcome,
+    cx: &mut StepContext<'_, '_>,
+) {
+    let client = session.client_mut();
+    client.renew_drain_deadline(cx.now);
+    let is_refused = match outcome {
+        Outcome::Stored => false,
+        Outcome::Refused => true,
+    };
+    let reported = is_refused.then(|| client.endpoint.batch_refused(number, cx));
+    for run in client.endpoint.publisher.done(number) {
+        session.published(&run, is_refused);
+    }
+    if let Some(Err(error)) = reported {
+        session.report(error, Cause::Publish, cx);
+    }
+    if session.client_mut().endpoint.take_freed() {
+        session.unblock();
+    }
+    session.batch_done(number, outcome, cx);
+}

@@ -1,0 +1,170 @@
+//! Decides whether a connection's next packet may be handled now.
+//!
+//! A protocol asks before the packet has any effect, and leaves a packet that has to wait
+//! unconsumed. A new reason to wait therefore needs no change in that protocol.
+//!
+//! Invariant: after a gate has refused a packet, reading pauses until the gate may be open.
+
+use warren_cluster_core::ids::NodeId;
+use warren_protocol::{Properties, Property};
+
+use super::{Client, Handler, Need};
+use crate::auth::access::Resource;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::producer::Publish;
+use crate::endpoint::remote_lookup::RemoteLookups;
+use crate::exception::Exception;
+use crate::ids::Token;
+
+/// Reading stops when the unsent output exceeds this, plus twice the maximum message size: one
+/// delivery and one returned message. The margin prevents a deadlock with the many clients that do
+/// not read while they write a message.
+const OUTBOX_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// The lookups of queues on other nodes, for the input that is waiting.
+#[derive(Default)]
+pub(super) struct Lookups {
+    awaited: Option<(Token, NodeId)>,
+    pub(super) results: RemoteLookups,
+    /// The unconsumed bytes that had arrived before the first query. The results apply only to
+    /// these bytes, and to input that the protocol has buffered.
+    covered_bytes: usize,
+}
+
+impl<P> Client<P> {
+    /// Whether flow control has paused reading.
+    #[inline]
+    pub(crate) fn is_paused(&self) -> bool {
+        self.endpoint.is_blocked()
+            || self.endpoint.publisher.is_at_limit()
+            || self.buffered.held_bytes >= self.options.held_bytes_max
+            || self.waits_for_budget()
+            || self.awaits_lookup()
+            || self.outbox.len() >= OUTBOX_BYTES_MAX && self.has_too_much_unsent()
+    }
+
+    #[cold]
+    fn has_too_much_unsent(&self) -> bool {
+        let largest = usize::try_from(self.endpoint.options.max_message_size);
+        let largest = largest.unwrap_or(usize::MAX);
+        self.outbox.len() >= OUTBOX_BYTES_MAX.saturating_add(largest.saturating_mul(2))
+    }
+
+    /// Clears the reason for blocking, if no cause remains.
+    pub(crate) fn clear_blocked(&mut self) {
+        if !self.waits_for_budget() {
+            self.endpoint.unblock();
+        }
+    }
+
+    /// Whether this message may be published now.
+    #[inline]
+    pub(crate) fn may_start_publish(
+        &mut self,
+        publish: &Publish<'_>,
+        properties: Properties<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        if self.endpoint.must_block_publish(cx) {
+            self.endpoint.block_publish(cx);
+            return false;
+        }
+        let (endpoint, key) = (&self.endpoint, publish.routing_key);
+        if !endpoint.names_queue(publish.exchange, key, cx) {
+            return true;
+        }
+        let none = RemoteLookups::default();
+        let results = self.lookups.as_ref().map_or(&none, |it| &it.results);
+        let mut node = results.node_to_query(key, endpoint, cx);
+        if node.is_none() && properties.has(Property::Headers) {
+            node = results.node_to_query_for_cc(properties, endpoint, cx);
+        }
+        node.map(|node| self.look_up(node, cx)).is_none()
+    }
+
+    /// Whether a request that reads the definitions and has these needs may be handled now.
+    pub(crate) fn may_start_request(
+        &mut self,
+        needs: &[Need<'_>],
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        if cx.is_stale() {
+            self.endpoint.block_request(cx);
+            return false;
+        }
+        let none = RemoteLookups::default();
+        let results = self.lookups.as_ref().map_or(&none, |it| &it.results);
+        let node = needs.iter().find_map(|need| match need {
+            Need::Resource(_, Resource::Queue(name)) => {
+                results.node_to_query(name, &self.endpoint, cx)
+            }
+            Need::Resource(..) | Need::Topic { .. } => None,
+        });
+        node.map(|node| self.look_up(node, cx)).is_none()
+    }
+
+    /// Checks a permission of the client's user.
+    ///
+    /// # Errors
+    /// 403 with RabbitMQ's text.
+    pub(crate) fn check(
+        &mut self,
+        need: Need<'_>,
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let mut routing = self.endpoint.take_routing();
+        let allowed = routing.check_need(need, cx);
+        self.endpoint.put_routing(routing);
+        allowed
+    }
+
+    #[inline]
+    fn awaits_lookup(&self) -> bool {
+        self.lookups.as_ref().is_some_and(|it| it.awaited.is_some())
+    }
+
+    #[cold]
+    fn look_up(&mut self, node: NodeId, cx: &mut StepContext<'_, '_>) {
+        if !self.awaits_lookup() {
+            let token = self.endpoint.query_node(node, 0, cx.work);
+            self.lookups.get_or_insert_default().awaited = Some((token, node));
+        }
+    }
+
+    /// Takes the response to a lookup. Returns false if no gate has started it.
+    pub(super) fn end_lookup(&mut self, token: Token, is_known: bool) -> bool {
+        if let Some(lookups) = &mut self.lookups
+            && let Some((_, node)) = lookups.awaited.take_if(|it| it.0 == token)
+        {
+            lookups.results.record(node, usize::MAX, is_known);
+            return true;
+        }
+        false
+    }
+}
+
+/// Passes input to the protocol, and returns the number of bytes consumed.
+#[inline]
+pub(super) fn read(
+    session: &mut impl Handler,
+    input: &[u8],
+    cx: &mut StepContext<'_, '_>,
+) -> usize {
+    let mut consumed = 0;
+    if let Some(lookups) = &session.client().lookups {
+        let covered = lookups.covered_bytes.min(input.len());
+        consumed = session.read(&input[..covered], cx);
+        let is_stalled = session.client().is_paused() || session.is_waiting();
+        let lookups = &mut session.client_mut().lookups;
+        if is_stalled && let Some(lookups) = lookups {
+            lookups.covered_bytes = covered - consumed;
+            return consumed;
+        }
+        *lookups = None;
+    }
+    consumed += session.read(&input[consumed..], cx);
+    if let Some(lookups) = &mut session.client_mut().lookups {
+        lookups.covered_bytes = input.len() - consumed;
+    }
+    consumed
+}

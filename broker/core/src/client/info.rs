@@ -1,0 +1,133 @@
+//! Describes a connection and its channels, for the log and for statistics.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{Handler, Lifecycle as _, Phase};
+use crate::endpoint::Peer;
+use crate::protocol::Protocol;
+
+/// The state of a connection, under RabbitMQ's names.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum State {
+    Starting,
+    Running,
+    /// The connection is not read, because it tried to publish during an alarm or while the
+    /// definitions were stale.
+    Blocked,
+    /// An alarm is in effect, but the connection has not tried to publish since.
+    Blocking,
+    /// The connection is not read until earlier publishes have their outcomes.
+    Flow,
+    Closing,
+    Closed,
+}
+
+/// A snapshot of a connection.
+#[derive(Clone, Debug)]
+pub struct SessionInfo {
+    pub peer: Peer,
+    pub protocol: Protocol,
+    /// The negotiated version of the protocol, which is empty until the connection is open.
+    pub version: &'static str,
+    pub is_websocket: bool,
+    pub state: State,
+    /// The reason of `connection.blocked`, even if the client does not support that method.
+    pub blocked_reason: Option<Box<str>>,
+    /// The user's name, which is empty until the connection is open.
+    pub user: Arc<str>,
+    pub vhost: Arc<str>,
+    pub mechanism: &'static str,
+    /// The encoded entries of the table that the client sent.
+    pub client_properties: Bytes,
+    pub frame_max: u32,
+    pub channel_max: u16,
+    /// The heartbeat interval in seconds. 0 means no heartbeats.
+    pub heartbeat: u64,
+    /// The open channels, ordered by number.
+    pub channels: Vec<ChannelInfo>,
+    /// The error for which the server has closed the connection, if the protocol may be unable to
+    /// report it to the client.
+    pub failure: Option<String>,
+}
+
+impl SessionInfo {
+    /// The protocol as RabbitMQ lists it, such as `AMQP 0-9-1` or `Web MQTT 5.0`.
+    #[must_use]
+    pub fn protocol_name(&self) -> String {
+        let transport = if self.is_websocket { "Web " } else { "" };
+        format!("{transport}{} {}", self.protocol.name(), self.version)
+    }
+
+    /// Describes an internal session that has ended, for its final statistics report.
+    #[must_use]
+    pub fn closed(peer: Peer, user: Arc<str>, vhost: Arc<str>) -> Self {
+        Self {
+            peer,
+            protocol: Protocol::Amqp091,
+            version: "",
+            is_websocket: false,
+            state: State::Closed,
+            blocked_reason: None,
+            user,
+            vhost,
+            mechanism: "",
+            client_properties: Bytes::new(),
+            frame_max: 0,
+            channel_max: 0,
+            heartbeat: 0,
+            channels: Vec::new(),
+            failure: None,
+        }
+    }
+}
+
+/// An open channel.
+#[derive(Clone, Debug, Default)]
+pub struct ChannelInfo {
+    pub number: u16,
+    /// Distinguishes the channel from earlier channels with the same number.
+    pub incarnation: u32,
+    pub confirm: bool,
+    pub transactional: bool,
+    pub prefetch_count: u16,
+    pub global_prefetch_count: u16,
+    pub messages_unacknowledged: usize,
+    pub messages_unconfirmed: u64,
+    pub messages_uncommitted: u64,
+    pub acks_uncommitted: usize,
+}
+
+pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {
+    let client = session.client();
+    let (endpoint, principal) = (&client.endpoint, &client.endpoint.principal);
+    let (user, vhost) = (Arc::clone(&principal.user), Arc::clone(&principal.vhost));
+    let mut info = SessionInfo {
+        protocol: client.protocol,
+        is_websocket: client.is_websocket,
+        state: state(session),
+        blocked_reason: endpoint.flow.reason.clone(),
+        heartbeat: client.heartbeat.seconds(),
+        ..SessionInfo::closed(endpoint.peer, user, vhost)
+    };
+    if let Some(details) = client.login.as_ref().map(|it| &it.details) {
+        (info.version, info.mechanism) = (details.version, details.mechanism);
+        info.client_properties = details.client_properties.clone();
+    }
+    session.describe(&mut info);
+    info
+}
+
+fn state(session: &impl Handler) -> State {
+    let endpoint = &session.client().endpoint;
+    match &session.client().phase {
+        Phase::Handshake(_) => State::Starting,
+        Phase::Open if endpoint.is_blocked() => State::Blocked,
+        Phase::Open if endpoint.flow.alarm.is_some() => State::Blocking,
+        Phase::Open if session.is_stalled() => State::Flow,
+        Phase::Open => State::Running,
+        Phase::Draining { .. } | Phase::Closing { .. } => State::Closing,
+        Phase::Leaving { .. } | Phase::Finished => State::Closed,
+    }
+}

@@ -1,0 +1,397 @@
+//! Authenticates a client, and admits it to a vhost within the connection limits.
+//!
+//! Invariants:
+//! - one deadline covers the whole handshake;
+//! - the identity stays in this file, and only [`Admitted`] and [`Principal`] are kept afterwards.
+
+use core::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_cluster_core::ids::Instant;
+use warren_protocol::ReplyCode;
+
+use super::lifecycle_events::announce_connection;
+use super::{Client, Handler, Phase};
+use crate::auth::identity::Identity;
+use crate::auth::{self, Login, LoginError, LoginSource};
+use crate::definitions::{ConnectionRow, Store};
+use crate::endpoint::context::StepContext;
+use crate::endpoint::event::password_changed;
+use crate::endpoint::permissions::{Exemptions, Principal};
+use crate::exception::Exception;
+use crate::ids::Token;
+use crate::operations::limits;
+use crate::protocol::{PROTOCOLS_SINCE, Protocol};
+use crate::topology::Topology;
+
+/// The maximum size of a packet before the login, in protocols that do not define one.
+pub(crate) const LOGIN_BYTES_MAX: usize = 64 * 1024;
+
+/// How long a connection that counts towards a limit waits until all nodes know of it. After that
+/// it is admitted, so that an unreachable node does not block logins.
+const COUNTED_MILLIS: u64 = 2_000;
+
+/// The user that statistics and the audit log show for a session without a login.
+const TRUSTED_USER: &str = "(link)";
+
+/// The way in which a client identifies itself.
+pub(crate) enum Proof {
+    Password(Login),
+    Certificate,
+    /// The client logs in with the configured credentials for anonymous clients.
+    Anonymous,
+}
+
+/// The facts of a handshake that statistics, events and permissions use.
+#[derive(Debug, Default)]
+pub(crate) struct Details {
+    /// The negotiated version of the protocol, such as `3.1.1`.
+    pub(crate) version: &'static str,
+    pub(crate) mechanism: &'static str,
+    /// The entries of a field table. They are kept encoded, which takes much less memory.
+    pub(crate) client_properties: Bytes,
+    /// The value of `{client_id}` in topic permissions.
+    pub(crate) client_id: Option<Arc<str>>,
+}
+
+/// The login of an open connection.
+pub(super) struct Admitted {
+    pub(super) details: Details,
+    /// The number of open channels that was last reported to the other nodes.
+    reported_channels: Option<u32>,
+}
+
+/// The refusal to admit a client to a vhost.
+#[derive(Debug)]
+pub(crate) struct EntryError {
+    pub(crate) reason: EntryRefusal,
+    pub(crate) error: Exception,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum EntryRefusal {
+    NoVhost,
+    NotAllowed,
+    /// The vhost or the user has reached its connection limit.
+    Limit,
+    /// A node of the cluster is too old for the protocol.
+    NotUpgraded,
+}
+
+impl EntryRefusal {
+    fn with_text(self, text: String) -> EntryError {
+        self.with(Exception::new(ReplyCode::NotAllowed, text))
+    }
+
+    fn with(self, error: Exception) -> EntryError {
+        let reason = self;
+        EntryError { reason, error }
+    }
+}
+
+/// State that is needed only until the connection is open.
+pub(crate) struct PendingLogin {
+    pub(super) deadline: Instant,
+    pub(super) stage: Stage,
+    /// Credentials that the driver must verify.
+    pub(super) unchecked: Option<Box<Login>>,
+    /// The identity of a client that needs no login.
+    pub(super) trusted: Option<Identity>,
+    /// The user name that the client sent.
+    claimed: String,
+    /// The user name in the client's certificate.
+    certified: Option<String>,
+    is_foreign_origin: bool,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Stage {
+    Unauthenticated,
+    /// The driver is verifying the credentials.
+    Checking,
+    Authenticated(Identity),
+    /// The connection counts towards a limit, and is being reported to the other nodes.
+    Counting(Token),
+}
+
+impl PendingLogin {
+    pub(super) fn new(deadline: Instant) -> Self {
+        Self {
+            deadline,
+            stage: Stage::Unauthenticated,
+            unchecked: None,
+            trusted: None,
+            claimed: String::new(),
+            certified: None,
+            is_foreign_origin: false,
+        }
+    }
+
+    /// Whether the login is being verified or counted. The client's input waits meanwhile.
+    pub(super) fn is_waiting(&self) -> bool {
+        matches!(self.stage, Stage::Checking | Stage::Counting(_))
+    }
+
+    /// Whether the client has logged in, and so may be told why its connection is closed.
+    pub(super) fn is_authenticated(&self) -> bool {
+        matches!(self.stage, Stage::Authenticated(_) | Stage::Counting(_))
+    }
+}
+
+impl<P> Client<P> {
+    /// Records the user name in the client's verified certificate.
+    pub fn certify(&mut self, user: String) {
+        if let Some(pending) = self.pending_login() {
+            pending.certified = Some(user);
+        }
+    }
+
+    /// Records that the connection is a WebSocket. A page of a foreign origin cannot log in as one
+    /// of the `loopback_users`, although its browser may connect over loopback.
+    pub fn use_websocket(&mut self, is_foreign_origin: bool) {
+        self.is_websocket = true;
+        if let Some(pending) = self.pending_login() {
+            pending.is_foreign_origin = is_foreign_origin;
+        }
+    }
+
+    /// Whether the client has presented a certificate that names a user.
+    pub(crate) fn has_certificate(&self) -> bool {
+        matches!(&self.phase, Phase::Handshake(it) if it.certified.is_some())
+    }
+
+    pub(super) fn pending_login(&mut self) -> Option<&mut PendingLogin> {
+        match &mut self.phase {
+            Phase::Handshake(pending) => Some(pending),
+            _ => None,
+        }
+    }
+
+    pub(super) fn login_source(&self) -> LoginSource {
+        let peer = self.endpoint.peer;
+        LoginSource {
+            protocol: self.protocol,
+            address: SocketAddr::new(peer.address, peer.port),
+        }
+    }
+
+    /// Starts a login. Returns its result, unless the driver has to verify it.
+    pub(super) fn authenticate(
+        &mut self,
+        proof: Proof,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Option<Result<(), LoginError>> {
+        let (pending, topology) = (self.pending_login()?, cx.env.topology);
+        let checked = match (pending.trusted.take(), proof) {
+            (Some(identity), _) => {
+                let user = identity.user().map_or(TRUSTED_USER, |it| &**it);
+                user.clone_into(&mut pending.claimed);
+                Ok(identity)
+            }
+            (None, Proof::Password(login)) => self.check_password(login, topology)?,
+            (None, Proof::Certificate) => self.check_certificate(topology),
+            (None, Proof::Anonymous) => match self.options.anonymous_login.clone() {
+                Some(login) => self.check_password(login, topology)?,
+                None => self.note_login("", Err(LoginError::NoAnonymous)),
+            },
+        };
+        Some(self.complete_login(checked, cx))
+    }
+
+    /// Records the user that the client claims to be, unless its origin rules that user out. The
+    /// password is not checked then, so that a foreign page cannot guess it.
+    fn claim(&mut self, user: &str) -> Result<(), LoginError> {
+        let is_foreign = self.pending_login().is_some_and(|pending| {
+            user.clone_into(&mut pending.claimed);
+            pending.is_foreign_origin
+        });
+        if is_foreign && self.options.loopback_users.iter().any(|it| it == user) {
+            return Err(LoginError::ForeignOrigin);
+        }
+        Ok(())
+    }
+
+    fn check_password(
+        &mut self,
+        login: Login,
+        topology: &Topology,
+    ) -> Option<Result<Identity, LoginError>> {
+        if let Err(error) = self.claim(&login.user) {
+            return Some(self.note_login(&login.user, Err(error)));
+        }
+        let (options, from) = (&self.options, self.login_source());
+        let Some(authenticator) = &options.authenticator else {
+            let (loopback_users, address) = (&options.loopback_users, from.address.ip());
+            return Some(auth::log_in(topology, &login, loopback_users, address));
+        };
+        let identity = authenticator.check_fast(topology, &login, from);
+        if identity.is_none() {
+            let pending = self.pending_login()?;
+            (pending.stage, pending.unchecked) = (Stage::Checking, Some(Box::new(login)));
+        }
+        identity.map(Ok)
+    }
+
+    fn check_certificate(&mut self, topology: &Topology) -> Result<Identity, LoginError> {
+        let Some(name) = self.pending_login().and_then(|it| it.certified.take()) else {
+            return self.note_login("", Err(LoginError::NoCertificate));
+        };
+        let checked = self.claim(&name).and_then(|()| {
+            let user = topology.user(&name).ok_or(LoginError::UnknownUser)?;
+            let address = self.endpoint.peer.address;
+            auth::admit(user, &self.options.loopback_users, address)
+        });
+        self.note_login(&name, checked)
+    }
+
+    /// Reports a login that was decided without the authenticator.
+    fn note_login(
+        &self,
+        user: &str,
+        checked: Result<Identity, LoginError>,
+    ) -> Result<Identity, LoginError> {
+        if let Some(authenticator) = &self.options.authenticator {
+            let outcome = checked.as_ref().map(drop).map_err(|why| *why);
+            authenticator.note_login(user, self.login_source(), outcome);
+        }
+        checked
+    }
+
+    /// Records the result of a login. After a temporary failure, reading stays paused until the
+    /// protocol closes the connection or the handshake times out.
+    pub(super) fn complete_login(
+        &mut self,
+        checked: Result<Identity, LoginError>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), LoginError> {
+        let Some(pending) = self.pending_login() else {
+            return checked.map(drop);
+        };
+        let claimed = std::mem::take(&mut pending.claimed);
+        let result = checked.map(|identity| pending.stage = Stage::Authenticated(identity));
+        match result {
+            Ok(()) => self.announce("user.authentication.success", cx, |_, headers| {
+                headers.with("name", claimed)
+            }),
+            Err(error) if error.is_temporary() => {}
+            Err(error) => self.announce("user.authentication.failure", cx, |_, headers| {
+                let reason = error.to_string();
+                headers.with("name", claimed).with("error", reason)
+            }),
+        }
+        result
+    }
+
+    fn admit(
+        &mut self,
+        identity: &Identity,
+        wanted: &str,
+        details: Details,
+        topology: &Topology,
+    ) -> Result<(), EntryError> {
+        if self.protocol != Protocol::Amqp091 && topology.cluster_version() < PROTOCOLS_SINCE {
+            let (name, version) = (self.protocol.name(), details.version);
+            let text = format!("{name} {version} is refused until all nodes are upgraded");
+            return Err(EntryRefusal::NotUpgraded.with_text(text));
+        }
+        let is_trusted = *identity == Identity::Operator;
+        let user = identity.user();
+        let user = user.map_or_else(|| TRUSTED_USER.into(), Arc::clone);
+        if let (Identity::User(login), Some(now)) = (identity, topology.user(&user))
+            && now.row.password_hash != login.row.password_hash
+        {
+            let error = Exception::new(ReplyCode::ConnectionForced, password_changed(&user));
+            return Err(EntryRefusal::NotAllowed.with(error));
+        }
+        let Some(vhost) = topology.vhost(wanted) else {
+            let shown = warren_protocol::ShortStr::truncated(wanted);
+            return Err(EntryRefusal::NoVhost.with_text(format!("vhost {shown} not found")));
+        };
+        limits::check_connection(topology, vhost, &user)
+            .map_err(|error| EntryRefusal::Limit.with(error))?;
+        if !is_trusted && topology.permission(&user, wanted).is_none() {
+            let text = format!("access to vhost '{wanted}' refused for user '{user}'");
+            return Err(EntryRefusal::NotAllowed.with_text(text));
+        }
+        self.is_counted = limits::counts(topology, vhost, &user);
+        self.endpoint.open(Principal {
+            user,
+            vhost: vhost.name().clone(),
+            client_id: details.client_id.clone(),
+            definitions: topology.version(Store::Replicated),
+            exemptions: Exemptions {
+                is_internal: false,
+                is_operator: is_trusted,
+                is_move: is_trusted,
+            },
+        });
+        self.login = Some(Box::new(Admitted {
+            details,
+            reported_channels: None,
+        }));
+        Ok(())
+    }
+
+    /// Reports the number of channels to the other nodes, for a connection that counts towards a
+    /// limit.
+    #[cold]
+    pub(super) fn share_channel_count(
+        &mut self,
+        channels: u32,
+        token: Option<Token>,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        if let Some(login) = self.login.as_deref_mut()
+            && login.reported_channels.replace(channels) != Some(channels)
+        {
+            let row = ConnectionRow {
+                vhost: self.endpoint.principal.vhost.to_string(),
+                user: self.endpoint.principal.user.to_string(),
+                channels,
+            };
+            limits::announce(self.endpoint.id, Some(&row), token, cx.work);
+        }
+    }
+}
+
+/// Admits the client to a vhost. A refusal is reported to the authenticator as a failed login.
+pub(super) fn enter(
+    session: &mut impl Handler,
+    vhost: &str,
+    details: Details,
+    cx: &mut StepContext<'_, '_>,
+) -> Result<(), EntryError> {
+    let client = session.client_mut();
+    let Some(Stage::Authenticated(identity)) = client.pending_login().map(|it| &it.stage) else {
+        return Err(EntryRefusal::NotAllowed.with_text("the client has not logged in".to_owned()));
+    };
+    let identity = identity.clone();
+    if let Err(refusal) = client.admit(&identity, vhost, details, cx.env.topology) {
+        if let Some((user, it)) = identity.user().zip(client.options.authenticator.as_ref()) {
+            it.note_vhost_denied(user, client.login_source(), vhost, &refusal.error.text);
+        }
+        return Err(refusal);
+    }
+    announce_connection(session, cx);
+    let client = session.client_mut();
+    if !client.is_counted {
+        open(session, cx);
+        return Ok(());
+    }
+    // The reply waits until all nodes count this connection, because the client's next connection
+    // may go to another node.
+    let token = client.endpoint.token(0);
+    if let Some(pending) = client.pending_login() {
+        pending.stage = Stage::Counting(token);
+        pending.deadline = cx.now.plus_millis(COUNTED_MILLIS);
+    }
+    client.share_channel_count(0, Some(token), cx);
+    Ok(())
+}
+
+/// Completes the handshake.
+pub(super) fn open(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
+    session.client_mut().phase = Phase::Open;
+    session.entered(cx);
+}

@@ -1,0 +1,201 @@
+//! The parts of a client connection that all protocols share (decision 0120).
+//!
+//! A protocol's session holds a [`Client`] and implements `Handler`, which reads and writes its
+//! packets. That makes it a [`ClientSession`], which the server and the simulator drive.
+//!
+//! Invariants:
+//! - no input causes a panic, and every queue is bounded;
+//! - all resources of a session are released when its connection ends, for any reason;
+//! - a protocol never decides a login or a permission itself.
+
+mod channel;
+pub(crate) mod channel_limit;
+mod deliveries;
+mod events;
+mod gates;
+mod handler;
+mod heartbeat;
+mod info;
+mod lifecycle;
+mod lifecycle_events;
+mod login;
+pub(crate) mod memory_budget;
+mod operations;
+mod options;
+mod outbox;
+mod pause;
+mod steps;
+mod stream_arguments;
+mod subscribe;
+mod timers;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use warren_cluster_core::ids::Instant;
+
+use self::gates::Lookups;
+use self::heartbeat::Heartbeat;
+use self::login::{Admitted, PendingLogin};
+use self::memory_budget::Buffered;
+use self::pause::DeliveryPause;
+use crate::endpoint::{Endpoint, Peer};
+use crate::ids::{SessionId, Token};
+use crate::operations::Control;
+use crate::protocol::Protocol;
+
+pub(crate) use self::channel::Channel;
+pub use self::channel_limit::ChannelLimit;
+pub(crate) use self::deliveries::{Encoder, Outgoing};
+pub(crate) use self::handler::{Cause, Handler};
+pub use self::info::{ChannelInfo, SessionInfo, State};
+pub(crate) use self::lifecycle::{Lifecycle, Phase};
+pub(crate) use self::login::{Details, EntryError, EntryRefusal, LOGIN_BYTES_MAX, Proof};
+pub use self::memory_budget::MemoryBudget;
+pub(crate) use self::operations::Started;
+pub use self::options::SessionOptions;
+pub use self::outbox::{BY_REFERENCE_BYTES, Outbox};
+pub use self::steps::ClientSession;
+pub(crate) use self::subscribe::Subscribe;
+pub(crate) use crate::endpoint::consumer::deliver::Admission;
+pub(crate) use crate::endpoint::permissions::Need;
+
+/// The RabbitMQ version that the server reports. Clients select features by it.
+pub(crate) const RABBITMQ_VERSION: &str = "4.3.0";
+
+/// The state of a connection that does not depend on its protocol.
+pub struct Client<P = ()> {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) options: Arc<SessionOptions>,
+    pub(crate) phase: Phase,
+    pub(crate) heartbeat: Heartbeat,
+    pub(crate) buffered: Buffered,
+    pub(crate) outbox: Outbox,
+    pub(crate) deliveries: VecDeque<Outgoing>,
+    /// The protocol's own state that all its channels need.
+    pub(crate) wire: P,
+    protocol: Protocol,
+    is_websocket: bool,
+    /// The details of the login, once the client has entered a vhost.
+    login: Option<Box<Admitted>>,
+    pause: Option<Box<DeliveryPause>>,
+    lookups: Option<Box<Lookups>>,
+    /// The bytes of all [`Outgoing::Reply`] entries, which no credit window limits.
+    reply_bytes: usize,
+    operations: BTreeMap<Token, Box<Control>>,
+    /// One token for each pending deletion of the connection's exclusive queues.
+    leaving: Vec<Token>,
+    /// The time of the last input or event.
+    active: Instant,
+    /// Whether the connection counts towards a limit, and is therefore reported to the other nodes.
+    is_counted: bool,
+    is_released: bool,
+    next_incarnation: u32,
+}
+
+impl Client {
+    /// The state of a new connection. `seed` must come from the system's random generator, because
+    /// generated names and reply addresses are derived from it and must not be guessable.
+    #[must_use]
+    pub fn new(
+        options: Arc<SessionOptions>,
+        protocol: Protocol,
+        id: SessionId,
+        peer: Peer,
+        now: Instant,
+        seed: u128,
+    ) -> Self {
+        let deadline = now.plus_millis(options.handshake_timeout_ms);
+        Self {
+            endpoint: Endpoint::new(Arc::clone(&options.endpoint), id, peer, seed),
+            options,
+            phase: Phase::Handshake(Box::new(PendingLogin::new(deadline))),
+            heartbeat: Heartbeat::new(now),
+            buffered: Buffered::default(),
+            outbox: Outbox::default(),
+            deliveries: VecDeque::new(),
+            wire: (),
+            protocol,
+            is_websocket: false,
+            login: None,
+            pause: None,
+            lookups: None,
+            reply_bytes: 0,
+            operations: BTreeMap::new(),
+            leaving: Vec::new(),
+            active: now,
+            is_counted: false,
+            is_released: false,
+            next_incarnation: 0,
+        }
+    }
+
+    /// Adds a protocol's own state.
+    pub(crate) fn with<P>(self, wire: P) -> Client<P> {
+        Client {
+            wire,
+            endpoint: self.endpoint,
+            options: self.options,
+            phase: self.phase,
+            heartbeat: self.heartbeat,
+            buffered: self.buffered,
+            outbox: self.outbox,
+            deliveries: self.deliveries,
+            protocol: self.protocol,
+            is_websocket: self.is_websocket,
+            login: self.login,
+            pause: self.pause,
+            lookups: self.lookups,
+            reply_bytes: self.reply_bytes,
+            operations: self.operations,
+            leaving: self.leaving,
+            active: self.active,
+            is_counted: self.is_counted,
+            is_released: self.is_released,
+            next_incarnation: self.next_incarnation,
+        }
+    }
+}
+
+impl<P> Client<P> {
+    /// Moves a connection that has consumed no input to another protocol. It keeps its deadline,
+    /// its certificate and any alarm. `self` must not be used afterwards.
+    pub(crate) fn hand_over(&mut self, protocol: Protocol) -> Client {
+        let (options, Endpoint { id, peer, .. }) = (Arc::clone(&self.options), &self.endpoint);
+        let mut next = Client::new(options, protocol, *id, *peer, self.active, 0);
+        std::mem::swap(&mut next.endpoint, &mut self.endpoint);
+        std::mem::swap(&mut next.phase, &mut self.phase);
+        next.is_websocket = self.is_websocket;
+        next
+    }
+
+    /// Whether the handshake is complete, and neither side has begun to close.
+    #[inline]
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Open)
+    }
+
+    /// Whether the session has begun to release its resources.
+    pub(crate) fn is_released(&self) -> bool {
+        self.is_released
+    }
+
+    /// Returns a new incarnation, which distinguishes a channel from others with the same number.
+    pub(crate) fn incarnation(&mut self) -> u32 {
+        self.next_incarnation = self.next_incarnation.wrapping_add(1);
+        self.next_incarnation
+    }
+
+    /// The buffer for small packets.
+    #[inline]
+    pub(crate) fn out(&mut self) -> &mut BytesMut {
+        self.outbox.tail()
+    }
+
+    /// Whether the outbox can take another delivery.
+    #[inline]
+    pub(crate) fn has_room(&self) -> bool {
+        self.outbox.len() < self.options.outbox_bytes
+    }
+}

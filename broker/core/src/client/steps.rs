@@ -1,0 +1,292 @@
+//! The interface between a session of any protocol and its driver.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use warren_cluster_core::ids::Instant;
+
+use super::lifecycle::poll_drain;
+use super::{Handler, Lifecycle as _, Outbox, Phase, SessionInfo, events, gates, info, timers};
+use crate::auth::identity::Identity;
+use crate::auth::{Login, LoginSource};
+use crate::dispatch::work::Work;
+use crate::endpoint::Env;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::counters::SessionCounters;
+use crate::endpoint::event::Event;
+use crate::ids::{QueueId, SessionId};
+use crate::shard::input::Window;
+
+/// A client connection without its socket.
+///
+/// A driver runs this loop, and submits the [`Work`] of every call in order:
+/// - It passes input to [`Self::handle_bytes`]. It passes unconsumed bytes again when more have
+///   arrived, or when [`Self::wants_read`] becomes true.
+/// - It passes events to [`Self::handle_event`], and calls [`Self::handle_timeout`] at
+///   [`Self::timeout`].
+/// - It calls [`Self::pump`] and writes the [`Outbox`], for as long as that makes progress.
+/// - It calls [`Self::take_counters`] every few seconds while the session is busy, and at the end.
+/// - Once [`Self::is_finished`], it writes the outbox and closes the socket. While
+///   [`Self::is_leaving`], it waits for the client to close the socket. It drops the session only
+///   when [`Self::is_over`], even after [`Self::handle_disconnect`].
+pub trait ClientSession: Any + Send {
+    /// Handles input from the client, and returns the number of bytes consumed. The driver must
+    /// pass the rest again, together with later input.
+    fn handle_bytes(&mut self, now: Instant, env: &Env<'_>, input: &[u8], work: &mut Work)
+    -> usize;
+
+    /// Handles an event from the rest of the node.
+    fn handle_event(&mut self, now: Instant, env: &Env<'_>, event: Event, work: &mut Work);
+
+    /// Handles the timers that are due. It is harmless to call this early.
+    fn handle_timeout(&mut self, now: Instant, env: &Env<'_>, work: &mut Work);
+
+    /// Handles the loss of the socket, and releases all resources. The session then only waits for
+    /// events until [`Self::is_over`].
+    fn handle_disconnect(&mut self, now: Instant, env: &Env<'_>, work: &mut Work);
+
+    /// Writes deliveries and confirms to the outbox while it has space, and returns credit. The
+    /// driver must call this before every write.
+    fn pump(&mut self, now: Instant, env: &Env<'_>, work: &mut Work);
+
+    /// The output that the driver must write.
+    fn outbox(&mut self) -> &mut Outbox;
+
+    /// Admits the client without a login. [`Identity::Operator`] also needs no permissions. Only
+    /// for a shovel or a federation link inside this node.
+    fn trust(&mut self, identity: Identity);
+
+    /// Tells the session that the driver has paused reading for its own reasons. The client does
+    /// not count as silent then, because its heartbeats may be waiting in the socket.
+    fn note_paused_read(&mut self, now: Instant);
+
+    /// Takes a login that the driver must verify. The driver replies with [`Event::LoggedIn`].
+    fn take_login(&mut self) -> Option<Box<Login>>;
+
+    /// The channel and nonce of every reply consumer, if they have changed since the last call. The
+    /// driver updates its [`crate::endpoint::ReplyDirectory`] from them.
+    fn take_reply_consumers(&mut self) -> Option<Vec<(u16, u64)>>;
+
+    /// Takes everything that was counted since the last call.
+    fn take_counters(&mut self) -> SessionCounters;
+
+    fn id(&self) -> SessionId;
+
+    fn info(&self) -> SessionInfo;
+
+    /// The client's protocol and address, and its user once the connection is open.
+    fn source(&self) -> (LoginSource, Option<&Arc<str>>);
+
+    /// The client's heartbeat and the server's heartbeat.
+    fn heartbeats(&self) -> (&'static [u8], &'static [u8]);
+
+    /// When [`Self::handle_timeout`] is due.
+    fn timeout(&self) -> Option<Instant>;
+
+    /// Whether [`Self::timeout`] is for more than heartbeats and freeing unused memory.
+    fn has_timed_work(&self) -> bool;
+
+    /// Whether the driver may read. While it is false nothing is consumed.
+    fn wants_read(&self) -> bool;
+
+    /// A queue of the newest publish. It has no meaning before the first publish.
+    fn last_published_queue(&self) -> QueueId;
+
+    /// How much a shard may send to one consumer before the session returns credit.
+    fn delivery_window(&self) -> Window;
+
+    /// Whether an alarm is in effect. The driver must then keep any publish that it reads until the
+    /// alarm ends.
+    fn is_alarmed(&self) -> bool;
+
+    /// Whether the client has logged in and entered a vhost.
+    fn is_admitted(&self) -> bool;
+
+    /// Whether the closing handshake is complete, so that a closed socket is not a lost connection.
+    fn is_leaving(&self) -> bool;
+
+    /// Whether the socket is to be closed once the outbox is written.
+    fn is_finished(&self) -> bool;
+
+    /// Whether the session is finished and no work that it began still needs its events.
+    fn is_over(&self) -> bool;
+}
+
+impl<H: Handler> ClientSession for H {
+    fn handle_bytes(
+        &mut self,
+        now: Instant,
+        env: &Env<'_>,
+        input: &[u8],
+        work: &mut Work,
+    ) -> usize {
+        let (client, cx) = (self.client_mut(), &mut StepContext::new(now, env, work));
+        client.active = now;
+        client.heartbeat.received(now);
+        client.endpoint.publisher.begin(input.len());
+        let mut consumed = 0;
+        loop {
+            consumed += gates::read(self, &input[consumed..], cx);
+            if consumed == input.len() || !flush_ends_stall(self, cx) {
+                break;
+            }
+        }
+        end_step(self, cx);
+        let client = self.client_mut();
+        if client.discards_input() {
+            return input.len();
+        }
+        if client.is_open() && client.outbox.is_empty() && client.heartbeat.can_piggyback(now) {
+            client.send_heartbeat(H::HEARTBEAT, now);
+        }
+        consumed
+    }
+
+    fn handle_event(&mut self, now: Instant, env: &Env<'_>, event: Event, work: &mut Work) {
+        self.client_mut().active = now;
+        let cx = &mut StepContext::new(now, env, work);
+        events::take_event(self, event, cx);
+        poll_drain(self, cx);
+        end_step(self, cx);
+    }
+
+    fn handle_timeout(&mut self, now: Instant, env: &Env<'_>, work: &mut Work) {
+        let cx = &mut StepContext::new(now, env, work);
+        timers::run(self, cx);
+        end_step(self, cx);
+    }
+
+    fn handle_disconnect(&mut self, now: Instant, env: &Env<'_>, work: &mut Work) {
+        let cx = &mut StepContext::new(now, env, work);
+        self.abort(cx);
+        end_step(self, cx);
+    }
+
+    fn pump(&mut self, now: Instant, env: &Env<'_>, work: &mut Work) {
+        let cx = &mut StepContext::new(now, env, work);
+        self.write_confirms(cx);
+        while let Some(next) = self.client_mut().next_outgoing() {
+            self.write(next, cx);
+        }
+        poll_drain(self, cx);
+        end_step(self, cx);
+        let client = self.client_mut();
+        if !client.outbox.is_empty() {
+            client.heartbeat.sent(now);
+        }
+    }
+
+    fn outbox(&mut self) -> &mut Outbox {
+        &mut self.client_mut().outbox
+    }
+
+    fn trust(&mut self, identity: Identity) {
+        if let Some(pending) = self.client_mut().pending_login() {
+            pending.trusted = Some(identity);
+        }
+    }
+
+    fn note_paused_read(&mut self, now: Instant) {
+        self.client_mut().heartbeat.received(now);
+    }
+
+    fn take_login(&mut self) -> Option<Box<Login>> {
+        self.client_mut().pending_login()?.unchecked.take()
+    }
+
+    fn take_reply_consumers(&mut self) -> Option<Vec<(u16, u64)>> {
+        self.changed_reply_consumers()
+    }
+
+    fn take_counters(&mut self) -> SessionCounters {
+        let (client, channels) = self.split();
+        client.endpoint.take_counters(channels)
+    }
+
+    fn id(&self) -> SessionId {
+        self.client().endpoint.id
+    }
+
+    fn info(&self) -> SessionInfo {
+        info::snapshot(self)
+    }
+
+    fn source(&self) -> (LoginSource, Option<&Arc<str>>) {
+        let client = self.client();
+        let user = &client.endpoint.principal.user;
+        (client.login_source(), self.is_admitted().then_some(user))
+    }
+
+    fn heartbeats(&self) -> (&'static [u8], &'static [u8]) {
+        (H::PING, H::HEARTBEAT)
+    }
+
+    fn timeout(&self) -> Option<Instant> {
+        timers::next(self)
+    }
+
+    fn has_timed_work(&self) -> bool {
+        let endpoint = &self.client().endpoint;
+        let waits = [endpoint.flow.stale, endpoint.flow.check_at, self.deadline()];
+        !self.client().is_open() || waits.iter().any(Option::is_some) || endpoint.is_throttled()
+    }
+
+    fn wants_read(&self) -> bool {
+        match &self.client().phase {
+            Phase::Open => !self.is_stalled(),
+            Phase::Handshake(login) => !login.is_waiting() && !self.is_waiting(),
+            Phase::Draining { .. } | Phase::Closing { .. } | Phase::Leaving { .. } => true,
+            Phase::Finished => false,
+        }
+    }
+
+    fn last_published_queue(&self) -> QueueId {
+        self.client().endpoint.flow.last_queue
+    }
+
+    fn delivery_window(&self) -> Window {
+        self.client().endpoint.options.window
+    }
+
+    fn is_alarmed(&self) -> bool {
+        self.client().endpoint.flow.alarm.is_some()
+    }
+
+    fn is_admitted(&self) -> bool {
+        self.client().login.is_some()
+    }
+
+    fn is_leaving(&self) -> bool {
+        matches!(self.client().phase, Phase::Leaving { .. })
+    }
+
+    fn is_finished(&self) -> bool {
+        matches!(self.client().phase, Phase::Finished)
+    }
+
+    fn is_over(&self) -> bool {
+        self.is_finished() && self.client().operations.is_empty() && !self.is_busy()
+    }
+}
+
+/// If the session has stalled, flushes its publishes and returns whether that ended the stall. No
+/// later event would make the driver pass the remaining input again.
+fn flush_ends_stall(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) -> bool {
+    let stopped = session.client().is_open() && session.is_stalled();
+    if stopped {
+        session.client_mut().endpoint.publisher.flush(cx.work);
+    }
+    stopped && !session.is_stalled()
+}
+
+/// Submits everything that the call has left pending.
+fn end_step(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
+    let client = session.client_mut();
+    client.resume_if_written(cx);
+    client.endpoint.end_step(cx);
+    session.step_ended();
+    if session.client().is_counted {
+        let channels = session.channel_count();
+        session.client_mut().share_channel_count(channels, None, cx);
+    }
+}
