@@ -1,7 +1,8 @@
 //! Encodes and decodes the AMQP 0-9-1 wire format, with RabbitMQ's extensions.
 //!
 //! Invariants:
-//! - The crate uses no I/O, clock, randomness or threads, and keeps no state between calls.
+//! - The crate uses no I/O, clock, randomness or threads. Only [`websocket`] keeps state between
+//!   calls.
 //! - Decoded values borrow from the input. Nothing is copied unless the caller asks for it.
 //! - No input causes a panic. Malformed input returns a [`DecodeError`] with its reply code.
 //! - Message properties and bodies are never re-encoded. They are passed and stored in wire form.
@@ -18,11 +19,14 @@ pub mod frame;
 pub mod hot;
 pub mod limits;
 pub mod methods;
+pub mod mqtt;
 pub mod preamble;
 pub mod properties;
 pub mod reply;
+pub mod stomp;
 pub mod strings;
 pub mod table;
+pub mod websocket;
 mod wire;
 
 pub use content::ContentHeader;

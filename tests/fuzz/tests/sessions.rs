@@ -8,19 +8,25 @@ use bytes::BytesMut;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use warren_broker_core::client::SessionOptions;
 use warren_broker_core::endpoint::EndpointOptions;
 use warren_broker_core::ids::SessionId;
-use warren_broker_core::session::SessionOptions;
+use warren_broker_core::mqtt::MqttSession;
+use warren_broker_core::protocol::Protocol;
+use warren_broker_core::stomp::StompSession;
 use warren_cluster_core::ids::{self, Instant, NodeId, Now, Time};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;
 use warren_cluster_core::log::sim::SimDisk;
 use warren_fuzz::bytes_up_to;
+use warren_protocol::mqtt::Version;
 use warren_protocol::{FrameKind, Method, frame, limits};
 use warren_sim::node::{Node, Options, Phase};
 use warren_sim::trace::Trace;
 
 mod methods;
+mod mqtt_packets;
+mod stomp_frames;
 
 /// Enough rounds, 20 ms apart, for a healthy node to become idle.
 const ROUNDS_MAX: usize = 2_000;
@@ -54,6 +60,7 @@ impl<'a> Choices<'a> {
 
 /// A node and its clients.
 struct World {
+    protocol: Protocol,
     node: Node,
     disk: SimDisk,
     trace: Trace,
@@ -63,10 +70,11 @@ struct World {
 }
 
 impl World {
-    fn new() -> Self {
+    fn new(protocol: Protocol) -> Self {
         let mut disk = SimDisk::new(1);
         let mut world = Self {
             node: Node::start(options(), &mut disk, 1).expect("a new disk"),
+            protocol,
             disk,
             trace: Trace::new(false),
             now: Instant(1_000_000),
@@ -82,10 +90,24 @@ impl World {
 
     fn connect(&mut self) {
         self.connected += 1;
-        let id = self.node.open_session(self.now, self.connected);
-        self.clients.push((id, BytesMut::new()));
         let mut out = BytesMut::new();
-        methods::handshake(&mut out);
+        let id = if self.protocol == Protocol::Stomp {
+            stomp_frames::handshake(&mut out);
+            let open = |client| Box::new(StompSession::new(client, Arc::default())) as _;
+            self.node
+                .open_client(self.now, self.connected, self.protocol, open)
+        } else if self.protocol == Protocol::Mqtt {
+            let open = |client| Box::new(MqttSession::new(client, Arc::default())) as _;
+            let id = self
+                .node
+                .open_client(self.now, self.connected, self.protocol, open);
+            mqtt_packets::handshake(mqtt_version(id), self.connected, &mut out);
+            id
+        } else {
+            methods::handshake(&mut out);
+            self.node.open_session(self.now, self.connected)
+        };
+        self.clients.push((id, BytesMut::new()));
         self.send(self.clients.len() - 1, &out);
     }
 
@@ -94,6 +116,14 @@ impl World {
         let mut answers = BytesMut::new();
         let (id, heard) = &mut self.clients[client];
         self.node.take_bytes(*id, count, heard);
+        if self.protocol == Protocol::Mqtt {
+            mqtt_packets::answer(mqtt_version(*id), heard, &mut answers);
+            return self.node.receive(*id, &answers);
+        }
+        if self.protocol == Protocol::Stomp {
+            stomp_frames::answer(heard, &mut answers);
+            return self.node.receive(*id, &answers);
+        }
         while let Some((frame, used)) =
             frame::parse(heard, limits::FRAME_MAX_BYTES_DEFAULT).expect("well-formed")
         {
@@ -161,6 +191,13 @@ impl World {
 
     fn act(&mut self, choices: &mut Choices<'_>) {
         let client = choices.below(self.clients.len());
+        let (protocol, (id, _)) = (self.protocol, &self.clients[client]);
+        let version = mqtt_version(*id);
+        let any = |choices: &mut Choices<'_>, out: &mut BytesMut| match protocol {
+            Protocol::Mqtt => mqtt_packets::any(version, choices, out),
+            Protocol::Stomp => stomp_frames::any(choices, out),
+            _ => methods::any(choices, out),
+        };
         match choices.below(32) {
             0 | 1 => self.step(),
             2 => drop(self.complete()),
@@ -177,7 +214,7 @@ impl World {
             9 => drop(self.node.do_chores(self.now)),
             10 => {
                 let mut out = BytesMut::new();
-                methods::any(choices, &mut out);
+                any(choices, &mut out);
                 if let Some(byte) = out.get_mut(usize::from(choices.byte())) {
                     *byte ^= choices.byte();
                 }
@@ -185,7 +222,7 @@ impl World {
             }
             _ => {
                 let mut out = BytesMut::new();
-                methods::any(choices, &mut out);
+                any(choices, &mut out);
                 self.send(client, &out);
             }
         }
@@ -218,6 +255,10 @@ impl World {
     }
 }
 
+fn mqtt_version(id: SessionId) -> Version {
+    [Version::V311, Version::V5, Version::V5][(id.0 % 3) as usize]
+}
+
 fn options() -> Options {
     let session = SessionOptions {
         // These limits are small enough for a few hundred bytes to reach them.
@@ -246,17 +287,32 @@ fn options() -> Options {
     }
 }
 
+fn run(protocol: Protocol, bytes: &[u8]) {
+    let mut choices = Choices(bytes);
+    let mut world = World::new(protocol);
+    while !choices.0.is_empty() {
+        world.act(&mut choices);
+    }
+    world.end();
+}
+
 #[test]
 fn sessions() {
-    let input = bytes_up_to(4000);
     bolero::check!()
-        .with_generator(input)
-        .for_each(|bytes: &Vec<u8>| {
-            let mut choices = Choices(bytes);
-            let mut world = World::new();
-            while !choices.0.is_empty() {
-                world.act(&mut choices);
-            }
-            world.end();
-        });
+        .with_generator(bytes_up_to(4000))
+        .for_each(|bytes: &Vec<u8>| run(Protocol::Amqp091, bytes));
+}
+
+#[test]
+fn stomp_sessions() {
+    bolero::check!()
+        .with_generator(bytes_up_to(4000))
+        .for_each(|bytes: &Vec<u8>| run(Protocol::Stomp, bytes));
+}
+
+#[test]
+fn mqtt_sessions() {
+    bolero::check!()
+        .with_generator(bytes_up_to(4000))
+        .for_each(|bytes: &Vec<u8>| run(Protocol::Mqtt, bytes));
 }

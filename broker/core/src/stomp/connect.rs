@@ -1,0 +1,157 @@
+//! `CONNECT`: negotiates the version and the heartbeats, and logs the client in.
+
+use warren_cluster_core::ids::Instant;
+use warren_protocol::FieldTable;
+use warren_protocol::stomp::{self, Head, HeadWriter, Version};
+
+use super::StompSession;
+use super::error::{Error, VERSIONS, shown};
+use crate::auth::sasl::Mechanism;
+use crate::auth::{Login, LoginError};
+use crate::client::{Details, EntryRefusal, Lifecycle as _, Proof, RABBITMQ_VERSION};
+use crate::endpoint::context::StepContext;
+
+/// The shortest heartbeat interval that the server agrees to, as in RabbitMQ.
+const INTERVAL_MILLIS_MIN: u32 = 1000;
+/// A client may be silent for this many heartbeat intervals.
+const SILENT_INTERVALS: u64 = 3;
+
+/// State that is needed only until the connection is open.
+pub(super) struct Connecting {
+    /// The client as a refusal names it.
+    claimed: String,
+    vhost: String,
+    mechanism: Mechanism,
+    /// The heartbeat intervals of the server and of the client. `None` if the client has sent no
+    /// `CONNECT`, and so expects no reply.
+    intervals: Option<(u64, u64)>,
+}
+
+impl StompSession {
+    pub(super) fn connect(
+        &mut self,
+        head: &Head<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Error> {
+        if self.client.is_open() {
+            return Err(Error::new("Illegal command", "the client is already connected").fatal());
+        }
+        let mismatch = || {
+            Error::new(
+                "Version mismatch",
+                format!("Supported versions are {VERSIONS}"),
+            )
+        };
+        let accepted = head.get("accept-version").unwrap_or(b"1.0");
+        self.version = Version::negotiate(accepted).ok_or_else(mismatch)?;
+        let intervals = intervals(head.get("heart-beat").unwrap_or(b"0,0"))
+            .ok_or_else(|| Error::invalid_header("heart-beat", "two numbers with a comma"))?;
+        let text = |name| {
+            let value = head.get(name).filter(|it| !it.is_empty())?;
+            Some(String::from_utf8_lossy(value).into_owned())
+        };
+        let login = text("login").map(|user| Login {
+            user,
+            password: head.get("passcode").unwrap_or_default().to_vec(),
+        });
+        self.begin_login(login, text("host"), Some(intervals), cx);
+        Ok(())
+    }
+
+    pub(super) fn connect_implicitly(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.begin_login(None, None, None, cx);
+    }
+
+    fn begin_login(
+        &mut self,
+        login: Option<Login>,
+        vhost: Option<String>,
+        intervals: Option<(u64, u64)>,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let options = &self.options;
+        let claimed = match &login {
+            Some(login) => format!("user '{}'", shown(login.user.as_bytes())),
+            None => "a client without a 'login' header".to_owned(),
+        };
+        let is_certified = options.certificate_login && self.client.has_certificate();
+        let (proof, mechanism) = match (login, &options.default_login) {
+            (Some(login), _) => (Proof::Password(login), Mechanism::Plain),
+            (None, _) if is_certified => (Proof::Certificate, Mechanism::External),
+            (None, Some(login)) => (Proof::Password(login.clone()), Mechanism::Anonymous),
+            (None, None) => (Proof::Anonymous, Mechanism::Anonymous),
+        };
+        let vhost = vhost.unwrap_or_else(|| options.default_vhost.clone());
+        self.connecting = Some(Box::new(Connecting {
+            claimed,
+            vhost,
+            mechanism,
+            intervals,
+        }));
+        self.log_in(proof, cx);
+    }
+
+    pub(super) fn enter_vhost(
+        &mut self,
+        login: Result<(), LoginError>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Error> {
+        let Some(connecting) = &mut self.connecting else {
+            return Ok(());
+        };
+        let refused = |detail| Error::new("Bad CONNECT", detail);
+        login.map_err(|error| match error.is_temporary() {
+            true => Error::new("Server busy", error.to_string()),
+            false => refused(format!("Access refused for {}", connecting.claimed)),
+        })?;
+        let properties = FieldTable::new().with("product", "STOMP client");
+        let details = Details {
+            version: self.version.name(),
+            mechanism: connecting.mechanism.name(),
+            client_properties: properties.to_bytes().into(),
+            client_id: None,
+        };
+        let vhost = std::mem::take(&mut connecting.vhost);
+        self.enter(&vhost, details, cx).map_err(|refusal| {
+            refused(match refusal.reason {
+                EntryRefusal::NoVhost | EntryRefusal::NotAllowed => {
+                    format!("Virtual host '{}' access denied", shown(vhost.as_bytes()))
+                }
+                EntryRefusal::Limit | EntryRefusal::NotUpgraded => refusal.error.text,
+            })
+        })
+    }
+
+    pub(super) fn answer_connect(&mut self, now: Instant) {
+        let client = &mut self.client;
+        self.name = client.endpoint.random.name("session-");
+        let Some((ours, theirs)) = self.connecting.take().and_then(|it| it.intervals) else {
+            return;
+        };
+        client.heartbeat.start(ours, theirs * SILENT_INTERVALS, now);
+        let mut frame = HeadWriter::new(client.out(), "CONNECTED", Version::V1_0);
+        if !self.options.hide_server_info {
+            frame
+                .name("server")
+                .text("RabbitMQ/")
+                .text(RABBITMQ_VERSION);
+        }
+        frame.name("session").text(&self.name);
+        frame
+            .name("heart-beat")
+            .number(ours)
+            .text(",")
+            .number(theirs);
+        frame.name("version").text(self.version.name()).body(&[]);
+    }
+}
+
+/// The intervals of the server and of the client, for the client's `heart-beat` header.
+fn intervals(header: &[u8]) -> Option<(u64, u64)> {
+    let (sends, expects) = str::from_utf8(header).ok()?.split_once(',')?;
+    let agree = |text: &str| match stomp::number::<u32>(text.as_bytes())? {
+        0 => Some(0),
+        millis => Some(u64::from(millis.max(INTERVAL_MILLIS_MIN))),
+    };
+    Some((agree(expects)?, agree(sends)?))
+}

@@ -1,0 +1,197 @@
+//! Splits the input into frames and dispatches them.
+//!
+//! Invariant: the NUL byte that ends a frame stays unconsumed until the frame is handled. The driver
+//! therefore retries a frame that had to wait, even if its body was collected here.
+
+use bytes::BytesMut;
+use warren_protocol::stomp::{self, Head};
+
+use super::StompSession;
+use super::error::Error;
+use super::transaction::Mode;
+use crate::client::{LOGIN_BYTES_MAX, Lifecycle as _};
+use crate::endpoint::context::StepContext;
+
+/// An incomplete frame is collected once this many of its bytes have arrived.
+const PARTIAL_BYTES: usize = 16 * 1024;
+
+/// A frame whose body has arrived only in part.
+pub(super) struct PartialFrame {
+    bytes: BytesMut,
+    head_bytes: usize,
+    content_length: Option<usize>,
+}
+
+/// A complete frame.
+pub(super) struct Frame<'a> {
+    pub(super) head: Head<'a>,
+    /// The head and the body, as the client sent them.
+    pub(super) raw: &'a [u8],
+}
+
+impl Frame<'_> {
+    pub(super) fn body(&self) -> &[u8] {
+        &self.raw[self.head.bytes..]
+    }
+}
+
+/// The reason why a frame has not taken effect.
+pub(super) enum Stop {
+    /// Reading has paused, and the frame has to be handled again afterwards.
+    Later,
+    Failed(Error),
+}
+
+impl<E: Into<Error>> From<E> for Stop {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+/// Postpones the frame unless the gate is open.
+pub(super) fn pass(is_open: bool) -> Result<(), Stop> {
+    is_open.then_some(()).ok_or(Stop::Later)
+}
+
+impl StompSession {
+    /// Handles the complete frames in the input, and returns the number of bytes consumed.
+    pub(super) fn take_frames(
+        &mut self,
+        input: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<usize, Error> {
+        let mut rest = input;
+        while !rest.is_empty() && self.may_read(cx) {
+            let used = match (self.partial.take(), stomp::heartbeat_bytes(rest)) {
+                (Some(partial), _) => self.continue_frame(partial, rest, cx)?,
+                (None, 0) => self.take_frame(rest, cx)?,
+                (None, line_breaks) => line_breaks,
+            };
+            if used == 0 {
+                break;
+            }
+            rest = &rest[used..];
+        }
+        Ok(input.len() - rest.len())
+    }
+
+    fn take_frame(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Result<usize, Error> {
+        let Some(head) = Head::parse(input, self.version)? else {
+            return Ok(0);
+        };
+        if self.options.implicit_connect && !self.client.is_open() && !is_connect(&head) {
+            self.connect_implicitly(cx);
+            if !self.client.is_open() {
+                return Ok(0);
+            }
+        }
+        let (body, content_length) = (&input[head.bytes..], head.content_length);
+        let end = stomp::body_end(body, content_length)?;
+        self.check_size(head.bytes, content_length.or(end).unwrap_or(body.len()))?;
+        if let Some(end) = end {
+            let raw = &input[..head.bytes + end];
+            let is_handled = self.handle(&Frame { head, raw }, cx);
+            return Ok(if is_handled { raw.len() + 1 } else { 0 });
+        }
+        if input.len() < PARTIAL_BYTES || !self.client.is_open() {
+            return Ok(0);
+        }
+        let mut partial = Box::new(PartialFrame {
+            bytes: BytesMut::new(),
+            head_bytes: head.bytes,
+            content_length,
+        });
+        self.collect(&mut partial, input, cx)?;
+        self.partial = Some(partial);
+        Ok(input.len())
+    }
+
+    fn continue_frame(
+        &mut self,
+        mut partial: Box<PartialFrame>,
+        input: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<usize, Error> {
+        let received = partial.bytes.len() - partial.head_bytes;
+        let end = stomp::body_end(input, partial.content_length.map(|it| it - received))?;
+        let piece = &input[..end.unwrap_or(input.len())];
+        self.check_size(partial.head_bytes, received + piece.len())?;
+        self.collect(&mut partial, piece, cx)?;
+        let raw = &partial.bytes[..];
+        if end.is_some()
+            && let Some(head) = Head::parse(raw, self.version)?
+            && self.handle(&Frame { head, raw }, cx)
+        {
+            self.client.free_collected(raw.len());
+            return Ok(piece.len() + 1);
+        }
+        self.partial = Some(partial);
+        Ok(piece.len())
+    }
+
+    fn collect(
+        &mut self,
+        partial: &mut PartialFrame,
+        piece: &[u8],
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Error> {
+        let largest = self.client.endpoint.options.max_message_size as usize;
+        let size = partial.head_bytes + partial.content_length.unwrap_or(largest);
+        Ok(self.client.collect(&mut partial.bytes, piece, size, cx)?)
+    }
+
+    fn check_size(&self, head_bytes: usize, body_bytes: usize) -> Result<(), Error> {
+        let limit = match self.client.is_open() {
+            true => self.options.frame_bytes_max,
+            false => LOGIN_BYTES_MAX,
+        };
+        if head_bytes.saturating_add(body_bytes) > limit {
+            let detail = format!("the frame exceeds {limit} bytes");
+            return Err(Error::new("Frame too large", detail).fatal());
+        }
+        Ok(self.client.endpoint.check_size(body_bytes as u64)?)
+    }
+
+    /// Handles a frame and any error from it. Returns false if the frame has to wait.
+    fn handle(&mut self, frame: &Frame<'_>, cx: &mut StepContext<'_, '_>) -> bool {
+        match self.dispatch(frame, cx) {
+            Ok(()) => {}
+            Err(Stop::Later) => return false,
+            Err(Stop::Failed(error)) => self.refuse(&error, frame.head.get("receipt"), cx),
+        }
+        self.results.clear();
+        true
+    }
+
+    fn dispatch(&mut self, frame: &Frame<'_>, cx: &mut StepContext<'_, '_>) -> Result<(), Stop> {
+        let head = &frame.head;
+        match head.command {
+            _ if is_connect(head) => Ok(self.connect(head, cx)?),
+            _ if !self.client.is_open() => {
+                Err(Error::new("Illegal command", "You must log in using CONNECT first").into())
+            }
+            "SEND" | "ACK" | "NACK" => match head.get("transaction") {
+                Some(id) => self.add_to_transaction(id, frame, cx),
+                None => self.apply(frame, Mode::Now, cx),
+            },
+            "SUBSCRIBE" => self.subscribe(head, cx),
+            "UNSUBSCRIBE" => self.unsubscribe(head, cx),
+            "BEGIN" => self.begin(head),
+            "COMMIT" => self.commit(head, cx),
+            "ABORT" => self.roll_back(head),
+            "DISCONNECT" => {
+                self.receipts.last = head.get("receipt").map(Box::from);
+                self.begin_drain(cx);
+                Ok(())
+            }
+            other => {
+                let detail = format!("Could not interpret command \"{other}\"");
+                Err(Error::new("Bad command", detail).into())
+            }
+        }
+    }
+}
+
+fn is_connect(head: &Head<'_>) -> bool {
+    matches!(head.command, "CONNECT" | "STOMP")
+}

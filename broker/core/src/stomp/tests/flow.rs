@@ -1,0 +1,97 @@
+//! Fragmented and large frames, and frames that have to wait.
+
+use warren_cluster_core::ids::{Instant, NodeId};
+
+use super::*;
+use crate::endpoint::event::Event;
+use crate::server_names;
+
+#[test]
+fn frame_is_handled_once_with_any_fragmentation() {
+    let mut node = Node::new();
+    let client = node.client();
+    for (size, step) in [(5, 1), (100_000, 7_001), (100_000, 50_000)] {
+        for length in [String::new(), format!("|content-length:{size}")] {
+            let (queue, text) = (format!("new{step}.{}", length.len()), "x".repeat(size));
+            let frame = encode(&format!("SEND|destination:{queue}{length}||{text}"));
+            for piece in frame.as_bytes().chunks(step) {
+                node.bytes(client, piece);
+                assert!(node.unread(client) < 16 * 1024);
+            }
+            assert!(node.drain(&queue) == [text]);
+        }
+    }
+    assert_eq!(
+        node.typed::<StompSession>(client)
+            .client
+            .buffered
+            .content_bytes,
+        0
+    );
+}
+
+#[test]
+fn endless_or_abandoned_body_closes_the_connection() {
+    let mut node = Node::new();
+    node.endpoint_options().max_message_size = 50_000;
+    for (pieces, error) in [
+        (3, "error precondition_failed"),
+        (2, "error resource_error"),
+    ] {
+        let client = node.client();
+        node.bytes(client, b"SEND\ndestination:q1\n\n");
+        (0..pieces).for_each(|_| node.bytes(client, &[b'x'; 20_000]));
+        (0..14).for_each(|_| node.wait_ms(10_000));
+        assert_eq!(node.brief(client, &[]), [error]);
+    }
+}
+
+#[test]
+fn alarm_holds_a_send_without_expiring_the_clients_heartbeats() {
+    let mut node = Node::new();
+    let client = node.client_with("heart-beat:1000,0");
+    node.event(client, Event::Blocked(Some("low on memory".into())));
+    let frames = [
+        "SUBSCRIBE|destination:q1|receipt:1",
+        "SEND|destination:q1||a",
+    ];
+    assert_eq!(node.brief(client, &frames), ["receipt 1"]);
+    node.wait_ms(60_000);
+    node.event(client, Event::Blocked(None));
+    assert_eq!(node.brief(client, &[]), ["a"]);
+}
+
+#[test]
+fn frames_wait_for_the_lease_on_the_definitions() {
+    for frame in [
+        "SEND|destination:q1|receipt:1",
+        "SUBSCRIBE|destination:/topic/a|receipt:1",
+    ] {
+        let mut node = Node::new();
+        let client = node.client();
+        node.definitions_valid_until = node.now;
+        assert_eq!(node.ask(client, &[frame]), NOTHING);
+        node.definitions_valid_until = Instant(u64::MAX);
+        node.wait_ms(50);
+        assert_eq!(node.brief(client, &[]), ["receipt 1"]);
+    }
+}
+
+#[test]
+fn lookup_on_another_node_covers_only_the_frames_that_had_arrived() {
+    let (mut node, other) = (Node::new(), NodeId(9));
+    node.incarnations(other, false);
+    let client = node.client();
+    let name = String::from_utf8(server_names::generate(b"amq.gen", other, 1)).expect("is text");
+    let send = format!("SEND|destination:/reply-queue/{name}|receipt:r");
+    node.ask(client, &[&send, &send]);
+    assert_eq!(node.ask(client, &[&send]), NOTHING);
+    for (is_known, replies) in [
+        (true, &["receipt r"; 2][..]),
+        (false, &["error Message refused"]),
+    ] {
+        let (_, _, token) = node.catching_up.pop().expect("has asked");
+        node.event(client, Event::CaughtUp { token, is_known });
+        assert_eq!(node.brief(client, &[]), replies);
+    }
+}

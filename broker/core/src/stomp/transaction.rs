@@ -1,0 +1,173 @@
+//! `BEGIN`, `COMMIT` and `ABORT`. A transaction keeps its frames, and applies them at the commit.
+//!
+//! Invariants:
+//! - a frame is checked when it arrives. A failure closes the connection, so that the client cannot
+//!   commit the rest;
+//! - acknowledgements take effect only after all messages of the transaction are stored;
+//! - the receipt of a commit follows when its acknowledgements are committed too.
+
+use std::collections::VecDeque;
+
+use warren_protocol::stomp::Head;
+
+use super::error::{Error, shown};
+use super::input::{Frame, Stop, pass};
+use super::{CHANNEL, StompSession, Wait};
+use crate::client::Lifecycle as _;
+use crate::endpoint::consumer::unacked::Unacked;
+use crate::endpoint::context::StepContext;
+use crate::ids::Token;
+use crate::shard::input::Verdict;
+
+/// The memory of a transaction or of one of its frames, without their text.
+const ENTRY_BYTES: usize = 128;
+
+/// The way in which a `SEND`, `ACK` or `NACK` is applied.
+pub(super) enum Mode<'a> {
+    Now,
+    /// The frame is only checked, because it belongs to a transaction.
+    Check,
+    /// The frame's transaction is being committed, and collects its settlements.
+    Commit(&'a mut Vec<(Unacked, Verdict)>),
+}
+
+#[derive(Default)]
+pub(super) struct Transaction {
+    frames: VecDeque<Box<[u8]>>,
+    settles: Vec<(Unacked, Verdict)>,
+    /// The bytes that count towards the memory budget.
+    bytes: usize,
+}
+
+impl StompSession {
+    pub(super) fn apply(
+        &mut self,
+        frame: &Frame<'_>,
+        mode: Mode<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Stop> {
+        let is_transactional = !matches!(mode, Mode::Now);
+        let applied = match frame.head.command {
+            "SEND" => self.send(frame, &mode, cx),
+            _ => self.acknowledge(&frame.head, mode, cx).map_err(Stop::from),
+        };
+        match applied {
+            Err(Stop::Failed(error)) if is_transactional => Err(error.fatal().into()),
+            other => other,
+        }
+    }
+
+    pub(super) fn begin(&mut self, head: &Head<'_>) -> Result<(), Stop> {
+        let id = id_of(head)?;
+        if self.transactions.contains_key(id) {
+            let detail = format!("transaction \"{}\" has already begun", shown(id));
+            return Err(Error::new("Bad transaction", detail).into());
+        }
+        self.grow_transaction(id, id.len())?;
+        self.answer(head);
+        Ok(())
+    }
+
+    pub(super) fn add_to_transaction(
+        &mut self,
+        id: &[u8],
+        frame: &Frame<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Stop> {
+        if !self.transactions.contains_key(id) {
+            return Err(unknown(id).into());
+        }
+        self.apply(frame, Mode::Check, cx)?;
+        let transaction = self.grow_transaction(id, frame.raw.len())?;
+        transaction.frames.push_back(frame.raw.into());
+        Ok(())
+    }
+
+    fn grow_transaction(&mut self, id: &[u8], bytes: usize) -> Result<&mut Transaction, Error> {
+        self.client.reserve_uncommitted(bytes + ENTRY_BYTES)?;
+        let transaction = self.transactions.entry(id.into()).or_default();
+        transaction.bytes += bytes + ENTRY_BYTES;
+        Ok(transaction)
+    }
+
+    pub(super) fn roll_back(&mut self, head: &Head<'_>) -> Result<(), Stop> {
+        let id = id_of(head)?;
+        let transaction = self.transactions.remove(id).ok_or_else(|| unknown(id))?;
+        self.client.free_uncommitted(transaction.bytes);
+        self.answer(head);
+        Ok(())
+    }
+
+    pub(super) fn commit(
+        &mut self,
+        head: &Head<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Stop> {
+        let id = id_of(head)?;
+        let mut transaction = self.transactions.remove(id).ok_or_else(|| unknown(id))?;
+        if let Err(stop) = self.apply_frames(&mut transaction, cx) {
+            self.transactions.insert(id.into(), transaction);
+            return Err(stop);
+        }
+        self.client.free_uncommitted(transaction.bytes);
+        let (receipt, settles) = (self.reserve_receipt(head), &transaction.settles);
+        let barrier = self.client.endpoint.settle_durably(CHANNEL, settles, cx);
+        match barrier.is_done() {
+            true => self.grant_receipt(receipt),
+            false => self.wait = Some(Wait::Commit { barrier, receipt }),
+        }
+        Ok(())
+    }
+
+    /// Applies the remaining frames of a transaction, within the limits of flow control.
+    fn apply_frames(
+        &mut self,
+        transaction: &mut Transaction,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Stop> {
+        while let Some(raw) = transaction.frames.front() {
+            pass(!self.is_stalled())?;
+            if let Some(head) = Head::parse(raw, self.version)? {
+                self.apply(
+                    &Frame { head, raw },
+                    Mode::Commit(&mut transaction.settles),
+                    cx,
+                )?;
+            }
+            self.results.clear();
+            transaction.frames.pop_front();
+        }
+        if !transaction.settles.is_empty() {
+            self.write_receipts(cx);
+            if self.channel.confirms.unconfirmed() > 0 {
+                self.wait = Some(Wait::Confirms);
+            }
+            pass(self.wait.is_none() && self.client.is_open())?;
+        }
+        Ok(())
+    }
+
+    /// Takes a shard's confirmation that the settlements of a transaction are committed.
+    pub(super) fn settled(&mut self, token: Token) {
+        if let Some(Wait::Commit { barrier, receipt }) = &mut self.wait
+            && barrier.take_response(token)
+            && barrier.is_done()
+        {
+            let receipt = *receipt;
+            self.wait = None;
+            self.grant_receipt(receipt);
+        }
+    }
+}
+
+fn id_of<'a>(head: &'a Head<'_>) -> Result<&'a [u8], Error> {
+    head.get("transaction").ok_or_else(|| {
+        let detail = format!("\"{}\" must include a 'transaction' header", head.command);
+        Error::new("Missing transaction", detail)
+    })
+}
+
+fn unknown(id: &[u8]) -> Error {
+    let detail = format!("Invalid transaction identifier: \"{}\"", shown(id));
+    Error::new("Bad transaction", detail)
+}
