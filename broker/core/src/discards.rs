@@ -37,10 +37,16 @@ pub enum Discard {
     CopyFailed,
     /// No reachable replica has an intact body of this dead letter.
     Corrupt,
+    /// A retained MQTT message exceeded the quota of its vhost.
+    RetainedLimit,
+    /// The MQTT session no longer has a subscription that matches the message.
+    NotSubscribed,
+    /// The message exceeds the maximum packet size of its MQTT subscriber.
+    PacketTooLarge,
 }
 
 impl Discard {
-    pub const ALL: [Self; Self::Corrupt as usize + 1] = [
+    pub const ALL: [Self; Self::PacketTooLarge as usize + 1] = [
         Self::Unroutable,
         Self::Rejected,
         Self::Expired,
@@ -56,6 +62,9 @@ impl Discard {
         Self::PublishFailed,
         Self::CopyFailed,
         Self::Corrupt,
+        Self::RetainedLimit,
+        Self::NotSubscribed,
+        Self::PacketTooLarge,
     ];
 
     /// The value of the metric's `reason` label.
@@ -77,6 +86,9 @@ impl Discard {
             Self::PublishFailed => "publish_failed",
             Self::CopyFailed => "copy_failed",
             Self::Corrupt => "corrupt",
+            Self::RetainedLimit => "retained_limit",
+            Self::NotSubscribed => "not_subscribed",
+            Self::PacketTooLarge => "packet_too_large",
         }
     }
 }

@@ -1,8 +1,13 @@
 //! The stored format of a message. The same bytes are logged and delivered, without re-encoding.
 //!
-//! Layout, little endian: exchange length u8, routing key length u8, format u16 (0: this one),
+//! Layout, little endian: exchange length u8, routing key length u8, format u16 (0 or 1),
 //! properties length u32, then exchange, routing key, properties (AMQP's wire form: flags and
 //! fields) and the body to the end. The format 0xffff is reserved for the routes of dead letters.
+//!
+//! In format 1, the properties are followed by a [`native`] part and its length u32 (decision
+//! 0121). The properties length includes both, so the body is found in the same way.
+
+pub mod native;
 
 use std::borrow::Cow;
 
@@ -15,6 +20,10 @@ use warren_protocol::{Properties, Property};
 /// The size of the fixed fields before the exchange's name.
 pub const HEAD_BYTES: usize = 8;
 
+/// The cluster version from which a message can have a native part.
+pub const NATIVE_SINCE: u32 = 4;
+const NATIVE_FORMAT: u8 = 1;
+
 /// The parts of a message, borrowed from their buffers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MessageParts<'a> {
@@ -24,6 +33,9 @@ pub struct MessageParts<'a> {
     pub routing_key: &'a [u8],
     /// AMQP's property flags and fields. Empty means no properties.
     pub properties: &'a [u8],
+    /// The metadata of a protocol other than AMQP 0-9-1, of which `properties` is a projection.
+    /// Empty means format 0.
+    pub native: &'a [u8],
     pub body: &'a [u8],
 }
 
@@ -35,7 +47,16 @@ impl<'a> MessageParts<'a> {
             + self.exchange.len()
             + self.routing_key.len()
             + self.properties.len()
+            + self.native_len()
             + self.body.len()
+    }
+
+    #[inline]
+    fn native_len(&self) -> usize {
+        match self.native.len() {
+            0 => 0,
+            len => len + size_of::<u32>(),
+        }
     }
 
     /// Appends the message. Names longer than 255 bytes, which the protocol cannot carry, are
@@ -44,13 +65,16 @@ impl<'a> MessageParts<'a> {
         let exchange = &self.exchange[..self.exchange.len().min(255)];
         let routing_key = &self.routing_key[..self.routing_key.len().min(255)];
         out.reserve(self.encoded_len());
-        out.put_u8(exchange.len() as u8);
-        out.put_u8(routing_key.len() as u8);
-        out.put_u16_le(0);
-        out.put_u32_le(self.properties.len() as u32);
+        let format = u8::from(!self.native.is_empty()) * NATIVE_FORMAT;
+        out.put_slice(&[exchange.len() as u8, routing_key.len() as u8, format, 0]);
+        out.put_u32_le((self.properties.len() + self.native_len()) as u32);
         out.put_slice(exchange);
         out.put_slice(routing_key);
         out.put_slice(self.properties);
+        if format == NATIVE_FORMAT {
+            out.put_slice(self.native);
+            out.put_u32_le(self.native.len() as u32);
+        }
         out.put_slice(self.body);
     }
 
@@ -62,13 +86,23 @@ impl<'a> MessageParts<'a> {
         let (exchange, rest) = rest.split_at_checked(usize::from(head[0]))?;
         let (routing_key, rest) = rest.split_at_checked(usize::from(head[1]))?;
         let (properties, body) = rest.split_at_checked(properties)?;
+        let (properties, native) = match head[2] {
+            NATIVE_FORMAT => split_native(properties)?,
+            _ => (properties, &[][..]),
+        };
         Some(Self {
             exchange,
             routing_key,
             properties,
+            native,
             body,
         })
     }
+}
+
+fn split_native(metadata: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (both, len) = metadata.split_last_chunk()?;
+    both.split_at_checked(both.len().checked_sub(u32::from_le_bytes(*len) as usize)?)
 }
 
 /// The number of bytes before the body of an encoded message.
@@ -88,7 +122,13 @@ pub fn head_len(message: &[u8]) -> u32 {
 #[must_use]
 #[inline]
 pub fn is_known(message: &[u8]) -> bool {
-    message.get(2..4).is_none_or(|format| format == [0, 0])
+    matches!(message.get(2..4), None | Some([0 | NATIVE_FORMAT, 0]))
+}
+
+/// Whether an encoded message has format 1.
+#[must_use]
+pub fn has_native(message: &[u8]) -> bool {
+    message.get(2) == Some(&NATIVE_FORMAT)
 }
 
 /// The body of an encoded message, without a copy. Returns `None` if the message is malformed.
@@ -284,16 +324,30 @@ mod tests {
     }
 
     #[test]
-    fn message_parts_round_trip() {
+    fn message_parts_round_trip_in_both_formats() {
+        round_trip(b"");
+        round_trip(b"\x02sections");
+    }
+
+    #[test]
+    fn native_part_that_is_longer_than_the_metadata_is_refused() {
+        let message = |len| [0, 0, 1, 0, 5, 0, 0, 0, 2, len, 0, 0, 0];
+        assert!(MessageParts::decode(&message(1)).is_some());
+        assert_eq!(MessageParts::decode(&message(2)), None);
+    }
+
+    fn round_trip(native: &[u8]) {
         let parts = MessageParts {
             exchange: b"amq.topic",
             routing_key: b"a.b",
             properties: &[0, 0],
+            native,
             body: b"hi",
         };
         let mut out = BytesMut::new();
         parts.encode(&mut out);
         assert_eq!(out.len(), parts.encoded_len());
+        assert!(is_known(&out) && has_native(&out) != native.is_empty());
         assert_eq!(MessageParts::decode(&out), Some(parts));
         assert_eq!(head_len(&out) as usize, out.len() - 2);
         assert_eq!(body(&out.clone().freeze()), Some(Bytes::from_static(b"hi")));

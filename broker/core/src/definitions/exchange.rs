@@ -13,6 +13,7 @@ use warren_cluster_core::rows::RowKey;
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::codec::{Reader, RowError, Writer};
+use super::mqtt::StoreName;
 use super::{Deduplication, kind};
 
 /// The argument of an internal queue that holds its exchange's name, if that name does not fit into
@@ -105,7 +106,9 @@ impl OwnQueue {
     pub fn is_internal_name(queue: &[u8]) -> bool {
         let has_prefix =
             |own: Self| matches!(queue.strip_prefix(own.prefix()), Some([b'.' | b':', ..]));
-        queue == HOLDING_QUEUE || Self::ALL.into_iter().any(has_prefix)
+        queue == HOLDING_QUEUE
+            || StoreName::parse(queue).is_some()
+            || Self::ALL.into_iter().any(has_prefix)
     }
 
     /// The inverse of [`Self::name`]: the purpose and the exchange of a system queue with this

@@ -26,6 +26,7 @@ mod incarnation;
 pub mod limits;
 mod link_state;
 pub mod links;
+pub mod mqtt;
 mod mute;
 mod parameter;
 mod pattern;

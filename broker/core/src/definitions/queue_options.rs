@@ -6,6 +6,8 @@
 
 use bytes::Bytes;
 
+use super::mqtt::StoreOptions;
+
 /// The first cluster version that supports queue options.
 pub const OPTIONS_SINCE: u32 = 2;
 /// The cluster version from which dead letters respect length limits and slow their publishers,
@@ -34,6 +36,7 @@ const DELAYED_RETRY: u8 = 14;
 const DROP_AFTER: u8 = 15;
 const DEDUPLICATION: u8 = 17;
 const STREAM: u8 = 25;
+const MQTT_STORE: u8 = 26;
 
 const QUORUM: u8 = 1;
 const SINGLE_ACTIVE_CONSUMER: u8 = 2;
@@ -132,6 +135,8 @@ pub struct QueueOptions {
     pub deduplication: Option<Deduplication>,
     /// Set for a stream, which has no other options.
     pub stream: Option<Retention>,
+    /// Set for an internal queue with MQTT state, which has no other options.
+    pub mqtt_store: Option<StoreOptions>,
 }
 
 impl QueueOptions {
@@ -188,6 +193,8 @@ impl QueueOptions {
             STREAM,
             self.stream.map(Retention::encode).as_ref(),
         );
+        let store = self.mqtt_store.map(StoreOptions::encode);
+        put(&mut out, MQTT_STORE, store.as_ref());
         out.into()
     }
 
@@ -242,6 +249,7 @@ impl QueueOptions {
                 DROP_AFTER => options.drop_after = Some(Box::from(value)),
                 DEDUPLICATION => options.deduplication = Some(Deduplication::decode(value)?),
                 STREAM => options.stream = Some(Retention::decode(value)?),
+                MQTT_STORE => options.mqtt_store = Some(StoreOptions::decode(value)?),
                 _ => {}
             }
         }
@@ -332,6 +340,10 @@ mod tests {
             stream: Some(Retention {
                 max_age: Some(7),
                 max_bytes: None,
+            }),
+            mqtt_store: Some(StoreOptions::Retained {
+                messages: 1,
+                bytes: 2,
             }),
             quorum: true,
             single_active_consumer: true,

@@ -12,6 +12,7 @@ use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::rows::Version;
 use warren_protocol::{FieldTable, FieldValue};
 
+use super::mqtt::{self, StoreName};
 use crate::splitmix::mix;
 
 /// Queues with the same value of this argument share a shard.
@@ -112,6 +113,19 @@ impl ShardChooser {
             (None, Some(own)) if is_local => self.of_leader(own),
             _ => self.next_in_turn(),
         }
+    }
+
+    /// The shard of an MQTT store. It does not depend on which shards are available, because the
+    /// queues of the store's sessions must get the same one.
+    #[must_use]
+    pub fn of_store(&self, vhost: &str, store: StoreName) -> ShardId {
+        ShardId(1 + (store.position(vhost) % u64::from(self.count)) as u32)
+    }
+
+    /// The shard that a queue must have because its name is that of an MQTT session.
+    #[must_use]
+    pub fn required(&self, vhost: &str, queue: &[u8]) -> Option<ShardId> {
+        Some(self.of_store(vhost, StoreName::of_client(mqtt::client_of(queue)?)))
     }
 
     /// The shard of the next leader. Each node starts with itself, so that nodes that declare at

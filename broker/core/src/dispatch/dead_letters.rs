@@ -15,8 +15,10 @@ use warren_cluster_core::ids::{NodeId, ShardId, Time};
 use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortStr, ShortString};
 
 use crate::definitions::LOSSLESS_SINCE;
+use crate::definitions::mqtt::StoreName;
 use crate::definitions::{DeadLetterTarget, DestinationKind, HOLDING_QUEUE, OwnQueue};
 use crate::ids::QueueId;
+use crate::message::native::MqttPart;
 use crate::message::{self, DEATHS, DELAY, HELD_UNTIL, MessageParts};
 use crate::server_names;
 use crate::shard::command::{
@@ -131,6 +133,9 @@ fn find(topology: &Topology, dead: &DeadMessage, notes: &mut Notes) -> Option<Fo
         return find_held(vhost, dead, &mut notes.dropped);
     }
     let parts = MessageParts::decode(&dead.message)?;
+    if let Some(store) = queue.mqtt_store() {
+        return find_published(topology, (vhost, store), dead, &parts);
+    }
     let is_first = first_death::only_appends(&parts);
     // The first target that has a route applies. A newer one may follow the original one.
     let mut found = dead.targets.iter().filter_map(|target| {
@@ -171,10 +176,7 @@ fn find_first(
     notes.is_repeatable = is_by_key && is_short;
     let head = match is_short {
         true => death.short_head(),
-        false => encoded(&MessageParts {
-            body: &[],
-            ..death.letter(parts, &mut properties)
-        }),
+        false => encoded_head(&death.letter(parts, &mut properties)),
     };
     let to = buffer.destinations().iter().filter(|to| {
         let is_cycle = to.queue == dead.queue && dead.reason != DeathReason::Rejected;
@@ -221,9 +223,9 @@ fn find_by(
         exchange: &target.exchange,
         routing_key,
         properties: &properties,
-        body: &[],
+        ..*parts
     };
-    Some((encoded(&head), by_shard(to)))
+    Some((encoded_head(&head), by_shard(to)))
 }
 
 /// Routes a message from an exchange's internal queue, as if it were published now.
@@ -265,10 +267,51 @@ fn find_passed(
     );
     let head = MessageParts {
         properties: &properties,
-        body: &[],
         ..parts
     };
-    Some((encoded(&head), to))
+    Some((encoded_head(&head), to))
+}
+
+/// Routes a will, a QoS 2 publish or a retained publish, as if it were published now. A retained
+/// message from a session store goes only to the store of retained messages, which routes it.
+fn find_published(
+    topology: &Topology,
+    (vhost, store): (&Vhost, StoreName),
+    dead: &DeadMessage,
+    parts: &MessageParts<'_>,
+) -> Option<Found> {
+    let published = Properties::from_raw(parts.properties);
+    let mut properties = parts.properties.to_vec();
+    // The message becomes a dead letter, so a client's `x-death` header would be trusted later.
+    if message::was_dead_lettered(&dead.message) {
+        let mut headers = headers(published);
+        while headers.remove(DEATHS).is_some() {}
+        properties = with_headers(published, &headers);
+    }
+    let retains = MqttPart::decode(parts.native).is_some_and(|it| it.retain);
+    let to = if retains && store != StoreName::Retained {
+        by_shard([vhost.mqtt_store(StoreName::Retained)?.destination()].iter())
+    } else {
+        let (exchange, mut buffer) = (vhost.exchange(parts.exchange)?, RouteBuffer::new(dead.id.0));
+        vhost
+            .route(exchange, parts.routing_key, published, &mut buffer)
+            .ok()?;
+        hold(
+            topology,
+            vhost,
+            buffer.destinations(),
+            &mut properties,
+            dead.time,
+        )
+    };
+    let properties = &properties;
+    Some((
+        encoded_head(&MessageParts {
+            properties,
+            ..*parts
+        }),
+        to,
+    ))
 }
 
 /// Replaces the queues that hold the message until later with the holding queue. All dead letters
@@ -350,10 +393,9 @@ fn find_held(vhost: &Vhost, dead: &DeadMessage, dropped: &mut u32) -> Option<Fou
     let properties = with_headers(Properties::from_raw(parts.properties), &headers);
     let head = MessageParts {
         properties: &properties,
-        body: &[],
         ..parts
     };
-    Some((encoded(&head), by_shard(to.iter())))
+    Some((encoded_head(&head), by_shard(to.iter())))
 }
 
 /// The properties of a message that is held for these queues until this time.
@@ -368,7 +410,14 @@ pub fn held_for(properties: Properties<'_>, queues: Vec<FieldValue>, until: u64)
     with_headers(properties, &headers)
 }
 
-fn encoded(head: &MessageParts<'_>) -> Bytes {
+/// Encodes the head of a dead letter. The native part and the body never change, so they are taken
+/// from the dead message when the dead letter is sent.
+fn encoded_head(message: &MessageParts<'_>) -> Bytes {
+    let head = MessageParts {
+        native: &[],
+        body: &[],
+        ..*message
+    };
     let mut out = BytesMut::with_capacity(head.encoded_len());
     head.encode(&mut out);
     out.freeze()
@@ -438,6 +487,7 @@ fn message_of<'a>(
     };
     Some(MessageParts {
         properties,
+        native: dead.native,
         body: dead.body,
         ..head
     })

@@ -2,6 +2,7 @@
 //! configuration.
 
 pub mod dead_letters;
+pub mod mqtt;
 pub mod policy_updates;
 pub mod publish;
 pub mod publish_quotas;

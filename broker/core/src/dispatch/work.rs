@@ -157,6 +157,7 @@ mod tests {
             exchange: b"",
             routing_key: b"amq.rabbitmq.reply-to.x",
             properties: &[0, 0],
+            native: &[],
             body: b"",
         };
         parts.encode(&mut message);

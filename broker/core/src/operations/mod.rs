@@ -13,6 +13,7 @@ mod exchanges;
 pub mod incarnations;
 pub mod limits;
 pub mod links;
+mod mqtt;
 pub mod mutes;
 pub mod orphans;
 pub mod parameters;
@@ -219,6 +220,7 @@ impl Control {
             Operation::DeleteExchange { name, if_unused } => step.delete_exchange(name, *if_unused),
             Operation::Bind(bind) => step.bind(bind),
             Operation::Unbind(bind) => step.unbind(bind),
+            Operation::DeclareMqttStores => step.declare_mqtt_stores(),
         };
         let next = withdraw_unreadable(work, earlier).and(next);
         self.report_to_audit_log(&next, work);

@@ -7,7 +7,7 @@ use warren_cluster_core::ids::ShardId;
 use warren_protocol::ReplyCode;
 
 use super::removal::Removal;
-use super::{Next, Stage, Step, streams};
+use super::{Next, Stage, Step, mqtt, streams};
 use crate::auth::access::{self, Access, Resource};
 use crate::definitions::shard_choice::is_client_local;
 use crate::definitions::{
@@ -152,7 +152,8 @@ impl Step<'_, '_> {
         let is_local = is_local.unwrap_or_else(|| self.context.shards.is_local_by_default());
         let turn = self.context.shards.next_turn(self.context.random);
         let mut chooser = self.context.shards.chooser(turn);
-        chooser.choose(vhost.name(), &wanted.arguments, is_local)
+        let required = chooser.required(vhost.name(), &wanted.name);
+        required.unwrap_or_else(|| chooser.choose(vhost.name(), &wanted.arguments, is_local))
     }
 
     fn create_queue(
@@ -166,6 +167,9 @@ impl Step<'_, '_> {
         if store == Store::Replicated && row.owning_incarnation().is_some() {
             transaction.preconditions.extend(self.alive()?);
         }
+        transaction
+            .preconditions
+            .extend(self.shared_subscription(&name, store)?);
         if is_found_by_name {
             self.work.transact_here(transaction, self.token);
         } else {
@@ -263,6 +267,7 @@ impl Step<'_, '_> {
             | Reply::Pending { .. }
             | Reply::Backup(_)
             | Reply::Stream(_)
+            | Reply::Mqtt(_)
             | Reply::Messages(_) => 0,
         };
         Ok(self.remove_queue(queue, messages))
@@ -316,6 +321,7 @@ impl Step<'_, '_> {
         if self.actor.user.is_some() {
             access::check_not_own(&queue)?;
         }
+        mqtt::check_removal(&queue, operation)?;
         if let Some(request) = streams::request(&queue, operation)? {
             return Ok(self.request_from_stream(&queue, request));
         }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Version, Write};
 
-use crate::definitions::{DestinationKind, ExchangeKey, Store};
+use crate::definitions::{DestinationKind, ExchangeKey, QueueKey, Store};
 use crate::dispatch::work::Work;
 use crate::ids::Token;
 use crate::names::Name;
@@ -95,13 +95,36 @@ impl<'a> Removal<'a> {
         if exchange.is_predeclared() || !self.delete(exchange.store, row, exchange.version) {
             return;
         }
-        if let Some(own) = vhost.own_queue(exchange) {
-            self.queue(own);
+        let (queue, absent) = self.queue_of(vhost, exchange);
+        self.store(exchange.store).preconditions.extend(absent);
+        if let Some(queue) = queue {
+            self.queue(queue);
         }
         for binding in vhost.bindings_of_source(&exchange.name) {
             self.delete(binding.store, binding.row_key(), binding.version);
         }
         self.bindings_to(vhost, DestinationKind::Exchange, &exchange.name);
+    }
+
+    /// The queue that is deleted together with an exchange. The queue of a shared MQTT subscription
+    /// is declared after its exchange, so a precondition ensures that it is still missing.
+    fn queue_of(
+        &self,
+        vhost: &'a Vhost,
+        exchange: &Exchange,
+    ) -> (Option<&'a Arc<Queue>>, Option<Precondition>) {
+        let (name, row) = (&*exchange.name, &exchange.row);
+        let is_shared = row.internal && row.auto_delete && row.own_queue().is_none();
+        if !(is_shared && self.topology.is_shared_subscription(name)) {
+            return (vhost.own_queue(exchange), None);
+        }
+        let queue = vhost.queue(name);
+        let key = QueueKey {
+            vhost: vhost.name(),
+            name,
+        };
+        let absent = queue.is_none().then(|| Precondition::Absent(key.encode()));
+        (queue.filter(|it| it.is_kept()), absent)
     }
 
     /// Deletes a binding, and its source if that is an auto-delete exchange without other bindings.
@@ -154,7 +177,9 @@ impl<'a> Removal<'a> {
             preconditions: vec![Precondition::Unchanged(row.clone(), exchange.version)],
             writes: vec![Write::Delete { row }],
         };
-        if let Some(own) = vhost.own_queue(exchange) {
+        let (queue, absent) = self.queue_of(vhost, exchange);
+        transaction.preconditions.extend(absent);
+        if let Some(own) = queue {
             let row = own.row_key();
             transaction
                 .preconditions
@@ -170,7 +195,10 @@ impl<'a> Removal<'a> {
         }
         let kind = DestinationKind::Exchange;
         let bindings = vhost.bindings_of_destination(kind, &exchange.name);
-        let bindings: Vec<Arc<Binding>> = bindings.cloned().collect();
+        let to_queue = queue
+            .into_iter()
+            .flat_map(|it| vhost.bindings_of_destination(DestinationKind::Queue, &it.name));
+        let bindings: Vec<Arc<Binding>> = bindings.chain(to_queue).cloned().collect();
         for binding in &bindings {
             if self.gone.insert(binding.row_key()) {
                 let row = binding.row_key();

@@ -62,6 +62,8 @@ pub enum Operation {
     },
     Bind(Bind),
     Unbind(Bind),
+    /// Creates the internal queues for the vhost's MQTT sessions and retained messages.
+    DeclareMqttStores,
 }
 
 impl Operation {
@@ -78,6 +80,7 @@ impl Operation {
             Self::Unbind(it) => (("binding", "delete"), &it.destination, Some(&it.source)),
             Self::DeclareQueue(_)
             | Self::DeclareExchange(_)
+            | Self::DeclareMqttStores
             | Self::ListMessages { .. }
             | Self::StreamRequest { .. } => {
                 return None;

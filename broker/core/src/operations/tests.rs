@@ -17,6 +17,7 @@ use crate::ids::MessageId;
 use crate::shard::input::Input;
 
 mod many_queues;
+mod mqtt;
 
 struct World {
     topology: Topology,

@@ -21,9 +21,10 @@ use crate::shard::queue::options::UndeliveredMark;
 use super::Shard;
 use super::backup::Leaving;
 use super::command::broadcast::BROADCAST_QUEUES;
-use super::command::id_runs::{CountedRuns, Runs};
+use super::command::id_runs::CountedRuns;
 use super::command::{self, Bounds, Command, Create, Purge, Queues};
 use super::effect::{DeathReason, Effect};
+use super::mqtt::Logged;
 
 /// A message that is being enqueued.
 #[derive(Clone, Copy)]
@@ -80,13 +81,13 @@ impl Shard {
                     options,
                     queues,
                 } => self.configure(version, options, queues, context),
-                Command::Drop { queue } => self.drop_queue(queue, context),
+                Command::Drop { queue } => self.apply_drop(queue, meta.time, context),
                 Command::Close {
                     queue,
                     unused,
                     if_next,
-                } => self.close(queue, unused, if_next, context),
-                Command::Settle { queue, runs } => self.settle(queue, runs, context),
+                } => self.apply_close(queue, (unused, if_next), meta.time, context),
+                Command::Settle { queue, runs } => self.settle(queue, runs.iter(), context),
                 Command::Return { queue, runs } => self.count_returns(queue, runs, context),
                 Command::Purge(purge) => self.purge(&purge, context),
                 Command::Reserve { queue, reserved } if reserved.0 == 0 => mark_of = Some(queue),
@@ -109,6 +110,7 @@ impl Shard {
                     let place = location_of(meta, &reader, command.message());
                     self.apply_backup(command, (place, meta.time), context);
                 }
+                Command::Mqtt(it) => self.apply_mqtt(it, (meta, payload), context)?,
                 Command::Barrier { session, token } => self.reach_barrier(session, token, context),
             }
         }
@@ -182,7 +184,11 @@ impl Shard {
                     self.append_to_stream(at, message.place, (head, len), time, context);
                     continue;
                 }
-
+                if options.mqtt_store.is_some() {
+                    let (place, how) = (message.place, (message.ttl, is_dead_letter));
+                    self.publish_retained(id, (Logged { bytes, place }, time), how, context);
+                    continue;
+                }
                 if slot
                     .queue
                     .is_duplicate(bytes, is_dead_letter, time, is_upgraded)
@@ -232,6 +238,25 @@ impl Shard {
         self.leader.pending.end_create(create.queue);
     }
 
+    #[inline(never)]
+    fn apply_drop(&mut self, queue: QueueId, now: Time, context: &mut Context<'_, Effect>) {
+        self.drop_store(queue, context);
+        self.drop_queue(queue, context);
+        self.end_session_of(queue, now, context);
+    }
+
+    #[inline(never)]
+    fn apply_close(
+        &mut self,
+        queue: QueueId,
+        (unused, if_next): (bool, MessageId),
+        now: Time,
+        context: &mut Context<'_, Effect>,
+    ) {
+        self.close(queue, unused, if_next, context);
+        self.end_session_of(queue, now, context);
+    }
+
     fn drop_queue(&mut self, queue: QueueId, context: &mut Context<'_, Effect>) {
         let Some(slot) = self.slots.get_mut(queue) else {
             return;
@@ -261,7 +286,7 @@ impl Shard {
         self.forget_dropped(queue, context);
     }
 
-    fn close(
+    pub(super) fn close(
         &mut self,
         id: QueueId,
         unused: bool,
@@ -313,12 +338,19 @@ impl Shard {
         }
     }
 
-    fn settle(&mut self, id: QueueId, runs: Runs<'_>, context: &mut Context<'_, Effect>) {
+    /// Removes runs of messages, whether or not they were delivered.
+    pub(super) fn settle(
+        &mut self,
+        id: QueueId,
+        runs: impl Iterator<Item = (u64, u64)>,
+        context: &mut Context<'_, Effect>,
+    ) {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
-        for (first, last) in runs.iter() {
+        for (first, last) in runs {
             self.saving.before(&mut slot.queue, first..=last, context);
+            self.mqtt.forget(&mut slot.queue, &(first..=last));
             let leaving = (Leaving::Living, self.saving.epoch());
             self.backup
                 .keep((&slot.queue, first..=last), leaving, context);
@@ -364,6 +396,7 @@ impl Shard {
             if first < end {
                 let ids = first..=end - 1;
                 self.saving.before(&mut slot.queue, ids.clone(), context);
+                self.mqtt.forget(&mut slot.queue, &ids);
                 let leaving = (Leaving::Living, self.saving.epoch());
                 self.backup
                     .keep((&slot.queue, ids.clone()), leaving, context);

@@ -22,6 +22,7 @@ use crate::ids::{Holder, QueueId, SessionId};
 use crate::shard::queue::blocks::{BLOCK_IDS, Block, Blocks};
 use crate::shard::queue::deduplication::{self, DeduplicationCache};
 use crate::shard::queue::reference::{ENCODED_BYTES, MessageRef};
+use crate::shard::queue::store::Entry;
 use crate::shard::queue::{Queue, options};
 
 use super::Shard;
@@ -62,6 +63,8 @@ const UPGRADED: u8 = 10;
 const TAKEN: u8 = 11;
 /// The start of a chunk of the backup state, which takes the record tag 12.
 pub(super) const BACKUP_CHUNK: [u8; 2] = [VERSION, 12];
+/// The tag of a record with the key and the session of one message in an MQTT store.
+const STORE_ENTRY: u8 = 28;
 
 /// The maximum number of deduplication entries per record.
 const SEEN_PER_RECORD: usize = 1000;
@@ -85,6 +88,9 @@ const HAS_DELIVERY_MARKS: u8 = 128;
 const CHUNK_BYTES: usize = 32 * 1024;
 
 const _: () = assert!(CHUNK_BYTES + BLOCK_IDS as usize * ENCODED_BYTES < 64 * 1024);
+
+/// The size from which a chunk of store entries ends. One more session can add 43 KiB.
+const ENTRIES_BYTES: usize = 16 * 1024;
 
 /// The progress of the checkpoint that is being written or read.
 #[derive(Debug, Default)]
@@ -210,6 +216,7 @@ impl CheckpointState {
             return;
         };
         let id = queue.id;
+        let (is_store, mut saved) = (queue.store().is_some(), Vec::new());
         let mut save = |messages: &mut Blocks<MessageRef>, tag| {
             let last = ids.end() / BLOCK_IDS;
             let blocks = messages.blocks_from(ids.start() / BLOCK_IDS);
@@ -219,12 +226,16 @@ impl CheckpointState {
                     let mut chunk = vec![VERSION];
                     write_block((tag, id), block, &mut chunk);
                     out.chunk(&chunk);
+                    saved.extend((is_store && tag == BLOCK).then(|| block.number()));
                 }
             }
         };
         save(&mut queue.messages, BLOCK);
         if let Some(dead) = queue.dead_mut() {
             save(&mut dead.messages, DEAD_BLOCK);
+        }
+        for block in saved {
+            write_entries(queue, block, *out);
         }
     }
 
@@ -292,11 +303,14 @@ impl CheckpointState {
             (BLOCK, Some(&mut queue.messages))
         };
         let blocks = messages.map(|messages| messages.blocks_from(self.number));
-        let mut blocks = blocks.into_iter().flatten();
-        if let Some(block) = blocks.find(|block| block.epoch != self.epoch) {
+        let unsaved = blocks.and_then(|mut it| it.find(|block| block.epoch != self.epoch));
+        if let Some(block) = unsaved {
             block.epoch = self.epoch;
             self.number = block.number() + 1;
             write_block((tag, id), block, chunk);
+            if tag == BLOCK {
+                write_entries(queue, self.number - 1, out);
+            }
         } else if self.in_dead {
             self.next_slot();
         } else {
@@ -334,6 +348,10 @@ impl CheckpointState {
                 STREAM => {
                     let queue = present(slots, QueueId(reader.u64()?));
                     stream::read(queue.stream_or_default(), &mut reader)?;
+                }
+                STORE_ENTRY => {
+                    let store = present(slots, QueueId(reader.u64()?)).store_or_default();
+                    store.insert(reader.u64()?, Entry::decode(&mut reader)?);
                 }
                 DEAD_LETTERS => outbox.decode(&mut reader)?,
                 CONFIGURED => versions.definitions = Version(reader.u64()?),
@@ -489,6 +507,24 @@ fn write_dedup_cache(queue: &Queue, out: &mut dyn CheckpointWriter) {
             .iter()
             .for_each(|entry| chunk.extend_from_slice(entry));
         out.chunk(&chunk);
+    }
+}
+
+/// Writes the entries that belong to a block of messages, if the queue is an MQTT store.
+fn write_entries(queue: &Queue, block: u64, out: &mut dyn CheckpointWriter) {
+    let mut records = Vec::new();
+    for (id, entry) in queue.store_entries(block * BLOCK_IDS..=(block + 1) * BLOCK_IDS - 1) {
+        if records.len() >= ENTRIES_BYTES {
+            write_record(&records, out);
+            records.clear();
+        }
+        records.push(STORE_ENTRY);
+        records.extend_from_slice(&queue.id.0.to_le_bytes());
+        records.extend_from_slice(&id.to_le_bytes());
+        entry.encode(&mut records);
+    }
+    if !records.is_empty() {
+        write_record(&records, out);
     }
 }
 
@@ -655,6 +691,10 @@ impl Shard {
                 continue;
             };
             write_queue(&slot.queue, out);
+            for (id, entry) in slot.queue.store_entries(0..=u64::MAX) {
+                out.extend_from_slice(&id.to_le_bytes());
+                entry.encode(out);
+            }
             if let Some(state) = slot.queue.stream() {
                 stream::dump(id, state, out);
             }

@@ -67,9 +67,11 @@ impl Shard {
     }
 
     /// Handles a node's report of its consumers and unacknowledged messages.
-    pub(super) fn handle_claim(&mut self, claim: Claim, context: &mut Context<'_, Effect>) {
+    pub(super) fn handle_claim(&mut self, mut claim: Claim, context: &mut Context<'_, Effect>) {
         // Requests from an earlier process of the node are obsolete.
         self.leader.pending.forget_node(claim.node);
+        self.leader.mqtt.forget_node(claim.node, context.now);
+        self.cancel_previous_owners(&mut claim, context);
         self.restore_claims(usize::MAX, context);
         let Some(barrier) = &mut self.leader.barrier else {
             self.handle_late_claim(&claim, context);
@@ -85,6 +87,7 @@ impl Shard {
     /// Stops waiting for a node that was declared down, and requeues its sessions' messages.
     pub(super) fn declare_down(&mut self, node: NodeId, context: &mut Context<'_, Effect>) {
         self.leader.pending.forget_node(node);
+        self.leader.mqtt.forget_node(node, context.now);
         self.restore_claims(usize::MAX, context);
         if let Some(barrier) = &mut self.leader.barrier {
             barrier.nodes.remove(&node);

@@ -20,6 +20,7 @@ use warren_cluster_core::send_buffer::SendBuffer;
 use crate::ids::{Holder, QueueId, SessionId, Token};
 use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
 use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict, Window};
+use crate::shard::mqtt::client::Connecting;
 use crate::shard::small_map::SmallMap;
 use crate::shard::wire;
 
@@ -33,6 +34,7 @@ pub struct QueueClient {
     in_flight: VecDeque<(Seq, Settle)>,
     cancelled_consumers: CancelledConsumers,
     paused: BTreeSet<SessionId>,
+    connecting: Connecting,
     /// The unanswered requests, in the order in which they were sent.
     requests: BTreeMap<u64, Input>,
     /// The key in `requests` of the request with this session and token.
@@ -143,6 +145,15 @@ impl QueueClient {
             self.requests.remove(&before);
         }
         self.requests.insert(number, input.clone());
+    }
+
+    #[inline(never)]
+    fn send_mqtt(&mut self, mut input: Input) -> Input {
+        if let Input::Mqtt(request) = &mut input {
+            self.connecting.send(request);
+            self.remember_request(request.owner.session, request.token, &input);
+        }
+        input
     }
 
     fn take_request(&mut self, session: SessionId, token: Token) -> Option<Input> {
@@ -385,6 +396,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
 
     fn send(&mut self, seq: Seq, input: Input) -> Input {
         match &input {
+            Input::Mqtt(_) => return self.send_mqtt(input),
             Input::Create { .. }
             | Input::Configure { .. }
             | Input::Drop { .. }
@@ -481,9 +493,10 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 requester,
                 token,
                 reply,
-            } => {
-                self.take_request(*requester, *token).is_some() || matches!(reply, Reply::Stream(_))
-            }
+            } => match self.take_request(*requester, *token) {
+                Some(Input::Mqtt(request)) => self.connecting.receive(request, reply, inputs),
+                request => request.is_some() || matches!(reply, Reply::Stream(_)),
+            },
             Effect::Cancelled {
                 session,
                 number,
@@ -694,6 +707,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Settle(_)
             | Input::SessionEnded { .. }
             | Input::Pause { .. }
+            | Input::Mqtt(_)
             | Input::Stream(_)
             | Input::Claim(_) => None,
         }

@@ -45,6 +45,7 @@ const UPGRADE: u8 = 17;
 const ARRIVED_AT_QUEUE: u8 = 18;
 pub(super) const BACKUP: u8 = 19;
 const REJECT_NEXT_PUBLISH: u8 = 20;
+pub(super) const MQTT: u8 = 28;
 
 const TTL: u8 = 1;
 const DEAD_LETTER: u8 = 2;
@@ -196,6 +197,8 @@ pub enum Command<'a> {
     Backup(BackupCommand<'a>),
     /// A command for a stream, still encoded.
     Stream(&'a [u8]),
+    /// A command for an MQTT session, still encoded. Needs cluster version 4.
+    Mqtt(&'a [u8]),
     /// Later commands are applied by the rules of this cluster version.
     Upgrade {
         version: u32,
@@ -619,6 +622,7 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
         tag @ (MARK_DEAD | ROUTE | ARRIVED | ARRIVED_AT_QUEUE) => {
             Command::Dead(decode_dead(tag, reader)?)
         }
+        MQTT => Command::Mqtt(super::mqtt::wire::bytes(reader)?),
         STREAM => Command::Stream(StreamCommand::skip(reader)?),
         _ => return Err(reader.malformed("unknown command")),
     })

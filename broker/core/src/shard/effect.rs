@@ -9,6 +9,7 @@ use warren_cluster_core::ids::{NodeId, ShardId, Time};
 use warren_cluster_core::rows::Version;
 
 use super::command::WhenFull;
+use super::mqtt::MqttReply;
 use super::stream::StreamReply;
 use crate::definitions::DeadLetterTarget;
 use crate::ids::{MessageId, QueueId, SessionId, Token};
@@ -141,6 +142,7 @@ pub enum Reply {
     Messages(Box<MessagePage>),
     Backup(Box<super::backup::Response>),
     Stream(Box<StreamReply>),
+    Mqtt(Box<MqttReply>),
 }
 
 /// An output of a queue shard. Effects can be lost with the leader, so each can be requested again.

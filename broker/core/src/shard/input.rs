@@ -8,6 +8,7 @@ use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::rows::Version;
 
 use super::command::Target;
+use super::mqtt::MqttInput;
 use super::stream::StreamInput;
 use crate::definitions::DestinationKind;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
@@ -271,6 +272,8 @@ pub enum Input {
     Claim(Claim),
     /// A request about a stream. Answered by `Reply::Stream`. Needs cluster version 3.
     Stream(Box<StreamInput>),
+    /// A request to an MQTT store. Answered by `Reply::Mqtt`. Needs cluster version 4.
+    Mqtt(Box<MqttInput>),
 }
 
 /// The consumers and unacknowledged messages of a node's sessions in one shard.
@@ -312,6 +315,7 @@ impl Input {
             | Self::Recall { queue, .. } => Some(*queue),
             Self::Attach(attach) => Some(attach.queue),
             Self::Stream(input) => Some(input.queue),
+            Self::Mqtt(input) => Some(input.store),
             Self::Settle(settle) => Some(settle.queue),
             Self::SettleBarrier { .. }
             | Self::Backup { .. }
@@ -340,6 +344,7 @@ impl Input {
             | Self::Claim(_) => None,
             Self::Attach(attach) => Some(attach.holder.session),
             Self::Stream(input) => Some(input.requester.session),
+            Self::Mqtt(input) => Some(input.owner.session),
             Self::Settle(settle) => Some(settle.holder.session),
             Self::Detach { holder, .. }
             | Self::RemoveHolder { holder, .. }

@@ -30,6 +30,7 @@ use super::configure::Reconfiguring;
 use super::dead_letter::Forwarding;
 use super::effect::{Effect, Reply};
 use super::history_replay::HistoryReplays;
+use super::mqtt::MqttLeader;
 use super::overflow::AdmissionControl;
 use super::slots::Slot;
 use super::stats::LeaderStatistics;
@@ -76,6 +77,7 @@ pub(super) struct Leader {
     pub(super) replays: HistoryReplays,
     pub(super) listings: Listings,
     pub(super) backup: Serving,
+    pub(super) mqtt: MqttLeader,
     /// The packing and retention of streams, or `None` if the shard has none.
     pub(super) streams: Option<Box<Upkeep>>,
 
@@ -193,6 +195,7 @@ impl Leader {
         let is_busy = !self.active.is_empty() || self.pending.has_ready();
         let own = earlier(is_busy.then_some(now.mono), self.timers.deadline(now));
         let own = earlier(own, self.admission.deadline(now.mono));
+        let own = earlier(own, self.mqtt.deadline());
         earlier(
             own,
             earlier(self.forwarding.deadline(), self.backup.deadline()),

@@ -29,6 +29,7 @@
 //!   is in `delivery/eviction.rs`.
 //! - Message priorities: `delivery/priorities.rs`
 //! - Message TTL and queue expiry: `timers.rs`, `delivery/eviction.rs`
+//! - MQTT sessions, wills and retained messages: `mqtt/`
 //! - Policy changes: `configure.rs`
 //! - Prefetch and consumer priorities: `delivery/holders.rs`
 //! - Purge and delete: `delivery/purge_and_close.rs`
@@ -55,6 +56,7 @@ pub mod input;
 mod leader;
 #[cfg(test)]
 mod model;
+pub mod mqtt;
 mod overflow;
 pub(crate) mod queue;
 #[cfg(test)]
@@ -122,6 +124,7 @@ pub struct Shard {
     outbox: Outbox,
     versions: configure::Versions,
     backup: backup::BackupState,
+    mqtt: mqtt::MqttIndex,
 
     // State of this replica, which outlasts a term.
     saving: CheckpointState,
@@ -147,6 +150,7 @@ impl Shard {
             outbox: Outbox::default(),
             versions: configure::Versions::default(),
             backup: backup::BackupState::default(),
+            mqtt: mqtt::MqttIndex::default(),
             saving: CheckpointState::default(),
             reconfigurations: 0,
             counters: Counters::default(),
@@ -254,7 +258,7 @@ impl Machine for Shard {
     }
 
     fn inline_bytes(&self) -> u64 {
-        self.outbox.bytes()
+        self.outbox.bytes() + self.mqtt.checkpoint_bytes()
     }
 
     fn input(&mut self, input: Input, context: &mut Context<'_, Effect>) {
@@ -316,6 +320,7 @@ impl Machine for Shard {
             self.leader.statistics.resume(&slot.queue, context.bodies);
         }
         self.leader.forwarding.notify();
+        self.leader.mqtt.resume(QueueId(key));
         if let Some(reads) = &mut self.reads {
             reads.resume(QueueId(key));
         }
@@ -389,6 +394,7 @@ impl Machine for Shard {
         self.backup.check_complete()?;
         for slot in self.slots.iter_mut() {
             slot.queue.restored();
+            self.mqtt.restored(&slot.queue);
         }
         Ok(())
     }

@@ -250,6 +250,9 @@ impl Shard {
         if !self.slots.some_refuse() {
             return Admission::Accept;
         }
+        if commands == 1 && self.refuses_retained(payload) {
+            return Admission::Refuse;
+        }
         let mut reader = Reader::new("batch", payload);
         let Some(first) = Arrival::read(&mut reader) else {
             return Admission::Accept;

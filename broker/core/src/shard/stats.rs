@@ -210,6 +210,9 @@ impl Counters {
                 };
                 self.count_discards(queue.id, reason, messages);
             }
+        } else if queue.store_options().is_some() {
+            // The leader evicts nothing from an MQTT store but expired retained messages.
+            self.totals.discards[Discard::Expired] += messages;
         }
     }
 

@@ -21,6 +21,7 @@ mod deduplication;
 mod expiry;
 mod handover;
 mod limits;
+mod mqtt;
 mod pending_commands;
 mod retries_and_timeouts;
 mod round_trips;

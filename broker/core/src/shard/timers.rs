@@ -43,6 +43,13 @@ const LATE_MILLIS: u64 = 1000;
 /// the monotonic clock, so this bounds the delay after a clock change or a suspended machine.
 const WAKE_MILLIS_MAX: u64 = 60_000;
 
+/// When to wake up for a deadline on the wall clock.
+#[inline]
+pub(super) fn wake_for(time: Time, now: Now) -> Instant {
+    let left = time.0.saturating_sub(now.wall.0);
+    now.mono.plus_millis(left.min(WAKE_MILLIS_MAX))
+}
+
 /// The leader's deadlines. A queue without any costs nothing here.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
@@ -137,10 +144,7 @@ impl Timers {
 
     /// The earliest deadline, on the monotonic clock.
     pub(super) fn deadline(&self, now: Now) -> Option<Instant> {
-        let eviction = self.evictions.first().map(|time| {
-            let left = time.0.saturating_sub(now.wall.0);
-            now.mono.plus_millis(left.min(WAKE_MILLIS_MAX))
-        });
+        let eviction = self.evictions.first().map(|time| wake_for(time, now));
         let of_consumers = earlier(self.timeout_rounds.first(), self.retries.first());
         earlier(earlier(eviction, self.queue_expiries.first()), of_consumers)
     }

@@ -21,6 +21,7 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
 pub use self::effects::{decode_effects, encode_effects};
 use super::input::{Attach, Claim, ClaimedHolder, Input, Recipient, Settle, Verdict, Window};
+use super::mqtt::wire as mqtt;
 use super::stream::wire as stream;
 
 /// The tags for the kinds of holders in a claim.
@@ -60,6 +61,8 @@ const PAUSE: u8 = 21;
 const DISCARD_MOVED: u8 = 26;
 /// The tag of `Input::Stream` and of its reply. It needs cluster version 3.
 const STREAM: u8 = 27;
+/// The tag of `Input::Mqtt` and of its reply. It needs cluster version 4.
+const MQTT: u8 = 28;
 
 /// Appends an input for a leader on another node.
 ///
@@ -91,10 +94,11 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
             out.put_u8(STREAM);
             stream::put_input(input, out);
         }
-        Input::Claim(claim) => {
-            out.put_u8(CLAIM);
-            put_claim(claim, out);
+        Input::Mqtt(input) => {
+            out.put_u8(MQTT);
+            mqtt::put_input(input, out);
         }
+        Input::Claim(claim) => put_claim(claim, out),
         Input::SettleBarrier { session, token } => {
             out.put_u8(SETTLE_BARRIER);
             put_requester(*session, *token, out);
@@ -268,6 +272,7 @@ fn put_attach(attach: &Attach, out: &mut impl BufMut) {
 }
 
 fn put_claim(claim: &Claim, out: &mut impl BufMut) {
+    out.put_u8(CLAIM);
     out.put_u64_le(claim.node.0);
     put_count(claim.holders.len(), out);
     for holding in &claim.holders {
@@ -288,11 +293,11 @@ fn put_claim(claim: &Claim, out: &mut impl BufMut) {
     }
 }
 
-fn put_count(count: usize, out: &mut impl BufMut) {
+pub(super) fn put_count(count: usize, out: &mut impl BufMut) {
     out.put_u32_le(u32::try_from(count).expect("a list in memory has fewer items"));
 }
 
-fn put_name(name: &[u8], out: &mut impl BufMut) {
+pub(super) fn put_name(name: &[u8], out: &mut impl BufMut) {
     put_count(name.len(), out);
     out.put_slice(name);
 }
@@ -348,6 +353,7 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
             is_paused: flag(reader)?,
         },
         CLAIM => Input::Claim(claim(reader)?),
+        MQTT => Input::Mqtt(Box::new(mqtt::read_input(reader, Bytes::copy_from_slice)?)),
         STREAM => Input::Stream(Box::new(stream::read_input(reader)?)),
         _ => return Err(reader.malformed("unknown kind")),
     })
@@ -421,7 +427,7 @@ fn of_holder(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malformed> {
     })
 }
 
-fn flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
+pub(super) fn flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
     match reader.u8()? {
         0 => Ok(false),
         1 => Ok(true),

@@ -77,6 +77,12 @@ impl Topology {
     /// The options that the queue's shard enforces.
     #[must_use]
     pub fn options(&self, queue: &Queue) -> QueueOptions {
+        let mut options = self.requested_options(queue);
+        self.adjust_for_mqtt(queue, &mut options);
+        options
+    }
+
+    fn requested_options(&self, queue: &Queue) -> QueueOptions {
         if self.cluster_version() < OPTIONS_SINCE {
             return QueueOptions::default();
         }
@@ -135,6 +141,7 @@ impl Topology {
             drop_after: sources.by_policy("drop-after-header").map(Box::from),
             deduplication: sources.deduplication(),
             stream: None,
+            mqtt_store: None,
         }
     }
 }

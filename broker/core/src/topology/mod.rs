@@ -24,6 +24,7 @@ use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::packed_set::PackedSet;
 use warren_cluster_core::rows::{RowKey, Transaction, Version};
 
+use crate::definitions::mqtt::MqttLimits;
 use crate::definitions::{
     ARGON_SINCE, ExchangeKey, ExchangeRow, HOLDING_QUEUE, HashingAlgorithm, IncarnationRow, Mute,
     NodeIncarnation, OwnQueue, ParameterRow, Pattern, PermissionRow, QueueKey, QueueKind, QueueRow,
@@ -46,6 +47,7 @@ pub mod headers;
 mod indexes;
 mod link_parameters;
 mod link_states;
+mod mqtt;
 pub mod object_limits;
 mod password_cache;
 mod policies;
@@ -92,6 +94,7 @@ pub struct Topology {
     /// The default consumer timeout of quorum queues, in milliseconds
     /// ([`Topology::set_consumer_timeout`]).
     consumer_timeout: u64,
+    mqtt_limits: MqttLimits,
     /// The algorithm with which this node hashes new passwords
     /// ([`Topology::set_password_hashing`]).
     password_hashing: HashingAlgorithm,
@@ -258,6 +261,7 @@ impl Topology {
             serial: 0,
             home: NodeId(0),
             consumer_timeout: CONSUMER_TIMEOUT,
+            mqtt_limits: MqttLimits::default(),
             password_hashing: HashingAlgorithm::default(),
             default_queue_kind: QueueKind::Classic,
             object_limits: Default::default(),
@@ -665,7 +669,7 @@ impl Queue {
     /// Whether this is an internal queue, which the broker created.
     #[must_use]
     pub fn is_own(&self) -> bool {
-        self.exchange().is_some() || self.is_holding()
+        self.exchange().is_some() || self.is_holding() || self.mqtt_store().is_some()
     }
 
     /// Whether this is the internal queue that stores messages until their `hold-until` time.

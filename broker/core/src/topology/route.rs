@@ -267,7 +267,9 @@ impl Vhost {
     /// The internal queues, which RabbitMQ's lists and totals do not include.
     pub fn own_queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
         let of_exchanges = self.exchanges().filter_map(|it| self.own_queue(it));
-        of_exchanges.chain(self.queue(HOLDING_QUEUE))
+        of_exchanges
+            .chain(self.queue(HOLDING_QUEUE))
+            .chain(self.mqtt_stores())
     }
 
     /// The exchange's internal queue, if it has one.

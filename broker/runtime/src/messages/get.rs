@@ -149,6 +149,7 @@ impl Getter {
                 exchange: got.exchange,
                 routing_key: got.routing_key,
                 properties: got.properties,
+                native: got.native,
                 body: got.body,
             },
             redelivered: got.redelivered,

@@ -51,6 +51,8 @@ pub struct Message {
     pub routing_key: Bytes,
     /// In wire form.
     pub properties: Bytes,
+    /// The native part, which a move keeps. Only a message from a queue can have one.
+    pub native: Bytes,
     pub body: Bytes,
 }
 

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use warren_broker_core::endpoint::internal::{Confirm, NewMessage, Request, Response};
 use warren_protocol::ShortString;
 
@@ -47,6 +48,7 @@ impl Mover {
             routing_key: self.queue.clone(),
             stored_address: Some(address),
             properties: properties.to_vec().into(),
+            native: Bytes::new(),
             body: body.to_vec().into(),
         };
         self.driver.submit(Request::Publish { id, message });

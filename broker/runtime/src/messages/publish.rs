@@ -107,6 +107,7 @@ fn checked(message: &Message, frame_max: u32) -> Result<NewMessage, Error> {
         exchange,
         routing_key,
         properties: message.properties.clone(),
+        native: message.native.clone(),
         body: message.body.clone(),
     })
 }

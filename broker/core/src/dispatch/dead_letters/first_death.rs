@@ -119,7 +119,7 @@ impl<'a> FirstDeath<'a> {
             exchange: self.exchange,
             routing_key: self.routing_key.unwrap_or(message.routing_key),
             properties: out,
-            body: message.body,
+            ..*message
         }
     }
 

@@ -68,6 +68,12 @@ fn topology(kind: ExchangeKind, queues: &[&str]) -> Topology {
     Topology::of_rows(rows)
 }
 
+fn encoded(parts: &MessageParts<'_>) -> Bytes {
+    let mut out = BytesMut::new();
+    parts.encode(&mut out);
+    out.freeze()
+}
+
 fn queue_of(topology: &Topology, name: &[u8]) -> QueueId {
     let queue = topology.vhost("/").and_then(|vhost| vhost.queue(name));
     queue.expect("it is there").id()
@@ -212,6 +218,7 @@ fn first_death_is_encoded_like_any_other_and_has_a_short_head_only_after_the_upg
             exchange: b"in",
             routing_key: b"key",
             properties,
+            native: &[],
             body: b"body",
         };
         let dead = DeadMessage {
@@ -288,4 +295,34 @@ fn a_delayed_broadcast_is_divided_into_chunks() {
     assert!(letters.iter().map(|it| it.0.len()).eq([512, 512, 76]));
     let all = names.iter().map(|it| queue_of(&topology, it.as_bytes()));
     assert!(letters.into_iter().flat_map(|it| it.0).eq(all));
+}
+
+#[test]
+fn native_part_survives_deaths_and_delays() {
+    let mut topology = topology(ExchangeKind::Delayed, &["from", "to"]);
+    topology.set_cluster_version(message::NATIVE_SINCE);
+    let target = DeadLetterTarget {
+        routing_key: Some(b"to"[..].into()),
+        ..DeadLetterTarget::default()
+    };
+    let (native, body) = (&b"\x02sections"[..], &b"body"[..]);
+    let mut message = encoded(&MessageParts {
+        native,
+        body,
+        ..MessageParts::default()
+    })
+    .to_vec();
+    for from in [&b"from"[..], b"from", b"amq.delayed.x"] {
+        let dead = DeadMessage {
+            targets: [target.clone()].into(),
+            ..expired(
+                &topology,
+                from,
+                &MessageParts::decode(&message).expect("is valid"),
+            )
+        };
+        (_, message) = sent(route(&topology, &dead), &dead).remove(0);
+        let parts = MessageParts::decode(&message).expect("is valid");
+        assert_eq!((parts.native, parts.body), (native, body));
+    }
 }

@@ -34,6 +34,9 @@ impl Shard {
         if slot.queue.is_stream() {
             return self.restore_to_stream(at, restore, (place, now), context);
         }
+        if let Some(options) = slot.queue.store_options() {
+            return self.restore_to_store(options, restore, (place, now), context);
+        }
         if self.leader.is_here() {
             self.leader.used(slot, context.now);
         }

@@ -153,6 +153,7 @@ impl Shard {
         if letters == 0 {
             let leaving = (Leaving::Dead, self.saving.epoch());
             self.backup.keep((&slot.queue, id..=id), leaving, context);
+            self.leader.mqtt.forwarded(&mut self.mqtt, &slot.queue, id);
             slot.queue.remove_dead(id, context.bodies);
         }
         if let Some(delivery) = &mut slot.delivery
@@ -174,6 +175,7 @@ impl Shard {
             self.saving.before(&mut slot.queue, id..=id, context);
             let leaving = (Leaving::Dead, self.saving.epoch());
             self.backup.keep((&slot.queue, id..=id), leaving, context);
+            self.leader.mqtt.forwarded(&mut self.mqtt, &slot.queue, id);
             slot.queue.remove_dead(id, context.bodies);
             if self.leader.is_here() {
                 self.counters.count_arrival(&slot.queue);

@@ -10,11 +10,14 @@ use warren_cluster_core::machine::{Allowance, Context};
 
 use super::{CORRUPT_MILLIS, CROWDED_BYTES, Forwarding, Posting, Source};
 use crate::definitions::DeadLetterTarget;
+use crate::definitions::mqtt::StoreOptions;
 use crate::discards::Discard;
 use crate::ids::{MessageId, QueueId};
 use crate::shard::command::{self, Target};
 use crate::shard::dead_letter::pending::Urgency;
 use crate::shard::effect::{DeadMessage, Effect};
+use crate::shard::queue::Queue;
+use crate::shard::stats::Counters;
 
 /// The number of messages that all shards of a lane route per step.
 const STEP_MESSAGES: usize = 256;
@@ -273,8 +276,7 @@ impl Forwarding {
             return;
         }
         if to.is_empty() || dropped > 0 {
-            let (reason, count) = lost_copies(Urgency::of(&slot.queue), dropped);
-            source.counters.count_discards(queue, reason, count);
+            count_lost_copies(&slot.queue, dropped, source.counters);
         }
         let bytes = to
             .iter()
@@ -305,11 +307,18 @@ impl Forwarding {
     }
 }
 
-/// The reason and the number of the discards for a route that is empty or has left out copies.
-fn lost_copies(urgency: Urgency, dropped: u32) -> (Discard, u64) {
-    match (urgency, dropped) {
-        (_, 0) => (Discard::DeadLetterUnroutable, 1),
-        (Urgency::Passing, _) => (Discard::DeadLetterUnroutable, dropped.into()),
-        _ => (Discard::DeadLetterCycle, dropped.into()),
-    }
+/// Counts the discards of a route that is empty or has left out copies.
+fn count_lost_copies(queue: &Queue, dropped: u32, counters: &mut Counters) {
+    let (reason, count) = match (queue.store_options(), Urgency::of(queue), dropped) {
+        // A retained message without subscribers is still stored.
+        (Some(StoreOptions::Retained { .. }), ..) => return,
+        (Some(StoreOptions::Sessions { .. }), ..) => {
+            counters.totals.discards[Discard::Unroutable] += 1;
+            return;
+        }
+        (None, _, 0) => (Discard::DeadLetterUnroutable, 1),
+        (None, Urgency::Passing, _) => (Discard::DeadLetterUnroutable, dropped.into()),
+        (None, ..) => (Discard::DeadLetterCycle, dropped.into()),
+    };
+    counters.count_discards(queue.id, reason, count);
 }

@@ -206,6 +206,10 @@ impl Delivery {
         self.holders.consumers()
     }
 
+    pub(crate) fn holders(&self) -> impl Iterator<Item = Holder> {
+        self.holders.iter().map(|(holder, _)| holder)
+    }
+
     pub(crate) fn idle_consumers(&self) -> u32 {
         self.holders.idle_consumers()
     }

@@ -127,6 +127,7 @@ impl Shard {
                 self.handle_forwarding_input(&input, context);
             }
             Input::Claim(claim) => self.handle_claim(claim, context),
+            Input::Mqtt(input) => self.leader.mqtt.push(*input),
             Input::Stream(input) => self.handle_stream_request(*input, false, context),
         }
     }
@@ -298,6 +299,9 @@ impl Shard {
     }
 
     fn try_attach(&mut self, attach: &Attach) -> Result<(), Refusal> {
+        if self.has_other_owner(attach.queue, attach.holder) {
+            return Err(Refusal::ExclusiveUse);
+        }
         let at = self.slots.find(attach.queue).ok_or(Refusal::NoQueue)?;
         let slot = self.slots.at_mut(at).ok_or(Refusal::NoQueue)?;
         if slot.queue.closed {

@@ -76,6 +76,7 @@ impl Shard {
         self.leader.replays.step(from, &self.slots, context);
         self.leader.listings.step(&self.slots, context);
         self.serve_backup(context);
+        self.serve_mqtt(context);
     }
 
     /// The dead-lettering component, and the parts of the shard that it works on.

@@ -13,6 +13,7 @@ pub(crate) mod dead;
 pub(crate) mod deduplication;
 pub(crate) mod options;
 pub(crate) mod reference;
+pub(crate) mod store;
 pub(crate) mod stream;
 
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ use dead::{DeadMessages, DeathReason};
 use deduplication::DeduplicationCache;
 use options::{Options, UndeliveredMark};
 use reference::MessageRef;
+use store::Store;
 use stream::Stream;
 
 /// The highest priority of a quorum queue.
@@ -143,6 +145,8 @@ struct QueueExtras {
     dropped: bool,
     /// The stream's state. It is set only once a stream has had a message or a stored offset.
     stream: Option<Box<Stream>>,
+    /// The keys of an MQTT store, once it has had any.
+    store: Option<Box<Store>>,
 }
 
 impl Queue {
@@ -164,7 +168,7 @@ impl Queue {
     }
 
     /// Adds a message and returns its id. `head` is the number of its bytes that precede the body.
-    // Inlined because it runs for each message and has only one caller.
+    // Inlined because it runs for each message.
     #[inline(always)]
     pub(crate) fn enqueue(
         &mut self,
@@ -308,6 +312,7 @@ impl Queue {
             && extras.counted_from == 0;
         let has_dead = extras.dead.messages.len() > 0 || !extras.dead.former.is_empty();
         let is_empty = is_empty && !has_dead && extras.delivery_marks.is_empty();
+        let is_empty = is_empty && extras.store.is_none();
         if is_empty && extras.dedup_cache.is_empty() && !extras.dropped && extras.stream.is_none() {
             self.extras = None;
         }
@@ -457,11 +462,11 @@ impl Queue {
         target_in(self.options.as_ref()).is_some()
     }
 
-    /// Whether this is an internal queue that forwards delayed, held or deduplicated messages.
+    /// Whether this is an internal queue that forwards messages, such as delayed ones or wills.
     pub(crate) fn forwards_messages(&self) -> bool {
         self.options.as_ref().is_some_and(|options| {
             let passes = options.message_ttl == Some(0) && options.deduplication.is_some();
-            options.delays || options.holds || passes
+            options.delays || options.holds || passes || options.mqtt_store.is_some()
         })
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use warren_cluster_core::ids::Term;
 
+use crate::definitions::mqtt::StoreOptions;
 use crate::definitions::{Overflow, QueueOptions};
 
 const UNSEEN: u8 = 1;
@@ -67,7 +68,8 @@ impl SharedOptions {
             are_fields: fields(bytes).is_some(),
             options: QueueOptions::decode(bytes),
         });
-        self.some_refuse |= options.overflow != Overflow::DropHead;
+        self.some_refuse |= options.overflow != Overflow::DropHead
+            || matches!(options.mqtt_store, Some(StoreOptions::Retained { .. }));
         if self.known.len() == SHARED_MAX {
             self.known.remove(0);
         }

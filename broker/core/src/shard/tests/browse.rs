@@ -25,6 +25,7 @@ fn rig(options: &QueueOptions, messages: u64) -> Rig {
             exchange: b"x",
             routing_key: b"key",
             properties: &[],
+            native: &[],
             body: b"body",
         };
         rig.publish_parts(&[queue], None, &parts);

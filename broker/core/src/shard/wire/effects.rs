@@ -10,7 +10,8 @@ use warren_cluster_core::read::Reader;
 use warren_cluster_core::send_buffer::{SendBuffer, detached};
 
 use super::{
-    STREAM, flag, holder, messages, put_count, put_holder, put_requester, requester, stream,
+    MQTT, STREAM, flag, holder, messages, mqtt, put_count, put_holder, put_requester, requester,
+    stream,
 };
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
@@ -203,6 +204,10 @@ fn put_reply(reply: &Reply, buffer: &mut SendBuffer) {
             out.put_u8(if messages::has_contents(page) { 9 } else { 7 });
             messages::put_page(page, out);
         }
+        Reply::Mqtt(reply) => {
+            out.put_u8(MQTT);
+            mqtt::put_reply(reply, buffer);
+        }
         Reply::Stream(reply) => {
             out.put_u8(STREAM);
             stream::put_reply(reply, buffer);
@@ -369,6 +374,7 @@ fn reply(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Reply, Malformed> {
         10 => Reply::Backup(Box::new(crate::shard::backup::wire::response(
             reader, whole,
         )?)),
+        MQTT => Reply::Mqtt(Box::new(mqtt::read_reply(reader)?)),
         STREAM => Reply::Stream(Box::new(stream::read_reply(reader, whole)?)),
         _ => return Err(reader.malformed("unknown reply")),
     })

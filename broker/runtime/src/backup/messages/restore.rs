@@ -11,8 +11,11 @@ use std::sync::Arc;
 
 use metrics::{counter, describe_counter};
 use serde::{Deserialize, Serialize};
+use warren_broker_core::definitions::mqtt::StoreName;
+use warren_broker_core::dispatch::mqtt::relinked_record;
 use warren_broker_core::interchange::parse;
 use warren_broker_core::message;
+use warren_broker_core::operations::{Actor, Operation};
 use warren_broker_core::shard::backup::{MessageState, Restore, SavedMessage};
 use warren_broker_core::topology::Queue;
 use warren_cluster_core::ids::Time;
@@ -149,12 +152,40 @@ impl<'a> Restorer<'a> {
                 }
             }
             tracker.count(|it| (it.queues, it.total) = (it.queues + queues, it.total + messages));
+            self.declare_mqtt_stores(&catalog).await?;
             if !options.allow_duplicates {
                 self.skip_conflicts(&catalog, &conflicts).await?;
             }
         }
         source.report_manifest(listed, tracker);
         Ok(steps)
+    }
+
+    /// Definitions do not include the internal queues for MQTT sessions and retained messages.
+    async fn declare_mqtt_stores(&self, catalog: &Catalog) -> Result<(), Error> {
+        let stores = catalog.queues.iter().filter(|it| {
+            let name = self.options.selection.target(&it.vhost, &it.name);
+            name.is_some_and(|it| StoreName::parse(it.as_bytes()).is_some())
+        });
+        for saved in stores.filter(|_| !self.options.dry_run) {
+            let actor = Actor {
+                user: None,
+                vhost: saved.vhost.as_str().into(),
+                session: None,
+            };
+            let declared = self
+                .source
+                .backups
+                .broker
+                .run(Operation::DeclareMqttStores, actor);
+            if let Err(refusal) = declared
+                .await
+                .map_err(|it| Error::Cluster(it.to_string()))?
+            {
+                self.give_up(saved, &refusal.text);
+            }
+        }
+        Ok(())
     }
 
     async fn skip_conflicts(
@@ -171,6 +202,8 @@ impl<'a> Restorer<'a> {
         }
         for (at, contents) in targets::contents(self.broker, &targets, |_| true).await? {
             let (saved, queue) = (&catalog.queues[at], targets[&at].queue.as_ref());
+            // An MQTT store keeps one message per key, and prefers the one that it has.
+            let queue = queue.filter(|it| it.mqtt_store().is_none());
             if let Some(cause) = queue.and_then(|it| conflicts.find(saved, it.id(), contents)) {
                 self.give_up(saved, &cause);
                 self.skipped.insert(saved.id);
@@ -283,12 +316,14 @@ impl<'a> Restorer<'a> {
     /// The selected queues of one kind or of both. A queue without a usable target is reported.
     fn find_targets(&self, catalog: &Catalog, kind: Option<Kind>) -> Targets {
         let (topology, mut targets) = (self.broker.topology(), Targets::new());
-        let may_be_missing = self.options.dry_run && self.options.assumes_definitions;
         for (at, saved) in catalog.queues.iter().enumerate() {
             if let Some(name) = self.options.selection.target(&saved.vhost, &saved.name)
                 && kind.is_none_or(|it| it == Kind::of(saved))
                 && !self.skipped.contains(&saved.id)
             {
+                let is_store = StoreName::parse(name.as_bytes()).is_some();
+                let may_be_missing =
+                    self.options.dry_run && (self.options.assumes_definitions || is_store);
                 match Target::find(&topology, (&self.source.name, saved), name, may_be_missing) {
                     Ok(target) => drop(targets.insert(at, target)),
                     Err(cause) => self.give_up(saved, &cause),
@@ -355,6 +390,17 @@ impl<'a> Restorer<'a> {
         target.is_written = true;
         let queue = target.queue.as_ref().filter(|_| !self.options.dry_run);
         let destination = queue.map(|it| it.destination());
+        let topology = self.broker.topology();
+        if topology.cluster_version() < message::NATIVE_SINCE
+            && messages.iter().any(|it| message::has_native(&it.message))
+        {
+            return Err(Error::Cluster(format!(
+                "{} has messages of a protocol that older nodes cannot store; upgrade all nodes, \
+                 and then repeat the restore",
+                of.title()
+            )));
+        }
+        let vhost = topology.vhost(&of.vhost);
         for saved in messages {
             let death = saved
                 .state
@@ -374,6 +420,7 @@ impl<'a> Restorer<'a> {
             }
             let after = std::mem::replace(&mut target.latest, saved.id);
             if let Some(destination) = destination {
+                let record = vhost.and_then(|it| relinked_record(it, &saved.message));
                 let restore = Restore {
                     queue: destination.queue,
                     source: target.source,
@@ -385,7 +432,7 @@ impl<'a> Restorer<'a> {
                         death,
                         ..saved.state
                     },
-                    message: &saved.message,
+                    message: record.as_ref().unwrap_or(&saved.message),
                 };
                 self.submitter.push(destination.shard, &restore).await?;
             }

@@ -1,0 +1,195 @@
+//! The names and the placement of the queues that MQTT uses (decision 0122).
+//!
+//! Invariant: the hash, the names and the number of stores never change, because stored sessions
+//! and backups depend on them.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use sha2::{Digest as _, Sha256};
+
+use crate::splitmix::mix;
+
+/// The cluster version from which all nodes know MQTT's stores.
+pub const MQTT_SINCE: u32 = 4;
+
+/// The longest client id that fits into the name of its session's queue.
+pub const CLIENT_ID_BYTES_MAX: usize = NAME_BYTES_MAX - SESSION_PREFIX.len() - SESSION_SUFFIX.len();
+/// The start of the name that a shared subscription's queue and exchange have.
+pub const SHARED_PREFIX: &[u8] = b"mqtt-share-";
+
+const NAME_BYTES_MAX: usize = 255;
+const SESSION_PREFIX: &[u8] = b"mqtt-subscription-";
+const SESSION_SUFFIX: &[u8] = b"qos1";
+const SESSIONS_PREFIX: &[u8] = b"amq.mqtt.sessions.";
+const RETAINED: &[u8] = b"amq.mqtt.retained";
+/// The last character of the name of each of a vhost's session stores.
+const PARTITIONS: &[u8; 16] = b"0123456789abcdef";
+
+/// One of the internal queues that hold a vhost's MQTT state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StoreName {
+    /// The store for the sessions whose client ids hash to this number.
+    Sessions(u8),
+    Retained,
+}
+
+impl StoreName {
+    pub fn all() -> impl Iterator<Item = Self> {
+        let sessions = (0..PARTITIONS.len() as u8).map(Self::Sessions);
+        sessions.chain([Self::Retained])
+    }
+
+    #[must_use]
+    pub fn of_client(client_id: &[u8]) -> Self {
+        Self::Sessions((client_hash(client_id) % PARTITIONS.len() as u64) as u8)
+    }
+
+    /// The inverse of [`Self::queue`].
+    #[must_use]
+    pub fn parse(queue: &[u8]) -> Option<Self> {
+        let Some([digit]) = queue.strip_prefix(SESSIONS_PREFIX) else {
+            return (queue == RETAINED).then_some(Self::Retained);
+        };
+        let partition = PARTITIONS.iter().position(|it| it == digit)?;
+        Some(Self::Sessions(partition as u8))
+    }
+
+    /// The name of the store's queue.
+    #[must_use]
+    pub fn queue(self) -> Vec<u8> {
+        match self {
+            Self::Sessions(at) => [SESSIONS_PREFIX, &[PARTITIONS[usize::from(at)]]].concat(),
+            Self::Retained => RETAINED.to_vec(),
+        }
+    }
+
+    /// The number that selects the store's shard. The stores of a vhost get consecutive shards.
+    pub(super) fn position(self, vhost: &str) -> u64 {
+        let first = client_hash(vhost.as_bytes()) >> 32;
+        match self {
+            Self::Sessions(at) => first + 1 + u64::from(at),
+            Self::Retained => first,
+        }
+    }
+}
+
+/// A node's limits on stored MQTT state. Those of a shard's leader apply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MqttLimits {
+    /// The maximum number of sessions per vhost.
+    pub sessions: u64,
+    /// The `max-length` of a persistent session's or a shared subscription's queue, unless a policy
+    /// or an argument sets one.
+    pub queued_messages: u64,
+    /// The maximum number of retained messages per vhost, and the maximum size of their payloads.
+    pub retained_messages: u64,
+    pub retained_bytes: u64,
+}
+
+impl Default for MqttLimits {
+    fn default() -> Self {
+        Self {
+            sessions: 10_000_000,
+            queued_messages: 1_000_000,
+            retained_messages: 2_000_000,
+            retained_bytes: 4 << 30,
+        }
+    }
+}
+
+/// The purpose and the limits of a store, as its shard knows them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StoreOptions {
+    Sessions { limit: u64 },
+    Retained { messages: u64, bytes: u64 },
+}
+
+impl StoreOptions {
+    #[must_use]
+    pub fn new(name: StoreName, limits: &MqttLimits) -> Self {
+        match name {
+            StoreName::Sessions(_) => Self::Sessions {
+                limit: limits.sessions.div_ceil(PARTITIONS.len() as u64),
+            },
+            StoreName::Retained => Self::Retained {
+                messages: limits.retained_messages,
+                bytes: limits.retained_bytes,
+            },
+        }
+    }
+
+    pub(super) fn encode(self) -> Vec<u8> {
+        match self {
+            Self::Sessions { limit } => limit.to_le_bytes().to_vec(),
+            Self::Retained { messages, bytes } => [messages, bytes].map(u64::to_le_bytes).concat(),
+        }
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        match value.as_chunks() {
+            ([limit], []) => Some(Self::Sessions {
+                limit: u64::from_le_bytes(*limit),
+            }),
+            ([messages, bytes], []) => Some(Self::Retained {
+                messages: u64::from_le_bytes(*messages),
+                bytes: u64::from_le_bytes(*bytes),
+            }),
+            _ => None,
+        }
+    }
+}
+
+#[must_use]
+pub fn client_hash(client_id: &[u8]) -> u64 {
+    let bytes = client_id.iter();
+    bytes.fold(0, |hash, byte| mix(hash, u64::from(*byte) + 1))
+}
+
+/// The name of a persistent session's queue, which is the same as in RabbitMQ.
+#[must_use]
+pub fn session_queue(client_id: &[u8]) -> Vec<u8> {
+    [SESSION_PREFIX, client_id, SESSION_SUFFIX].concat()
+}
+
+/// The inverse of [`session_queue`].
+#[must_use]
+pub fn client_of(queue: &[u8]) -> Option<&[u8]> {
+    let rest = queue.strip_prefix(SESSION_PREFIX)?;
+    rest.strip_suffix(SESSION_SUFFIX)
+}
+
+/// The name of a shared subscription's queue and exchange.
+#[must_use]
+pub fn shared_queue(group: &[u8], filter: &[u8]) -> Vec<u8> {
+    let name = [SHARED_PREFIX, group, b"/", filter].concat();
+    if name.len() <= NAME_BYTES_MAX && !name.iter().any(|it| matches!(it, b'\r' | b'\n')) {
+        return name;
+    }
+    // A hashed name has no slash, so it differs from all plain names.
+    let hash = URL_SAFE_NO_PAD.encode(Sha256::digest(name));
+    [SHARED_PREFIX, hash.as_bytes()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_round_trip_and_fit_into_a_queue_name() {
+        for name in StoreName::all() {
+            assert_eq!(StoreName::parse(&name.queue()), Some(name));
+        }
+        assert_eq!(StoreName::parse(b"amq.mqtt.sessions.10"), None);
+        let id = [b'x'; CLIENT_ID_BYTES_MAX];
+        assert_eq!(session_queue(&id).len(), NAME_BYTES_MAX);
+        assert_eq!(client_of(&session_queue(&id)), Some(&id[..]));
+        assert_eq!(shared_queue(b"g", b"a/#"), b"mqtt-share-g/a/#");
+        assert!(shared_queue(&id, &id).len() <= NAME_BYTES_MAX);
+        assert!(!shared_queue(b"g", b"a\nb").contains(&b'\n'));
+    }
+
+    #[test]
+    fn client_hash_is_that_of_stored_sessions() {
+        assert_eq!(client_hash(b"sensor-1"), 0x52c3_40b2_e2d1_72ae);
+    }
+}

@@ -1,0 +1,63 @@
+//! Declares and protects the queues that hold MQTT's state.
+
+use warren_cluster_core::rows::{Precondition, Transaction};
+
+use super::{Answer, Next, Operation, Stage, Step};
+use crate::definitions::mqtt::{MQTT_SINCE, StoreName};
+use crate::definitions::{ExchangeKey, Store, changes};
+use crate::exception::{Exception, resource};
+use crate::topology::Queue;
+
+impl Step<'_, '_> {
+    pub(super) fn declare_mqtt_stores(&mut self) -> Result<Next, Exception> {
+        if self.context.topology.cluster_version() < MQTT_SINCE {
+            let text = "MQTT is not supported until all nodes of the cluster have been upgraded";
+            return Err(Exception::precondition(text));
+        }
+        let (vhost, chooser) = (self.vhost()?, self.context.shards.chooser(0));
+        let mut all = Transaction::default();
+        for store in StoreName::all().filter(|it| vhost.mqtt_store(*it).is_none()) {
+            let shard = chooser.of_store(vhost.name(), store);
+            let one = changes::create_own_queue(vhost.name(), &store.queue(), shard);
+            all.preconditions.extend(one.preconditions);
+            all.writes.extend(one.writes);
+        }
+        if all.writes.is_empty() {
+            return Ok(Next::Done(Answer::Done));
+        }
+        self.work
+            .transact(Store::Replicated.shard(), all, Some(self.token));
+        Ok(Next::Wait(Stage::Writing(Answer::Done)))
+    }
+
+    /// For a new queue of a shared subscription: the precondition that the subscription still has
+    /// its exchange. Without that exchange, nothing would ever delete the queue.
+    pub(super) fn shared_subscription(
+        &self,
+        name: &[u8],
+        store: Store,
+    ) -> Result<Option<Precondition>, Exception> {
+        if store != Store::Replicated || !self.context.topology.is_shared_subscription(name) {
+            return Ok(None);
+        }
+        self.vhost()?.require_exchange(name)?;
+        let vhost = &self.actor.vhost;
+        Ok(Some(Precondition::Present(
+            ExchangeKey { vhost, name }.encode(),
+        )))
+    }
+}
+
+/// Refuses to remove session records, because their queues and connections would remain.
+pub(super) fn check_removal(queue: &Queue, operation: &Operation) -> Result<(), Exception> {
+    match (queue.mqtt_store(), operation) {
+        (
+            Some(StoreName::Sessions(_)),
+            Operation::PurgeQueue { .. } | Operation::DiscardMessages { .. },
+        ) => Err(Exception::precondition(format!(
+            "{} holds MQTT sessions; to end a session, delete its 'mqtt-subscription-' queue",
+            resource("queue", &queue.name, &queue.vhost)
+        ))),
+        _ => Ok(()),
+    }
+}

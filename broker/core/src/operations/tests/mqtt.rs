@@ -1,0 +1,63 @@
+//! Tests the placement of MQTT's queues, and the lifetime of shared subscriptions.
+
+use super::*;
+use crate::definitions::mqtt::{MQTT_SINCE, MqttLimits, StoreName};
+
+const SHARE: &str = "mqtt-share-group/a";
+
+fn upgraded() -> World {
+    let mut world = World::new();
+    world.topology.set_cluster_version(MQTT_SINCE);
+    world
+}
+
+#[test]
+fn stores_wait_for_the_upgrade_and_share_their_shards_with_their_sessions() {
+    assert_eq!(
+        refused(World::new().run(1, Operation::DeclareMqttStores)).0,
+        406
+    );
+    let mut world = upgraded();
+    for id in ["a", "b", "c", "d", "e"] {
+        assert_eq!(world.run(1, Operation::DeclareMqttStores), Ok(Answer::Done));
+        let name = declared(world.run(
+            1,
+            queue(&format!("mqtt-subscription-{id}qos1"), true, false),
+        ));
+        let vhost = world.topology.vhost("/").expect("exists");
+        let queue = vhost.queue(name.as_bytes()).expect("is declared");
+        let store = vhost.mqtt_store(StoreName::of_client(id.as_bytes()));
+        assert_eq!(store.map(|it| it.row.shard), Some(queue.row.shard));
+        assert_eq!(vhost.own_queues().count(), 17);
+        let limit = MqttLimits::default().queued_messages;
+        assert_eq!(world.topology.options(queue).max_length, Some(limit));
+    }
+}
+
+#[test]
+fn shared_queue_is_deleted_with_the_queue_of_its_last_member() {
+    let mut world = upgraded();
+    assert_eq!(refused(world.run(1, queue(SHARE, true, false))).0, 404);
+    let mut members = exchange(SHARE, "fanout", true);
+    if let Operation::DeclareExchange(it) = &mut members {
+        it.internal = true;
+    }
+    assert_eq!(world.run(1, members), Ok(Answer::Done));
+    let sessions = [("q1", false), ("q2", true)];
+    for (name, is_clean) in sessions {
+        declared(world.run(1, queue(name, true, is_clean)));
+        let join = Operation::Bind(bind(SHARE, name, DestinationKind::Queue));
+        assert_eq!(world.run(1, join), Ok(Answer::Done));
+    }
+    declared(world.run(1, queue(SHARE, true, false)));
+    let remaining = sessions.map(|(name, _)| {
+        let delete = Operation::DeleteQueue {
+            name: name.into(),
+            if_unused: false,
+            if_empty: false,
+        };
+        world.run(1, delete).expect("is deleted");
+        world.topology.queues().count()
+    });
+    assert_eq!(remaining, [2, 0]);
+}

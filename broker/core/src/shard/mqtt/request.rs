@@ -1,0 +1,158 @@
+//! The requests of MQTT connections to their stores, and the replies.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::Owner;
+use crate::ids::{MessageId, QueueId, Token};
+use crate::message::{MessageParts, native};
+
+/// The maximum number of a session's QoS 2 publishes that wait for PUBREL. Connections enforce this
+/// limit and the next one, so that a session fits into a chunk of a checkpoint.
+pub const INCOMING_MAX: usize = 16_384;
+/// The maximum number of a session's incomplete QoS 2 deliveries.
+pub const OUTGOING_MAX: usize = 1024;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MqttInput {
+    pub store: QueueId,
+    pub owner: Owner,
+    pub token: Token,
+    pub request: MqttRequest,
+}
+
+/// A request can be repeated after a failover, so each is idempotent.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MqttRequest {
+    /// Makes the connection the session's owner. Answered by [`MqttReply::Connected`].
+    Connect(ConnectRequest),
+    /// Shows that the connection still exists. Answered only by [`MqttReply::Ended`].
+    Watch,
+    /// Gives the session its queue, which is then deleted when the session ends.
+    Adopt(QueueId),
+    Update(Vec<PacketStep>),
+    /// Waits until the store has forwarded all messages of the client with this hash.
+    Flush {
+        publisher: u64,
+    },
+    /// Reads the next retained messages whose topics follow `after`.
+    ReadRetained {
+        filter: Bytes,
+        after: Bytes,
+    },
+    Disconnect {
+        publishes_will: bool,
+        /// A [`SessionRecord`] with a new expiry, or no bytes.
+        record: Bytes,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConnectRequest {
+    /// The number from [`MqttReply::Ticket`]. With 0, the request only asks for a ticket.
+    pub ticket: u64,
+    pub clean_start: bool,
+    /// The encoded [`SessionRecord`].
+    pub record: Bytes,
+    pub will: Option<Will>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Will {
+    /// The seconds between the end of the connection and the will's publication.
+    pub delay: u32,
+    /// The message, encoded as [`MessageParts`] with an MQTT part.
+    pub message: Bytes,
+}
+
+/// A step in the QoS 2 exchange with this packet id.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PacketStep {
+    /// The client has sent PUBREL for its publish.
+    Released(u16),
+    /// The server is about to send this message of the session's queue, or a retained message.
+    Sending(u16, Option<MessageId>),
+    /// The client has sent PUBREC, so the message is removed from the queue.
+    Received(u16),
+    /// The client has sent PUBCOMP.
+    Completed(u16),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MqttReply {
+    /// The connection's place in the order of takeovers. Its node repeats the request with this
+    /// number, so sessions never see this reply.
+    Ticket(u64),
+    Connected(Connected),
+    Done,
+    /// The connection does not own the session. Any request can get this reply.
+    Ended(EndReason),
+    /// A page of retained messages, which may be empty. `next` is the `after` of the next page.
+    Retained {
+        messages: Vec<Bytes>,
+        next: Option<Bytes>,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum EndReason {
+    TakenOver,
+    /// The connection's node was unreachable for too long, or the session's queue was deleted.
+    Lost,
+    /// The session was refused because of the limit on sessions or a full disk.
+    Full,
+}
+
+/// The state with which a connection begins.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Connected {
+    pub is_present: bool,
+    pub queue: Option<QueueId>,
+    /// The QoS 2 publishes that wait for PUBREL.
+    pub incoming: Vec<u16>,
+    /// The incomplete QoS 2 deliveries, oldest first. One without a message continues with PUBREL.
+    pub outgoing: Vec<(u16, Option<MessageId>)>,
+    /// Messages of an earlier connection, such as its will, are still being forwarded.
+    pub has_forwarded: bool,
+}
+
+/// The part of a session that is stored as a message, and is therefore in backups.
+///
+/// The routing key is the client id. Native part, little endian: tag u8, expiry u32, queue u64.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SessionRecord<'a> {
+    pub client_id: &'a [u8],
+    pub expiry: u32,
+    /// The queue that had the session's name when the record was written.
+    pub queue: Option<QueueId>,
+}
+
+impl<'a> SessionRecord<'a> {
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut native = vec![native::MQTT_SESSION];
+        native.put_u32_le(self.expiry);
+        native.put_u64_le(self.queue.unwrap_or_default().0);
+        let parts = MessageParts {
+            routing_key: self.client_id,
+            native: &native,
+            ..MessageParts::default()
+        };
+        let mut out = BytesMut::new();
+        parts.encode(&mut out);
+        out.freeze()
+    }
+
+    /// Returns `None` for any other message.
+    #[must_use]
+    pub fn decode(message: &'a [u8]) -> Option<Self> {
+        let parts = MessageParts::decode(message)?;
+        let fields = parts.native.strip_prefix(&[native::MQTT_SESSION])?;
+        let (expiry, queue) = fields.split_first_chunk()?;
+        let queue = u64::from_le_bytes(queue.try_into().ok()?);
+        Some(Self {
+            client_id: parts.routing_key,
+            expiry: u32::from_le_bytes(*expiry),
+            queue: (queue != 0).then_some(QueueId(queue)),
+        })
+    }
+}

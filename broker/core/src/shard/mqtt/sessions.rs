@@ -1,0 +1,386 @@
+//! Applies the commands that change MQTT sessions.
+//!
+//! Invariants:
+//! - Only a session's owner changes it or consumes from its queue (rule 18).
+//! - The command that removes a will from its session also forwards or deletes it (rule 19).
+//! - One command records a QoS 2 publish's packet id and begins to forward it (rule 20).
+//! - A session and its queue end in the same command.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_cluster_core::broken;
+use warren_cluster_core::ids::Time;
+use warren_cluster_core::machine::{ApplyMeta, Context, Malformed};
+
+use super::command::{self, MqttCommand};
+use super::leader::reply_to;
+use super::{
+    Address, ConnectRequest, Connected, EndReason, Logged, MqttInput, MqttReply, MqttRequest,
+    Owner, PacketStep, SessionRecord, publisher_of,
+};
+use crate::definitions::mqtt::client_hash;
+use crate::ids::{MessageId, QueueId};
+use crate::shard::Shard;
+use crate::shard::effect::Effect;
+use crate::shard::queue::store::{Entry, Session};
+
+/// The log entry that is being applied.
+#[derive(Clone, Copy)]
+struct Applying<'a> {
+    meta: &'a ApplyMeta,
+    payload: &'a [u8],
+}
+
+impl Applying<'_> {
+    /// Locates a message that is a slice of the entry. Returns `None` if it has no bytes.
+    fn locate(self, bytes: &[u8]) -> Option<Logged<'_>> {
+        let offset = std::ptr::from_ref(bytes.first()?).addr() - self.payload.as_ptr().addr();
+        let place = self.meta.place.plus(offset as u32);
+        Some(Logged { bytes, place })
+    }
+}
+
+/// A session that was taken out of its store and the indexes, so that it can be changed.
+struct Taken {
+    address: Address,
+    client_id: Arc<[u8]>,
+    session: Box<Session>,
+}
+
+impl Shard {
+    #[inline(never)]
+    pub(in crate::shard) fn apply_mqtt(
+        &mut self,
+        bytes: &[u8],
+        (meta, payload): (&ApplyMeta, &Bytes),
+        context: &mut Context<'_, Effect>,
+    ) -> Result<(), Malformed> {
+        let (applying, now) = (Applying { meta, payload }, meta.time);
+        match command::decode(bytes, payload)? {
+            MqttCommand::Request(input) => {
+                let reply = self.apply_request(&input, applying, context);
+                if self.leader.is_here() {
+                    let reply = reply.unwrap_or(MqttReply::Ended(EndReason::Lost));
+                    reply_to(input.owner, input.token, reply, context);
+                }
+            }
+            MqttCommand::Publish {
+                owner,
+                packet_id,
+                message,
+            } => {
+                if let Some(&address) = self.mqtt.owners.get(&owner)
+                    && let Some(message) = applying.locate(message)
+                    && let Some(session) = self.session_mut(address, context)
+                    && (session.incoming.insert(packet_id) || broken!("mqtt_publish_repeated"))
+                {
+                    self.append_and_forward(address.0, (message, now), context);
+                }
+            }
+            MqttCommand::Lose(owner) => {
+                if let Some(&address) = self.mqtt.owners.get(&owner) {
+                    self.disconnect(address, (EndReason::Lost, now), context);
+                }
+            }
+            MqttCommand::Expire(address, due) => {
+                self.leader.mqtt.expiry_applied();
+                let deadline = self.session(address).and_then(Session::deadline);
+                if deadline == Some(due) {
+                    self.disconnect(address, (EndReason::Lost, now.max(due)), context);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the connection does not own a session.
+    fn apply_request(
+        &mut self,
+        input: &MqttInput,
+        applying: Applying<'_>,
+        context: &mut Context<'_, Effect>,
+    ) -> Option<MqttReply> {
+        let address = self.mqtt.owners.get(&input.owner).copied();
+        match &input.request {
+            MqttRequest::Connect(_) if address.is_some() => return self.connected(address?),
+            MqttRequest::Connect(request) => {
+                return self.connect((input.store, input.owner), request, applying, context);
+            }
+            MqttRequest::Adopt(queue) if self.session(address?)?.queue != Some(*queue) => {
+                let queue = self.adoptable(Some(*queue))?;
+                let mut taken = self.take_session(address?, context)?;
+                taken.session.queue = Some(queue);
+                self.put_session(taken, context);
+            }
+            MqttRequest::Update(steps) => self.update(address?, steps, context)?,
+            MqttRequest::Disconnect {
+                publishes_will,
+                record,
+            } => {
+                let mut taken = self.take_session(address?, context)?;
+                if !publishes_will {
+                    self.cancel_will(&mut taken, context);
+                }
+                if let Some(message) = applying.locate(record)
+                    && let Some(record) = SessionRecord::decode(message.bytes)
+                {
+                    self.remove_message(taken.address, context);
+                    taken.address = self.append_to_store(input.store, message, None, context)?;
+                    taken.session.expiry = record.expiry;
+                }
+                let end = (EndReason::Lost, applying.meta.time);
+                if let Some(taken) = self.take_offline(taken, end, context) {
+                    self.put_session(taken, context);
+                }
+            }
+            _ => {}
+        }
+        Some(MqttReply::Done)
+    }
+
+    fn connect(
+        &mut self,
+        (store, owner): (QueueId, Owner),
+        request: &ConnectRequest,
+        applying: Applying<'_>,
+        context: &mut Context<'_, Effect>,
+    ) -> Option<MqttReply> {
+        let record = SessionRecord::decode(&request.record)?;
+        let known = self.address_of(store, record.client_id);
+        let latest = known.and_then(|it| self.session(it));
+        if latest.is_some_and(|it| it.ticket > request.ticket) {
+            return Some(MqttReply::Ended(EndReason::TakenOver));
+        }
+        let message = applying.locate(&request.record)?;
+        let address = self.append_to_store(store, message, None, context)?;
+        let start = (request.clean_start, applying.meta.time);
+        let resumed = known.and_then(|it| self.take_over(it, start, context));
+        // A queue without a session was imported, or its connection ended during the declare.
+        let mut unused = self.adoptable(record.queue);
+        if let Some(queue) = unused.take_if(|_| request.clean_start) {
+            self.close(queue, true, MessageId(0), context);
+        }
+        let is_resumed = resumed.is_some() || unused.is_some();
+        let mut session = resumed.unwrap_or_default();
+        (session.owner, session.is_resumed) = (Some(owner), is_resumed);
+        (session.ticket, session.expiry) = (request.ticket, record.expiry);
+        session.queue = session.queue.or(unused);
+        session.will = request.will.as_ref().and_then(|will| {
+            let message = applying.locate(&will.message)?;
+            let (_, id) = self.append_to_store(store, message, None, context)?;
+            Some((id, will.delay))
+        });
+        if self.leader.is_here() {
+            self.admit_owner(owner, session.queue, context);
+        }
+        let taken = Taken {
+            address,
+            client_id: record.client_id.into(),
+            session,
+        };
+        self.put_session(taken, context);
+        self.connected(address)
+    }
+
+    /// Removes a session's owner and record. Returns its state if the new connection resumes it.
+    fn take_over(
+        &mut self,
+        address: Address,
+        (clean_start, now): (bool, Time),
+        context: &mut Context<'_, Effect>,
+    ) -> Option<Box<Session>> {
+        let mut taken = self.take_session(address, context)?;
+        if clean_start {
+            taken.session.expiry = 0;
+        }
+        if broken!("mqtt_takeover_drops_will") {
+            self.cancel_will(&mut taken, context);
+        }
+        let mut taken = self.take_offline(taken, (EndReason::TakenOver, now), context)?;
+        self.cancel_will(&mut taken, context);
+        self.remove_message(address, context);
+        Some(taken.session)
+    }
+
+    fn connected(&self, address: Address) -> Option<MqttReply> {
+        let entry = self.entry(address)?;
+        let session = entry.session.as_ref()?;
+        let queue = session.queue.and_then(|it| self.open_queue(it));
+        let mut outgoing = Vec::from_iter(&session.outgoing);
+        outgoing.sort_by_key(|(_, message)| **message);
+        let queued = |id| queue?.messages.get(id).map(|_| MessageId(id));
+        let publisher = publisher_of(address.0, client_hash(&entry.key));
+        Some(MqttReply::Connected(Connected {
+            is_present: session.is_resumed,
+            queue: session.queue,
+            incoming: session.incoming.iter().copied().collect(),
+            outgoing: outgoing.iter().map(|it| (*it.0, queued(*it.1))).collect(),
+            has_forwarded: self.mqtt.is_forwarding(publisher, u64::MAX),
+        }))
+    }
+
+    fn update(
+        &mut self,
+        address: Address,
+        steps: &[PacketStep],
+        context: &mut Context<'_, Effect>,
+    ) -> Option<()> {
+        let session = self.session_mut(address, context)?;
+        let mut received = Vec::<u64>::new();
+        for step in steps {
+            match *step {
+                PacketStep::Released(id) => _ = session.incoming.remove(&id),
+                PacketStep::Sending(..) if broken!("mqtt_delivery_not_logged") => {}
+                PacketStep::Sending(id, message) => {
+                    session.outgoing.insert(id, message.map_or(0, |it| it.0));
+                }
+                PacketStep::Received(id) => received.extend(session.outgoing.get(&id)),
+                PacketStep::Completed(id) => _ = session.outgoing.remove(&id),
+            }
+        }
+        if let Some(queue) = session.queue {
+            // Only its acknowledgement can remove a message that has a priority from before 0.4.0.
+            let messages = &self.open_queue(queue)?.messages;
+            received.retain(|id| messages.get(*id).is_some_and(|it| it.band == 0));
+            self.settle(queue, received.into_iter().map(|id| (id, id)), context);
+        }
+        Some(())
+    }
+
+    fn disconnect(
+        &mut self,
+        address: Address,
+        end: (EndReason, Time),
+        context: &mut Context<'_, Effect>,
+    ) {
+        let taken = self.take_session(address, context);
+        if let Some(taken) = taken.and_then(|it| self.take_offline(it, end, context)) {
+            self.put_session(taken, context);
+        }
+    }
+
+    /// Removes the owner, if there is one. Then publishes the will and ends the session, as far as
+    /// they are due. Returns the session unless it has ended.
+    fn take_offline(
+        &mut self,
+        mut taken: Taken,
+        (reason, now): (EndReason, Time),
+        context: &mut Context<'_, Effect>,
+    ) -> Option<Taken> {
+        let session = &mut taken.session;
+        if let Some(owner) = session.owner.take() {
+            session.offline_since = now;
+            self.leader.mqtt.end(owner, reason, context);
+        }
+        let is_due = |time: Option<Time>| time.is_some_and(|it| it <= now);
+        if is_due(session.deadline())
+            && let Some((id, _)) = session.will.take()
+        {
+            let publisher = client_hash(&taken.client_id);
+            self.forward((taken.address.0, id), (publisher, now), context);
+        }
+        if !is_due(session.end()) {
+            return Some(taken);
+        }
+        self.remove_message(taken.address, context);
+        if let Some(queue) = session.queue {
+            self.close(queue, true, MessageId(0), context);
+        }
+        None
+    }
+
+    fn cancel_will(&mut self, taken: &mut Taken, context: &mut Context<'_, Effect>) {
+        if let Some((id, _)) = taken.session.will.take() {
+            self.remove_message((taken.address.0, id), context);
+        }
+    }
+
+    /// Ends the session of a queue, if a command has just closed or dropped that queue.
+    pub(in crate::shard) fn end_session_of(
+        &mut self,
+        queue: QueueId,
+        now: Time,
+        context: &mut Context<'_, Effect>,
+    ) {
+        if let Some(&address) = self.mqtt.queues.get(&queue)
+            && self.open_queue(queue).is_none()
+            && let Some(mut taken) = self.take_session(address, context)
+        {
+            taken.session.expiry = 0;
+            self.take_offline(taken, (EndReason::Lost, now), context);
+        }
+    }
+
+    /// Adds an offline session from a backup. Its expiry interval starts again.
+    pub(super) fn restore_session(
+        &mut self,
+        store: QueueId,
+        (message, now): (Logged<'_>, Time),
+        context: &mut Context<'_, Effect>,
+    ) {
+        if let Some(record) = SessionRecord::decode(message.bytes)
+            && record.expiry > 0
+            && self.vacate((store, record.client_id), true, context)
+            && let Some(address) = self.append_to_store(store, message, None, context)
+        {
+            let session = Session {
+                offline_since: now,
+                expiry: record.expiry,
+                queue: self.adoptable(record.queue),
+                ..Session::default()
+            };
+            let entry = Entry {
+                key: record.client_id.into(),
+                is_restored: true,
+                session: Some(Box::new(session)),
+            };
+            self.put_entry(address, entry, context);
+        }
+    }
+
+    /// The queue, if it is open and belongs to no session.
+    fn adoptable(&self, queue: Option<QueueId>) -> Option<QueueId> {
+        let queue = self.open_queue(queue?)?;
+        (!queue.is_stream() && !self.mqtt.queues.contains_key(&queue.id)).then_some(queue.id)
+    }
+
+    pub(super) fn session(&self, address: Address) -> Option<&Session> {
+        self.entry(address)?.session.as_deref()
+    }
+
+    /// Gives access to the packet ids. The other fields are indexed, and need
+    /// [`Self::take_session`].
+    fn session_mut(
+        &mut self,
+        address: Address,
+        context: &mut Context<'_, Effect>,
+    ) -> Option<&mut Session> {
+        let store = self.store_to_change(address, context)?.store_mut()?;
+        store.session_mut(address.1)
+    }
+
+    fn take_session(
+        &mut self,
+        address: Address,
+        context: &mut Context<'_, Effect>,
+    ) -> Option<Taken> {
+        let store = self.store_to_change(address, context)?.store_mut()?;
+        let (_, entry) = store.pop(address.1..=address.1)?;
+        self.mqtt.remove(address, &entry);
+        Some(Taken {
+            address,
+            client_id: entry.key,
+            session: entry.session?,
+        })
+    }
+
+    fn put_session(&mut self, taken: Taken, context: &mut Context<'_, Effect>) {
+        let entry = Entry {
+            key: taken.client_id,
+            is_restored: false,
+            session: Some(taken.session),
+        };
+        self.put_entry(taken.address, entry, context);
+    }
+}

@@ -1,0 +1,224 @@
+//! Encodes MQTT requests and replies for other nodes. The log has requests in the same form.
+//!
+//! Numbers are little endian. Lists and bytes follow their length u32, and an absent id is 0.
+
+use bytes::{BufMut, Bytes};
+use warren_cluster_core::machine::Malformed;
+use warren_cluster_core::read::Reader;
+use warren_cluster_core::send_buffer::SendBuffer;
+
+use super::{
+    ConnectRequest, Connected, EndReason, MqttInput, MqttReply, MqttRequest, Owner, PacketStep,
+    Will,
+};
+use crate::ids::{MessageId, QueueId, Token};
+use crate::shard::wire::{flag, put_count, put_name as put_bytes};
+
+const CONNECT: u8 = 1;
+const WATCH: u8 = 2;
+const ADOPT: u8 = 3;
+const UPDATE: u8 = 4;
+const FLUSH: u8 = 5;
+const READ_RETAINED: u8 = 6;
+const DISCONNECT: u8 = 7;
+
+const RELEASED: u8 = 1;
+const SENDING: u8 = 2;
+const RECEIVED: u8 = 3;
+const COMPLETED: u8 = 4;
+
+const TICKET: u8 = 1;
+const CONNECTED: u8 = 2;
+const DONE: u8 = 3;
+const RETAINED: u8 = 4;
+const TAKEN_OVER: u8 = 5;
+const LOST: u8 = 6;
+const FULL: u8 = 7;
+
+pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
+    out.put_u64_le(input.store.0);
+    input.owner.encode(out);
+    out.put_u64_le(input.token.0);
+    match &input.request {
+        MqttRequest::Connect(connect) => {
+            out.put_u8(CONNECT);
+            out.put_u64_le(connect.ticket);
+            out.put_u8(u8::from(connect.clean_start));
+            put_bytes(&connect.record, out);
+            out.put_u8(u8::from(connect.will.is_some()));
+            if let Some(will) = &connect.will {
+                out.put_u32_le(will.delay);
+                put_bytes(&will.message, out);
+            }
+        }
+        MqttRequest::Watch => out.put_u8(WATCH),
+        MqttRequest::Adopt(queue) => {
+            out.put_u8(ADOPT);
+            out.put_u64_le(queue.0);
+        }
+        MqttRequest::Update(steps) => {
+            out.put_u8(UPDATE);
+            put_count(steps.len(), out);
+            steps.iter().for_each(|step| put_step(*step, out));
+        }
+        MqttRequest::Flush { publisher } => {
+            out.put_u8(FLUSH);
+            out.put_u64_le(*publisher);
+        }
+        MqttRequest::ReadRetained { filter, after } => {
+            out.put_u8(READ_RETAINED);
+            put_bytes(filter, out);
+            put_bytes(after, out);
+        }
+        MqttRequest::Disconnect {
+            publishes_will,
+            record,
+        } => {
+            out.put_slice(&[DISCONNECT, u8::from(*publishes_will)]);
+            put_bytes(record, out);
+        }
+    }
+}
+
+fn put_step(step: PacketStep, out: &mut impl BufMut) {
+    let (tag, id) = match step {
+        PacketStep::Released(id) => (RELEASED, id),
+        PacketStep::Sending(id, _) => (SENDING, id),
+        PacketStep::Received(id) => (RECEIVED, id),
+        PacketStep::Completed(id) => (COMPLETED, id),
+    };
+    out.put_u8(tag);
+    out.put_u16_le(id);
+    if let PacketStep::Sending(_, message) = step {
+        out.put_u64_le(message.map_or(0, |it| it.0));
+    }
+}
+
+/// Reads a request. `keep` copies or shares its bytes.
+pub(in crate::shard) fn read_input(
+    reader: &mut Reader<'_>,
+    keep: impl Fn(&[u8]) -> Bytes,
+) -> Result<MqttInput, Malformed> {
+    Ok(MqttInput {
+        store: QueueId(reader.u64()?),
+        owner: Owner::decode(reader)?,
+        token: Token(reader.u64()?),
+        request: match reader.u8()? {
+            CONNECT => MqttRequest::Connect(ConnectRequest {
+                ticket: reader.u64()?,
+                clean_start: flag(reader)?,
+                record: keep(bytes(reader)?),
+                will: match flag(reader)? {
+                    true => Some(Will {
+                        delay: reader.u32()?,
+                        message: keep(bytes(reader)?),
+                    }),
+                    false => None,
+                },
+            }),
+            WATCH => MqttRequest::Watch,
+            ADOPT => MqttRequest::Adopt(QueueId(reader.u64()?)),
+            UPDATE => MqttRequest::Update(list(reader, step)?),
+            FLUSH => MqttRequest::Flush {
+                publisher: reader.u64()?,
+            },
+            READ_RETAINED => MqttRequest::ReadRetained {
+                filter: keep(bytes(reader)?),
+                after: keep(bytes(reader)?),
+            },
+            DISCONNECT => MqttRequest::Disconnect {
+                publishes_will: flag(reader)?,
+                record: keep(bytes(reader)?),
+            },
+            _ => return Err(reader.malformed("unknown MQTT request")),
+        },
+    })
+}
+
+fn step(reader: &mut Reader<'_>) -> Result<PacketStep, Malformed> {
+    Ok(match (reader.u8()?, reader.u16()?) {
+        (RELEASED, id) => PacketStep::Released(id),
+        (SENDING, id) => PacketStep::Sending(id, optional_id(reader)?.map(MessageId)),
+        (RECEIVED, id) => PacketStep::Received(id),
+        (COMPLETED, id) => PacketStep::Completed(id),
+        _ => return Err(reader.malformed("unknown QoS 2 step")),
+    })
+}
+
+pub(in crate::shard) fn put_reply(reply: &MqttReply, buffer: &mut SendBuffer) {
+    let out = buffer.open();
+    match reply {
+        MqttReply::Ticket(ticket) => {
+            out.put_u8(TICKET);
+            out.put_u64_le(*ticket);
+        }
+        MqttReply::Connected(it) => {
+            out.put_slice(&[CONNECTED, it.is_present.into(), it.has_forwarded.into()]);
+            out.put_u64_le(it.queue.unwrap_or_default().0);
+            put_count(it.incoming.len(), out);
+            it.incoming.iter().for_each(|id| out.put_u16_le(*id));
+            put_count(it.outgoing.len(), out);
+            for (id, message) in &it.outgoing {
+                out.put_u16_le(*id);
+                out.put_u64_le(message.map_or(0, |it| it.0));
+            }
+        }
+        MqttReply::Done => out.put_u8(DONE),
+        MqttReply::Ended(EndReason::TakenOver) => out.put_u8(TAKEN_OVER),
+        MqttReply::Ended(EndReason::Lost) => out.put_u8(LOST),
+        MqttReply::Ended(EndReason::Full) => out.put_u8(FULL),
+        MqttReply::Retained { messages, next } => {
+            out.put_slice(&[RETAINED, u8::from(next.is_some())]);
+            if let Some(next) = next {
+                put_bytes(next, out);
+            }
+            put_count(messages.len(), out);
+            for message in messages {
+                put_count(message.len(), buffer.open());
+                buffer.attach(message);
+            }
+        }
+    }
+}
+
+pub(in crate::shard) fn read_reply(reader: &mut Reader<'_>) -> Result<MqttReply, Malformed> {
+    // A page can wait for a slow subscriber, so it must not keep a link's buffer alive (rule 14).
+    let copied = |reader: &mut Reader<'_>| bytes(reader).map(Bytes::copy_from_slice);
+    Ok(match reader.u8()? {
+        TICKET => MqttReply::Ticket(reader.u64()?),
+        CONNECTED => MqttReply::Connected(Connected {
+            is_present: flag(reader)?,
+            has_forwarded: flag(reader)?,
+            queue: optional_id(reader)?.map(QueueId),
+            incoming: list(reader, Reader::u16)?,
+            outgoing: list(reader, |it| {
+                Ok((it.u16()?, optional_id(it)?.map(MessageId)))
+            })?,
+        }),
+        DONE => MqttReply::Done,
+        TAKEN_OVER => MqttReply::Ended(EndReason::TakenOver),
+        LOST => MqttReply::Ended(EndReason::Lost),
+        FULL => MqttReply::Ended(EndReason::Full),
+        RETAINED => MqttReply::Retained {
+            next: flag(reader)?.then(|| copied(reader)).transpose()?,
+            messages: list(reader, copied)?,
+        },
+        _ => return Err(reader.malformed("unknown MQTT reply")),
+    })
+}
+
+pub(in crate::shard) fn bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+    let len = reader.u32()? as usize;
+    reader.take(len)
+}
+
+fn optional_id(reader: &mut Reader<'_>) -> Result<Option<u64>, Malformed> {
+    Ok(Some(reader.u64()?).filter(|id| *id != 0))
+}
+
+fn list<'a, T>(
+    reader: &mut Reader<'a>,
+    read: impl Fn(&mut Reader<'a>) -> Result<T, Malformed>,
+) -> Result<Vec<T>, Malformed> {
+    (0..reader.u32()?).map(|_| read(reader)).collect()
+}

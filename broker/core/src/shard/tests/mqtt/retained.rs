@@ -1,0 +1,153 @@
+//! Tests storing, reading, limiting and restoring retained messages.
+
+use super::*;
+use crate::discards::Discard;
+use crate::shard::command::encode_enqueue;
+
+impl Stores {
+    fn retain(&mut self, topic: &str, body: &str) -> Admission {
+        self.offer(|out| encode_enqueue(out, &[RETAINED], None, &parts(&message(topic, body))))
+    }
+
+    fn request_page(&mut self, filter: &'static str, after: Bytes) -> Option<MqttReply> {
+        let filter = filter.into();
+        self.request(RETAINED, 1, MqttRequest::ReadRetained { filter, after });
+        self.reply(1)
+    }
+
+    fn pages(&mut self, filter: &'static str) -> Vec<Vec<String>> {
+        let (mut pages, mut after) = (Vec::new(), Some(Bytes::new()));
+        while let Some(MqttReply::Retained { messages, next }) =
+            after.and_then(|it| self.request_page(filter, it))
+        {
+            pages.push(messages.iter().map(|it| body(it)).collect());
+            after = next;
+        }
+        pages
+    }
+
+    fn read(&mut self, filter: &'static str) -> String {
+        self.pages(filter).concat().join(" ")
+    }
+}
+
+#[test]
+fn each_publish_is_forwarded_and_only_the_newest_of_a_topic_is_kept() {
+    let mut stores = Stores::new();
+    for (topic, body) in [("a", "1"), ("b", "2"), ("a", "3"), ("", "4"), ("b", "")] {
+        stores.retain(topic, body);
+    }
+    stores.fail_over();
+    assert_eq!(stores.published(), ["1", "2", "3", "4", ""]);
+    assert_eq!(stores.read("#"), "3");
+    stores.retain("a", "");
+    stores.published();
+    assert!(stores.is_empty());
+}
+
+#[test]
+fn filters_select_their_topics() {
+    let mut stores = Stores::new();
+    for topic in ["$s/b", "/", "a", "a-", "a/b", "a/b/c", "a/c", "ab", "b/b"] {
+        stores.retain(topic, topic);
+    }
+    assert_eq!(stores.read("a"), "a");
+    assert_eq!(stores.read("a/#"), "a a/b a/b/c a/c");
+    assert_eq!(stores.read("a/+"), "a/b a/c");
+    assert_eq!(stores.read("+/b"), "a/b b/b");
+    assert_eq!(stores.read("/#"), "/");
+    assert_eq!(stores.read("$s/#"), "$s/b");
+    assert_eq!(stores.pages("a/a"), [[""; 0]]);
+}
+
+#[test]
+fn many_topics_are_read_in_bounded_pages_and_checkpointed_at_one_index() {
+    let mut stores = Stores::new();
+    let topics = Vec::from_iter((0..5000).map(|it| format!("topic/{it:04}")));
+    for topic in &topics {
+        stores.retain(topic, topic);
+    }
+    let pages = stores.pages("topic/+");
+    assert!(pages.len() == 10 && pages.concat() == topics);
+    assert_eq!(stores.pages("+/4999"), [&[][..], &["topic/4999"]]);
+    stores.during_checkpoint(|stores| {
+        stores.retain("topic/0001", "new");
+        stores.retain("topic/3000", "");
+    });
+    assert_eq!(stores.read("topic/0001"), "new");
+}
+
+#[test]
+fn read_waits_for_the_disk_and_skips_a_lost_body() {
+    let mut stores = Stores::new();
+    stores.retain("a", "1");
+    stores.retain("b", "2");
+    stores.published();
+    stores.rig.store.cold = true;
+    assert_eq!(stores.request_page("#", Bytes::new()), None);
+    stores.rig.lose(RETAINED, 1);
+    stores.rig.warm();
+    let (messages, next) = (vec![message("b", "2")], None);
+    assert_eq!(
+        stores.reply(1),
+        Some(MqttReply::Retained { messages, next })
+    );
+}
+
+#[test]
+fn expired_or_purged_message_leaves_the_index() {
+    let mut stores = Stores::new();
+    stores
+        .rig
+        .publish_parts(&[RETAINED], Some(500), &parts(&message("a", "1")));
+    stores.retain("b", "2");
+    assert_eq!(stores.published(), ["1", "2"]);
+    assert!(stores.rig.pass(500));
+    assert_eq!(stores.read("#"), "2");
+    assert_eq!(stores.rig.shard.counters().discards[Discard::Expired], 1);
+    stores.send(Input::Purge {
+        queue: RETAINED,
+        requester: owner(1).session,
+        token: Token(0),
+    });
+    assert!(stores.published().is_empty() && stores.is_empty());
+}
+
+#[test]
+fn quota_refuses_growth_but_allows_replacing_and_deleting() {
+    let mut stores = Stores::new();
+    stores.limit(2, 5);
+    let publishes = [
+        ("a", "11"),
+        ("b", "22"),
+        ("c", "3"),
+        ("a", "4444"),
+        ("a", "555"),
+        ("c", ""),
+    ];
+    let accepted = publishes.map(|(topic, body)| stores.retain(topic, body) == Admission::Accept);
+    assert_eq!(accepted, [true, true, false, false, true, true]);
+    stores
+        .rig
+        .append_dead_letter(RETAINED, 1, &parts(&message("b", "will")));
+    assert_eq!(stores.published(), ["11", "22", "555", "", "will"]);
+    assert_eq!(stores.read("#"), "555");
+    assert_eq!(
+        stores.rig.shard.counters().discards[Discard::RetainedLimit],
+        3
+    );
+}
+
+#[test]
+fn restore_keeps_newer_values_and_publishes_nothing() {
+    let mut stores = Stores::new();
+    stores.retain("a", "live");
+    let saved = [
+        message("a", "old"),
+        message("b", "older"),
+        message("b", "saved"),
+    ];
+    stores.restore(RETAINED, &saved);
+    assert_eq!(stores.read("#"), "live saved");
+    assert_eq!(stores.published(), ["live"]);
+}

@@ -1,0 +1,97 @@
+//! Tests that a backup contains MQTT sessions and retained messages.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use anyhow::{Result, ensure};
+use tokio::runtime::Runtime;
+
+use super::{back_up, node};
+use crate::admin::done;
+use crate::broker::Node;
+use crate::folder::Folder;
+use crate::links::LIMIT;
+use crate::{Context, system};
+
+const CONNECT_PERSISTENT: &[u8] = b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01p";
+const CONNECT_CLEAN: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01c";
+const NEW_SESSION: &[u8] = b"\x20\x02\0\0";
+const RESUMED_SESSION: &[u8] = b"\x20\x02\x01\0";
+const SUBSCRIBE: &[u8] = b"\x82\x08\0\x01\0\x03t/+\x01";
+const SUBSCRIBED: &[u8] = b"\x90\x03\0\x01\x01";
+/// Only the message's native part can tell the dot in this topic from a slash.
+const PUBLISH_RETAINED: &[u8] = b"\x33\x0a\0\x05t/a.b\0\x01x";
+const PUBLISHED: &[u8] = b"\x40\x02\0\x01";
+const RETAIN: u8 = 1;
+const DUP: u8 = 8;
+
+struct Device(TcpStream);
+
+impl Device {
+    fn connect(port: u16, connect: &[u8], reply: &[u8]) -> Result<Self> {
+        let mut device = Self(TcpStream::connect(("127.0.0.1", port))?);
+        device.0.set_read_timeout(Some(LIMIT))?;
+        device.request(connect, reply).map(|()| device)
+    }
+
+    fn request(&mut self, packet: &[u8], expected: &[u8]) -> Result<()> {
+        let mut reply = vec![0; expected.len()];
+        self.0.write_all(packet)?;
+        self.0.read_exact(&mut reply)?;
+        ensure!(reply == expected, "{reply:?} instead of {expected:?}");
+        Ok(())
+    }
+
+    /// Receives the published message under any packet id, and returns its retain flag.
+    fn receive(&mut self) -> Result<bool> {
+        let mut packet = [0; PUBLISH_RETAINED.len()];
+        self.0.read_exact(&mut packet)?;
+        let [flags, .., id_high, id_low, _] = &mut packet;
+        let is_retained = *flags & RETAIN != 0;
+        (*flags, *id_high, *id_low) = ((*flags | RETAIN) & !DUP, 0, 1);
+        ensure!(packet == PUBLISH_RETAINED, "{packet:?}");
+        Ok(is_retained)
+    }
+}
+
+fn mqtt_node(context: &Context, name: &str, backups: &Folder) -> Result<(Node, u16)> {
+    let (mut node, port) = (node(context, name, backups)?, system::free_port()?);
+    node.set("WARREN_PROTOCOLS", "mqtt");
+    node.set(
+        "WARREN_MQTT_LISTENERS_TCP_DEFAULT",
+        format!("127.0.0.1:{port}"),
+    );
+    Ok((node, port))
+}
+
+pub(crate) fn mqtt_sessions_and_retained_messages_survive_a_kill_and_a_restore(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("mqtt-backups")?;
+    let (source, port) = mqtt_node(context, "mqtt-source", &backups)?;
+    let running = source.start()?;
+    Device::connect(port, CONNECT_PERSISTENT, NEW_SESSION)?.request(SUBSCRIBE, SUBSCRIBED)?;
+    Device::connect(port, CONNECT_CLEAN, NEW_SESSION)?.request(PUBLISH_RETAINED, PUBLISHED)?;
+    running.kill()?;
+    let running = source.start()?;
+    let (name, _) = back_up(&source)?;
+    running.stop()?;
+
+    let (mut target, port) = mqtt_node(context, "mqtt-target", &backups)?;
+    target.set("WARREN_CLUSTER_SHARDS", "3");
+    let running = target.start()?;
+    done(&target, &["backup", "restore", &name])?;
+    let mut resumed = Device::connect(port, CONNECT_PERSISTENT, RESUMED_SESSION)?;
+    ensure!(
+        !resumed.receive()?,
+        "the queued message has the retain flag"
+    );
+    let mut clean = Device::connect(port, CONNECT_CLEAN, NEW_SESSION)?;
+    clean.request(SUBSCRIBE, SUBSCRIBED)?;
+    ensure!(clean.receive()?, "the retained message lacks its flag");
+    clean.request(PUBLISH_RETAINED, &[])?;
+    resumed.receive()?;
+    drop((resumed, clean));
+    running.stop()
+}
