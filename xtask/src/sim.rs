@@ -1,9 +1,9 @@
 //! `cargo xtask sim`: builds and runs the simulator. `--break NAME` disables one safety mechanism
 //! and expects the simulator to detect that.
 //!
-//! The simulator accepts `--seeds N`, `--seed S`, `--cluster`, `--overload`, `--links` and
-//! `--break NAME`. It exits with 0 if every invariant held. Otherwise it prints the seed and exits
-//! with 1.
+//! The simulator accepts `--seeds N`, `--seed S`, `--cluster`, `--overload`, `--links`, `--mqtt`
+//! and `--break NAME`. It exits with 0 if every invariant held. Otherwise it prints the seed and
+//! exits with 1.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -25,6 +25,7 @@ pub(crate) enum Mode {
     Cluster,
     Overload,
     Links,
+    Mqtt,
 }
 
 /// The safety mechanisms that can be disabled, each with the kind of run that detects this. Tidy
@@ -76,6 +77,15 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("link_trusts_any_stream", Mode::Links),
     ("link_skips_lock", Mode::Links),
     ("link_deletes_shared_queue", Mode::Links),
+    ("mqtt_two_owners", Mode::Mqtt),
+    ("mqtt_takeover_drops_will", Mode::Mqtt),
+    ("mqtt_lost_node_keeps_will", Mode::Mqtt),
+    ("mqtt_resend_new_id", Mode::Mqtt),
+    ("mqtt_acks_out_of_order", Mode::Mqtt),
+    ("mqtt_retained_after_live", Mode::Mqtt),
+    ("mqtt_forwarded_not_retained", Mode::Mqtt),
+    ("mqtt_publish_repeated", Mode::Mqtt),
+    ("mqtt_delivery_not_logged", Mode::Mqtt),
 ];
 /// If this variable is set, cargo has started this program as its wrapper of the compiler.
 const COMPILER_VARIABLE: &str = "WARREN_BREAKS";
@@ -103,6 +113,9 @@ pub(crate) struct Options {
     /// Simulate shovels and federation links between two clusters
     #[arg(long)]
     links: bool,
+    /// Simulate MQTT clients of a cluster
+    #[arg(long)]
+    mqtt: bool,
     /// Disable this safety mechanism, or each in turn with `all`, and expect a violation
     #[arg(long = "break", value_name = "NAME")]
     #[arg(value_parser = break_names(), hide_possible_values = true)]
@@ -158,6 +171,8 @@ impl Options {
             args.push("--overload".to_owned());
         } else if self.links || mode == Mode::Links {
             args.push("--links".to_owned());
+        } else if self.mqtt || mode == Mode::Mqtt {
+            args.push("--mqtt".to_owned());
         } else if self.cluster || mode == Mode::Cluster {
             args.push("--cluster".to_owned());
         }

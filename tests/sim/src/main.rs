@@ -14,13 +14,14 @@ const CLUSTER_STEPS: u64 = 8_000;
 const PRINTED_MAX: usize = 10;
 
 const USAGE: &str = "\
-warren-sim [--cluster | --streams | --overload | --links] [--seed S | --seeds N] [--start S]
-           [--steps K] [--first] [--trace] [--break NAME]
+warren-sim [--cluster | --streams | --overload | --links | --mqtt] [--seed S | --seeds N]
+           [--start S] [--steps K] [--first] [--trace] [--break NAME]
 
   --cluster   whole clusters instead of one node
   --streams   whole clusters whose clients also use streams
   --overload  bursts of broadcasts in clusters with slow nodes and links; ignores --steps
   --links     shovels and federation links between two clusters; ignores --steps
+  --mqtt      MQTT clients of a cluster; ignores --steps
   --seed S    run this seed
   --seeds N   run N seeds (20), from --start on (1)
   --steps K   steps of a run before it heals (20000; of a cluster 8000)
@@ -37,6 +38,7 @@ struct Arguments {
     streams: bool,
     overload: bool,
     links: bool,
+    mqtt: bool,
     steps: u64,
     first_only: bool,
     trace: bool,
@@ -51,6 +53,7 @@ impl Arguments {
             streams: false,
             overload: false,
             links: false,
+            mqtt: false,
             steps: 0,
             first_only: false,
             trace: false,
@@ -82,6 +85,7 @@ impl Arguments {
                 "--streams" => (arguments.cluster, arguments.streams) = (true, true),
                 "--overload" => arguments.overload = true,
                 "--links" => arguments.links = true,
+                "--mqtt" => arguments.mqtt = true,
                 "--first" => arguments.first_only = true,
                 "--trace" => arguments.trace = true,
                 _ => return Err(format!("{word}: unknown")),
@@ -104,8 +108,12 @@ impl Arguments {
         let streams = if self.streams { " --streams" } else { "" };
         let broken = broken::disabled().map(|name| format!(" --break {name}"));
         let broken = broken.unwrap_or_default();
-        if self.overload || self.links {
-            let mode = if self.links { "--links" } else { "--overload" };
+        let scenarios = [
+            (self.overload, "--overload"),
+            (self.links, "--links"),
+            (self.mqtt, "--mqtt"),
+        ];
+        if let Some((_, mode)) = scenarios.iter().find(|it| it.0) {
             return format!("cargo xtask sim{broken} {mode} --seed {seed} -- --trace");
         }
         format!(
@@ -150,6 +158,8 @@ fn run_one(seed: u64, arguments: Arguments, trace: Trace) -> Result<Report, Stri
         |seed, _, trace| cluster::run_overload(seed, trace)
     } else if arguments.links {
         |seed, _, trace| cluster::run_links(seed, trace)
+    } else if arguments.mqtt {
+        |seed, _, trace| cluster::run_mqtt(seed, trace)
     } else if arguments.streams {
         cluster::run_with_streams
     } else if arguments.cluster {

@@ -54,6 +54,12 @@ const MODES: &[Mode] = &[
         gate_seeds: 20,
         seeds_per_part: 1_000,
     },
+    Mode {
+        name: "mqtt",
+        flag: Some("--mqtt"),
+        gate_seeds: 10,
+        seeds_per_part: 500,
+    },
 ];
 const LONG_SEEDS: u64 = 1_000;
 

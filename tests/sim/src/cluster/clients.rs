@@ -73,6 +73,9 @@ impl Cluster {
     /// Advances one random client or its session.
     pub(super) fn step_one_client(&mut self) {
         let all = (self.places.len() + self.broken.len()) as u64;
+        if all == 0 {
+            return;
+        }
         let at = self.rng.below(all) as usize;
         if at < self.places.len() {
             self.connect(at);

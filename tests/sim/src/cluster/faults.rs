@@ -258,7 +258,7 @@ impl Cluster {
         }
     }
 
-    fn isolate(&mut self, node: NodeId) {
+    pub(super) fn isolate(&mut self, node: NodeId) {
         self.trace.note("isolated", node.0, 0);
         for at in 0..self.hosts.len() {
             let other = self.hosts[at].id;

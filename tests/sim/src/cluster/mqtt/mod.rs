@@ -1,0 +1,286 @@
+//! Runs MQTT clients against real sessions in a cluster with faults (decision 0122).
+//!
+//! A run has several periods of load and faults. After each, the faults end, and the clients must
+//! reach the state that MQTT's guarantees require.
+
+mod device;
+mod ledger;
+mod socket;
+
+use warren_broker_core::definitions::DestinationKind;
+use warren_protocol::mqtt::QoS;
+
+use super::Cluster;
+use super::run_options::RunOptions;
+use crate::report::Report;
+use crate::rng::Rng;
+use crate::run_options::any;
+use crate::trace::Trace;
+use device::{Device, Role};
+use ledger::{Fate, Ledger};
+
+const PERIODS: u64 = 3;
+const PERIOD_STEPS: u64 = 1500;
+/// A round takes longer if no client has received a packet in the previous one.
+const BUSY_ROUND_MICROS: u64 = 2_000;
+const IDLE_ROUND_MICROS: u64 = 15_000;
+/// A condition must hold within this time after the last packet, and within ten times that overall.
+const PATIENCE_MICROS: u64 = 60_000_000;
+
+/// An invariant that does not hold yet, and the reason.
+type Unmet = Option<(&'static str, String)>;
+
+/// Runs the MQTT scenario of a seed.
+#[must_use]
+pub fn run_mqtt(seed: u64, trace: Trace) -> Report {
+    let mut run = Run::new(seed, trace);
+    let qos = any(&mut run.rng, &[QoS::AtLeastOnce, QoS::ExactlyOnce]);
+    run.add(&[Role::Observer(QoS::ExactlyOnce), Role::Observer(qos)]);
+    for role in [Role::Publisher, Role::Viewer, Role::Visitor] {
+        run.add(&[role; 2]);
+    }
+    for _ in 0..PERIODS {
+        run.load();
+        run.lose_node();
+        run.cluster.end_all_faults();
+        run.wait(Run::unsettled);
+    }
+    // A client that subscribes now sees only the stored values.
+    run.add(&[Role::Viewer]);
+    run.wait(Run::unsettled);
+    // The observers leave last, so that they would receive a will that should be cancelled.
+    run.leave(|role| !matches!(role, Role::Observer(_)));
+    run.leave(|_| true);
+    run.wait(Run::leaked);
+    run.report()
+}
+
+struct Run {
+    rng: Rng,
+    cluster: Cluster,
+    devices: Vec<Device>,
+    ledger: Ledger,
+}
+
+impl Run {
+    fn new(seed: u64, trace: Trace) -> Self {
+        let mut rng = Rng::new(seed);
+        let mut options = RunOptions {
+            nodes: any(&mut rng, &[3, 3, 3, 4, 5]),
+            fence_after_millis: any(&mut rng, &[300, 10_000]),
+            publishers: 0,
+            consumers: 0,
+            getters: 0,
+            churners: 0,
+            auto_delete_clients: 0,
+            callers: 0,
+            owners: 0,
+            ..RunOptions::draw(&mut rng)
+        };
+        // The first two need AMQP clients, and a wrong clock may let sessions expire (rule 12).
+        let faults = &mut options.faults;
+        (faults.disconnect, faults.policy, faults.clock) = (0, 0, 0);
+        let mut cluster = Cluster::with_options(seed, options, rng.fork(), trace);
+        cluster.takes_backups = false;
+        cluster.form();
+        Self {
+            rng,
+            cluster,
+            devices: Vec::new(),
+            ledger: Ledger::default(),
+        }
+    }
+
+    fn add(&mut self, roles: &[Role]) {
+        for role in roles {
+            let device = Device::new(*role, self.devices.len(), self.rng.fork());
+            self.devices.push(device);
+        }
+        self.wait(Self::unanswered);
+    }
+
+    fn load(&mut self) {
+        let hang_ups = any(&mut self.rng, &[1, 3, 8]);
+        for _ in 0..PERIOD_STEPS {
+            let cluster = &mut self.cluster;
+            if cluster.is_over() {
+                return;
+            }
+            cluster.step += 1;
+            let micros_max = any(&mut self.rng, &[300, 300, 300, 4_000, 4_000, 20_000]);
+            cluster.pass(self.rng.below(micros_max));
+            cluster.stir();
+            cluster.inject_fault();
+            cluster.end_faults();
+            cluster.watch();
+            for device in &mut self.devices {
+                if self.rng.permille(100) {
+                    device.publish(&mut self.ledger);
+                }
+                if self.rng.permille(hang_ups) {
+                    device.hang_up(cluster);
+                }
+            }
+            self.turn_devices(600);
+        }
+    }
+
+    /// Sometimes crashes or isolates a client's node for about as long as its connections take to
+    /// be lost. Random faults are repaired sooner.
+    fn lose_node(&mut self) {
+        let device = self.rng.below(self.devices.len() as u64) as usize;
+        let Some(at) = self.devices[device]
+            .host()
+            .filter(|_| self.rng.permille(300))
+        else {
+            return;
+        };
+        match self.rng.permille(300) {
+            true => self.cluster.crash(at),
+            false => self.cluster.isolate(self.cluster.hosts[at].id),
+        }
+        let end = self.cluster.now + self.rng.between(2_000_000, 13_000_000);
+        while self.cluster.now < end && !self.cluster.is_over() {
+            for device in &mut self.devices {
+                if self.rng.permille(2) && device.host() == Some(at) {
+                    device.hang_up(&mut self.cluster);
+                } else if self.rng.permille(10) {
+                    device.publish(&mut self.ledger);
+                }
+            }
+            self.cluster.end_faults();
+            self.cluster.stir();
+            self.cluster.pass(IDLE_ROUND_MICROS);
+            self.turn_devices(1000);
+        }
+    }
+
+    /// Runs each client with this probability. Returns whether any has received a packet.
+    fn turn_devices(&mut self, permille: u64) -> bool {
+        self.cluster.trace.at(self.cluster.now / 1000);
+        let mut has_received = false;
+        for device in &mut self.devices {
+            has_received |=
+                self.rng.permille(permille) && device.turn(&mut self.cluster, &mut self.ledger);
+        }
+        for (invariant, text) in self.ledger.violations.drain(..) {
+            self.cluster.fail(invariant, &text);
+        }
+        has_received
+    }
+
+    /// Runs without faults for a few rounds, and then until `check` finds nothing.
+    fn wait(&mut self, check: impl Fn(&Self) -> Unmet) {
+        let (began, mut received_at) = (self.cluster.now, self.cluster.now);
+        while !self.cluster.is_over() {
+            for _ in 0..20 {
+                self.cluster.start_all();
+                self.cluster.round();
+                if self.turn_devices(1000) {
+                    received_at = self.cluster.now;
+                    self.cluster.pass(BUSY_ROUND_MICROS);
+                } else {
+                    self.cluster.pass(IDLE_ROUND_MICROS);
+                }
+            }
+            let Some((invariant, text)) = check(self) else {
+                return self.cluster.watch_states();
+            };
+            if self.cluster.now > (received_at + PATIENCE_MICROS).min(began + 10 * PATIENCE_MICROS)
+            {
+                self.cluster.trace.say(|| self.cluster.state());
+                self.cluster.fail(invariant, &text);
+            }
+        }
+    }
+
+    fn leave(&mut self, is_leaving: impl Fn(Role) -> bool) {
+        for device in self.devices.iter_mut().filter(|it| is_leaving(it.role)) {
+            self.ledger.check_order(&device.arrivals);
+            device.leave(&mut self.ledger);
+        }
+        self.wait(Self::unclosed);
+    }
+
+    fn unanswered(&self) -> Unmet {
+        Some(("liveness", self.devices.iter().find_map(Device::awaited)?))
+    }
+
+    fn unclosed(&self) -> Unmet {
+        let at = self
+            .devices
+            .iter()
+            .position(|it| !it.abandoned.is_empty())?;
+        Some((
+            "mqtt-one-owner",
+            format!("an earlier connection of client {at} stays open"),
+        ))
+    }
+
+    fn unsettled(&self) -> Unmet {
+        if !(self.cluster.operator.is_idle() && self.cluster.is_settled()) {
+            return Some(("liveness", "the replicas do not settle".to_owned()));
+        }
+        let connected = Vec::from_iter(self.devices.iter().filter_map(Device::will));
+        let mut observers = self
+            .devices
+            .iter()
+            .filter(|it| matches!(it.role, Role::Observer(_)));
+        self.unclosed()
+            .or_else(|| self.unanswered())
+            .or_else(|| observers.find_map(|it| self.ledger.missing(&it.arrivals, &connected)))
+            .or_else(|| self.outdated())
+    }
+
+    /// Finds a subscriber whose latest retained values differ from those of the first observer.
+    fn outdated(&self) -> Unmet {
+        let newest = &self.devices[0].view;
+        let subscribes = |it: &Device| matches!(it.role, Role::Observer(_) | Role::Viewer);
+        let at = self
+            .devices
+            .iter()
+            .position(|it| subscribes(it) && it.view != *newest)?;
+        let view = &self.devices[at].view;
+        let topic = newest
+            .keys()
+            .chain(view.keys())
+            .find(|it| view.get(*it) != newest.get(*it))?;
+        let (found, wanted) = (view.get(topic), newest.get(topic));
+        let text = format!("client {at} has {found:?} for {topic}, instead of {wanted:?}");
+        Some(("mqtt-retained-newest", text))
+    }
+
+    /// Finds state that belongs neither to a remaining session nor to a retained topic.
+    fn leaked(&self) -> Unmet {
+        let staying = || self.devices.iter().filter(|it| it.stays());
+        let nodes = self.cluster.nodes();
+        let led = nodes.map(|it| it.message_count(&it.leads().iter().map(|it| it.shard).collect()));
+        let (messages, expected) = (
+            led.sum::<u64>(),
+            staying().count() + self.devices[0].view.len(),
+        );
+        let vhost = self.cluster.nodes().next()?.definitions().vhost("/")?;
+        let is_bound = |name: &[u8]| {
+            let mut bindings = vhost.bindings_of_destination(DestinationKind::Queue, name);
+            bindings.next().is_some()
+        };
+        let queues = vhost.queues().filter(|it| is_bound(&it.name));
+        let queues = Vec::from_iter(queues.map(|it| it.name.to_text()));
+        let subscribers = staying().filter(|it| it.role != Role::Publisher).count();
+        let text = format!("{messages} messages instead of {expected}, and the queues {queues:?}");
+        (messages != expected as u64 || queues.len() != subscribers)
+            .then_some(("nothing-leaks", text))
+    }
+
+    fn report(self) -> Report {
+        let (mut report, ledger) = (self.cluster.report(), self.ledger);
+        let required = ledger
+            .messages
+            .iter()
+            .filter(|it| it.fate == Fate::Required);
+        report.stats.published = ledger.messages.len() as u64;
+        report.stats.confirmed = required.count() as u64;
+        (report.stats.delivered, report.stats.redelivered) = (ledger.deliveries, ledger.repeats);
+        report
+    }
+}

@@ -1,0 +1,81 @@
+//! A simulated socket between an MQTT client and its session on a node.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use warren_broker_core::ids::SessionId;
+use warren_broker_core::mqtt::MqttSession;
+use warren_broker_core::protocol::Protocol;
+
+use crate::cluster::Cluster;
+use crate::connection::transfer_limit;
+
+pub(super) struct Socket {
+    pub(super) host: usize,
+    incarnation: u64,
+    session: SessionId,
+    pub(super) output: BytesMut,
+    pub(super) input: BytesMut,
+    /// When the node notices that the client has left. A half-open socket has no such time.
+    pub(super) closes_at: Option<u64>,
+    is_closed: bool,
+}
+
+impl Socket {
+    /// Connects to a random node, if any accepts clients.
+    pub(super) fn open(cluster: &mut Cluster) -> Option<Self> {
+        let (at, seed) = (cluster.any_serving()?, cluster.rng.draw());
+        let host = &mut cluster.hosts[at];
+        let now = host.now(cluster.now).mono;
+        let session = host
+            .node
+            .as_mut()?
+            .open_client(now, seed, Protocol::Mqtt, |client| {
+                Box::new(MqttSession::new(client, Arc::default()))
+            });
+        Some(Self {
+            host: at,
+            incarnation: host.incarnation,
+            session,
+            output: BytesMut::new(),
+            input: BytesMut::new(),
+            closes_at: None,
+            is_closed: false,
+        })
+    }
+
+    /// Whether the node has closed the socket, or knows that the client has.
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    /// Moves some bytes in both directions, and runs the session. Returns false once it is gone.
+    pub(super) fn pump(&mut self, cluster: &mut Cluster) -> bool {
+        let [sent, events, received] = [(); 3].map(|()| transfer_limit(&mut cluster.rng));
+        let host = &mut cluster.hosts[self.host];
+        let (now, runs) = (host.now(cluster.now).mono, host.is_running(cluster.now));
+        let node = host
+            .node
+            .as_mut()
+            .filter(|_| host.incarnation == self.incarnation);
+        let Some(node) = node.filter(|it| it.has_session(self.session)) else {
+            self.is_closed = true;
+            return false;
+        };
+        if !runs {
+            return true;
+        }
+        node.receive(
+            self.session,
+            &self.output.split_to(sent.min(self.output.len())),
+        );
+        node.turn(self.session, now, events);
+        node.take_bytes(self.session, received, &mut self.input);
+        let has_left = self.closes_at.is_some_and(|it| it <= cluster.now);
+        if !self.is_closed && (has_left || node.has_closed(self.session)) {
+            self.is_closed = true;
+            node.disconnect(self.session, now);
+        }
+        true
+    }
+}
