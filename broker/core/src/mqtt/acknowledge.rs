@@ -1,0 +1,211 @@
+//! Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
+//!
+//! Invariant: a persistent session sends PUBLISH at QoS 2, PUBREL and PUBCOMP only after the store
+//! has committed the step before them. Its next connection can therefore continue on any node.
+
+use std::collections::VecDeque;
+
+use warren_protocol::mqtt::{Ack, Packet, Reason};
+
+use super::failure::Failure;
+use super::window::Awaits;
+use super::{CHANNEL, MqttSession};
+use crate::endpoint::context::StepContext;
+use crate::ids::Token;
+use crate::shard::input::Verdict;
+use crate::shard::mqtt::PacketStep;
+
+/// The uncommitted steps of QoS 2. Each packet identifier has at most three of them.
+#[derive(Default)]
+pub(super) struct StepLog {
+    unsent: Vec<PacketStep>,
+    sent: VecDeque<(Token, Vec<PacketStep>)>,
+}
+
+impl StepLog {
+    pub(super) fn push(&mut self, step: PacketStep) {
+        self.unsent.push(step);
+    }
+
+    pub(super) fn trim(&mut self) {
+        self.sent.shrink_to_fit();
+    }
+}
+
+/// An error code rejects the message, so that its queue can dead-letter it.
+fn verdict(ack: &Ack<'_>) -> Verdict {
+    if ack.reason.is_error() {
+        Verdict::Reject
+    } else {
+        Verdict::Ack
+    }
+}
+
+fn not_found(id: u16) -> Ack<'static> {
+    Ack {
+        reason: Reason::PACKET_ID_NOT_FOUND,
+        ..Ack::success(id)
+    }
+}
+
+fn wrong_qos(packet: &str, id: u16) -> Failure {
+    Failure::protocol(format!("{packet} does not match the QoS of delivery {id}"))
+}
+
+impl MqttSession {
+    #[inline]
+    pub(super) fn handle_puback(
+        &mut self,
+        ack: &Ack<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        match self.window.get(ack.id).map(|it| it.awaits) {
+            Some(Awaits::PubAck) => self.end_delivery(ack.id, verdict(ack), cx),
+            Some(_) => return Err(wrong_qos("PUBACK", ack.id)),
+            // Some clients acknowledge a delivery of their previous connection.
+            None => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn handle_pubrec(
+        &mut self,
+        ack: &Ack<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        let (id, is_persistent) = (ack.id, self.terms.is_persistent);
+        let Some(entry) = self.window.get(id) else {
+            // The client answers an interrupted delivery again when that is resent.
+            if !ack.reason.is_error() && self.window.interrupted.iter().all(|it| it.0 != id) {
+                self.send(&Packet::PubRel(not_found(id)));
+            }
+            return Ok(());
+        };
+        match entry.awaits {
+            Awaits::PubAck => return Err(wrong_qos("PUBREC", id)),
+            Awaits::PubRec if ack.reason.is_error() => {
+                self.end_delivery(id, Verdict::Reject, cx);
+                if is_persistent {
+                    self.steps.push(PacketStep::Received(id));
+                    self.steps.push(PacketStep::Completed(id));
+                }
+            }
+            Awaits::PubRec if is_persistent => {
+                entry.awaits = Awaits::ReceivedCommit;
+                self.steps.push(PacketStep::Received(id));
+            }
+            Awaits::PubRec | Awaits::PubComp => self.release_delivery(id, cx),
+            Awaits::SendingCommit | Awaits::ReceivedCommit => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn handle_pubcomp(&mut self, id: u16, cx: &mut StepContext<'_, '_>) {
+        if self
+            .window
+            .get(id)
+            .is_some_and(|it| it.awaits == Awaits::PubComp)
+        {
+            self.end_delivery(id, Verdict::Ack, cx);
+            if self.terms.is_persistent {
+                self.steps.push(PacketStep::Completed(id));
+            }
+        }
+    }
+
+    pub(super) fn handle_pubrel(&mut self, id: u16) {
+        match self.unconfirmed.unreleased.get_mut(&id) {
+            None => self.send(&Packet::PubComp(not_found(id))),
+            Some(true) => {}
+            Some(is_releasing) if self.terms.is_persistent => {
+                *is_releasing = true;
+                self.steps.push(PacketStep::Released(id));
+            }
+            Some(false) => self.complete_publish(id),
+        }
+    }
+
+    fn complete_publish(&mut self, id: u16) {
+        self.unconfirmed.unreleased.remove(&id);
+        self.send(&Packet::PubComp(Ack::success(id)));
+    }
+
+    /// Settles a delivery at QoS 2 and sends PUBREL. Its identifier stays in use until PUBCOMP.
+    fn release_delivery(&mut self, id: u16, cx: &mut StepContext<'_, '_>) {
+        if let Some(entry) = self.window.get(id) {
+            entry.awaits = Awaits::PubComp;
+            let tag = std::mem::take(&mut entry.tag);
+            self.settle(id, tag, Verdict::Ack, cx);
+            self.send(&Packet::PubRel(Ack::success(id)));
+        }
+    }
+
+    #[inline]
+    fn end_delivery(&mut self, id: u16, verdict: Verdict, cx: &mut StepContext<'_, '_>) {
+        if let Some(entry) = self.window.remove(id) {
+            self.settle(id, entry.tag, verdict, cx);
+        }
+    }
+
+    #[inline]
+    fn settle(&mut self, id: u16, tag: u64, verdict: Verdict, cx: &mut StepContext<'_, '_>) {
+        if !self.channel.settle(tag, verdict, &mut self.client, cx) {
+            self.resume_deliveries(cx);
+        }
+        for (_, tag) in self.window.extra_tags.extract_if(.., |it| it.0 == id) {
+            self.channel.settle(tag, verdict, &mut self.client, cx);
+        }
+    }
+
+    /// Sends the new steps to the store, as one command.
+    #[inline]
+    pub(super) fn submit_steps(&mut self, cx: &mut StepContext<'_, '_>) {
+        if !self.steps.unsent.is_empty() {
+            // A rejection must reach the queue before a step removes its message.
+            self.client.endpoint.settles.flush(cx.work);
+            let (steps, token) = (
+                std::mem::take(&mut self.steps.unsent),
+                self.client.endpoint.token(CHANNEL),
+            );
+            self.store().update(steps.clone(), token, cx.work);
+            self.steps.sent.push_back((token, steps));
+        }
+    }
+
+    /// Takes the store's response, if it belongs to steps. All earlier steps are committed too.
+    pub(super) fn steps_committed(&mut self, token: Token, cx: &mut StepContext<'_, '_>) {
+        let Some(last) = self.steps.sent.iter().position(|it| it.0 == token) else {
+            return;
+        };
+        for _ in 0..=last {
+            for step in self.steps.sent.pop_front().into_iter().flat_map(|it| it.1) {
+                self.step_committed(step, cx);
+            }
+        }
+        self.resume_deliveries(cx);
+    }
+
+    fn step_committed(&mut self, step: PacketStep, cx: &mut StepContext<'_, '_>) {
+        match step {
+            PacketStep::Released(id) => self.complete_publish(id),
+            PacketStep::Sending(id, _) => {
+                let packet = self.window.staged.pop_front().unwrap_or_default();
+                self.window.staged_bytes -= packet.len();
+                self.client.out().extend_from_slice(&packet);
+                if let Some(entry) = self.window.get(id) {
+                    entry.awaits = Awaits::PubRec;
+                }
+            }
+            PacketStep::Received(id) => {
+                if self
+                    .window
+                    .get(id)
+                    .is_some_and(|it| it.awaits == Awaits::ReceivedCommit)
+                {
+                    self.release_delivery(id, cx);
+                }
+            }
+            PacketStep::Completed(_) => {}
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! Converts between MQTT messages and stored messages, by RabbitMQ's rules.
+//!
+//! A stored message has AMQP 0-9-1 properties for other protocols, and a native part for MQTT.
+//! After the fields of [`MqttPart`], the native part has one byte with the QoS and [`HAS_ARRIVAL`],
+//! the arrival time (little endian u64, milliseconds since 1970) if that flag is set, and the MQTT
+//! 5 properties that subscribers receive unchanged.
+
+use std::io::Write as _;
+
+use bytes::BufMut as _;
+use smallvec::SmallVec;
+use warren_protocol::mqtt::{self, Property, QoS, Reason, topic};
+use warren_protocol::{FieldTable, FieldValue, Properties, Property as Amqp, Table, Value};
+
+use super::failure::Failure;
+use super::keys::{self, KEY_BYTES_MAX};
+use super::{MqttOptions, Terms};
+use crate::endpoint::producer::Publish;
+use crate::message::native::MqttPart;
+use crate::message::{self, MessageParts};
+use crate::shard::command::TTL_MILLIS_MAX;
+
+/// The maximum size of a message's MQTT properties. Their AMQP form must fit into one frame.
+const PROPERTIES_BYTES_MAX: usize = 96 * 1024;
+const HAS_ARRIVAL: u8 = 0b100;
+
+const RESPONSE_TOPIC: &str = "x-reply-to-topic";
+const CORRELATION_DATA: &str = "x-correlation-id";
+const CLIENT_ID: &str = "x-opt-mqtt-client-id";
+
+/// The publisher of a message.
+pub(super) struct Origin<'a> {
+    pub(super) options: &'a MqttOptions,
+    pub(super) terms: &'a Terms,
+    /// Reads the arrival time of a message that expires.
+    pub(super) clock: Option<fn() -> u64>,
+}
+
+/// The converted parts of one message. A session reuses them, and frees them when it is idle.
+#[derive(Default)]
+pub(super) struct Buffers {
+    pub(super) key: Vec<u8>,
+    /// The level key of a publish. It is empty if it equals the routing key.
+    pub(super) level_key: Vec<u8>,
+    /// The AMQP properties of a publish, or the MQTT properties of a delivery.
+    pub(super) properties: Vec<u8>,
+    /// The topic of a delivery.
+    pub(super) topic: String,
+    native: Vec<u8>,
+    response_key: Vec<u8>,
+}
+
+impl Buffers {
+    /// Converts a publish, except for its payload.
+    #[inline]
+    pub(super) fn fill(
+        &mut self,
+        publish: &mqtt::Publish<'_>,
+        origin: &Origin<'_>,
+    ) -> Result<(), Failure> {
+        let (topic, sparkplug) = (publish.topic, origin.options.sparkplug);
+        for buffer in [
+            &mut self.key,
+            &mut self.level_key,
+            &mut self.properties,
+            &mut self.native,
+        ] {
+            buffer.clear();
+        }
+        keys::push_routing_key(topic, sparkplug, &mut self.key);
+        if self.key.len() > KEY_BYTES_MAX {
+            let text = format!("the topic name is longer than {KEY_BYTES_MAX} bytes");
+            return Err(Failure::new(Reason::TOPIC_NAME_INVALID, text));
+        }
+        let is_ambiguous = sparkplug || topic.as_bytes().contains(&b'.');
+        if is_ambiguous {
+            keys::push_level_key(topic, sparkplug, &mut self.level_key);
+            if self.level_key == self.key {
+                self.level_key.clear();
+            }
+        }
+        let part = MqttPart {
+            retain: publish.retain,
+            publisher: origin.terms.client_hash,
+            topic: if publish.retain || is_ambiguous {
+                topic.as_bytes()
+            } else {
+                &[]
+            },
+            rest: &[],
+        };
+        part.encode(&mut self.native);
+        if publish.properties.is_empty() && !origin.options.sets_client_id_header {
+            let [high, low] = Amqp::DeliveryMode.flag().to_be_bytes();
+            self.properties
+                .extend_from_slice(&[high, low, delivery_mode(publish.qos)]);
+            self.native.push(publish.qos as u8);
+            return Ok(());
+        }
+        self.fill_properties(publish, origin)
+    }
+
+    #[inline(never)]
+    fn fill_properties(
+        &mut self,
+        publish: &mqtt::Publish<'_>,
+        origin: &Origin<'_>,
+    ) -> Result<(), Failure> {
+        if publish.properties.as_bytes().len() > PROPERTIES_BYTES_MAX {
+            let text = format!("the message's properties exceed {PROPERTIES_BYTES_MAX} bytes");
+            return Err(Failure::new(Reason::IMPLEMENTATION_ERROR, text));
+        }
+        let (mut amqp, flags_at) = (Projection::default(), self.native.len());
+        self.native.push(publish.qos as u8);
+        self.response_key.clear();
+        for property in publish.properties.iter() {
+            match property {
+                Property::TopicAlias(_) | Property::WillDelay(_) => continue,
+                Property::MessageExpiry(seconds) => {
+                    amqp.expiration = Some(TTL_MILLIS_MAX.min(u64::from(seconds) * 1000));
+                    continue;
+                }
+                Property::ContentType(text) if text.is_ascii() && text.len() <= 255 => {
+                    amqp.content_type = Some(text);
+                }
+                Property::CorrelationData(data) => match mqtt::string(data) {
+                    Some(text) if text.len() <= 255 => amqp.correlation_id = Some(text),
+                    _ => amqp.headers.insert(0, (CORRELATION_DATA, data)),
+                },
+                Property::ResponseTopic(topic) => {
+                    keys::push_level_key(topic, origin.options.sparkplug, &mut self.response_key);
+                }
+                // AMQP would take these headers for routing keys.
+                Property::User("CC" | "BCC", _) => {}
+                Property::User(name, value) if name.len() <= 255 => {
+                    amqp.headers.push((name, value.as_bytes()))
+                }
+                _ => {}
+            }
+            property.encode(&mut self.native);
+        }
+        if let (Some(_), Some(clock)) = (amqp.expiration, origin.clock) {
+            let arrival = clock();
+            amqp.timestamp = Some(arrival / 1000);
+            self.native[flags_at] |= HAS_ARRIVAL;
+            self.native
+                .splice(flags_at + 1..flags_at + 1, arrival.to_le_bytes());
+        }
+        if !self.response_key.is_empty() {
+            amqp.headers.insert(0, (RESPONSE_TOPIC, &self.response_key));
+        }
+        if origin.options.sets_client_id_header {
+            amqp.headers
+                .insert(0, (CLIENT_ID, origin.terms.client_id.as_bytes()));
+        }
+        amqp.encode(publish.qos, &mut self.properties);
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn address<'a>(&'a self, options: &'a MqttOptions) -> Publish<'a> {
+        Publish {
+            exchange: options.exchange.as_bytes(),
+            routing_key: &self.key,
+            native: &self.native,
+            mandatory: false,
+            unreachable: false,
+        }
+    }
+
+    /// Adds the level key as a second routing key.
+    pub(super) fn with_level_key(&self, properties: Properties<'_>) -> Vec<u8> {
+        let mut headers = properties.headers().unwrap_or_default().as_bytes().to_vec();
+        let keys = vec![FieldValue::LongStr(self.level_key.clone())];
+        FieldTable::new().with("BCC", keys).encode(&mut headers);
+        properties
+            .edit()
+            .headers(Table::from_raw(&headers))
+            .finish()
+    }
+}
+
+fn delivery_mode(qos: QoS) -> u8 {
+    if qos == QoS::AtMostOnce { 1 } else { 2 }
+}
+
+/// The AMQP properties of an MQTT message. `PropertiesEditor` would allocate for each of them.
+#[derive(Default)]
+struct Projection<'a> {
+    content_type: Option<&'a str>,
+    /// Only the first header with each name is written.
+    headers: SmallVec<[(&'a str, &'a [u8]); 16]>,
+    correlation_id: Option<&'a str>,
+    expiration: Option<u64>,
+    timestamp: Option<u64>,
+}
+
+impl Projection<'_> {
+    /// Writes the properties into an empty buffer.
+    fn encode(mut self, qos: QoS, out: &mut Vec<u8>) {
+        let put_short = |out: &mut Vec<u8>, text: &str| {
+            out.put_u8(text.len() as u8);
+            out.put_slice(text.as_bytes());
+        };
+        let mut flags = Amqp::DeliveryMode.flag();
+        out.put_u16(0);
+        if let Some(content_type) = self.content_type {
+            flags |= Amqp::ContentType.flag();
+            put_short(out, content_type);
+        }
+        if !self.headers.is_empty() {
+            flags |= Amqp::Headers.flag();
+            self.headers.sort_by_key(|it| it.0);
+            self.headers.dedup_by_key(|it| it.0);
+            let sizes = self
+                .headers
+                .iter()
+                .map(|(name, value)| 6 + name.len() + value.len());
+            out.put_u32(sizes.sum::<usize>() as u32);
+            for (name, value) in &self.headers {
+                put_short(out, name);
+                out.put_u8(b'S');
+                out.put_u32(value.len() as u32);
+                out.put_slice(value);
+            }
+        }
+        out.put_u8(delivery_mode(qos));
+        if let Some(correlation_id) = self.correlation_id {
+            flags |= Amqp::CorrelationId.flag();
+            put_short(out, correlation_id);
+        }
+        if let Some(millis) = self.expiration {
+            flags |= Amqp::Expiration.flag();
+            out.put_u8(millis.max(1).ilog10() as u8 + 1);
+            write!(out, "{millis}").expect("writing to a vector cannot fail");
+        }
+        if let Some(seconds) = self.timestamp {
+            flags |= Amqp::Timestamp.flag();
+            out.put_u64(seconds);
+        }
+        out[..2].copy_from_slice(&flags.to_be_bytes());
+    }
+}
+
+/// A stored message of any protocol, as an MQTT subscriber sees it.
+pub(super) struct StoredMessage<'a> {
+    pub(super) parts: MessageParts<'a>,
+    pub(super) qos: QoS,
+    /// The native part of a message from MQTT. Its `rest` has only the properties.
+    pub(super) native: Option<MqttPart<'a>>,
+    arrival: Option<u64>,
+}
+
+impl<'a> StoredMessage<'a> {
+    #[inline]
+    pub(super) fn new(parts: MessageParts<'a>) -> Self {
+        Self::from_mqtt(parts).unwrap_or_else(|| {
+            let qos = match Properties::from_raw(parts.properties).is_persistent() {
+                true => QoS::AtLeastOnce,
+                false => QoS::AtMostOnce,
+            };
+            Self {
+                parts,
+                qos,
+                native: None,
+                arrival: None,
+            }
+        })
+    }
+
+    #[inline]
+    fn from_mqtt(parts: MessageParts<'a>) -> Option<Self> {
+        let mut native = MqttPart::decode(parts.native)?;
+        let (flags, mut arrival) = (*native.rest.split_off_first()?, None);
+        if flags & HAS_ARRIVAL != 0 {
+            let (time, rest) = native.rest.split_first_chunk()?;
+            (arrival, native.rest) = (Some(u64::from_le_bytes(*time)), rest);
+        }
+        Some(Self {
+            parts,
+            qos: QoS::from_level(flags & 3)?,
+            native: Some(native),
+            arrival,
+        })
+    }
+
+    /// Sets [`Buffers::topic`]. Returns false if the routing key is not a valid topic name.
+    #[inline]
+    pub(super) fn write_topic(&self, sparkplug: bool, buffers: &mut Buffers) -> bool {
+        buffers.topic.clear();
+        let published = self
+            .native
+            .as_ref()
+            .map(|it| it.topic)
+            .filter(|it| !it.is_empty());
+        if let Some(topic) = published.and_then(mqtt::string) {
+            buffers.key.clear();
+            keys::push_routing_key(topic, sparkplug, &mut buffers.key);
+            // Dead-lettering may have replaced the routing key.
+            if buffers.key == self.parts.routing_key {
+                buffers.topic.push_str(topic);
+                return true;
+            }
+        }
+        push_topic_name(self.parts.routing_key, sparkplug, &mut buffers.topic)
+    }
+
+    /// Appends the MQTT 5 properties.
+    #[inline]
+    pub(super) fn write_properties(&self, sparkplug: bool, clock: fn() -> u64, out: &mut Vec<u8>) {
+        let amqp = Properties::from_raw(self.parts.properties);
+        if let Some(millis) = message::ttl(amqp) {
+            let waited = self
+                .arrival
+                .map_or(0, |arrival| clock().saturating_sub(arrival));
+            let seconds = millis.saturating_sub(waited).div_ceil(1000);
+            Property::MessageExpiry(u32::try_from(seconds).unwrap_or(u32::MAX)).encode(out);
+        }
+        match &self.native {
+            Some(native) => out.extend_from_slice(native.rest),
+            None => properties_from_amqp(amqp, sparkplug, out),
+        }
+    }
+}
+
+#[inline]
+fn push_topic_name(key: &[u8], sparkplug: bool, out: &mut String) -> bool {
+    let key = mqtt::string(key).filter(|key| topic::check_name(key).is_ok());
+    key.map(|key| keys::push_topic(key, sparkplug, out))
+        .is_some()
+}
+
+/// Omits every value that would make the packet malformed.
+fn properties_from_amqp(amqp: Properties<'_>, sparkplug: bool, out: &mut Vec<u8>) {
+    if let Some(text) = amqp
+        .content_type()
+        .and_then(|it| mqtt::string(it.as_bytes()))
+    {
+        Property::ContentType(text).encode(out);
+    }
+    let mut correlation = amqp.correlation_id().map(|it| it.as_bytes());
+    let mut response_topic = String::new();
+    for (name, value) in amqp.headers().unwrap_or_default().iter().flatten() {
+        let Some(name) = mqtt::string(name.as_bytes()) else {
+            continue;
+        };
+        let mut put = |text: &str| Property::User(name, text).encode(out);
+        match (name, value) {
+            (RESPONSE_TOPIC, Value::LongStr(key)) if response_topic.is_empty() => {
+                push_topic_name(key.0, sparkplug, &mut response_topic);
+            }
+            (CORRELATION_DATA, Value::LongStr(data)) if correlation.is_none() => {
+                correlation = Some(data.0)
+            }
+            (_, Value::LongStr(text)) => mqtt::string(text.0).into_iter().for_each(put),
+            (_, Value::Bool(flag)) => put(if flag { "true" } else { "false" }),
+            (_, Value::Void) => put(""),
+            (_, Value::Timestamp(seconds)) => put(&seconds.to_string()),
+            (_, Value::Float(number)) => put(&format!("{number:?}")),
+            (_, Value::Double(number)) => put(&format!("{number:?}")),
+            (_, other) => other
+                .as_i64()
+                .into_iter()
+                .for_each(|it| put(&it.to_string())),
+        }
+    }
+    if let Some(data) = correlation.filter(|it| it.len() <= usize::from(u16::MAX)) {
+        Property::CorrelationData(data).encode(out);
+    }
+    if !response_topic.is_empty() {
+        Property::ResponseTopic(&response_topic).encode(out);
+    }
+}

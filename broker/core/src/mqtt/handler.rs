@@ -1,0 +1,226 @@
+//! Connects the MQTT session to the layer that all protocols share.
+//!
+//! Invariant: after its release, a session only waits for the outcomes of its publishes.
+
+use warren_cluster_core::batch::Outcome;
+use warren_cluster_core::ids::Instant;
+use warren_protocol::ReplyCode;
+use warren_protocol::mqtt::Reason;
+
+use super::failure::Failure;
+use super::{CHANNEL, MqttSession};
+use crate::auth::LoginError;
+use crate::client::{Cause, Client, Handler, Outgoing, SessionInfo};
+use crate::dispatch::publish::ConfirmRun;
+use crate::endpoint::channel_of;
+use crate::endpoint::consumer::Consumers;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::producer::Producer;
+use crate::exception::Exception;
+use crate::ids::Token;
+use crate::operations::Answer;
+use crate::shard::effect::{Effect, Refusal, Reply};
+
+impl Handler for MqttSession {
+    type State = ();
+
+    const HEARTBEAT: &'static [u8] = &[0xd0, 0];
+    const PING: &'static [u8] = &[0xc0, 0];
+
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn client_mut(&mut self) -> &mut Client {
+        &mut self.client
+    }
+
+    fn split(
+        &mut self,
+    ) -> (
+        &mut Client,
+        impl Iterator<Item = (&mut Producer, &mut Consumers)>,
+    ) {
+        (&mut self.client, std::iter::once(self.channel.halves()))
+    }
+
+    fn describe(&self, info: &mut SessionInfo) {
+        info.channels.push(self.channel.info());
+        info.failure = self
+            .failure
+            .as_ref()
+            .map(|it| format!("{}: {}", it.reason, it.text));
+    }
+
+    fn read(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
+        let consumed = self.read_packets(input, cx);
+        self.submit_steps(cx);
+        consumed
+    }
+
+    fn logged_in(&mut self, result: Result<(), LoginError>, cx: &mut StepContext<'_, '_>) {
+        let entered = self.enter_vhost(result, cx);
+        self.close_on_error(entered, cx);
+    }
+
+    fn entered(&mut self, cx: &mut StepContext<'_, '_>) {
+        if let Some(handshake) = &mut self.handshake {
+            handshake.deadline = Some(cx.now.plus_millis(self.client.options.handshake_timeout_ms));
+        }
+        self.resume(cx);
+    }
+
+    fn resume(&mut self, cx: &mut StepContext<'_, '_>) {
+        let result = self
+            .advance_handshake(cx)
+            .and_then(|()| self.recheck_subscriptions(cx));
+        self.close_on_error(result, cx);
+    }
+
+    fn operation_done(
+        &mut self,
+        token: Token,
+        result: Result<Answer, Exception>,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let declaring = self.handshake.as_mut().and_then(|it| it.declaring.take());
+        let result = match (declaring, result) {
+            (Some(_), Ok(_)) => self.advance_handshake(cx),
+            (Some(_), Err(error)) => Err(error.into()),
+            (None, result) => self.take_reconcile_response(token, result.map(Some), cx),
+        };
+        self.close_on_error(result, cx);
+    }
+
+    fn published(&mut self, run: &ConfirmRun, is_refused: bool) {
+        self.channel.confirms.batch_done(run, is_refused);
+    }
+
+    fn batch_done(&mut self, _: u64, _: Outcome, cx: &mut StepContext<'_, '_>) {
+        if self.client.is_released() {
+            return self.give_up_session(cx);
+        }
+        let result = self.take_confirms(cx);
+        self.close_on_error(result, cx);
+    }
+
+    fn effect(&mut self, effect: Effect, cx: &mut StepContext<'_, '_>) {
+        let result = match effect {
+            _ if self.client.is_released() => Ok(()),
+            Effect::Reply { token, reply, .. } => match reply {
+                Reply::Mqtt(reply) => self.take_store_reply(token, *reply, cx),
+                Reply::NoQueue if channel_of(token) == CHANNEL => Err(Failure::unavailable(
+                    "the vhost's session store was deleted",
+                )),
+                _ => Ok(()),
+            },
+            Effect::Attached { token, .. } => self.take_reconcile_response(token, Ok(None), cx),
+            Effect::Refused { token, refusal, .. } => {
+                let (code, cause) = match refusal {
+                    Refusal::NoQueue => (ReplyCode::NotFound, "was deleted"),
+                    Refusal::ExclusiveUse => {
+                        (ReplyCode::ResourceLocked, "has an exclusive consumer")
+                    }
+                };
+                let error = Exception::new(code, format!("the queue of a subscription {cause}"));
+                self.take_reconcile_response(token, Err(error), cx)
+            }
+            _ => Ok(()),
+        };
+        self.close_on_error(result, cx);
+    }
+
+    #[inline]
+    fn write_confirms(&mut self, cx: &mut StepContext<'_, '_>) {
+        if self.retained.is_some() {
+            self.write_retained(cx);
+        }
+    }
+
+    fn write(&mut self, next: Outgoing, cx: &mut StepContext<'_, '_>) {
+        let holders = &self.client.endpoint.holders;
+        match next {
+            Outgoing::Messages { number, messages } => {
+                self.with_deliverer(|it, client, consumers| {
+                    client.deliver(consumers, number, messages, it, cx);
+                })
+            }
+            Outgoing::Resume { .. } => {
+                self.with_deliverer(|it, client, consumers| client.deliver_held(consumers, it, cx));
+            }
+            // MQTT cannot cancel a subscription. The client subscribes again after it reconnects.
+            Outgoing::Cancelled { number } if holders.get(number).is_some() => {
+                let text = "the queue of a subscription was deleted";
+                self.close(&Failure::new(Reason::ADMINISTRATIVE_ACTION, text), cx);
+            }
+            Outgoing::Overdue { number, .. } if holders.get(number).is_some() => {
+                let text = "unacknowledged deliveries have timed out or were revoked";
+                self.close(&Failure::new(Reason::IMPLEMENTATION_ERROR, text), cx);
+            }
+            _ => {}
+        }
+        self.submit_steps(cx);
+    }
+
+    fn fail(&mut self, error: Exception, _: Cause, cx: &mut StepContext<'_, '_>) {
+        self.close(&error.into(), cx);
+    }
+
+    fn release(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.submit_steps(cx);
+        // Devices reconnect often, which must not count towards a delivery limit.
+        self.client.endpoint.requeue_all(cx.work);
+        self.client.endpoint.publisher.flush(cx.work);
+        self.give_up_session(cx);
+        (self.handshake, self.partial) = (None, None);
+        (self.reconciliation, self.retained) = (None, None);
+        self.channel.release(&mut self.client, cx);
+    }
+
+    #[inline]
+    fn is_waiting(&self) -> bool {
+        self.deadline().is_some() || self.unconfirmed.pauses_reading()
+    }
+
+    fn is_busy(&self) -> bool {
+        self.client.endpoint.publisher.newest().is_some()
+    }
+
+    #[inline]
+    fn deadline(&self) -> Option<Instant> {
+        match &self.reconciliation {
+            Some(reconciliation) => Some(reconciliation.deadline),
+            None => self.handshake.as_ref()?.deadline,
+        }
+    }
+
+    fn poll(&mut self, cx: &mut StepContext<'_, '_>) {
+        if self.deadline().is_some_and(|deadline| deadline <= cx.now) {
+            let text = "the cluster did not store the session or its subscriptions in time";
+            self.close(&Failure::unavailable(text), cx);
+        }
+    }
+
+    fn timed_out(&mut self, cx: &mut StepContext<'_, '_>) {
+        let text = "the client sent nothing for 1.5 times its keep alive";
+        self.close(&Failure::new(Reason::KEEP_ALIVE_TIMEOUT, text), cx);
+    }
+
+    /// Permissions apply to RabbitMQ's queue names and to topics, and not to the consumed queues.
+    fn consumer_forbidden(&mut self, _: u32, _: Exception, _: &mut StepContext<'_, '_>) {}
+
+    fn permissions_changed(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.must_recheck = true;
+        let result = self.recheck_subscriptions(cx);
+        self.close_on_error(result, cx);
+    }
+
+    fn trim(&mut self) {
+        self.buffers = None;
+        self.channel.trim();
+        self.unconfirmed.trim();
+        self.subscriptions.trim();
+        self.window.trim();
+        self.steps.trim();
+    }
+}

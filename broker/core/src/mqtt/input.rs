@@ -1,0 +1,129 @@
+//! Splits the input into packets, and passes each to its handler.
+//!
+//! Invariant: a packet that has to wait has had no effect, and at least its last byte is left
+//! unconsumed. The driver therefore passes it again when reading resumes.
+
+use bytes::BytesMut;
+use warren_protocol::mqtt::{self, Header, Kind, Packet};
+
+use super::MqttSession;
+use super::failure::Failure;
+use crate::client::Lifecycle as _;
+use crate::endpoint::context::StepContext;
+
+/// A larger packet is collected within the memory budget, and not in the driver's buffer.
+const UNCOLLECTED_BYTES_MAX: usize = 64 * 1024;
+/// The maximum size of the packets other than CONNECT and PUBLISH.
+const CONTROL_BYTES_MAX: usize = 2 << 20;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Handled {
+    Now,
+    /// Reading has paused, and the packet is handled again afterwards.
+    Later,
+}
+
+/// A large packet, without its last byte.
+pub(super) struct PartialPacket {
+    header: Header,
+    bytes: BytesMut,
+}
+
+impl MqttSession {
+    /// Handles packets while flow control allows it. Returns the number of bytes consumed.
+    pub(super) fn read_packets(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
+        let mut at = 0;
+        while at < input.len() && self.may_read(cx) {
+            let consumed = match self.partial.take() {
+                None => self.read_packet(&input[at..], cx),
+                Some(partial) => self.collect(partial, &input[at..], cx),
+            };
+            match consumed {
+                Ok(0) => break,
+                Ok(bytes) => at += bytes,
+                Err(failure) => self.close(&failure, cx),
+            }
+        }
+        at
+    }
+
+    #[inline]
+    fn read_packet(
+        &mut self,
+        input: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<usize, Failure> {
+        let limit = self.options.packet_bytes_max as usize;
+        let limit = match (Kind::of(input[0]), self.handshake.is_some()) {
+            (Some(Kind::Publish), false) => limit,
+            (_, false) => limit.min(CONTROL_BYTES_MAX),
+            (Some(Kind::Connect), true) => {
+                self.terms.version = mqtt::connect_version(input).unwrap_or_default();
+                self.options.connect_bytes_max as usize
+            }
+            (_, true) => return Err(Failure::protocol("the first packet is not an MQTT CONNECT")),
+        };
+        match Header::parse(input, limit)? {
+            Some(header) if header.size <= input.len() => match self.handle(header, input, cx)? {
+                Handled::Now => Ok(header.size),
+                Handled::Later => Ok(0),
+            },
+            Some(header) if header.size > UNCOLLECTED_BYTES_MAX => {
+                let bytes = BytesMut::new();
+                self.collect(Box::new(PartialPacket { header, bytes }), input, cx)
+            }
+            Some(_) | None => Ok(0),
+        }
+    }
+
+    #[inline(never)]
+    fn collect(
+        &mut self,
+        mut partial: Box<PartialPacket>,
+        input: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<usize, Failure> {
+        let PartialPacket { header, bytes } = &mut *partial;
+        let collected_max = header.size - 1;
+        let (piece, rest) = input.split_at(input.len().min(collected_max - bytes.len()));
+        self.client.collect(bytes, piece, header.size, cx)?;
+        if let Some(last) = rest.first() {
+            bytes.extend_from_slice(&[*last]);
+            if self.handle(*header, bytes, cx)? == Handled::Now {
+                self.client.free_collected(collected_max);
+                return Ok(piece.len() + 1);
+            }
+            bytes.truncate(collected_max);
+        }
+        self.partial = Some(partial);
+        Ok(piece.len())
+    }
+
+    #[inline]
+    fn handle(
+        &mut self,
+        header: Header,
+        input: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        match &header.decode(input, self.terms.version)? {
+            Packet::Publish(publish) => return self.handle_publish(publish, cx),
+            Packet::Subscribe(subscribe) => return self.handle_subscribe(subscribe, cx),
+            Packet::Unsubscribe(unsubscribe) => return self.handle_unsubscribe(unsubscribe, cx),
+            Packet::PubAck(ack) => self.handle_puback(ack, cx)?,
+            Packet::PubRec(ack) => self.handle_pubrec(ack, cx)?,
+            Packet::PubRel(ack) => self.handle_pubrel(ack.id),
+            Packet::PubComp(ack) => self.handle_pubcomp(ack.id, cx),
+            Packet::PingReq => self.send(&Packet::PingResp),
+            Packet::Disconnect(status) => self.handle_disconnect_packet(status, cx)?,
+            Packet::Connect(connect) if self.handshake.is_some() => {
+                self.handle_connect(connect, cx)?
+            }
+            other => {
+                let text = format!("a connected client must not send {}", other.kind().name());
+                return Err(Failure::protocol(text));
+            }
+        }
+        Ok(Handled::Now)
+    }
+}

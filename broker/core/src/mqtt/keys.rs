@@ -1,0 +1,74 @@
+//! Converts between MQTT topics and routing keys.
+//!
+//! RabbitMQ's *routing key* of a topic has dots in place of slashes, so `a/b.c` and `a/b/c` have
+//! the same key. AMQP bindings and topic permissions see that key. The *level key* also has slashes
+//! in place of dots, so it has exactly one word per topic level. Subscriptions are bound by level
+//! keys. Both keys are equal for a topic without a dot.
+
+use std::borrow::Cow;
+
+/// The maximum length of a routing key, and therefore of a topic or a topic filter.
+pub(super) const KEY_BYTES_MAX: usize = 255;
+
+const SPARKPLUG_DOT: &str = "___";
+
+/// Appends the routing key of a topic or a filter.
+#[inline]
+pub(super) fn push_routing_key(topic: &str, sparkplug: bool, out: &mut Vec<u8>) {
+    push_key(topic, sparkplug, b'.', out);
+}
+
+/// Appends the level key of a topic or a filter.
+pub(super) fn push_level_key(topic: &str, sparkplug: bool, out: &mut Vec<u8>) {
+    push_key(topic, sparkplug, b'/', out);
+}
+
+#[inline]
+fn push_key(topic: &str, sparkplug: bool, dot: u8, out: &mut Vec<u8>) {
+    let topic = replace_in_namespace(topic, sparkplug, (".", SPARKPLUG_DOT));
+    out.extend(topic.bytes().map(|byte| match byte {
+        b'/' => b'.',
+        b'.' => dot,
+        b'+' => b'*',
+        other => other,
+    }));
+}
+
+/// Appends the topic that has this level key.
+#[inline]
+pub(super) fn push_topic(key: &str, sparkplug: bool, out: &mut String) {
+    let key = replace_in_namespace(key, sparkplug, (SPARKPLUG_DOT, "/"));
+    out.extend(key.chars().map(|letter| match letter {
+        '.' => '/',
+        '/' => '.',
+        other => other,
+    }));
+}
+
+/// The filter that has this level key, if every `*` is a wildcard.
+pub(super) fn filter_of(key: &[u8]) -> Option<String> {
+    let mut filter = String::new();
+    push_topic(str::from_utf8(key).ok()?, false, &mut filter);
+    Some(filter.replace('*', "+"))
+}
+
+/// Replaces the separator in the version of a leading Sparkplug namespace, such as `spBv1.0`.
+#[inline]
+fn replace_in_namespace<'a>(
+    text: &'a str,
+    sparkplug: bool,
+    (from, to): (&str, &str),
+) -> Cow<'a, str> {
+    let is_digit = |letter: char| letter.is_ascii_digit();
+    if sparkplug
+        && let Some(version) = text
+            .strip_prefix("spAv")
+            .or_else(|| text.strip_prefix("spBv"))
+        && let Some(minor) = version.trim_start_matches(is_digit).strip_prefix(from)
+        && version.starts_with(is_digit)
+        && minor.starts_with(is_digit)
+    {
+        return text.replacen(from, to, 1).into();
+    }
+    text.into()
+}

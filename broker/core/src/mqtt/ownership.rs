@@ -1,0 +1,277 @@
+//! Makes a connection the owner of its session in the store, and gives the session up again.
+//!
+//! Invariants:
+//! - the store gets exactly one disconnect for each connect;
+//! - that disconnect releases the will only after the client's own publishes have their outcomes.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use warren_protocol::mqtt::{self, Property, QoS, Reason, Status};
+
+use super::convert::{Buffers, Origin};
+use super::failure::Failure;
+use super::subscribe::permission_name;
+use super::{CHANNEL, MqttSession};
+use crate::auth::access::{Access, Resource};
+use crate::client::{Lifecycle as _, Need, Started};
+use crate::definitions::mqtt::session_queue;
+use crate::dispatch::mqtt::{Connect, SessionStore};
+use crate::endpoint::context::StepContext;
+use crate::ids::Token;
+use crate::operations::Operation;
+use crate::shard::mqtt::{EndReason, MqttReply, Will};
+
+/// A connection's claim on its session.
+pub(super) struct Ownership {
+    store: SessionStore,
+    publishes_will: bool,
+    /// CONNECT had a session expiry interval other than 0.
+    may_extend: bool,
+    /// The session expiry interval from DISCONNECT.
+    new_expiry: Option<u32>,
+}
+
+/// A will whose permissions have not been checked yet.
+pub(super) struct PendingWill {
+    converted: Buffers,
+    payload: Vec<u8>,
+    delay: u32,
+}
+
+impl MqttSession {
+    /// The store of a session that has sent its connect and has not been released.
+    pub(super) fn store(&self) -> SessionStore {
+        let ownership = self.ownership.as_ref();
+        ownership
+            .expect("only a connected session handles packets and replies")
+            .store
+    }
+
+    pub(super) fn convert_will(&self, will: &mqtt::Will<'_>) -> Result<PendingWill, Failure> {
+        let mqtt::Will {
+            qos,
+            retain,
+            properties,
+            topic,
+            ..
+        } = *will;
+        let publish = mqtt::Publish {
+            qos,
+            retain,
+            properties,
+            topic,
+            ..mqtt::Publish::default()
+        };
+        // The expiry interval of a will starts when it is published, so it has no arrival time.
+        let origin = Origin {
+            options: &self.options,
+            terms: &self.terms,
+            clock: None,
+        };
+        let mut converted = Buffers::default();
+        converted.fill(&publish, &origin)?;
+        let delay = properties.iter().find_map(|it| match it {
+            Property::WillDelay(seconds) => Some(seconds),
+            _ => None,
+        });
+        Ok(PendingWill {
+            converted,
+            payload: will.payload.to_vec(),
+            delay: delay.unwrap_or(0),
+        })
+    }
+
+    /// Takes the next step between the login and CONNACK, unless it has to wait.
+    pub(super) fn advance_handshake(
+        &mut self,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        match &self.handshake {
+            Some(it) if it.deadline.is_none() || it.declaring.is_some() => Ok(()),
+            Some(_) if self.ownership.is_none() => self.claim_session(cx),
+            Some(_) => self.restore_session(cx),
+            None => Ok(()),
+        }
+    }
+
+    fn claim_session(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Failure> {
+        if !self.may_claim(cx)? {
+            return Ok(());
+        }
+        let (vhost, client_id) = (self.vhost(cx)?, Arc::clone(&self.terms.client_id));
+        let (session, nonce) = (
+            self.client.endpoint.id,
+            self.client.endpoint.random.next_u64(),
+        );
+        let Some(store) = SessionStore::find(vhost, client_id.as_bytes(), session, nonce) else {
+            return self.declare_stores(cx);
+        };
+        let handshake = self.handshake.get_or_insert_default();
+        let (clean_start, requested) = (handshake.clean_start, handshake.requested_expiry);
+        let expiry = requested.min(self.options.session_expiry_seconds_max);
+        let will = handshake.will.take();
+        let will = will.map(|will| self.checked_will(&will, cx)).transpose()?;
+        let (publishes_will, token) = (will.is_some(), self.client.endpoint.token(CHANNEL));
+        let connect = Connect {
+            clean_start,
+            expiry,
+            will,
+        };
+        store.connect(vhost, client_id.as_bytes(), connect, token, cx.work)?;
+        self.terms.is_persistent = expiry > 0;
+        self.ownership = Some(Ownership {
+            store,
+            publishes_will,
+            may_extend: requested > 0,
+            new_expiry: None,
+        });
+        Ok(())
+    }
+
+    /// Checks that the user may delete or resume the session's queue, if there is one. Returns
+    /// false if that check or the will's has to wait.
+    fn may_claim(&mut self, cx: &mut StepContext<'_, '_>) -> Result<bool, Failure> {
+        let (vhost, id) = (self.vhost(cx)?, &self.terms.client_id);
+        let handshake = self.handshake.get_or_insert_default();
+        if let Some(will) = &handshake.will {
+            let (access, exchange) = (Access::Write, self.options.exchange.as_bytes());
+            let key = &will.converted.key;
+            let needs = [
+                Need::Resource(access, Resource::Exchange(exchange)),
+                Need::Topic {
+                    access,
+                    exchange,
+                    key,
+                },
+            ];
+            if !self.client.may_start_request(&needs, cx) {
+                return Ok(false);
+            }
+        }
+        if vhost.queue(&session_queue(id.as_bytes())).is_none() {
+            return Ok(self.client.may_start_request(&[], cx));
+        }
+        let access = if handshake.clean_start {
+            Access::Configure
+        } else {
+            Access::Read
+        };
+        let names = [QoS::AtMostOnce, QoS::AtLeastOnce].map(|qos| permission_name(id, qos));
+        let needs = names
+            .each_ref()
+            .map(|name| Need::Resource(access, Resource::Queue(name)));
+        if !self.client.may_start_request(&needs, cx) {
+            return Ok(false);
+        }
+        if self.client.check(needs[0], cx).is_err() {
+            self.client.check(needs[1], cx)?;
+        }
+        Ok(true)
+    }
+
+    fn declare_stores(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Failure> {
+        match self
+            .client
+            .start_unchecked(Operation::DeclareMqttStores, CHANNEL, cx)
+        {
+            Started::Waiting(token) => {
+                self.handshake.get_or_insert_default().declaring = Some(token);
+                Ok(())
+            }
+            Started::Done(Err(error)) => Err(error.into()),
+            Started::Done(Ok(_)) => Err(Failure::unavailable("the vhost has no session store")),
+        }
+    }
+
+    fn checked_will(
+        &mut self,
+        will: &PendingWill,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Will, Failure> {
+        let properties = self.check_message(&will.converted, &will.payload, true, cx)?;
+        let (address, mut message) = (will.converted.address(&self.options), BytesMut::new());
+        address
+            .parts(&properties, &will.payload)
+            .encode(&mut message);
+        Ok(Will {
+            delay: will.delay,
+            message: message.freeze(),
+        })
+    }
+
+    pub(super) fn take_store_reply(
+        &mut self,
+        token: Token,
+        reply: MqttReply,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        match reply {
+            MqttReply::Connected(connected) => {
+                if let Some(handshake) = &mut self.handshake
+                    && self.reconciliation.is_none()
+                {
+                    handshake.connected = Some(connected);
+                }
+                self.advance_handshake(cx)
+            }
+            MqttReply::Done => {
+                self.steps_committed(token, cx);
+                self.flushed(token, cx)?;
+                self.take_reconcile_response(token, Ok(None), cx)
+            }
+            MqttReply::Retained { messages, next } => {
+                self.take_retained_page(token, messages, next);
+                Ok(())
+            }
+            MqttReply::Ended(EndReason::TakenOver) => {
+                let id = &self.terms.client_id;
+                let text = format!("another connection uses the client identifier '{id}'");
+                Err(Failure::new(Reason::SESSION_TAKEN_OVER, text))
+            }
+            MqttReply::Ended(EndReason::Full) => {
+                let text = "the vhost has reached its limit of sessions, or a node's disk is full";
+                Err(Failure::new(Reason::QUOTA_EXCEEDED, text))
+            }
+            MqttReply::Ticket(_) => Ok(()),
+            MqttReply::Ended(EndReason::Lost) => Err(Failure::unavailable(
+                "the session's queue was deleted, or this node was partitioned from the cluster",
+            )),
+        }
+    }
+
+    pub(super) fn handle_disconnect_packet(
+        &mut self,
+        status: &Status<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        let expiry = status.properties.iter().find_map(|it| match it {
+            Property::SessionExpiry(seconds) => Some(seconds),
+            _ => None,
+        });
+        if let Some(ownership) = &mut self.ownership {
+            if !ownership.may_extend && expiry.is_some_and(|seconds| seconds > 0) {
+                let text = "DISCONNECT cannot set a session expiry interval if CONNECT had none";
+                return Err(Failure::protocol(text));
+            }
+            ownership.new_expiry = expiry.map(|it| it.min(self.options.session_expiry_seconds_max));
+            ownership.publishes_will &= status.reason != Reason::SUCCESS;
+        }
+        self.finish(cx);
+        Ok(())
+    }
+
+    /// Tells the store that the connection has ended, unless its will would overtake a publish.
+    pub(super) fn give_up_session(&mut self, cx: &mut StepContext<'_, '_>) {
+        let endpoint = &mut self.client.endpoint;
+        let has_published = endpoint.publisher.newest().is_none();
+        if let Some(it) = self
+            .ownership
+            .take_if(|it| has_published || !it.publishes_will)
+        {
+            let (id, token) = (self.terms.client_id.as_bytes(), endpoint.token(CHANNEL));
+            it.store
+                .disconnect(id, it.publishes_will, it.new_expiry, token, cx.work);
+        }
+    }
+}

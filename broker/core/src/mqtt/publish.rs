@@ -1,0 +1,259 @@
+//! Handles PUBLISH: checks the message, and sends it to its queues or to a store.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use warren_protocol::Properties;
+use warren_protocol::mqtt::{Property, Publish, QoS, Reason};
+
+use super::confirms::Route;
+use super::convert::{Buffers, Origin};
+use super::failure::Failure;
+use super::input::Handled;
+use super::keys::KEY_BYTES_MAX;
+use super::{CHANNEL, MqttSession};
+use crate::discards::Discard;
+use crate::dispatch::publish::ConfirmRun;
+use crate::endpoint::context::StepContext;
+use crate::endpoint::producer::PublishResult;
+use crate::endpoint::producer::confirms::Confirm;
+use crate::message;
+use crate::shard::mqtt::INCOMING_MAX;
+
+impl MqttSession {
+    #[inline]
+    pub(super) fn handle_publish(
+        &mut self,
+        publish: &Publish<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        let aliased = self.resolve_alias(publish)?;
+        let topic = aliased.as_deref().unwrap_or(publish.topic);
+        let mut buffers = self.buffers.take().unwrap_or_default();
+        let handled = self.publish_with(&Publish { topic, ..*publish }, &mut buffers, cx);
+        self.buffers = Some(buffers);
+        handled
+    }
+
+    /// Records a new topic alias, or returns the topic of an earlier one.
+    #[inline]
+    fn resolve_alias(&mut self, publish: &Publish<'_>) -> Result<Option<Arc<str>>, Failure> {
+        let (mut aliased, max) = (None, self.options.topic_aliases_max);
+        for property in publish.properties.iter() {
+            match property {
+                Property::SubscriptionId(_) => {
+                    let text = "a client's PUBLISH must not have a subscription identifier";
+                    return Err(Failure::protocol(text));
+                }
+                Property::TopicAlias(alias) if alias == 0 || alias > max => {
+                    let text = format!("topic alias {alias} is 0 or exceeds the maximum of {max}");
+                    return Err(Failure::new(Reason::TOPIC_ALIAS_INVALID, text));
+                }
+                Property::TopicAlias(alias) if publish.topic.is_empty() => {
+                    let unknown = || Failure::protocol(format!("topic alias {alias} is not set"));
+                    aliased = Some(Arc::clone(self.aliases.get(&alias).ok_or_else(unknown)?));
+                }
+                Property::TopicAlias(alias) if publish.topic.len() > KEY_BYTES_MAX => {
+                    self.aliases.remove(&alias);
+                }
+                Property::TopicAlias(alias) => {
+                    drop(self.aliases.insert(alias, publish.topic.into()))
+                }
+                _ => {}
+            }
+        }
+        Ok(aliased)
+    }
+
+    #[inline]
+    fn publish_with(
+        &mut self,
+        publish: &Publish<'_>,
+        buffers: &mut Buffers,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        let clock = Some(self.client.endpoint.options.clock);
+        let origin = Origin {
+            options: &self.options,
+            terms: &self.terms,
+            clock,
+        };
+        if let Err(failure) = buffers.fill(publish, &origin) {
+            return self.refuse(publish, failure, cx);
+        }
+        let properties = Properties::from_raw(&buffers.properties);
+        if !self
+            .client
+            .may_start_publish(&buffers.address(&self.options), properties, cx)
+        {
+            return Ok(Handled::Later);
+        }
+        let Some(route) = self.choose_route(publish) else {
+            return Ok(Handled::Later);
+        };
+        let properties =
+            match self.check_message(buffers, publish.payload, route != Route::Direct, cx) {
+                Ok(properties) => properties,
+                Err(failure) => return self.refuse(publish, failure, cx),
+            };
+        // The store recognises the repeats of a persistent session, also after a failover.
+        if publish.qos == QoS::ExactlyOnce
+            && !self.await_release(publish.id)?
+            && !self.terms.is_persistent
+        {
+            return self.answer_in_order(publish, Reason::SUCCESS, cx);
+        }
+        self.enqueue(publish, route, (buffers, &properties), cx)?;
+        Ok(Handled::Now)
+    }
+
+    /// Records the identifier of a publish at QoS 2. Returns false for a repeat.
+    fn await_release(&mut self, id: u16) -> Result<bool, Failure> {
+        let unreleased = &mut self.unconfirmed.unreleased;
+        match unreleased.get(&id) {
+            Some(false) => Ok(false),
+            Some(true) => Err(Failure::protocol(format!(
+                "packet identifier {id} was reused before its PUBCOMP"
+            ))),
+            None if unreleased.len() >= INCOMING_MAX => {
+                let text = format!("more than {INCOMING_MAX} publishes at QoS 2 await PUBREL");
+                Err(Failure::new(Reason::RECEIVE_MAXIMUM_EXCEEDED, text))
+            }
+            None => Ok(unreleased.insert(id, false).is_none()),
+        }
+    }
+
+    /// Checks the size and the permissions of a message, and returns its final AMQP properties.
+    #[inline]
+    pub(super) fn check_message<'b>(
+        &mut self,
+        converted: &'b Buffers,
+        payload: &[u8],
+        is_for_store: bool,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Cow<'b, [u8]>, Failure> {
+        let (endpoint, address) = (&mut self.client.endpoint, converted.address(&self.options));
+        let too_large = |error| Failure {
+            reason: Reason::PACKET_TOO_LARGE,
+            ..Failure::from(error)
+        };
+        endpoint
+            .check_size(payload.len() as u64)
+            .map_err(too_large)?;
+        let published = Properties::from_raw(&converted.properties);
+        let intercepted = endpoint.validate(&address, published, None, cx)?;
+        if is_for_store {
+            cx.vhost(endpoint, address.exchange)?
+                .exchange_to_publish(address.exchange)?;
+        }
+        let properties = intercepted.map_or_else(|| published.as_bytes().into(), Cow::Owned);
+        if converted.level_key.is_empty() {
+            return Ok(properties);
+        }
+        // The level key is added after the check, because topic permissions do not apply to it.
+        let properties = converted.with_level_key(Properties::from_raw(&properties));
+        Ok(message::hiding_bcc(properties, is_for_store).into())
+    }
+
+    #[inline]
+    fn enqueue(
+        &mut self,
+        publish: &Publish<'_>,
+        route: Route,
+        (converted, properties): (&Buffers, &[u8]),
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        let (is_acknowledged, body) = (publish.qos != QoS::AtMostOnce, publish.payload);
+        let store = (route != Route::Direct).then(|| self.store());
+        let seq = (is_acknowledged || store.is_some()).then(|| self.await_confirm(publish, None));
+        let mut address = converted.address(&self.options);
+        address.mandatory = is_acknowledged && self.is_v5();
+        let (endpoint, producer) = (&mut self.client.endpoint, &mut self.channel.producer);
+        let properties = Properties::from_raw(properties);
+        producer.wants_confirms = is_acknowledged;
+        let routed = if let Some(store) = store {
+            let (channel, incarnation) = (CHANNEL, producer.incarnation);
+            let run = seq.map(|first| ConfirmRun {
+                channel,
+                incarnation,
+                first,
+                count: 1,
+                spread: false,
+            });
+            let (message, batches) = (
+                address.parts(properties.as_bytes(), body),
+                &mut endpoint.publisher,
+            );
+            let batch = match route {
+                Route::Retained => store.publish_retained(&message, run, batches, cx.work),
+                _ => store.publish_once(publish.id, &message, run, batches, cx.work),
+            };
+            producer.batches_end = producer.batches_end.max(batch + 1);
+            producer.count_publish(address.exchange, body, 1);
+            if cx.vhost.is_some_and(|vhost| vhost.is_traced()) {
+                endpoint.trace_publish(CHANNEL, &message, &[], cx);
+            }
+            PublishResult {
+                batches: 1,
+                ..PublishResult::default()
+            }
+        } else {
+            producer.publish(&address, properties, body, seq, endpoint, cx)?
+        };
+        if endpoint.has_tracer() {
+            let confirm = seq.map(|seq| (&mut self.channel.confirms.spans, seq));
+            endpoint.start_publish_span(&address, (properties, body), routed, confirm);
+        }
+        if let Some(seq) = seq {
+            self.channel.confirms.routed(seq, routed);
+            if routed.batches == 0 {
+                self.take_confirms(cx)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports a message that is not published, in its acknowledgement if that is possible.
+    #[cold]
+    fn refuse(
+        &mut self,
+        publish: &Publish<'_>,
+        failure: Failure,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        let has_reason_code = self.is_v5() && publish.qos != QoS::AtMostOnce;
+        let stays_open = match failure.reason {
+            Reason::NOT_AUTHORIZED => !self.options.disconnect_on_unauthorized,
+            Reason::TOPIC_NAME_INVALID | Reason::IMPLEMENTATION_ERROR => has_reason_code,
+            _ => false,
+        };
+        if publish.qos == QoS::ExactlyOnce && self.unconfirmed.unreleased.contains_key(&publish.id)
+        {
+            // The first copy was accepted, and an error would free an identifier that is in use.
+            return self.answer_in_order(publish, Reason::SUCCESS, cx);
+        }
+        if !stays_open {
+            return Err(failure);
+        }
+        self.client.endpoint.counters().discards[Discard::PublishFailed] +=
+            u64::from(!has_reason_code);
+        self.answer_in_order(publish, failure.reason, cx)
+    }
+
+    /// Acknowledges a publish that stores nothing, after all earlier publishes.
+    fn answer_in_order(
+        &mut self,
+        publish: &Publish<'_>,
+        reason: Reason,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        let seq = self.await_confirm(publish, Some(reason));
+        let confirm = if reason.is_error() {
+            Confirm::Refused
+        } else {
+            Confirm::Stored
+        };
+        self.channel.confirms.resolve(seq, confirm);
+        self.take_confirms(cx).map(|()| Handled::Now)
+    }
+}

@@ -1,0 +1,373 @@
+//! Brings queues, bindings and consumers in line with changed subscriptions.
+//!
+//! The work has stages. The operations of one stage run concurrently, so a packet with many filters
+//! needs no more round trips than a packet with one. Reading and deliveries pause meanwhile.
+//!
+//! Invariant: a changed subscription is bound again before its old binding is removed, so it misses
+//! no message.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_cluster_core::ids::Instant;
+use warren_protocol::mqtt::Reason;
+use warren_protocol::{FieldTable, ReplyCode};
+
+use super::deliver::SESSION_TAG;
+use super::failure::Failure;
+use super::subscribe::Response;
+use super::subscriptions::{Subscription, SubscriptionTable, binding_key, is_shared};
+use super::{CHANNEL, MqttSession};
+use crate::client::Started;
+use crate::definitions::mqtt::session_queue;
+use crate::definitions::{Bind, DeclareExchange, DeclareQueue, DestinationKind, QueueKind};
+use crate::endpoint::context::StepContext;
+use crate::endpoint::{consumer, short};
+use crate::exception::Exception;
+use crate::ids::Token;
+use crate::operations::{Answer, Operation};
+use crate::topology::Vhost;
+
+/// The connection closes if a change takes longer, because its keep-alive timer is suspended.
+const TIMEOUT_MILLIS: u64 = 60_000;
+/// How often a group is declared again because its last member has just deleted it.
+const RETRIES_MAX: u8 = 4;
+
+/// The new subscription for each filter, or `None` to remove it.
+pub(super) type Changes = BTreeMap<Box<str>, Option<Subscription>>;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Stage {
+    Start,
+    DeclareQueue,
+    AdoptQueue,
+    DeclareGroups,
+    Bind,
+    Unbind,
+    DeclareGroupQueues,
+    BindGroupQueues,
+    Consume,
+}
+
+impl Stage {
+    fn next(self) -> Option<Self> {
+        Some(match self {
+            Self::Start => Self::DeclareQueue,
+            Self::DeclareQueue => Self::AdoptQueue,
+            Self::AdoptQueue => Self::DeclareGroups,
+            Self::DeclareGroups => Self::Bind,
+            Self::Bind => Self::Unbind,
+            Self::Unbind => Self::DeclareGroupQueues,
+            Self::DeclareGroupQueues => Self::BindGroupQueues,
+            Self::BindGroupQueues => Self::Consume,
+            Self::Consume => return None,
+        })
+    }
+}
+
+/// A change of subscriptions in progress.
+pub(super) struct Reconciliation {
+    pub(super) deadline: Instant,
+    changes: Changes,
+    response: Response,
+    stage: Stage,
+    /// The unanswered requests of the stage. The request for a new consumer has its number.
+    awaited: BTreeMap<Token, Option<u32>>,
+    /// The name of the session's new queue.
+    declared: Option<Vec<u8>>,
+    error: Option<Exception>,
+    retries: u8,
+}
+
+impl Reconciliation {
+    pub(super) fn new(changes: Changes, response: Response, now: Instant) -> Self {
+        Self {
+            deadline: now.plus_millis(TIMEOUT_MILLIS),
+            changes,
+            response,
+            stage: Stage::Start,
+            awaited: BTreeMap::new(),
+            declared: None,
+            error: None,
+            retries: 0,
+        }
+    }
+
+    fn added(&self) -> impl Iterator<Item = &Subscription> {
+        self.changes.values().flatten()
+    }
+
+    fn groups(&self) -> impl Iterator<Item = (Vec<u8>, &Subscription)> {
+        self.added().filter_map(|it| Some((it.group_name()?, it)))
+    }
+
+    fn record(&mut self, result: Result<Option<Answer>, Exception>) {
+        match result {
+            Ok(Some(Answer::QueueDeclared { name, .. })) if self.stage == Stage::DeclareQueue => {
+                self.declared = Some(name);
+            }
+            Ok(_) => {}
+            Err(error) => self.error = Some(error),
+        }
+    }
+
+    /// Repeats the stages after a lost race, or starts to undo a SUBSCRIBE that has failed.
+    fn recover(&mut self, error: Exception, current: &SubscriptionTable) -> Result<(), Failure> {
+        let is_race = error.code == ReplyCode::NotFound && self.stage >= Stage::Bind;
+        self.stage = Stage::AdoptQueue;
+        self.retries += 1;
+        if is_race && self.retries <= RETRIES_MAX {
+            return Ok(());
+        }
+        let Response::SubAck {
+            codes,
+            denial: denial @ None,
+            ..
+        } = &mut self.response
+        else {
+            return Err(error.into());
+        };
+        for code in codes.iter_mut().filter(|it| !Reason(**it).is_error()) {
+            *code = Reason::IMPLEMENTATION_ERROR.0;
+        }
+        *denial = Some(error);
+        // A group that was joined only in part would make each resume of the session fail too.
+        for (filter, subscription) in &mut self.changes {
+            *subscription = current.get(filter.as_bytes()).cloned();
+        }
+        Ok(())
+    }
+}
+
+impl MqttSession {
+    /// Takes the response to an operation, an attach or an adoption, if a stage waits for it.
+    pub(super) fn take_reconcile_response(
+        &mut self,
+        token: Token,
+        result: Result<Option<Answer>, Exception>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        let Some(state) = &mut self.reconciliation else {
+            return Ok(());
+        };
+        match state.awaited.remove(&token) {
+            None => return Ok(()),
+            Some(Some(consumer)) if result.is_ok() => self.client.consumer_started(consumer, cx),
+            Some(Some(consumer)) => self.channel.remove_consumer(consumer, &mut self.client, cx),
+            Some(None) => {}
+        }
+        state.record(result);
+        self.reconcile(cx)
+    }
+
+    /// Runs stages until one has to wait.
+    pub(super) fn reconcile(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Failure> {
+        while let Some(mut state) = self.reconciliation.take_if(|it| it.awaited.is_empty()) {
+            if let Some(error) = state.error.take() {
+                state.recover(error, &self.subscriptions)?;
+            }
+            let Some(stage) = state.stage.next() else {
+                return self.respond(state.changes, state.response, cx);
+            };
+            state.stage = stage;
+            for operation in self.begin_stage(&mut state, cx)? {
+                match self.client.start_unchecked(operation, CHANNEL, cx) {
+                    Started::Done(result) => state.record(result.map(Some)),
+                    Started::Waiting(token) => drop(state.awaited.insert(token, None)),
+                }
+            }
+            self.reconciliation = Some(state);
+        }
+        Ok(())
+    }
+
+    /// Sends the requests of a stage, and returns its operations.
+    fn begin_stage(
+        &mut self,
+        state: &mut Reconciliation,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Vec<Operation>, Failure> {
+        let (vhost, topology) = (self.vhost(cx)?, cx.env.topology);
+        let default_kind = topology.default_queue_kind(vhost.row());
+        let Some(queue) = self.queue else {
+            if state.stage == Stage::DeclareQueue && state.added().next().is_some() {
+                return Ok(vec![self.declare_session_queue(vhost, default_kind)]);
+            }
+            if let Some(name) = state.declared.take() {
+                let queue = *self.queue.insert(vhost.require_queue(&name)?.id());
+                if self.terms.is_persistent {
+                    let token = self.client.endpoint.token(CHANNEL);
+                    self.store().adopt(queue, token, cx.work);
+                    state.awaited.insert(token, None);
+                }
+            }
+            return Ok(Vec::new());
+        };
+        let deleted = || Failure::unavailable("the session's queue was deleted");
+        let queue = &topology.queue(queue).ok_or_else(deleted)?.name;
+        let options = &self.options;
+        Ok(match state.stage {
+            Stage::Start | Stage::DeclareQueue | Stage::AdoptQueue => Vec::new(),
+            Stage::DeclareGroups => state
+                .groups()
+                .map(|(name, _)| declare_group(name))
+                .collect(),
+            Stage::Bind => state
+                .added()
+                .map(|it| Operation::Bind(it.to_binding(queue, options)))
+                .collect(),
+            Stage::Unbind => {
+                self.leave_groups(&state.changes, cx);
+                self.outdated_bindings(&state.changes, vhost, queue)
+            }
+            Stage::DeclareGroupQueues => state
+                .groups()
+                .map(|(name, _)| declare_durable(name, vhost, default_kind))
+                .collect(),
+            Stage::BindGroupQueues => state
+                .groups()
+                .map(|(name, it)| Operation::Bind(it.route_to(&name, options)))
+                .collect(),
+            Stage::Consume => {
+                state.error = self.consume(state, queue, cx).err();
+                Vec::new()
+            }
+        })
+    }
+
+    fn declare_session_queue(&self, vhost: &Vhost, default_kind: QueueKind) -> Operation {
+        if self.terms.is_persistent {
+            return declare_durable(
+                session_queue(self.terms.client_id.as_bytes()),
+                vhost,
+                default_kind,
+            );
+        }
+        // A generated name keeps the queue out of the replicated definitions (decision 0003).
+        let arguments = classic(default_kind)
+            .with("x-name-prefix", "mqtt-subscription")
+            .with(
+                "x-max-length",
+                i64::from(self.options.clean_queue_messages_max),
+            )
+            .with(
+                "x-max-length-bytes",
+                i64::from(self.options.clean_queue_bytes_max),
+            );
+        Operation::DeclareQueue(DeclareQueue {
+            name: Vec::new(),
+            passive: false,
+            durable: false,
+            exclusive: true,
+            auto_delete: false,
+            arguments,
+        })
+    }
+
+    /// The operations that remove the bindings of removed or changed subscriptions.
+    fn outdated_bindings(&self, changes: &Changes, vhost: &Vhost, queue: &[u8]) -> Vec<Operation> {
+        let keys = BTreeSet::from_iter(changes.keys().map(|it| binding_key(it, &self.options)));
+        let bindings = vhost.bindings_of_destination(DestinationKind::Queue, queue);
+        let outdated = bindings
+            .filter(|it| keys.contains(&*it.routing_key))
+            .filter(|binding| {
+                let bound = Subscription::from_binding(binding, &self.options);
+                let wanted = bound.as_ref().and_then(|it| changes.get(&it.filter));
+                wanted.is_some_and(|wanted| *wanted != bound)
+            });
+        let unbinds = outdated.map(|binding| Bind {
+            source: binding.source.to_vec(),
+            destination: queue.to_vec(),
+            destination_kind: DestinationKind::Queue,
+            routing_key: binding.routing_key.to_vec(),
+            arguments: FieldTable::clone(&binding.arguments),
+        });
+        unbinds.map(Operation::Unbind).collect()
+    }
+
+    /// The number of the consumer with this tag. A group's consumer has its filter as the tag.
+    fn consumer(&self, tag: &str) -> Option<u32> {
+        self.client.endpoint.holders.find(CHANNEL, tag.as_bytes())
+    }
+
+    /// Ends the consumers of removed shared subscriptions. Other members get their messages.
+    fn leave_groups(&mut self, changes: &Changes, cx: &mut StepContext<'_, '_>) {
+        for (filter, _) in changes
+            .iter()
+            .filter(|it| it.1.is_none() && is_shared(it.0))
+        {
+            if let Some(consumer) = self.consumer(filter) {
+                self.channel.remove_consumer(consumer, &mut self.client, cx);
+            }
+        }
+    }
+
+    /// Starts the missing consumers, for the session's queue and for its groups.
+    fn consume(
+        &mut self,
+        state: &mut Reconciliation,
+        queue: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let groups = state.changes.values().flatten();
+        let groups = groups.filter_map(|it| Some((it.group_name()?, &*it.filter)));
+        for (name, tag) in std::iter::once((queue.to_vec(), SESSION_TAG)).chain(groups) {
+            if self.consumer(tag).is_some() {
+                continue;
+            }
+            let mut settings = consumer::Subscription {
+                tag: short(tag.as_bytes()),
+                ..Default::default()
+            };
+            match tag {
+                SESSION_TAG => settings.timeout = Some(0),
+                // A slow member must not hold messages that other members could take.
+                _ => settings.prefetch = self.terms.in_flight_max.into(),
+            }
+            let endpoint = &mut self.client.endpoint;
+            let found = endpoint.find_queue(cx, &name)?;
+            let (number, token) = self.channel.consumers.attach(found, settings, endpoint, cx);
+            state.awaited.insert(token, Some(number));
+        }
+        Ok(())
+    }
+}
+
+/// The arguments of a classic queue.
+fn classic(default_kind: QueueKind) -> FieldTable {
+    match default_kind {
+        QueueKind::Classic => FieldTable::new(),
+        _ => FieldTable::new().with("x-queue-type", "classic"),
+    }
+}
+
+fn declare_durable(name: Vec<u8>, vhost: &Vhost, default_kind: QueueKind) -> Operation {
+    // An existing queue may come from RabbitMQ's definitions, which give it other arguments.
+    let existing = vhost
+        .queue(&name)
+        .filter(|it| it.row.kind != QueueKind::Stream);
+    let existing = existing
+        .map(|it| it.row.arguments.clone())
+        .filter(|it| !it.is_empty());
+    Operation::DeclareQueue(DeclareQueue {
+        name,
+        passive: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        arguments: existing.unwrap_or_else(|| classic(default_kind)),
+    })
+}
+
+/// Declares the exchange whose bindings are the members of a group. The group's queue is deleted
+/// together with it.
+fn declare_group(name: Vec<u8>) -> Operation {
+    Operation::DeclareExchange(DeclareExchange {
+        name,
+        kind: b"fanout".to_vec(),
+        passive: false,
+        durable: true,
+        auto_delete: true,
+        internal: true,
+        arguments: FieldTable::new(),
+    })
+}

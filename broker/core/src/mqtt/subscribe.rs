@@ -1,0 +1,353 @@
+//! Decides which subscriptions a session has: at SUBSCRIBE, at UNSUBSCRIBE, and when it is resumed.
+//!
+//! Invariant: the connection's user may read every subscription in the session's table.
+
+use warren_protocol::mqtt::{
+    Ack, Packet, Properties, Property, QoS, Reason, Results, RetainHandling, Subscribe,
+    SubscriptionOptions, Unsubscribe, topic,
+};
+
+use super::failure::Failure;
+use super::input::Handled;
+use super::reconcile::{Changes, Reconciliation};
+use super::subscriptions::{Subscription, is_shared, is_valid_filter};
+use super::{MqttSession, keys};
+use crate::auth::access::{Access, Resource};
+use crate::client::Need;
+use crate::definitions::DestinationKind;
+use crate::endpoint::context::StepContext;
+use crate::exception::Exception;
+use crate::ids::QueueId;
+
+const TO_SUBSCRIBE: &[Access] = &[Access::Configure, Access::Write, Access::Read];
+const TO_RECEIVE: &[Access] = &[Access::Read];
+
+/// The packets that the client gets once its subscriptions have changed.
+pub(super) enum Response {
+    ConnAck {
+        session_present: bool,
+        /// The packet identifiers whose PUBREL is sent again.
+        releases: Vec<u16>,
+    },
+    SubAck {
+        id: u16,
+        codes: Vec<u8>,
+        /// The filters whose retained messages follow.
+        retained: Vec<Box<str>>,
+        /// The error with which the connection closes after SUBACK.
+        denial: Option<Exception>,
+    },
+    UnsubAck {
+        id: u16,
+        codes: Vec<u8>,
+    },
+}
+
+/// The name of RabbitMQ's queue for this client and QoS, which existing permissions refer to.
+pub(super) fn permission_name(client_id: &str, qos: QoS) -> Vec<u8> {
+    format!("mqtt-subscription-{client_id}qos{}", (qos as u8).min(1)).into_bytes()
+}
+
+impl MqttSession {
+    /// Checks the permissions for a subscription. Returns `None` if the check has to wait.
+    fn authorize(
+        &mut self,
+        subscription: &Subscription,
+        on_queue: &[Access],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Option<Result<(), Exception>> {
+        let queue = permission_name(&self.terms.client_id, subscription.options.qos);
+        let (filter, mut key) = (topic::split_shared(&subscription.filter).1, Vec::new());
+        keys::push_routing_key(filter, self.options.sparkplug, &mut key);
+        let (access, exchange) = (Access::Read, self.options.exchange.as_bytes());
+        let needs = on_queue
+            .iter()
+            .map(|it| Need::Resource(*it, Resource::Queue(&queue)));
+        let mut needs = Vec::from_iter(needs);
+        needs.push(Need::Resource(access, Resource::Exchange(exchange)));
+        needs.push(Need::Topic {
+            access,
+            exchange,
+            key: &key,
+        });
+        let may_start = self.client.may_start_request(&needs, cx);
+        may_start.then(|| {
+            needs
+                .iter()
+                .try_for_each(|need| self.client.check(*need, cx))
+        })
+    }
+
+    /// Fails if the user has lost the permission for a subscription. The next connection of the
+    /// session then removes that subscription.
+    pub(super) fn recheck_subscriptions(
+        &mut self,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        if !self.must_recheck || self.reconciliation.is_some() {
+            return Ok(());
+        }
+        for at in 0..self.subscriptions.all().len() {
+            let subscription = self.subscriptions.all()[at].clone();
+            match self.authorize(&subscription, TO_RECEIVE, cx) {
+                Some(allowed) => allowed?,
+                None => return Ok(()),
+            }
+        }
+        self.must_recheck = false;
+        self.resume_deliveries(cx);
+        Ok(())
+    }
+
+    /// Whether a packet with this many filters may change the subscriptions now.
+    fn may_change(
+        &mut self,
+        filters: usize,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<bool, Failure> {
+        let max = self.options.subscriptions_max;
+        if filters > max {
+            let text = format!("a packet has {filters} topic filters, but the limit is {max}");
+            return Err(Failure::new(Reason::QUOTA_EXCEEDED, text));
+        }
+        // The client's earlier publishes are routed by its earlier subscriptions.
+        Ok(!self.unconfirmed.wait_for_stores() && self.client.may_start_request(&[], cx))
+    }
+
+    /// The options that a subscription gets, and when it gets retained messages.
+    fn grant(
+        &self,
+        filter: &str,
+        mut options: SubscriptionOptions,
+    ) -> Result<(SubscriptionOptions, RetainHandling), Failure> {
+        let mut handling = std::mem::take(&mut options.retain_handling);
+        if is_shared(filter) {
+            if options.no_local {
+                return Err(Failure::protocol(
+                    "a shared subscription must not set No Local",
+                ));
+            }
+            (options.qos, handling) = (options.qos.min(QoS::AtLeastOnce), RetainHandling::Never);
+        } else if self.terms.is_bridge {
+            (options.no_local, options.retain_as_published) = (true, true);
+        }
+        Ok((options, handling))
+    }
+
+    pub(super) fn handle_subscribe(
+        &mut self,
+        packet: &Subscribe<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        if !self.may_change(packet.subscriptions.iter().count(), cx)? {
+            return Ok(Handled::Later);
+        }
+        let id = packet.properties.iter().find_map(|it| match it {
+            Property::SubscriptionId(id) => Some(id),
+            _ => None,
+        });
+        let (mut changes, mut codes, mut retained) = (Changes::new(), Vec::new(), Vec::new());
+        let (mut total, mut denial) = (self.subscriptions.all().len(), None);
+        for (filter, requested) in packet.subscriptions.iter() {
+            let (options, handling) = self.grant(filter, requested)?;
+            let is_new = self.subscriptions.get(filter).is_none() && !changes.contains_key(filter);
+            if !is_valid_filter(filter, &self.options) {
+                codes.push(Reason::TOPIC_FILTER_INVALID.0);
+                continue;
+            }
+            let subscription = Subscription {
+                filter: filter.into(),
+                options,
+                id: id.unwrap_or(0),
+            };
+            codes.push(match self.authorize(&subscription, TO_SUBSCRIBE, cx) {
+                None => return Ok(Handled::Later),
+                Some(Err(error)) => {
+                    denial = self.options.disconnect_on_unauthorized.then_some(error);
+                    Reason::NOT_AUTHORIZED.0
+                }
+                Some(Ok(())) if is_new && total >= self.options.subscriptions_max => {
+                    Reason::QUOTA_EXCEEDED.0
+                }
+                Some(Ok(())) => {
+                    if handling == RetainHandling::Always
+                        || handling == RetainHandling::IfNew && is_new
+                    {
+                        retained.push(filter.into());
+                    }
+                    total += usize::from(is_new);
+                    changes.insert(filter.into(), Some(subscription));
+                    options.qos as u8
+                }
+            });
+        }
+        let id = packet.id;
+        self.change(
+            changes,
+            Response::SubAck {
+                id,
+                codes,
+                retained,
+                denial,
+            },
+            cx,
+        )
+    }
+
+    pub(super) fn handle_unsubscribe(
+        &mut self,
+        packet: &Unsubscribe<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        if !self.may_change(packet.filters.iter().count(), cx)? {
+            return Ok(Handled::Later);
+        }
+        let mut changes = Changes::new();
+        let codes = packet.filters.iter().map(|filter| {
+            if !is_valid_filter(filter, &self.options) {
+                return Reason::TOPIC_FILTER_INVALID.0;
+            }
+            // An unknown filter is unbound too, because the previous connection may have bound it
+            // during the takeover.
+            match (
+                changes.insert(filter.into(), None),
+                self.subscriptions.get(filter),
+            ) {
+                (None, Some(_)) => Reason::SUCCESS.0,
+                _ => Reason::NO_SUBSCRIPTION_EXISTED.0,
+            }
+        });
+        let (id, codes) = (packet.id, codes.collect());
+        self.change(changes, Response::UnsubAck { id, codes }, cx)
+    }
+
+    fn change(
+        &mut self,
+        changes: Changes,
+        response: Response,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        self.reconciliation = Some(Box::new(Reconciliation::new(changes, response, cx.now)));
+        self.reconcile(cx).map(|()| Handled::Now)
+    }
+
+    /// Continues the session that the store has described, with the subscriptions that this user
+    /// may read.
+    pub(super) fn restore_session(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Failure> {
+        let Some(connected) = self.handshake.as_mut().and_then(|it| it.connected.take()) else {
+            return Ok(());
+        };
+        let Some(changes) = self.restore_subscriptions(connected.queue, cx)? else {
+            self.handshake.get_or_insert_default().connected = Some(connected);
+            return Ok(());
+        };
+        self.queue = connected.queue;
+        self.terms.is_persistent |= connected.is_present;
+        self.unconfirmed.unreleased = connected.incoming.iter().map(|id| (*id, false)).collect();
+        if connected.has_forwarded {
+            self.follow_previous_connection(cx);
+        }
+        let (session_present, releases) = (
+            connected.is_present,
+            self.window.restore(&connected.outgoing),
+        );
+        self.change(
+            changes,
+            Response::ConnAck {
+                session_present,
+                releases,
+            },
+            cx,
+        )
+        .map(drop)
+    }
+
+    /// Fills the table from the queue's bindings. Returns the groups to join again and the
+    /// subscriptions to remove, or `None` if a permission check has to wait.
+    fn restore_subscriptions(
+        &mut self,
+        queue: Option<QueueId>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Option<Changes>, Failure> {
+        let (mut changes, vhost) = (Changes::new(), self.vhost(cx)?);
+        if !self.client.may_start_request(&[], cx) {
+            return Ok(None);
+        }
+        let Some(queue) = queue.and_then(|id| cx.env.topology.queue(id)) else {
+            return Ok(Some(changes));
+        };
+        let mut bindings =
+            Vec::from_iter(vhost.bindings_of_destination(DestinationKind::Queue, &queue.name));
+        // An interrupted change of options leaves two bindings, of which the newer one applies.
+        bindings.sort_by_key(|it| it.version);
+        for binding in bindings {
+            let Some(subscription) = Subscription::from_binding(binding, &self.options) else {
+                continue;
+            };
+            let filter = subscription.filter.clone();
+            match self.authorize(&subscription, TO_RECEIVE, cx) {
+                None => return Ok(None),
+                Some(Err(_)) => drop(changes.insert(filter, None)),
+                Some(Ok(())) if is_shared(&filter) => {
+                    drop(changes.insert(filter, Some(subscription)))
+                }
+                Some(Ok(())) => self.subscriptions.insert(subscription),
+            }
+        }
+        Ok(Some(changes))
+    }
+
+    /// Applies changes that all nodes know, and answers the client.
+    pub(super) fn respond(
+        &mut self,
+        changes: Changes,
+        response: Response,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        for (filter, subscription) in changes {
+            match subscription {
+                Some(subscription) => self.subscriptions.insert(subscription),
+                None => {
+                    self.subscriptions.remove(&filter);
+                    self.cancel_retained(&filter);
+                }
+            }
+        }
+        // The specification discards a packet that exceeds the client's limit.
+        let properties = Properties::EMPTY;
+        match response {
+            Response::ConnAck {
+                session_present,
+                releases,
+            } => {
+                self.accept(session_present, cx.now)?;
+                for id in releases {
+                    self.send(&Packet::PubRel(Ack::success(id)));
+                }
+            }
+            Response::SubAck {
+                id,
+                ref codes,
+                retained,
+                denial,
+            } => {
+                self.send_if_it_fits(&Packet::SubAck(Results {
+                    id,
+                    properties,
+                    codes,
+                }));
+                denial.map_or(Ok(()), Err)?;
+                self.request_retained(retained);
+            }
+            Response::UnsubAck { id, ref codes } => {
+                self.send_if_it_fits(&Packet::UnsubAck(Results {
+                    id,
+                    properties,
+                    codes,
+                }));
+            }
+        }
+        self.resume_deliveries(cx);
+        self.recheck_subscriptions(cx)
+    }
+}

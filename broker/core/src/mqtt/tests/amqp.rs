@@ -1,0 +1,147 @@
+//! Messages between MQTT and AMQP 0-9-1.
+
+use warren_protocol::{ContentHeader, FieldTable, FieldValue, Method, Properties as Amqp, frame};
+
+use super::rig::*;
+use crate::session::tests::discards::consume;
+use crate::session::tests::world::{publish_frames, short};
+
+/// Publishes over MQTT, and returns the properties that an AMQP consumer of this key receives.
+fn through_amqp(mut rig: Rig, publish: Publish<'_>, key: &str) -> Vec<u8> {
+    rig.world.bind("amq.topic", "q1", key);
+    rig.inject(&[publish]);
+    assert_eq!(levels(&rig.world, "q1").ready, 1);
+    let consumer = rig.world.connect();
+    consume(&mut rig.world, consumer, "q1");
+    rig.world.raw(consumer);
+    rig.inject(&[publish]);
+    let (bytes, mut at) = (rig.world.raw(consumer), 0);
+    let [method, header, body] = [(); 3].map(|()| {
+        let (frame, size) = frame::parse(&bytes[at..], 131_072)
+            .expect("valid")
+            .expect("whole");
+        at += size;
+        frame.payload
+    });
+    assert!(
+        Method::parse(method)
+            .expect("a method")
+            .to_string()
+            .contains(key)
+    );
+    assert_eq!(body, publish.payload);
+    ContentHeader::parse(header)
+        .expect("a header")
+        .properties
+        .as_bytes()
+        .to_vec()
+}
+
+#[test]
+fn amqp_consumer_gets_the_converted_properties() {
+    let mut rig = Rig::new();
+    rig.options.sets_client_id_header = true;
+    rig.world.endpoint_options().clock = || 7500;
+    let properties = properties(&[
+        Property::User("k", "first"),
+        Property::User("k", "second"),
+        Property::User("BCC", "q2"),
+        Property::User("x-opt-mqtt-client-id", "forged"),
+        Property::User(&"n".repeat(256), "long"),
+        Property::ContentType("text/plain"),
+        Property::CorrelationData(b"42"),
+        Property::ResponseTopic("replies/c"),
+        Property::MessageExpiry(10),
+    ]);
+    let received = through_amqp(
+        rig,
+        Publish {
+            properties,
+            ..message("a/b", "x", 1)
+        },
+        "a.b",
+    );
+    let headers = FieldTable::new()
+        .with("k", "first")
+        .with("x-opt-mqtt-client-id", "publisher")
+        .with("x-reply-to-topic", "replies.c");
+    let expected = Amqp::EMPTY
+        .edit()
+        .content_type(short("text/plain"))
+        .headers_from(&headers)
+        .delivery_mode(2)
+        .correlation_id(short("42"))
+        .expiration(short("10000"))
+        .timestamp(7)
+        .finish();
+    assert_eq!(Amqp::from_raw(&received), Amqp::from_raw(&expected));
+}
+
+#[test]
+fn dotted_topic_has_the_routing_key_of_rabbitmq_and_no_visible_second_key() {
+    for (sparkplug, key) in [(false, "spBv1.0.a.b"), (true, "spBv1___0.a.b")] {
+        for publish in [
+            message("spBv1.0/a.b", "x", 0),
+            retained("spBv1.0/a.b", "x", 0),
+        ] {
+            let mut rig = Rig::new();
+            rig.options.sparkplug = sparkplug;
+            let received = through_amqp(rig, publish, key);
+            let received = Amqp::from_raw(&received);
+            assert!(
+                received.headers().unwrap_or_default().is_empty(),
+                "{received:?}"
+            );
+            assert_eq!(received.delivery_mode(), Some(1));
+        }
+    }
+}
+
+#[test]
+fn mqtt_subscriber_gets_the_amqp_values_that_mqtt_can_carry() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "c"), "a/+", 2);
+    let headers = FieldTable::new()
+        .with("n", 7)
+        .with("nul", "a\0")
+        .with("binary", FieldValue::LongStr(vec![0xff]))
+        .with("table", FieldTable::new())
+        .with("x-correlation-id", "\0")
+        .with("x-reply-to-topic", "r.s");
+    let properties = Amqp::EMPTY
+        .edit()
+        .headers_from(&headers)
+        .delivery_mode(2)
+        .finish();
+    let publisher = rig.world.connect();
+    for properties in [Amqp::from_raw(&properties), Amqp::EMPTY] {
+        rig.world.bytes(
+            publisher,
+            &publish_frames(1, "amq.topic", "a.b", properties, b"x"),
+        );
+    }
+    let converted = r#"a/b=x q1 #1 [User("n", "7"), CorrelationData([0]), ResponseTopic("r/s")]"#;
+    rig.expect(client, &[converted, "a/b=x"]);
+}
+
+#[test]
+fn routing_key_that_is_no_topic_name_never_reaches_an_mqtt_client() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "c"), "#", 0);
+    let publisher = rig.world.connect();
+    let properties = Amqp::EMPTY
+        .edit()
+        .headers_from(&FieldTable::new().with("x-reply-to-topic", "#"))
+        .finish();
+    for key in ["", "a.#", "a+b", "a\0", "valid"] {
+        rig.world.bytes(
+            publisher,
+            &publish_frames(1, "amq.topic", key, Amqp::from_raw(&properties), b"x"),
+        );
+    }
+    rig.expect(client, &["valid=x"]);
+    assert_eq!(
+        discards(&mut rig.world, client),
+        [(Discard::NotSubscribed, 4)]
+    );
+}

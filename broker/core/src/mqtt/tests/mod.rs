@@ -1,0 +1,13 @@
+//! Tests of MQTT sessions on a node with real shards, next to AMQP 0-9-1 sessions.
+
+mod amqp;
+mod bad_input;
+mod connecting;
+mod delivering;
+mod exactly_once;
+mod permissions;
+mod publishing;
+mod retained;
+mod rig;
+mod sessions;
+mod subscribing;

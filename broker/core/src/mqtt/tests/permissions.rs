@@ -1,0 +1,113 @@
+//! Permissions for publishes, wills, subscriptions and the sessions of other users.
+
+use super::rig::*;
+use crate::definitions::{TopicPermissionKey, TopicPermissionRow};
+
+/// A node whose user `device` has the permissions that RabbitMQ needs, for its own topics.
+fn rig() -> Rig {
+    let mut rig = Rig::new();
+    rig.world
+        .user("device", r"^(amq\.topic|mqtt-subscription-d.*qos[01])$");
+    allow_topics(&mut rig, r"^{client_id}\.");
+    rig
+}
+
+fn allow_topics(rig: &mut Rig, pattern: &str) {
+    let key = TopicPermissionKey {
+        user: "device",
+        vhost: "/",
+        exchange: b"amq.topic",
+    };
+    let row = TopicPermissionRow {
+        write: pattern.to_owned(),
+        read: pattern.to_owned(),
+    };
+    rig.world.put(key.encode(), row.encode());
+}
+
+#[test]
+fn client_identifier_in_a_topic_permission_is_literal_text() {
+    let mut rig = rig();
+    for publish in [message("dx1/t", "x", 1), retained("dx1/t", "x", 0)] {
+        let client = rig.subscriber(as_user("device", clean(V5, "d.1")), "d.1/#", 0);
+        rig.publish(client, message("d.1/t", "x", 0));
+        rig.publish(client, publish);
+        rig.expect(client, &["d.1/t=x", "DISCONNECT 0x87", "closed"]);
+    }
+}
+
+#[test]
+fn forbidden_subscription_or_will_is_refused() {
+    let mut rig = rig();
+    rig.subscriber(as_user("device", clean(V5, "d2")), "d2/#", 0);
+    for (id, filter) in [
+        ("d1", "#"),
+        ("d1", "d2/#"),
+        ("d1", "$share/d1/#"),
+        ("x", "x/t"),
+    ] {
+        let client = rig.connect(as_user("device", clean(V311, id)));
+        rig.subscribe(client, filter, 1);
+        rig.expect(client, &["SUBACK [80]", "closed"]);
+    }
+    let will = Some(Will {
+        topic: "d2/state",
+        ..Will::default()
+    });
+    rig.expect_refusal(
+        Connect {
+            will,
+            ..as_user("device", clean(V5, "d1"))
+        },
+        0x87,
+    );
+}
+
+#[test]
+fn refusals_keep_the_connection_if_that_is_configured() {
+    let mut rig = rig();
+    rig.options.disconnect_on_unauthorized = false;
+    let client = rig.connect(as_user("device", clean(V5, "d1")));
+    rig.subscribe(client, "#", 1);
+    (0..3).for_each(|level| rig.publish(client, message("t", "x", level)));
+    rig.expect(client, &["SUBACK [87]", "PUBACK #1 0x87", "PUBREC #1 0x87"]);
+    assert_eq!(
+        discards(&mut rig.world, client),
+        [(Discard::PublishFailed, 1)]
+    );
+}
+
+#[test]
+fn other_user_inherits_only_the_subscriptions_and_messages_that_it_may_read() {
+    let mut rig = rig();
+    let owner = rig.subscriber(persistent("d1"), "secret", 2);
+    rig.subscribe(owner, "$share/g/secret", 1);
+    rig.subscribe(owner, "d1/t", 1);
+    rig.inject(&[message("secret", "x", 2), message("d1/t", "y", 1)]);
+    let client = rig.open(as_user("device", persistent("d1")));
+    rig.expect(
+        client,
+        &["CONNACK present", "d1/t=y q1 #2 dup", "PUBREL #1"],
+    );
+    assert_eq!(rig.queues_and_bindings(), (1, 1));
+}
+
+#[test]
+fn user_without_permission_for_the_queue_can_neither_resume_nor_discard_its_session() {
+    let mut rig = rig();
+    let owner = rig.subscriber(persistent("server"), "t", 1);
+    rig.expect_refusal(as_user("device", persistent("server")), 0x87);
+    rig.expect_refusal(as_user("device", clean(V5, "server")), 0x87);
+    rig.expect(owner, &[]);
+}
+
+#[test]
+fn subscriber_is_disconnected_only_if_a_change_removes_its_permission() {
+    let mut rig = rig();
+    let client = rig.subscriber(as_user("device", clean(V5, "d1")), "d1/t", 0);
+    allow_topics(&mut rig, "^d1");
+    rig.inject(&[message("d1/t", "x", 0)]);
+    rig.expect(client, &["d1/t=x"]);
+    allow_topics(&mut rig, "^d2");
+    rig.expect(client, &["DISCONNECT 0x87", "closed"]);
+}

@@ -1,0 +1,128 @@
+//! PUBLISH from a client: acknowledgements, order, aliases and flow control.
+
+use super::rig::*;
+
+#[test]
+fn pubacks_wait_for_storage_and_keep_the_publish_order() {
+    let mut rig = Rig::new();
+    rig.world.bind("amq.topic", "q1", "one");
+    rig.world.bind("amq.topic", "q2", "two");
+    let client = rig.connect(clean(V5, "c"));
+    rig.world.hold = true;
+    for (id, topic) in [(7, "one"), (3, "none"), (5, "two")] {
+        rig.publish(
+            client,
+            Publish {
+                id,
+                ..message(topic, "x", 1)
+            },
+        );
+    }
+    let (session, last_batch) = rig.world.waiting.pop_back().expect("a batch");
+    rig.world.item(session, last_batch);
+    rig.expect(client, &[]);
+    rig.world.release();
+    rig.expect(client, &["PUBACK #7", "PUBACK #3 0x10", "PUBACK #5"]);
+}
+
+#[test]
+fn publish_that_is_not_stored_is_never_acknowledged_as_stored() {
+    for (version, publish, expected) in [
+        (V5, message("t", "x", 1), &["PUBACK #1 0x97"][..]),
+        (V5, retained("t", "x", 1), &["PUBACK #1 0x97"]),
+        (V5, message("t", "x", 0), &["DISCONNECT 0x97", "closed"]),
+        (V5, message("t", "x", 2), &["DISCONNECT 0x97", "closed"]),
+        (V311, message("t", "x", 1), &["closed"]),
+        (V311, retained("t", "x", 0), &["closed"]),
+    ] {
+        let mut rig = Rig::new();
+        rig.world.bind("amq.topic", "q1", "t");
+        let client = rig.connect(clean(version, "c"));
+        rig.world.lane.refuse = true;
+        rig.publish(client, publish);
+        rig.expect(client, expected);
+    }
+}
+
+#[test]
+fn unroutable_publish_is_counted_if_no_reason_code_reports_it() {
+    let mut rig = Rig::new();
+    let client = rig.connect(clean(V311, "c"));
+    rig.publish(client, message("t", "x", 1));
+    rig.expect(client, &["PUBACK #1"]);
+    assert_eq!(discards(&mut rig.world, client), [(Discard::Unroutable, 1)]);
+}
+
+#[test]
+fn publishes_keep_their_order_across_all_routes() {
+    let mut rig = Rig::new();
+    let subscriber = rig.subscriber(clean(V5, "s"), "t", 0);
+    let client = rig.connect(persistent("c"));
+    let kinds = [(1, false), (1, true), (2, false), (2, true)];
+    let pairs = kinds
+        .iter()
+        .flat_map(|first| kinds.iter().flat_map(move |it| [first, it]));
+    let (mut bytes, mut acks, mut deliveries) = (Vec::new(), Vec::new(), Vec::new());
+    for (&(level, retain), id) in pairs.zip(1_u16..) {
+        Packet::Publish(Publish {
+            id,
+            retain,
+            ..message("t", &id.to_string(), level)
+        })
+        .encode(V5, &mut bytes);
+        acks.push(format!(
+            "{} #{id}",
+            if level == 1 { "PUBACK" } else { "PUBREC" }
+        ));
+        deliveries.push(format!("t={id}"));
+    }
+    rig.world.bytes(client, &bytes);
+    assert_eq!(rig.received(client), acks);
+    assert_eq!(rig.received(subscriber), deliveries);
+}
+
+#[test]
+fn topic_alias_stands_for_its_latest_topic() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "c"), "#", 0);
+    let properties = properties(&[Property::TopicAlias(16)]);
+    for topic in ["a", "", "b", ""] {
+        rig.publish(
+            client,
+            Publish {
+                properties,
+                ..message(topic, "x", 0)
+            },
+        );
+    }
+    rig.expect(client, &["a=x", "a=x", "b=x", "b=x"]);
+}
+
+#[test]
+fn alarm_pauses_a_publisher_and_its_keep_alive() {
+    for size in [1, 300_000] {
+        let (mut rig, payload) = (Rig::new(), "x".repeat(size));
+        let client = rig.subscriber(
+            Connect {
+                keep_alive: 1,
+                ..clean(V5, "c")
+            },
+            "t",
+            0,
+        );
+        rig.world
+            .event(client, Event::Blocked(Some("low on memory".into())));
+        for piece in Packet::Publish(message("t", &payload, 1))
+            .to_vec(V5)
+            .chunks(50_000)
+        {
+            rig.world.bytes(client, piece);
+        }
+        rig.world.wait_ms(5_000);
+        rig.expect(client, &[]);
+        rig.world.event(client, Event::Blocked(None));
+        assert!(rig.received(client) == ["PUBACK #1".to_owned(), format!("t={payload}")]);
+        let session = rig.world.typed::<crate::mqtt::MqttSession>(client);
+        assert_eq!(session.client.buffered.content_bytes, 0);
+    }
+}

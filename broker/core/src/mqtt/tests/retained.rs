@@ -1,0 +1,98 @@
+//! Retained messages: wildcards, options, paging and their order with live messages.
+
+use super::rig::*;
+
+#[test]
+fn new_subscription_gets_the_newest_value_of_each_matching_topic() {
+    let mut rig = Rig::new();
+    rig.inject(&[
+        retained("a/1", "old", 1),
+        retained("a/1", "new", 2),
+        message("a/1", "live", 1),
+        retained("a/2.5", "dotted", 0),
+        retained("a/3", "deleted", 1),
+        retained("a/3", "", 1),
+        retained("b/1", "other", 1),
+    ]);
+    let client = rig.connect(clean(V311, "c"));
+    rig.subscribe(client, "a/+", 1);
+    rig.expect(
+        client,
+        &[
+            "SUBACK [1]",
+            "a/1=new q1 #61441 retain",
+            "a/2.5=dotted retain",
+        ],
+    );
+    rig.inject(&[retained("a/2.5", "later", 0)]);
+    rig.expect(client, &["a/2.5=later"]);
+    rig.subscriber(clean(V5, "member"), "$share/g/a/+", 1);
+}
+
+#[test]
+fn options_decide_when_retained_messages_and_their_flag_are_sent() {
+    let mut rig = Rig::new();
+    rig.inject(&[retained("t", "x", 0)]);
+    let client = rig.connect(clean(V5, "c"));
+    for (filter, retain_handling, packets) in [
+        ("+", RetainHandling::Never, 1),
+        ("t", RetainHandling::IfNew, 2),
+        ("t", RetainHandling::IfNew, 1),
+        ("t", RetainHandling::Always, 2),
+    ] {
+        let options = SubscriptionOptions {
+            retain_handling,
+            retain_as_published: true,
+            ..qos(0).into()
+        };
+        rig.subscribe_with(client, &[(filter, options)], &[]);
+        rig.expect(client, &["SUBACK [0]", "t=x retain"][..packets]);
+    }
+    rig.inject(&[retained("t", "y", 0), message("t", "z", 0)]);
+    rig.expect(client, &["t=y retain", "t=z"]);
+}
+
+#[test]
+fn live_update_follows_the_retained_value_that_a_slow_client_has_not_received() {
+    let mut rig = Rig::new();
+    rig.inject(&[retained("a", "old", 1), retained("b", "old", 1)]);
+    let client = rig.connect(clean_with("c", &[Property::ReceiveMaximum(1)]));
+    rig.subscribe(client, "#", 1);
+    rig.inject(&[retained("b", "new", 0)]);
+    rig.expect(client, &["SUBACK [1]", "a=old q1 #61441 retain"]);
+    rig.puback(client, 61441);
+    rig.expect(client, &["b=old q1 #61442 retain", "b=new"]);
+}
+
+#[test]
+fn wildcard_subscription_gets_all_pages() {
+    let mut rig = Rig::new();
+    let topics = Vec::from_iter((0..3000).map(|it| format!("t/{it:04}")));
+    rig.inject(&Vec::from_iter(
+        topics.iter().map(|it| retained(it, "x", 0)),
+    ));
+    let client = rig.connect(clean(V5, "c"));
+    rig.subscribe(client, "t/#", 0);
+    let expected = Vec::from_iter(topics.iter().map(|it| format!("{it}=x retain")));
+    assert!(rig.received(client)[1..] == expected);
+}
+
+#[test]
+fn unsubscribe_stops_the_retained_messages_of_its_filter() {
+    let mut rig = Rig::new();
+    rig.inject(&[retained("a", "x", 1), retained("b", "x", 1)]);
+    let client = rig.subscriber(clean_with("c", &[Property::ReceiveMaximum(1)]), "live", 0);
+    rig.subscribe(client, "+", 1);
+    rig.inject(&[message("live", "y", 0)]);
+    rig.unsubscribe(client, &["+"]);
+    rig.puback(client, 61441);
+    rig.expect(
+        client,
+        &[
+            "SUBACK [1]",
+            "a=x q1 #61441 retain",
+            "UNSUBACK [0]",
+            "live=y",
+        ],
+    );
+}

@@ -1,0 +1,195 @@
+//! SUBSCRIBE and UNSUBSCRIBE: matching, options, limits and shared subscriptions.
+
+use proptest::prelude::*;
+use warren_protocol::mqtt::topic;
+
+use super::rig::*;
+use crate::mqtt::subscriptions::{Subscription, SubscriptionTable};
+
+#[test]
+fn resumed_subscription_receives_exactly_the_topics_that_match() {
+    let topics = [
+        "a",
+        "a/",
+        "/",
+        "a/b",
+        "a.b",
+        "a/b.c",
+        "a/b/c",
+        "a/*",
+        "$SYS/a",
+        ".",
+        "ä/€",
+        "spBv1.0/a",
+        "spBv1___0/a",
+    ];
+    let filters = ["#", "+", "+/+", "a/#", "a/+", "+/b.c", "$SYS/#", "*/#"];
+    for (filter, sparkplug) in filters
+        .iter()
+        .chain(&topics)
+        .flat_map(|it| [(it, false), (it, true)])
+    {
+        let mut rig = Rig::new();
+        rig.options.sparkplug = sparkplug;
+        rig.subscriber(persistent("c"), filter, 1);
+        let client = rig.open(persistent("c"));
+        rig.expect(client, &["CONNACK present"]);
+        rig.inject(&topics.map(|topic| message(topic, "", 0)));
+        let matching = topics
+            .iter()
+            .filter(|it| topic::matches(filter.as_bytes(), it.as_bytes()));
+        let expected = Vec::from_iter(matching.map(|it| format!("{it}=")));
+        assert_eq!(rig.received(client), expected, "{filter}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn table_finds_the_same_subscriptions_as_a_scan(
+        filters in prop::collection::vec(r"((a|a!|ab|\+|)/){0,3}(a|ab|\+|#|/)", 0..200),
+        name in r"((a|a!|ab|\$|)/){0,3}(a|ab|/)",
+    ) {
+        let (mut table, options) = (SubscriptionTable::default(), SubscriptionOptions::default());
+        for filter in filters {
+            table.insert(Subscription { filter: filter.into(), options, id: 0 });
+        }
+        let (mut found, mut expected) = (Vec::new(), table.all().to_vec());
+        table.for_each_match(&name, |it| found.push(it.clone()));
+        found.sort_by(|a, b| a.filter.cmp(&b.filter));
+        expected.retain(|it| topic::matches(it.filter.as_bytes(), name.as_bytes()));
+        prop_assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn overlapping_subscriptions_deliver_once_with_all_identifiers() {
+    let mut rig = Rig::new();
+    let first = rig.connect(persistent("c"));
+    rig.subscribe_with(
+        first,
+        &[("a/#", qos(0).into())],
+        &[Property::SubscriptionId(4)],
+    );
+    rig.subscribe_with(
+        first,
+        &[("a/+", qos(1).into())],
+        &[Property::SubscriptionId(5)],
+    );
+    let client = rig.open(persistent("c"));
+    rig.inject(&[message("a/b", "x", 2), message("a", "y", 2)]);
+    let both = "a/b=x q1 #1 [SubscriptionId(4), SubscriptionId(5)]";
+    rig.expect(
+        client,
+        &["CONNACK present", both, "a=y [SubscriptionId(4)]"],
+    );
+}
+
+#[test]
+fn second_subscribe_replaces_the_options_and_the_binding() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "c"), "t", 1);
+    rig.subscribe(client, "t", 0);
+    rig.inject(&[message("t", "x", 1)]);
+    rig.expect(client, &["SUBACK [0]", "t=x"]);
+    assert_eq!(rig.queues_and_bindings(), (1, 1));
+}
+
+#[test]
+fn unsubscribe_removes_only_its_own_filter() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "c"), "a/+", 1);
+    rig.subscribe(client, "a/*", 1);
+    rig.unsubscribe(client, &["a/+", "a/+", "b", "#/"]);
+    rig.inject(&[message("a/b", "x", 0), message("a/*", "y", 0)]);
+    rig.expect(client, &["SUBACK [1]", "UNSUBACK [0, 11, 11, 8f]", "a/*=y"]);
+    assert_eq!(
+        discards(&mut rig.world, client),
+        [(Discard::NotSubscribed, 1)]
+    );
+}
+
+#[test]
+fn invalid_and_excess_filters_are_refused_one_by_one() {
+    let (mut rig, long) = (Rig::new(), "x".repeat(256));
+    rig.options.subscriptions_max = 3;
+    let client = rig.connect(clean(V5, "c"));
+    for filters in [&["a#", "a", &long][..], &["b", "c", "d"], &["a"], &["a"; 4]] {
+        let list = Vec::from_iter(filters.iter().map(|it| (*it, qos(0).into())));
+        rig.subscribe_with(client, &list, &[]);
+    }
+    rig.expect(
+        client,
+        &[
+            "SUBACK [8f, 0, 8f]",
+            "SUBACK [0, 0, 97]",
+            "SUBACK [0]",
+            "DISCONNECT 0x97",
+            "closed",
+        ],
+    );
+}
+
+#[test]
+fn failed_subscribe_is_undone_and_explained() {
+    let mut rig = Rig::new();
+    rig.options.exchange = "missing".to_owned();
+    let client = rig.connect(persistent("c"));
+    rig.subscribe(client, "$share/g/t", 1);
+    rig.expect(client, &["SUBACK [83]", "DISCONNECT 0x83", "closed"]);
+    assert!(rig.failure(client).contains("no exchange 'missing'"));
+    assert_eq!(rig.queues_and_bindings(), (1, 0));
+}
+
+#[test]
+fn no_local_and_bridges_skip_only_their_own_messages() {
+    let no_local = SubscriptionOptions {
+        no_local: true,
+        ..qos(0).into()
+    };
+    let bridge = Connect {
+        is_bridge: true,
+        ..clean(V311, "c")
+    };
+    for (connect, options) in [(clean(V5, "c"), no_local), (bridge, qos(0).into())] {
+        let mut rig = Rig::new();
+        let client = rig.connect(connect);
+        rig.subscribe_with(client, &[("t", options)], &[]);
+        rig.publish(client, message("t", "own", 0));
+        rig.inject(&[message("t", "other", 0)]);
+        rig.expect(client, &["SUBACK [0]", "t=other"]);
+        assert_eq!(discards(&mut rig.world, client), []);
+    }
+}
+
+#[test]
+fn each_group_gets_a_message_once() {
+    let mut rig = Rig::new();
+    let members = ["a", "b"].map(|id| rig.subscriber(clean(V311, id), "$share/g/t/+", 0));
+    let other = rig.subscriber(clean(V5, "c"), "$share/h/t/+", 0);
+    rig.inject(&[message("t/1", "", 1), message("t/2", "", 1)]);
+    rig.expect(other, &["t/1=", "t/2="]);
+    let mut shares = members.map(|member| rig.received(member));
+    shares.sort();
+    assert_eq!(shares, [["t/1="], ["t/2="]]);
+}
+
+#[test]
+fn group_keeps_messages_until_its_last_member_leaves() {
+    let mut rig = Rig::new();
+    let offline = rig.subscriber(persistent("a"), "$share/g/t", 1);
+    rig.world.disconnect(offline);
+    let failing = rig.connect(clean(V5, "b"));
+    rig.subscribe(failing, "$share/g/t", 2);
+    rig.inject(&[message("t", "x", 2)]);
+    rig.expect(failing, &["SUBACK [1]", "t=x q1 #61441"]);
+    rig.world.disconnect(failing);
+    let resumed = rig.open(persistent("a"));
+    rig.puback(resumed, 61441);
+    rig.unsubscribe(resumed, &["$share/g/t"]);
+    rig.expect(
+        resumed,
+        &["CONNACK present", "t=x q1 #61441", "UNSUBACK [0]"],
+    );
+    assert_eq!(rig.queues_and_bindings(), (1, 0));
+    assert_eq!(discards(&mut rig.world, resumed), []);
+}
