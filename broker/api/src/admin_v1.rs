@@ -1282,6 +1282,9 @@ pub struct ClientConnection {
     /// The reason of `connection.blocked`, or empty if the connection may publish.
     #[prost(string, tag = "27")]
     pub blocked_reason: ::prost::alloc::string::String,
+    /// The protocol and its version, such as `Web MQTT 5.0`. Nodes before 0.4.0 leave it empty.
+    #[prost(string, tag = "28")]
+    pub protocol: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConnectionTls {

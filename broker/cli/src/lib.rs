@@ -119,7 +119,7 @@ enum Command {
     Health(health::Arguments),
     /// Check the cluster and its hosts against the production checklist. Exits with 3 on errors.
     Doctor(doctor::Arguments),
-    /// Run a load test against any AMQP 0-9-1 broker.
+    /// Run a load test against any AMQP 0-9-1, MQTT or STOMP broker.
     Perf(warren_perf::Arguments),
     /// Print a shell completion script.
     Completions(help::Completions),

@@ -1,10 +1,12 @@
 //! `warren start`: reads the configuration, and runs a node until it is stopped.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::builder::NonEmptyStringValueParser;
 
+use warren_config::protocols::OptionalProtocol;
 use warren_config::{Config, LogFormat, environment, log_level};
 
 /// The order of precedence is flags, `WARREN_*` variables, the configuration file, defaults.
@@ -22,6 +24,10 @@ pub(crate) struct Arguments {
     /// Listen address for AMQP (default: 127.0.0.1:5672). Port 0 picks a free port.
     #[arg(long, value_name = "IP:PORT")]
     amqp_addr: Option<SocketAddr>,
+    /// Also serve these protocols: all, or a comma-separated list of mqtt (port 1883), stomp
+    /// (61613), web-mqtt (15675) and web-stomp (15674).
+    #[arg(long, value_name = "LIST", value_parser = OptionalProtocol::parse_list)]
+    protocols: Option<BTreeSet<OptionalProtocol>>,
     /// Listen address for the HTTP API (default: 127.0.0.1:15672).
     #[arg(long, value_name = "IP:PORT")]
     http_addr: Option<SocketAddr>,
@@ -107,6 +113,8 @@ impl Arguments {
     pub(super) fn load(&self, defaults: Config) -> anyhow::Result<Config> {
         let mut config = defaults.load(self.config.as_deref(), &environment())?;
         self.apply(&mut config);
+        let notes = config.protocols.check().map_err(anyhow::Error::msg)?;
+        config.notes.extend(notes);
         Ok(config)
     }
 
@@ -120,6 +128,9 @@ impl Arguments {
         }
         if let Some(address) = self.amqp_addr {
             config.amqp = vec![address];
+        }
+        if let Some(protocols) = &self.protocols {
+            config.protocols.enabled.clone_from(protocols);
         }
         if let Some(address) = self.http_addr {
             config.http = address;

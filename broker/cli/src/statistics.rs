@@ -167,6 +167,7 @@ pub(super) fn connection_json(it: &proto::ClientConnection) -> Value {
         "peer_port": it.peer_port,
         "host": it.host,
         "port": it.port,
+        "protocol": if it.protocol.is_empty() { "AMQP 0-9-1" } else { it.protocol.as_str() },
         "auth_mechanism": it.mechanism,
         "client_properties": parsed(&it.client_properties),
         "connected_at": it.connected_ms,

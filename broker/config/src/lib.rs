@@ -34,8 +34,8 @@ pub use self::keys::edit_distance;
 pub use self::load::environment;
 pub use self::sections::listeners::OptionalListener;
 pub use self::sections::storage::MemoryLimit;
-pub use self::sections::{amqp_client, formation, limits, logging, otlp, s3, tls};
-use self::sections::{audit, backup, connections, management, node, storage, users};
+pub use self::sections::{amqp_client, formation, limits, logging, otlp, protocols, s3, tls};
+use self::sections::{audit, backup, connections, management, mqtt, node, stomp, storage, users};
 use self::tls::{CertificateLogin, TlsOptions};
 pub use self::values::{LogFormat, TimeOfDay, log_level};
 
@@ -83,11 +83,19 @@ pub struct Config {
     pub amqp_tls: TlsOptions,
     pub http_tls: TlsOptions,
     pub metrics_tls: TlsOptions,
+    pub web_mqtt_tls: TlsOptions,
+    pub web_stomp_tls: TlsOptions,
     pub ssl_handshake_timeout: u64,
     /// AMQP connections begin with a load balancer's PROXY header, which names the client.
     pub proxy_protocol: bool,
     pub mechanisms: Vec<Mechanism>,
     pub certificate_login: CertificateLogin,
+
+    pub protocols: protocols::Protocols,
+    /// See [`Config::anonymous_login`].
+    pub anonymous: protocols::DefaultLogin,
+    pub mqtt: mqtt::Mqtt,
+    pub stomp: stomp::Stomp,
 
     pub definitions: users::Definitions,
     pub default_user: Option<String>,
@@ -189,11 +197,17 @@ impl Config {
             amqp_tls: TlsOptions::empty("ssl_options"),
             http_tls: TlsOptions::empty("management.ssl"),
             metrics_tls: TlsOptions::empty("prometheus.ssl"),
-            ssl_handshake_timeout: 0,
+web_mqtt_tls: TlsOptions::empty("web_mqtt.ssl"),
+web_stomp_tls: TlsOptions::empty("web_stomp.ssl"),
+ssl_handshake_timeout: 0,
             proxy_protocol: false,
             mechanisms: Vec::new(),
             certificate_login: Default::default(),
-            definitions: Default::default(),
+protocols: Default::default(),
+anonymous: Default::default(),
+mqtt: Default::default(),
+stomp: Default::default(),
+definitions: Default::default(),
             default_user: None,
             default_pass: None,
             defaults: Default::default(),

@@ -190,6 +190,15 @@ pub(super) fn name(value: &toml::Value) -> Result<String, String> {
     Ok(text)
 }
 
+/// A name that fits into AMQP's short strings.
+pub(super) fn short_name(value: &toml::Value) -> Result<String, String> {
+    let name = name(value)?;
+    match name.len() {
+        ..=255 => Ok(name),
+        bytes => Err(format!("the name has {bytes} bytes, but the maximum is 255")),
+    }
+}
+
 pub(super) fn boolean(value: &toml::Value) -> Result<bool, String> {
     match value {
         toml::Value::Boolean(flag) => Ok(*flag),

@@ -1,11 +1,13 @@
-//! Client networking: listeners, sockets and one task per AMQP connection.
+//! Client networking: listeners, sockets and one task per connection.
 
+mod acceptor;
 mod busy_poll;
 pub mod connection;
 mod consumer_lag;
 pub mod dial;
 pub mod lingering_close;
 pub mod listener;
+mod origin;
 pub mod pipe;
 pub mod proxy;
 mod read_window;
@@ -13,3 +15,5 @@ mod records;
 mod scratch;
 pub mod socket;
 mod tls_stream;
+mod upgrade;
+mod websocket;

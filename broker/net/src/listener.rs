@@ -7,16 +7,13 @@ use std::time::Duration;
 use anyhow::Context;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, timeout_at};
-use warren_broker_core::endpoint::Peer;
 
-use crate::connection::Connection;
-use crate::proxy;
-use crate::socket::{self, note_failure, note_refusal};
+use crate::acceptor::Acceptor;
+use crate::socket::note_refusal;
 use warren_config::limits::TcpOptions;
+use warren_config::protocols::OptionalProtocol;
 use warren_runtime::broker::Broker;
-use warren_runtime::connection_limit::ConnectionPermit;
-use warren_runtime::tls::{Tls, user_of};
+use warren_runtime::tls::Tls;
 
 const BACKLOG: i32 = 4096;
 /// TCP keepalive starts after this idle time, and then sends one probe per [`PROBE_PERIOD`].
@@ -86,8 +83,19 @@ impl Bound {
     }
 }
 
-/// Accepts clients for as long as it is polled.
+/// Accepts AMQP clients for as long as it is polled.
 pub async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Option<Arc<Tls>>) {
+    run(&broker, listener, "amqp", Acceptor::amqp(&broker, tls)).await;
+}
+
+/// Like [`accept`], for the clients of another protocol.
+pub async fn accept_optional(broker: Arc<Broker>, listener: TcpListener, protocol: OptionalProtocol, tls: Option<Arc<Tls>>) {
+    let acceptor = Acceptor::optional(&broker, protocol, tls);
+    run(&broker, listener, protocol.name(), acceptor).await;
+}
+
+async fn run(broker: &Broker, listener: TcpListener, name: &'static str, acceptor: Acceptor) {
+    let acceptor = Arc::new(acceptor);
     loop {
         match listener.accept().await {
             Ok((stream, mut peer)) => {
@@ -96,15 +104,19 @@ pub async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Option<Arc<
                 let free = broker.free_connection_slots();
                 if free == 0 {
                     note_refusal(
-                        "amqp",
+name,
                         peer,
                         &format_args!("the connection limit of {limit} is reached"),
                     );
                     continue;
                 }
+                if let Err(error) = tune(&stream) {
+                    tracing::debug!(%peer, %error, "connection lost during socket setup");
+                    continue;
+                }
                 match broker.admission().unauthenticated().take(peer.ip(), free) {
-                    Ok(permit) => open(&broker, stream, peer, permit, tls.clone()),
-                    Err(refusal) => note_refusal("amqp", peer, &refusal),
+                    Ok(permit) => acceptor.open(stream, peer, permit),
+                    Err(refusal) => note_refusal(name, peer, &refusal),
                 }
             }
             Err(error) => {
@@ -130,75 +142,6 @@ pub(crate) fn tune(stream: &TcpStream) -> std::io::Result<()> {
         .with_interval(PROBE_PERIOD)
         .with_retries(PROBES);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
-}
-
-fn open(
-    broker: &Arc<Broker>,
-    stream: TcpStream,
-    peer: SocketAddr,
-    permit: ConnectionPermit,
-    tls: Option<Arc<Tls>>,
-) {
-    if let Err(error) = tune(&stream) {
-        tracing::debug!(%peer, %error, "connection lost during socket setup");
-        return;
-    }
-    if tls.is_none() && !broker.config().proxy_protocol {
-        return serve(broker, socket::Socket::Plain(stream), peer, permit);
-    }
-    broker.admission().begin_handshake();
-    let broker = Arc::clone(broker);
-    tokio::spawn(async move {
-        let (mut peer, mut permit) = (peer, permit);
-        match handshake(&broker, stream, (&mut peer, &mut permit), tls.as_deref()).await {
-            Ok(stream) => serve(&broker, stream, peer, permit),
-            Err(error) => note_failure(peer, &error),
-        }
-        broker.admission().end_handshake();
-    });
-}
-
-/// Reads the PROXY header and does the TLS handshake. `peer` becomes the address in that header.
-async fn handshake(
-    broker: &Broker,
-    mut stream: TcpStream,
-    (peer, permit): (&mut SocketAddr, &mut ConnectionPermit),
-    tls: Option<&Tls>,
-) -> std::io::Result<socket::Socket> {
-    let until = Instant::now() + Duration::from_millis(broker.config().ssl_handshake_timeout);
-    if broker.config().proxy_protocol {
-        *peer = timeout_at(until, proxy::read_header(&mut stream))
-            .await??
-            .unwrap_or(*peer);
-        // One client's connections must not count against all other clients of the load balancer.
-        let limit = broker.admission().unauthenticated();
-        let own = limit.take(peer.ip(), broker.free_connection_slots());
-        *permit = own.map_err(std::io::Error::other)?;
-    }
-    socket::Socket::accept(stream, tls, until).await
-}
-
-fn serve(broker: &Arc<Broker>, stream: socket::Socket, peer: SocketAddr, permit: ConnectionPermit) {
-    let (mut session, mailbox) = broker.open_session(Peer {
-        address: peer.ip(),
-        port: peer.port(),
-        tls: matches!(stream, socket::Socket::Tls(_)),
-    });
-    let login = broker.config().certificate_login;
-    let exists = |name: &str| broker.topology().user(name).is_some();
-    if let Some(user) = stream
-        .certificate()
-        .and_then(|it| user_of(it, login, exists))
-    {
-        session.certify(user);
-    }
-    tokio::spawn(Connection::new(
-        Arc::clone(broker),
-        stream,
-        session,
-        mailbox,
-        Some(permit),
-    ));
 }
 
 #[cfg(test)]

@@ -58,6 +58,11 @@ impl Backlog {
         self.bytes.extend_from_slice(bytes);
     }
 
+    /// The buffer, for appending.
+    pub(super) fn tail(&mut self) -> &mut Vec<u8> {
+        &mut self.bytes
+    }
+
     pub(super) fn advance(&mut self, count: usize) {
         self.taken += count;
         if self.taken == self.bytes.len() {

@@ -1,4 +1,4 @@
-//! A client socket, with or without TLS.
+//! A client socket, with or without TLS and WebSocket framing.
 //!
 //! Invariants:
 //! - TLS handshakes run on separate threads, because one signature costs as much as a thousand
@@ -21,6 +21,7 @@ use warren_cluster::warn_throttled;
 
 use super::pipe::Pipe;
 use super::tls_stream::TlsStream;
+use super::websocket::WebSocket;
 use warren_runtime::broker::statistics::report;
 use warren_runtime::tls::{Tls, x509};
 
@@ -35,6 +36,7 @@ static HANDSHAKES: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
 pub enum Socket {
     Plain(TcpStream),
     Tls(Box<TlsStream>),
+    Web(Box<WebSocket<Self>>),
     /// An in-memory connection to a shovel or a federation link of this node.
     Memory(Pipe),
 }
@@ -55,6 +57,7 @@ impl Socket {
         match self {
             Self::Plain(tcp) => Some(tcp),
             Self::Tls(tls) => Some(&tls.tcp),
+Self::Web(web) => web.inner.tcp(),
             Self::Memory(_) => None,
         }
     }
@@ -63,6 +66,7 @@ impl Socket {
         match self {
             Self::Plain(tcp) => Some(tcp),
             Self::Tls(tls) => Some(&mut tls.tcp),
+Self::Web(web) => web.inner.tcp_mut(),
             Self::Memory(_) => None,
         }
     }
@@ -75,18 +79,20 @@ impl Socket {
 
     /// The client's verified certificate.
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
+        self.tls()?.session().peer_certificates()?.first()
+    }
+
+    fn tls(&self) -> Option<&TlsStream> {
         match self {
             Self::Plain(_) | Self::Memory(_) => None,
-            Self::Tls(tls) => tls.session().peer_certificates()?.first(),
+            Self::Tls(tls) => Some(tls),
+            Self::Web(web) => web.inner.tls(),
         }
     }
 
     /// The negotiated TLS parameters, for statistics.
     pub(crate) fn describe_tls(&self) -> Option<report::Tls> {
-        let Self::Tls(tls) = self else {
-            return None;
-        };
-        let session = tls.session();
+let session = self.tls()?.session();
         let protocol = match session.protocol_version()? {
             ProtocolVersion::TLSv1_2 => "tlsv1.2",
             _ => "tlsv1.3",
@@ -119,8 +125,8 @@ pub fn note_refusal(protocol: &'static str, peer: SocketAddr, why: &dyn std::fmt
     warn_throttled!("connection refused", %peer, protocol, %why);
 }
 
-/// Logs a failed PROXY or TLS handshake. Clients that only connect and leave, such as health
-/// probes, are not logged.
+/// Logs a failed PROXY, TLS or WebSocket handshake. Clients that only connect and leave, such as
+/// health probes, are not logged.
 pub fn note_failure(peer: SocketAddr, error: &io::Error) {
     let has_left = matches!(
         error.kind(),
@@ -140,6 +146,7 @@ impl AsyncRead for Socket {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_read(cx, into),
             Self::Tls(tls) => Pin::new(tls).poll_read(cx, into),
+Self::Web(web) => Pin::new(web).poll_read(cx, into),
             Self::Memory(pipe) => Pin::new(pipe).poll_read(cx, into),
         }
     }
@@ -152,6 +159,7 @@ impl Socket {
         match self {
             Self::Plain(tcp) => Pin::new(tcp),
             Self::Tls(tls) => Pin::new(tls),
+Self::Web(web) => Pin::new(web),
             Self::Memory(pipe) => Pin::new(pipe),
         }
     }

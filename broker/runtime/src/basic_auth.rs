@@ -17,7 +17,13 @@ pub fn is_basic(scheme: &str) -> bool {
 
 /// The name and password of a `Basic` authorization header.
 pub fn credentials(headers: &HeaderMap) -> Option<Login> {
-    let (_, encoded) = authorization(headers).filter(|(scheme, _)| is_basic(scheme))?;
+    parse(headers.get(header::AUTHORIZATION)?.as_bytes())
+}
+
+/// Like [`credentials`], for the header's value.
+pub fn parse(value: &[u8]) -> Option<Login> {
+    let parts = str::from_utf8(value).ok()?.split_once(' ');
+    let (_, encoded) = parts.filter(|(scheme, _)| is_basic(scheme))?;
     let decoded = STANDARD.decode(encoded.trim()).ok()?;
     let colon = decoded.iter().position(|&byte| byte == b':')?;
     let user = String::from_utf8(decoded[..colon].to_vec()).ok()?;

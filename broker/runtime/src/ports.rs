@@ -5,13 +5,22 @@ use std::sync::Arc;
 
 use crate::tls::Tls;
 use warren_config::Config;
+use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebMqtt, WebStomp};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Service {
     Amqp,
+    Optional(OptionalProtocol),
     Http,
     Metrics,
     Cluster,
+}
+
+impl Service {
+    /// Whether clients publish and consume through its ports.
+    pub fn is_messaging(self) -> bool {
+        matches!(self, Self::Amqp | Self::Optional(_))
+    }
 }
 
 #[derive(Clone)]
@@ -40,27 +49,17 @@ impl Port {
     pub fn configured(config: &Config) -> anyhow::Result<Vec<Self>> {
         let https = config.https.address(config.interface);
         let metrics_https = config.metrics_https.address(config.interface);
+        let mut services = vec![
+            (Service::Amqp, config.amqp.clone(), config.amqps.clone(), &config.amqp_tls),
+            (Service::Http, vec![config.http], Vec::from_iter(https), &config.http_tls),
+            (Service::Metrics, vec![config.metrics], Vec::from_iter(metrics_https), &config.metrics_tls),
+        ];
+        for &protocol in &config.protocols.enabled {
+            let (plain, secure, options) = config.addresses_of(protocol);
+            services.push((Service::Optional(protocol), plain, secure, options));
+        }
         let mut ports = Vec::new();
-        for (service, plain, secure, options) in [
-            (
-                Service::Amqp,
-                &config.amqp[..],
-                &config.amqps[..],
-                &config.amqp_tls,
-            ),
-            (
-                Service::Http,
-                &[config.http],
-                https.as_slice(),
-                &config.http_tls,
-            ),
-            (
-                Service::Metrics,
-                &[config.metrics],
-                metrics_https.as_slice(),
-                &config.metrics_tls,
-            ),
-        ] {
+        for (service, plain, secure, options) in services {
             let tls = secure
                 .first()
                 .map(|_| Tls::load(options).map(Arc::new))
@@ -87,6 +86,14 @@ impl Port {
         let (own, protocol, setting) = match (self.service, self.tls.is_some()) {
             (Service::Amqp, false) => ("amqp", "amqp", "--amqp-addr"),
             (Service::Amqp, true) => ("amqps", "amqp/ssl", "listeners.ssl.default"),
+            (Service::Optional(Mqtt), false) => ("mqtt", "mqtt", "mqtt.listeners.tcp.default"),
+            (Service::Optional(Mqtt), true) => ("mqtts", "mqtt/ssl", "mqtt.listeners.ssl.default"),
+            (Service::Optional(WebMqtt), false) => ("web_mqtt", "http/web-mqtt", "web_mqtt.tcp.port"),
+            (Service::Optional(WebMqtt), true) => ("web_mqtt_tls", "https/web-mqtt", "web_mqtt.ssl.port"),
+            (Service::Optional(Stomp), false) => ("stomp", "stomp", "stomp.listeners.tcp.default"),
+            (Service::Optional(Stomp), true) => ("stomps", "stomp/ssl", "stomp.listeners.ssl.default"),
+            (Service::Optional(WebStomp), false) => ("web_stomp", "http/web-stomp", "web_stomp.tcp.port"),
+            (Service::Optional(WebStomp), true) => ("web_stomp_tls", "https/web-stomp", "web_stomp.ssl.port"),
             (Service::Http, false) => ("http", "http", "--http-addr"),
             (Service::Http, true) => ("https", "https", "management.ssl.port"),
             (Service::Metrics, false) => ("metrics", "http/prometheus", "--metrics-addr"),

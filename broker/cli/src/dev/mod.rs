@@ -13,12 +13,14 @@ mod nodes;
 mod readiness;
 mod signals;
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
+use warren_config::protocols::OptionalProtocol;
 
 use control::{Command, Control};
 use nodes::{DataDirectory, Nodes};
@@ -47,6 +49,10 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "K", default_value_t = 0, global = true,
         value_parser = clap::value_parser!(u16).range(0..=OFFSET_MAX))]
     port_offset: u16,
+    /// Also serve these protocols: all, or a comma-separated list. Node i uses mqtt 1882+i, stomp
+    /// 61612+i, web-mqtt 16674+i and web-stomp 17673+i.
+    #[arg(long, value_name = "LIST", value_parser = OptionalProtocol::parse_list)]
+    protocols: Option<BTreeSet<OptionalProtocol>>,
     /// Keep the nodes' data in this directory and reuse it (default: a temporary directory that is
     /// deleted on exit).
     #[arg(long, value_name = "DIR")]
@@ -97,6 +103,9 @@ async fn serve(arguments: &Arguments) -> anyhow::Result<i32> {
         arguments.port_offset,
     )?;
     let mut nodes = Nodes::new(directory.path(), arguments.nodes, arguments.port_offset)?;
+    for protocol in arguments.protocols.iter().flatten() {
+        nodes.enable(*protocol)?;
+    }
     for number in 1..=arguments.nodes {
         say(&nodes.start(number)?);
     }

@@ -13,6 +13,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use anyhow::{Context, bail, ensure};
 use warren_cluster::files;
+use warren_config::protocols::OptionalProtocol;
 
 use super::readiness::NodeAddress;
 use super::{NODES_MAX, warn};
@@ -27,6 +28,17 @@ const LISTENERS: [(&str, u16); 4] = [
     ("metrics", 15_691),
     ("cluster", 25_671),
 ];
+
+/// The variable that sets a protocol's address, and the port of node 0. The usual ports of
+/// WebSockets are the HTTP ports of nodes 3 and 4.
+fn optional_listener(protocol: OptionalProtocol) -> (&'static str, u16) {
+    match protocol {
+        OptionalProtocol::Mqtt => ("WARREN_MQTT_LISTENERS_TCP_DEFAULT", 1_882),
+        OptionalProtocol::Stomp => ("WARREN_STOMP_LISTENERS_TCP_DEFAULT", 61_612),
+        OptionalProtocol::WebMqtt => ("WARREN_WEB_MQTT_TCP_LISTENER", 16_674),
+        OptionalProtocol::WebStomp => ("WARREN_WEB_STOMP_TCP_LISTENER", 17_673),
+    }
+}
 
 /// The directory with the data of all nodes.
 pub(super) struct DataDirectory {
@@ -127,6 +139,7 @@ pub(super) struct Nodes {
     program: PathBuf,
     directory: PathBuf,
     offset: u16,
+    protocols: Vec<OptionalProtocol>,
     /// Node `i` has the index `i - 1`.
     children: Vec<Option<Child>>,
     stopping: bool,
@@ -147,9 +160,28 @@ impl Nodes {
                 .context("cannot find the path of the warren executable")?,
             directory: directory.to_owned(),
             offset,
+protocols: Vec::new(),
             children: (0..count).map(|_| None).collect(),
             stopping: false,
         })
+    }
+
+    /// Makes the nodes serve a protocol from their next start.
+    pub(super) fn enable(&mut self, protocol: OptionalProtocol) -> anyhow::Result<()> {
+        let offset_max = u16::MAX - optional_listener(protocol).1 - self.children.len() as u16;
+        ensure!(
+            self.offset <= offset_max,
+            "the ports of {} would exceed 65535; use a --port-offset of at most {offset_max}",
+            protocol.name()
+        );
+        self.protocols.push(protocol);
+        Ok(())
+    }
+
+    /// The variable that sets a node's address for a protocol, and its value.
+    fn optional_address(&self, protocol: OptionalProtocol, number: u16) -> (&'static str, String) {
+        let (variable, first) = optional_listener(protocol);
+        (variable, format!("127.0.0.1:{}", first + number + self.offset))
     }
 
     fn addresses(&self, number: u16) -> [(&'static str, SocketAddr); 4] {
@@ -189,6 +221,10 @@ impl Nodes {
             words.push(format!("--{name}-addr").into());
             words.push(address.to_string().into());
         }
+        if !self.protocols.is_empty() {
+            let names = Vec::from_iter(self.protocols.iter().map(|it| it.name()));
+            words.push(format!("--protocols={}", names.join(",")).into());
+        }
         if number > 1 {
             words.push("--join".into());
             words.push(self.addresses(1)[3].1.to_string().into());
@@ -219,7 +255,8 @@ impl Nodes {
         let log = log.with_context(|| format!("cannot write {}", path.display()))?;
         let child = Command::new(&self.program)
             .args(self.arguments(number))
-            .stdin(Stdio::null())
+.envs(self.protocols.iter().map(|it| self.optional_address(*it, number)))
+.stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             // Ctrl-C must reach only this process, which then stops its children.
@@ -229,7 +266,11 @@ impl Nodes {
         let pid = child.id();
         *self.child(number)? = Some(child);
         let addresses = self.addresses(number);
-        let addresses = addresses.map(|(name, address)| format!("{name} {address}"));
+        let mut addresses = Vec::from(addresses.map(|(name, address)| format!("{name} {address}")));
+        for &protocol in &self.protocols {
+            let (_, address) = self.optional_address(protocol, number);
+            addresses.push(format!("{} {address}", protocol.name()));
+        }
         Ok(format!(
             "node {number}  pid {pid}  {}",
             addresses.join("  ")
@@ -334,6 +375,19 @@ mod tests {
         assert!(!words(1).contains("--join"), "{}", words(1));
         assert!(words(2).contains("--join 127.0.0.1:25772"), "{}", words(2));
         assert!(words(2).contains("--amqp-addr 127.0.0.1:5773"));
+    }
+
+    #[test]
+    fn ports_of_all_protocols_are_distinct_and_cannot_overflow() {
+        let optional = OptionalProtocol::ALL.map(optional_listener);
+        let mut ports = Vec::from_iter(LISTENERS.iter().chain(&optional).map(|it| it.1));
+        ports.sort_unstable();
+        assert!(ports.windows(2).all(|it| it[1] - it[0] >= NODES_MAX));
+        let directory = DataDirectory::temporary().expect("a folder");
+        let mut nodes = Nodes::new(directory.path(), 3, 4000).expect("nodes");
+        nodes.enable(OptionalProtocol::Mqtt).expect("fits");
+        let error = nodes.enable(OptionalProtocol::Stomp).expect_err("refused");
+        assert!(error.to_string().contains("at most 3920"), "{error}");
     }
 
     #[test]

@@ -6,13 +6,14 @@ use anyhow::Result;
 use serde_json::Value;
 use warren_broker_core::definitions::Pattern;
 use warren_broker_core::definitions::links::Component;
+use warren_config::protocols::OptionalProtocol;
 
 use super::held::Held;
 use super::queues::{self, Key, Queue, Queues, title};
 use super::settings::{Policies, Settings};
 use super::source::Source;
 
-/// RabbitMQ's names of the listeners whose protocols Warren does not support.
+/// RabbitMQ's names of the listeners for protocols other than AMQP.
 const OTHER_PROTOCOLS: [&str; 8] = [
     "mqtt",
     "mqtts",
@@ -32,6 +33,8 @@ pub(super) struct Facts {
     protocols: Vec<Option<String>>,
     /// Whether the source listens for another protocol, if some connection has an unknown one.
     has_other_listener: bool,
+    /// The protocols for which the node of this cluster listens.
+    served: Vec<OptionalProtocol>,
     held: Vec<Held>,
     ignores_delayed: bool,
     history_exchanges: usize,
@@ -47,7 +50,11 @@ pub(super) struct Finding {
 }
 
 impl Facts {
-    pub(super) async fn of(source: &Source, ignores_delayed: bool) -> Result<Self> {
+    pub(super) async fn of(
+        source: &Source,
+        served: Vec<OptionalProtocol>,
+        ignores_delayed: bool,
+    ) -> Result<Self> {
         source.require_complete_view().await?;
         let mut connections = source.array("connections?columns=vhost,protocol").await?;
         connections.retain(|it| source.is_selected(&it["vhost"]));
@@ -64,6 +71,7 @@ impl Facts {
             queues: source.queues().await?,
             protocols,
             has_other_listener,
+            served,
             held: source.held().await?,
             ignores_delayed,
             history_exchanges: exchanges
@@ -135,9 +143,9 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     {
         *clients.entry(protocol).or_default() += 1;
     }
-    let clients = clients.into_iter().map(|(protocol, count)| {
-        format!("{count} connections use {protocol}, which Warren does not support")
-    });
+    let clients = clients
+        .into_iter()
+        .map(|(protocol, count)| describe_clients(facts, protocol, count));
     let closed = facts.unreadable_queues().into_iter().map(|key| {
         format!(
             "the user may not read {}, so its messages cannot be moved; give the user full \
@@ -147,8 +155,8 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     });
     let is_stream = |(_, queue): &(_, Queue)| queue.is_stream;
     let (streams, others): (Queues, Queues) = facts.queues.clone().into_iter().partition(is_stream);
-    let obstacles = clients
-        .chain(closed)
+    let obstacles = closed
+        .chain(mqtt_sessions(facts))
         .chain(queues::unmovable(&others))
         .map(|it| (true, it));
     let held = facts.held.iter().filter_map(|it| {
@@ -164,17 +172,52 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
         .map(|it| (false, it))
         .chain(held)
         .chain(unknown_protocols(facts))
+        .chain(clients)
         .chain(obstacles);
     all.map(|(is_obstacle, text)| Finding { is_obstacle, text })
         .collect()
 }
 
-/// Connections without a protocol are an obstacle if the source listens for an unsupported one.
+/// The clients of a protocol other than AMQP 0-9-1 are an obstacle unless this cluster serves it.
+fn describe_clients(facts: &Facts, protocol: &str, count: usize) -> (bool, String) {
+    let text = format!("{count} connections use {protocol}");
+    match OptionalProtocol::of_connection(protocol) {
+        None => (true, format!("{text}, which Warren does not support")),
+        Some(it) if !facts.served.contains(&it) => {
+            let name = it.name();
+            (
+                true,
+                format!("{text}; add {name} to warren.protocols on the nodes of this cluster"),
+            )
+        }
+        Some(OptionalProtocol::Mqtt | OptionalProtocol::WebMqtt) => (
+            false,
+            format!("{text}; retained messages are not moved, so publish them again"),
+        ),
+        Some(_) => (false, format!("{text}, which this cluster serves")),
+    }
+}
+
+/// The queue of a persistent MQTT session is moved, but the session itself is not.
+fn mqtt_sessions(facts: &Facts) -> Option<String> {
+    let names = queues::movable(&facts.queues).map(|(key, _)| &key.1);
+    let count = names
+        .filter(|it| it.starts_with("mqtt-subscription-"))
+        .count();
+    (count > 0).then(|| {
+        format!(
+            "{count} queues belong to persistent MQTT sessions; their clients must subscribe \
+             again, and do not receive the messages of queues whose names end in qos0"
+        )
+    })
+}
+
+/// Connections without a protocol are an obstacle if the source listens for another one.
 fn unknown_protocols(facts: &Facts) -> Option<(bool, String)> {
     let unknown = facts.protocols.iter().filter(|it| it.is_none()).count();
     let text = format!(
         "the source does not report the protocol of {unknown} connections; check with \
-         `rabbitmqctl list_connections protocol` that all clients use AMQP 0-9-1"
+         `rabbitmqctl list_connections protocol` that this cluster serves them all"
     );
     (unknown > 0).then_some((facts.has_other_listener, text))
 }
@@ -327,6 +370,17 @@ mod tests {
             unknown_protocols(&facts).unwrap().0
         };
         assert_eq!([false, true].map(is_obstacle), [false, true]);
+    }
+
+    #[test]
+    fn clients_are_no_obstacle_if_this_cluster_serves_their_protocol_and_transport() {
+        let facts = Facts {
+            served: vec![OptionalProtocol::WebMqtt],
+            ..Facts::default()
+        };
+        let is_obstacle = |protocol| describe_clients(&facts, protocol, 1).0;
+        let protocols = ["Web MQTT 5-0", "MQTT 5-0", "Web STOMP 1.2", "AMQP 1-0"];
+        assert_eq!(protocols.map(is_obstacle), [false, true, true, true]);
     }
 
     #[test]

@@ -17,10 +17,12 @@ use crate::statistics::Statistics;
 use crate::{link, output};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_client::ClusterClient;
+use warren_api::admin_v1::diagnostics_client::DiagnosticsClient;
 use warren_api::admin_v1::parameters_client::ParametersClient;
 use warren_api::admin_v1::policies_client::PoliciesClient;
 use warren_api::admin_v1::queues_client::QueuesClient;
 use warren_broker_core::definitions::links::offset_name;
+use warren_config::protocols::OptionalProtocol;
 
 const SHOVEL: &str = "shovel";
 const KEEP_ORDER: &str = "dest-keep-order";
@@ -140,6 +142,16 @@ impl Local {
         let mut client = ClusterClient::new(self.connection());
         let status = client.cluster_status(proto::ClusterStatusRequest {}).await;
         Ok(status.map_err(refused)?.into_inner().id)
+    }
+
+    /// The protocols other than AMQP for which the connected node listens.
+    pub(super) async fn protocols(&self) -> Result<Vec<OptionalProtocol>> {
+        let mut client = DiagnosticsClient::new(self.connection());
+        let node = client.describe_node(proto::DescribeNodeRequest {}).await;
+        let listeners = node.map_err(refused)?.into_inner().listeners.into_iter();
+        Ok(listeners
+            .filter_map(|it| OptionalProtocol::of_listener(&it.protocol))
+            .collect())
     }
 
     /// The queues of the selected vhosts, including the internal ones.

@@ -173,8 +173,9 @@ impl Migration {
     }
 
     async fn check(&self) -> Result<i32> {
+        let served = self.local.protocols().await?;
         let findings =
-            check::findings(&check::Facts::of(&self.source, self.ignores_delayed).await?);
+            check::findings(&check::Facts::of(&self.source, served, self.ignores_delayed).await?);
         for finding in &findings {
             let label = if finding.is_obstacle {
                 "obstacle"

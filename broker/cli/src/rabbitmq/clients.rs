@@ -85,7 +85,10 @@ fn pid(connection: &proto::ClientConnection, channel: u32) -> String {
 fn connection_row(it: &proto::ClientConnection) -> Value {
     let mut row = connection_json(it);
     row["pid"] = pid(it, 0).into();
-    row["protocol"] = "{0,9,1}".into();
+    row["protocol"] = match it.protocol.rsplit_once(' ') {
+        None | Some((_, "0-9-1")) => "{0,9,1}".into(),
+        Some((name, version)) => format!("{{'{name}',{{{}}}}}", version.replace('.', ",")).into(),
+    };
     row
 }
 

@@ -1,7 +1,8 @@
 //! `rabbitmq-plugins`, and feature flags. Built-in plugins are always on. The `enabled_plugins`
-//! file decides only whether the HTTP listeners are reachable from other machines, and whether the
-//! message interceptors of older plugins run.
+//! file decides only whether the HTTP listeners are reachable from other machines, whether MQTT
+//! and STOMP are served, and whether the message interceptors of older plugins run.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +16,9 @@ use super::output::named;
 use super::{Call, Failure, SOFTWARE, UNAVAILABLE, USAGE};
 use warren_config::environment;
 use warren_config::rabbitmq::enabled_plugins::{EnabledPlugins, LISTENING, listeners};
-use warren_config::rabbitmq::plugins::{BUILT_IN, FEATURE_FLAGS, INTERCEPTORS, note};
+use warren_config::rabbitmq::plugins::{
+    BUILT_IN, FEATURE_FLAGS, INTERCEPTORS, note, protocol, protocols,
+};
 
 #[derive(clap::Args)]
 pub(super) struct Names {
@@ -81,22 +84,31 @@ pub(super) fn run(verb: Action, call: &Call) -> Result<()> {
             let listed = listed.unwrap_or_default();
             if let Some(name) = names
                 .iter()
-                .find(|it| !is_built_in(it) && !listed.contains(it))
+                .find(|it| !enabled(&listed).contains(&it.as_str()))
             {
                 bail!(Failure(UNAVAILABLE, format!("{name} is not enabled")));
             }
             out.passed(format!("Enabled: {}", names.join(", ")))
         }
         Action::Disable(Names { names, offline, .. }) => {
-            for name in names.iter().filter(|it| is_built_in(it)) {
-                let cause = match LISTENING.contains(&name.as_str()) {
+            let listed = EnabledPlugins::read(&environment())?.names;
+            let served = protocols(&listed.unwrap_or_default());
+            for name in &names {
+                let is_served = protocol(name).is_some_and(|it| served.contains(&it));
+                let cause = match is_served || LISTENING.contains(&name.as_str()) {
                     true if offline => continue,
+                    false if !is_built_in(name) => continue,
                     true => "can be disabled only with --offline and a restart",
                     false => "is built in and cannot be disabled",
                 };
                 bail!(Failure(SOFTWARE, format!("{name} {cause}")));
             }
-            update(call, |list| list.retain(|it| !names.contains(it)))
+            // A plugin that depends on a disabled one would enable it again.
+            let disabled = BTreeSet::from_iter(names.iter().filter_map(|it| protocol(it)));
+            let is_kept = |it: &String| {
+                !names.contains(it) && protocols(std::slice::from_ref(it)).is_disjoint(&disabled)
+            };
+            update(call, |list| list.retain(is_kept))
         }
         Action::List(listing) => list(&listing, call),
         Action::ListFeatureFlags { columns } => {
@@ -119,7 +131,7 @@ fn update(call: &Call, change: impl FnOnce(&mut Vec<String>)) -> Result<()> {
     let mut names = names.unwrap_or_else(|| LISTENING.map(String::from).into());
     let effects = |names: &[String]| {
         let interceptors = INTERCEPTORS.map(|it| names.iter().any(|name| name == it));
-        (listeners(names), interceptors)
+        (listeners(names), protocols(names), interceptors)
     };
     let before = effects(&names);
     change(&mut names);
@@ -143,6 +155,18 @@ fn update(call: &Call, change: impl FnOnce(&mut Vec<String>)) -> Result<()> {
     call.output.passed("Plugin configuration changed.")
 }
 
+/// The plugins that are on if `enabled_plugins` has these names.
+fn enabled(listed: &[String]) -> Vec<&'static str> {
+    let mut names = Vec::from(BUILT_IN);
+    names.extend(
+        INTERCEPTORS
+            .into_iter()
+            .filter(|name| listed.iter().any(|it| it == name)),
+    );
+    names.extend(protocols(listed).into_iter().map(|it| it.plugin()));
+    names
+}
+
 fn is_built_in(name: &str) -> bool {
     BUILT_IN.contains(&name)
 }
@@ -164,10 +188,7 @@ fn list(listing: &Listing, call: &Call) -> Result<()> {
     let invalid = format!("'{}' is not a valid regular expression", listing.pattern);
     ensure!(Pattern::is_valid(&listing.pattern), Failure(USAGE, invalid));
     let pattern = Pattern::new(&listing.pattern);
-    let interceptors = INTERCEPTORS
-        .iter()
-        .filter(|name| explicit.iter().any(|it| it == *name));
-    let names = BUILT_IN.iter().chain(interceptors);
+    let names = enabled(&explicit).into_iter();
     let names = names.filter(|it| pattern.matches(it.as_bytes()));
     let marked = names.map(|name| (name, explicit.iter().any(|it| it == name)));
     let shown = marked.filter(|(_, is_explicit)| *is_explicit || !listing.enabled);

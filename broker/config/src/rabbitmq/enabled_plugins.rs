@@ -8,8 +8,9 @@ use std::path::PathBuf;
 
 use super::variables::Variables;
 use super::{Config, Environment, Error, erlang, exists, read};
+use crate::protocols::OptionalProtocol;
 
-/// The plugins that have a listener.
+/// The plugins whose listeners stay open on loopback if they are disabled.
 pub const LISTENING: [&str; 2] = ["rabbitmq_management", "rabbitmq_prometheus"];
 
 pub struct EnabledPlugins {
@@ -28,7 +29,11 @@ impl EnabledPlugins {
         let file = variables.path("ENABLED_PLUGINS_FILE", "/etc/rabbitmq/enabled_plugins");
         if let Some(list) = variables.take("ENABLED_PLUGINS") {
             let names = list.split([',', ' ']).filter(|it| !it.is_empty());
-            let names = (list != "ALL").then(|| names.map(String::from).collect());
+            let all = LISTENING.into_iter().chain(OptionalProtocol::ALL.map(OptionalProtocol::plugin));
+            let names = Some(match list == "ALL" {
+                true => all.map(String::from).collect(),
+                false => names.map(String::from).collect(),
+            });
             return Ok(Self { names, file: None });
         }
         let names = exists(&file).then(|| erlang::names(&read(&file)?, &file.to_string_lossy()));

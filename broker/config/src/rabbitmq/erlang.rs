@@ -15,6 +15,20 @@ const NAMES: &[(&str, &str)] = &[
     ("rabbitmq_prometheus", "prometheus"),
     ("rabbitmq_mqtt", "mqtt"),
     ("rabbitmq_stomp", "stomp"),
+    ("mqtt.tcp_listeners", "mqtt.listeners.tcp"),
+    ("mqtt.ssl_listeners", "mqtt.listeners.ssl"),
+    ("rabbitmq_web_mqtt", "web_mqtt"),
+    ("web_mqtt.tcp_config", "web_mqtt.tcp"),
+    ("web_mqtt.ssl_config", "web_mqtt.ssl"),
+    ("web_mqtt.cowboy_ws_opts", "web_mqtt.ws_opts"),
+    ("stomp.tcp_listeners", "stomp.listeners.tcp"),
+    ("stomp.ssl_listeners", "stomp.listeners.ssl"),
+    ("rabbitmq_web_stomp", "web_stomp"),
+    ("web_stomp.tcp_config", "web_stomp.tcp"),
+    ("web_stomp.ssl_config", "web_stomp.ssl"),
+    ("web_stomp.cowboy_ws_opts", "web_stomp.ws_opts"),
+    ("stomp.default_user.login", "stomp.default_user"),
+    ("stomp.default_user.passcode", "stomp.default_pass"),
     ("tcp_listeners", "listeners.tcp"),
     ("ssl_listeners", "listeners.ssl"),
     ("management.tcp_config", "management.tcp"),
@@ -194,7 +208,7 @@ fn flatten(key: &str, term: &Term, place: &str, out: &mut Vec<Setting>) {
         Term::List(items) => &items[..],
         _ => std::slice::from_ref(term),
     };
-    let is_listener = key.starts_with("listeners.");
+    let is_listener = ["listeners.", "mqtt.listeners.", "stomp.listeners."].iter().any(|it| key.starts_with(it));
     // A list replaces the list of an earlier file, instead of adding to it.
     if is_listener {
         out.push(setting(key, "none"));
@@ -202,8 +216,11 @@ fn flatten(key: &str, term: &Term, place: &str, out: &mut Vec<Setting>) {
         && let Some(names) = items.iter().map(Term::text).collect::<Option<Vec<_>>>()
     {
         return out.push(setting(key, &names.join(",")));
-    } else if key == "prometheus.tcp" && items.is_empty() {
-        out.push(setting("prometheus.tcp.listener", "none"));
+    } else if ["prometheus.tcp", "web_mqtt.tcp", "web_stomp.tcp"].contains(&key) && items.is_empty() {
+        out.push(setting(&format!("{key}.listener"), "none"));
+    } else if key == "stomp.default_user" && items.is_empty() {
+        // This disables the default user. No user has an empty name.
+        out.push(setting(key, ""));
     }
     for (number, item) in (1..).zip(items) {
         let numbered = below(key, &number.to_string());

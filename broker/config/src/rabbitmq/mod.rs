@@ -31,8 +31,9 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use self::unsupported_keys::Verdict;
+use self::unsupported_keys::{HTTP_TLS, Verdict};
 use super::{Config, Error, keys, secret_files, text};
+use crate::protocols::OptionalProtocol;
 
 pub type Environment = BTreeMap<String, String>;
 
@@ -187,11 +188,24 @@ fn apply(config: &mut Config, mut settings: Vec<Setting>) -> Result<(), Error> {
         let refused = known.set(config, &value).err();
         refusals.extend(refused.map(|cause| setting.refused(cause)));
     }
+    refusals.retain(|error| !defer(config, error));
     if !refusals.is_empty() {
         return Err(Error::Several(refusals));
     }
     apply_implied_settings(config, &settings);
     Ok(())
+}
+
+/// Keeps an error in a key of MQTT or STOMP until it is known whether that protocol is enabled.
+/// Released versions ignored these keys, and must be replaceable without a change to the file.
+fn defer(config: &mut Config, error: &Error) -> bool {
+    let (Error::Value { key, .. } | Error::Unknown { key, .. }) = error else {
+        return false;
+    };
+    let protocol = OptionalProtocol::of_key(key);
+    let deferred = protocol.map(|it| (it, error.to_string()));
+    config.protocols.errors.extend(deferred);
+    protocol.is_some()
 }
 
 fn set_static_shovels(
@@ -264,7 +278,7 @@ fn report_unsupported(config: &mut Config, setting: &Setting) -> Result<(), Erro
 fn may_be_ignored(key: &str) -> bool {
     let mut parents = key.match_indices('.').map(|(at, _)| &key[..at]);
     let is_strict =
-        |it| ["warren", "ssl_options", "management.ssl", "prometheus.ssl"].contains(&it);
+        |it| ["warren", "ssl_options"].contains(&it) || HTTP_TLS.contains(&it);
     !parents.any(|it| is_strict(it) || keys::find(it).is_some() || aliases::is_limit(it))
 }
 

@@ -1,7 +1,10 @@
-//! Maps RabbitMQ's plugins and feature flags to Warren's built-in features, which are always
+//! Maps RabbitMQ's plugins and feature flags to Warren's built-in features. Most of them are always
 //! enabled.
 
+use std::collections::BTreeSet;
+
 use crate::Config;
+use crate::protocols::OptionalProtocol;
 
 /// Plugins that RabbitMQ 3.12 replaced with message interceptors.
 const TIMESTAMP: &str = "rabbitmq_message_timestamp";
@@ -81,8 +84,20 @@ pub const FEATURE_FLAGS: [(&str, &str); 25] = [
     ("virtual_host_metadata", "Descriptions and tags of vhosts"),
 ];
 
+/// The protocols that these plugins and their dependencies enable.
+pub fn protocols(names: &[String]) -> BTreeSet<OptionalProtocol> {
+    let listed = names.iter().filter_map(|it| protocol(it.trim_end_matches("_examples")));
+    listed.flat_map(|it| [it, it.base()]).collect()
+}
+
+/// The protocol that a plugin implements.
+pub fn protocol(name: &str) -> Option<OptionalProtocol> {
+    OptionalProtocol::ALL.into_iter().find(|it| it.plugin() == name)
+}
+
 /// Applies the `enabled_plugins` file.
 pub(super) fn enable(config: &mut Config, names: &[String]) {
+    config.protocols.enabled.extend(protocols(names));
     for name in names {
         match name.as_str() {
             TIMESTAMP => _ = config.channels.timestamp_interceptor.get_or_insert(false),
@@ -99,6 +114,6 @@ pub(super) fn enable(config: &mut Config, names: &[String]) {
 
 /// The warning for a plugin whose function Warren does not have.
 pub fn note(name: &str) -> Option<String> {
-    let is_known = BUILT_IN.contains(&name) || INTERCEPTORS.contains(&name);
+    let is_known = BUILT_IN.contains(&name) || INTERCEPTORS.contains(&name) || protocol(name).is_some();
     (!is_known).then(|| format!("Warren has no equivalent of {name}"))
 }

@@ -43,6 +43,10 @@ const SATISFIED: &[(&str, &str)] = &[
     ("prometheus.tcp.listener", "none"),
     ("ssl_options$", "none"),
     ("ssl_options.crl_check", "false"),
+    ("mqtt.tcp_listen_options.keepalive", "true"),
+    ("mqtt.tcp_listen_options.nodelay", "true"),
+    ("stomp.tcp_listen_options.keepalive", "true"),
+    ("stomp.tcp_listen_options.nodelay", "true"),
     ("tcp_listen_options.keepalive", "true"),
     ("tcp_listen_options.nodelay", "true"),
 ];
@@ -88,9 +92,19 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
         "prevent_startup_if_node_was_reset",
     ),
     (
-        Verdict::Inactive("Warren supports only AMQP 0-9-1"),
-        "mqtt stomp web_mqtt web_stomp stream osiris amqp1_0 session_max link_max \
-         anonymous_login",
+        Verdict::Inactive("Warren supports neither AMQP 1.0 nor the stream protocol"),
+        "stream osiris amqp1_0 session_max link_max",
+    ),
+    (
+        Verdict::Ignored("Warren always replicates MQTT state, and limits it by quotas"),
+        "mqtt.durable_queue_type mqtt.mailbox_soft_limit mqtt.retained_message_store",
+    ),
+    (
+        Verdict::Ignored("Warren's listeners for MQTT and STOMP have no such option"),
+        "mqtt.num_ mqtt.tcp_listen_options stomp.num_ stomp.tcp_listen_options web_mqtt.num_ \
+         web_mqtt.cowboy_opts web_mqtt.ssl.backlog web_mqtt.use_file_handle_cache \
+         web_mqtt.ws_opts web_stomp.num_ web_stomp.cowboy_opts web_stomp.sockjs_opts \
+         web_stomp.ssl.backlog web_stomp.use_file_handle_cache web_stomp.ws_opts",
     ),
     (
         Verdict::Inactive("Warren's shovels and federation links have no such option"),
@@ -139,7 +153,10 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
 const RESOURCES: &str = "ip ifaddr interface device netns host port fd url pass password secret \
                          dir path file certfile cacertfile keyfile";
 
-/// Keys below `management.ssl` and `prometheus.ssl` that tune HTTP, not TLS.
+/// The prefixes of the TLS keys of HTTP listeners.
+pub(super) const HTTP_TLS: [&str; 4] = ["management.ssl", "prometheus.ssl", "web_mqtt.ssl", "web_stomp.ssl"];
+
+/// Keys below [`HTTP_TLS`] that tune HTTP, not TLS.
 const HTTP_TUNING: &str = "backlog compress cowboy_opts idle_timeout inactivity_timeout \
                            max_keepalive request_timeout shutdown_timeout";
 
@@ -158,9 +175,9 @@ fn names_resource(key: &str, value: &str) -> bool {
 /// Returns `None` for an unknown key.
 pub(super) fn classify(key: &str, value: &str) -> Option<Verdict> {
     // A misspelt TLS key of an HTTP listener must not be ignored as an HTTP option.
-    let tls = ["management.ssl.", "prometheus.ssl."]
+    let tls = HTTP_TLS
         .iter()
-        .find_map(|it| key.strip_prefix(it))
+        .find_map(|it| key.strip_prefix(it)?.strip_prefix('.'))
         .filter(|it| !matches(HTTP_TUNING, it));
     let key = tls.map_or_else(|| key.to_owned(), |rest| format!("ssl_options.{rest}"));
     let mut satisfied = SATISFIED

@@ -59,7 +59,7 @@ pub(super) const SECTION: Section = Section {
         key("ssl_handshake_timeout")
             .default("5s")
             .unit(Unit::Milliseconds)
-            .about("The time limit for the PROXY header and TLS handshake on AMQP ports.")
+            .about("The time limit for the PROXY header and TLS handshake on messaging ports.")
             .sets(|c, v| put(integer(v, 1, 3_600_000), &mut c.ssl_handshake_timeout)),
         key("frame_max")
             .default("128KiB")

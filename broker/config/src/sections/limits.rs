@@ -21,7 +21,7 @@ pub struct Limits {
     pub tcp: TcpOptions,
 }
 
-/// Socket options of the AMQP listeners.
+/// Socket options of one protocol's listeners.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TcpOptions {
     pub backlog: Option<usize>,
@@ -87,7 +87,7 @@ pub(super) const SECTION: Section = Section {
     ],
 };
 
-fn limit(value: &toml::Value) -> Result<Option<usize>, String> {
+pub(super) fn limit(value: &toml::Value) -> Result<Option<usize>, String> {
     let limit = integer_or_infinity::<u64>(value, 0, u64::MAX)?;
     // Socket options are 32-bit integers, and no other count comes near that.
     Ok(limit.map(|it| it.min(i32::MAX as u64) as usize))

@@ -17,9 +17,12 @@ pub mod limits;
 pub(crate) mod listeners;
 pub mod logging;
 pub(crate) mod management;
+pub(crate) mod mqtt;
 pub(crate) mod node;
 pub mod otlp;
+pub mod protocols;
 pub mod s3;
+pub(crate) mod stomp;
 pub(crate) mod storage;
 pub mod tls;
 pub(crate) mod users;
@@ -34,11 +37,20 @@ pub(crate) const SECTIONS: &[Section] = &[
     tls::SECTION,
     tls::MANAGEMENT_SECTION,
     tls::PROMETHEUS_SECTION,
+    tls::WEB_MQTT_SECTION,
+    tls::WEB_STOMP_SECTION,
     tls::LOGIN_SECTION,
     formation::SECTION,
     cluster::SECTION,
     users::SECTION,
     connections::SECTION,
+    protocols::SECTION,
+    mqtt::SECTION,
+    protocols::MQTT_SECTION,
+    protocols::WEB_MQTT_SECTION,
+    stomp::SECTION,
+    protocols::STOMP_SECTION,
+    protocols::WEB_STOMP_SECTION,
     limits::SECTION,
     storage::SECTION,
     backup::SECTION,

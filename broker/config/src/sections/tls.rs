@@ -1,5 +1,5 @@
 //! The TLS settings for client listeners. As in RabbitMQ, the same keys exist under `ssl_options`,
-//! `management.ssl` and `prometheus.ssl`.
+//! `management.ssl`, `prometheus.ssl`, `web_mqtt.ssl` and `web_stomp.ssl`.
 
 use std::path::PathBuf;
 
@@ -148,6 +148,8 @@ pub(super) const SECTION: Section = listener_section!(Some("TLS"), "ssl_options"
 pub(super) const MANAGEMENT_SECTION: Section = listener_section!(None, "management.ssl", http_tls);
 pub(super) const PROMETHEUS_SECTION: Section =
     listener_section!(None, "prometheus.ssl", metrics_tls);
+pub(super) const WEB_MQTT_SECTION: Section = listener_section!(None, "web_mqtt.ssl", web_mqtt_tls);
+pub(super) const WEB_STOMP_SECTION: Section = listener_section!(None, "web_stomp.ssl", web_stomp_tls);
 
 pub(super) const LOGIN_SECTION: Section = Section {
     title: Some("Authentication"),
@@ -157,7 +159,7 @@ pub(super) const LOGIN_SECTION: Section = Section {
             .default("PLAIN,AMQPLAIN")
             .about("The allowed SASL mechanisms. `EXTERNAL` authenticates by client certificate.")
             .sets(|c, v| {
-                let all = [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External];
+                let all = [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External, Mechanism::Anonymous];
                 let notes = ("auth_mechanisms", &mut c.notes);
                 let allowed = supported_items(v, &all.map(|it| (it.name(), it)), notes);
                 put(allowed, &mut c.mechanisms)
@@ -180,7 +182,7 @@ pub(super) const LOGIN_SECTION: Section = Section {
     ],
 };
 
-const LOGIN_FIELDS: &[(&str, LoginFrom)] = &[
+pub(super) const LOGIN_FIELDS: &[(&str, LoginFrom)] = &[
     ("distinguished_name", LoginFrom::Subject),
     ("common_name", LoginFrom::CommonName),
     (
@@ -190,7 +192,7 @@ const LOGIN_FIELDS: &[(&str, LoginFrom)] = &[
     ("subject_alt_name", LoginFrom::SubjectAlternativeName),
 ];
 
-const SAN_TYPES: &[(&str, SanType)] = &[
+pub(super) const SAN_TYPES: &[(&str, SanType)] = &[
     ("dns", SanType::Dns),
     ("ip", SanType::Ip),
     ("email", SanType::Email),

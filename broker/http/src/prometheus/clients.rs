@@ -6,6 +6,7 @@ use warren_broker_core::ids::QueueId;
 use super::queues::DELIVERIES;
 use super::text::{Metric, Text, counter, gauge};
 use super::{Level, Scrape, add};
+use warren_runtime::broker::statistics::protocols::ProtocolLabel;
 use warren_runtime::broker::statistics::report::{Channel, Connection, SocketCounts};
 
 /// The publish metrics: the name per exchange and per channel, the help text and the counter.
@@ -61,9 +62,9 @@ pub(super) struct Sums {
     of_connections: [u64; CONNECTION_LEVELS.len()],
     of_channels: [u64; CHANNEL_LEVELS.len()],
     pub(super) channels: usize,
-    pub(super) consumers: usize,
+    pub(super) consumers: [usize; ProtocolLabel::ALL.len()],
     /// Channels that have published.
-    pub(super) publishers: usize,
+    pub(super) publishers: [usize; ProtocolLabel::ALL.len()],
 }
 
 impl Scrape {
@@ -72,11 +73,12 @@ impl Scrape {
             let mut sums = Sums::default();
             for connection in self.connections() {
                 add(&mut sums.of_connections, &CONNECTION_LEVELS, connection);
+                let protocol = ProtocolLabel::of(connection.protocol_name()) as usize;
                 for channel in &connection.channels {
                     add(&mut sums.of_channels, &CHANNEL_LEVELS, channel);
                     sums.channels += 1;
-                    sums.consumers += channel.consumers.count();
-                    sums.publishers += usize::from(channel.traffic()[Count::Publish] > 0);
+                    sums.consumers[protocol] += channel.consumers.count();
+                    sums.publishers[protocol] += usize::from(channel.traffic()[Count::Publish] > 0);
                 }
             }
             sums

@@ -9,9 +9,9 @@ use super::Scrape;
 use super::queues::type_label;
 use super::text::{Kind, Metric, Text, counter, gauge};
 use warren_runtime::broker::events;
+use warren_runtime::broker::statistics::protocols::ProtocolLabel;
 use warren_runtime::metrics::BUCKETS;
 
-const AMQP: (&str, &[u8]) = ("protocol", b"amqp091");
 /// Warren does not implement the stream protocol. Its metrics are 0, so that dashboards that query
 /// them show a value.
 const STREAM: (&str, &[u8]) = ("protocol", b"stream");
@@ -61,13 +61,23 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
     );
 }
 
+/// The index and the label of each protocol that the node serves.
+fn protocols(scrape: &Scrape) -> impl Iterator<Item = (usize, (&'static str, &'static [u8]))> {
+    let all = ProtocolLabel::ALL.into_iter();
+    all.filter(|it| it.is_enabled(scrape.broker.config()))
+        .map(|it| (it as usize, ("protocol", it.name().as_bytes())))
+}
+
 fn objects(scrape: &Scrape, text: &mut Text<'_>) {
     let sums = scrape.client_sums();
     let (channels, consumers, publishers) = (sums.channels, sums.consumers, sums.publishers);
     let connections = scrape.live.connections;
     text.one(gauge("connections", "Open connections."), connections);
     text.one(gauge("channels", "Open channels."), channels);
-    text.one(gauge("consumers", "Connected consumers."), consumers);
+    text.one(
+        gauge("consumers", "Connected consumers."),
+        consumers.iter().sum::<usize>(),
+    );
     text.one(
         gauge("queues", "Queues that this node leads."),
         scrape
@@ -75,7 +85,7 @@ fn objects(scrape: &Scrape, text: &mut Text<'_>) {
             .queues_led
             .saturating_sub(scrape.queue_sums().internal_queues),
     );
-    for (metric, value) in [
+    for (metric, values) in [
         (gauge("global_consumers", "Connected consumers."), consumers),
         (
             gauge("global_publishers", "Channels that have published."),
@@ -83,7 +93,9 @@ fn objects(scrape: &Scrape, text: &mut Text<'_>) {
         ),
     ] {
         text.begin(metric);
-        text.sample(&[AMQP], value);
+        for (at, protocol) in protocols(scrape) {
+            text.sample(&[protocol], values[at]);
+        }
         text.sample(&[STREAM], 0);
     }
 }
@@ -114,7 +126,7 @@ fn health(scrape: &Scrape, text: &mut Text<'_>) {
 }
 
 fn publishes(scrape: &Scrape, text: &mut Text<'_>) {
-    let totals = &scrape.snapshot.totals;
+    let totals = &scrape.snapshot.totals.by_protocol;
     for (name, help, count) in [
         (
             "global_messages_received_total",
@@ -148,7 +160,9 @@ fn publishes(scrape: &Scrape, text: &mut Text<'_>) {
         ),
     ] {
         text.begin(counter(name, help));
-        text.sample(&[AMQP], totals.published[count]);
+        for (at, protocol) in protocols(scrape) {
+            text.sample(&[protocol], totals[at].published[count]);
+        }
         text.sample(&[STREAM], 0);
     }
     text.begin(Metric(
@@ -156,8 +170,11 @@ fn publishes(scrape: &Scrape, text: &mut Text<'_>) {
         Kind::Histogram,
         "Body sizes of published messages.",
     ));
-    let bounds = BUCKETS.iter().map(|(_, bound)| (*bound).to_owned());
-    text.histogram(&[AMQP], bounds, &totals.sizes.counts, totals.sizes.bytes);
+    for (at, protocol) in protocols(scrape) {
+        let sizes = &totals[at].sizes;
+        let bounds = BUCKETS.iter().map(|(_, bound)| (*bound).to_owned());
+        text.histogram(&[protocol], bounds, &sizes.counts, sizes.bytes);
+    }
 }
 
 fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {
@@ -186,9 +203,12 @@ fn deliveries(scrape: &Scrape, text: &mut Text<'_>) {
             name,
             "Consumer operations by this node's clients, per queue type.",
         ));
-        for (kind, traffic) in KINDS.into_iter().zip(&scrape.snapshot.totals.delivered) {
-            let sum: u64 = counts.iter().map(|count| traffic[*count]).sum();
-            text.sample(&[AMQP, type_label(kind)], sum);
+        for (at, protocol) in protocols(scrape) {
+            let totals = &scrape.snapshot.totals.by_protocol[at];
+            for (kind, traffic) in KINDS.into_iter().zip(&totals.delivered) {
+                let sum: u64 = counts.iter().map(|count| traffic[*count]).sum();
+                text.sample(&[protocol, type_label(kind)], sum);
+            }
         }
         text.sample(&[STREAM, ("queue_type", b"rabbit_stream_queue")], 0);
     }

@@ -16,6 +16,7 @@ use crate::list::list;
 use crate::route::Needs::{Administrator, Monitoring};
 use crate::route::Schema::{Boolean, Integer, List, Object, Optional, Text};
 use crate::route::{Route, Schema};
+use warren_config::protocols::OptionalProtocol;
 use warren_config::rabbitmq::RABBITMQ_VERSION;
 use warren_config::rabbitmq::plugins;
 use warren_runtime::broker::statistics::history::{Figure, Series};
@@ -236,7 +237,10 @@ pub(super) fn contexts<'a>(
     node: &'a NodeView,
     summary: &'a Summary,
 ) -> impl Iterator<Item = Value> {
-    let ports = summary.listeners.iter();
+    let ports = summary
+        .listeners
+        .iter()
+        .filter(|it| !it.protocol.contains("/web-"));
     ports.filter(|it| it.protocol.starts_with("http")).map(|it| {
         let is_metrics = it.protocol.ends_with("prometheus");
         json!({
@@ -249,6 +253,17 @@ pub(super) fn contexts<'a>(
             "ssl_opts": [],
         })
     })
+}
+
+/// The built-in plugins, and those of the protocols for which the node listens.
+fn enabled_plugins(summary: &Summary) -> Vec<&'static str> {
+    let listeners = summary.listeners.iter();
+    let optional = listeners.filter_map(|it| OptionalProtocol::of_listener(&it.protocol));
+    let mut names = Vec::from(plugins::BUILT_IN);
+    names.extend(optional.map(OptionalProtocol::plugin));
+    names.sort_unstable();
+    names.dedup();
+    names
 }
 
 struct NodeRow<'a>(&'a Figures, &'a NodeView);
@@ -269,7 +284,7 @@ impl NodeRow<'_> {
                 { "name": "rabbit", "description": "RabbitMQ-compatible \
                                                     API", "version": RABBITMQ_VERSION },
             ],
-            "enabled_plugins": plugins::BUILT_IN,
+            "enabled_plugins": enabled_plugins(summary),
             "exchange_types": exchange_types(),
             "auth_mechanisms": Value::from_iter(mechanisms),
             "contexts": Value::from_iter(contexts(node, summary)),

@@ -12,6 +12,7 @@ use warren_cluster::files;
 
 use super::telemetry;
 use warren_config::Config;
+use warren_config::limits::TcpOptions;
 use warren_net::listener::{self, Bound};
 use warren_runtime::ports::{Port, Service};
 
@@ -22,11 +23,12 @@ impl Listeners {
     pub(super) fn bind(config: &Config) -> anyhow::Result<Self> {
         let bound = Port::configured(config)?.into_iter().map(|port| {
             let mut bound = listener::bind(port.address, port.names().setting)?;
-            if port.service == Service::Amqp {
-                bound
-                    .configure(config.limits.tcp)
-                    .context("cannot apply tcp_listen_options")?;
-            }
+            let options = match port.service {
+                Service::Amqp => config.limits.tcp,
+                Service::Optional(protocol) => config.protocols.listener(protocol).tcp,
+                _ => TcpOptions::default(),
+            };
+            bound.configure(options).context("cannot apply tcp_listen_options")?;
             let address = bound.address()?;
             Ok((Port { address, ..port }, bound))
         });

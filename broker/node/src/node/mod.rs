@@ -152,7 +152,7 @@ async fn stop_unless_interrupted(
 
 type Began = (Arc<Broker>, Arc<Backups>, Arc<Cluster>, Arc<Supervisor>);
 
-/// Starts everything except the AMQP listeners.
+/// Starts everything except the messaging listeners.
 async fn start(
     mut config: Config,
     registry: Registry,
@@ -289,6 +289,12 @@ async fn serve(
         let accept = listener::accept(Arc::clone(broker), listener, port.tls);
         let accept = tokio::spawn(vital("an AMQP listener", accept));
         accepting.push(accept.abort_handle());
+    }
+    for &protocol in &broker.config().protocols.enabled {
+        for (port, listener) in listeners.open(Service::Optional(protocol))? {
+            let accept = listener::accept_optional(Arc::clone(broker), listener, protocol, port.tls);
+            accepting.push(tokio::spawn(vital("an MQTT or STOMP listener", accept)).abort_handle());
+        }
     }
     Ok(accepting)
 }

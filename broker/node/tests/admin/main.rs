@@ -18,6 +18,7 @@ mod messages;
 mod monitoring;
 mod nodes;
 mod policies;
+mod protocols;
 mod revoked;
 mod transfers;
 mod users;

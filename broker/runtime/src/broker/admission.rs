@@ -25,7 +25,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// The limit on the unauthenticated connections of all AMQP ports.
+    /// The limit on the unauthenticated connections of all messaging ports.
     pub fn unauthenticated(&self) -> &Arc<ConnectionLimit> {
         &self.unauthenticated
     }

@@ -47,13 +47,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use warren_broker_core::auth::password;
+use warren_broker_core::client::SessionOptions;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::work::{DirectReply, Ticket, Work};
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::endpoint::{Env, ReplyDirectory};
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{self, Destination, LaneInput};
-use warren_broker_core::session::SessionOptions;
 use warren_broker_core::shard::Shard;
 use warren_broker_core::topology::Topology;
 use warren_cluster::cluster::Cluster;
@@ -135,6 +135,7 @@ impl Broker {
         topology.set_consumer_timeout(config.consumer_timeout);
         topology.set_password_hashing(config.password_hashing);
         topology.set_default_queue_kind(config.default_queue_kind);
+        topology.set_mqtt_limits(config.mqtt.limits);
         topology.set_object_limits(config.limits.objects());
         let audit = Arc::new(Audit::new(&config));
         let logins = Logins::new(
@@ -212,11 +213,11 @@ impl Broker {
         &self.ports
     }
 
-    /// The open ports. AMQP ports are closed while the node starts or stops.
+    /// The open ports. Messaging ports are closed while the node starts or stops.
     pub fn open_ports(&self) -> impl Iterator<Item = &Port> {
         self.ports
             .iter()
-            .filter(|it| it.service != crate::ports::Service::Amqp || self.serves())
+            .filter(|it| !it.service.is_messaging() || self.serves())
     }
 
     pub fn admission(&self) -> &Admission {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use warren_broker_core::client::{ChannelLimit, MemoryBudget, SessionOptions};
 use warren_broker_core::dispatch::publish_quotas::PublishQuotas;
 use warren_broker_core::endpoint::{EndpointOptions, Interceptors};
-use warren_broker_core::session::{ChannelLimit, MemoryBudget, SessionOptions};
 use warren_config::Config;
 
 use super::alarms::Limits;
@@ -18,7 +18,7 @@ const BUDGET_PARTS: u64 = 8;
 const OWN_PARTS: u64 = 4;
 
 impl Broker {
-    pub(super) fn session_options(&self) -> &Arc<SessionOptions> {
+    pub fn session_options(&self) -> &Arc<SessionOptions> {
         self.session_options.get_or_init(|| {
             // These options never change, so a temporary watermark must not affect them.
             let limits = limits(&self.config, self.resources.available_memory());
@@ -69,6 +69,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         consumer_max_per_channel: config.channels.consumer_max_per_channel.unwrap_or(0),
         handshake_timeout_ms: config.connections.handshake_timeout,
         loopback_users: config.loopback_users.clone(),
+        anonymous_login: config.anonymous_login(),
         channel_limit: config.limits.channels.map(ChannelLimit::new),
         mechanisms: config.mechanisms.clone(),
         version: env!("CARGO_PKG_VERSION").into(),

@@ -60,8 +60,8 @@ checks! {
     BROAD_PERMISSIONS "broad-permissions" "security" WARNING
         "Restrict the patterns with `warren user permissions set`, or use a predefined role.";
     AMQP_TLS "amqp-tls" "security" ERROR
-        "Configure listeners.ssl and ssl_options, and set listeners.tcp to `none`. With the Helm \
-         chart, set tls.enabled=true instead.";
+        "Configure listeners.ssl and ssl_options, and set listeners.tcp to `none`. Do the same for \
+         the listeners of MQTT and STOMP. With the Helm chart, set tls.enabled=true instead.";
     HTTP_TLS "http-tls" "security" ERROR
         "Configure management.ssl, and set management.tcp.ip to 127.0.0.1. With the Helm chart, \
          set tls.enabled=true instead.";

@@ -53,8 +53,8 @@ impl Facts {
     /// Blocks on the file system and on a password hash.
     pub(super) fn of(broker: &Broker) -> Self {
         let config = broker.config();
-        let plain = |service| {
-            let ports = broker.ports().iter().filter(|it| it.service == service);
+        let plain = |is_wanted: fn(Service) -> bool| {
+            let ports = broker.ports().iter().filter(|it| is_wanted(it.service));
             let plain = ports.filter(|it| it.tls.is_none()).map(|it| it.address);
             let public = plain.filter(|it| !it.ip().to_canonical().is_loopback());
             public.map(|it| it.to_string()).collect()
@@ -76,8 +76,8 @@ impl Facts {
             connections: broker.sessions().count() as u64,
             memory: broker.memory_share(1, 0) as u64,
             memory_watermark: broker.limits().memory,
-            plain_amqp: plain(Service::Amqp),
-            plain_http: plain(Service::Http),
+            plain_amqp: plain(Service::is_messaging),
+            plain_http: plain(|it| it == Service::Http),
             certificate_expiry: expiries.min(),
             allows_any_origin: config.cors.origins.iter().any(|it| it == "*"),
             is_root: warren_platform::user_id() == 0,
@@ -147,7 +147,7 @@ fn has_plain_s3_endpoint(config: &Config) -> bool {
 
 fn public_secrets(config: &Config) -> Vec<String> {
     let own = ["tls/ca.key", "tls/node.key", "admin/key.pem"].map(|it| config.data_dir.join(it));
-    let listeners = [&config.amqp_tls, &config.http_tls, &config.metrics_tls];
+    let listeners = [&config.amqp_tls, &config.http_tls, &config.metrics_tls, &config.web_mqtt_tls, &config.web_stomp_tls];
     let keys = listeners.map(|it| it.keyfile.as_ref().or(it.certfile.as_ref()));
     let tokens = [
         &config.join_token_file,

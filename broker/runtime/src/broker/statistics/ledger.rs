@@ -8,18 +8,20 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use warren_broker_core::client::{ChannelInfo, SessionInfo, State};
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::discards::Discards;
 use warren_broker_core::endpoint::counters::{
-    ChannelCounters, ConsumerChange, Count, SessionCounters, Sizes, Traffic,
+    ChannelCounters, ConsumerChange, Count, SessionCounters, Traffic,
 };
 use warren_broker_core::ids::{QueueId, SessionId};
-use warren_broker_core::session::{ChannelInfo, SessionInfo, State};
+use warren_broker_core::protocol::Protocol;
 use warren_broker_core::topology::Topology;
 use warren_protocol::ShortString;
 
 use super::QueueDiscards;
 use super::history::{Figure, Pending, Series};
+use super::protocols::{ProtocolLabel, ProtocolTotals};
 use super::report::{
     ById, Channel, Churn, Connection, Consumer, Counters, SocketCounts, Target, Tls, VhostTotals,
 };
@@ -59,7 +61,7 @@ pub struct Totals {
     pub published: Traffic,
     /// Deliveries and their outcomes, per queue type.
     pub delivered: [Traffic; 3],
-    pub sizes: Sizes,
+    pub by_protocol: [ProtocolTotals; ProtocolLabel::ALL.len()],
     pub socket: SocketCounts,
     pub churn: Churn,
     pub discards: Discards,
@@ -126,11 +128,15 @@ impl Ledger {
             let opened = connection.channels.iter_mut().filter(|it| it.used_at == 0);
             opened.for_each(|channel| channel.used_at = self.now);
         }
-        self.enter_tally(&info.vhost, tally.closed, None, topology);
+        let protocol = match info.protocol {
+            Protocol::Amqp091 => ProtocolLabel::Amqp091,
+            _ => ProtocolLabel::of(&info.protocol_name()),
+        };
+        self.enter_tally(&info.vhost, protocol, tally.closed, None, topology);
         for (number, tally) in tally.channels {
             let channel = open.as_mut().and_then(|it| find_channel(it, number));
             let channel = channel.map(|channel| (id, channel));
-            self.enter_tally(&info.vhost, *tally, channel, topology);
+            self.enter_tally(&info.vhost, protocol, *tally, channel, topology);
         }
         self.connections.extend(open.map(|it| (id, Arc::new(it))));
     }
@@ -170,6 +176,7 @@ impl Ledger {
     fn enter_tally(
         &mut self,
         vhost: &Arc<str>,
+        protocol: ProtocolLabel,
         tally: ChannelCounters,
         mut channel: Option<(SessionId, &mut Channel)>,
         topology: &Topology,
@@ -185,12 +192,15 @@ impl Ledger {
             *self.exchanges.entry((Arc::clone(vhost), name)).or_default() += &traffic;
         }
         self.totals.published += &all;
-        self.totals.sizes += &tally.sizes;
+        let of_protocol = &mut self.totals.by_protocol[protocol as usize];
+        of_protocol.published += &all;
+        of_protocol.sizes += &tally.sizes;
         for (id, traffic) in tally.queues.into_entries() {
             all += &traffic;
             let queue = topology.queue(id);
             let kind = queue.map_or(QueueKind::Classic, |it| it.row.kind);
             self.totals.delivered[kind as usize] += &traffic;
+            of_protocol.delivered[kind as usize] += &traffic;
             if queue.is_none() {
                 continue;
             }
@@ -288,6 +298,7 @@ fn connection(id: SessionId, info: &SessionInfo, endpoint: SocketInfo) -> Connec
         frame_max: info.frame_max,
         channel_max: u32::from(info.channel_max),
         heartbeat: info.heartbeat,
+        other_protocol: (info.protocol != Protocol::Amqp091).then(|| info.protocol_name()),
         tls: endpoint.tls.map(Box::new),
         ..Connection::default()
     }

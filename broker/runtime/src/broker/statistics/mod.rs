@@ -21,6 +21,7 @@ mod ledger;
 pub mod logins;
 mod peers;
 mod process;
+pub mod protocols;
 pub mod queue_index;
 pub mod report;
 mod requeue_loops;
@@ -33,8 +34,8 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use warren_broker_core::client::ClientSession;
 use warren_broker_core::discards::Discard;
-use warren_broker_core::session::Session;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::Time;
 
@@ -78,7 +79,7 @@ pub struct Statistics {
 
 impl SessionReport {
     /// Takes the session's counters.
-    pub fn of(session: &mut Session) -> Self {
+    pub fn of(session: &mut impl ClientSession) -> Self {
         Self {
             id: session.id(),
             info: session.info(),

@@ -41,13 +41,22 @@ const COLUMNS: Column<Schema["Connection"]>[] = [
   {
     label: "Client",
     wideOnly: true,
-    cell: (row) => <Badges labels={[textAt(row.client_properties, "product"), row.ssl && "TLS"]} />,
+    cell: (row) => (
+      <Badges
+        labels={[
+          row.protocol !== "AMQP 0-9-1" && row.protocol,
+          textAt(row.client_properties, row.protocol.includes("MQTT") ? "client_id" : "product"),
+          row.ssl && "TLS",
+        ]}
+      />
+    ),
   },
   countColumn("Channels", "channels"),
   rateColumn("Received", "recv_oct", formatByteRate),
   rateColumn("Sent", "send_oct", formatByteRate),
   optional(countColumn("Connected", "connected_at", formatTime)),
   optional(countColumn("Heartbeat (s)", "timeout")),
+  optional(textColumn("Protocol", "protocol")),
   optional(textColumn("Authentication", "auth_mechanism")),
   optional(textColumn("TLS version", "ssl_protocol")),
   stateColumn,
@@ -68,7 +77,7 @@ export function ConnectionsPage() {
           vhost ? resource("/api/vhosts/{vhost}/connections", vhost) : resource("/api/connections")
         }
         columns={COLUMNS}
-        emptyHint="Clients appear here when they connect over AMQP."
+        emptyHint="Clients appear here when they connect."
         bulkActions={(rows) => (
           <Button danger opens={<CloseConnectionsDialog connections={rows} />}>
             Disconnect

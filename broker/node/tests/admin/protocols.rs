@@ -1,0 +1,229 @@
+//! Tests the listeners of MQTT and STOMP with raw sockets.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use warren_broker_core::protocol::PROTOCOLS_SINCE;
+use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebMqtt, WebStomp};
+use warren_net::listener::accept_optional;
+use warren_runtime::ports::Service;
+
+use super::http_client::Client;
+use super::nodes::eventually;
+use super::{Node, WITHIN};
+
+const MQTT_CONNECT: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01a";
+const MQTT_ACCEPTED: &[u8] = b"\x20\x02\0\0";
+const STOMP_CONNECT: &[u8] = b"CONNECT\naccept-version:1.2\n\n\0";
+const TEXT: u8 = 0x81;
+const BINARY: u8 = 0x82;
+const CLOSE: u8 = 0x88;
+
+async fn start(protocol: OptionalProtocol, settings: &[(&str, &str)]) -> (Node, SocketAddr) {
+    let node = Node::start(|config| {
+        config.protocols.enabled.insert(protocol);
+        for (key, value) in settings {
+            config.set(key, value).expect(key);
+        }
+    })
+    .await;
+    let is_upgraded = async || node.broker.topology().cluster_version() >= PROTOCOLS_SINCE;
+    eventually("the cluster has its version", is_upgraded).await;
+    node.broker.begin_serving(64);
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
+    let address = listener.local_addr().expect("is bound");
+    tokio::spawn(accept_optional(
+        Arc::clone(&node.broker),
+        listener,
+        protocol,
+        None,
+    ));
+    (node, address)
+}
+
+async fn stop(node: Node) {
+    let is_idle = async || node.broker.sessions().count() == 0;
+    eventually("all sessions have ended", is_idle).await;
+    node.stop().await;
+}
+
+struct Socket(TcpStream);
+
+impl Socket {
+    async fn open(address: SocketAddr, first: &[u8]) -> Self {
+        let mut stream = TcpStream::connect(address).await.expect("connects");
+        stream.write_all(first).await.expect("sends");
+        Self(stream)
+    }
+
+    /// Also returns the head of the response. The key is the example of RFC 6455.
+    async fn upgrade(address: SocketAddr, path: &str, header: &str) -> (Self, String) {
+        let request = format!(
+            "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
+             Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+             Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{header}\r\n\r\n"
+        );
+        let (mut socket, mut head) = (Self::open(address, request.as_bytes()).await, String::new());
+        while !head.ends_with("\r\n\r\n") {
+            head.push(char::from(socket.read(1).await[0]));
+        }
+        (socket, head)
+    }
+
+    async fn read(&mut self, count: usize) -> Vec<u8> {
+        let mut bytes = vec![0; count];
+        let read = timeout(WITHIN, self.0.read_exact(&mut bytes)).await;
+        read.expect("is in time").expect("is open");
+        bytes
+    }
+
+    async fn send(&mut self, first: u8, payload: &[u8]) {
+        let header = [first, 0x80 | payload.len() as u8, 0, 0, 0, 0];
+        self.0
+            .write_all(&[&header[..], payload].concat())
+            .await
+            .expect("sends");
+    }
+
+    async fn receive(&mut self) -> (u8, Vec<u8>) {
+        let header = self.read(2).await;
+        let length = match header[1] {
+            126 => self.0.read_u16().await.expect("is open"),
+            short => u16::from(short),
+        };
+        (header[0], self.read(usize::from(length)).await)
+    }
+}
+
+async fn stomp_login_succeeds(address: SocketAddr, header: &str) -> bool {
+    let (mut socket, _) = Socket::upgrade(address, "/ws", header).await;
+    socket.send(TEXT, STOMP_CONNECT).await;
+    let (kind, frame) = socket.receive().await;
+    assert_eq!(kind, TEXT);
+    frame.starts_with(b"CONNECTED\n")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mqtt_packets_span_frames_and_are_counted_under_their_protocol() {
+    let (node, address) = start(WebMqtt, &[]).await;
+    let (mut socket, head) =
+        Socket::upgrade(address, "/ws", "Sec-WebSocket-Protocol: x, mqtt").await;
+    assert!(
+        head.contains("Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"),
+        "{head}"
+    );
+    assert!(head.contains("Protocol: mqtt\r\n"), "{head}");
+    for piece in MQTT_CONNECT.chunks(4) {
+        socket.send(BINARY, piece).await;
+    }
+    assert_eq!(socket.receive().await, (BINARY, MQTT_ACCEPTED.to_vec()));
+    socket.send(BINARY, b"\x32\x06\0\x01t\0\x07x").await;
+    assert_eq!(socket.receive().await.1, b"\x40\x02\0\x07");
+
+    let metrics = Client::of(&node.broker, Service::Metrics).await;
+    eventually("the publish is counted", async || {
+        let text = metrics.send("GET", "/metrics", "").await.body;
+        text.contains("global_messages_received_total{protocol=\"mqtt311\"} 1\n")
+    })
+    .await;
+
+    socket.send(TEXT, b"x").await;
+    let (kind, payload) = socket.receive().await;
+    assert!(kind == CLOSE && payload.starts_with(&1003_u16.to_be_bytes()));
+    drop(socket);
+    stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_pages_and_clients_of_a_proxy_cannot_be_a_loopback_user() {
+    let (node, address) = start(WebStomp, &[]).await;
+    for (header, is_admitted) in [
+        ("User-Agent: script", true),
+        ("Origin: http://localhost:8000", true),
+        ("Origin: https://shop.example", false),
+        ("Origin: null", false),
+        ("X-Forwarded-For: 192.0.2.1", false),
+    ] {
+        assert_eq!(
+            stomp_login_succeeds(address, header).await,
+            is_admitted,
+            "{header}"
+        );
+    }
+    stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_listed_page_can_use_the_http_credentials_of_its_browser() {
+    let settings = [
+        ("loopback_users", "none"),
+        ("anonymous_login_user", "none"),
+        ("web_stomp.use_http_auth", "true"),
+        ("web_stomp.allow_origins", "*,https://shop.example"),
+    ];
+    let (node, address) = start(WebStomp, &settings).await;
+    for (site, is_admitted) in [("shop", true), ("other", false)] {
+        let header =
+            format!("Origin: https://{site}.example\r\nAuthorization: Basic Z3Vlc3Q6Z3Vlc3Q=");
+        assert_eq!(
+            stomp_login_succeeds(address, &header).await,
+            is_admitted,
+            "{site}"
+        );
+    }
+    stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_upgrade_gets_its_http_status() {
+    let settings = [
+        ("web_mqtt.allow_origins", "https://shop.example"),
+        ("web_mqtt.max_connections", "1"),
+        ("mqtt.login_timeout", "1h"),
+    ];
+    let (node, address) = start(WebMqtt, &settings).await;
+    let mut open = Vec::new();
+    for (path, header, status) in [
+        ("/", "Origin: https://shop.example", "404"),
+        ("/ws", "Origin: https://other.example", "403"),
+        ("/ws", "Sec-WebSocket-Protocol: v12.stomp", "400"),
+        ("/ws", "Origin: https://shop.example", "101"),
+        ("/ws", "Origin: https://shop.example", "503"),
+    ] {
+        let (socket, head) = Socket::upgrade(address, path, header).await;
+        assert_eq!(head.split(' ').nth(1), Some(status), "{head}");
+        open.push(socket);
+    }
+    drop(open);
+    stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn address_in_a_proxy_header_decides_whether_an_anonymous_client_is_local() {
+    let (node, address) = start(Mqtt, &[("mqtt.proxy_protocol", "true")]).await;
+    for (source, is_admitted) in [("UNKNOWN", true), ("TCP4 192.0.2.1 192.0.2.2 1 2", false)] {
+        let bytes = [format!("PROXY {source}\r\n").as_bytes(), MQTT_CONNECT].concat();
+        let reply = Socket::open(address, &bytes).await.read(4).await;
+        assert_eq!(reply == MQTT_ACCEPTED, is_admitted, "{reply:?}");
+    }
+    stop(node).await;
+}
+
+/// A web page can send such a request to any port, and its head resembles that of a STOMP frame.
+#[tokio::test(flavor = "multi_thread")]
+async fn frames_in_the_body_of_an_http_request_are_not_run() {
+    let (node, address) = start(Stomp, &[("stomp.implicit_connect", "true")]).await;
+    let request = b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\n\0DISCONNECT\nreceipt:1\n\n\0";
+    let (mut socket, mut reply) = (Socket::open(address, request).await, String::new());
+    let read = timeout(WITHIN, socket.0.read_to_string(&mut reply)).await;
+    read.expect("is closed").expect("is text");
+    assert!(
+        reply.starts_with("ERROR\n") && !reply.contains("RECEIPT"),
+        "{reply}"
+    );
+    drop(socket);
+    stop(node).await;
+}
