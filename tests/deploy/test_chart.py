@@ -19,6 +19,7 @@ EVERYTHING = (
     "--api-versions=monitoring.coreos.com/v1",
     "--set=autoscaling.enabled=true,tls.allowPlaintext=true,service.type=LoadBalancer,service.nodePorts.amqps=30671",
     "--set=backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=s3,backup.s3.endpoint=http://127.0.0.1:1",
+    "--set=protocols={mqtt,stomp,web-mqtt,web-stomp}",
     "--set=backup.messages=true,backup.encryptionSecret=backup",
     "--set=priorityClassName=high,nodeSelector.disk=ssd,imagePullSecrets[0].name=registry,podLabels.team=a",
     "--set=ingress.enabled=true,ingress.host=warren.example.com,ingress.className=edge,ingress.tlsSecret=edge",
@@ -72,6 +73,15 @@ def test_warren_accepts_the_configuration(values: tuple[str, ...], tmp_path: Pat
     config.write_text(configuration(objects).replace("/etc/warren", str(tmp_path)))
     variables = {"WARREN_JOIN": data["peers"], "WARREN_BOOTSTRAP_EXPECT": data["size"]}
     assert run(WARREN, "start", "--check", "--config", config, env=variables, cwd=tmp_path).stderr == ""
+
+
+def test_tls_closes_the_plain_ports_of_other_protocols() -> None:
+    objects = render("--set=protocols={mqtt,web-stomp},tls.enabled=true")
+    ports = {it["name"]: it["port"] for it in objects["Service/warren"]["spec"]["ports"]}
+    assert ports == {"amqps": 5671, "https": 15671, "mqtt-tls": 8883, "web-stomp-tls": 15673}
+    settings = tomllib.loads(configuration(objects))
+    assert settings["mqtt"]["listeners"] == {"tcp": "none", "ssl": {"default": "0.0.0.0:8883"}}
+    assert [settings["web_stomp"][it]["listener"] for it in ("tcp", "ssl")] == ["none", "0.0.0.0:15673"]
 
 
 def test_scaling_does_not_change_the_pod_template() -> None:

@@ -87,6 +87,10 @@ resources:
   limits:
     memory: 1Gi
 
+# The protocols to serve in addition to AMQP. With tls.enabled, each has the second port:
+# mqtt (1883, 8883), stomp (61613, 61614), web-mqtt (15675, 15676) and web-stomp (15674, 15673).
+protocols: []
+
 service:
   type: ClusterIP
   annotations: {}
@@ -94,7 +98,7 @@ service:
   # login throttling depends.
   externalTrafficPolicy: Local
   loadBalancerSourceRanges: []
-  # Fixed node ports by port name: amqp, amqps, http or https.
+  # Fixed node ports by port name: amqp, amqps, http, https, and for `protocols` NAME or NAME-tls.
   nodePorts: {}
 
 # Publishes the web console and the HTTP API. An Ingress cannot carry AMQP, so clients need `service`.

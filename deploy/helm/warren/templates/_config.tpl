@@ -38,7 +38,24 @@ warren.backup.s3.{{ $key }}: {{ toJson . }}
 warren.backup.s3.access_key_id_file: /etc/warren/s3/AWS_ACCESS_KEY_ID
 warren.backup.s3.secret_access_key_file: /etc/warren/s3/AWS_SECRET_ACCESS_KEY
 {{- end }}
+{{- with .Values.protocols }}
+warren.protocols: {{ toJson . }}
+{{- end }}
 {{- if .Values.tls.enabled }}
+{{- range .Values.protocols }}
+{{- $key := replace "-" "_" . }}
+{{- $port := get (include "warren.clientPorts" $ | fromYaml) (print . "-tls") }}
+{{- if hasPrefix "web-" . }}
+{{ $key }}.ssl.listener: "0.0.0.0:{{ $port }}"
+{{ $key }}.ssl.certfile: /etc/warren/tls/tls.crt
+{{ $key }}.ssl.keyfile: /etc/warren/tls/tls.key
+{{- else }}
+{{ $key }}.listeners.ssl.default: "0.0.0.0:{{ $port }}"
+{{- end }}
+{{- if not $.Values.tls.allowPlaintext }}
+{{ $key }}.{{ hasPrefix "web-" . | ternary "tcp.listener" "listeners.tcp" }}: none
+{{- end }}
+{{- end }}
 listeners.ssl.default: "0.0.0.0:5671"
 ssl_options.certfile: /etc/warren/tls/tls.crt
 ssl_options.keyfile: /etc/warren/tls/tls.key
