@@ -89,6 +89,8 @@ export class Cluster {
   private readonly directory = mkdtempSync(join(tmpdir(), "warren-console-"));
   private readonly children: ChildProcess[] = [];
   readonly tokenFlags = ["--bootstrap-token-file", join(this.directory, "token")];
+  /** Further variables for the nodes that start next. */
+  environment: Record<string, string> = {};
 
   constructor(private readonly prefix: string) {}
 
@@ -110,7 +112,7 @@ export class Cluster {
         ...identity,
         ...flags,
       ],
-      { stdio: ["ignore", "pipe", log] },
+      { stdio: ["ignore", "pipe", log], env: { ...process.env, ...this.environment } },
     );
     closeSync(log);
     this.children[index] = child;
