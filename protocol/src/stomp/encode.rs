@@ -60,8 +60,8 @@ impl<'a> HeadWriter<'a> {
     }
 }
 
-/// The size of the heartbeat or the frame of a [`HeadWriter`] with which `bytes` begin. It is `None`
-/// if the head is incomplete.
+/// The size of the heartbeat or the frame of a [`HeadWriter`] with which `bytes` begin. It is
+/// `None` if the head is incomplete.
 #[must_use]
 pub fn written_frame_bytes(bytes: &[u8]) -> Option<usize> {
     if bytes.starts_with(super::HEARTBEAT) {

@@ -31,7 +31,7 @@ impl Channel {
     /// is its number in [`Self::confirms`], if it needs a confirm.
     ///
     /// # Errors
-    /// If the message is invalid or forbidden, or its exchange is missing. `seq` has no result then.
+    /// If the message is invalid or forbidden, or its exchange is missing. `seq` gets no result.
     #[inline]
     pub(crate) fn publish<P>(
         &mut self,

@@ -1,7 +1,7 @@
 //! Splits the input into frames and dispatches them.
 //!
-//! Invariant: the NUL byte that ends a frame stays unconsumed until the frame is handled. The driver
-//! therefore retries a frame that had to wait, even if its body was collected here.
+//! Invariant: the NUL byte that ends a frame stays unconsumed until the frame is handled. The
+//! driver therefore retries a frame that had to wait, even if its body was collected here.
 
 use bytes::BytesMut;
 use warren_protocol::stomp::{self, Head};

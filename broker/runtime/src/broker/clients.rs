@@ -23,14 +23,19 @@ impl Broker {
     }
 
     /// Registers a new client. The caller creates its protocol's session from the result.
-    pub fn open_client(&self, peer: Peer, protocol: Protocol, options: &Arc<SessionOptions>) -> (Client, Arc<Mailbox>) {
+    pub fn open_client(
+        &self,
+        peer: Peer,
+        protocol: Protocol,
+        options: &Arc<SessionOptions>,
+    ) -> (Client, Arc<Mailbox>) {
         let (id, mailbox) = self.sessions.open(self.lane().node());
         self.gauges.connection_opened();
         self.send_initial_events(&mailbox);
         let mut options = Arc::clone(options);
         let name = self.cluster_name();
         // Only AMQP sends the name, so other clients need no copy of the options.
-if !matches!(protocol, Protocol::Mqtt | Protocol::Stomp) && *options.cluster_name != name {
+        if !matches!(protocol, Protocol::Mqtt | Protocol::Stomp) && *options.cluster_name != name {
             Arc::make_mut(&mut options).cluster_name = name.into();
         }
         let client = Client::new(options, protocol, id, peer, self.now(), session_seed());

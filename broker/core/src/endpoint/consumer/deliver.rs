@@ -126,11 +126,8 @@ impl Consumers {
             return Written::All;
         };
         let queue = holding.queue;
-        let traced = cx
-            .env
-            .topology
-            .traces()
-            .then(|| messages.as_slice().to_vec());
+        let topology = cx.env.topology;
+        let traced = topology.traces().then(|| messages.as_slice().to_vec());
         let mut written = Written::All;
         let (first_tag, mut redelivered, mut settled) = (self.next_tag, 0, 0);
         while let Some(next) = messages.as_slice().first() {

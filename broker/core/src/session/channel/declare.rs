@@ -80,7 +80,7 @@ impl Channel {
         }
     }
 
-    /// Replies with the result of an operation. Returns false if the channel was not waiting for it.
+    /// Replies with an operation's result. Returns false if the channel was not waiting for it.
     pub(crate) fn operation_done(
         &mut self,
         done: Token,

@@ -81,7 +81,7 @@ impl Node {
         replies.remove(0)
     }
 
-    /// Like [`Self::ask`], with only the body of a message, the id of a receipt or an error's title.
+    /// Like [`Self::ask`], with only a message's body, a receipt's id or an error's title.
     fn brief(&mut self, client: usize, frames: &[&str]) -> Vec<String> {
         let brief = |frame: &String| match frame.split('|').next() {
             Some("MESSAGE") => body(frame).to_owned(),
