@@ -52,6 +52,7 @@ impl Shard {
         context: &mut Context<'_, Effect>,
     ) -> Result<(), Malformed> {
         let mut reader = Reader::new("entry of a queue shard", payload);
+        let locate = |reader: &Reader<'_>, part: &[u8]| location_of(meta, reader, part);
         let mut mark_of = None; // The queue of an empty reservation that came just before.
         for _ in 0..meta.commands {
             let announced = mark_of.take();
@@ -65,7 +66,7 @@ impl Shard {
                 } => {
                     let message = Message {
                         bytes: message,
-                        place: location_of(meta, &reader, message),
+                        place: locate(&reader, message),
                         time: meta.time,
                         ttl,
                         is_dead_letter: dead_letter_id.is_some(),
@@ -98,16 +99,14 @@ impl Shard {
                 Command::Activate { queue, holder } => self.set_active(queue, holder, context),
                 Command::DeliveryMarks { queue, below } => self.apply_marks(queue, below, context),
                 Command::Dead(dead) => self.apply_dead(dead, meta.time, context),
-                Command::Stream(it) => {
-                    self.apply_stream(it, location_of(meta, &reader, it), context)?;
-                }
+                Command::Stream(it) => self.apply_stream(it, locate(&reader, it), context)?,
                 Command::RejectPublish { queue, message } => {
-                    let body = (location_of(meta, &reader, message), message.len());
+                    let body = (locate(&reader, message), message.len());
                     self.enqueue_as_dead(queue, body, (DeathReason::MaxLength, meta.time), context);
                 }
                 Command::RejectNextPublish(it) => self.reject_next(it, meta, &reader, context)?,
                 Command::Backup(command) => {
-                    let place = location_of(meta, &reader, command.message());
+                    let place = locate(&reader, command.message());
                     self.apply_backup(command, (place, meta.time), context);
                 }
                 Command::Mqtt(it) => self.apply_mqtt(it, (meta, payload), context)?,
