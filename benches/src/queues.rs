@@ -230,6 +230,7 @@ fn publishes(queues: u64, body_bytes: usize) -> Bytes {
         exchange: b"amq.topic",
         routing_key: b"a.routing.key",
         properties: &PERSISTENT,
+        native: &[],
         body: &body,
     };
     let mut batch = Batch::new(BATCH * (body_bytes + 128));

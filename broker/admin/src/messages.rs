@@ -238,6 +238,7 @@ fn from_proto(message: proto::Message) -> Result<Message, Status> {
         routing_key: message.routing_key,
         properties: properties.into(),
         body: message.body,
+        ..Message::default()
     })
 }
 

@@ -73,6 +73,7 @@ fn publish(
         exchange: EXCHANGE,
         routing_key: key.as_bytes(),
         properties: &properties,
+        native: &[],
         body: &[],
     };
     // The random number is derived from the event, because two events in the same millisecond are

@@ -71,6 +71,7 @@ pub fn contents(listed: &WaitingMessage) -> Option<Message> {
         exchange: listed.content.slice_ref(parts.exchange),
         routing_key: listed.content.slice_ref(parts.routing_key),
         properties: message::visible(parts.properties).into_owned().into(),
+        native: listed.content.slice_ref(parts.native),
         body: listed.content.slice_ref(parts.body),
     })
 }

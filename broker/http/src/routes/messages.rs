@@ -175,6 +175,7 @@ fn message(exchange: Bytes, fields: &Fields) -> Result<Message, Error> {
         routing_key: text("routing_key")?.to_owned().into(),
         properties: properties.into(),
         body: body.into(),
+        ..Message::default()
     })
 }
 
@@ -368,6 +369,7 @@ impl Form {
             routing_key,
             properties,
             body,
+            ..
         } = &got.message;
         let shown = self
             .truncate

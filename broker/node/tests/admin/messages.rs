@@ -51,6 +51,7 @@ async fn delay(node: &Node, messages: usize) {
         exchange: b"late",
         routing_key: b"a.b",
         properties: &properties,
+        native: &[],
         body: b"hello",
     };
     let mut batch = Batch::new(0);

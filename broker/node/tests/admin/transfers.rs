@@ -57,6 +57,7 @@ fn caller(user: Option<&str>) -> Caller {
 fn message(exchange: &str, key: &str, body: &str, properties: &Value) -> Message {
     let fields = properties.as_object().expect("an object");
     Message {
+        native: Default::default(),
         exchange: exchange.to_owned().into(),
         routing_key: key.to_owned().into(),
         properties: messages::properties::from_json(fields).expect("fit").into(),

@@ -149,6 +149,7 @@ mod tests {
             exchange: Bytes::new(),
             routing_key: Bytes::from_static(b"orders.eu.paid"),
             properties: properties::from_json(fields).expect("are valid").into(),
+            native: Bytes::new(),
             body: [&b"\xff"[..], "Grüße (a.b)".as_bytes()].concat().into(),
         }
     }

@@ -269,7 +269,8 @@ impl VhostImport<'_> {
         let shard = if wanted.durable {
             // The leader locator is ignored, because an import has no client and would put all
             // queues on one node.
-            chooser.choose(self.name, &wanted.arguments, false)
+            let required = chooser.required(self.name, name.as_bytes());
+            required.unwrap_or_else(|| chooser.choose(self.name, &wanted.arguments, false))
         } else {
             ShardId::queues_of(self.home.node)
         };
