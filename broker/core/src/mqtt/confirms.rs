@@ -12,6 +12,7 @@ use warren_protocol::mqtt::{Ack, Packet, Publish, QoS, Reason};
 
 use super::failure::Failure;
 use super::{CHANNEL, MqttSession};
+use crate::discards::Discard;
 use crate::dispatch::mqtt::Path;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::confirms::Confirm;
@@ -140,12 +141,17 @@ impl MqttSession {
     pub(super) fn take_confirms(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Failure> {
         let state = &mut self.unconfirmed;
         while let Some((_, confirm)) = self.channel.confirms.pop_in_order() {
-            state.pending[state.confirmed].confirm = Some(confirm);
+            let pending = &mut state.pending[state.confirmed];
+            pending.confirm = Some(confirm);
             state.confirmed += 1;
+            if (confirm, pending.qos, pending.decided) == (Confirm::Refused, QoS::AtMostOnce, None)
+            {
+                self.client.endpoint.counters().discards[Discard::PublishFailed] += 1;
+            }
         }
         let confirmed = state.confirmed;
         match state.route {
-            _ if confirmed == 0 || state.flush.is_some() => {}
+            _ if confirmed == 0 || state.flush.is_some() || self.client.is_released() => {}
             Route::Direct => self.acknowledge(confirmed)?,
             Route::Retained => self.flush(Path::Retained, confirmed, cx),
             Route::Once | Route::OnceRetained => self.flush(Path::Session, confirmed, cx),
@@ -186,8 +192,8 @@ impl MqttSession {
         if broken!("mqtt_acks_out_of_order") {
             self.unconfirmed.pending.make_contiguous()[..publishes].reverse();
         }
-        self.unconfirmed.confirmed -= publishes;
         for _ in 0..publishes {
+            self.unconfirmed.confirmed -= 1;
             let pending = self.unconfirmed.pending.pop_front().unwrap_or_default();
             let reason = match (pending.decided, pending.confirm) {
                 (Some(reason), _) => reason,

@@ -98,7 +98,7 @@ impl Handler for MqttSession {
 
     fn batch_done(&mut self, _: u64, _: Outcome, cx: &mut StepContext<'_, '_>) {
         if self.client.is_released() {
-            return self.give_up_session(cx);
+            self.give_up_session(cx);
         }
         let result = self.take_confirms(cx);
         self.close_on_error(result, cx);

@@ -41,6 +41,8 @@ fn publish_that_is_not_stored_is_never_acknowledged_as_stored() {
         rig.world.lane.refuse = true;
         rig.publish(client, publish);
         rig.expect(client, expected);
+        let lost = (publish.qos == QoS::AtMostOnce).then_some((Discard::PublishFailed, 1));
+        assert_eq!(discards(&mut rig.world, client), lost.as_slice());
     }
 }
 
