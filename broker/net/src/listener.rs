@@ -89,7 +89,12 @@ pub async fn accept(broker: Arc<Broker>, listener: TcpListener, tls: Option<Arc<
 }
 
 /// Like [`accept`], for the clients of another protocol.
-pub async fn accept_optional(broker: Arc<Broker>, listener: TcpListener, protocol: OptionalProtocol, tls: Option<Arc<Tls>>) {
+pub async fn accept_optional(
+    broker: Arc<Broker>,
+    listener: TcpListener,
+    protocol: OptionalProtocol,
+    tls: Option<Arc<Tls>>,
+) {
     let acceptor = Acceptor::optional(&broker, protocol, tls);
     run(&broker, listener, protocol.name(), acceptor).await;
 }
@@ -104,7 +109,7 @@ async fn run(broker: &Broker, listener: TcpListener, name: &'static str, accepto
                 let free = broker.free_connection_slots();
                 if free == 0 {
                     note_refusal(
-name,
+                        name,
                         peer,
                         &format_args!("the connection limit of {limit} is reached"),
                     );

@@ -8,7 +8,7 @@ use warren_cluster_core::inbox::Input;
 use warren_cluster_core::rows::{Change, Version, WaitFor};
 
 use super::{Driver, LaneInput, NodeTask, Notice, dead_letters};
-use crate::definitions::{PermissionKey, PolicyKey, Store, kind};
+use crate::definitions::{PermissionKey, PolicyKey, Store, TopicPermissionKey, kind};
 use crate::dispatch::reconcile;
 use crate::endpoint::event::{Deletion, Event};
 use crate::event_exchange;
@@ -145,11 +145,17 @@ fn schedule_permission_checks<'a>(
     changes: impl Iterator<Item = &'a Change>,
 ) {
     let rows = changes.map(|change| &change.row);
-    let permissions = rows.filter(|row| row.kind == kind::PERMISSION);
-    for key in permissions.filter_map(|row| PermissionKey::decode(&row.key).ok()) {
+    for row in rows {
+        let key = &row.key;
+        let names = match row.kind {
+            kind::PERMISSION => PermissionKey::decode(key).map(|it| (it.user, it.vhost)),
+            kind::TOPIC_PERMISSION => TopicPermissionKey::decode(key).map(|it| (it.user, it.vhost)),
+            _ => continue,
+        };
+        let Ok((user, vhost)) = names else { continue };
         driver.note(NodeTask::RecheckPermissions {
-            user: key.user.into(),
-            vhost: key.vhost.into(),
+            user: user.into(),
+            vhost: vhost.into(),
         });
     }
 }

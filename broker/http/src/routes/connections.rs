@@ -267,7 +267,7 @@ impl Serialize for ConnectionRow<'_> {
             "user" => connection.user,
             "user_who_performed_action" => connection.user,
             "client_properties" => table_to_json(&connection.client_properties()),
-            "protocol" => "AMQP 0-9-1",
+            "protocol" => connection.protocol_name(),
             "type" => "network",
             "auth_mechanism" => connection.mechanism,
             "host" => host,

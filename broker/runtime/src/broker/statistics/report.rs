@@ -527,9 +527,17 @@ pub struct Connection {
     /// Nodes before 0.3.0 do not send this, and skip it.
     #[prost(string, optional, tag = "15")]
     pub blocked_reason: Option<String>,
+    /// It is absent for AMQP 0-9-1, the only protocol of nodes before 0.4.0.
+    #[prost(string, optional, tag = "16")]
+    pub other_protocol: Option<String>,
 }
 
 impl Connection {
+    /// The protocol and its version, as RabbitMQ lists them.
+    pub fn protocol_name(&self) -> &str {
+        self.other_protocol.as_deref().unwrap_or("AMQP 0-9-1")
+    }
+
     pub fn id(&self) -> SessionId {
         SessionId(self.session)
     }
