@@ -119,17 +119,22 @@ impl Broker {
     /// Starts the RabbitMQ in `WARREN_RABBITMQ`, or else Debian's, and waits until it accepts
     /// connections. Returns `None` if there is neither.
     pub(crate) fn rabbitmq() -> Result<Option<Self>> {
-        Self::rabbitmq_nodes(1, "")
+        Self::rabbitmq_with("", "")
     }
 
     /// Like [`Self::rabbitmq`], with the shovel plugin.
     pub(crate) fn rabbitmq_with_shovel() -> Result<Option<Self>> {
-        Self::rabbitmq_nodes(1, "rabbitmq_shovel")
+        Self::rabbitmq_with("rabbitmq_shovel", "")
+    }
+
+    /// Like [`Self::rabbitmq`], with these plugins and these lines of `rabbitmq.conf`.
+    pub(crate) fn rabbitmq_with(plugins: &str, config: &str) -> Result<Option<Self>> {
+        Self::rabbitmq_nodes(1, plugins, config)
     }
 
     /// Like [`Self::rabbitmq`], with a cluster of three nodes.
     pub(crate) fn rabbitmq_cluster() -> Result<Option<Self>> {
-        let broker = Self::rabbitmq_nodes(3, "")?;
+        let broker = Self::rabbitmq_nodes(3, "", "")?;
         if let Some(broker) = &broker {
             broker
                 .rabbitmqctl()
@@ -155,7 +160,7 @@ impl Broker {
             )
     }
 
-    fn rabbitmq_nodes(count: usize, plugins: &str) -> Result<Option<Self>> {
+    fn rabbitmq_nodes(count: usize, plugins: &str, config: &str) -> Result<Option<Self>> {
         let server = rabbitmq_directory().join("rabbitmq-server");
         if !server.exists() {
             let is_named = std::env::var_os(RABBITMQ_VARIABLE).is_some();
@@ -178,7 +183,7 @@ impl Broker {
             fs::create_dir(&directory).context("cannot create the node's directory")?;
             fs::write(directory.join("enabled_plugins"), format!("[{plugins}].\n"))
                 .context("cannot write enabled_plugins")?;
-            let child = start_rabbitmq(&directory, (index, count), (port, epmd_port))?;
+            let child = start_rabbitmq(&directory, config, (index, count), (port, epmd_port))?;
             nodes.push((directory.join("pid"), port));
             broker.children.push(child.process);
         }
@@ -196,6 +201,30 @@ impl Broker {
         })?;
         broker.announce();
         Ok(Some(broker))
+    }
+
+    /// Starts the `mosquitto` in the `PATH`, and waits until it listens on `port`.
+    pub(crate) fn mosquitto(config: &str, port: u16) -> Result<Self> {
+        let help = Command::new("mosquitto").arg("-h").output();
+        let help = String::from_utf8(help.context("mosquitto is not in the PATH")?.stdout)?;
+        let version = help.split_whitespace().nth(2).unwrap_or_default();
+        let mut broker = Self::new("mosquitto", version.to_owned())?;
+        let path = broker.file("mosquitto.conf");
+        fs::write(&path, config).context("cannot write mosquitto.conf")?;
+        let mut command = Command::new("mosquitto");
+        let mut child = start(command.arg("-c").arg(path), &broker.directory.0)?.process;
+        launcher::until("Mosquitto to start", launcher::READY_LIMIT, || {
+            if let Some(status) = child.0.try_wait()? {
+                let log = launcher::tail(&broker.file("stderr"));
+                bail!("Mosquitto exited with {status}: {log}");
+            }
+            Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok())
+        })?;
+        broker.uri = format!("mqtt://127.0.0.1:{port}");
+        broker.pids = vec![child.0.id()];
+        broker.children.push(child);
+        broker.announce();
+        Ok(broker)
     }
 
     /// A path for a file that is deleted together with the broker.
@@ -316,11 +345,13 @@ fn node_name(index: usize) -> String {
 /// Starts one of `count` nodes. Its configuration lists all of them, so that they form a cluster.
 fn start_rabbitmq(
     directory: &Path,
+    config: &str,
     (index, count): (usize, usize),
     (port, epmd_port): (u16, u16),
 ) -> Result<Starting> {
+    let mut config = config.to_owned();
     if count > 1 {
-        let mut config = "cluster_formation.peer_discovery_backend = classic_config\n".to_owned();
+        config += "cluster_formation.peer_discovery_backend = classic_config\n";
         for node in 0..count {
             let name = node_name(node);
             config += &format!(
@@ -328,6 +359,8 @@ fn start_rabbitmq(
                 node + 1
             );
         }
+    }
+    if !config.is_empty() {
         fs::write(directory.join("rabbitmq.conf"), config).context("cannot write rabbitmq.conf")?;
     }
     // Erlang keeps the cookie that the nodes share in the home directory.

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
+use warren_protocol::mqtt::QoS;
 use warren_protocol::{FieldTable, FieldValue, ShortString};
 
 use super::uri::Uri;
@@ -13,6 +14,7 @@ use super::uri::Uri;
 #[derive(clap::Args, Debug, Clone)]
 pub(super) struct Common {
     /// Broker URIs, repeated or separated by commas. Connections use them round-robin.
+    /// The scheme selects the protocol: amqp, mqtt, stomp, mqtt+ws or stomp+ws.
     /// If a URI has a user but no password, the password is read from WARREN_PASSWORD.
     #[arg(
         long,
@@ -65,6 +67,9 @@ pub(super) struct Traffic {
     /// Use publisher confirms, with at most this many unconfirmed messages per producer.
     #[arg(long, value_name = "WINDOW", value_parser = window)]
     pub(super) confirm: Option<usize>,
+    /// The MQTT quality of service of producers and consumers [default: 1 with --confirm, else 0].
+    #[arg(long, value_name = "LEVEL", value_parser = qos)]
+    pub(super) qos: Option<QoS>,
     /// Keep at most this many messages published and not yet received, in total. Producers top
     /// the queues up every millisecond.
     #[arg(long, value_name = "N", value_parser = at_least_one())]
@@ -140,7 +145,7 @@ pub(super) struct Declare {
     /// Prefix for queue and exchange names [default: perf-PID].
     #[arg(long, value_name = "NAME")]
     pub(super) prefix: Option<String>,
-    /// Declare durable queues.
+    /// Declare durable queues, or use persistent MQTT sessions.
     #[arg(long)]
     pub(super) durable: bool,
     /// A queue argument. Numbers and booleans keep their type; `K=str:V` forces a string.
@@ -208,6 +213,12 @@ impl QueueArgument {
 
     pub(super) fn is_stream(&self) -> bool {
         self.is_queue_type() && self.value.as_str() == Some("stream")
+    }
+
+    /// The name and the value in STOMP, whose headers have no types.
+    pub(super) fn as_header(&self) -> (&str, &str) {
+        let (name, value) = self.text.split_once('=').unwrap_or_default();
+        (name, value.strip_prefix("str:").unwrap_or(value))
     }
 
     pub(super) fn is_queue_type(&self) -> bool {
@@ -280,6 +291,11 @@ fn percentile(text: &str) -> Result<f64, String> {
         Ok(number) if number > 0.0 && number <= 100.0 => Ok(number),
         _ => Err("expected a number above 0 and at most 100".to_owned()),
     }
+}
+
+fn qos(text: &str) -> Result<QoS, String> {
+    let qos = text.parse::<u8>().ok().and_then(QoS::from_level);
+    qos.ok_or_else(|| "expected 0, 1 or 2".to_owned())
 }
 
 fn window(text: &str) -> Result<usize, String> {

@@ -2,8 +2,8 @@
 //!
 //! Invariant: the buffer holds only whole messages, and is refilled only after it has been written.
 //!
-//! With a single target, messages differ only in their stamps, so they are encoded once and then
-//! restamped.
+//! With a single target, messages differ only in their stamps and tags, so they are encoded once
+//! and then restamped.
 
 use anyhow::Result;
 use bytes::BytesMut;
@@ -16,12 +16,15 @@ use super::stamp::Stamp;
 /// A batch is full when it has reached this size.
 const BATCH_BYTES: usize = 128 * 1024;
 
+/// Writes the number that a confirm refers to into the end of a head. AMQP does not send it.
+type WriteTag = fn(&mut [u8], u64);
+
 /// The encoded messages of one write.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// The publish frame of each target.
-    methods: Vec<Box<[u8]>>,
-    /// The header frame and the body frames, which all messages share.
+    /// The beginning of a message to each target.
+    heads: Vec<Box<[u8]>>,
+    /// The rest of a message, which all targets share.
     content: Box<[u8]>,
     /// The stamp's offset in `content`. `None` if the body is too small for a stamp.
     stamp_at: Option<usize>,
@@ -30,6 +33,11 @@ pub(super) struct Batch {
     end: usize,
     written: usize,
     messages: u64,
+    /// The last write has blocked, possibly within a message.
+    is_interrupted: bool,
+    write_tag: Option<WriteTag>,
+    /// The number of messages in all batches so far.
+    last_tag: u64,
 }
 
 /// The parts that all messages of a batch share.
@@ -44,7 +52,7 @@ pub(super) struct Shape<'a> {
 }
 
 impl Batch {
-    /// Encodes one message per routing key, without its stamp.
+    /// Encodes one AMQP message per routing key, without its stamp.
     ///
     /// # Errors
     /// If a name is longer than 255 bytes.
@@ -70,15 +78,32 @@ impl Batch {
         let head_bytes = warren_protocol::limits::FRAME_HEAD_BYTES;
         let header_bytes = head_bytes + content::HEADER_BYTES + shape.properties.len() + 1;
         let stamped = shape.body.len() >= Stamp::BYTES;
-        Ok(Self {
-            methods,
-            content: Box::from(&*out),
-            stamp_at: stamped.then_some(header_bytes + head_bytes),
+        let stamp_at = stamped.then_some(header_bytes + head_bytes);
+        Ok(Self::from_parts(methods, &out, stamp_at))
+    }
+
+    pub(super) fn from_parts(
+        heads: Vec<Box<[u8]>>,
+        content: &[u8],
+        stamp_at: Option<usize>,
+    ) -> Self {
+        Self {
+            heads,
+            content: Box::from(content),
+            stamp_at,
             buffer: Vec::new(),
             end: 0,
             written: 0,
             messages: 0,
-        })
+            is_interrupted: false,
+            write_tag: None,
+            last_tag: 0,
+        }
+    }
+
+    pub(super) fn with_tags(mut self, write_tag: WriteTag) -> Self {
+        self.write_tag = Some(write_tag);
+        self
     }
 
     pub(super) const fn is_written(&self) -> bool {
@@ -93,7 +118,7 @@ impl Batch {
     pub(super) fn clear(&mut self) -> u64 {
         self.end = 0;
         self.written = 0;
-        if self.methods.len() > 1 {
+        if self.heads.len() > 1 {
             self.buffer.clear();
         }
         std::mem::take(&mut self.messages)
@@ -101,11 +126,11 @@ impl Batch {
 
     #[inline]
     pub(super) fn push(&mut self, target: usize, stamp: &Stamp) {
-        let method = &self.methods[target];
-        let content_at = self.end + method.len();
+        let head = &self.heads[target];
+        let content_at = self.end + head.len();
         let end = content_at + self.content.len();
         if self.buffer.len() < end {
-            self.buffer.extend_from_slice(method);
+            self.buffer.extend_from_slice(head);
             self.buffer.extend_from_slice(&self.content);
         }
         if let Some(at) = self.stamp_at
@@ -113,34 +138,43 @@ impl Batch {
         {
             stamp.write(stamp_bytes);
         }
+        if let Some(write_tag) = self.write_tag {
+            self.last_tag += 1;
+            write_tag(&mut self.buffer[..content_at], self.last_tag);
+        }
         self.end = end;
         self.messages += 1;
     }
 
-    /// Writes as much as the socket accepts. Returns whether the whole batch has been written.
+    /// Writes the connection's own output and then the batch, without mixing them. Returns whether
+    /// the whole batch has been written.
     ///
     /// # Errors
     /// If the connection is lost.
     pub(super) fn write(&mut self, connection: &mut Connection) -> Result<bool> {
+        if !self.is_interrupted && !connection.flush()? {
+            return Ok(false);
+        }
         while self.written < self.end {
             match connection.write(&self.buffer[self.written..self.end])? {
-                0 => return Ok(false),
+                0 => break,
                 bytes => self.written += bytes,
             }
         }
-        Ok(true)
+        self.is_interrupted = !self.is_written();
+        Ok(self.is_written())
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::stamp::blank_body;
     use warren_protocol::{ContentHeader, FrameKind, frame};
 
     /// Routing key and stamp of each message in the batch.
     fn messages(batch: &Batch, run: u64) -> Vec<(String, Option<Stamp>)> {
-        let mut input = &batch.buffer[..batch.end];
+        let mut input = contents(batch);
         let mut next = || {
             let (found, bytes) = frame::parse(input, 4096).expect("valid")?;
             input = &input[bytes..];
@@ -165,7 +199,11 @@ mod tests {
         found
     }
 
-    fn stamp(sequence: u64) -> Stamp {
+    pub(crate) fn contents(batch: &Batch) -> &[u8] {
+        &batch.buffer[..batch.end]
+    }
+
+    pub(crate) fn stamp(sequence: u64) -> Stamp {
         Stamp {
             resent: false,
             stream: 3,

@@ -1,7 +1,7 @@
-//! A minimal AMQP client with an input buffer, an output buffer and the handshake.
+//! A buffered connection, and a minimal AMQP client. `mqtt.rs` and `stomp.rs` use its buffers.
 //!
 //! Invariants:
-//! - Frames are parsed in place. The input buffer grows only to the maximum frame size.
+//! - Frames are parsed in place. The input buffer grows only if a frame does not fit.
 //! - Only [`Connection::flush`] and [`Connection::write`] write, so the contents of `out` are sent
 //!   together.
 
@@ -22,10 +22,13 @@ use warren_protocol::preamble::PROTOCOL_HEADER;
 use warren_protocol::{FieldTable, Frame, FrameKind, Method, ShortStr, ShortString, frame};
 
 use super::stream::Stream;
-use super::uri::Uri;
+use super::uri::{Protocol, Uri};
+use super::websocket::{self, WebSocket};
 
 /// Linux's default range of client ports (`net.ipv4.ip_local_port_range`).
 const DYNAMIC_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+/// The time limit of [`in_time`].
+const RESPONSE_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options {
@@ -54,6 +57,12 @@ impl Options {
         input_bytes: 4 * 1024,
         tcp_timeout: None,
     };
+
+    /// Chooses the source of the connection with this number, round-robin.
+    pub(super) fn with_source(mut self, sources: &[IpAddr], number: usize) -> Self {
+        self.source = sources.get(number % sources.len().max(1)).copied();
+        self
+    }
 }
 
 /// Enough for a few heartbeats.
@@ -66,10 +75,21 @@ pub(super) enum Response {
     Other,
 }
 
+/// A connection's buffers, borrowed together so that a parser can respond to a borrowed frame.
+pub(super) struct Buffers<'a> {
+    /// The bytes that have not been parsed.
+    pub(super) input: &'a [u8],
+    /// The parser adds the size of each frame to this.
+    pub(super) parsed: &'a mut usize,
+    pub(super) out: &'a mut BytesMut,
+}
+
 /// An open connection.
 #[derive(Debug)]
 pub(super) struct Connection {
     stream: Stream,
+    websocket: Option<WebSocket>,
+    pub(super) protocol: Protocol,
     input: Vec<u8>,
     /// `input[start..end]` has been read but not parsed.
     start: usize,
@@ -87,6 +107,20 @@ impl Connection {
     /// # Errors
     /// If the broker is unreachable or refuses the connection.
     pub(super) async fn open(uri: &Uri, options: Options) -> Result<Self> {
+        ensure!(
+            uri.protocol == Protocol::Amqp,
+            "this load supports only AMQP; pass --uri amqp://HOST"
+        );
+        let mut connection = Self::dial(uri, options).await?;
+        connection
+            .handshake(uri, options.heartbeat)
+            .await
+            .with_context(|| format!("AMQP handshake with {} failed", uri.address))?;
+        Ok(connection)
+    }
+
+    /// Connects, without the handshake of the messaging protocol.
+    pub(super) async fn dial(uri: &Uri, options: Options) -> Result<Self> {
         let stream = connect(uri.address, options)
             .await
             .with_context(|| format!("cannot connect to {}", uri.address))?;
@@ -100,18 +134,48 @@ impl Connection {
         stream.set_nodelay(true)?;
         let mut connection = Self {
             stream: Stream::new(stream, uri.tls.as_ref())?,
+            websocket: None,
+            protocol: uri.protocol,
             input: vec![0; options.input_bytes],
             start: 0,
             end: 0,
             out: BytesMut::with_capacity(4 * 1024),
             frame_max: FRAME_MAX_BYTES_DEFAULT,
-            heartbeat: 0,
+            heartbeat: options.heartbeat,
         };
-        connection
-            .handshake(uri, options.heartbeat)
-            .await
-            .with_context(|| format!("AMQP handshake with {} failed", uri.address))?;
+        if let Some(path) = &uri.websocket_path {
+            in_time(connection.upgrade(uri, path))
+                .await
+                .with_context(|| format!("WebSocket handshake with {} failed", uri.address))?;
+        }
         Ok(connection)
+    }
+
+    async fn upgrade(&mut self, uri: &Uri, path: &str) -> Result<()> {
+        let is_stomp = uri.protocol == Protocol::Stomp;
+        let subprotocol = if is_stomp { "v12.stomp" } else { "mqtt" };
+        let request = websocket::request(uri.address, path, subprotocol);
+        self.out.extend_from_slice(request.as_bytes());
+        while !websocket::is_accepted(self.buffers().input)? {
+            self.transfer().await?;
+        }
+        // No frame follows the response, because the client speaks first in both protocols.
+        self.discard_input();
+        self.websocket = Some(WebSocket::default());
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn buffers(&mut self) -> Buffers<'_> {
+        Buffers {
+            input: &self.input[self.start..self.end],
+            parsed: &mut self.start,
+            out: &mut self.out,
+        }
+    }
+
+    pub(super) const fn discard_input(&mut self) {
+        self.start = self.end;
     }
 
     async fn handshake(&mut self, uri: &Uri, heartbeat_max: u16) -> Result<()> {
@@ -274,9 +338,12 @@ impl Connection {
     /// If the connection is lost, or the broker has closed the socket.
     pub(super) fn fill(&mut self) -> Result<bool> {
         self.compact_input();
+        let is_closed = self.websocket.as_ref().is_some_and(WebSocket::is_closed);
+        ensure!(!is_closed, "the broker has closed the WebSocket");
         match self.stream.try_read(&mut self.input[self.end..]) {
             Ok(bytes) => {
-                self.end += require_bytes(bytes)?;
+                let read = &mut self.input[self.end..self.end + require_bytes(bytes)?];
+                self.end += self.websocket.as_mut().map_or(bytes, |it| it.decode(read));
                 Ok(true)
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),
@@ -291,10 +358,12 @@ impl Connection {
             self.end -= self.start;
             self.start = 0;
         }
-        let needed = frame::bytes_needed(&self.input[..self.end]);
+        let needed = match self.protocol {
+            Protocol::Amqp => frame::bytes_needed(&self.input[..self.end]),
+            Protocol::Mqtt(_) | Protocol::Stomp => (self.end + 1).next_power_of_two(),
+        };
         if self.input.len() < needed {
-            // This is little more than `frame_max`, because `frame::parse` has refused larger
-            // frames.
+            // The size is bounded, because each protocol's parser refuses oversized frames.
             self.input.resize(needed, 0);
         }
     }
@@ -305,7 +374,7 @@ impl Connection {
     /// If the connection is lost.
     pub(super) fn flush(&mut self) -> Result<bool> {
         while !self.out.is_empty() {
-            match write(&mut self.stream, &self.out)? {
+            match write(&mut self.stream, self.websocket.as_mut(), &self.out)? {
                 0 => return Ok(false),
                 bytes => self.out.advance(bytes),
             }
@@ -313,12 +382,13 @@ impl Connection {
         Ok(true)
     }
 
-    /// Writes as many bytes as the socket accepts, and returns their number. `out` must be empty.
+    /// Writes as many bytes as the socket accepts, and returns their number. `out` must not be
+    /// partly written.
     ///
     /// # Errors
     /// If the connection is lost.
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<usize> {
-        write(&mut self.stream, bytes)
+        write(&mut self.stream, self.websocket.as_mut(), bytes)
     }
 
     /// Writes `out` and reads once. If neither makes progress, it waits for the socket. Returns
@@ -363,7 +433,20 @@ fn require_bytes(bytes: usize) -> Result<usize> {
     Ok(bytes)
 }
 
-fn write(stream: &mut Stream, bytes: &[u8]) -> Result<usize> {
+/// Limits the wait for a response of the broker.
+pub(super) async fn in_time<T>(response: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = tokio::time::timeout(RESPONSE_LIMIT, response).await;
+    result.map_err(|_| anyhow!("the broker did not respond within {RESPONSE_LIMIT:?}"))?
+}
+
+fn write(stream: &mut Stream, websocket: Option<&mut WebSocket>, bytes: &[u8]) -> Result<usize> {
+    match websocket {
+        Some(websocket) => websocket.write(bytes, |frame| send(stream, frame)),
+        None => send(stream, bytes),
+    }
+}
+
+fn send(stream: &mut Stream, bytes: &[u8]) -> Result<usize> {
     match stream.try_write(bytes) {
         Ok(bytes) => Ok(bytes),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),

@@ -37,6 +37,11 @@ impl Confirms {
         self.outstanding < self.window && self.waiting.len() < self.window * WINDOWS_KEPT
     }
 
+    /// The tag of the oldest unconfirmed message, or else of the next message.
+    pub(super) const fn first_tag(&self) -> u64 {
+        self.first_tag
+    }
+
     pub(super) const fn outstanding(&self) -> usize {
         self.outstanding
     }

@@ -12,9 +12,11 @@ use anyhow::{Result, bail};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use warren_protocol::mqtt::{Packet, QoS};
+use warren_protocol::stomp::HEARTBEAT;
 use warren_protocol::{FrameKind, Method, frame};
 
-use super::arguments::{Common, at_least_one, time};
+use super::arguments::{Common, at_least_one, default_prefix, time};
 use super::bulk::{Bulk, Outcome};
 use super::client::{self, Connection, Options};
 use super::clock::Clock;
@@ -22,7 +24,8 @@ use super::gauge::Counter;
 use super::process::{Cost, Usage};
 use super::report::{print, rounded};
 use super::threads::{self, Threads};
-use super::uri::Uri;
+use super::uri::{Protocol, Uri};
+use super::{mqtt, stomp};
 
 /// The time limit for closing a connection.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
@@ -34,7 +37,7 @@ pub(super) struct Arguments {
     /// Number of connections to open.
     #[arg(long, value_name = "N", default_value_t = 1000)]
     connections: u32,
-    /// Number of channels per connection.
+    /// Number of channels per AMQP connection. An MQTT or STOMP connection has one subscription.
     #[arg(long, value_name = "N", default_value_t = 0)]
     channels: u16,
     /// Number of connections to open concurrently.
@@ -46,6 +49,12 @@ pub(super) struct Arguments {
     /// Heartbeat timeout in seconds, unless the broker proposes a lower one; 0 disables heartbeats.
     #[arg(long, value_name = "SECS", default_value_t = 60)]
     heartbeat: u16,
+    #[command(flatten)]
+    sources: SourceAddresses,
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct SourceAddresses {
     /// Local addresses to connect from, round-robin: an address A or a range A-B. Each address
     /// provides about 28,000 ports.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
@@ -114,26 +123,37 @@ impl Sources {
     }
 }
 
+impl SourceAddresses {
+    pub(super) fn expand(&self) -> Vec<IpAddr> {
+        let ranges = self.source_addresses.iter();
+        ranges.flat_map(|range| range.addresses()).collect()
+    }
+}
+
+/// Raises the limit of open files. Fails if it is too low for the connections that `flag` asks for.
+pub(super) fn require_descriptors(connections: u32, flag: &str) -> Result<()> {
+    let limit = warren_platform::raise_descriptor_limit();
+    if limit < u64::from(connections) + 50 {
+        bail!("the open file limit of {limit} is too low for {flag}; raise it with ulimit -n");
+    }
+    Ok(())
+}
+
 /// Runs the load, prints its report and returns the exit code.
 ///
 /// # Errors
 /// If the load cannot start.
 pub(super) fn run(arguments: &Arguments) -> Result<i32> {
-    let limit = warren_platform::raise_descriptor_limit();
-    if limit < u64::from(arguments.connections) + 50 {
-        bail!(
-            "the open file limit of {limit} is too low for --connections; raise it with ulimit -n"
-        );
+    let mut uris = arguments.common.uri.iter();
+    if arguments.channels > 0 && uris.any(|it| it.protocol != Protocol::Amqp) {
+        super::refuse("--channels needs AMQP");
     }
+    require_descriptors(arguments.connections, "--connections")?;
     let (over, _) = watch::channel(false);
     let shared = Arc::new(Shared {
         bulk: Bulk::new(Clock::start(), u64::from(arguments.connections)),
         uris: arguments.common.uri.clone(),
-        sources: arguments
-            .source_addresses
-            .iter()
-            .flat_map(|range| range.addresses())
-            .collect(),
+        sources: arguments.sources.expand(),
         channels: arguments.channels,
         heartbeat: arguments.heartbeat,
         open: AtomicU64::new(0),
@@ -235,15 +255,25 @@ async fn open_some(shared: Arc<Shared>) -> Result<()> {
 
 async fn open(shared: &Shared, number: usize) -> Result<Connection> {
     let options = Options {
-        source: shared
-            .sources
-            .get(number % shared.sources.len().max(1))
-            .copied(),
         heartbeat: shared.heartbeat,
-        ..Options::SMALL
+        ..Options::SMALL.with_source(&shared.sources, number)
     };
     let uri = &shared.uris[number % shared.uris.len()];
-    let mut connection = Connection::open(uri, options).await?;
+    let name = format!("{}-{number}", default_prefix());
+    let mut connection = match uri.protocol {
+        Protocol::Amqp => Connection::open(uri, options).await?,
+        Protocol::Mqtt(_) => {
+            let session = mqtt::Session::new(name.clone(), false);
+            let (mut connection, _) = mqtt::open(uri, options, &session).await?;
+            mqtt::subscribe(&mut connection, &[name], QoS::AtMostOnce).await?;
+            connection
+        }
+        Protocol::Stomp => {
+            let mut connection = stomp::open(uri, options).await?;
+            stomp::subscribe(&mut connection, &name).await?;
+            connection
+        }
+    };
     for channel in 1..=shared.channels {
         connection.open_channel(channel).await?;
     }
@@ -268,7 +298,7 @@ async fn keep(shared: &Shared, mut connection: Connection) -> Result<()> {
                 expect_by = Instant::now() + heartbeat * 2;
             }
             () = tokio::time::sleep_until(send_at), if has_heartbeats => {
-                frame::encode_heartbeat(&mut connection.out);
+                put_heartbeat(&mut connection);
                 connection.flush()?;
                 send_at += heartbeat / 2;
                 if Instant::now() > expect_by {
@@ -279,12 +309,46 @@ async fn keep(shared: &Shared, mut connection: Connection) -> Result<()> {
         }
     }
     // The test is over, so a failed close changes nothing.
-    let _ = timeout(CLOSE_LIMIT, connection.close()).await;
+    let _ = timeout(CLOSE_LIMIT, close(connection)).await;
     Ok(())
+}
+
+/// Closes a connection of any protocol.
+pub(super) async fn close(connection: Connection) -> Result<()> {
+    match connection.protocol {
+        Protocol::Amqp => connection.close().await,
+        Protocol::Mqtt(_) => mqtt::close(connection).await,
+        Protocol::Stomp => stomp::close(connection).await,
+    }
+}
+
+fn put_heartbeat(connection: &mut Connection) {
+    match connection.protocol {
+        Protocol::Amqp => frame::encode_heartbeat(&mut connection.out),
+        Protocol::Mqtt(_) => mqtt::put(connection, &Packet::PingReq),
+        Protocol::Stomp => connection.out.extend_from_slice(HEARTBEAT),
+    }
 }
 
 fn read(shared: &Shared, connection: &mut Connection) -> Result<()> {
     connection.fill()?;
+    let heartbeats = &shared.heartbeats_received;
+    match connection.protocol {
+        Protocol::Amqp => read_amqp(shared, connection)?,
+        Protocol::Mqtt(_) => {
+            while let Some(packet) = mqtt::next(connection)? {
+                heartbeats.add(u64::from(packet == Packet::PingResp));
+            }
+        }
+        Protocol::Stomp => {
+            heartbeats.add(stomp::take_heartbeats(connection));
+            while stomp::next(connection)?.is_some() {}
+        }
+    }
+    Ok(())
+}
+
+fn read_amqp(shared: &Shared, connection: &mut Connection) -> Result<()> {
     while let Some(frame) = connection.next_frame()? {
         match frame.kind {
             FrameKind::Heartbeat => shared.heartbeats_received.add(1),

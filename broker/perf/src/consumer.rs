@@ -1,7 +1,7 @@
 //! A consumer that parses deliveries in place, and counts, checks and acknowledges them.
 //!
 //! Invariants:
-//! - There is no allocation or copy per message.
+//! - Bodies are not copied. Only the headers of STOMP need an allocation per message.
 //! - All messages of one read are acknowledged with one write.
 
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use warren_protocol::methods::{BasicConsume, BasicDeliver, BasicQos};
+use warren_protocol::mqtt::Packet;
 use warren_protocol::{
     ContentHeader, FieldTable, FieldValue, Frame, FrameKind, Method, ShortStr, Table, hot,
 };
@@ -19,6 +20,8 @@ use super::context::{CHANNEL, Context, Control, Event, Phase};
 use super::gauge::locked;
 use super::histogram::Histogram;
 use super::stamp::Stamp;
+use super::uri::{Protocol, Uri};
+use super::{connections, mqtt, stomp};
 
 /// The pause between two connection attempts.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
@@ -28,7 +31,7 @@ struct Consumer {
     context: Arc<Context>,
     control: Control,
     id: u32,
-    /// The number of missing `basic.consume-ok` responses.
+    /// The number of subscriptions that the broker has not confirmed yet.
     starting: u32,
     /// The coordinator has been notified that this consumer is ready.
     has_reported_ready: bool,
@@ -57,6 +60,8 @@ struct Reader<'a> {
     /// The number of messages since the last `multiple` acknowledgement.
     unacked: u32,
     last_tag: u64,
+    /// The counterpart of `last_tag` in STOMP.
+    last_ack_id: Vec<u8>,
     counts: Counts,
 }
 
@@ -113,6 +118,7 @@ impl Consumer {
             ack: context.plan.ack,
             unacked: 0,
             last_tag: 0,
+            last_ack_id: Vec::new(),
             counts: Counts::default(),
         };
         while self.control.phase() != Phase::Stop {
@@ -137,14 +143,39 @@ impl Consumer {
         }
         reader.settle_rest(&mut connection);
         // The load is over, so a failed close changes nothing.
-        let _ = tokio::time::timeout(Duration::from_secs(1), connection.close()).await;
+        let _ = tokio::time::timeout(Duration::from_secs(1), connections::close(connection)).await;
         Ok(())
     }
 
     /// Connects, and starts a consumer on each of its queues.
     async fn subscribe(&mut self, attempt: u32) -> Result<Connection> {
         let plan = &self.context.plan;
-        let mut connection = self.context.connect(plan.consumer_uri(attempt)).await?;
+        let uri = plan.consumer_uri(attempt);
+        match uri.protocol {
+            Protocol::Amqp => {
+                self.starting = plan.sources(self.id).count() as u32;
+                self.subscribe_amqp(uri).await
+            }
+            Protocol::Mqtt(_) => {
+                self.starting = 1;
+                let mut connection = mqtt::open_consumer(plan, uri, self.id).await?;
+                mqtt::put_subscribe(&mut connection, &mqtt::filters(plan, self.id), plan.qos)?;
+                Ok(connection)
+            }
+            Protocol::Stomp => {
+                self.starting = plan.sources(self.id).count() as u32;
+                let mut connection = stomp::open(uri, plan.options()).await?;
+                for queue in plan.sources(self.id) {
+                    stomp::put_subscribe(&mut connection.out, plan, queue, plan.ack, plan.prefetch);
+                }
+                Ok(connection)
+            }
+        }
+    }
+
+    async fn subscribe_amqp(&self, uri: &Uri) -> Result<Connection> {
+        let plan = &self.context.plan;
+        let mut connection = self.context.connect(uri).await?;
         if plan.prefetch > 0 {
             let qos = BasicQos {
                 prefetch_size: 0,
@@ -154,7 +185,6 @@ impl Consumer {
             };
             connection.call(CHANNEL, &Method::BasicQos(qos)).await?;
         }
-        self.starting = 0;
         let arguments = plan
             .stream_offset
             .as_deref()
@@ -177,7 +207,6 @@ impl Consumer {
                 arguments: Table::from_raw(&arguments),
             };
             connection.put(CHANNEL, &Method::BasicConsume(consume));
-            self.starting += 1;
         }
         Ok(connection)
     }
@@ -188,6 +217,29 @@ impl Consumer {
         let gauge = context.consumer_gauge(self.id);
         let now = context.clock.now();
         let mut latency = gauge.latency();
+        let result = match connection.protocol {
+            Protocol::Amqp => self.read_amqp(connection, reader, now, &mut latency),
+            Protocol::Mqtt(_) => self.read_mqtt(connection, reader, now, &mut latency),
+            Protocol::Stomp => self.read_stomp(connection, reader, now, &mut latency),
+        };
+        let counts = std::mem::take(&mut reader.counts);
+        gauge.received.add(counts.received);
+        gauge.fresh.add(counts.fresh);
+        gauge.redelivered.add(counts.redelivered);
+        gauge.foreign.add(counts.foreign);
+        if counts.received > 0 {
+            gauge.last_ns.set(now);
+        }
+        result
+    }
+
+    fn read_amqp(
+        &mut self,
+        connection: &mut Connection,
+        reader: &mut Reader<'_>,
+        now: u64,
+        latency: &mut Histogram,
+    ) -> Result<()> {
         let mut acks = std::mem::take(&mut connection.out);
         while let Some(frame) = connection.next_frame()? {
             match frame.kind {
@@ -201,7 +253,7 @@ impl Consumer {
                     }
                 },
                 FrameKind::Header | FrameKind::Body => {
-                    if reader.content(&frame, now, &mut latency)? {
+                    if reader.content(&frame, now, latency)? {
                         reader.settle(&mut acks);
                     }
                 }
@@ -209,13 +261,60 @@ impl Consumer {
             }
         }
         connection.out = acks;
-        let counts = std::mem::take(&mut reader.counts);
-        gauge.received.add(counts.received);
-        gauge.fresh.add(counts.fresh);
-        gauge.redelivered.add(counts.redelivered);
-        gauge.foreign.add(counts.foreign);
-        if counts.received > 0 {
-            gauge.last_ns.set(now);
+        Ok(())
+    }
+
+    fn read_mqtt(
+        &mut self,
+        connection: &mut Connection,
+        reader: &mut Reader<'_>,
+        now: u64,
+        latency: &mut Histogram,
+    ) -> Result<()> {
+        let plan = &self.context.plan;
+        while let Some(packet) = mqtt::next(connection)? {
+            match packet {
+                Packet::Publish(publish) => {
+                    reader.arriving.redelivered = publish.dup;
+                    reader.arriving.queue = match plan.is_fanout() {
+                        true => self.id % plan.queues,
+                        false => {
+                            mqtt::number_of(publish.topic).context("received a foreign topic")?
+                        }
+                    };
+                    reader.stamped(publish.payload, now, latency);
+                }
+                Packet::SubAck(results) => {
+                    mqtt::check_granted(results.codes, plan.qos)?;
+                    self.starting = 0;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn read_stomp(
+        &mut self,
+        connection: &mut Connection,
+        reader: &mut Reader<'_>,
+        now: u64,
+        latency: &mut Histogram,
+    ) -> Result<()> {
+        while let Some(frame) = stomp::next(connection)? {
+            if frame.head.command == "RECEIPT" {
+                self.starting = self.starting.saturating_sub(1);
+                continue;
+            }
+            reader.arriving.redelivered = matches!(frame.head.get("redelivered"), Some(b"true"));
+            reader.arriving.queue = u32::try_from(frame.number("subscription")?)?;
+            reader.stamped(frame.body, now, latency);
+            if reader.ack != Ack::Auto {
+                frame.header("ack")?.clone_into(&mut reader.last_ack_id);
+            }
+            if reader.is_ack_due() {
+                stomp::put_ack(frame.out, &reader.last_ack_id);
+            }
         }
         Ok(())
     }
@@ -288,22 +387,33 @@ impl Reader<'_> {
     #[inline]
     fn settle(&mut self, out: &mut bytes::BytesMut) {
         self.last_tag = self.arriving.delivery_tag;
+        if self.is_ack_due() {
+            hot::encode_ack(out, CHANNEL, self.last_tag, self.ack != Ack::Each);
+        }
+    }
+
+    /// Counts a complete message, and returns whether to send an acknowledgement now.
+    #[inline]
+    fn is_ack_due(&mut self) -> bool {
         match self.ack {
-            Ack::Auto => {}
-            Ack::Each => hot::encode_ack(out, CHANNEL, self.last_tag, false),
+            Ack::Auto => false,
+            Ack::Each => true,
             Ack::Multiple(count) => {
                 self.unacked += 1;
                 if self.unacked >= count {
                     self.unacked = 0;
-                    hot::encode_ack(out, CHANNEL, self.last_tag, true);
                 }
+                self.unacked == 0
             }
         }
     }
 
     fn settle_rest(&mut self, connection: &mut Connection) {
-        if self.unacked > 0 {
-            hot::encode_ack(&mut connection.out, CHANNEL, self.last_tag, true);
+        match connection.protocol {
+            _ if self.unacked == 0 => {}
+            Protocol::Amqp => hot::encode_ack(&mut connection.out, CHANNEL, self.last_tag, true),
+            Protocol::Stomp => stomp::put_ack(&mut connection.out, &self.last_ack_id),
+            Protocol::Mqtt(_) => {}
         }
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Result;
 use tokio::sync::{mpsc, watch};
 
 use super::check;
-use super::client::{Connection, Options};
+use super::client::Connection;
 use super::clock::Clock;
 use super::gauge::Gauge;
 use super::plan::Plan;
@@ -92,16 +92,12 @@ impl Context {
         self.measured_from_ns.store(time_ns, Ordering::Relaxed);
     }
 
-    /// Opens a connection and its channel.
+    /// Opens an AMQP connection and its channel.
     ///
     /// # Errors
     /// If the broker is unreachable or refuses the connection.
     pub(super) async fn connect(&self, uri: &Uri) -> Result<Connection> {
-        let options = Options {
-            tcp_timeout: self.plan.tcp_timeout,
-            ..Options::LOAD
-        };
-        let mut connection = Connection::open(uri, options).await?;
+        let mut connection = Connection::open(uri, self.plan.options()).await?;
         connection.open_channel(CHANNEL).await?;
         Ok(connection)
     }

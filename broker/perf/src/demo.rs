@@ -12,7 +12,7 @@ use warren_protocol::methods::{
 use warren_protocol::{FieldTable, FrameKind, Method, Properties, ShortStr, Table, content};
 
 use super::client::{self, Connection, Options};
-use super::uri::Uri;
+use super::uri::{Protocol, Uri};
 
 const CHANNEL: u16 = 1;
 const SHOP: &str = "shop";
@@ -52,6 +52,8 @@ async fn connect(address: SocketAddr) -> Result<Connection> {
         password: "guest".into(),
         vhost: "/".into(),
         tls: None,
+        protocol: Protocol::Amqp,
+        websocket_path: None,
     };
     let mut connection = Connection::open(&uri, Options::SMALL).await?;
     connection.open_channel(CHANNEL).await?;

@@ -18,6 +18,7 @@ use super::histogram::Histogram;
 use super::plan::Plan;
 use super::report::{Report, microseconds};
 use super::timeline::{LATENCIES, RATES, Timeline};
+use super::uri::Protocol;
 
 const HEAD: &str = r#"<!doctype html>
 <html lang="en">
@@ -143,6 +144,11 @@ fn settings(plan: &Plan) -> Value {
     json!({
         // The debug form of a URI has no password.
         "brokers": Vec::from_iter(plan.uris.iter().map(|uri| format!("{uri:?}"))),
+        "protocol": match plan.protocol() {
+            Protocol::Amqp => "AMQP 0-9-1".to_owned(),
+            Protocol::Mqtt(_) => format!("MQTT at QoS {}", plan.qos as u8),
+            Protocol::Stomp => "STOMP".to_owned(),
+        },
         "prefix": plan.prefix,
         "producers": plan.producers,
         "consumers": plan.consumers,

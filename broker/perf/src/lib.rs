@@ -1,4 +1,4 @@
-//! `warren perf`: a load generator for any AMQP 0-9-1 broker.
+//! `warren perf`: a load generator for any AMQP 0-9-1, MQTT or STOMP broker.
 //!
 //! Invariants:
 //! - It reaches the broker through a URI and does not depend on Warren's server code.
@@ -22,14 +22,18 @@ mod gauge;
 mod histogram;
 mod html_report;
 mod moving;
+mod mqtt;
 mod plan;
 mod process;
 mod progress;
 mod publisher;
 mod queues;
 mod report;
+mod retained;
 mod schedule;
+mod sessions;
 mod stamp;
+mod stomp;
 mod stream;
 mod threads;
 mod timeline;
@@ -37,6 +41,7 @@ mod topology;
 mod traffic;
 mod uri;
 mod users;
+mod websocket;
 
 use clap::Subcommand;
 
@@ -65,6 +70,10 @@ enum Load {
     Churn(churn::Arguments),
     /// Simulate many connected users: arrival, steady load, broadcasts and reconnects.
     Users(users::Arguments),
+    /// Create many offline MQTT sessions, then reconnect their devices.
+    Sessions(sessions::Arguments),
+    /// Retain MQTT messages in many topics, then read them with one wildcard subscription.
+    Retained(retained::Arguments),
 }
 
 /// Runs the load, and returns the exit code.
@@ -81,6 +90,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<i32> {
         Load::Queues(flags) => queues::run(flags),
         Load::Churn(flags) => churn::run(flags),
         Load::Users(flags) => users::run(flags),
+        Load::Sessions(flags) => sessions::run(flags),
+        Load::Retained(flags) => retained::run(flags),
     }
 }
 

@@ -6,9 +6,12 @@
 
 use std::time::Duration;
 
+use warren_protocol::mqtt::{QoS, Version};
+
 use super::arguments::{Ack, QueueArgument, Traffic};
+use super::client::Options;
 use super::stamp::{STREAMS_MAX, Stamp};
-use super::uri::Uri;
+use super::uri::{Protocol, Uri};
 
 /// The settings of a load, with all defaults applied.
 #[derive(Debug, Clone)]
@@ -23,6 +26,7 @@ pub(super) struct Plan {
     pub(super) size: usize,
     pub(super) rate: Option<f64>,
     pub(super) confirm: Option<usize>,
+    pub(super) qos: QoS,
     pub(super) max_queued: Option<u32>,
     pub(super) ack: Ack,
     pub(super) prefetch: u16,
@@ -94,6 +98,7 @@ impl Plan {
         let has_end = messages.is_some() || flags.until_stopped;
         let latency = load == Load::Latency;
         let threads = flags.common.threads.unwrap_or(if latency { 1 } else { 2 });
+        let confirmed_qos = flags.confirm.map(|_| QoS::AtLeastOnce);
         let plan = Self {
             load,
             uris: flags.common.uri.clone(),
@@ -105,6 +110,7 @@ impl Plan {
             size: flags.size,
             rate: flags.rate.or_else(|| latency.then_some(RATE_OF_LATENCY)),
             confirm: flags.confirm,
+            qos: flags.qos.or(confirmed_qos).unwrap_or_default(),
             max_queued: flags.max_queued,
             ack: flags.ack,
             prefetch: flags.prefetch,
@@ -134,7 +140,52 @@ impl Plan {
         };
         let contradiction = plan.contradiction().or_else(|| plan.stream_contradiction());
         let contradiction = contradiction.or_else(|| plan.backlog_contradiction());
+        let contradiction = plan.protocol_contradiction(flags).or(contradiction);
         contradiction.map_or(Ok(plan), Err)
+    }
+
+    fn protocol_contradiction(&self, flags: &Traffic) -> Option<String> {
+        let protocol = self.protocol();
+        let needs_amqp = self.mandatory
+            || self.predeclared
+            || self.moved_to.is_some()
+            || self.stream_offset.is_some();
+        let outlasts_consumers = self.load == Load::Backlog || (self.check && self.reconnect);
+        let is_cumulative = matches!(self.ack, Ack::Multiple(_));
+        let cause = match protocol {
+            _ if self.uris.iter().any(|it| it.protocol != protocol) => {
+                "all URIs must have the same protocol"
+            }
+            Protocol::Amqp | Protocol::Stomp if flags.qos.is_some() => "--qos needs an MQTT URI",
+            Protocol::Amqp => return None,
+            _ if needs_amqp => "--mandatory, --predeclared, --moved-to and streams need AMQP",
+            _ if outlasts_consumers && !self.durable => {
+                "in MQTT and STOMP, backlog and --check with --reconnect need --durable"
+            }
+            Protocol::Stomp if is_cumulative && (1..self.queues).contains(&self.consumers) => {
+                "in STOMP, --ack multiple:N needs a consumer per queue"
+            }
+            Protocol::Stomp => return None,
+            Protocol::Mqtt(version) => self.mqtt_contradiction(version)?,
+        };
+        Some(cause.to_owned())
+    }
+
+    fn mqtt_contradiction(&self, version: Version) -> Option<&'static str> {
+        let has_acks = self.qos != QoS::AtMostOnce;
+        if self.persistent || self.ack != Ack::Auto || !self.queue_arguments.is_empty() {
+            Some("MQTT has no --persistent, --ack or --queue-arg; use --qos and --durable")
+        } else if self.producers > 0 && has_acks != self.confirm.is_some() {
+            Some("--qos 1 and 2 need --confirm, and --qos 0 cannot have it")
+        } else if self.prefetch > 0 && version != Version::V5 {
+            Some("--prefetch needs MQTT 5")
+        } else if self.is_fanout() && self.consumers < self.queues {
+            Some("in MQTT, fanout needs a consumer per queue")
+        } else if self.load == Load::Backlog && (!has_acks || self.consumers == 0) {
+            Some("in MQTT, backlog needs --confirm and consumers")
+        } else {
+            None
+        }
     }
 
     fn backlog_contradiction(&self) -> Option<String> {
@@ -216,6 +267,18 @@ impl Plan {
             .find_map(|(broken, why)| broken.then(|| why.to_owned()))
     }
 
+    pub(super) fn protocol(&self) -> Protocol {
+        self.uris[0].protocol
+    }
+
+    /// The connection options of producers and consumers.
+    pub(super) fn options(&self) -> Options {
+        Options {
+            tcp_timeout: self.tcp_timeout,
+            ..Options::LOAD
+        }
+    }
+
     pub(super) fn uri(&self, connection: u32) -> &Uri {
         &self.uris[connection as usize % self.uris.len()]
     }
@@ -276,6 +339,11 @@ impl Plan {
         (first..end).step_by(step as usize)
     }
 
+    /// The target whose messages this queue receives.
+    pub(super) fn target_of(&self, queue: u32) -> u32 {
+        if self.is_fanout() { 0 } else { queue }
+    }
+
     /// The queues that a consumer reads.
     pub(super) fn sources(&self, consumer: u32) -> impl Iterator<Item = u32> + use<> {
         let (first, step, end) = if self.queues <= self.consumers {
@@ -329,7 +397,7 @@ impl Plan {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use clap::Parser;
 
@@ -339,7 +407,7 @@ mod tests {
         traffic: Traffic,
     }
 
-    fn plan(load: Load, line: &str) -> Result<Plan, String> {
+    pub(crate) fn plan(load: Load, line: &str) -> Result<Plan, String> {
         let words = std::iter::once("perf").chain(line.split_whitespace());
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
         Plan::new(load, &line.traffic, 0)
@@ -399,6 +467,16 @@ mod tests {
             ("--check --reconnect", "--confirm"),
             ("--max-queued 5 --consumers 0", "--max-queued"),
             ("--moved-to dead", "only backlog"),
+            ("--uri amqp://,mqtt://", "same protocol"),
+            ("--qos 1", "MQTT URI"),
+            ("--uri mqtt:// --qos 2", "need --confirm"),
+            ("--uri mqtt:// --ack each", "use --qos"),
+            ("--uri stomp:// --mandatory", "need AMQP"),
+            (
+                "--uri stomp:// --check --reconnect --confirm 1",
+                "--durable",
+            ),
+            ("--uri stomp:// --ack multiple:2 --queues 2", "per queue"),
             ("--until-stopped --time 1", "cannot be used with"),
             ("--producers 0 --consumers 0", "cannot both be 0"),
             (

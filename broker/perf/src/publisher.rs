@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::Result;
 use warren_protocol::hot::{self, Hot};
 use warren_protocol::methods::{ChannelClose, ConfirmSelect};
+use warren_protocol::mqtt::{Packet, Reason};
 use warren_protocol::{FrameKind, Method, Properties, ShortStr};
 
 use super::batch::{Batch, Shape};
@@ -22,6 +23,8 @@ use super::context::{CHANNEL, Context, Control, Event, Phase};
 use super::gauge::{Gauge, Totals};
 use super::schedule::Schedule;
 use super::stamp::{self, Stamp};
+use super::uri::{Protocol, Uri};
+use super::{mqtt, stomp};
 use warren_platform::Timer;
 
 /// The pause between two connection attempts.
@@ -100,9 +103,17 @@ pub(super) async fn run(context: Arc<Context>, control: Control, id: u32) -> Res
     Ok(publisher.end())
 }
 
+async fn close(connection: Connection) -> Result<()> {
+    match connection.protocol {
+        Protocol::Amqp => close_amqp(connection).await,
+        Protocol::Mqtt(_) => mqtt::close(connection).await,
+        Protocol::Stomp => stomp::close(connection).await,
+    }
+}
+
 /// Closes the channel first, because a broker may drop a channel's unprocessed publishes when its
 /// connection closes.
-async fn close(mut connection: Connection) -> Result<()> {
+async fn close_amqp(mut connection: Connection) -> Result<()> {
     let close = ChannelClose {
         reply_code: 200,
         reply_text: ShortStr::from_static("bye"),
@@ -141,7 +152,20 @@ impl Publisher {
 
     async fn connect(&self, attempt: u32) -> Result<(Connection, Batch)> {
         let plan = &self.context.plan;
-        let mut connection = self.context.connect(plan.uri(attempt)).await?;
+        let uri = plan.uri(attempt);
+        match uri.protocol {
+            Protocol::Amqp => self.connect_amqp(uri).await,
+            Protocol::Mqtt(_) => mqtt::open_producer(plan, uri, self.id).await,
+            Protocol::Stomp => {
+                let connection = stomp::open(uri, plan.options()).await?;
+                Ok((connection, stomp::batch(plan, self.id)))
+            }
+        }
+    }
+
+    async fn connect_amqp(&self, uri: &Uri) -> Result<(Connection, Batch)> {
+        let plan = &self.context.plan;
+        let mut connection = self.context.connect(uri).await?;
         if plan.confirm.is_some() {
             let select = Method::ConfirmSelect(ConfirmSelect { nowait: false });
             connection.call(CHANNEL, &select).await?;
@@ -189,7 +213,7 @@ impl Publisher {
                 }
             }
             let idle = batch.is_written();
-            let written = connection.flush()? && batch.write(connection)?;
+            let written = batch.write(connection)?;
             let read = connection.fill()?;
             if read {
                 self.read(connection)?;
@@ -312,6 +336,41 @@ impl Publisher {
     /// Handles all complete frames that have been read.
     fn read(&mut self, connection: &mut Connection) -> Result<()> {
         let now = self.context.clock.now();
+        match connection.protocol {
+            Protocol::Amqp => self.read_amqp(connection, now),
+            Protocol::Mqtt(_) => self.read_mqtt(connection, now),
+            Protocol::Stomp => self.read_stomp(connection, now),
+        }
+    }
+
+    fn read_mqtt(&mut self, connection: &mut Connection, now: u64) -> Result<()> {
+        while let Some(packet) = mqtt::next(connection)? {
+            let (Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack)) = packet else {
+                continue;
+            };
+            let first_tag = self.confirms.as_ref().map_or(1, Confirms::first_tag);
+            let tag = mqtt::tag_of(ack.id, first_tag);
+            if ack.reason == Reason::NO_MATCHING_SUBSCRIBERS {
+                self.gauge().returned.add(1);
+            }
+            // At QoS 2, a message occupies the window until its PUBCOMP.
+            if ack.reason.is_error() {
+                self.refused(tag, false);
+            } else if !matches!(packet, Packet::PubRec(_)) {
+                self.confirmed(tag, false, now);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_stomp(&mut self, connection: &mut Connection, now: u64) -> Result<()> {
+        while let Some(frame) = stomp::next(connection)? {
+            self.confirmed(frame.number("receipt-id")?, false, now);
+        }
+        Ok(())
+    }
+
+    fn read_amqp(&mut self, connection: &mut Connection, now: u64) -> Result<()> {
         while let Some(frame) = connection.next_frame()? {
             if frame.kind != FrameKind::Method {
                 continue; // heartbeats, and the content of what is returned

@@ -9,6 +9,8 @@ use warren_protocol::{FrameKind, Method, ShortStr, Table};
 use super::client::{self, Connection, Options};
 use super::context::CHANNEL;
 use super::plan::Plan;
+use super::uri::Protocol;
+use super::{mqtt, stomp};
 
 /// The number of queues whose requests are sent before waiting for the responses.
 const WINDOW: u32 = 200;
@@ -16,6 +18,16 @@ const WINDOW: u32 = 200;
 /// # Errors
 /// If the broker refuses a declaration.
 pub(super) async fn declare(plan: &Plan) -> Result<()> {
+    match plan.protocol() {
+        Protocol::Amqp => declare_amqp(plan).await,
+        // A subscription that is not durable begins and ends with its consumer.
+        _ if !plan.durable => Ok(()),
+        Protocol::Mqtt(_) => mqtt::declare(plan).await,
+        Protocol::Stomp => stomp::declare(plan).await,
+    }
+}
+
+async fn declare_amqp(plan: &Plan) -> Result<()> {
     if plan.predeclared {
         return Ok(());
     }
@@ -46,6 +58,15 @@ pub(super) async fn declare(plan: &Plan) -> Result<()> {
 /// # Errors
 /// When the broker refuses or the connection is lost.
 pub(super) async fn delete(plan: &Plan) -> Result<()> {
+    match plan.protocol() {
+        Protocol::Amqp => delete_amqp(plan).await,
+        _ if !plan.durable => Ok(()),
+        Protocol::Mqtt(_) => mqtt::delete(plan).await,
+        Protocol::Stomp => stomp::delete(plan).await,
+    }
+}
+
+async fn delete_amqp(plan: &Plan) -> Result<()> {
     let mut connection = connect(plan).await?;
     pipeline(&mut connection, plan.queues, |connection, queue| {
         let names = plan.all_names(queue);

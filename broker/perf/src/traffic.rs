@@ -25,6 +25,7 @@ use super::publisher::Ended;
 use super::report::{Latency, Part, Report, rate, rounded};
 use super::threads::{self, Threads};
 use super::timeline::Timeline;
+use super::uri::Protocol;
 use super::{consumer, html_report, moving, publisher, report, topology};
 
 /// The time limit for connecting the workers.
@@ -288,9 +289,13 @@ impl<'a> Coordinator<'a> {
             if last.0 != totals {
                 last = (totals, now);
             }
-            // A load without a time or rate limit would wait forever for a full disk.
-            let is_blocked =
-                totals.blocked > 0 && until == Some(u64::MAX) && self.context.plan.rate.is_none();
+            // A load without a time or rate limit would wait forever for a full disk. MQTT
+            // and STOMP do not report that they block a publisher.
+            let plan = &self.context.plan;
+            let is_unreported = plan.protocol() != Protocol::Amqp && plan.messages.is_some();
+            let is_blocked = (totals.blocked > 0 || is_unreported)
+                && until == Some(u64::MAX)
+                && plan.rate.is_none();
             let patient = (until.is_some() && !is_blocked) || now - last.1 < patience_ns;
             if done(self, &totals) || !patient || until.is_some_and(|until| now >= until) {
                 return;

@@ -1,14 +1,25 @@
 //! AMQP URIs: `amqp://USER:PASSWORD@HOST:PORT/VHOST` (<https://www.rabbitmq.com/docs/uri-spec>).
+//! The URIs of MQTT and STOMP have the same form, with their own schemes.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 
 use warren_protocol::client::{UriParts, percent_decode};
+use warren_protocol::mqtt::Version;
 
 use super::stream::Tls;
 
 /// The variable with the password of a URI that has only a user.
 const PASSWORD: &str = "WARREN_PASSWORD";
+const SCHEMES: &str = "the URI must begin with amqp://, mqtt://, stomp://, mqtt+ws:// or \
+                       stomp+ws://; for TLS, append s to the scheme";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Amqp,
+    Mqtt(Version),
+    Stomp,
+}
 
 /// A broker's address, and the login.
 #[derive(Clone)]
@@ -18,6 +29,9 @@ pub(super) struct Uri {
     pub(super) password: String,
     pub(super) vhost: String,
     pub(super) tls: Option<Tls>,
+    pub(super) protocol: Protocol,
+    /// `None` without a WebSocket.
+    pub(super) websocket_path: Option<String>,
 }
 
 /// Omits the password.
@@ -32,11 +46,20 @@ impl FromStr for Uri {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let parts = UriParts::split(text);
-        let (has_tls, default_port) = match parts.scheme {
-            "amqp" => (false, "5672"),
-            "amqps" => (true, "5671"),
-            _ => return Err("the URI must begin with amqp:// or amqps://".to_owned()),
+        let (protocol, has_tls, default_port) = match parts.scheme {
+            "amqp" => (Protocol::Amqp, false, "5672"),
+            "amqps" => (Protocol::Amqp, true, "5671"),
+            "mqtt" => (mqtt(parts.query)?, false, "1883"),
+            "mqtts" => (mqtt(parts.query)?, true, "8883"),
+            "mqtt+ws" => (mqtt(parts.query)?, false, "15675"),
+            "mqtt+wss" => (mqtt(parts.query)?, true, "15676"),
+            "stomp" => (Protocol::Stomp, false, "61613"),
+            "stomps" => (Protocol::Stomp, true, "61614"),
+            "stomp+ws" => (Protocol::Stomp, false, "15674"),
+            "stomp+wss" => (Protocol::Stomp, true, "15673"),
+            _ => return Err(SCHEMES.to_owned()),
         };
+        let path = parameter(parts.query, "path")?.unwrap_or_else(|| "/ws".to_owned());
         let vhost = percent_decode(parts.vhost.unwrap_or("/"))?;
         let password = match (parts.user, parts.password) {
             (_, Some(password)) => percent_decode(password)?,
@@ -51,21 +74,31 @@ impl FromStr for Uri {
             user: percent_decode(parts.user.unwrap_or("guest"))?,
             password,
             vhost,
+            protocol,
+            websocket_path: parts.scheme.contains("+ws").then_some(path),
         })
+    }
+}
+
+fn parameter(query: &str, wanted: &str) -> Result<Option<String>, String> {
+    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    let found = pairs.find(|(name, _)| *name == wanted);
+    found.map(|(_, value)| percent_decode(value)).transpose()
+}
+
+fn mqtt(query: &str) -> Result<Protocol, String> {
+    match parameter(query, "version")?.as_deref() {
+        None | Some("5") => Ok(Protocol::Mqtt(Version::V5)),
+        Some("3.1.1") => Ok(Protocol::Mqtt(Version::V311)),
+        Some(other) => Err(format!("the MQTT version must be 5 or 3.1.1, not {other}")),
     }
 }
 
 /// The TLS settings from RabbitMQ's query parameters.
 fn tls(host: &str, query: &str) -> Result<Tls, String> {
-    let value = |wanted: &str| {
-        let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        pairs
-            .find(|(name, _)| *name == wanted)
-            .map(|(_, value)| percent_decode(value))
-            .transpose()
-    };
+    let value = |wanted: &str| parameter(query, wanted);
     let cacertfile =
-        value("cacertfile")?.ok_or("amqps requires ?cacertfile=FILE to verify the broker")?;
+        value("cacertfile")?.ok_or("TLS requires ?cacertfile=FILE to verify the broker")?;
     let name = value("server_name_indication")?;
     let name = name
         .as_deref()
@@ -121,9 +154,28 @@ mod tests {
     }
 
     #[test]
+    fn scheme_selects_the_protocol_the_port_and_the_transport() {
+        for (text, protocol, port, path) in [
+            ("mqtt://", Protocol::Mqtt(Version::V5), 1883, None),
+            (
+                "mqtt+ws://?version=3.1.1",
+                Protocol::Mqtt(Version::V311),
+                15675,
+                Some("/ws"),
+            ),
+            ("stomp+ws://?path=/a", Protocol::Stomp, 15674, Some("/a")),
+        ] {
+            let uri: Uri = text.parse().expect(text);
+            assert_eq!((uri.protocol, uri.address.port()), (protocol, port));
+            assert_eq!(uri.websocket_path.as_deref(), path);
+        }
+    }
+
+    #[test]
     fn invalid_uri_is_refused_with_its_cause() {
         for (text, why) in [
             ("http://a", "amqp://"),
+            ("mqtt://?version=4", "5 or 3.1.1"),
             ("amqps://127.0.0.1", "cacertfile"),
             ("amqp://%4@127.0.0.1", "hexadecimal digits"),
             ("amqp://127.0.0.1:port", "cannot resolve"),

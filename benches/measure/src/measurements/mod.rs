@@ -11,6 +11,7 @@ mod lists;
 mod logins;
 mod management;
 mod nodes;
+mod protocols;
 mod queues;
 mod restart;
 mod scale_out;
@@ -50,6 +51,9 @@ pub(crate) enum Measurement {
     Management,
     /// Time to report status, and to add, drain and remove a node, among twelve under load
     Nodes,
+    /// Rates, connections, sessions and retained messages of MQTT and STOMP, compared with
+    /// RabbitMQ and Mosquitto
+    Protocols(protocols::Options),
     /// Import, memory, publish rate and restart with a million replicated queues on three nodes
     Queues(queues::Options),
     /// Time until a restarted node with 10,000 queues serves clients and leads shards again
@@ -91,6 +95,7 @@ impl Measurement {
             Self::Logins => logins::run(&warren()?, rounds(5)),
             Self::Management => management::run(&warren()?, rounds(3)),
             Self::Nodes => nodes::run(&warren()?, rounds(5)),
+            Self::Protocols(options) => protocols::run(&warren()?, rounds(3), options),
             Self::Queues(options) => queues::run(&warren()?, rounds(1), options),
             Self::Restart => restart::run(&warren()?, rounds(5)),
             Self::ScaleOut(options) => scale_out::run(&warren()?, rounds(3), options),

@@ -1,0 +1,381 @@
+//! `measure protocols`: MQTT and STOMP on one node, compared with RabbitMQ and Mosquitto.
+//!
+//! Invariants:
+//! - Each load gets a new broker, so that its memory growth is not hidden by an earlier load.
+//! - A load that loses a message has no figure.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use warren_launcher::free_port;
+use xtask_call::Call;
+
+use self::Product::{Baseline, Mosquitto, RabbitMq, RabbitMqQuorum, Warren};
+use crate::brokers::{Broker, TempDir};
+use crate::table::{Series, field, markdown, ratio};
+
+/// The number of unacknowledged MQTT deliveries, which is the same for all brokers.
+const PREFETCH: u16 = 512;
+const SOURCES: &str = "--source-addresses 127.0.0.2-127.0.0.9";
+const DURABILITY: &str = "Warren and RabbitMQ's quorum queues sync a persistent message before \
+    they acknowledge it. RabbitMQ's classic queues do not wait for a sync, and Mosquitto \
+    acknowledges from memory.";
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Run only the loads whose name contains this text
+    #[arg(long, value_name = "TEXT")]
+    only: Option<String>,
+    /// How long each rate is measured
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    seconds: u64,
+    /// The number of idle connections, and of devices that reconnect
+    #[arg(long, value_name = "N", default_value_t = 18_000)]
+    devices: u64,
+    /// The number of offline sessions, and of retained topics
+    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    stored: u64,
+    /// Compare the AMQP rates with those of this earlier `warren`
+    #[arg(long, value_name = "FILE")]
+    baseline: Option<PathBuf>,
+}
+
+/// The columns of the table, in their order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Product {
+    Warren,
+    RabbitMq,
+    RabbitMqQuorum,
+    Mosquitto,
+    Baseline,
+}
+
+const PRODUCT_NAMES: [&str; 5] = [
+    "Warren",
+    "RabbitMQ",
+    "RabbitMQ, quorum",
+    "Mosquitto",
+    "baseline",
+];
+
+#[derive(Clone, Copy)]
+enum Target {
+    Unset,
+    /// At least this multiple of another product's figure.
+    Times(f64, Product),
+    Below(f64),
+}
+
+struct Figure {
+    unit: &'static str,
+    /// A JSON pointer into the load's summary.
+    pointer: &'static str,
+    target: Target,
+    values: [Series; 5],
+}
+
+struct Load {
+    name: String,
+    scheme: &'static str,
+    /// The arguments of `warren perf`.
+    arguments: String,
+    others: &'static [Product],
+    figures: Vec<Figure>,
+}
+
+impl Load {
+    fn new(
+        scheme: &'static str,
+        name: &str,
+        arguments: String,
+        others: &'static [Product],
+    ) -> Self {
+        Self {
+            name: format!("{scheme}: {name}"),
+            scheme,
+            arguments,
+            others,
+            figures: Vec::new(),
+        }
+    }
+
+    fn figure(mut self, unit: &'static str, pointer: &'static str, target: Target) -> Self {
+        self.figures.push(Figure {
+            unit,
+            pointer,
+            target,
+            values: Default::default(),
+        });
+        self
+    }
+}
+
+fn rate_loads(seconds: u64) -> Vec<Load> {
+    // Without `--max-queued`, a broker could drop messages at QoS 0 instead of delivering them.
+    let common =
+        format!("--size 64 --check --max-queued 20000 --patience 30 --warmup 2 --time {seconds}");
+    let rate = |scheme: &'static str,
+                name: &str,
+                flags: &str,
+                others: &'static [Product],
+                target: Target| {
+        let load = Load::new(scheme, name, format!("{flags} {common}"), others);
+        load.figure("deliveries/s", "/receive_rate", target)
+    };
+    let sessions = "throughput --producers 10 --consumers 10 --queues 10 --durable --confirm 500";
+    let exactly_once = format!("{sessions} --qos 2");
+    let queues = format!("{sessions} --persistent --prefetch 500 --ack multiple:100");
+    let (fan_in, fan_out) = ("throughput --producers 100", "fanout --queues 100");
+    let (fivefold, twofold) = (Target::Times(5.0, RabbitMq), Target::Times(2.0, Mosquitto));
+    let no_slower = Target::Times(1.0, Baseline);
+    let all: &'static [Product] = &[RabbitMq, RabbitMqQuorum, Mosquitto];
+    let both: &'static [Product] = &[RabbitMq, Mosquitto];
+    vec![
+        rate("mqtt", "QoS 1, persistent", sessions, all, fivefold),
+        rate(
+            "mqtt",
+            "QoS 2, persistent",
+            &exactly_once,
+            &[Mosquitto],
+            Target::Unset,
+        ),
+        rate("mqtt", "QoS 0, fan-in of 100", fan_in, both, twofold),
+        rate("mqtt", "QoS 0, fan-out to 100", fan_out, both, twofold),
+        rate("stomp", "transient", "throughput", &[RabbitMq], fivefold),
+        rate(
+            "stomp",
+            "durable",
+            &queues,
+            &[RabbitMq, RabbitMqQuorum],
+            fivefold,
+        ),
+        rate("amqp", "transient", "throughput", &[Baseline], no_slower),
+        rate("amqp", "durable", &queues, &[Baseline], no_slower),
+    ]
+}
+
+fn capacity_loads(devices: u64, stored: u64) -> Vec<Load> {
+    let idle = |scheme: &'static str, others: &'static [Product]| {
+        let flags = format!("connections --connections {devices} --time 10 {SOURCES}");
+        Load::new(
+            scheme,
+            &format!("{devices} idle subscribers"),
+            flags,
+            others,
+        )
+        .figure(
+            "bytes each",
+            "/hold/rss_bytes_each",
+            Target::Below(10_240.0),
+        )
+    };
+    let sessions = |name: &str, count: u64, others: &'static [Product], target: Target| {
+        let resumed = devices.min(count);
+        let flags = format!("sessions --sessions {count} --resume {resumed} --keep {SOURCES}");
+        Load::new("mqtt", &format!("{count} {name}"), flags, others)
+            .figure("created/s", "/rate", Target::Unset)
+            .figure("bytes each", "/rss_bytes_each", Target::Unset)
+            .figure("seconds to reconnect", "/resume/seconds", target)
+    };
+    let retained = format!("retained --topics {stored} --keep --patience 60");
+    let both: &'static [Product] = &[RabbitMq, Mosquitto];
+    vec![
+        idle("mqtt", both),
+        idle("mqtt+ws", both),
+        idle("stomp", &[RabbitMq]),
+        idle("stomp+ws", &[RabbitMq]),
+        sessions("devices", devices, both, Target::Below(10.0)),
+        // RabbitMQ needs a queue process per session, and finds no retained message by a wildcard.
+        sessions("offline sessions", stored, &[Mosquitto], Target::Unset),
+        Load::new(
+            "mqtt",
+            &format!("{stored} retained topics"),
+            retained,
+            &[Mosquitto],
+        )
+        .figure("stored/s", "/publish_phase/rate", Target::Unset)
+        .figure("bytes each", "/rss_bytes_each", Target::Unset)
+        .figure("seconds to read", "/drain_phase/seconds", Target::Unset),
+    ]
+}
+
+/// # Errors
+/// If a load fails on Warren. The failures of other brokers are only listed.
+pub(super) fn run(binary: &Path, rounds: usize, options: &Options) -> Result<()> {
+    let mut loads = rate_loads(options.seconds);
+    loads.extend(capacity_loads(options.devices, options.stored));
+    let only = options.only.as_deref().unwrap_or_default();
+    loads.retain(|it| it.name.contains(only));
+    ensure!(!loads.is_empty(), "no load's name contains `{only}`");
+    let (mut gaps, mut has_failed) = (String::new(), false);
+    for round in 1..=rounds {
+        for load in &mut loads {
+            let others = load.others;
+            for product in std::iter::once(Warren).chain(others.iter().copied()) {
+                let label = format!(
+                    "round {round}, {}, {}",
+                    load.name, PRODUCT_NAMES[product as usize]
+                );
+                println!("\n# {label}");
+                if let Err(error) = measure(binary, options, load, product) {
+                    println!("# {error:#}");
+                    gaps += &format!("- No figure for {label}: {error:#}\n");
+                    has_failed |= product == Warren;
+                }
+            }
+        }
+    }
+    let mut rows = Vec::new();
+    for load in &loads {
+        for figure in &load.figures {
+            let mut row = vec![format!("{}, {}", load.name, figure.unit)];
+            row.extend(figure.values.iter().map(Series::shown));
+            row.push(verdict(figure.target, &figure.values));
+            rows.push(row);
+        }
+    }
+    let mut head = vec!["64 bytes, one node"];
+    head.extend(PRODUCT_NAMES);
+    head.push("target");
+    let table = markdown(&head, &rows);
+    println!("\nMedians of {rounds} rounds (least..most). {DURABILITY}\n\n{table}\n{gaps}");
+    ensure!(!has_failed, "a load has failed on Warren");
+    Ok(())
+}
+
+fn verdict(target: Target, values: &[Series; 5]) -> String {
+    let own = &values[Warren as usize];
+    let (text, is_met) = match target {
+        Target::Unset => return String::new(),
+        Target::Below(limit) => (format!("below {limit}"), own.median().map(|it| it < limit)),
+        Target::Times(factor, product) => {
+            let (name, other) = (PRODUCT_NAMES[product as usize], &values[product as usize]);
+            let medians = own.median().zip(other.median());
+            let text = format!("{factor} × {name} ({})", ratio(Some(own), other));
+            (text, medians.map(|(own, other)| own >= factor * other))
+        }
+    };
+    match is_met {
+        Some(true) => format!("{text}: met"),
+        Some(false) => format!("{text}: missed"),
+        None => format!("{text}: not measured"),
+    }
+}
+
+fn measure(binary: &Path, options: &Options, load: &mut Load, product: Product) -> Result<()> {
+    let (scheme, port, files) = (load.scheme, free_port()?, TempDir::new("protocols")?);
+    let broker = match product {
+        Warren if scheme == "amqp" => Broker::warren(binary, &[])?,
+        Warren => start_warren(binary, scheme, port, &files)?,
+        RabbitMq | RabbitMqQuorum => start_rabbitmq(scheme, port, product == RabbitMqQuorum)?,
+        Mosquitto => start_mosquitto(scheme, port)?,
+        Baseline => Broker::warren(
+            options
+                .baseline
+                .as_deref()
+                .context("--baseline is not set")?,
+            &[],
+        )?,
+    };
+    let uri = match scheme {
+        "amqp" => broker.uri.clone(),
+        _ => format!("{scheme}://127.0.0.1:{port}"),
+    };
+    let flags = format!(
+        "{} --json --uri {uri} --pid {}",
+        load.arguments, broker.pids[0]
+    );
+    let mut call = Call::new(binary).arg("perf").args(flags.split(' '));
+    if product == RabbitMqQuorum && scheme == "stomp" {
+        call = call.arg("--queue-arg=x-queue-type=quorum");
+    }
+    let output = call.spawn()?.wait_with_output()?;
+    let summary: Value =
+        serde_json::from_slice(&output.stdout).context("the load did not start")?;
+    ensure!(output.status.success(), "the load has failed: {summary}");
+    for figure in &mut load.figures {
+        figure.values[product as usize].record(figure.unit, field(&summary, figure.pointer)?);
+    }
+    Ok(())
+}
+
+fn start_warren(binary: &Path, scheme: &str, port: u16, files: &TempDir) -> Result<Broker> {
+    let (protocol, key) = match scheme.strip_suffix("+ws") {
+        Some(base) => (format!("web-{base}"), format!("web_{base}.tcp.listener")),
+        None => (scheme.to_owned(), format!("{scheme}.listeners.tcp.default")),
+    };
+    let path = files.0.join("warren.toml");
+    fs::write(
+        &path,
+        format!("{key} = '127.0.0.1:{port}'\nmqtt.prefetch = {PREFETCH}\n"),
+    )?;
+    Broker::warren(
+        binary,
+        &[
+            "--protocols",
+            &protocol,
+            "--config",
+            &path.to_string_lossy(),
+        ],
+    )
+}
+
+fn start_rabbitmq(scheme: &str, port: u16, is_quorum: bool) -> Result<Broker> {
+    let (plugin, mut config) = match scheme.strip_suffix("+ws") {
+        Some(base) => (
+            format!("rabbitmq_web_{base}"),
+            format!(
+                "{base}.listeners.tcp = none\nweb_{base}.tcp.ip = 127.0.0.1\n\
+                 web_{base}.tcp.port = {port}\n"
+            ),
+        ),
+        None => (
+            format!("rabbitmq_{scheme}"),
+            format!("{scheme}.listeners.tcp.default = 127.0.0.1:{port}\n"),
+        ),
+    };
+    if scheme == "mqtt" {
+        let kind = if is_quorum { "quorum" } else { "classic" };
+        config += &format!(
+            "mqtt.prefetch = {PREFETCH}\nmqtt.mailbox_soft_limit = 0\n\
+             mqtt.durable_queue_type = {kind}\n"
+        );
+    }
+    Broker::rabbitmq_with(&plugin, &config)?.context("RabbitMQ is not installed")
+}
+
+fn start_mosquitto(scheme: &str, port: u16) -> Result<Broker> {
+    let mut config = format!(
+        "allow_anonymous true\nconnection_messages false\nset_tcp_nodelay true\n\
+         max_inflight_messages {PREFETCH}\nmax_queued_messages 0\nlistener {port} 127.0.0.1\n"
+    );
+    if scheme == "mqtt+ws" {
+        // Mosquitto 2.0.11 does not start without a plain listener.
+        let plain = free_port()?;
+        config += &format!("protocol websockets\nsocket_domain ipv4\nlistener {plain} 127.0.0.1\n");
+    }
+    Broker::mosquitto(&config, port)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_is_judged_only_if_its_figures_exist() {
+        let mut values: [Series; 5] = Default::default();
+        values[Warren as usize].0.push(10.0);
+        values[RabbitMq as usize].0.push(2.0);
+        for (target, end) in [
+            (Target::Times(5.0, RabbitMq), ": met"),
+            (Target::Times(6.0, RabbitMq), ": missed"),
+            (Target::Times(2.0, Mosquitto), ": not measured"),
+            (Target::Below(10.0), ": missed"),
+        ] {
+            let text = verdict(target, &values);
+            assert!(text.ends_with(end), "{text}");
+        }
+    }
+}
