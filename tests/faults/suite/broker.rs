@@ -28,6 +28,15 @@ pub(crate) const OWN_VARIABLES: [&str; 10] = [
     "WARREN_BIN_45FA73EE",
 ];
 
+/// Enables MQTT and STOMP, on ports that the system chooses.
+const PROTOCOL_SETTINGS: [(&str, &str); 5] = [
+    ("WARREN_PROTOCOLS", "all"),
+    ("WARREN_MQTT_LISTENERS_TCP_DEFAULT", "127.0.0.1:0"),
+    ("WARREN_STOMP_LISTENERS_TCP_DEFAULT", "127.0.0.1:0"),
+    ("WARREN_WEB_MQTT_TCP_LISTENER", "127.0.0.1:0"),
+    ("WARREN_WEB_STOMP_TCP_LISTENER", "127.0.0.1:0"),
+];
+
 /// A node's settings, data and ports, whether or not its process is running.
 pub(crate) struct Node {
     /// The binary for administrative commands.
@@ -45,6 +54,7 @@ pub(crate) struct Node {
     ports: [u16; 4],
     /// Selects the number of connection threads.
     number: usize,
+    has_protocols: bool,
 }
 
 impl Node {
@@ -68,6 +78,7 @@ impl Node {
             host: host.to_owned(),
             ports,
             number: context.next_node_number.fetch_add(1, Ordering::Relaxed),
+            has_protocols: false,
         })
     }
 
@@ -80,6 +91,11 @@ impl Node {
     /// Changes the node's binary, from its next start on.
     pub(crate) fn set_program(&mut self, program: &Path) {
         program.clone_into(&mut self.program);
+    }
+
+    /// Enables MQTT and STOMP whenever the node runs the binary under test.
+    pub(crate) fn enable_protocols(&mut self) {
+        self.has_protocols = true;
     }
 
     /// Runs the node under a wrapper program, such as `strace`.
@@ -156,6 +172,9 @@ impl Node {
         add_start_arguments(&mut command, &self.data, addresses);
         command.args(&self.flags);
         vary_threads(&mut command, self.number);
+        if self.has_protocols && self.program == self.binary {
+            command.envs(PROTOCOL_SETTINGS);
+        }
         for name in OWN_VARIABLES {
             command.env_remove(name);
         }

@@ -40,6 +40,7 @@ mod open_ended_load;
 mod operating;
 mod oversized;
 mod perf;
+mod protocols;
 mod provisioning;
 mod recovery;
 mod refusals;
@@ -149,6 +150,7 @@ const FEATURES: &[Tests] = &[
     links::TESTS,
     links::migration::TESTS,
     message_backups::TESTS,
+    protocols::TESTS,
     s3::TESTS,
     streams::TESTS,
 ];
@@ -375,6 +377,7 @@ fn schedule(name: &str, capture: bool) -> Result<Completion, Failed> {
     {
         CLIENTS.call_once(recovery::prepare);
     }
+    protocols::prepare(name);
     isolation::run(name, capture)
 }
 

@@ -62,6 +62,15 @@ impl Perf {
         })
     }
 
+    /// Waits for a progress line that counts at least this many reconnects.
+    pub(crate) fn await_reconnects(&self, count: u64, limit: Duration) -> Result<()> {
+        system::until("warren perf to reconnect", limit, || {
+            let log = std::fs::read_to_string(&self.log)?;
+            let mut counts = log.lines().filter_map(|it| it.rsplit_once("reconnects "));
+            Ok(counts.any(|(_, it)| it.parse::<u64>().is_ok_and(|it| it >= count)))
+        })
+    }
+
     pub(crate) fn is_running(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_none())
     }

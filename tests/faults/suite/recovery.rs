@@ -96,7 +96,7 @@ fn java() -> Command {
 }
 
 /// A running client program.
-struct Program {
+pub(crate) struct Program {
     name: &'static str,
     child: Child,
     lines: Receiver<String>,
@@ -105,8 +105,12 @@ struct Program {
 impl Program {
     /// The program connects to the first of `uris`, and falls back to the others.
     fn start(name: &'static str, mut command: Command, uris: &[String]) -> Result<Self> {
+        Self::spawn(name, command.env("AMQP_URL", uris.join(",")))
+    }
+
+    /// Waits until the program prints `ready`.
+    pub(crate) fn spawn(name: &'static str, command: &mut Command) -> Result<Self> {
         let mut child = command
-            .env("AMQP_URL", uris.join(","))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -128,7 +132,7 @@ impl Program {
     }
 
     /// Tells the program to finish, and returns its report.
-    fn end(mut self) -> Result<Value> {
+    pub(crate) fn end(mut self) -> Result<Value> {
         let mut stdin = self.child.stdin.take().context("it is piped")?;
         stdin.write_all(b"\n")?;
         let said = self.line()?;

@@ -1,9 +1,31 @@
 //! Operating system helpers for the tests: processes, ports, programs and memory.
 
 use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 pub(crate) use warren_launcher::{POLL, free_port, signal, until, wait};
+
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
+/// Requests cost the nodes CPU time, so they are repeated less often than other polls.
+const RETRY_PERIOD: Duration = Duration::from_millis(150);
+
+/// Repeats `attempt` until it succeeds. After [`WAIT_LIMIT`], returns its last error.
+pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + WAIT_LIMIT;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < deadline => pause(),
+            result => return result.with_context(|| format!("still failing after {WAIT_LIMIT:?}")),
+        }
+    }
+}
+
+pub(crate) fn pause() {
+    // tidy: allow sleep: this is the polling interval of bounded waits
+    thread::sleep(RETRY_PERIOD);
+}
 
 /// Whether a program can be run at all.
 pub(crate) fn runs(program: &str, arguments: &[&str]) -> bool {

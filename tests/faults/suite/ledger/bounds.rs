@@ -18,6 +18,8 @@ const RETRIES_PER_MESSAGE: u64 = 1;
 pub(super) struct Path {
     /// Whether the outlet had a consumer.
     pub(super) is_consumed: bool,
+    /// Whether the consumer uses QoS 2 of MQTT, which allows no duplicates.
+    pub(super) is_exactly_once: bool,
     /// The prefetch count of the shovel or federation link on the way.
     pub(super) link_prefetch: Option<u16>,
     /// Whether the broker moves messages between queues, as it does with dead letters.
@@ -59,7 +61,7 @@ impl Disruption {
 impl Path {
     /// The duplicates that are allowed for the messages that were in flight during a disruption.
     pub(super) fn allowance(self, numbers: Range<u64>, disruption: Disruption) -> Allowance {
-        let consumers = u64::from(self.is_consumed);
+        let consumers = u64::from(self.is_consumed && !self.is_exactly_once);
         let links = u64::from(self.link_prefetch.is_some());
         let link_window = self.link_prefetch.map_or(0, |it| u64::from(it) + 1);
         let retries = u64::from(self.shares_refusals) * RETRIES_PER_MESSAGE;

@@ -1,14 +1,13 @@
 //! Starts and operates a cluster of real processes, through the command line and the HTTP API.
 //!
-//! Invariant: only interfaces of version 0.3.0 are used, so that the test can also run that binary.
+//! Invariant: only interfaces of version 0.3.0 are required, so the test can also run that binary.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
@@ -18,29 +17,17 @@ use super::flow::Step;
 use super::load::Endpoints;
 use crate::broker::{Node, Process, Running};
 use crate::http::{self, Api};
+use crate::system::eventually;
 use crate::{Context, system};
 
-const WAIT_LIMIT: Duration = Duration::from_secs(120);
-/// A command can wait for [`WAIT_LIMIT`] itself, and then explains what it waited for.
+/// A command can wait for 120 s itself, and then explains what it waited for.
 const COMMAND_LIMIT: Duration = Duration::from_secs(180);
-/// Requests cost the nodes CPU time, so they are repeated less often than other polls.
-const RETRY_PERIOD: Duration = Duration::from_millis(150);
 const PRINTED_LOG_LINES: usize = 12;
 
-/// Repeats `attempt` until it succeeds. After [`WAIT_LIMIT`], returns its last error.
-pub(super) fn eventually<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + WAIT_LIMIT;
-    loop {
-        match attempt() {
-            Err(_) if Instant::now() < deadline => pause(),
-            result => return result.with_context(|| format!("still failing after {WAIT_LIMIT:?}")),
-        }
-    }
-}
-
-pub(super) fn pause() {
-    // tidy: allow sleep: this is the polling interval of bounded waits
-    thread::sleep(RETRY_PERIOD);
+/// Whether the binary has MQTT and STOMP.
+pub(super) fn has_protocols(context: &Context) -> Result<bool> {
+    let output = Command::new(&context.binary).arg("--version").output()?;
+    Ok(!String::from_utf8(output.stdout)?.starts_with("warren 0.3."))
 }
 
 struct Member {
@@ -157,6 +144,9 @@ impl<'a> Cluster<'a> {
         // With Argon2, the logins would take most of the test's CPU time.
         let hashing = "rabbit_password_hashing_sha256";
         node.set("WARREN_PASSWORD_HASHING_MODULE", hashing);
+        if has_protocols(self.context)? {
+            node.enable_protocols();
+        }
         Ok(Member {
             name,
             node,
@@ -313,6 +303,7 @@ impl<'a> Cluster<'a> {
     pub(super) fn apply(&self, step: &Step) -> Result<()> {
         match step {
             Step::Request { method, path, body } => self.request(method, path, body),
+            Step::Client(run) => eventually(|| run(&self.endpoints.next()?)),
             Step::Await { path, fields } => eventually(|| {
                 let has_fields = |entry: &Value| {
                     let mut fields = fields.as_object().into_iter().flatten();

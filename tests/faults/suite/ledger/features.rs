@@ -14,7 +14,7 @@ use super::clients::Verdict;
 use super::flow::Site::{Home, Remote};
 use super::flow::{Builder, Outlet, Reader, Site};
 
-type Feature = fn(&mut Builder<'_>);
+pub(super) type Feature = fn(&mut Builder<'_>);
 
 pub(super) const FEATURES: &[(&str, Feature)] = crate::tests![
     priorities,
@@ -47,7 +47,7 @@ fn small_queue() -> Value {
     json!({ "max-length": 10, "overflow": "reject-publish" })
 }
 
-fn with_dead_letters(mut settings: Value, target: &str) -> Value {
+pub(super) fn with_dead_letters(mut settings: Value, target: &str) -> Value {
     settings["dead-letter-exchange"] = "".into();
     settings["dead-letter-routing-key"] = target.into();
     settings

@@ -6,12 +6,13 @@
 use std::fmt;
 use std::time::Duration;
 
+use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::accounts::Discard;
 use super::amqp;
 use super::bounds::{PREFETCH, Path};
-use super::clients::{Connect, Consumer, Publisher, Verdict};
+use super::clients::{Connect, Consumer, Endpoint, Publisher, Verdict};
 use crate::seed::Seed;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,7 +30,9 @@ pub(super) struct Uris {
     pub(super) remote: String,
 }
 
-/// One call of the management API. Paths are relative to `/api/`.
+type Action = Box<dyn Fn(&Endpoint) -> Result<()> + Send + Sync>;
+
+/// One call of the management API, or one run of a client. Paths are relative to `/api/`.
 pub(super) enum Step {
     Request {
         method: &'static str,
@@ -38,6 +41,8 @@ pub(super) enum Step {
     },
     /// Waits until a list has an entry with all of these fields.
     Await { path: String, fields: Value },
+    /// It is repeated on another node after an error.
+    Client(Action),
 }
 
 /// The consumer of one queue of an outlet.
@@ -180,6 +185,15 @@ impl<'a> Builder<'a> {
     pub(super) fn await_entry(&mut self, site: Site, path: &str, fields: Value) {
         let path = path.to_owned();
         self.step(site, Step::Await { path, fields });
+    }
+
+    /// Adds a step that the management API cannot do, such as creating an MQTT session.
+    pub(super) fn run_client(
+        &mut self,
+        site: Site,
+        run: impl Fn(&Endpoint) -> Result<()> + Send + Sync + 'static,
+    ) {
+        self.step(site, Step::Client(Box::new(run)));
     }
 
     /// A classic or a quorum queue. See [`Self::typed_queue`].

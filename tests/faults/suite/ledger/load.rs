@@ -21,7 +21,7 @@ const BURST_BATCH: u64 = 20;
 const PAUSE: Duration = Duration::from_millis(200);
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -37,7 +37,7 @@ impl Endpoints {
         *lock(&self.nodes) = nodes.collect();
     }
 
-    fn next(&self) -> Result<Endpoint> {
+    pub(super) fn next(&self) -> Result<Endpoint> {
         let (nodes, turn) = (lock(&self.nodes), self.turn.fetch_add(1, Ordering::Relaxed));
         let at = turn.checked_rem(nodes.len());
         Ok(nodes[at.context("no node is running")?].clone())

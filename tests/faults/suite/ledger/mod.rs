@@ -14,10 +14,12 @@ mod cluster;
 mod features;
 mod flow;
 mod load;
+mod mqtt;
 mod operations;
 mod plan;
 mod run;
 mod self_tests;
+mod stomp;
 
 use anyhow::{Result, bail};
 use tokio::runtime::Runtime;
@@ -69,7 +71,10 @@ fn run_seed<const NUMBER: u64>(context: &Context, _: &Runtime) -> Result<()> {
     let (home_port, remote_port) = (system::free_port()?, system::free_port()?);
     let [home, remote] =
         [home_port, remote_port].map(|it| format!("amqp://guest:guest@127.0.0.1:{it}/%2F"));
-    let plan = Plan::new(seed, &Uris { home, remote });
+    let mut plan = Plan::new(seed, &Uris { home, remote });
+    if !cluster::has_protocols(context)? {
+        plan.flows.truncate(plan::AMQP_FLOWS);
+    }
     let description = plan.to_string();
 
     let backups = Folder::new("ledger-backups")?;

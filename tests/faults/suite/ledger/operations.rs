@@ -5,12 +5,12 @@ use serde_json::Value;
 
 use super::accounts::Published;
 use super::bounds::Disruption;
-use super::cluster::{Cluster, eventually};
+use super::cluster::Cluster;
 use super::flow::Site;
 use super::load::{Load, Selection, consumers, publishers};
 use super::plan::Operation;
 use super::run::{CLUSTER_NAME, Run};
-use crate::system;
+use crate::system::{self, eventually};
 
 impl Run<'_> {
     /// Returns the events that the operation has caused.

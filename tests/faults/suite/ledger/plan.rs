@@ -2,11 +2,18 @@
 
 use std::fmt;
 
-use super::features::FEATURES;
+use super::features::{FEATURES, Feature};
 use super::flow::{Builder, Flow, Uris};
+use super::{mqtt, stomp};
 use crate::seed::Seed;
 
-const FLOWS_PER_SEED: usize = 6;
+pub(super) const AMQP_FLOWS: usize = 6;
+/// The features of each protocol, and the number that a seed draws from them.
+pub(super) const FEATURE_GROUPS: [(&[(&str, Feature)], usize); 3] = [
+    (FEATURES, AMQP_FLOWS),
+    (mqtt::FEATURES, 1),
+    (stomp::FEATURES, 1),
+];
 const OPERATIONS_PER_SEED: usize = 3;
 
 /// A `node` is an index into the members of the cluster.
@@ -127,13 +134,16 @@ impl Plan {
         let mut seed = Seed::new(seed);
         let nodes = seed.choose(&[1, 3, 3]);
         let operations = draw_operations(&mut seed, nodes);
-        let (mut features, mut flows) = (FEATURES.to_vec(), Vec::new());
-        while flows.len() < FLOWS_PER_SEED {
-            let (name, define) = features.swap_remove(seed.below(features.len()));
-            let mut builder = Builder::new(name, &mut seed, uris);
-            define(&mut builder);
-            if operations.iter().all(|it| it.suits(&builder.flow)) {
-                flows.push(builder.flow);
+        let mut flows = Vec::new();
+        for (features, count) in FEATURE_GROUPS {
+            let (mut features, end) = (features.to_vec(), flows.len() + count);
+            while flows.len() < end {
+                let (name, define) = features.swap_remove(seed.below(features.len()));
+                let mut builder = Builder::new(name, &mut seed, uris);
+                define(&mut builder);
+                if operations.iter().all(|it| it.suits(&builder.flow)) {
+                    flows.push(builder.flow);
+                }
             }
         }
         Self {

@@ -13,10 +13,11 @@ use serde_json::json;
 
 use super::accounts::{Finding, Published};
 use super::bounds::{Disruption, Path};
-use super::cluster::{Cluster, Metrics, pause};
+use super::cluster::{Cluster, Metrics};
 use super::flow::{Flow, Outlet, Site, Step};
 use super::load::{Load, Role, consumers, publishers};
 use super::plan::Operation;
+use crate::system::pause;
 
 pub(super) const CLUSTER_NAME: &str = "shop";
 /// The messages per flow before the first operation. No later event may repeat them.

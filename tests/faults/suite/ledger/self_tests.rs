@@ -9,9 +9,8 @@ use tokio::runtime::Runtime;
 
 use super::accounts::{Account, Discard, Finding, Published, body, number_in};
 use super::bounds::{Disruption, Path};
-use super::features::FEATURES;
 use super::flow::Uris;
-use super::plan::{OPERATIONS, Plan};
+use super::plan::{FEATURE_GROUPS, OPERATIONS, Plan};
 use crate::Context;
 
 /// Messages 0 to 99 are confirmed, 100 is refused, and 101 has no answer.
@@ -148,7 +147,8 @@ pub(super) fn ledger_plans_are_repeatable_and_cover_all_features_and_operations(
         features.extend(plan.flows.iter().map(|it| it.name));
         operations.extend(plan.operations.iter().map(discriminant));
     }
-    ensure!(features.len() == FEATURES.len(), "only {features:?}");
+    let defined: usize = FEATURE_GROUPS.iter().map(|it| it.0.len()).sum();
+    ensure!(features.len() == defined, "only {features:?}");
     ensure!(operations.len() == OPERATIONS.len(), "only {operations:?}");
     Ok(())
 }

@@ -14,6 +14,7 @@ use crate::admin::{done, ends_with};
 use crate::broker::Node;
 use crate::client::{Client, answer};
 use crate::links::Site;
+use crate::protocols::check_during_upgrade;
 use crate::transient_objects::Trio;
 use crate::{Context, streams};
 
@@ -63,10 +64,13 @@ async fn read_log(node: &Node, name: &str, numbers: Range<u64>) -> Result<()> {
 }
 
 /// With every mix of versions, each node serves the whole stream, a named consumer continues at
-/// its stored offset, and a shovel moves messages.
+/// its stored offset, and a shovel moves messages. MQTT and STOMP wait for the last node.
 pub(crate) fn rolling_upgrade_from_45fa73ee(context: &Context, runtime: &Runtime) -> Result<()> {
     let released = binary_of(RELEASE)?;
-    let trio = Trio::start_with(context, "upgraded", |node| node.set_program(&released))?;
+    let trio = Trio::start_with(context, "upgraded", |node| {
+        node.set_program(&released);
+        node.enable_protocols();
+    })?;
     define_shovel(runtime, trio.node(0))?;
     upgrade_with_dead_letters(
         context,
@@ -78,6 +82,9 @@ pub(crate) fn rolling_upgrade_from_45fa73ee(context: &Context, runtime: &Runtime
             let end = first + BATCH;
             runtime.block_on(streams::publish(&node.uri(), first..end))?;
             (0..3).try_for_each(|reader| streams::read(runtime, trio.node(reader), "", 0..end))?;
+            if upgraded > 0 {
+                check_during_upgrade(trio.node(0), upgraded == 3)?;
+            }
             streams::read(runtime, node, "audit", first..end)?;
             streams::await_offset(node, "audit", end)?;
             if upgraded == 1 {

@@ -1,0 +1,108 @@
+//! Other projects' MQTT and STOMP clients: their test suites, and applications that lose a node.
+//! `clients/protocols/client.sh` installs and runs them.
+//!
+//! Invariant: a client runs only in the test's own network namespace.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use tokio::runtime::Runtime;
+
+use super::{addresses, configure, start_trio};
+use crate::broker::{Node, Process};
+use crate::recovery::Program;
+use crate::{Context, Ignored, isolation, system};
+
+/// Each suite has a shorter limit of its own, after which it names the test that hangs.
+const SUITE_LIMIT: Duration = Duration::from_secs(900);
+
+fn folder(client: &str) -> PathBuf {
+    Path::new(env!("CARGO_TARGET_TMPDIR"))
+        .join("faults-clients")
+        .join(client)
+}
+
+fn script(action: &str, client: &str) -> Command {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/protocols/client.sh");
+    let mut command = Command::new(path);
+    command
+        .args([action, client])
+        .arg(folder(client))
+        .stdin(Stdio::null());
+    command
+}
+
+/// Installs the client of a test, if it has one. This runs before the test enters its namespace.
+pub(crate) fn prepare(test: &str) {
+    if let Some(client) = test.strip_prefix("protocol_client_") {
+        let status = script("install", client).status();
+        if !status.is_ok_and(|it| it.success()) {
+            eprintln!("{test}: cannot install the client");
+        }
+    }
+}
+
+/// The command that runs a client. Fails if a prerequisite is missing.
+fn command(client: &str) -> Result<Command> {
+    let missing = if !isolation::is_isolated() {
+        "it needs permission to create a network namespace"
+    } else if !folder(client).join("installed").exists() {
+        "its client could not be installed"
+    } else {
+        return Ok(script("run", client));
+    };
+    let is_ci = crate::variable("CI").is_some_and(|it| it == "true");
+    ensure!(!is_ci, "{missing}");
+    Err(Ignored(missing.to_owned()).into())
+}
+
+fn run_suite(context: &Context, client: &str) -> Result<()> {
+    let mut command = command(client)?;
+    let mut node = Node::new(context, client)?;
+    configure(&mut node);
+    node.set("WARREN_MQTT_LISTENERS_TCP_DEFAULT", "127.0.0.1:1883");
+    node.set("WARREN_STOMP_LISTENERS_TCP_DEFAULT", "127.0.0.1:61613");
+    let running = node.start()?;
+    let mut suite = Process(command.spawn()?);
+    let status = system::wait(&mut suite.0, SUITE_LIMIT)?;
+    ensure!(status.success(), "the suite ended with {status}");
+    running.stop()
+}
+
+/// The application gets one argument per listener, with the addresses of all nodes. It begins at
+/// the first node, which is killed.
+fn run_application(context: &Context, client: &'static str, listeners: &[&str]) -> Result<()> {
+    let mut command = command(client)?;
+    let mut trio = start_trio(context)?;
+    for listener in listeners {
+        command.arg(addresses(&trio, listener)?.join(","));
+    }
+    let program = Program::spawn(client, &mut command)?;
+    trio.kill(0)?;
+    let report = program.end()?;
+    let is_clean = report["errors"].as_array().is_some_and(Vec::is_empty);
+    ensure!(is_clean, "{client}: {report}");
+    trio.stop()
+}
+
+pub(super) fn protocol_client_paho_go(context: &Context, _: &Runtime) -> Result<()> {
+    run_suite(context, "paho_go")
+}
+
+pub(super) fn protocol_client_paho_python(context: &Context, _: &Runtime) -> Result<()> {
+    run_suite(context, "paho_python")
+}
+
+pub(super) fn protocol_client_stomp_python(context: &Context, _: &Runtime) -> Result<()> {
+    run_suite(context, "stomp_python")
+}
+
+pub(super) fn protocol_client_browser(context: &Context, _: &Runtime) -> Result<()> {
+    run_application(context, "browser", &["web_mqtt", "web_stomp"])
+}
+
+pub(super) fn protocol_client_spring(context: &Context, _: &Runtime) -> Result<()> {
+    run_application(context, "spring", &["stomp"])
+}

@@ -1,0 +1,82 @@
+//! Tests of MQTT and STOMP with real nodes. The ledger test also uses the clients in this module.
+
+mod external;
+mod failover;
+mod loads;
+pub(crate) mod mqtt;
+mod socket;
+pub(crate) mod stomp;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::Value;
+
+pub(crate) use self::external::prepare;
+use crate::Context;
+use crate::admin::done;
+use crate::broker::Node;
+use crate::system::eventually;
+use crate::transient_objects::Trio;
+
+pub(crate) const TESTS: crate::Tests = crate::Tests {
+    gate: crate::tests![
+        failover::protocols_keep_their_state_when_a_node_is_killed,
+        loads::protocols_carry_checked_loads,
+    ],
+    long: crate::tests![
+        failover::protocols_keep_their_state_when_a_node_is_paused,
+        loads::protocols_lose_nothing_under_load_when_a_node_is_killed,
+    ],
+    external: crate::tests![
+        external::protocol_client_paho_go,
+        external::protocol_client_paho_python,
+        external::protocol_client_stomp_python,
+        external::protocol_client_browser,
+        external::protocol_client_spring,
+    ],
+};
+
+/// The address of a listener such as `web_mqtt`. It changes with each start of the node.
+fn address(node: &Node, listener: &str) -> Result<String> {
+    let ports: Value = serde_json::from_slice(&std::fs::read(node.data().join("node.json"))?)?;
+    let address = ports[listener].as_str().map(str::to_owned);
+    address.with_context(|| format!("node.json has no {listener} address"))
+}
+
+/// The addresses of a listener on all three nodes.
+fn addresses(trio: &Trio, listener: &str) -> Result<Vec<String>> {
+    (0..3).map(|it| address(trio.node(it), listener)).collect()
+}
+
+fn configure(node: &mut Node) {
+    node.enable_protocols();
+    // With Argon2, the logins would take most of a test's CPU time.
+    node.set(
+        "WARREN_PASSWORD_HASHING_MODULE",
+        "rabbit_password_hashing_sha256",
+    );
+}
+
+/// Starts three nodes, and waits until they can lose any one of them.
+fn start_trio(context: &Context) -> Result<Trio> {
+    let trio = Trio::start_with(context, "protocols", configure)?;
+    eventually(|| done(trio.node(0), &["cluster", "resize", "3"]))?;
+    Ok(trio)
+}
+
+/// Checks that an upgraded node accepts both protocols only after all nodes are upgraded.
+pub(crate) fn check_during_upgrade(node: &Node, are_all_upgraded: bool) -> Result<()> {
+    let login = mqtt::Login::persistent("upgrade");
+    let mqtt = mqtt::Client::connect(&address(node, "mqtt")?, &login).map(drop);
+    let stomp = stomp::Client::connect(&address(node, "stomp")?).map(drop);
+    for (name, result) in [("MQTT", mqtt), ("STOMP", stomp)] {
+        match result {
+            result if are_all_upgraded => result.context(name)?,
+            Ok(()) => bail!("{name} was accepted before all nodes were upgraded"),
+            Err(error) => {
+                let text = format!("{name}: {error:#}");
+                ensure!(text.contains("until all nodes are upgraded"), "{text}");
+            }
+        }
+    }
+    Ok(())
+}
