@@ -195,7 +195,9 @@ pub(super) fn short_name(value: &toml::Value) -> Result<String, String> {
     let name = name(value)?;
     match name.len() {
         ..=255 => Ok(name),
-        bytes => Err(format!("the name has {bytes} bytes, but the maximum is 255")),
+        bytes => Err(format!(
+            "the name has {bytes} bytes, but the maximum is 255"
+        )),
     }
 }
 

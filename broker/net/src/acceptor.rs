@@ -67,7 +67,11 @@ impl Acceptor {
         }
     }
 
-    pub(crate) fn optional(broker: &Arc<Broker>, protocol: OptionalProtocol, tls: Option<Arc<Tls>>) -> Self {
+    pub(crate) fn optional(
+        broker: &Arc<Broker>,
+        protocol: OptionalProtocol,
+        tls: Option<Arc<Tls>>,
+    ) -> Self {
         let config = broker.config();
         let mut options = SessionOptions::clone(broker.session_options());
         let (kind, subprotocols, framing) = match protocol {
@@ -98,10 +102,20 @@ impl Acceptor {
         }
     }
 
-    pub(crate) fn open(self: &Arc<Self>, tcp: TcpStream, peer: SocketAddr, permit: ConnectionPermit) {
+    pub(crate) fn open(
+        self: &Arc<Self>,
+        tcp: TcpStream,
+        peer: SocketAddr,
+        permit: ConnectionPermit,
+    ) {
         if self.tls.is_none() && self.upgrader.is_none() && !self.expects_proxy_header {
             let (socket, web) = (Socket::Plain(tcp), None);
-            return self.serve(Established { socket, peer, permit, web });
+            return self.serve(Established {
+                socket,
+                peer,
+                permit,
+                web,
+            });
         }
         self.broker.admission().begin_handshake();
         let this = Arc::clone(self);
@@ -125,7 +139,9 @@ impl Acceptor {
         let broker = &self.broker;
         let until = Instant::now() + Duration::from_millis(broker.config().ssl_handshake_timeout);
         if self.expects_proxy_header {
-            *peer = timeout_at(until, proxy::read_header(&mut tcp)).await??.unwrap_or(*peer);
+            *peer = timeout_at(until, proxy::read_header(&mut tcp))
+                .await??
+                .unwrap_or(*peer);
             // One client's connections must not count against all clients of the load balancer.
             let limit = broker.admission().unauthenticated();
             let own = limit.take(peer.ip(), broker.free_connection_slots());
@@ -140,14 +156,21 @@ impl Acceptor {
                 (socket, Some(client))
             }
         };
-        Ok(Established { socket, peer: *peer, permit, web })
+        Ok(Established {
+            socket,
+            peer: *peer,
+            permit,
+            web,
+        })
     }
 
     fn serve(&self, mut new: Established) {
         let user = self.certified_user(&new);
         match &self.kind {
             SessionKind::Amqp => {
-                self.start(new, Protocol::Amqp091, user, |it| AmqpSession::new(it, None));
+                self.start(new, Protocol::Amqp091, user, |it| {
+                    AmqpSession::new(it, None)
+                });
             }
             SessionKind::Mqtt(options) => match self.mqtt_transport(&new.socket, user.clone()) {
                 Ok(transport) => self.start(new, Protocol::Mqtt, user, |client| {
@@ -161,7 +184,9 @@ impl Acceptor {
                 if login.is_some() && self.broker.config().stomp.uses_http_auth {
                     Arc::make_mut(&mut options).default_login = login;
                 }
-                self.start(new, Protocol::Stomp, user, |it| StompSession::new(it, options));
+                self.start(new, Protocol::Stomp, user, |it| {
+                    StompSession::new(it, options)
+                });
             }
         }
     }
@@ -173,7 +198,11 @@ impl Acceptor {
         user_of(certificate, self.broker.config().certificate_login, exists)
     }
 
-    fn mqtt_transport(&self, socket: &Socket, certified_user: Option<String>) -> io::Result<MqttTransport> {
+    fn mqtt_transport(
+        &self,
+        socket: &Socket,
+        certified_user: Option<String>,
+    ) -> io::Result<MqttTransport> {
         const MISSING: &str = "the certificate lacks the field in mqtt.ssl_cert_client_id_from";
         let field = self.broker.config().mqtt.client_id_field();
         let client_id = socket.certificate().zip(field).map(|(certificate, field)| {
@@ -195,7 +224,11 @@ impl Acceptor {
         certified_user: Option<String>,
         session: impl FnOnce(Client) -> S,
     ) {
-        let peer = Peer { address: new.peer.ip(), port: new.peer.port(), tls: self.tls.is_some() };
+        let peer = Peer {
+            address: new.peer.ip(),
+            port: new.peer.port(),
+            tls: self.tls.is_some(),
+        };
         let (mut client, mailbox) = self.broker.open_client(peer, protocol, &self.options);
         if let Some(user) = certified_user {
             client.certify(user);
@@ -204,6 +237,12 @@ impl Acceptor {
             client.use_websocket(web.trust < Trust::Local);
         }
         let (broker, permit) = (Arc::clone(&self.broker), Some(new.permit));
-        tokio::spawn(Connection::new(broker, new.socket, session(client), mailbox, permit));
+        tokio::spawn(Connection::new(
+            broker,
+            new.socket,
+            session(client),
+            mailbox,
+            permit,
+        ));
     }
 }

@@ -34,13 +34,17 @@ impl Origins {
             return None;
         }
         // Any site can get the origin `null` from a sandboxed frame.
-        Some(match origin.split_once("://").map(|it| without_port(it.1)) {
-            None | Some("") => Trust::Foreign,
-            Some(page) if self.is_local(page) => Trust::Local,
-            // An equal `Host` is not local, because a site can point its own name at 127.0.0.1.
-            Some(page) if lists(origin) || page.eq_ignore_ascii_case(without_port(host)) => Trust::Known,
-            Some(_) => Trust::Foreign,
-        })
+        Some(
+            match origin.split_once("://").map(|it| without_port(it.1)) {
+                None | Some("") => Trust::Foreign,
+                Some(page) if self.is_local(page) => Trust::Local,
+                // An equal `Host` is not local, because a site can point its own name at 127.0.0.1.
+                Some(page) if lists(origin) || page.eq_ignore_ascii_case(without_port(host)) => {
+                    Trust::Known
+                }
+                Some(_) => Trust::Foreign,
+            },
+        )
     }
 
     fn is_local(&self, host: &str) -> bool {
@@ -48,7 +52,10 @@ impl Origins {
         let last_label = host.rsplit('.').next().unwrap_or_default();
         address.is_ok_and(|it| it.to_canonical().is_loopback())
             || last_label.eq_ignore_ascii_case("localhost")
-            || self.local_hosts.iter().any(|it| it.eq_ignore_ascii_case(host))
+            || self
+                .local_hosts
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(host))
     }
 }
 

@@ -57,7 +57,7 @@ impl Socket {
         match self {
             Self::Plain(tcp) => Some(tcp),
             Self::Tls(tls) => Some(&tls.tcp),
-Self::Web(web) => web.inner.tcp(),
+            Self::Web(web) => web.inner.tcp(),
             Self::Memory(_) => None,
         }
     }
@@ -66,7 +66,7 @@ Self::Web(web) => web.inner.tcp(),
         match self {
             Self::Plain(tcp) => Some(tcp),
             Self::Tls(tls) => Some(&mut tls.tcp),
-Self::Web(web) => web.inner.tcp_mut(),
+            Self::Web(web) => web.inner.tcp_mut(),
             Self::Memory(_) => None,
         }
     }
@@ -92,7 +92,7 @@ Self::Web(web) => web.inner.tcp_mut(),
 
     /// The negotiated TLS parameters, for statistics.
     pub(crate) fn describe_tls(&self) -> Option<report::Tls> {
-let session = self.tls()?.session();
+        let session = self.tls()?.session();
         let protocol = match session.protocol_version()? {
             ProtocolVersion::TLSv1_2 => "tlsv1.2",
             _ => "tlsv1.3",
@@ -146,7 +146,7 @@ impl AsyncRead for Socket {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_read(cx, into),
             Self::Tls(tls) => Pin::new(tls).poll_read(cx, into),
-Self::Web(web) => Pin::new(web).poll_read(cx, into),
+            Self::Web(web) => Pin::new(web).poll_read(cx, into),
             Self::Memory(pipe) => Pin::new(pipe).poll_read(cx, into),
         }
     }
@@ -159,7 +159,7 @@ impl Socket {
         match self {
             Self::Plain(tcp) => Pin::new(tcp),
             Self::Tls(tls) => Pin::new(tls),
-Self::Web(web) => Pin::new(web),
+            Self::Web(web) => Pin::new(web),
             Self::Memory(pipe) => Pin::new(pipe),
         }
     }

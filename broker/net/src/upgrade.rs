@@ -27,14 +27,20 @@ const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
 /// The free space of the buffer before each read, which is enough for most requests.
 const READ_BYTES: usize = 1024;
 
-const WRONG_PATH: Refusal =
-    Refusal::new("404 Not Found", "the path must be this port's ws_path, which is /ws by default");
-const WRONG_ORIGIN: Refusal =
-    Refusal::new("403 Forbidden", "the page's origin is not in this port's allow_origins");
+const WRONG_PATH: Refusal = Refusal::new(
+    "404 Not Found",
+    "the path must be this port's ws_path, which is /ws by default",
+);
+const WRONG_ORIGIN: Refusal = Refusal::new(
+    "403 Forbidden",
+    "the page's origin is not in this port's allow_origins",
+);
 const WRONG_PROTOCOL: Refusal =
     Refusal::bad_request("this port serves none of the protocols in Sec-WebSocket-Protocol");
-const FULL: Refusal =
-    Refusal::new("503 Service Unavailable", "this port has reached its max_connections");
+const FULL: Refusal = Refusal::new(
+    "503 Service Unavailable",
+    "this port has reached its max_connections",
+);
 
 /// The WebSocket settings of one port.
 pub(crate) struct Upgrader {
@@ -76,14 +82,20 @@ impl Upgrader {
                 allowed: options.origins.clone(),
                 local_hosts: config.browser.loopback_hosts.clone(),
             },
-            slots: options.connections_max.map(|it| Arc::new(Semaphore::new(it))),
+            slots: options
+                .connections_max
+                .map(|it| Arc::new(Semaphore::new(it))),
         }
     }
 
     /// The caller limits the time that this takes.
     pub(crate) async fn upgrade(&self, mut socket: Socket) -> io::Result<(Socket, WebClient)> {
         match self.read_request(&mut socket).await? {
-            Ok(Accepted { client, response, permit }) => {
+            Ok(Accepted {
+                client,
+                response,
+                permit,
+            }) => {
                 socket.write_all(response.as_bytes()).await?;
                 socket.flush().await?;
                 let web = WebSocket::new(socket, self.framing, self.frame_bytes_max, permit);
@@ -125,7 +137,10 @@ impl Upgrader {
         }
         let origin = request.header("origin").map(String::from_utf8_lossy);
         let host = String::from_utf8_lossy(request.header("host").unwrap_or_default());
-        let mut trust = self.origins.judge(origin.as_deref(), &host).ok_or(WRONG_ORIGIN)?;
+        let mut trust = self
+            .origins
+            .judge(origin.as_deref(), &host)
+            .ok_or(WRONG_ORIGIN)?;
         if PROXY_HEADERS.iter().any(|it| request.header(it).is_some()) {
             trust = trust.min(Trust::Known);
         }
@@ -135,11 +150,19 @@ impl Upgrader {
             None => return Err(WRONG_PROTOCOL),
         };
         let permit = self.slots.clone().map(Semaphore::try_acquire_owned);
-        let authorization = request.header("authorization").filter(|_| trust >= Trust::Known);
-        let proof = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[request.key, KEY_SUFFIX].concat());
+        let authorization = request
+            .header("authorization")
+            .filter(|_| trust >= Trust::Known);
+        let proof = digest(
+            &SHA1_FOR_LEGACY_USE_ONLY,
+            &[request.key, KEY_SUFFIX].concat(),
+        );
         Ok(Accepted {
             permit: permit.transpose().map_err(|_| FULL)?,
-            client: WebClient { trust, login: authorization.and_then(basic_auth::parse) },
+            client: WebClient {
+                trust,
+                login: authorization.and_then(basic_auth::parse),
+            },
             response: format!(
                 "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                  Sec-WebSocket-Accept: {}\r\n{protocol}\r\n",

@@ -62,7 +62,9 @@ impl<S: AsyncWrite + Unpin> WebSocket<S> {
                     0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
                     count => self.unsent.advance(count),
                 }
-            } else if self.may_send_control() && let Some(ping) = self.decoder.take_ping() {
+            } else if self.may_send_control()
+                && let Some(ping) = self.decoder.take_ping()
+            {
                 Encoder::pong(&ping, self.unsent.tail());
             } else {
                 return Poll::Ready(Ok(()));
@@ -97,7 +99,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for WebSocket<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for WebSocket<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 

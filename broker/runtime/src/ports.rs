@@ -50,9 +50,24 @@ impl Port {
         let https = config.https.address(config.interface);
         let metrics_https = config.metrics_https.address(config.interface);
         let mut services = vec![
-            (Service::Amqp, config.amqp.clone(), config.amqps.clone(), &config.amqp_tls),
-            (Service::Http, vec![config.http], Vec::from_iter(https), &config.http_tls),
-            (Service::Metrics, vec![config.metrics], Vec::from_iter(metrics_https), &config.metrics_tls),
+            (
+                Service::Amqp,
+                config.amqp.clone(),
+                config.amqps.clone(),
+                &config.amqp_tls,
+            ),
+            (
+                Service::Http,
+                vec![config.http],
+                Vec::from_iter(https),
+                &config.http_tls,
+            ),
+            (
+                Service::Metrics,
+                vec![config.metrics],
+                Vec::from_iter(metrics_https),
+                &config.metrics_tls,
+            ),
         ];
         for &protocol in &config.protocols.enabled {
             let (plain, secure, options) = config.addresses_of(protocol);
@@ -88,12 +103,22 @@ impl Port {
             (Service::Amqp, true) => ("amqps", "amqp/ssl", "listeners.ssl.default"),
             (Service::Optional(Mqtt), false) => ("mqtt", "mqtt", "mqtt.listeners.tcp.default"),
             (Service::Optional(Mqtt), true) => ("mqtts", "mqtt/ssl", "mqtt.listeners.ssl.default"),
-            (Service::Optional(WebMqtt), false) => ("web_mqtt", "http/web-mqtt", "web_mqtt.tcp.port"),
-            (Service::Optional(WebMqtt), true) => ("web_mqtt_tls", "https/web-mqtt", "web_mqtt.ssl.port"),
+            (Service::Optional(WebMqtt), false) => {
+                ("web_mqtt", "http/web-mqtt", "web_mqtt.tcp.port")
+            }
+            (Service::Optional(WebMqtt), true) => {
+                ("web_mqtt_tls", "https/web-mqtt", "web_mqtt.ssl.port")
+            }
             (Service::Optional(Stomp), false) => ("stomp", "stomp", "stomp.listeners.tcp.default"),
-            (Service::Optional(Stomp), true) => ("stomps", "stomp/ssl", "stomp.listeners.ssl.default"),
-            (Service::Optional(WebStomp), false) => ("web_stomp", "http/web-stomp", "web_stomp.tcp.port"),
-            (Service::Optional(WebStomp), true) => ("web_stomp_tls", "https/web-stomp", "web_stomp.ssl.port"),
+            (Service::Optional(Stomp), true) => {
+                ("stomps", "stomp/ssl", "stomp.listeners.ssl.default")
+            }
+            (Service::Optional(WebStomp), false) => {
+                ("web_stomp", "http/web-stomp", "web_stomp.tcp.port")
+            }
+            (Service::Optional(WebStomp), true) => {
+                ("web_stomp_tls", "https/web-stomp", "web_stomp.ssl.port")
+            }
             (Service::Http, false) => ("http", "http", "--http-addr"),
             (Service::Http, true) => ("https", "https", "management.ssl.port"),
             (Service::Metrics, false) => ("metrics", "http/prometheus", "--metrics-addr"),

@@ -102,7 +102,9 @@ impl Decoder {
         self.opcode = header[0] & 0x0F;
         self.header_bytes = 0;
         if header[0] & RESERVED != 0 {
-            return Err(Close::malformed("a reserved bit is set, but no extension is in use"));
+            return Err(Close::malformed(
+                "a reserved bit is set, but no extension is in use",
+            ));
         }
         self.begin_frame(header[0] & FINAL != 0)
     }
@@ -116,7 +118,9 @@ impl Decoder {
             CLOSE | PING | PONG => Err(Close::malformed(
                 "a control frame is fragmented or exceeds 125 bytes",
             )),
-            TEXT if !self.accepts_text => Err(Close::new(1003, "this protocol needs binary frames")),
+            TEXT if !self.accepts_text => {
+                Err(Close::new(1003, "this protocol needs binary frames"))
+            }
             CONTINUATION | TEXT | BINARY => {
                 if (self.opcode == CONTINUATION) != self.expects_continuation {
                     return Err(Close::malformed("a message's fragments are out of order"));

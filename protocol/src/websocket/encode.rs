@@ -31,7 +31,10 @@ pub struct Encoder {
 impl Encoder {
     #[must_use]
     pub fn new(framing: Framing) -> Self {
-        Self { framing, remaining: 0 }
+        Self {
+            framing,
+            remaining: 0,
+        }
     }
 
     /// Whether a control frame may be sent next.

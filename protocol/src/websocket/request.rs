@@ -87,10 +87,14 @@ impl<'a> Request<'a> {
         }
         request.key = request.header("sec-websocket-key").unwrap_or_default();
         if request.key.len() != KEY_BYTES {
-            return Err(Refusal::bad_request("Sec-WebSocket-Key must be 16 bytes in Base64"));
+            return Err(Refusal::bad_request(
+                "Sec-WebSocket-Key must be 16 bytes in Base64",
+            ));
         }
         if length < bytes.len() {
-            return Err(Refusal::bad_request("the client sent data before the response"));
+            return Err(Refusal::bad_request(
+                "the client sent data before the response",
+            ));
         }
         Ok(Some(request))
     }
@@ -98,7 +102,10 @@ impl<'a> Request<'a> {
     /// The value of the first header with this name.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {
-        let found = self.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
+        let found = self
+            .headers
+            .iter()
+            .find(|it| it.name.eq_ignore_ascii_case(name))?;
         Some(found.value)
     }
 

@@ -20,7 +20,12 @@ fn masked(first: u8, payload: &[u8]) -> Vec<u8> {
     frame.push(0x80 | marker);
     frame.extend_from_slice(extended);
     frame.extend_from_slice(&mask);
-    frame.extend(payload.iter().enumerate().map(|(at, it)| *it ^ mask[at % 4]));
+    frame.extend(
+        payload
+            .iter()
+            .enumerate()
+            .map(|(at, it)| *it ^ mask[at % 4]),
+    );
     frame
 }
 
@@ -44,7 +49,10 @@ fn payload_passes_through_fragments_and_control_frames_however_the_input_is_spli
             let count = decoder.decode(piece);
             payload.extend_from_slice(&piece[..count]);
         }
-        assert!(payload == [&b"abc"[..], &large[..126], &large[..]].concat(), "{step}");
+        assert!(
+            payload == [&b"abc"[..], &large[..126], &large[..]].concat(),
+            "{step}"
+        );
         assert_eq!(decoder.take_ping(), Some(b"latest".to_vec()));
         assert_eq!(decoder.end(), Some(Close::new(4000, "")));
     }
@@ -86,7 +94,10 @@ fn each_stomp_frame_is_one_message_which_is_text_only_if_it_is_utf8() {
     let mut out = Vec::new();
     // The last frame waits until all of it is offered.
     let taken = encoder.encode(&[&all[..all.len() - 2]], &mut out);
-    assert_eq!(encoder.encode(&[&all[taken..]], &mut out), all.len() - taken);
+    assert_eq!(
+        encoder.encode(&[&all[taken..]], &mut out),
+        all.len() - taken
+    );
     assert_eq!(out, expected);
 }
 
@@ -109,7 +120,9 @@ fn large_message_is_copied_in_parts_and_admits_no_control_frame_between_them() {
 fn request_is_incomplete_until_its_last_byte() {
     let bytes = REQUEST.as_bytes();
     assert!((0..bytes.len()).all(|end| matches!(Request::parse(&bytes[..end]), Ok(None))));
-    let request = Request::parse(bytes).expect("is valid").expect("is complete");
+    let request = Request::parse(bytes)
+        .expect("is valid")
+        .expect("is complete");
     assert_eq!(request.path, "/ws");
 }
 
@@ -121,8 +134,14 @@ fn other_requests_get_an_http_error() {
         (REQUEST.replace("==", ""), "400"),
         (format!("{REQUEST}early"), "400"),
         ("\x10\x0c\0\x04MQTT".to_owned(), "400"),
-        (REQUEST.replace("a=b", &"a".repeat(REQUEST_BYTES_MAX)), "431"),
-        (format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101)), "431"),
+        (
+            REQUEST.replace("a=b", &"a".repeat(REQUEST_BYTES_MAX)),
+            "431",
+        ),
+        (
+            format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101)),
+            "431",
+        ),
     ] {
         let refusal = Request::parse(text.as_bytes()).err().expect("is refused");
         assert!(refusal.status.starts_with(status), "{refusal:?}");

@@ -160,7 +160,7 @@ impl Nodes {
                 .context("cannot find the path of the warren executable")?,
             directory: directory.to_owned(),
             offset,
-protocols: Vec::new(),
+            protocols: Vec::new(),
             children: (0..count).map(|_| None).collect(),
             stopping: false,
         })
@@ -181,7 +181,10 @@ protocols: Vec::new(),
     /// The variable that sets a node's address for a protocol, and its value.
     fn optional_address(&self, protocol: OptionalProtocol, number: u16) -> (&'static str, String) {
         let (variable, first) = optional_listener(protocol);
-        (variable, format!("127.0.0.1:{}", first + number + self.offset))
+        (
+            variable,
+            format!("127.0.0.1:{}", first + number + self.offset),
+        )
     }
 
     fn addresses(&self, number: u16) -> [(&'static str, SocketAddr); 4] {
@@ -255,8 +258,12 @@ protocols: Vec::new(),
         let log = log.with_context(|| format!("cannot write {}", path.display()))?;
         let child = Command::new(&self.program)
             .args(self.arguments(number))
-.envs(self.protocols.iter().map(|it| self.optional_address(*it, number)))
-.stdin(Stdio::null())
+            .envs(
+                self.protocols
+                    .iter()
+                    .map(|it| self.optional_address(*it, number)),
+            )
+            .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             // Ctrl-C must reach only this process, which then stops its children.

@@ -29,7 +29,9 @@ impl EnabledPlugins {
         let file = variables.path("ENABLED_PLUGINS_FILE", "/etc/rabbitmq/enabled_plugins");
         if let Some(list) = variables.take("ENABLED_PLUGINS") {
             let names = list.split([',', ' ']).filter(|it| !it.is_empty());
-            let all = LISTENING.into_iter().chain(OptionalProtocol::ALL.map(OptionalProtocol::plugin));
+            let all = LISTENING
+                .into_iter()
+                .chain(OptionalProtocol::ALL.map(OptionalProtocol::plugin));
             let names = Some(match list == "ALL" {
                 true => all.map(String::from).collect(),
                 false => names.map(String::from).collect(),

@@ -208,7 +208,9 @@ fn flatten(key: &str, term: &Term, place: &str, out: &mut Vec<Setting>) {
         Term::List(items) => &items[..],
         _ => std::slice::from_ref(term),
     };
-    let is_listener = ["listeners.", "mqtt.listeners.", "stomp.listeners."].iter().any(|it| key.starts_with(it));
+    let is_listener = ["listeners.", "mqtt.listeners.", "stomp.listeners."]
+        .iter()
+        .any(|it| key.starts_with(it));
     // A list replaces the list of an earlier file, instead of adding to it.
     if is_listener {
         out.push(setting(key, "none"));
@@ -216,7 +218,8 @@ fn flatten(key: &str, term: &Term, place: &str, out: &mut Vec<Setting>) {
         && let Some(names) = items.iter().map(Term::text).collect::<Option<Vec<_>>>()
     {
         return out.push(setting(key, &names.join(",")));
-    } else if ["prometheus.tcp", "web_mqtt.tcp", "web_stomp.tcp"].contains(&key) && items.is_empty() {
+    } else if ["prometheus.tcp", "web_mqtt.tcp", "web_stomp.tcp"].contains(&key) && items.is_empty()
+    {
         out.push(setting(&format!("{key}.listener"), "none"));
     } else if key == "stomp.default_user" && items.is_empty() {
         // This disables the default user. No user has an empty name.

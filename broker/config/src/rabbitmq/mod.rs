@@ -277,8 +277,7 @@ fn report_unsupported(config: &mut Config, setting: &Setting) -> Result<(), Erro
 /// option or one of Warren's own, or if it stands for a value of a known key in an unknown form.
 fn may_be_ignored(key: &str) -> bool {
     let mut parents = key.match_indices('.').map(|(at, _)| &key[..at]);
-    let is_strict =
-        |it| ["warren", "ssl_options"].contains(&it) || HTTP_TLS.contains(&it);
+    let is_strict = |it| ["warren", "ssl_options"].contains(&it) || HTTP_TLS.contains(&it);
     !parents.any(|it| is_strict(it) || keys::find(it).is_some() || aliases::is_limit(it))
 }
 

@@ -86,13 +86,17 @@ pub const FEATURE_FLAGS: [(&str, &str); 25] = [
 
 /// The protocols that these plugins and their dependencies enable.
 pub fn protocols(names: &[String]) -> BTreeSet<OptionalProtocol> {
-    let listed = names.iter().filter_map(|it| protocol(it.trim_end_matches("_examples")));
+    let listed = names
+        .iter()
+        .filter_map(|it| protocol(it.trim_end_matches("_examples")));
     listed.flat_map(|it| [it, it.base()]).collect()
 }
 
 /// The protocol that a plugin implements.
 pub fn protocol(name: &str) -> Option<OptionalProtocol> {
-    OptionalProtocol::ALL.into_iter().find(|it| it.plugin() == name)
+    OptionalProtocol::ALL
+        .into_iter()
+        .find(|it| it.plugin() == name)
 }
 
 /// Applies the `enabled_plugins` file.
@@ -114,6 +118,7 @@ pub(super) fn enable(config: &mut Config, names: &[String]) {
 
 /// The warning for a plugin whose function Warren does not have.
 pub fn note(name: &str) -> Option<String> {
-    let is_known = BUILT_IN.contains(&name) || INTERCEPTORS.contains(&name) || protocol(name).is_some();
+    let is_known =
+        BUILT_IN.contains(&name) || INTERCEPTORS.contains(&name) || protocol(name).is_some();
     (!is_known).then(|| format!("Warren has no equivalent of {name}"))
 }

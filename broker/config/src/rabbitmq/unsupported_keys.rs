@@ -154,7 +154,12 @@ const RESOURCES: &str = "ip ifaddr interface device netns host port fd url pass 
                          dir path file certfile cacertfile keyfile";
 
 /// The prefixes of the TLS keys of HTTP listeners.
-pub(super) const HTTP_TLS: [&str; 4] = ["management.ssl", "prometheus.ssl", "web_mqtt.ssl", "web_stomp.ssl"];
+pub(super) const HTTP_TLS: [&str; 4] = [
+    "management.ssl",
+    "prometheus.ssl",
+    "web_mqtt.ssl",
+    "web_stomp.ssl",
+];
 
 /// Keys below [`HTTP_TLS`] that tune HTTP, not TLS.
 const HTTP_TUNING: &str = "backlog compress cowboy_opts idle_timeout inactivity_timeout \

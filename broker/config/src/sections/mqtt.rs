@@ -37,50 +37,34 @@ pub(super) const SECTION: Section = Section {
     keys: &[
         key("mqtt.vhost")
             .default("/")
-            .about(
-                "The vhost, unless the [login](mqtt.md#logins-and-vhosts) selects another.",
-            )
+            .about("The vhost, unless the [login](mqtt.md#logins-and-vhosts) selects another.")
             .sets(|c, v| put(text(v), &mut c.mqtt.session.vhost)),
         key("mqtt.exchange")
             .default("amq.topic")
-            .about(
-                "The topic exchange. Set the same value on all nodes.",
-            )
+            .about("The topic exchange. Set the same value on all nodes.")
             .sets(|c, v| put(short_name(v), &mut c.mqtt.session.exchange)),
         key("mqtt.allow_anonymous")
             .default("true")
-            .about(
-                "Clients without credentials log in as `anonymous_login_user`.",
-            )
+            .about("Clients without credentials log in as `anonymous_login_user`.")
             .sets(|c, v| put(boolean(v), &mut c.mqtt.session.allow_anonymous)),
         key("mqtt.default_user")
-            .about(
-                "Replaces `anonymous_login_user` for MQTT, as in RabbitMQ 3.",
-            )
+            .about("Replaces `anonymous_login_user` for MQTT, as in RabbitMQ 3.")
             .sets(|c, v| put_some(text(v), &mut c.mqtt.default_login.user)),
         key("mqtt.default_pass")
-            .about(
-                "The password of `mqtt.default_user`.",
-            )
+            .about("The password of `mqtt.default_user`.")
             .sets(|c, v| put_some(text(v), &mut c.mqtt.default_login.password)),
         key("mqtt.ignore_colons_in_username")
             .default("false")
-            .about(
-                "A user name never has the form `VHOST:USER`.",
-            )
+            .about("A user name never has the form `VHOST:USER`.")
             .sets(|c, v| put(boolean(v), &mut c.mqtt.session.ignore_colons_in_username)),
         key("mqtt.login_timeout")
             .default("10s")
             .unit(Unit::Milliseconds)
-            .about(
-                "The time limit for the login.",
-            )
+            .about("The time limit for the login.")
             .sets(|c, v| put(integer(v, 1, u32::MAX.into()), &mut c.mqtt.login_timeout)),
         key("mqtt.ssl_cert_login")
             .default("false")
-            .about(
-                "Clients without credentials log in with their certificates.",
-            )
+            .about("Clients without credentials log in with their certificates.")
             .sets(|c, v| put(boolean(v), &mut c.mqtt.session.certificate_login)),
         key("mqtt.ssl_cert_client_id_from")
             .about(
@@ -90,35 +74,30 @@ pub(super) const SECTION: Section = Section {
             .sets(|c, v| put_some(one_of(v, LOGIN_FIELDS), &mut c.mqtt.client_id_from)),
         key("mqtt.ssl_cert_login_san_type")
             .default("dns")
-            .about(
-                "Like `ssl_cert_login_san_type`, for the client identifier.",
-            )
+            .about("Like `ssl_cert_login_san_type`, for the client identifier.")
             .sets(|c, v| put(one_of(v, SAN_TYPES), &mut c.mqtt.san_type)),
         key("mqtt.ssl_cert_login_san_index")
             .default("0")
-            .about(
-                "Like `ssl_cert_login_san_index`, for the client identifier.",
-            )
+            .about("Like `ssl_cert_login_san_index`, for the client identifier.")
             .sets(|c, v| put(integer(v, 0, 1000), &mut c.mqtt.san_index)),
         key("mqtt.disconnect_on_unauthorized")
             .default("true")
-            .about(
-                "A forbidden publish or subscription closes the connection.",
-            )
+            .about("A forbidden publish or subscription closes the connection.")
             .sets(|c, v| put(boolean(v), &mut c.mqtt.session.disconnect_on_unauthorized)),
         key("mqtt.max_session_expiry_interval_seconds")
             .default("24h")
             .unit(Unit::Seconds)
-            .about(
-                "The longest time for which an offline session is kept, or `infinity`.",
-            )
+            .about("The longest time for which an offline session is kept, or `infinity`.")
             .sets(|c, v| put(expiry(v, 1), &mut c.mqtt.session.session_expiry_seconds_max)),
         key("mqtt.subscription_ttl")
             .unit(Unit::Milliseconds)
-            .about(
-                "RabbitMQ 3.12's form of `mqtt.max_session_expiry_interval_seconds`.",
-            )
-            .sets(|c, v| put(expiry(v, 1000), &mut c.mqtt.session.session_expiry_seconds_max)),
+            .about("RabbitMQ 3.12's form of `mqtt.max_session_expiry_interval_seconds`.")
+            .sets(|c, v| {
+                put(
+                    expiry(v, 1000),
+                    &mut c.mqtt.session.session_expiry_seconds_max,
+                )
+            }),
         key("mqtt.prefetch")
             .default("128")
             .about(
@@ -128,47 +107,33 @@ pub(super) const SECTION: Section = Section {
             .sets(|c, v| put(integer(v, 0, 65_535), &mut c.mqtt.session.prefetch)),
         key("mqtt.topic_alias_maximum")
             .default("16")
-            .about(
-                "The maximum number of topic aliases per connection and direction.",
-            )
+            .about("The maximum number of topic aliases per connection and direction.")
             .sets(|c, v| put(integer(v, 0, 65_535), &mut c.mqtt.session.topic_aliases_max)),
         key("mqtt.max_packet_size_unauthenticated")
             .default("64KiB")
             .unit(Unit::Bytes)
-            .about(
-                "The maximum size of a CONNECT packet.",
-            )
+            .about("The maximum size of a CONNECT packet.")
             .sets(|c, v| put(positive(v), &mut c.mqtt.session.connect_bytes_max)),
         key("mqtt.max_packet_size_authenticated")
             .default("16MiB")
             .unit(Unit::Bytes)
-            .about(
-                "The maximum size of other packets. `max_message_size` also applies.",
-            )
+            .about("The maximum size of other packets. `max_message_size` also applies.")
             .sets(|c, v| put(positive(v), &mut c.mqtt.session.packet_bytes_max)),
         key("mqtt.sparkplug")
             .default("false")
-            .about(
-                "The topic level `spBv1.0` is `spBv1___0` in routing keys.",
-            )
+            .about("The topic level `spBv1.0` is `spBv1___0` in routing keys.")
             .sets(|c, v| put(boolean(v), &mut c.mqtt.session.sparkplug)),
         key("mqtt.message_interceptors.incoming.set_client_id_annotation.enabled")
             .default("false")
-            .about(
-                "Messages get a header with their publisher's client identifier.",
-            )
+            .about("Messages get a header with their publisher's client identifier.")
             .sets(|c, v| put(boolean(v), &mut c.mqtt.session.sets_client_id_header)),
         key("warren.mqtt.max_subscriptions")
             .default("4096")
-            .about(
-                "The maximum number of subscriptions per session.",
-            )
+            .about("The maximum number of subscriptions per session.")
             .sets(|c, v| put(integer(v, 1, 65_535), &mut c.mqtt.session.subscriptions_max)),
         key("warren.mqtt.max_sessions")
             .default("10000000")
-            .about(
-                "The maximum number of sessions per vhost. Set the same value on all nodes.",
-            )
+            .about("The maximum number of sessions per vhost. Set the same value on all nodes.")
             .sets(|c, v| put(positive(v), &mut c.mqtt.limits.sessions)),
         key("warren.mqtt.max_retained_messages")
             .default("2000000")

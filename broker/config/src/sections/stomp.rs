@@ -19,7 +19,10 @@ pub struct Stomp {
 
 impl Stomp {
     pub fn session(&self) -> StompOptions {
-        StompOptions { default_login: self.default_login.login(), ..self.session.clone() }
+        StompOptions {
+            default_login: self.default_login.login(),
+            ..self.session.clone()
+        }
     }
 }
 
@@ -30,63 +33,48 @@ pub(super) const SECTION: Section = Section {
     keys: &[
         key("stomp.default_vhost")
             .default("/")
-            .about(
-                "The vhost of clients without a `host` header.",
-            )
+            .about("The vhost of clients without a `host` header.")
             .sets(|c, v| put(text(v), &mut c.stomp.session.default_vhost)),
         key("stomp.default_user")
-            .about(
-                "Replaces `anonymous_login_user` for STOMP.",
-            )
+            .about("Replaces `anonymous_login_user` for STOMP.")
             .sets(|c, v| put_some(text(v), &mut c.stomp.default_login.user)),
         key("stomp.default_pass")
-            .about(
-                "The password of `stomp.default_user`.",
-            )
+            .about("The password of `stomp.default_user`.")
             .sets(|c, v| put_some(text(v), &mut c.stomp.default_login.password)),
         key("stomp.ssl_cert_login")
             .default("false")
-            .about(
-                "Clients without a `login` header log in with their certificates.",
-            )
+            .about("Clients without a `login` header log in with their certificates.")
             .sets(|c, v| put(boolean(v), &mut c.stomp.session.certificate_login)),
         key("stomp.implicit_connect")
             .default("false")
-            .about(
-                "Clients may omit `CONNECT`.",
-            )
+            .about("Clients may omit `CONNECT`.")
             .sets(|c, v| put(boolean(v), &mut c.stomp.session.implicit_connect)),
         key("stomp.login_timeout")
             .default("10s")
             .unit(Unit::Milliseconds)
-            .about(
-                "The time limit for the login.",
-            )
+            .about("The time limit for the login.")
             .sets(|c, v| put(integer(v, 1, u32::MAX.into()), &mut c.stomp.login_timeout)),
         key("stomp.default_topic_exchange")
             .default("amq.topic")
-            .about(
-                "The exchange of `/topic/` destinations.",
-            )
+            .about("The exchange of `/topic/` destinations.")
             .sets(|c, v| put(short_name(v), &mut c.stomp.session.topic_exchange)),
         key("stomp.default_nack_requeue")
             .default("true")
-            .about(
-                "A `NACK` without a `requeue` header requeues its messages.",
-            )
+            .about("A `NACK` without a `requeue` header requeues its messages.")
             .sets(|c, v| put(boolean(v), &mut c.stomp.session.nack_requeues)),
         key("stomp.hide_server_info")
             .default("false")
-            .about(
-                "`CONNECTED` has no `server` header.",
-            )
+            .about("`CONNECTED` has no `server` header.")
             .sets(|c, v| put(boolean(v), &mut c.stomp.session.hide_server_info)),
         key("stomp.max_frame_size")
             .unit(Unit::Bytes)
-            .about(
-                "The maximum size of a frame. `max_message_size` always limits its body.",
-            )
-            .sets(|c, v| put(integer(v, 1, u64::MAX), &mut c.stomp.session.frame_bytes_max)),
+            .about("The maximum size of a frame. `max_message_size` always limits its body.")
+            .sets(|c, v| {
+                put(
+                    integer(v, 1, u64::MAX),
+                    &mut c.stomp.session.frame_bytes_max,
+                )
+            }),
         key("web_stomp.ws_frame")
             .default("text")
             .about(
@@ -102,9 +90,7 @@ pub(super) const SECTION: Section = Section {
             )
             .sets(|c, v| put(boolean(v), &mut c.stomp.uses_http_auth)),
         key("web_stomp.port")
-            .about(
-                "Another name for `web_stomp.tcp.port`.",
-            )
+            .about("Another name for `web_stomp.tcp.port`.")
             .sets(|c, v| put_some(port(v), &mut c.protocols.web_stomp.plain.port)),
     ],
 };

@@ -149,7 +149,8 @@ pub(super) const MANAGEMENT_SECTION: Section = listener_section!(None, "manageme
 pub(super) const PROMETHEUS_SECTION: Section =
     listener_section!(None, "prometheus.ssl", metrics_tls);
 pub(super) const WEB_MQTT_SECTION: Section = listener_section!(None, "web_mqtt.ssl", web_mqtt_tls);
-pub(super) const WEB_STOMP_SECTION: Section = listener_section!(None, "web_stomp.ssl", web_stomp_tls);
+pub(super) const WEB_STOMP_SECTION: Section =
+    listener_section!(None, "web_stomp.ssl", web_stomp_tls);
 
 pub(super) const LOGIN_SECTION: Section = Section {
     title: Some("Authentication"),
@@ -159,7 +160,12 @@ pub(super) const LOGIN_SECTION: Section = Section {
             .default("PLAIN,AMQPLAIN")
             .about("The allowed SASL mechanisms. `EXTERNAL` authenticates by client certificate.")
             .sets(|c, v| {
-                let all = [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External, Mechanism::Anonymous];
+                let all = [
+                    Mechanism::Plain,
+                    Mechanism::AmqPlain,
+                    Mechanism::External,
+                    Mechanism::Anonymous,
+                ];
                 let notes = ("auth_mechanisms", &mut c.notes);
                 let allowed = supported_items(v, &all.map(|it| (it.name(), it)), notes);
                 put(allowed, &mut c.mechanisms)

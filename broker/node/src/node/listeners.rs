@@ -28,7 +28,9 @@ impl Listeners {
                 Service::Optional(protocol) => config.protocols.listener(protocol).tcp,
                 _ => TcpOptions::default(),
             };
-            bound.configure(options).context("cannot apply tcp_listen_options")?;
+            bound
+                .configure(options)
+                .context("cannot apply tcp_listen_options")?;
             let address = bound.address()?;
             Ok((Port { address, ..port }, bound))
         });

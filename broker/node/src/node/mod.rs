@@ -292,7 +292,8 @@ async fn serve(
     }
     for &protocol in &broker.config().protocols.enabled {
         for (port, listener) in listeners.open(Service::Optional(protocol))? {
-            let accept = listener::accept_optional(Arc::clone(broker), listener, protocol, port.tls);
+            let accept =
+                listener::accept_optional(Arc::clone(broker), listener, protocol, port.tls);
             accepting.push(tokio::spawn(vital("an MQTT or STOMP listener", accept)).abort_handle());
         }
     }

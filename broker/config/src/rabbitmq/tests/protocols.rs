@@ -22,7 +22,10 @@ fn defaults_enable_no_protocol_and_equal_those_of_the_core() {
     assert_eq!(config.mqtt.session, MqttOptions::default());
     assert_eq!(config.mqtt.limits, MqttLimits::default());
     assert_eq!(config.stomp.session(), StompOptions::default());
-    assert_eq!(config.anonymous_login(), SessionOptions::default().anonymous_login);
+    assert_eq!(
+        config.anonymous_login(),
+        SessionOptions::default().anonymous_login
+    );
     assert_eq!(addresses(&config, WebStomp), "[127.0.0.1:15674] []");
 }
 
